@@ -1,6 +1,7 @@
 //! Whether a write into the page cache is likely to return at once. The kernel does not say beforehand; it makes writers
-//! wait when too much is dirty. So the last inline write decides: when it was slow, writes go to threads that may block for
-//! a while. The while grows with the wait, so that a disk that stays slow holds up a connection for a small part of the
+//! wait when too much is dirty. So the last inline writes decide: when one stalled, or two close together were slow, writes go to
+//! threads that may block for a while.
+//! The while grows with the wait, so that a disk that stays slow holds up a connection for a small part of the
 //! time, however slow it is.
 //!
 //! A disk that hangs would hold up for ever whoever tries it next, and with it a thread that serves other volumes too. So the
@@ -17,6 +18,13 @@ use crate::shell::clock;
 
 /// An inline write slower than this held up its connection: a hundred times a usual one, and as long as a slow disk takes.
 const SLOW: Duration = Duration::from_millis(2);
+
+/// One that took this long waited for the disk: the kernel pauses throttled writers for 10 ms and more. A shorter wait may be
+/// the time slice of another thread, and more threads are no cure for that.
+const STALL: Duration = Duration::from_millis(10);
+
+/// Slow writes with fewer quick ones between them are the medium's doing: a time slice holds hundreds of writes.
+const QUICK_BETWEEN_MIN: usize = 16;
 
 /// What copying may take on top, nanoseconds a byte: half a gigabyte a second.
 const COPY_NS_PER_BYTE: u64 = 2;
@@ -61,6 +69,8 @@ impl Drop for Inline<'_> {
 pub(super) struct Pace {
     /// Inline writes pause until a write that began later was quick, microseconds of the clock; 0 if they do not.
     slow_until: AtomicU64,
+    /// Quick writes that must follow the last slow one before it is put down to the scheduler.
+    quick_owed: AtomicUsize,
     /// When each write began that is under way on a thread.
     on_threads: Mutex<Vec<Time>>,
 }
@@ -100,10 +110,19 @@ impl Pace {
     /// An inline write has ended.
     pub(super) fn end(&self, began: Time, bytes: usize) {
         let now = clock::now();
-        let bound = SLOW + Duration::from_nanos(COPY_NS_PER_BYTE.saturating_mul(bytes as u64));
-        let took = now.since(began);
+        self.judge(now, now.since(began), bytes);
+    }
+
+    fn judge(&self, now: Time, took: Duration, bytes: usize) {
+        let copying = Duration::from_nanos(COPY_NS_PER_BYTE.saturating_mul(bytes as u64));
         let pause = took.saturating_mul(HAND_OVER_TIMES).clamp(HAND_OVER_MIN, HAND_OVER_MAX);
-        let until = if took > bound { now.after(pause).0 } else { 0 };
+        let owed = self.quick_owed.load(Ordering::Relaxed);
+        let is_slow = took > SLOW + copying;
+        if is_slow || owed > 0 {
+            self.quick_owed.store(if is_slow { QUICK_BETWEEN_MIN } else { owed - 1 }, Ordering::Relaxed);
+        }
+        let hands_over = took > STALL + copying || (is_slow && owed > 0);
+        let until = if hands_over { now.after(pause).0 } else { 0 };
         if self.slow_until.load(Ordering::Relaxed) != until {
             self.slow_until.store(until, Ordering::Relaxed);
         }
@@ -123,6 +142,18 @@ mod tests {
         assert!(!pace.is_quick());
         pace.end(pace.begin(), 4096);
         assert!(pace.is_quick());
+    }
+
+    #[test]
+    fn a_lost_time_slice_is_not_blamed_on_the_disk_but_two_in_a_row_are() {
+        let pace = Pace::default();
+        let write = |took_ms| pace.judge(Time(1), Duration::from_millis(took_ms), 4096);
+        write(4);
+        (0..QUICK_BETWEEN_MIN).for_each(|_| write(0));
+        write(4);
+        assert!(pace.is_quick());
+        write(4);
+        assert!(!pace.is_quick());
     }
 
     #[test]
@@ -152,7 +183,7 @@ mod tests {
             pace.end(Time(now.0 - took_us), 4096);
             Duration::from_micros(pace.slow_until.load(Ordering::Relaxed) - now.0)
         };
-        assert!(paused(2_100) >= HAND_OVER_MIN);
+        assert!(paused(10_100) >= HAND_OVER_MIN);
         assert!(paused(300_000) >= Duration::from_millis(4800));
         assert!(paused(60_000_000) < HAND_OVER_MAX * 2, "and not for ever");
     }

@@ -191,15 +191,14 @@ impl Page {
 
     /// The chunks from `first` up to, not including, `end` lie there.
     fn set(&mut self, first: u16, end: u16, place: Place) {
-        let (from, to) = (self.run_of(first), self.run_of(end - 1));
-        let (old, last) = (self.runs[from], self.runs[to]);
-        let next = self.runs.get(to + 1).map_or(PAGE_END, |next| next.first);
-        let before = (old.first < first).then_some(old);
-        let after = (end < next).then_some(Run { first: end, place: last.place });
-        let new = [before, Some(Run { first, place }), after].into_iter().flatten();
-        self.runs.splice(from..=to, new);
-        // It may go on from the one before, and the next one from it.
-        self.runs.dedup_by(|next, last| next.place == last.place);
+        // The runs that begin in the range or right behind it give way; a new one begins only where the place changes.
+        let from = self.runs.partition_point(|run| run.first < first);
+        let to = from + self.runs[from..].iter().take_while(|run| run.first <= end).count();
+        let goes_on = self.runs[..from].last().is_some_and(|before| before.place == place);
+        let behind = Run { first: end, ..self.runs[to - 1] };
+        let own = (!goes_on).then_some(Run { first, place });
+        let behind = (end < PAGE_END && behind.place != place).then_some(behind);
+        self.runs.splice(from..to, own.into_iter().chain(behind));
     }
 }
 
