@@ -1,6 +1,6 @@
 //! Sockets and tasks around the core.
 //!
-//! - [`listen`]: unix and TCP listeners with their options;
+//! - [`listen`]: unix and TCP listeners with their options; `moderated`: fewer wake-ups under a deep queue;
 //! - [`mod@serve`]: accepts, bounds the number of connections, ends them in order;
 //! - [`negotiate`]: one connection until it has its export; [`connection`]: from then on;
 //! - [`Guard`]: what a network is let in by;
@@ -11,6 +11,7 @@
 
 pub mod connection;
 pub mod listen;
+mod moderated;
 pub mod negotiate;
 mod seats;
 mod secure;

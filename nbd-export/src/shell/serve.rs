@@ -16,6 +16,7 @@ use tracing::{debug, info, warn};
 
 use super::connection::{Connection, End};
 use super::listen::{Accepted, Listener, Stream};
+use super::moderated::Moderated;
 use super::negotiate::{NegotiateError, Negotiated, negotiate};
 use super::seats::Seats;
 use super::secure::Guard;
@@ -92,7 +93,7 @@ async fn accept<X: Exports, V: Exports>(
         let (door, stopped) = (Arc::clone(&door), stopped.clone());
         connections.spawn(async move {
             match stream {
-                Accepted::Unix(stream) => serve_one(stream, &*door.exports, stopped).await,
+                Accepted::Unix(stream) => serve_one(Moderated::new(stream), &*door.exports, stopped).await,
                 Accepted::Tcp(stream) => door.serve_tcp(stream, stranger, stopped).await,
             }
             drop(slot);
