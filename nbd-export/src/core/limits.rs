@@ -68,6 +68,14 @@ pub const OUTPUT_HIGH_BYTES: usize = 256 << 10;
 /// Largest read that is answered in one piece straight from the buffer, bytes: the largest that Linux's client sends.
 pub const WHOLE_READ_BYTES: usize = 1280 << 10;
 
+/// Reads beyond [`WHOLE_READ_BYTES`] in one piece that nobody is seen to take, bytes a second for all clients together: a few per
+/// cent of one processor.
+pub const UNTAKEN_BYTES_PER_SECOND: u64 = 16 << 20;
+
+/// A client that asks for such reads is closed when it takes no byte of its replies for so long: Linux gives a request up by then.
+/// Others may pause for ever, for they hold buffers only.
+pub const STALL_TIME_MAX: Duration = Duration::from_secs(30);
+
 /// Buffer for replies, bytes.
 pub const OUTPUT_BYTES: usize = 2 << 20;
 

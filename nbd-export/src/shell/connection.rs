@@ -11,6 +11,7 @@
 //! Invariants: a request is handled only when its reply has room in the output and, should it have to wait, in [`Work`];
 //! otherwise nothing more is read from the client. A cookie is answered once.
 
+mod credit;
 mod read;
 mod write;
 
@@ -26,13 +27,15 @@ use tokio::io::ReadBuf;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use self::credit::Credit;
 use self::write::{Parts, Receiving};
 use super::listen::Stream;
 use super::work::{Change, Outcome, Reading, Work, WriteId};
 use crate::core::errno::{Problem, errno};
 use crate::core::form::Tag;
 use crate::core::limits::{
-    DRAIN_TIME_MAX, INPUT_BYTES, OUTPUT_BYTES, OUTPUT_HIGH_BYTES, SHUTDOWN_DRAIN_TIME_MAX, WAITING_PART_BYTES,
+    DRAIN_TIME_MAX, INPUT_BYTES, OUTPUT_BYTES, OUTPUT_HIGH_BYTES, SHUTDOWN_DRAIN_TIME_MAX, STALL_TIME_MAX,
+    WAITING_PART_BYTES,
 };
 use crate::core::reply;
 use crate::core::request::{ChosenStatus, Command, Header, Request, Terms, Verdict, judge};
@@ -57,6 +60,9 @@ pub enum End {
     /// The client broke the protocol.
     #[error("protocol violation: {0}")]
     Violation(&'static str),
+    /// The client asked for large replies and does not take them.
+    #[error("the client took nothing of its large reads for {STALL_TIME_MAX:?}")]
+    Stalled,
     /// A task panicked.
     #[error("a request failed inside: {0}")]
     Inside(#[from] tokio::task::JoinError),
@@ -87,6 +93,7 @@ pub struct Connection<S, E> {
     writes: BTreeMap<WriteId, Parts>,
     next_write: u64,
     work: Work<E>,
+    credit: Credit,
     /// The client may still say something.
     listening: bool,
     /// Nothing that was sent is still in the stream, as it may be with TLS.
@@ -120,6 +127,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             readings: VecDeque::new(),
             writes: BTreeMap::new(),
             next_write: 0,
+            credit: Credit::default(),
             listening: true,
             flushed: true,
         }
@@ -181,8 +189,14 @@ impl<S: Stream, E: Export> Connection<S, E> {
         while !self.output.is_empty() {
             match Pin::new(&mut self.stream).poll_write(cx, self.output.filled()) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(End::Gone(io::ErrorKind::WriteZero.into()))),
-                Poll::Ready(Ok(count)) => self.output.consume(count),
+                Poll::Ready(Ok(count)) => {
+                    self.output.consume(count);
+                    self.credit.on_sent(count);
+                }
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
+                Poll::Pending if self.credit.poll_stalled(cx).is_ready() => {
+                    return Poll::Ready(Err(End::Stalled));
+                }
                 Poll::Pending => break,
             }
             (moved, self.flushed, self.spared) = (true, false, 0);

@@ -1,39 +1,36 @@
-//! Connections of other machines that are through: so many, and half of them at most for one who is known by the same name, so that
-//! no certificate keeps out all others.
+//! Connections by identity: so many, and half of them at most for one certificate or user, who then cannot keep out all others.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use csnap_proto::Caller;
-
 /// See the module.
-pub(super) struct Seats {
+pub(super) struct Seats<Who> {
     most: usize,
-    taken: Mutex<BTreeMap<Caller, usize>>,
+    taken: Mutex<BTreeMap<Who, usize>>,
 }
 
 /// One of them; given back when dropped.
-pub(super) struct Seat {
-    seats: Arc<Seats>,
-    caller: Caller,
+pub(super) struct Seat<Who: Ord + Clone> {
+    seats: Arc<Seats<Who>>,
+    caller: Who,
 }
 
-impl Seats {
+impl<Who: Ord + Clone> Seats<Who> {
     pub(super) fn new(most: usize) -> Self {
         Self { most, taken: Mutex::default() }
     }
 
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<Caller, usize>> {
+    fn taken(&self) -> MutexGuard<'_, BTreeMap<Who, usize>> {
         // What it guards is whole between any two statements.
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes one, or says why there is none.
-    pub(super) fn take(self: &Arc<Self>, caller: &Caller) -> Result<Seat, &'static str> {
+    pub(super) fn take(self: &Arc<Self>, caller: &Who) -> Result<Seat<Who>, &'static str> {
         let mut taken = self.taken();
         let own = taken.get(caller).copied().unwrap_or_default();
         if taken.values().sum::<usize>() >= self.most {
-            return Err("there are too many connections from other machines already");
+            return Err("there are too many connections already");
         }
         if own >= self.most.div_ceil(2) {
             return Err("it has too many connections already");
@@ -43,7 +40,7 @@ impl Seats {
     }
 }
 
-impl Drop for Seat {
+impl<Who: Ord + Clone> Drop for Seat<Who> {
     fn drop(&mut self) {
         let mut taken = self.seats.taken();
         let own = taken.get_mut(&self.caller).expect("it has this one");
@@ -56,7 +53,7 @@ impl Drop for Seat {
 
 #[cfg(test)]
 mod tests {
-    use csnap_proto::Role;
+    use csnap_proto::{Caller, Role};
 
     use super::*;
 
@@ -67,7 +64,7 @@ mod tests {
     #[test]
     fn one_certificate_leaves_seats_to_others_and_gets_its_own_back() {
         let seats = Arc::new(Seats::new(4));
-        let mut greedy: Vec<Seat> = (0..2).map(|_| seats.take(&caller("greedy")).expect("free")).collect();
+        let mut greedy: Vec<_> = (0..2).map(|_| seats.take(&caller("greedy")).expect("free")).collect();
         assert!(seats.take(&caller("greedy")).is_err());
         let others = ["a", "b"].map(|name| seats.take(&caller(name)).expect("free"));
         assert!(seats.take(&caller("c")).is_err(), "all are taken");

@@ -5,14 +5,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use csnap_proto::Descriptors;
+use csnap_proto::{Caller, Descriptors};
 use csnap_transport::Place;
-use rustix::process::{Resource, getrlimit};
-use tokio::net::TcpStream;
+use rustix::process::{Resource, geteuid, getrlimit};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{debug, info, warn};
+use tracing::{Instrument, debug, info, info_span, warn};
 
 use super::connection::{Connection, End};
 use super::listen::{Accepted, Listener, Stream};
@@ -41,7 +41,8 @@ pub async fn serve<X: Exports, V: Exports>(
     // A network that is let in has half of them.
     let seats = if listeners.iter().all(Listener::is_local) { 0 } else { most / 2 };
     let slots = Arc::new(Semaphore::new(most - seats));
-    let door = Arc::new(Door { exports, guard, slots, seats: Arc::new(Seats::new(seats)) });
+    let users = Arc::new(Seats::new(most - seats));
+    let door = Arc::new(Door { exports, guard, slots, users, seats: Arc::new(Seats::new(seats)) });
     let mut loops = JoinSet::new();
     for listener in listeners {
         loops.spawn(accept(listener, Arc::clone(&door), stopped.clone()));
@@ -93,7 +94,7 @@ async fn accept<X: Exports, V: Exports>(
         let (door, stopped) = (Arc::clone(&door), stopped.clone());
         connections.spawn(async move {
             match stream {
-                Accepted::Unix(stream) => serve_one(Moderated::new(stream), &*door.exports, stopped).await,
+                Accepted::Unix(stream) => door.serve_unix(stream, stopped).await,
                 Accepted::Tcp(stream) => door.serve_tcp(stream, stranger, stopped).await,
             }
             drop(slot);
@@ -114,11 +115,26 @@ struct Door<X, V> {
     guard: Option<Guard<V>>,
     /// Of this machine's connections.
     slots: Arc<Semaphore>,
-    /// Of those of others.
-    seats: Arc<Seats>,
+    /// The same by user, of those who do not run the exporter.
+    users: Arc<Seats<u32>>,
+    /// Of other machines' connections.
+    seats: Arc<Seats<Caller>>,
 }
 
 impl<X: Exports, V: Exports> Door<X, V> {
+    /// The socket's mode has let the peer in; its credentials name it in the log, and keep one user from taking every connection.
+    async fn serve_unix(&self, stream: UnixStream, stopped: watch::Receiver<bool>) {
+        let Ok(peer) = stream.peer_cred() else { return };
+        let uid = peer.uid();
+        let is_limited = uid != 0 && uid != geteuid().as_raw();
+        let _seat = match is_limited.then(|| self.users.take(&uid)).transpose() {
+            Ok(seat) => seat,
+            Err(why) => return warn!("user {uid} is refused: {why}"),
+        };
+        let peer = info_span!("peer", uid, pid = peer.pid());
+        serve_one(Moderated::new(stream), &*self.exports, stopped).instrument(peer).await;
+    }
+
     /// Of this machine, or of a stranger.
     async fn serve_tcp(
         &self,
@@ -205,7 +221,7 @@ async fn attend<X: Exports>(
     let end = connection.run(&mut stopped).await;
     exports.release(attached.export).await;
     match end {
-        End::Violation(_) | End::Inside(_) => warn!(export = name, "connection closed: {end}"),
+        End::Violation(_) | End::Stalled | End::Inside(_) => warn!(export = name, "connection closed: {end}"),
         _ => info!(export = name, "connection closed: {end}"),
     }
 }

@@ -125,9 +125,20 @@ impl<E: Export> Work<E> {
 
     /// Reads the first `len` bytes of `reading`.
     pub fn read(&mut self, reading: Reading, len: usize) {
+        self.read_after(async {}, reading, len);
+    }
+
+    /// The same, once it is `admitted`.
+    pub fn read_after(
+        &mut self,
+        admitted: impl Future<Output = ()> + Send + 'static,
+        reading: Reading,
+        len: usize,
+    ) {
         self.held_bytes += len;
         let export = Arc::clone(&self.export);
         self.tasks.spawn(async move {
+            admitted.await;
             (len, Outcome::Read(reading, read_in_parts(&*export, reading.offset, len).await))
         });
     }

@@ -18,7 +18,9 @@ impl<S: Stream, E: Export> Connection<S, E> {
     /// Answers with all data at once.
     pub(super) fn read_whole(&mut self, reading: Reading) {
         let len = left_of(reading);
-        if len > WHOLE_READ_BYTES || !self.try_read(reading, len) {
+        if len > WHOLE_READ_BYTES {
+            self.work.read_after(self.credit.admit(len as u64), reading, len);
+        } else if !self.try_read(reading, len) {
             self.work.read(reading, len);
         }
     }
