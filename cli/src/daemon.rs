@@ -9,6 +9,7 @@ use csnap_agent::shell::Programs;
 use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::ExportConfig;
+use csnap_nbd_export::shell::Stop;
 use csnap_server::shell::ServerConfig;
 use csnap_storage::posix::Backend;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -92,7 +93,8 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
         unique_cache_bytes,
         locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
     };
-    let result = runtime.block_on(async { csnap_nbd_export::run(config, shutdown()?).await });
+    let result = runtime
+        .block_on(async { csnap_nbd_export::run(config, on_signal(Stop::Restart, Stop::Soft)?).await });
     runtime.shutdown_background();
     result
 }
@@ -152,12 +154,17 @@ fn block_on(daemon: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<
 
 /// Done at the first SIGTERM or SIGINT.
 fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
+    on_signal((), ())
+}
+
+/// The same, with what each of them means.
+fn on_signal<T>(terminated: T, interrupted: T) -> anyhow::Result<impl Future<Output = T>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {
         tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+            _ = terminate.recv() => terminated,
+            _ = interrupt.recv() => interrupted,
         }
     })
 }

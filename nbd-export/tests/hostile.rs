@@ -12,6 +12,7 @@ use csnap_nbd_export::core::form::Form;
 use csnap_nbd_export::core::limits::{HANDSHAKE_TIME_MAX, OPTIONS_MAX};
 use csnap_nbd_export::core::request::Header;
 use csnap_nbd_export::core::wire::{self, command as cmd, option_reply};
+use csnap_nbd_export::shell::Stop;
 use csnap_nbd_export::shell::serve::serve_one;
 use support::client::{Client, go_bytes, option_bytes};
 use support::{MemoryExports, Server};
@@ -178,7 +179,7 @@ fn idle_connections_keep_nobody_out() {
 }
 
 /// Runs the server for one connection in virtual time; gives the client's end.
-fn in_virtual_time(exports: Arc<MemoryExports>) -> (tokio::io::DuplexStream, watch::Sender<bool>) {
+fn in_virtual_time(exports: Arc<MemoryExports>) -> (tokio::io::DuplexStream, watch::Sender<Option<Stop>>) {
     with_socket_buffer(exports, 1 << 16)
 }
 
@@ -186,9 +187,9 @@ fn in_virtual_time(exports: Arc<MemoryExports>) -> (tokio::io::DuplexStream, wat
 fn with_socket_buffer(
     exports: Arc<MemoryExports>,
     buffer_bytes: usize,
-) -> (tokio::io::DuplexStream, watch::Sender<bool>) {
+) -> (tokio::io::DuplexStream, watch::Sender<Option<Stop>>) {
     let (client, server) = tokio::io::duplex(buffer_bytes);
-    let (stop, stopped) = watch::channel(false);
+    let (stop, stopped) = watch::channel(None);
     tokio::spawn(async move { serve_one(server, &*exports, stopped).await });
     (client, stop)
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use csnap_nbd_export::core::form::Form;
 use csnap_nbd_export::core::limits::CHANGE_PART_BYTES;
 use csnap_nbd_export::core::wire::{command as cmd, command_flag as flag};
+use csnap_nbd_export::shell::Stop;
 use support::client::Client;
 use support::{MemoryExports, Server, wait_until};
 
@@ -406,13 +407,38 @@ fn a_shutdown_answers_what_was_accepted() {
     memory.held.store(true, SeqCst);
     client.request(cmd::WRITE, 0, 1, 0, 4096, &[5; 4096]);
     wait_until("it has begun", || memory.begun.load(SeqCst) == 1);
-    server.stop();
+    server.stop(Stop::Restart);
     assert!(idle.is_closed() && greeted.is_closed());
     memory.permits.add_permits(1);
     assert_eq!(client.reply().expect("an answer").errno, 0);
     assert!(client.is_closed());
     drop(server);
     exports.wait_released();
+}
+
+#[test]
+fn a_soft_stop_finishes_what_was_accepted_and_answers_the_rest_with_eshutdown() {
+    let (exports, mut server) = start();
+    let memory = &exports.memory;
+    let mut client = Client::attach(&server.socket, "mem", Form::Structured);
+    let mut greeted = Client::connect(&server.socket);
+    memory.slow.store(true, SeqCst);
+    memory.held.store(true, SeqCst);
+    client.request(cmd::WRITE, 0, 1, 0, 4096, &[5; 4096]);
+    wait_until("it has begun", || memory.begun.load(SeqCst) == 1);
+    server.stop(Stop::Soft);
+    assert!(greeted.is_closed());
+    memory.permits.add_permits(1);
+    assert_eq!(client.reply().expect("an answer").errno, 0);
+    wait_until("the connection has heard of it", || {
+        client.request(cmd::READ, 0, 2, 0, 0, b"");
+        client.reply().expect("an answer").errno == 108
+    });
+    client.request(cmd::WRITE, 0, 3, 0, 4096, &[6; 4096]);
+    assert_eq!(client.reply().expect("an answer").errno, 108);
+    client.request(cmd::DISC, 0, 4, 0, 0, b"");
+    assert!(client.is_closed());
+    assert_eq!(memory.content(0, 4096), [5; 4096]);
 }
 
 #[test]

@@ -17,6 +17,8 @@ impl Errno {
     pub const ENOSPC: Self = Self(28);
     /// Not supported.
     pub const ENOTSUP: Self = Self(95);
+    /// The server is shutting down.
+    pub const ESHUTDOWN: Self = Self(108);
 }
 
 /// Why a request is not carried out, or was not.
@@ -42,6 +44,8 @@ pub enum Problem {
     Contexts,
     /// FLUSH with a range.
     FlushRange,
+    /// It came during a soft stop.
+    ShuttingDown,
     /// The export failed.
     Export(ErrorKind),
 }
@@ -63,6 +67,7 @@ pub fn errno(problem: Problem) -> Errno {
         | Problem::Export(ErrorKind::Invalid) => Errno::EINVAL,
         Problem::Export(ErrorKind::Io) => Errno::EIO,
         Problem::Export(ErrorKind::NotSupported) => Errno::ENOTSUP,
+        Problem::ShuttingDown => Errno::ESHUTDOWN,
     }
 }
 
@@ -81,6 +86,7 @@ impl Problem {
             Self::NoContext => "no metadata context was negotiated",
             Self::Contexts => "a payload that names no negotiated contexts, or one of them twice",
             Self::FlushRange => "a flush has no range",
+            Self::ShuttingDown => "the exporter is shutting down; disconnect",
             Self::Export(_) => "the export failed",
         }
     }

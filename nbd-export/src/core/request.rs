@@ -182,14 +182,24 @@ pub enum Verdict {
 /// Judges a header under the negotiated terms.
 #[must_use]
 pub fn judge(header: &Header, terms: &Terms) -> Verdict {
+    verdict(header, terms.form, check(header, terms))
+}
+
+/// Judges a header during a soft stop: nothing but DISC is taken.
+#[must_use]
+pub fn turn_away(header: &Header, form: Form) -> Verdict {
+    verdict(header, form, Err(Problem::ShuttingDown))
+}
+
+fn verdict(header: &Header, form: Form, checked: Result<Command, Problem>) -> Verdict {
     if header.command == command::DISC {
         return Verdict::Disconnect;
     }
     let tag = Tag { cookie: header.cookie, offset: header.offset };
     // Clients that do not say so with every WRITE are understood.
     let is_payload = header.command == command::WRITE
-        || terms.form == Form::Extended && header.flags & command_flag::PAYLOAD_LEN != 0;
-    match check(header, terms) {
+        || form == Form::Extended && header.flags & command_flag::PAYLOAD_LEN != 0;
+    match checked {
         Ok(command) => Verdict::Accept(Request {
             tag,
             command,

@@ -35,7 +35,7 @@ use tracing::info;
 
 use self::visitor::Visitor;
 use self::volumes::Volumes;
-use crate::shell::{Guard, Listener, serve};
+use crate::shell::{Guard, Listener, Stop, serve};
 
 /// Threads that serve connections: copying is what they do, and a client takes a core itself. One more than may be held up by disks
 /// that hang.
@@ -87,7 +87,7 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 ///
 /// # Errors
 /// When a socket cannot be had: another exporter runs, or the path or address is taken.
-pub async fn run(config: ExportConfig, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> anyhow::Result<()> {
     let lent = Listener::inherited().context("what LISTEN_FDS speaks of cannot be used")?;
     let (tls, has_tcp) = match config.nbd_tls.as_ref().map(Tls::load).transpose() {
         Ok(tls) => (tls, true),

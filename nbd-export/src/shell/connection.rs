@@ -24,13 +24,13 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use tokio::io::ReadBuf;
-use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::credit::Credit;
 use self::write::{Parts, Receiving};
 use super::listen::Stream;
 use super::work::{Change, Outcome, Reading, Work, WriteId};
+use super::{Stop, Stopped};
 use crate::core::errno::{Problem, errno};
 use crate::core::form::Tag;
 use crate::core::limits::{
@@ -38,7 +38,7 @@ use crate::core::limits::{
     WAITING_PART_BYTES,
 };
 use crate::core::reply;
-use crate::core::request::{ChosenStatus, Command, Header, Request, Terms, Verdict, judge};
+use crate::core::request::{ChosenStatus, Command, Header, Request, Terms, Verdict, judge, turn_away};
 use crate::core::window::Window;
 use crate::export::{Export, ExportError, Zeroing};
 
@@ -96,6 +96,8 @@ pub struct Connection<S, E> {
     credit: Credit,
     /// The client may still say something.
     listening: bool,
+    /// New requests get ESHUTDOWN.
+    refusing: bool,
     /// Nothing that was sent is still in the stream, as it may be with TLS.
     flushed: bool,
 }
@@ -129,17 +131,18 @@ impl<S: Stream, E: Export> Connection<S, E> {
             next_write: 0,
             credit: Credit::default(),
             listening: true,
+            refusing: false,
             flushed: true,
         }
     }
 
-    /// Serves until the client leaves or `shutdown` turns true. What was accepted by then is finished, except for a client
+    /// Serves until the client leaves or `shutdown` says so. What was accepted by then is finished, except for a client
     /// that is not there any more.
-    pub async fn run(mut self, shutdown: &mut watch::Receiver<bool>) -> End {
+    pub async fn run(mut self, shutdown: &mut Stopped) -> End {
         let end = tokio::select! {
             biased;
+            _ = shutdown.wait_for(Option::is_some) => End::ShutDown,
             end = self.serve() => end,
-            _ = shutdown.wait_for(|&down| down) => End::ShutDown,
         };
         let patience = match &end {
             End::Disconnected => Some(DRAIN_TIME_MAX),
@@ -147,7 +150,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             _ => None,
         };
         if let Some(patience) = patience {
-            self.listening = false;
+            self.refusing = matches!(end, End::ShutDown) && *shutdown.borrow() == Some(Stop::Soft);
             // A client that does not read its last replies, or a request that cannot end, is left behind.
             let _ = timeout(patience, self.drain()).await;
         }
@@ -166,8 +169,15 @@ impl<S: Stream, E: Export> Connection<S, E> {
         }
     }
 
-    /// Finishes what was accepted.
+    /// Finishes what was accepted; in a soft stop, once the client has said DISC.
     async fn drain(&mut self) -> Result<(), End> {
+        if self.refusing {
+            match self.serve().await {
+                End::Disconnected => {}
+                end => return Err(end),
+            }
+        }
+        self.listening = false;
         loop {
             self.handle()?;
             if self.work.is_idle()
@@ -276,7 +286,8 @@ impl<S: Stream, E: Export> Connection<S, E> {
         let Some(header) = Header::decode(form, bytes) else {
             return Err(End::Violation("a request without its magic"));
         };
-        match judge(&header, &self.terms) {
+        let verdict = if self.refusing { turn_away(&header, form) } else { judge(&header, &self.terms) };
+        match verdict {
             Verdict::Disconnect if self.listening => return Err(End::Disconnected),
             Verdict::Disconnect => return Ok(false),
             Verdict::Refuse { tag, problem, payload_bytes } => {

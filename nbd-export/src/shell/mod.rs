@@ -21,3 +21,15 @@ pub mod work;
 pub use listen::Listener;
 pub use secure::Guard;
 pub use serve::serve;
+
+/// How an exporter ends. Either way it finishes what it has accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// Connections are closed without an error, so that clients send the rest to the next exporter.
+    Restart,
+    /// The protocol's soft disconnect: new requests get ESHUTDOWN until the client says DISC. Guests see I/O errors.
+    Soft,
+}
+
+/// Tells a connection that the exporter ends.
+pub type Stopped = tokio::sync::watch::Receiver<Option<Stop>>;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use super::Stopped;
 use super::listen::Stream;
 use crate::core::context::Context;
 use crate::core::handshake::{Answer, Ask, Close, Handshake, Progress};
@@ -54,19 +54,19 @@ pub struct Attached<E> {
     pub export: Arc<E>,
 }
 
-/// Negotiates on `stream`, until `shutdown` turns true. `greeting` is sent first. What arrives beyond the negotiation stays in
+/// Negotiates on `stream`, until `shutdown` says so. `greeting` is sent first. What arrives beyond the negotiation stays in
 /// `input`.
 pub async fn negotiate<X: Exports>(
     stream: &mut impl Stream,
     input: &mut Window,
     (machine, greeting): (Handshake, Vec<u8>),
     exports: &X,
-    shutdown: &mut watch::Receiver<bool>,
+    shutdown: &mut Stopped,
 ) -> Result<Negotiated<X::Export>, NegotiateError> {
     let mut opened = None;
     let result = tokio::select! {
         result = converse(stream, input, (machine, greeting), exports, &mut opened) => result,
-        _ = shutdown.wait_for(|&down| down) => Err(NegotiateError::ShutDown),
+        _ = shutdown.wait_for(Option::is_some) => Err(NegotiateError::ShutDown),
     };
     match (result, opened) {
         (Ok(Over::Attached(terms, contexts)), Some((info, export))) => {

@@ -20,6 +20,7 @@ use super::moderated::Moderated;
 use super::negotiate::{NegotiateError, Negotiated, negotiate};
 use super::seats::Seats;
 use super::secure::Guard;
+use super::{Stop, Stopped};
 use crate::core::handshake::{Close, Handshake, Security};
 use crate::core::limits::{CONNECTIONS_MAX, HANDSHAKE_INPUT_BYTES, SHUTDOWN_TIME_MAX};
 use crate::core::window::Window;
@@ -34,9 +35,9 @@ pub async fn serve<X: Exports, V: Exports>(
     listeners: Vec<Listener>,
     exports: Arc<X>,
     guard: Option<Guard<V>>,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = Stop>,
 ) {
-    let (stop, stopped) = watch::channel(false);
+    let (stop, stopped) = watch::channel(None);
     let most = Descriptors::new(getrlimit(Resource::Nofile).current).connections(CONNECTIONS_MAX);
     // A network that is let in has half of them.
     let seats = if listeners.iter().all(Listener::is_local) { 0 } else { most / 2 };
@@ -47,26 +48,22 @@ pub async fn serve<X: Exports, V: Exports>(
     for listener in listeners {
         loops.spawn(accept(listener, Arc::clone(&door), stopped.clone()));
     }
-    shutdown.await;
+    let how = shutdown.await;
     // Every loop holds a receiver until it has ended.
-    let _ = stop.send(true);
+    let _ = stop.send(Some(how));
     // What cannot be finished (nobody serves, say) is left behind; it was never promised.
     let _ = timeout(SHUTDOWN_TIME_MAX, async { while loops.join_next().await.is_some() {} }).await;
 }
 
 /// Accepts at one listener until told to stop, then waits for its connections.
-async fn accept<X: Exports, V: Exports>(
-    listener: Listener,
-    door: Arc<Door<X, V>>,
-    mut stopped: watch::Receiver<bool>,
-) {
+async fn accept<X: Exports, V: Exports>(listener: Listener, door: Arc<Door<X, V>>, mut stopped: Stopped) {
     let mut connections = JoinSet::new();
     let is_local = listener.is_local();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
-            _ = stopped.wait_for(|&stop| stop) => break,
+            _ = stopped.wait_for(Option::is_some) => break,
         };
         let stream = match accepted {
             Ok(stream) => stream,
@@ -123,7 +120,7 @@ struct Door<X, V> {
 
 impl<X: Exports, V: Exports> Door<X, V> {
     /// The socket's mode has let the peer in; its credentials name it in the log, and keep one user from taking every connection.
-    async fn serve_unix(&self, stream: UnixStream, stopped: watch::Receiver<bool>) {
+    async fn serve_unix(&self, stream: UnixStream, stopped: Stopped) {
         let Ok(peer) = stream.peer_cred() else { return };
         let uid = peer.uid();
         let is_limited = uid != 0 && uid != geteuid().as_raw();
@@ -136,12 +133,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
     }
 
     /// Of this machine, or of a stranger.
-    async fn serve_tcp(
-        &self,
-        mut stream: TcpStream,
-        mut stranger: Option<Place>,
-        mut stopped: watch::Receiver<bool>,
-    ) {
+    async fn serve_tcp(&self, mut stream: TcpStream, mut stranger: Option<Place>, mut stopped: Stopped) {
         let is_local = stranger.is_none();
         let Some(guard) = &self.guard else { return serve_one(stream, &*self.exports, stopped).await };
         let Ok(from) = stream.peer_addr() else { return };
@@ -159,7 +151,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
         let admitted = tokio::select! {
             admitted = guard.admit(stream) => admitted,
             () = pushed_out(&mut stranger) => return,
-            _ = stopped.wait_for(|&stop| stop) => return,
+            _ = stopped.wait_for(Option::is_some) => return,
         };
         let (mut stream, caller, exports) = match admitted {
             Ok(admitted) => admitted,
@@ -191,7 +183,7 @@ fn begin(security: Security) -> (Handshake, Vec<u8>) {
 }
 
 /// One connection from greeting to end, without TLS.
-pub async fn serve_one<X: Exports>(mut stream: impl Stream, exports: &X, mut stopped: watch::Receiver<bool>) {
+pub async fn serve_one<X: Exports>(mut stream: impl Stream, exports: &X, mut stopped: Stopped) {
     let mut input = Window::new(HANDSHAKE_INPUT_BYTES);
     let negotiated = negotiate(&mut stream, &mut input, begin(Security::None), exports, &mut stopped).await;
     attend(stream, negotiated, input, exports, stopped).await;
@@ -203,7 +195,7 @@ async fn attend<X: Exports>(
     negotiated: Result<Negotiated<X::Export>, NegotiateError>,
     input: Window,
     exports: &X,
-    mut stopped: watch::Receiver<bool>,
+    mut stopped: Stopped,
 ) {
     let attached = match negotiated {
         Ok(Negotiated::Attached(attached)) => attached,

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use csnap_client::{Operator, ServerSource};
+use csnap_nbd_export::shell::Stop;
 use csnap_nbd_export::{ExportConfig, run};
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::message::local::{ClientReport, FromAgent, ToAgent};
@@ -231,7 +232,11 @@ impl Cluster {
         };
         let daemon = Daemon::start(move |stopped| {
             let runtime = csnap_nbd_export::runtime().expect("a runtime");
-            runtime.block_on(run(config, async { drop(stopped.await) })).expect("the exporter ends well");
+            let stop = async {
+                drop(stopped.await);
+                Stop::Restart
+            };
+            runtime.block_on(run(config, stop)).expect("the exporter ends well");
         });
         crate::support::wait_until("it listens", || UnixStream::connect(&socket).is_ok());
         (daemon, socket)

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use csnap_nbd_export::shell::{Guard, Listener, serve};
+use csnap_nbd_export::shell::{Guard, Listener, Stop, serve};
 use csnap_nbd_export::{
     Attempt, Bitmap, Bitmaps, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, ExportInfo,
     Exports, Listed, OpenError, Zeroing,
@@ -274,7 +274,7 @@ pub struct Server {
     pub socket: PathBuf,
     pub uri: String,
     pub tcp: std::net::SocketAddr,
-    stop: Option<oneshot::Sender<()>>,
+    stop: Option<oneshot::Sender<Stop>>,
     thread: Option<std::thread::JoinHandle<()>>,
     _dir: tempfile::TempDir,
 }
@@ -306,10 +306,8 @@ impl Server {
                     Listener::Unix(..) | Listener::Lent(..) => unreachable!("it is TCP"),
                 };
                 ready.send((unix.uri().expect("has one"), address)).expect("the test waits");
-                serve(vec![unix, tcp], exports, guard, async {
-                    let _ = stopped.await;
-                })
-                .await;
+                serve(vec![unix, tcp], exports, guard, async { stopped.await.unwrap_or(Stop::Restart) })
+                    .await;
             });
         });
         let (uri, tcp) = started.recv().expect("the server starts");
@@ -317,23 +315,23 @@ impl Server {
     }
 
     /// Tells it to end, without waiting.
-    pub fn stop(&mut self) {
+    pub fn stop(&mut self, how: Stop) {
         if let Some(stop) = self.stop.take() {
-            let _ = stop.send(());
+            let _ = stop.send(how);
         }
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.stop();
+        self.stop(Stop::Restart);
         let ended = self.thread.take().expect("joined once").join();
         assert!(ended.is_ok() || std::thread::panicking(), "the server panicked");
     }
 }
 
 /// Polls a condition that another thread makes true; fails after ten seconds.
-pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..10_000 {
         if condition() {
             return;
