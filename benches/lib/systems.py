@@ -155,6 +155,11 @@ class QemuNbd(System):
     def drop_snapshot(self, name):
         self.edit("-d", name)
 
+    def revert(self, name):
+        """Back to before the snapshot was made."""
+        self.edit("-a", name)
+        self.drop_snapshot(name)
+
 
 def write_level(disk, form, level, levels, size_mib):
     """Writes one MiB of every so many: what a level of a chain of clones holds of its disk."""
@@ -190,7 +195,7 @@ class Qcow2Chain(QemuNbd):
         self.add(self.work / name)
         self.serve()
 
-    def drop_snapshot(self, name):
+    def revert(self, name):
         self.stop()
         (self.work / name).unlink()
         self.disk = self.below
@@ -265,6 +270,13 @@ class Csnap(System):
 
     def drop_snapshot(self, *names, volume=None):
         self.csnap("snapshot", "delete", *(f"{volume or self.top}@{name}" for name in names))
+
+    def revert(self, name):
+        """Back to before the volume's only snapshot was made."""
+        self.settle()
+        self.csnap("snapshot", "rollback", f"{self.top}@{name}")
+        rows = json.loads(self.csnap("--json", "snapshot", "list", self.top))
+        self.drop_snapshot(*(row["snapshot"] for row in reversed(rows)))
 
     def store_mib(self):
         """What the store of snapshots takes on disk."""

@@ -29,7 +29,7 @@ const BATCH_BYTES: usize = 1024;
 
 /// See the module. For one task, which polls both directions again whenever one of them was ready.
 #[derive(Debug)]
-pub struct Moderated {
+pub(super) struct Moderated {
     /// None after a change of mode failed: the socket is closed then.
     mode: Option<Mode>,
     /// No more than this is unread, bytes; the kernel is asked only when it may be a backlog.
@@ -46,8 +46,7 @@ enum Mode {
 
 impl Moderated {
     /// Around a connected socket.
-    #[must_use]
-    pub fn new(stream: UnixStream) -> Self {
+    pub(super) fn new(stream: UnixStream) -> Self {
         Self { mode: Some(Mode::Watched(stream)), unread_max: 0 }
     }
 
@@ -140,6 +139,7 @@ impl AsyncWrite for Moderated {
     }
 }
 
+#[expect(deprecated, reason = "unsound for what lies about its descriptor; an OwnedFd cannot")]
 fn new_timer() -> io::Result<AsyncFd<OwnedFd>> {
     let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
     AsyncFd::with_interest(timer, Interest::READABLE)
