@@ -224,7 +224,12 @@ impl HeadFile {
 
     /// Writes into the page cache are likely to return at once.
     pub(crate) fn is_quick(&self) -> bool {
-        self.direct.is_none() && self.pace.is_quick()
+        self.is_buffered() && self.pace.is_quick()
+    }
+
+    /// I/O goes through the page cache.
+    pub(crate) fn is_buffered(&self) -> bool {
+        self.direct.is_none()
     }
 
     /// A partial page has to be read before it can be written: only if that does not wait.

@@ -1,7 +1,6 @@
 //! Whether a write into the page cache is likely to return at once. The kernel does not say beforehand; it makes writers
-//! wait when too much is dirty. So the last inline writes decide: when one stalled, or two close together were slow, writes go to
-//! threads that may block for a while.
-//! The while grows with the wait, so that a disk that stays slow holds up a connection for a small part of the
+//! wait when too much is dirty. So the last inline writes decide: when they stalled, writes go to a thread that may block for
+//! a while. The while grows with the wait, so that a disk that stays slow holds up a connection for a small part of the
 //! time, however slow it is.
 //!
 //! A disk that hangs would hold up for ever whoever tries it next, and with it a thread that serves other volumes too. So the
@@ -33,10 +32,10 @@ const COPY_NS_PER_BYTE: u64 = 2;
 /// is held up is at most one in so many.
 const HAND_OVER_TIMES: u32 = 16;
 
-/// Writes are handed over for at least this long.
-const HAND_OVER_MIN: Duration = Duration::from_millis(50);
+/// So much of that while is let off, unless it was lately: stalls of 50 ms in all, as a quick disk has them when writeback begins.
+const GRACE: Duration = Duration::from_millis(800);
 
-/// And for at most this long: whatever it was may have passed.
+/// Writes are handed over for at most this long: whatever it was may have passed.
 const HAND_OVER_MAX: Duration = Duration::from_secs(30);
 
 /// Inline writes at once in a process.
@@ -69,6 +68,8 @@ impl Drop for Inline<'_> {
 pub(super) struct Pace {
     /// Inline writes pause until a write that began later was quick, microseconds of the clock; 0 if they do not.
     slow_until: AtomicU64,
+    /// When the stalls so far are made up for, without [`GRACE`]; by the same clock.
+    owed_until: AtomicU64,
     /// Quick writes that must follow the last slow one before it is put down to the scheduler.
     quick_owed: AtomicUsize,
     /// When each write began that is under way on a thread.
@@ -113,16 +114,25 @@ impl Pace {
         self.judge(now, now.since(began), bytes);
     }
 
+    /// For how long writes are handed over after a stall.
+    fn pause_after(&self, now: Time, took: Duration) -> Duration {
+        let before = Time(self.owed_until.load(Ordering::Relaxed)).max(now).since(now);
+        let owed = (before + took.saturating_mul(HAND_OVER_TIMES)).min(HAND_OVER_MAX);
+        self.owed_until.store(now.after(owed).0, Ordering::Relaxed);
+        owed.saturating_sub(GRACE)
+    }
+
     fn judge(&self, now: Time, took: Duration, bytes: usize) {
         let copying = Duration::from_nanos(COPY_NS_PER_BYTE.saturating_mul(bytes as u64));
-        let pause = took.saturating_mul(HAND_OVER_TIMES).clamp(HAND_OVER_MIN, HAND_OVER_MAX);
+
         let owed = self.quick_owed.load(Ordering::Relaxed);
         let is_slow = took > SLOW + copying;
         if is_slow || owed > 0 {
             self.quick_owed.store(if is_slow { QUICK_BETWEEN_MIN } else { owed - 1 }, Ordering::Relaxed);
         }
-        let hands_over = took > STALL + copying || (is_slow && owed > 0);
-        let until = if hands_over { now.after(pause).0 } else { 0 };
+        let is_stall = took > STALL + copying || (is_slow && owed > 0);
+        let pause = if is_stall { self.pause_after(now, took) } else { Duration::ZERO };
+        let until = if pause.is_zero() { 0 } else { now.after(pause).0 };
         if self.slow_until.load(Ordering::Relaxed) != until {
             self.slow_until.store(until, Ordering::Relaxed);
         }
@@ -145,14 +155,17 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_time_slice_is_not_blamed_on_the_disk_but_two_in_a_row_are() {
+    fn a_lost_time_slice_is_not_blamed_on_the_disk_nor_is_one_short_stall() {
         let pace = Pace::default();
         let write = |took_ms| pace.judge(Time(1), Duration::from_millis(took_ms), 4096);
-        write(4);
-        (0..QUICK_BETWEEN_MIN).for_each(|_| write(0));
-        write(4);
+        for _ in 0..100 {
+            write(4);
+            assert!(pace.is_quick());
+            (0..QUICK_BETWEEN_MIN).for_each(|_| write(0));
+        }
+        write(40);
         assert!(pace.is_quick());
-        write(4);
+        (0..3).for_each(|_| write(4));
         assert!(!pace.is_quick());
     }
 
@@ -183,7 +196,7 @@ mod tests {
             pace.end(Time(now.0 - took_us), 4096);
             Duration::from_micros(pace.slow_until.load(Ordering::Relaxed) - now.0)
         };
-        assert!(paused(10_100) >= HAND_OVER_MIN);
+        assert!(paused(100_000) >= GRACE);
         assert!(paused(300_000) >= Duration::from_millis(4800));
         assert!(paused(60_000_000) < HAND_OVER_MAX * 2, "and not for ever");
     }

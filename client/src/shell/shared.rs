@@ -18,7 +18,7 @@ use super::heads::Heads;
 use super::io::{Brought, as_len, perform, raise_at_once, read_at_once};
 use super::redo::Redo;
 use super::room::{self, Room};
-use super::threads::Threads;
+use super::threads::{DISK_THREADS_MAX, Threads};
 use crate::core::{
     ClientCore, ConnId, Content, Input, IoFailure, IoId, IoOp, Op, Output, Request, RequestError, RequestKey,
 };
@@ -31,6 +31,9 @@ pub(super) struct Shared {
     pub(super) runtime: Handle,
     /// For whatever may wait for the disk.
     pub(super) threads: Arc<Threads>,
+    /// But for writes into the page cache, which have one: file systems take them one at a time, each in less than it takes to wake
+    /// a thread.
+    writer: Arc<Threads>,
     pub(super) room: Room,
     pub(super) gate: Gate,
     pub(super) written_bytes: AtomicU64,
@@ -55,8 +58,6 @@ pub(super) struct State {
     begins: Option<RequestKey>,
     /// That, if there is any.
     at_once: Option<(Arc<HeadFile>, Started)>,
-    /// Writes of this step that one thread does one after the other.
-    quick_writes: Vec<Started>,
     /// I/O that waits for the head to be opened and locked. So does the sync of a drain, though nothing was written yet: who
     /// has the lock may still write, and who had it and died has left data that no snapshot may rely on before it is synced.
     held: Vec<(IoId, IoOp)>,
@@ -141,7 +142,6 @@ impl Shared {
             last_key: RequestKey(0),
             begins: None,
             at_once: None,
-            quick_writes: Vec::new(),
             held: Vec::new(),
             no_head: None,
             layer: None,
@@ -160,7 +160,8 @@ impl Shared {
         let runtime = Handle::current();
         Self {
             target,
-            threads: Arc::new(Threads::new(runtime.clone())),
+            threads: Arc::new(Threads::new(runtime.clone(), DISK_THREADS_MAX - 1)),
+            writer: Arc::new(Threads::new(runtime.clone(), 1)),
             runtime,
             room: Room::new(),
             gate: Gate::default(),
@@ -196,7 +197,6 @@ impl Shared {
                 self.carry_out(state, output);
             }
         }
-        self.start_quick_writes(state);
         let next = state.core.next_deadline();
         if next.is_some_and(|next| state.deadline.is_none_or(|known| next < known)) {
             self.wake.notify_one();
@@ -323,20 +323,12 @@ impl Shared {
             }
             _ => Bytes::new(),
         };
-        let is_plain = match op {
-            IoOp::HeadWrite { .. } => true,
-            // What is copied along may have to be read from the disk.
-            IoOp::Raise { before, after, content: Content::Data, .. } => before.len + after.len == 0,
-            _ => false,
-        };
         let started = Started { io, op, data };
         let may_be_here = matches!(op, IoOp::Raise { .. }) && head.is_quick();
         if may_be_here && state.begins.take_if(|begins| op.request() == Some(*begins)).is_some() {
             state.at_once = Some((head, started));
-        } else if is_plain && head.is_quick() {
-            state.quick_writes.push(started);
         } else {
-            self.hand_over(head, vec![started]);
+            self.hand_over(head, started);
         }
     }
 
@@ -364,30 +356,26 @@ impl Shared {
         });
     }
 
-    /// A grant often lets many small writes go at once. Into the page cache of a quick disk they take microseconds each, less
-    /// than waking a thread for each would.
-    fn start_quick_writes(self: &Arc<Self>, state: &mut State) {
-        if !state.quick_writes.is_empty()
-            && let Some(head) = self.heads.written()
-        {
-            self.hand_over(head, std::mem::take(&mut state.quick_writes));
-        }
-    }
-
     /// Has the I/O done on a thread that may block.
-    fn hand_over(self: &Arc<Self>, head: Arc<HeadFile>, all: Vec<Started>) {
+    fn hand_over(self: &Arc<Self>, head: Arc<HeadFile>, started: Started) {
+        let Started { io, op, data } = started;
+        let is_plain = match op {
+            IoOp::HeadWrite { .. } => true,
+            // What is copied along may have to be read from the disk.
+            IoOp::Raise { before, after, content: Content::Data, .. } => before.len + after.len == 0,
+            _ => false,
+        };
+        let threads = if is_plain && head.is_buffered() { &self.writer } else { &self.threads };
         let shared = self.clone();
-        self.threads.run(move || {
-            for Started { io, op, data } in all {
-                let wanted = op.request().is_none_or(|request| shared.is_awaited(request));
-                let result = match op {
-                    _ if wanted => perform(&head, &shared.heads, op, &data),
-                    // Its chunks are not there.
-                    IoOp::Raise { .. } => Err(IoFailure::Media("the caller gave up".to_owned())),
-                    _ => Ok(Brought::Nothing),
-                };
-                shared.io_done(io, op, shared.noted(&head, op, result));
-            }
+        threads.run(move || {
+            let wanted = op.request().is_none_or(|request| shared.is_awaited(request));
+            let result = match op {
+                _ if wanted => perform(&head, &shared.heads, op, &data),
+                // Its chunks are not there.
+                IoOp::Raise { .. } => Err(IoFailure::Media("the caller gave up".to_owned())),
+                _ => Ok(Brought::Nothing),
+            };
+            shared.io_done(io, op, shared.noted(&head, op, result));
         });
     }
 
@@ -531,7 +519,7 @@ impl Shared {
         let Started { io, op, ref data } = started;
         let note = || self.noted(&head, op, Ok(Brought::Nothing)).map(drop);
         match raise_at_once(&head, &self.heads, op, data, note) {
-            Ok(false) => self.hand_over(head, vec![started]),
+            Ok(false) => self.hand_over(head, started),
             done => self.io_done(io, op, done.map(|_| Brought::Nothing)),
         }
     }

@@ -23,6 +23,7 @@ struct Jobs {
 /// See the module.
 pub(super) struct Threads {
     runtime: Handle,
+    most: usize,
     jobs: Mutex<Jobs>,
 }
 
@@ -33,8 +34,8 @@ impl fmt::Debug for Threads {
 }
 
 impl Threads {
-    pub(super) fn new(runtime: Handle) -> Self {
-        Self { runtime, jobs: Mutex::default() }
+    pub(super) fn new(runtime: Handle, most: usize) -> Self {
+        Self { runtime, most, jobs: Mutex::default() }
     }
 
     fn jobs(&self) -> MutexGuard<'_, Jobs> {
@@ -44,7 +45,7 @@ impl Threads {
     /// Has `job` done as soon as a thread is free, in the order of calls.
     pub(super) fn run(self: &Arc<Self>, job: impl FnOnce() + Send + 'static) {
         let mut jobs = self.jobs();
-        if jobs.threads == DISK_THREADS_MAX {
+        if jobs.threads == self.most {
             return jobs.waiting.push_back(Box::new(job));
         }
         jobs.threads += 1;
@@ -82,7 +83,8 @@ mod tests {
             .max_blocking_threads(DISK_THREADS_MAX + 1)
             .build()
             .expect("a runtime");
-        let [hung, well] = [(); 2].map(|()| Arc::new(Threads::new(runtime.handle().clone())));
+        let [hung, well] =
+            [(); 2].map(|()| Arc::new(Threads::new(runtime.handle().clone(), DISK_THREADS_MAX)));
         let (returns, wait) = mpsc::channel::<()>();
         let (wait, (done, finished)) = (Arc::new(Mutex::new(wait)), mpsc::channel());
         let jobs = 3 * DISK_THREADS_MAX;
