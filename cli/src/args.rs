@@ -14,7 +14,7 @@ use clap::error::ErrorKind;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use csnap_proto::{ChunkSize, Name, Target};
 
-pub(crate) use self::attach::{Attach, AttachUse};
+pub(crate) use self::attach::{Attach, AttachUse, DeviceShape};
 pub(crate) use self::lockd::{Lockd, LockdAction, LockdUse, Whom};
 
 /// Most nodes that `csnap up` runs on one machine.
@@ -100,7 +100,7 @@ pub(crate) enum Command {
         device: PathBuf,
     },
     /// Print the options with which QEMU has a volume or snapshot as a disk.
-    Qemu(crate::commands::guest::GuestDisk),
+    Qemu(crate::commands::guest::QemuDisk),
     /// Print the element with which a domain of libvirt has a volume or snapshot as a disk.
     Libvirt(crate::commands::guest::GuestDisk),
     /// Nodes.
@@ -166,7 +166,7 @@ pub(crate) enum Volume {
     List,
     /// Show one volume.
     Show { name: Name },
-    /// Change the size of a volume that is not attached.
+    /// Change the size of a volume. It may grow while it is attached.
     Resize {
         name: Name,
         #[arg(long, value_parser = parse_size)]
@@ -179,7 +179,7 @@ pub(crate) enum Volume {
     Rename { from: Name, to: Name },
     /// Delete a volume that has no snapshots and is not attached.
     Delete { name: Name },
-    /// Make a clone independent of its parent.
+    /// Make a clone independent of its parent, also while it is attached.
     Flatten { name: Name },
 }
 

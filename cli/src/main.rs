@@ -39,7 +39,7 @@ fn main() -> ExitCode {
             Ok(ServerUse::Action(_)) | Err(_) => commands::run(&cli.dir, cli.json, Command::Server(server)),
         },
         Command::Attach(attach) => match attach.usage() {
-            Ok(AttachUse::Keep(remote, device)) => device::keep(remote, device, attach.block_size),
+            Ok(AttachUse::Keep(remote, device)) => device::keep(remote, device, attach.shape),
             _ => commands::run(&cli.dir, cli.json, Command::Attach(attach)),
         },
         Command::Lock(lock) => return lock::run(&cli.dir, cli.json, lock),

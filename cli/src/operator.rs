@@ -102,6 +102,14 @@ impl Session {
         }
     }
 
+    /// One volume.
+    pub(crate) async fn volume(&mut self, name: &Name) -> anyhow::Result<VolumeInfo> {
+        match self.request(OperatorRequest::VolumeShow { name: name.clone() }).await? {
+            OperatorReply::Volume(volume) => Ok(volume),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// Every volume, by name.
     pub(crate) async fn volumes(&mut self) -> anyhow::Result<Vec<VolumeInfo>> {
         let mut all: Vec<VolumeInfo> = Vec::new();

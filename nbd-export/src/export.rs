@@ -4,7 +4,7 @@
 //! they never wait for a disk, a lock that is held over I/O, or a message; what cannot be done at once answers
 //! [`Attempt::WouldBlock`] and is asked again through the asynchronous operations, each on its own task.
 //!
-//! Callers guarantee: every range lies within the size that [`ExportInfo`] gave; nothing is written to a read-only
+//! Callers guarantee: every range lies within the size that [`ExportInfo`] or [`Export::size_bytes`] gave; nothing is written to a read-only
 //! export. Any operation's future may be dropped before it is done, when the client is gone: what it did so far stays. What
 //! goes on after that, nobody counts any more: an export bounds it.
 
@@ -20,7 +20,7 @@ pub struct ExportInfo {
     pub name: String,
     /// One line for people; may be empty.
     pub description: String,
-    /// Size, bytes. Fixed for as long as a connection lasts.
+    /// Size, bytes. It may grow while a connection lasts: see [`Export::size_bytes`].
     pub size_bytes: u64,
     /// Writes are refused.
     pub read_only: bool,
@@ -149,6 +149,9 @@ pub struct ChangedExtent {
 
 /// An attached export. Shared by all connections of it that [`Exports::open`] gave the same one to.
 pub trait Export: Send + Sync + 'static {
+    /// Size by now, bytes. NBD cannot tell a connection of growth; a client that learnt of it on another one may use the space on all.
+    fn size_bytes(&self) -> u64;
+
     /// Fills `out` from `offset` if that needs no waiting. After anything but `Done` the content of `out` is void.
     fn try_read(&self, offset: u64, out: &mut [u8]) -> Attempt;
 

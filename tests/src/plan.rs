@@ -27,6 +27,8 @@ pub struct Canaries {
     pub careless_register: bool,
     /// Whoever makes a clone flat does not sync what it puts on its head.
     pub flat_without_sync: bool,
+    /// Whoever sends what changed leaves the last range out.
+    pub send_too_little: bool,
 }
 
 /// Kinds of faults.
@@ -194,6 +196,10 @@ pub struct Work {
     pub thin: Vec<usize>,
     /// Clones of their snapshots that are made, at most.
     pub clones: usize,
+    /// Snapshots of in-place volumes have clones, too.
+    pub bases: bool,
+    /// Snapshots are sent and received.
+    pub sends: bool,
     /// Between one time that a thin volume is rolled back to a snapshot and the next, microseconds, about; 0 for never.
     pub rollback_every: u64,
     /// Probability that a writer gives its volume another size after a request.
@@ -375,6 +381,8 @@ impl Plan {
                 volumes,
                 thin,
                 clones,
+                bases: true,
+                sends: layout.chance(0.5),
                 rollback_every,
                 resize,
                 flat,
@@ -419,6 +427,8 @@ impl Plan {
             volumes: vec![(4096, 64)],
             thin: Vec::new(),
             clones: 0,
+            bases: false,
+            sends: false,
             rollback_every: 0,
             resize: 0.0,
             flat: 0.0,

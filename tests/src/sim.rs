@@ -64,6 +64,8 @@ pub enum Ask {
     Attach(crate::process::exporter::Attach),
     /// An attachment takes a request.
     Io { attachment: u64, op: csnap_client::core::Op, offset: u64, len: u64, fast: bool },
+    /// An attachment of a copy writes what was sent.
+    Put { attachment: u64, offset: u64, content: Vec<u8> },
     /// An attachment's process works on the head beside the volume.
     Head { attachment: u64, work: crate::process::exporter::HeadWork },
     /// An operator takes a request.

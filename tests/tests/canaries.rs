@@ -37,6 +37,7 @@ fn busy(plan: Plan, faults: &[Fault], every: u64) -> Plan {
     plan.work.thin.clear();
     plan.work.rollback_every = 0;
     (plan.work.resize, plan.work.flat) = (0.0, 0.0);
+    (plan.work.bases, plan.work.sends) = (false, false);
     plan.work.readers = 2;
     plan.work.locking = 0;
     plan.work.think = 6_000;
@@ -133,6 +134,34 @@ fn canary_make_a_clone_flat_without_a_sync() {
     is_caught("make a clone flat without a sync", &canaries, |plan| {
         let mut plan = thin(busy(plan, &[Fault::PowerLoss], 2_000_000));
         (plan.work.clones, plan.work.flat) = (6, 0.1);
+        plan
+    });
+}
+
+#[test]
+fn canary_keep_unique_bits_over_growth() {
+    is_caught("keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
+        let mut plan = busy(plan, &[], 1_000_000);
+        (plan.work.resize, plan.work.create_every) = (0.05, 2_000_000);
+        plan
+    });
+}
+
+#[test]
+fn canary_send_too_little() {
+    let canaries = Canaries { send_too_little: true, ..Canaries::default() };
+    is_caught("send too little", &canaries, |plan| {
+        let mut plan = busy(plan, &[], 1_000_000);
+        plan.work.sends = true;
+        plan
+    });
+}
+
+#[test]
+fn canary_make_a_clone_flat_and_not_tell_its_writer() {
+    is_caught("make a clone flat and not tell its writer", &core(CoreCanary::FlattenUntold), |plan| {
+        let mut plan = thin(busy(plan, &[], 1_000_000));
+        (plan.work.clones, plan.work.flat, plan.work.hot_blocks) = (6, 0.3, 4);
         plan
     });
 }

@@ -24,12 +24,23 @@ pub(crate) struct Attach {
     /// List devices that are connected.
     #[arg(long, conflicts_with_all = ["what", "uri"])]
     list: bool,
-    /// Sector of the device, bytes: 512, or a power of two up to 4096. The same every time, or partitions are not found.
-    #[arg(long, default_value_t = BLOCK_BYTES, value_parser = parse_block)]
-    pub(crate) block_size: u32,
+    #[command(flatten)]
+    pub(crate) shape: DeviceShape,
     /// Be what stays behind a device.
     #[arg(long, hide = true, requires = "uri")]
     keep: bool,
+}
+
+/// How a kernel device is set up.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct DeviceShape {
+    /// Sector of the device, bytes: 512, or a power of two up to 4096. The same every time, or partitions are not found.
+    #[arg(long, default_value_t = BLOCK_BYTES, value_parser = parse_block)]
+    pub(crate) block_size: u32,
+    /// Connections of the device, each with a queue. With several, the kernel sends a request again that takes over 30 s, and the
+    /// first one may still be carried out afterwards.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=16))]
+    pub(crate) connections: u8,
 }
 
 #[derive(Clone, Debug)]

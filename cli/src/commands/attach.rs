@@ -7,7 +7,7 @@ use csnap_proto::Target;
 use csnap_proto::message::operate::OperatorRequest;
 use serde_json::json;
 
-use crate::args::{Attach, AttachUse};
+use crate::args::{Attach, AttachUse, DeviceShape};
 use crate::device::Remote;
 use crate::operator::Session;
 use crate::{agents, device, output};
@@ -24,18 +24,18 @@ pub(crate) async fn run(dir: &Path, json: bool, attach: &Attach) -> anyhow::Resu
         }
         AttachUse::Connect(target, device) => {
             let uri = locate(dir, target).await?.swap_remove(0);
-            connect(uri.parse().map_err(anyhow::Error::msg)?, device, attach.block_size).await
+            connect(uri.parse().map_err(anyhow::Error::msg)?, device, attach.shape).await
         }
-        AttachUse::ConnectTo(remote, device) => connect(remote.clone(), device, attach.block_size).await,
+        AttachUse::ConnectTo(remote, device) => connect(remote.clone(), device, attach.shape).await,
         AttachUse::List => device::list(json),
         AttachUse::Keep(..) => bail!("it has a way of its own"),
     }
 }
 
 /// On a thread that may wait, so that ^C still ends the command.
-async fn connect(remote: Remote, device: &Path, block_bytes: u32) -> anyhow::Result<()> {
+async fn connect(remote: Remote, device: &Path, shape: DeviceShape) -> anyhow::Result<()> {
     let device = device.to_owned();
-    tokio::task::spawn_blocking(move || device::attach(&remote, &device, block_bytes)).await?
+    tokio::task::spawn_blocking(move || device::attach(&remote, &device, shape)).await?
 }
 
 /// Where this node's exporter has it: at least one URI, the nearest first.

@@ -3,13 +3,14 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use csnap_proto::{SHARED, Target};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::attach::locate;
 use crate::device::Remote;
-use crate::output;
+use crate::operator::Session;
+use crate::output::{self, quoted};
 
 /// So long a guest's requests wait for an exporter that is restarted, seconds. QEMU fails them at once unless told.
 const RECONNECT_SECONDS: u32 = 60;
@@ -27,6 +28,16 @@ pub(crate) struct GuestDisk {
     movable: bool,
 }
 
+/// Which disk, and what to say of it.
+#[derive(Debug, clap::Args)]
+pub(crate) struct QemuDisk {
+    #[command(flatten)]
+    disk: GuestDisk,
+    /// Print the QMP commands that tell a running QEMU of the volume's larger size.
+    #[arg(long)]
+    grown: bool,
+}
+
 impl GuestDisk {
     /// The name that the exporters know.
     fn export(&self) -> String {
@@ -37,8 +48,17 @@ impl GuestDisk {
 }
 
 /// The options of a QEMU command line.
-pub(crate) async fn qemu(dir: &Path, json: bool, disk: &GuestDisk) -> anyhow::Result<()> {
+pub(crate) async fn qemu(dir: &Path, json: bool, QemuDisk { disk, grown }: &QemuDisk) -> anyhow::Result<()> {
     let socket = socket(dir, &disk.target).await?;
+    if *grown {
+        ensure!(disk.target.snapshot.is_none(), "a snapshot does not grow; name its volume");
+        let mut session = Session::open(dir).await?;
+        let size_bytes = session.volume(&disk.target.volume).await?.size_bytes;
+        session.close().await;
+        return growth(&socket, disk, size_bytes)
+            .iter()
+            .try_for_each(|command| output::print(&format!("{command}\n")));
+    }
     let (blockdev, device) = options(&socket, disk);
     if json {
         return output::json(&json!({ "blockdev": blockdev, "device": device }));
@@ -67,10 +87,28 @@ fn options(socket: &str, disk: &GuestDisk) -> (String, String) {
     let name = node_name(target);
     let read_only = if target.snapshot.is_some() { ",read-only=on" } else { "" };
     let blockdev = format!(
-        "driver=nbd,node-name={name},server.type=unix,server.path={socket},export={export},\
-         reconnect-delay={RECONNECT_SECONDS},open-timeout={RECONNECT_SECONDS},discard=unmap{read_only}"
+        "driver=raw,node-name={name},file.driver=nbd,file.server.type=unix,file.server.path={socket},file.export={export},\
+         file.reconnect-delay={RECONNECT_SECONDS},file.open-timeout={RECONNECT_SECONDS},discard=unmap{read_only}"
     );
     (blockdev, format!("virtio-blk-pci,drive={name}"))
+}
+
+/// QEMU asks for the size of an export only when it connects: so a new connection takes the place of the old one, below the raw
+/// node that [`options`] gave the disk.
+fn growth(socket: &str, disk: &GuestDisk, size_bytes: u64) -> [Value; 3] {
+    let name = node_name(&disk.target);
+    let unique = blake3::hash(format!("{} {size_bytes}", disk.target).as_bytes()).to_hex();
+    let below = format!("csnap-nbd-{}", &unique[..12]);
+    let nbd = json!({
+        "driver": "nbd", "node-name": below, "server": { "type": "unix", "path": socket }, "export": disk.export(),
+        "reconnect-delay": RECONNECT_SECONDS, "discard": "unmap",
+    });
+    let raw = json!({ "driver": "raw", "node-name": name, "file": below, "discard": "unmap" });
+    [
+        json!({ "execute": "blockdev-add", "arguments": nbd }),
+        json!({ "execute": "blockdev-reopen", "arguments": { "options": [raw] } }),
+        json!({ "execute": "block_resize", "arguments": { "node-name": name, "size": size_bytes } }),
+    ]
 }
 
 /// Letters, digits, `-`, `.` and `_`, a letter first. What is cut off may make two of them equal: then one is to be changed.
@@ -78,12 +116,6 @@ fn node_name(target: &Target) -> String {
     let mut name = format!("csnap-{target}").replace('@', "_");
     name.truncate(NODE_NAME_BYTES_MAX);
     name
-}
-
-/// For a shell.
-fn quoted(text: &str) -> String {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._,=@:".contains(&byte));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 fn element(socket: &str, disk: &GuestDisk) -> String {
@@ -119,7 +151,7 @@ mod tests {
         let disk = |target: Target, movable| GuestDisk { target, movable };
         let snapshot = disk("vm1@a".parse().expect("a target"), false);
         let (blockdev, device) = options("/run/a, b/nbd.sock", &snapshot);
-        assert!(blockdev.contains("server.path=/run/a,, b/nbd.sock,export=vm1@a,"), "{blockdev}");
+        assert!(blockdev.contains("server.path=/run/a,, b/nbd.sock,file.export=vm1@a,"), "{blockdev}");
         assert!(blockdev.ends_with(",read-only=on") && device == "virtio-blk-pci,drive=csnap-vm1_a");
         assert_eq!(quoted("it's"), r"'it'\''s'");
         assert!(element("/a&b", &snapshot).contains("socket='/a&#38;b'"));

@@ -1,12 +1,13 @@
-//! `csnap volume resize`: by the volume's one writer, so that nobody else writes meanwhile.
+//! `csnap volume resize`: a volume grows whoever has it; to shrink it, this process is its one writer.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::bail;
-use csnap_client::{ClientConfig, Volume};
+use csnap_client::{ClientConfig, SpareHead, Volume};
+use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::local::ToAgent;
-use csnap_proto::message::operate::OperatorRequest;
+use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 use csnap_proto::{Name, Target};
 
 use super::content::client_config;
@@ -25,9 +26,37 @@ pub(crate) async fn run(dir: &Path, name: Name, size_bytes: u64, force: bool) ->
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
     let config = client_config(&session).await?;
     pool::check_size(config.shared, size_bytes)?;
-    let resized = resize(&mut session, &config, name, size_bytes, force).await;
+    let volume = session.volume(&name).await?;
+    let resized = if size_bytes >= volume.size_bytes {
+        grow(&mut session, &config, &volume, size_bytes).await
+    } else {
+        resize(&mut session, &config, name, size_bytes, force).await
+    };
     session.close().await;
     resized
+}
+
+async fn grow(
+    session: &mut Session,
+    config: &ClientConfig,
+    volume: &VolumeInfo,
+    size_bytes: u64,
+) -> anyhow::Result<()> {
+    let name = &volume.name;
+    let writer = volume.attached.iter().find(|attachment| attachment.snapshot.is_none());
+    // Its writer's direct I/O may be in whole blocks.
+    if writer.is_some() && config.shared && !size_bytes.is_multiple_of(CHUNK_BYTES_MIN) {
+        bail!("{name} is attached, and its pool is shared; choose a multiple of 4K, or detach it first");
+    }
+    SpareHead::open(config, volume).await?.extend(size_bytes).await?;
+    session.done(OperatorRequest::VolumeGrow { volume: volume.id, size_bytes }).await?;
+    if let Some(writer) = writer {
+        eprintln!(
+            "csnap: {name} is attached on node {}: a device of csnap attach follows by itself; for a QEMU there, see csnap qemu {name} --grown",
+            writer.node
+        );
+    }
+    Ok(())
 }
 
 /// Gives a volume that nobody else has another size. What is cut off is zeroed first, so that it does not come back.

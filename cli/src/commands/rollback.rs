@@ -30,7 +30,7 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
     let config = client_config(&session).await?;
     // Open all the while, so that nobody deletes it.
     let from = Volume::open(config.clone(), target.clone()).await?;
-    if blocked(&mut session, &target.volume).await?.is_none() {
+    if session.volume(&target.volume).await?.blocked.is_none() {
         let head = Target { volume: target.volume.clone(), snapshot: None };
         let changed = diff::between(&mut session, &target, &head).await?;
         check_space(&mut session, &changed).await?;
@@ -77,13 +77,6 @@ async fn roll_back_at_once(session: &mut Session, target: &Target) -> anyhow::Re
         );
     }
     Ok(true)
-}
-
-/// Why nobody can have the volume, if so.
-async fn blocked(session: &mut Session, name: &Name) -> anyhow::Result<Option<String>> {
-    let reply = session.request(OperatorRequest::VolumeShow { name: name.clone() }).await?;
-    let OperatorReply::Volume(volume) = reply else { return Err(unexpected(&reply)) };
-    Ok(volume.blocked)
 }
 
 /// A volume that nobody but this session may have.
@@ -147,8 +140,7 @@ pub(super) async fn roll_back(
 ) -> anyhow::Result<()> {
     let target = &from.geometry().target;
     let name = target.volume.clone();
-    let reply = session.request(OperatorRequest::VolumeShow { name: name.clone() }).await?;
-    let OperatorReply::Volume(volume) = reply else { return Err(unexpected(&reply)) };
+    let volume = session.volume(&name).await?;
     if volume.id != from.geometry().volume {
         bail!("{name} is another volume than it was a moment ago; look again");
     }

@@ -4,7 +4,7 @@
 //! the stock client's `-persist` does not do it either. So a [`keeper`] stays in the background for as long as the device is
 //! connected: requests wait in the kernel until it brings a new socket.
 //!
-//! One socket, for the kernel sends a request that takes long again if it has another one, while the first may still be carried out:
+//! One socket unless more are asked for, since the kernel sends a request that takes long again if it has another one, while the first may still be carried out:
 //! after whatever was written there since.
 
 mod keeper;
@@ -24,6 +24,7 @@ use serde_json::json;
 pub(crate) use keeper::keep;
 pub(crate) use remote::Remote;
 
+use crate::args::DeviceShape;
 use crate::output;
 use netlink::Driver;
 
@@ -96,13 +97,20 @@ impl Kept {
     }
 }
 
-/// Connects a device with sectors of `block_bytes`, and leaves a keeper behind.
-pub(crate) fn attach(remote: &Remote, path: &Path, block_bytes: u32) -> anyhow::Result<()> {
+/// Connects a device, and leaves a keeper behind.
+pub(crate) fn attach(remote: &Remote, path: &Path, shape: DeviceShape) -> anyhow::Result<()> {
     let device = Device::at(path)?;
+    if !may_configure_devices() {
+        bail!(
+            "only root connects devices; use sudo, or have this run: {}",
+            remote.nbd_client(&device.path(), shape)
+        );
+    }
     let mut keeper = Command::new(std::env::current_exe()?);
     // It is there for long, and must not hold a file system by its directory.
     keeper.current_dir("/").args(["attach", "--keep", "--uri", remote.uri()]).arg(device.path());
-    keeper.arg("--block-size").arg(block_bytes.to_string());
+    keeper.arg("--block-size").arg(shape.block_size.to_string());
+    keeper.arg("--connections").arg(shape.connections.to_string());
     keeper.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     // A ^C here is not for it.
     let mut keeper = std::os::unix::process::CommandExt::process_group(&mut keeper, 0).spawn()?;
@@ -115,6 +123,15 @@ pub(crate) fn attach(remote: &Remote, path: &Path, block_bytes: u32) -> anyhow::
     keeper.stderr.take().context("it has one")?.read_to_string(&mut why)?;
     keeper.wait()?;
     bail!("{}", why.trim().trim_start_matches("csnap: "))
+}
+
+/// Whether this process has `CAP_SYS_ADMIN`; where that is not known, the kernel will say.
+fn may_configure_devices() -> bool {
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let effective =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    effective.is_none_or(|capabilities| capabilities & CAP_SYS_ADMIN != 0)
 }
 
 /// Disconnects a device that nobody uses, and waits until nothing of it is left.

@@ -40,10 +40,15 @@ pub(super) struct Export {
 
 /// Connects, and attaches the export: requests may follow.
 pub(super) fn connect(remote: &Remote) -> anyhow::Result<(OwnedFd, Export)> {
-    open(remote).with_context(|| format!("cannot attach {remote}"))
+    open(remote, option::GO).with_context(|| format!("cannot attach {remote}"))
 }
 
-fn open(remote: &Remote) -> anyhow::Result<(OwnedFd, Export)> {
+/// What the export is by now; attaches nothing.
+pub(super) fn look(remote: &Remote) -> anyhow::Result<Export> {
+    open(remote, option::INFO).map(|(_, export)| export)
+}
+
+fn open(remote: &Remote, option: u32) -> anyhow::Result<(OwnedFd, Export)> {
     // The kernel would keep to a timeout that is left on a socket.
     match &remote.address {
         Address::Tcp(address) => {
@@ -55,21 +60,21 @@ fn open(remote: &Remote) -> anyhow::Result<(OwnedFd, Export)> {
             set_tcp_keepintvl(&stream, KEEPALIVE_IDLE)?;
             set_tcp_keepcnt(&stream, KEEPALIVES)?;
             stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
-            let export = go(&mut stream, &remote.export)?;
+            let export = ask(&mut stream, option, &remote.export)?;
             stream.set_read_timeout(None)?;
             Ok((stream.into(), export))
         }
         Address::Unix(path) => {
             let mut stream = UnixStream::connect(path)?;
             stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
-            let export = go(&mut stream, &remote.export)?;
+            let export = ask(&mut stream, option, &remote.export)?;
             stream.set_read_timeout(None)?;
             Ok((stream.into(), export))
         }
     }
 }
 
-fn go(stream: &mut (impl Read + Write), name: &str) -> anyhow::Result<Export> {
+fn ask(stream: &mut (impl Read + Write), option: u32, name: &str) -> anyhow::Result<Export> {
     let (magic, options) = (u64::from_be_bytes(take(stream)?), u64::from_be_bytes(take(stream)?));
     ensure!(magic == GREETING_MAGIC && options == OPTION_MAGIC, "it does not speak NBD");
     let flags = u16::from_be_bytes(take(stream)?);
@@ -79,7 +84,7 @@ fn go(stream: &mut (impl Read + Write), name: &str) -> anyhow::Result<Export> {
         u32::from(handshake_flag::FIXED_NEWSTYLE | flags & handshake_flag::NO_ZEROES).to_be_bytes().to_vec();
     let length = u32::try_from(name.len())?;
     hello.extend(OPTION_MAGIC.to_be_bytes());
-    hello.extend([option::GO, 4 + length + 6, length].map(u32::to_be_bytes).concat());
+    hello.extend([option, 4 + length + 6, length].map(u32::to_be_bytes).concat());
     hello.extend(name.as_bytes());
     hello.extend([2, info::DESCRIPTION, info::BLOCK_SIZE].map(u16::to_be_bytes).concat());
     stream.write_all(&hello)?;
@@ -112,20 +117,32 @@ impl Export {
     /// Whether a device that was connected to `other` can go on with this one: it is the same, and takes every request that the
     /// kernel was told it may send. An exporter of a newer version may take more, or say more of itself.
     pub(super) fn replaces(&self, other: &Self) -> bool {
-        // Of others' exporters nobody knows which part it is.
-        let identity = |export: &Self| {
-            let last = export.description.rsplit(|byte| *byte == b' ').next().unwrap_or_default();
-            let is_hex =
-                |digits: Option<&[u8]>| digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
-            let is_ours = is_hex(last.get(..8)) && last.get(8) == Some(&b'-') && is_hex(last.get(9..17));
-            if is_ours { last.to_vec() } else { export.description.clone() }
+        let is_same = match other.identity() {
+            Some(identity) => self.identity() == Some(identity) && self.size_bytes >= other.size_bytes,
+            None => (&self.description, self.size_bytes) == (&other.description, other.size_bytes),
         };
         let is_read_only = |export: &Self| export.flags & transmission_flag::READ_ONLY != 0;
-        self.size_bytes == other.size_bytes
-            && identity(self) == identity(other)
+        is_same
             && is_read_only(self) == is_read_only(other)
             && other.flags & !self.flags == 0
             && self.block_bytes_min <= other.block_bytes_min
+    }
+
+    /// Which volume it is, if the exporter is csnap's.
+    fn identity(&self) -> Option<&[u8]> {
+        let last = self.description.rsplit(|byte| *byte == b' ').next()?;
+        let is_hex = |digits: &[u8]| digits.iter().all(u8::is_ascii_hexdigit);
+        (is_hex(last.get(..8)?) && last.get(8) == Some(&b'-') && is_hex(last.get(9..17)?)).then_some(last)
+    }
+
+    /// Only of csnap's volumes is it known that a larger one is the same.
+    pub(super) fn may_grow(&self) -> bool {
+        self.identity().is_some() && self.flags & transmission_flag::READ_ONLY == 0
+    }
+
+    /// A flush on one connection covers all.
+    pub(super) fn takes_several(&self) -> bool {
+        self.flags & transmission_flag::CAN_MULTI_CONN != 0
     }
 
     /// Takes one piece of information in.
@@ -164,15 +181,15 @@ mod tests {
         };
         assert!(before.clone().replaces(&before));
         let newer = Export {
+            size_bytes: 2 << 30,
             flags: before.flags | transmission_flag::SEND_TRIM,
             block_bytes_min: 1,
             description: b"volume of 1 GiB, 00000001-00000002".to_vec(),
-            ..before.clone()
         };
         assert!(newer.replaces(&before));
         assert!(!before.replaces(&newer), "it does not take all that the kernel may send");
         let others = [
-            Export { size_bytes: 2 << 30, ..before.clone() },
+            Export { size_bytes: 1 << 29, ..before.clone() },
             Export { flags: before.flags | transmission_flag::READ_ONLY, ..before.clone() },
             Export { description: b"volume, 00000001-00000003".to_vec(), ..before.clone() },
         ];

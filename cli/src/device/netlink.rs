@@ -52,7 +52,7 @@ pub(super) struct Connect<'a> {
     pub(super) dead_seconds: u64,
     /// Text that the kernel keeps beside the device.
     pub(super) backend: &'a str,
-    pub(super) socket: &'a OwnedFd,
+    pub(super) sockets: &'a [OwnedFd],
 }
 
 /// See the module.
@@ -86,7 +86,7 @@ impl Driver {
     }
 
     pub(super) fn connect(&mut self, device: &Connect<'_>) -> io::Result<()> {
-        let Connect { index, size_bytes, block_bytes, server_flags, dead_seconds, backend, socket } = device;
+        let Connect { index, size_bytes, block_bytes, server_flags, dead_seconds, backend, sockets } = device;
         let attributes = [
             number(INDEX, *index),
             long(SIZE_BYTES, *size_bytes),
@@ -94,14 +94,25 @@ impl Driver {
             long(SERVER_FLAGS, *server_flags),
             long(DEAD_CONN_TIMEOUT, *dead_seconds),
             text(BACKEND_IDENTIFIER, backend),
-            connection(socket),
+            connections(sockets),
         ];
         self.ask(CONNECT, &attributes.concat()).map(drop)
     }
 
     /// Gives a device a new socket in place of a dead one. The kernel does not say whether it took it.
     pub(super) fn reconnect(&mut self, index: u32, backend: &str, socket: &OwnedFd) -> io::Result<()> {
-        let attributes = [number(INDEX, index), text(BACKEND_IDENTIFIER, backend), connection(socket)];
+        let attributes = [
+            number(INDEX, index),
+            text(BACKEND_IDENTIFIER, backend),
+            connections(std::slice::from_ref(socket)),
+        ];
+        self.ask(RECONFIGURE, &attributes.concat()).map(drop)
+    }
+
+    /// Gives a device another size while it is in use.
+    pub(super) fn resize(&mut self, index: u32, backend: &str, size_bytes: u64) -> io::Result<()> {
+        let attributes =
+            [number(INDEX, index), text(BACKEND_IDENTIFIER, backend), long(SIZE_BYTES, size_bytes)];
         self.ask(RECONFIGURE, &attributes.concat()).map(drop)
     }
 
@@ -185,10 +196,12 @@ fn text(kind: u16, value: &str) -> Vec<u8> {
     attribute(kind, &[value.as_bytes(), &[0]].concat())
 }
 
-/// A list of one socket.
-fn connection(socket: &OwnedFd) -> Vec<u8> {
-    let descriptor = u32::try_from(socket.as_raw_fd()).expect("open ones are positive");
-    attribute(SOCKETS | NESTED, &attribute(SOCKET_ITEM | NESTED, &number(SOCKET_FD, descriptor)))
+fn connections(sockets: &[OwnedFd]) -> Vec<u8> {
+    let item = |socket: &OwnedFd| {
+        let descriptor = u32::try_from(socket.as_raw_fd()).expect("open ones are positive");
+        attribute(SOCKET_ITEM | NESTED, &number(SOCKET_FD, descriptor))
+    };
+    attribute(SOCKETS | NESTED, &sockets.iter().flat_map(item).collect::<Vec<_>>())
 }
 
 #[cfg(test)]

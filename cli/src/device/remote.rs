@@ -4,6 +4,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use crate::args::DeviceShape;
+use crate::output::quoted;
+
 /// The port that is registered for NBD.
 const PORT: u16 = 10809;
 
@@ -25,6 +28,19 @@ pub(super) enum Address {
 impl Remote {
     pub(crate) fn uri(&self) -> &str {
         &self.uri
+    }
+
+    /// The command line by which the stock client connects a device to it.
+    pub(super) fn nbd_client(&self, device: &Path, shape: DeviceShape) -> String {
+        let place = match &self.address {
+            Address::Unix(path) => format!("-unix {}", quoted(&path.to_string_lossy())),
+            Address::Tcp(address) => {
+                let (host, port) = address.rsplit_once(':').expect("it has a port");
+                format!("{} {port}", quoted(host.trim_matches(['[', ']'])))
+            }
+        };
+        let (export, DeviceShape { block_size, connections }) = (quoted(&self.export), shape);
+        format!("nbd-client {place} {} -N {export} -b {block_size} -C {connections}", device.display())
     }
 
     /// Of this machine.

@@ -1,7 +1,7 @@
 //! What goes into the core and what comes out of it. Data of requests stays with the caller; the core sees ranges.
 
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::volume::{Attach, FromServer, Geometry, Place, ToServer};
+use csnap_proto::message::volume::{Attach, Base, FromServer, Geometry, Place, ToServer};
 use csnap_proto::{ChunkRange, Epoch, Frame, InstanceId, Layer, Location, Name, Secret, SessionId, Term};
 
 use super::canary::Canaries;
@@ -162,6 +162,15 @@ pub struct Carry {
 impl Carry {
     /// Nothing is copied.
     pub const NOTHING: Self = Self { place: Place::Zero, len: 0 };
+
+    /// The base that something is copied from, if any.
+    #[must_use]
+    pub fn base(self) -> Option<Base> {
+        match self.place {
+            Place::Base(base) if self.len > 0 => Some(base),
+            _ => None,
+        }
+    }
 }
 
 /// What is written.
@@ -219,6 +228,19 @@ pub enum IoOp {
         request: RequestKey,
         /// Which file.
         layer: Layer,
+        /// Byte offset in it, and in the volume.
+        offset: u64,
+        /// Bytes.
+        len: u64,
+        /// Byte position in the buffer.
+        buffer_at: u64,
+    },
+    /// Read `len` bytes at `offset` of a clone's base into the buffer at `buffer_at`. What lies beyond its end is zeros.
+    BaseRead {
+        /// Whose buffer.
+        request: RequestKey,
+        /// Which snapshot.
+        base: Base,
         /// Byte offset in it, and in the volume.
         offset: u64,
         /// Bytes.
@@ -297,6 +319,16 @@ pub enum IoOp {
 }
 
 impl IoOp {
+    /// The base that it has to read, if any.
+    #[must_use]
+    pub fn base(self) -> Option<Base> {
+        match self {
+            Self::BaseRead { base, .. } | Self::Runs { place: Place::Base(base), .. } => Some(base),
+            Self::Raise { before, after, .. } => before.base().or(after.base()),
+            _ => None,
+        }
+    }
+
     /// The request that it is a part of, if it is for one.
     #[must_use]
     pub fn request(self) -> Option<RequestKey> {
@@ -305,6 +337,7 @@ impl IoOp {
             | Self::ReadZeros { request, .. }
             | Self::StoreRead { request, .. }
             | Self::LayerRead { request, .. }
+            | Self::BaseRead { request, .. }
             | Self::Runs { request, .. }
             | Self::Raise { request, .. }
             | Self::HeadWrite { request, .. }
@@ -337,6 +370,13 @@ pub enum Output {
         /// For the log.
         why: &'static str,
     },
+    /// The volume got larger.
+    Grown {
+        /// Its size from now on, bytes.
+        size_bytes: u64,
+    },
+    /// The volume was rolled back or made flat: what it was read from may be deleted soon, and should not be held open.
+    PlacesForgotten,
     /// Attached, for the first time. Comes once.
     Attached {
         /// What was attached.

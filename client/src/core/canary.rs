@@ -35,16 +35,19 @@ pub enum Canary {
     SayDuringReads,
     /// Go on with what was known of a volume that was rolled back.
     KeepPlacesOverRollback,
+    /// Go on with the unique bits of a volume that got larger.
+    KeepUniqueOverGrowth,
 }
 
 impl Canary {
     /// Every one, with the name that a command line knows it by.
     #[cfg(feature = "canary")]
-    pub const ALL: [(&'static str, Self); 14] = [
+    pub const ALL: [(&'static str, Self); 15] = [
         ("complete-read-at-message-2", Self::CompleteReadAtMessage2),
         ("confirm-broken-mark", Self::ConfirmBrokenMark),
         ("finish-elsewhere", Self::FinishElsewhere),
         ("keep-freed-places", Self::KeepFreedPlaces),
+        ("keep-unique-over-growth", Self::KeepUniqueOverGrowth),
         ("upload-nothing", Self::UploadNothing),
         ("advice-without-drain", Self::AdviceWithoutDrain),
         ("advice-not-anew", Self::AdviceNotAnew),

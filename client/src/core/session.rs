@@ -12,7 +12,7 @@ use csnap_proto::message::volume::{Forget, FromServer, Head, Identify, IdentifyO
 use csnap_proto::{Epoch, Frame, RequestId, Term, Time};
 
 use super::layers::Layers;
-use super::{Attached, ClientCore, ConnId, Fast, Output, RequestError};
+use super::{Attached, Canary, ClientCore, ConnId, Fast, Output, RequestError};
 
 /// Before a lease is known, an Identify that is not answered for this long is taken for a dead server: half of the
 /// default lease.
@@ -260,6 +260,7 @@ impl ClientCore {
                     return self.break_off(now, "the session has another volume", out);
                 }
                 attached.lease = lease;
+                self.grow(geometry.size_bytes, out);
             }
             None => {
                 let is_thin = matches!(geometry.head, Head::Thin { .. }) && self.is_writer();
@@ -276,6 +277,21 @@ impl ClientCore {
         if !ok.advice_follows {
             self.open_writes();
         }
+    }
+
+    /// What was known of the last page said something of chunks behind the end, which does not hold for real ones.
+    fn grow(&mut self, size_bytes: u64, out: &mut Vec<Output>) {
+        let Some(attached) = self.attached.as_mut().filter(|a| a.geometry.size_bytes < size_bytes) else {
+            return;
+        };
+        attached.geometry.size_bytes = size_bytes;
+        if !self.config.canaries.has(Canary::KeepUniqueOverGrowth) {
+            self.unique.clear();
+        }
+        if let Some(layers) = &mut self.layers {
+            layers.grow(size_bytes);
+        }
+        out.push(Output::Grown { size_bytes });
     }
 
     fn be_ready(&mut self, now: Time, conn: ConnId, term: Term, lease: Duration, out: &mut Vec<Output>) {

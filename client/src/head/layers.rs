@@ -41,6 +41,12 @@ impl Layers {
         self.open().get(&layer).cloned()
     }
 
+    /// Closes them: a file that is deleted takes space as long as it is open.
+    pub(crate) fn close(&self) {
+        let open = std::mem::take(&mut *self.open());
+        drop(open); // Outside the lock, for it may wait for the disk.
+    }
+
     /// A layer, to read.
     pub(crate) fn get(&self, layer: Layer) -> Result<Arc<ClosedLayer>, IoFailure> {
         if let Some(file) = self.known(layer) {

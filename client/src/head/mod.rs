@@ -159,14 +159,20 @@ impl HeadFile {
     pub(crate) fn extend(&self, size_bytes: u64, adopted: bool) -> Result<(), RequestError> {
         let cannot = |error: &io::Error| cannot("extend", &self.path, error);
         let length = rustix::fs::seek(&self.file, SeekFrom::End(0)).map_err(|error| cannot(&error.into()))?;
-        if length >= size_bytes {
-            return Ok(());
-        }
-        if adopted {
+        if adopted && length < size_bytes {
             let reason = format!("{} has {length} bytes, not {size_bytes}", self.path.display());
             return Err(RequestError::Media(reason));
         }
-        self.file.set_len(size_bytes).and_then(|()| self.file.sync_all()).map_err(|error| cannot(&error))
+        if length < size_bytes {
+            // Unlike a truncate, this cuts nothing off if another command has made it longer still meanwhile.
+            match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), size_bytes - 1, 1) {
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.file.set_len(size_bytes),
+                allocated => allocated.map_err(io::Error::from),
+            }
+            .map_err(|error| cannot(&error))?;
+        }
+        // Also if it was long enough: whoever made it so may have died before the sync.
+        self.file.sync_all().map_err(|error| cannot(&error))
     }
 
     /// Fills `buf` from the page cache; `false` if that would wait for the disk.

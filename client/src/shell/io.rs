@@ -1,6 +1,7 @@
 //! Carrying out an I/O of the core, on a thread that may block.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use csnap_proto::message::volume::Place;
@@ -10,10 +11,13 @@ use crate::core::{Carry, Content, IoFailure, IoOp};
 use crate::head::{BlockRun, HeadFile};
 
 /// Runs that are looked for in one place: as many as an answer over NBD has.
-const RUNS_MAX: usize = 4096;
+pub(super) const RUNS_MAX: usize = 4096;
 
 /// Longest read that is done without a thread, bytes: others wait for the core meanwhile.
 pub(super) const AT_ONCE_BYTES_MAX: u64 = 64 << 10;
+
+/// What a raise carries along from a base, by offset.
+pub(super) type Fetched = BTreeMap<u64, Bytes>;
 
 /// What an I/O brought.
 #[derive(Debug)]
@@ -24,7 +28,13 @@ pub(super) enum Brought {
 }
 
 /// `head` is what is written now.
-pub(super) fn perform(head: &HeadFile, heads: &Heads, op: IoOp, data: &Bytes) -> Result<Brought, IoFailure> {
+pub(super) fn perform(
+    head: &HeadFile,
+    heads: &Heads,
+    op: IoOp,
+    data: &Bytes,
+    fetched: &Fetched,
+) -> Result<Brought, IoFailure> {
     let nothing = |()| Brought::Nothing;
     match op {
         IoOp::HeadRead { offset, len, .. } => head.read(offset, as_len(len)).map(Brought::Data),
@@ -37,7 +47,7 @@ pub(super) fn perform(head: &HeadFile, heads: &Heads, op: IoOp, data: &Bytes) ->
         IoOp::Runs { place, offset, len, .. } => match place {
             Place::Layer(layer) => heads.layers.get(layer)?.runs(offset, len, RUNS_MAX),
             Place::Origin => head.runs(offset, len, RUNS_MAX),
-            Place::Zero | Place::Store(_) => unreachable!("done without a thread"),
+            Place::Zero | Place::Store(_) | Place::Base(_) => unreachable!("done without a thread"),
         }
         .map(Brought::Runs),
         IoOp::HeadWrite { offset, .. } => head.write(offset, data).map(nothing),
@@ -48,14 +58,15 @@ pub(super) fn perform(head: &HeadFile, heads: &Heads, op: IoOp, data: &Bytes) ->
             match content {
                 Content::Data => {
                     let new = &data[as_len(buffer_at)..as_len(buffer_at + len)];
-                    let read = |place, at, rest: &mut [u8]| carry(heads, place, at, rest).map(|()| true);
+                    let read =
+                        |place, at, rest: &mut [u8]| carry(heads, fetched, place, at, rest).map(|()| true);
                     let whole = whole_chunks(new, offset, (before, after), read)?;
                     head.write(start, &whole.expect("it waits for all")).map(nothing)
                 }
                 Content::Zeros { may_punch } => {
                     for (carried, at) in [(before, start), (after, end)] {
                         let mut rest = vec![0; as_len(carried.len)];
-                        carry(heads, carried.place, at, &mut rest)?;
+                        carry(heads, fetched, carried.place, at, &mut rest)?;
                         if !rest.is_empty() {
                             head.write(at, &rest)?;
                         }
@@ -66,7 +77,9 @@ pub(super) fn perform(head: &HeadFile, heads: &Heads, op: IoOp, data: &Bytes) ->
         }
         // Starting writeback without waiting has no safe call here; a sync on a thread of its own does as much and more.
         IoOp::HeadSync | IoOp::Writeback => head.sync().map(nothing),
-        IoOp::ReadZeros { .. } | IoOp::StopFast => unreachable!("done without a thread"),
+        IoOp::ReadZeros { .. } | IoOp::BaseRead { .. } | IoOp::StopFast => {
+            unreachable!("done without a thread")
+        }
     }
 }
 
@@ -127,8 +140,16 @@ fn whole_chunks(
 }
 
 /// Fills `rest`, which is zeros, with what lies there at `offset`.
-fn carry(heads: &Heads, place: Place, offset: u64, rest: &mut [u8]) -> Result<(), IoFailure> {
-    if !try_carry(heads, place, offset, rest)?
+fn carry(
+    heads: &Heads,
+    fetched: &Fetched,
+    place: Place,
+    offset: u64,
+    rest: &mut [u8],
+) -> Result<(), IoFailure> {
+    if matches!(place, Place::Base(_)) && !rest.is_empty() {
+        rest.copy_from_slice(&fetched[&offset]);
+    } else if !try_carry(heads, place, offset, rest)?
         && let Place::Layer(layer) = place
     {
         rest.copy_from_slice(&heads.layers.get(layer)?.read(offset, rest.len())?);

@@ -3,15 +3,15 @@
 //! - [`Volume`]: what exporters and the command line use;
 //! - `shared`: the core behind its mutex, and carrying out what it says; `fast`: what goes around it, as `gate` allows;
 //!   `threads`: what waits for the disk, and `io` how; `room`: how much may be under way;
-//! - `flatten`: how a clone gets what it has of its parent for itself;
-//! - `heads`: the files; `redo`: what somebody must know if this process dies;
+//! - [`SpareHead`]: what operators' commands do to a head beside its writer;
+//! - `heads`: the files; `base`: the in-place snapshot below a clone; `redo`: what somebody must know if this process dies;
 //! - `driver`: the task that owns the connection; `link`: connected sockets from the agent;
 //! - [`Operator`]: an operator's requests to the server.
 
+mod base;
 pub(crate) mod clock;
 mod driver;
 mod fast;
-mod flatten;
 mod gate;
 mod heads;
 mod io;
@@ -20,11 +20,13 @@ mod operator;
 mod redo;
 mod room;
 mod shared;
+mod spare;
 mod threads;
 mod volume;
 
 pub use link::{LinkError, ServerSource};
 pub use operator::{Operator, OperatorError};
 pub use room::HELD_BYTES_MAX;
+pub use spare::SpareHead;
 pub use threads::DISK_THREADS_MAX;
 pub use volume::{Attempt, ClientConfig, Volume};

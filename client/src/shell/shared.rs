@@ -2,6 +2,8 @@
 //! letting go: nothing in that blocks. I/O goes to threads that may block and comes back as an event; frames go to a buffer
 //! that the driver sends.
 
+mod start;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,17 +14,17 @@ use csnap_proto::{Layer, Target, Term, Time, frame};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
+use self::start::Started;
+use super::base::BaseReader;
 use super::clock;
 use super::gate::Gate;
 use super::heads::Heads;
-use super::io::{Brought, as_len, perform, raise_at_once, read_at_once};
 use super::redo::Redo;
 use super::room::{self, Room};
 use super::threads::{DISK_THREADS_MAX, Threads};
-use crate::core::{
-    ClientCore, ConnId, Content, Input, IoFailure, IoId, IoOp, Op, Output, Request, RequestError, RequestKey,
-};
-use crate::head::{BlockRun, DataConfig, HeadFile};
+use super::volume::ClientConfig;
+use crate::core::{ClientCore, ConnId, Input, IoId, IoOp, Op, Output, Request, RequestError, RequestKey};
+use crate::head::{BlockRun, HeadFile};
 
 /// What one attachment's tasks and callers share.
 #[derive(Debug)]
@@ -37,9 +39,12 @@ pub(super) struct Shared {
     pub(super) room: Room,
     pub(super) gate: Gate,
     pub(super) written_bytes: AtomicU64,
+    /// As the core knows it.
+    pub(super) size_bytes: AtomicU64,
     /// It writes a thin volume.
     is_thin: AtomicBool,
     pub(super) heads: Heads,
+    pub(super) base: BaseReader,
     pub(super) redo: Redo,
     state: Mutex<State>,
     /// The driver has something to send, to ask for, or a new deadline.
@@ -102,14 +107,6 @@ pub(super) struct Answer {
     pub(super) runs: BTreeMap<u64, (u64, Vec<BlockRun>)>,
 }
 
-/// An I/O with the data that it writes, if it does.
-#[derive(Debug)]
-struct Started {
-    io: IoId,
-    op: IoOp,
-    data: Bytes,
-}
-
 impl Waiter {
     /// Takes in what was read; a read that was started over brings the same bytes again, perhaps cut otherwise.
     fn add_part(&mut self, at: u64, bytes: Bytes) {
@@ -134,7 +131,7 @@ impl Waiter {
 type Done = Result<Answer, RequestError>;
 
 impl Shared {
-    pub(super) fn new(core: ClientCore, target: Target, data: DataConfig) -> Self {
+    pub(super) fn new(core: ClientCore, target: Target, config: &ClientConfig) -> Self {
         let state = State {
             core,
             outputs: Vec::new(),
@@ -166,8 +163,10 @@ impl Shared {
             room: Room::new(),
             gate: Gate::default(),
             written_bytes: AtomicU64::new(0),
+            size_bytes: AtomicU64::new(0),
             is_thin: AtomicBool::new(false),
-            heads: Heads::new(data),
+            heads: Heads::new(config.data()),
+            base: BaseReader::new(config.clone()),
             redo: Redo::default(),
             state: Mutex::new(state),
             wake: Notify::new(),
@@ -227,6 +226,7 @@ impl Shared {
                 self.is_thin.store(is_thin, Ordering::Relaxed);
                 tracing::debug!(target = %self.target, volume = %geometry.volume, "the server has the session");
                 state.layer = geometry.layer(epoch).filter(|_| is_thin);
+                self.size_bytes.store(geometry.size_bytes, Ordering::Release);
                 state.attached = Some(geometry);
                 self.changed.notify_waiters();
             }
@@ -246,6 +246,11 @@ impl Shared {
                 state.layer = Some(layer);
                 self.heads.set_written(None);
             }
+            Output::Grown { size_bytes } => {
+                self.size_bytes.store(size_bytes, Ordering::Release);
+                self.changed.notify_waiters();
+            }
+            Output::PlacesForgotten => self.close_places(),
             Output::Wanted => {
                 state.is_wanted = true;
                 self.changed.notify_waiters();
@@ -259,6 +264,15 @@ impl Shared {
             Output::StartIo { io, op } => self.start_io(state, io, op),
             Output::Complete { request, result } => self.complete(state, request, result),
         }
+    }
+
+    /// What is still needed is opened again.
+    fn close_places(self: &Arc<Self>) {
+        let shared = self.clone();
+        self.runtime.spawn(async move {
+            drop(shared.base.take().await);
+            shared.threads.clone().run(move || shared.heads.layers.close());
+        });
     }
 
     fn complete(&self, state: &mut State, request: RequestKey, result: Result<(), RequestError>) {
@@ -276,144 +290,6 @@ impl Shared {
             let State { core, outputs, .. } = state;
             core.step(clock::now(), Input::IoDone { io, result: Ok(()) }, outputs);
         }
-    }
-
-    /// Starts an I/O on a thread that may block, or holds it until the head is open.
-    fn start_io(self: &Arc<Self>, state: &mut State, io: IoId, op: IoOp) {
-        if state.answer_at_once(op) {
-            let State { core, outputs, .. } = state;
-            core.step(clock::now(), Input::IoDone { io, result: Ok(()) }, outputs);
-            return;
-        }
-        let Some(first) = self.heads.first() else {
-            match &state.no_head {
-                None => state.held.push((io, op)),
-                Some(error) => {
-                    let result = Err(IoFailure::Media(error.to_string()));
-                    let State { core, outputs, .. } = state;
-                    core.step(clock::now(), Input::IoDone { io, result }, outputs);
-                }
-            }
-            return;
-        };
-        // Readers of a head have tried that before.
-        let reads_snapshot = self.target.snapshot.is_some();
-        if let Some(content) = reads_snapshot.then(|| read_at_once(&first, &self.heads, op)).flatten() {
-            state.take_in(op, Brought::Data(content));
-            let State { core, outputs, .. } = state;
-            return core.step(clock::now(), Input::IoDone { io, result: Ok(()) }, outputs);
-        }
-        let head = match (self.heads.written(), op) {
-            (Some(head), _) => head,
-            // These name their file.
-            (None, IoOp::StoreRead { .. } | IoOp::LayerRead { .. } | IoOp::Runs { .. }) => first,
-            // Nothing was written since the last drain.
-            (None, IoOp::HeadSync | IoOp::Writeback) => {
-                let State { core, outputs, .. } = state;
-                return core.step(clock::now(), Input::IoDone { io, result: Ok(()) }, outputs);
-            }
-            (None, _) => {
-                state.held.push((io, op));
-                return self.make_layer(state);
-            }
-        };
-        let data = match op {
-            IoOp::HeadWrite { request, .. } | IoOp::Raise { request, .. } => {
-                state.waiters[&request].data.clone()
-            }
-            _ => Bytes::new(),
-        };
-        let started = Started { io, op, data };
-        let may_be_here = matches!(op, IoOp::Raise { .. }) && head.is_quick();
-        if may_be_here && state.begins.take_if(|begins| op.request() == Some(*begins)).is_some() {
-            state.at_once = Some((head, started));
-        } else {
-            self.hand_over(head, started);
-        }
-    }
-
-    /// Makes the layer that is to be written: what waits for it begins when it is there.
-    fn make_layer(self: &Arc<Self>, state: &mut State) {
-        let Some(layer) = state.layer.filter(|_| !state.makes_layer) else { return };
-        let size_bytes = state.attached.as_ref().map_or(0, |geometry| geometry.size_bytes);
-        state.makes_layer = true;
-        let shared = self.clone();
-        self.threads.run(move || {
-            let made = shared.heads.layers.make(layer, size_bytes);
-            let mut state = shared.lock();
-            state.makes_layer = false;
-            let held = std::mem::take(&mut state.held);
-            match made {
-                Ok(file) => {
-                    shared.heads.set_written(Some(Arc::new(file)));
-                    held.into_iter().for_each(|(io, op)| shared.start_io(&mut state, io, op));
-                    shared.drive_locked(&mut state, Input::Tick);
-                }
-                Err(failure) => held.into_iter().for_each(|(io, _)| {
-                    shared.drive_locked(&mut state, Input::IoDone { io, result: Err(failure.clone()) });
-                }),
-            }
-        });
-    }
-
-    /// Has the I/O done on a thread that may block.
-    fn hand_over(self: &Arc<Self>, head: Arc<HeadFile>, started: Started) {
-        let Started { io, op, data } = started;
-        let is_plain = match op {
-            IoOp::HeadWrite { .. } => true,
-            // What is copied along may have to be read from the disk.
-            IoOp::Raise { before, after, content: Content::Data, .. } => before.len + after.len == 0,
-            _ => false,
-        };
-        let threads = if is_plain && head.is_buffered() { &self.writer } else { &self.threads };
-        let shared = self.clone();
-        threads.run(move || {
-            let wanted = op.request().is_none_or(|request| shared.is_awaited(request));
-            let result = match op {
-                _ if wanted => perform(&head, &shared.heads, op, &data),
-                // Its chunks are not there.
-                IoOp::Raise { .. } => Err(IoFailure::Media("the caller gave up".to_owned())),
-                _ => Ok(Brought::Nothing),
-            };
-            shared.io_done(io, op, shared.noted(&head, op, result));
-        });
-    }
-
-    /// Whether the caller of a request still waits for it. A client that lost its connection writes the same again over
-    /// another one, and then other things: what it gave up must not begin after that.
-    fn is_awaited(&self, request: RequestKey) -> bool {
-        !self.lock().waiters[&request].done.is_closed()
-    }
-
-    /// Sees to what others may find here later, before anybody hears of a result.
-    fn noted(
-        &self,
-        head: &HeadFile,
-        op: IoOp,
-        result: Result<Brought, IoFailure>,
-    ) -> Result<Brought, IoFailure> {
-        match (op, &result) {
-            (IoOp::Raise { layer, range, .. }, Ok(_)) => {
-                let noted = self.redo.note(layer.epoch, range);
-                noted.map_err(|error| {
-                    // Written, but if this process died nobody would find it.
-                    IoFailure::Media(format!("cannot note which chunks were raised: {error}"))
-                })?;
-            }
-            // What the redo file names may be lost, and another sync would not say so.
-            (IoOp::HeadSync | IoOp::Writeback, Err(_)) => {
-                self.redo.remove();
-                head.forget_unwritten();
-            }
-            _ => {}
-        }
-        result
-    }
-
-    fn io_done(self: &Arc<Self>, io: IoId, op: IoOp, result: Result<Brought, IoFailure>) {
-        let mut state = self.lock();
-        let result = result.map(|brought| state.take_in(op, brought));
-        self.drive_locked(&mut state, Input::IoDone { io, result });
     }
 
     /// What is written beside the head, if that is a layer.
@@ -465,7 +341,7 @@ impl Shared {
         });
     }
 
-    /// Waits until `found` finds something in the state; looked at when the attachment begins, is wanted, ends or is released.
+    /// Waits until `found` finds something in the state; looked at when the attachment begins, grows, is wanted, ends or is released.
     pub(super) async fn wait_for<T>(&self, found: impl Fn(&State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
@@ -514,16 +390,6 @@ impl Shared {
         receiver
     }
 
-    /// A first write to a chunk mostly finds the rest of it in the page cache: that takes less than waking a thread.
-    fn raise_here(self: &Arc<Self>, head: Arc<HeadFile>, started: Started) {
-        let Started { io, op, ref data } = started;
-        let note = || self.noted(&head, op, Ok(Brought::Nothing)).map(drop);
-        match raise_at_once(&head, &self.heads, op, data, note) {
-            Ok(false) => self.hand_over(head, started),
-            done => self.io_done(io, op, done.map(|_| Brought::Nothing)),
-        }
-    }
-
     /// A fast read or write was the last to leave the closed gate.
     pub(super) fn on_gate_left(self: &Arc<Self>) {
         let mut state = self.lock();
@@ -533,44 +399,6 @@ impl Shared {
 }
 
 impl State {
-    /// Gives a request what an I/O of it brought.
-    fn take_in(&mut self, op: IoOp, brought: Brought) {
-        let waiter = op.request().and_then(|request| self.waiters.get_mut(&request));
-        match (op, brought, waiter) {
-            (
-                IoOp::HeadRead { buffer_at, .. }
-                | IoOp::StoreRead { buffer_at, .. }
-                | IoOp::LayerRead { buffer_at, .. },
-                Brought::Data(bytes),
-                Some(waiter),
-            ) => waiter.add_part(buffer_at, bytes),
-            (IoOp::Runs { offset, len, .. }, Brought::Runs(runs), Some(waiter)) => {
-                waiter.add_runs(offset, len, runs);
-            }
-            _ => {}
-        }
-    }
-
-    /// What needs no file; whether it was that.
-    fn answer_at_once(&mut self, op: IoOp) -> bool {
-        let Some(waiter) = op.request().and_then(|request| self.waiters.get_mut(&request)) else {
-            return false;
-        };
-        match op {
-            IoOp::ReadZeros { len, buffer_at, .. } => {
-                waiter.add_part(buffer_at, Bytes::from(vec![0; as_len(len)]));
-            }
-            IoOp::Runs { place: Place::Zero, offset, len, .. } => {
-                waiter.add_runs(offset, len, vec![BlockRun { len, hole: true, zero: true }]);
-            }
-            IoOp::Runs { place: Place::Store(_), offset, len, .. } => {
-                waiter.add_runs(offset, len, vec![BlockRun { len, hole: false, zero: false }]);
-            }
-            _ => return false,
-        }
-        true
-    }
-
     pub(super) fn core(&self) -> &ClientCore {
         &self.core
     }

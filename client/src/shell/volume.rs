@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -83,6 +84,10 @@ impl ClientConfig {
             canaries: Canaries::default(),
         }
     }
+
+    pub(super) fn data(&self) -> DataConfig {
+        DataConfig { pool: self.pool.clone(), shared: self.shared }
+    }
 }
 
 /// Outcome of an operation that must not wait.
@@ -134,11 +139,26 @@ impl Volume {
     /// # Errors
     /// Refused by the server (busy, not found, …), or the head cannot be opened.
     pub async fn open(config: ClientConfig, target: Target) -> Result<Arc<Self>, RequestError> {
+        let attach = match &target.snapshot {
+            None if config.in_turn => Attach::InTurn(target.volume.clone()),
+            None => Attach::Writer(target.volume.clone()),
+            Some(_) if config.locks_reads => Attach::LockingSnapshot(target.clone()),
+            Some(_) => Attach::Snapshot(target.clone()),
+        };
+        Self::open_as(config, target, attach).await
+    }
+
+    /// The same for what `attach` says; people know it as `target`.
+    pub(super) async fn open_as(
+        config: ClientConfig,
+        target: Target,
+        attach: Attach,
+    ) -> Result<Arc<Self>, RequestError> {
         let writes = target.snapshot.is_none();
-        let data = DataConfig { pool: config.pool.clone(), shared: config.shared };
+        let data = config.data();
         let redo = config.redo.clone().map(|dir| (dir, config.instance));
-        let core = ClientCore::new(core_config(&config, &target)?);
-        let shared = Arc::new(Shared::new(core, target, data.clone()));
+        let core = ClientCore::new(core_config(&config, attach)?);
+        let shared = Arc::new(Shared::new(core, target, &config));
         let mut unreleased = Unreleased(Some(shared.clone()));
         tokio::spawn(driver::run(shared.clone(), config.source));
         let geometry = attached(&shared).await?;
@@ -150,10 +170,26 @@ impl Volume {
         Ok(Arc::new(Self { shared, geometry }))
     }
 
-    /// Size, chunk size, identity.
+    /// Size when it was attached, chunk size, identity.
     #[must_use]
     pub fn geometry(&self) -> &Geometry {
         &self.geometry
+    }
+
+    /// Size by now, bytes: a volume may grow while it is attached.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        self.shared.size_bytes.load(Ordering::Acquire)
+    }
+
+    /// Waits until this attachment has heard that the volume has so many bytes, or is over.
+    pub async fn grown_to(&self, size_bytes: u64) {
+        self.shared
+            .wait_for(|state| {
+                (self.size_bytes() >= size_bytes || state.ended.is_some() || state.release_begun)
+                    .then_some(())
+            })
+            .await;
     }
 
     /// What was asked for when it was attached.
@@ -357,7 +393,7 @@ impl Volume {
         self.with_head(HeadFile::drop_cache).await
     }
 
-    pub(super) async fn with_head(
+    async fn with_head(
         &self,
         work: impl FnOnce(&HeadFile) -> Result<(), RequestError> + Send + 'static,
     ) -> Result<(), RequestError> {
@@ -387,7 +423,7 @@ impl Volume {
 
     fn check(&self, offset: u64, len: u64) -> Result<(), RequestError> {
         match offset.checked_add(len) {
-            Some(end) if len > 0 && end <= self.geometry.size_bytes => Ok(()),
+            Some(end) if len > 0 && end <= self.size_bytes() => Ok(()),
             _ => Err(RequestError::Invalid("an empty range, or one beyond the end of the volume")),
         }
     }
@@ -409,17 +445,14 @@ fn start_release(shared: &Arc<Shared>) {
     let runtime = shared.runtime.clone();
     drop(runtime.spawn(async move {
         let _ = done.await;
+        if let Some(base) = shared.base.take().await {
+            let _ = base.release().await; // Nothing was written through it.
+        }
         shared.on_released();
     }));
 }
 
-fn core_config(config: &ClientConfig, target: &Target) -> Result<CoreConfig, RequestError> {
-    let attach = match &target.snapshot {
-        None if config.in_turn => Attach::InTurn(target.volume.clone()),
-        None => Attach::Writer(target.volume.clone()),
-        Some(_) if config.locks_reads => Attach::LockingSnapshot(target.clone()),
-        Some(_) => Attach::Snapshot(target.clone()),
-    };
+fn core_config(config: &ClientConfig, attach: Attach) -> Result<CoreConfig, RequestError> {
     Ok(CoreConfig {
         session: SessionId(draw()?),
         secret: Secret(draw()?),

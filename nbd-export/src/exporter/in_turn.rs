@@ -170,12 +170,12 @@ impl InTurn {
             Err(error) => return Err(error),
         };
         let (is, was) = (volume.geometry(), &self.geometry);
-        if (is.volume, is.size_bytes) == (was.volume, was.size_bytes) {
+        if is.volume == was.volume && is.size_bytes >= was.size_bytes {
             return Ok(Asked::Given(volume));
         }
         volume.release().await?;
         let name = &was.target;
-        Err(RequestError::Lost(format!("{name} is another volume than before, or has another size")))
+        Err(RequestError::Lost(format!("{name} is another volume than before, or is smaller")))
     }
 
     /// It is ours until another one wants it.

@@ -1,6 +1,7 @@
 //! An attached volume or snapshot as an export: the words of one API in those of the other.
 
 use std::ops::Deref;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
@@ -26,6 +27,8 @@ const CACHE_BYTES_MAX: u64 = 64 << 20;
 #[derive(Debug)]
 pub struct VolumeExport {
     behind: Behind,
+    /// What the last connection was told.
+    size_bytes: AtomicU64,
     /// As it was called when it was opened last.
     target: std::sync::Mutex<Target>,
     bitmaps: bitmaps::Known,
@@ -83,12 +86,21 @@ impl VolumeExport {
         };
         let target = std::sync::Mutex::new(target);
         let (bitmaps, complaints) = (bitmaps::Known::new(operator), std::sync::Mutex::default());
-        Self { behind, target, bitmaps, complaints, zeroes_fast, _view: view }
+        let size_bytes = AtomicU64::new(behind.geometry().size_bytes);
+        Self { behind, size_bytes, target, bitmaps, complaints, zeroes_fast, _view: view }
     }
 
     /// Somebody opened it under this name.
     pub(super) fn is_called(&self, target: &Target) {
         self.target.lock().unwrap_or_else(PoisonError::into_inner).clone_from(target);
+    }
+
+    /// The server says that the volume has grown under this attachment, which hears so by itself.
+    pub(super) async fn follow_growth(&self, size_bytes: u64) -> Result<(), RequestError> {
+        let volume = self.volume().await?;
+        volume.grown_to(size_bytes).await;
+        self.size_bytes.fetch_max(volume.size_bytes(), Ordering::Release);
+        Ok(())
     }
 
     /// Size, chunk size, identity.
@@ -179,6 +191,10 @@ fn attempted(result: Result<csnap_client::Attempt, RequestError>) -> Attempt {
 }
 
 impl Export for VolumeExport {
+    fn size_bytes(&self) -> u64 {
+        self.size_bytes.load(Ordering::Acquire)
+    }
+
     fn try_read(&self, offset: u64, out: &mut [u8]) -> Attempt {
         self.attached().map_or(Attempt::WouldBlock, |volume| attempted(volume.try_read(offset, out)))
     }

@@ -35,7 +35,7 @@ use super::in_turn::InTurn;
 use super::name::{ExportName, SCRATCH};
 use super::scratch;
 use super::volume::{Behind, VolumeExport};
-use crate::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
+use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
 
 /// Most names in a list; a client that wants others asks for them by name.
 const LISTED_MAX: usize = 10_000;
@@ -238,15 +238,33 @@ impl Volumes {
         mode: Mode,
         view: Option<Arc<scratch::View>>,
     ) -> Result<Option<(ExportInfo, Arc<VolumeExport>)>, OpenError> {
-        let identity = self.look_up(target).await?.identity;
+        let Found { identity, size_bytes, .. } = self.look_up(target).await?;
+        self.follow_growth(target, identity, size_bytes).await?;
         let entered = Entered::new(self, identity);
         let attached = self.attach(identity, (target, mode), view, entered.slot()).await?;
         drop(entered);
         let Some(export) = attached else { return Ok(None) };
         self.changed.notify_one();
-        let (size_bytes, zeroes_fast) = (export.geometry().size_bytes, export.zeroes_fast());
+        let (size_bytes, zeroes_fast) = (export.size_bytes(), export.zeroes_fast());
         let found = Found { identity, size_bytes, zeroes_fast };
         Ok(Some((found.describe(target), export)))
+    }
+
+    /// Lets an attachment that is smaller than its volume was a moment ago catch up.
+    async fn follow_growth(
+        &self,
+        target: &Target,
+        identity: Identity,
+        size_bytes: u64,
+    ) -> Result<(), OpenError> {
+        let export = locked(&self.attached).get(&identity).map(|reported| Arc::clone(&reported.export));
+        let Some(export) = export.filter(|export| export.size_bytes() < size_bytes) else { return Ok(()) };
+        // It may have shrunk before it was attached, which it cannot since.
+        let now = self.look_up(target).await?;
+        if now.identity == identity {
+            let _ = export.follow_growth(now.size_bytes).await; // One that ended is not given to anybody.
+        }
+        Ok(())
     }
 
     /// Opens the writable view of a snapshot.
@@ -312,9 +330,7 @@ impl Volumes {
     /// What a client must know of a volume that it does not attach yet.
     async fn geometry_of(&self, target: &Target) -> Result<Geometry, OpenError> {
         match self.ask(OperatorRequest::VolumeShow { name: target.volume.clone() }).await? {
-            OperatorReply::Volume(VolumeInfo { id, size_bytes, chunk, head, .. }) => {
-                Ok(Geometry { volume: id, snapshot: None, target: target.clone(), size_bytes, chunk, head })
-            }
+            OperatorReply::Volume(volume) => Ok(volume.geometry()),
             other => Err(unexpected(&other)),
         }
     }

@@ -256,6 +256,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
 
     /// Handles what has arrived, as far as there is room for the replies.
     fn handle(&mut self) -> Result<(), End> {
+        self.terms.size_bytes = self.terms.size_bytes.max(self.export.size_bytes());
         self.pour_body();
         while self.may_reply() {
             if !self.work.has_room(WAITING_PART_BYTES) {

@@ -94,6 +94,10 @@ impl Memory {
 }
 
 impl Export for Memory {
+    fn size_bytes(&self) -> u64 {
+        self.bytes.lock().expect("no panic").len() as u64
+    }
+
     fn try_read(&self, offset: u64, out: &mut [u8]) -> Attempt {
         if self.slow.load(Ordering::SeqCst) {
             return Attempt::WouldBlock;

@@ -9,7 +9,7 @@ use crate::ids::{Epoch, InstanceId, Name, PoolId, RequestToken, SessionId, Targe
 use crate::limits::{
     LOOKED_AT_MAX, PATH_BYTES_MAX, REASON_BYTES_MAX, SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX,
 };
-use crate::message::volume::{Head, check_ranges, check_runs};
+use crate::message::volume::{Geometry, Head, check_ranges, check_runs};
 use crate::units::{ChunkRange, ChunkSize, WallMillis};
 
 /// How the content of a new volume comes to be.
@@ -29,8 +29,8 @@ pub enum Source {
     /// As `Import`, but thin.
     ImportThin,
     /// A thin volume that holds what a snapshot does, at once. `size_bytes` is 0 or at least the snapshot's, the chunk size is the
-    /// snapshot's whatever is asked for. An in-place volume of the pool gets thin with it; refused if that one is attached, or
-    /// overwritten since the snapshot.
+    /// snapshot's whatever is asked for. An in-place volume of the pool gets thin with it, unless it is attached or was
+    /// overwritten since the snapshot: then the clone reads it as a [`Base`](super::volume::Base).
     Clone {
         /// The snapshot.
         of: Target,
@@ -221,13 +221,15 @@ pub enum OperatorRequest {
         /// The runs.
         raised: Vec<ChunkRange>,
     },
-    /// A clone has on its own head what it had of its parent, and is none any more. The asking process has it attached, and put it
-    /// there, durably. Refused while it has snapshots. → [`OperatorReply::Done`].
+    /// A clone has on its own head what it had of its parent, and is none any more. The asking process put it there, durably; whoever
+    /// has the clone attached goes on. Refused while it has snapshots. → [`OperatorReply::Done`].
     VolumeFlatten {
         /// Its name.
         name: Name,
         /// It is there. Without this nothing is changed, and the answer says whether it would be refused.
         is_copied: bool,
+        /// Its identity and epoch when the copy began; refused if they are others by now.
+        since: (VolumeId, Epoch),
     },
     /// What a snapshot is worth when space runs out. → [`OperatorReply::Done`], or [`OperatorReply::Priority`] if none is given.
     SnapshotPriority {
@@ -274,6 +276,13 @@ pub enum OperatorRequest {
         targets: Vec<Target>,
         /// As with `SnapshotDelete`.
         force: bool,
+    },
+    /// A volume gets larger, whoever has it attached. The asking process made its head large enough. → [`OperatorReply::Done`].
+    VolumeGrow {
+        /// The one whose head that is.
+        volume: VolumeId,
+        /// New size, bytes; at least the present one.
+        size_bytes: u64,
     },
 }
 
@@ -349,6 +358,16 @@ pub struct VolumeInfo {
     pub attached: Vec<Attachment>,
     /// Why nobody can have it, or whom its writer waits for, if so.
     pub blocked: Option<String>,
+}
+
+impl VolumeInfo {
+    /// What its writer would be told.
+    #[must_use]
+    pub fn geometry(&self) -> Geometry {
+        let target = Target { volume: self.name.clone(), snapshot: None };
+        let Self { id: volume, size_bytes, chunk, .. } = *self;
+        Geometry { volume, snapshot: None, target, size_bytes, chunk, head: self.head.clone() }
+    }
 }
 
 /// An open session of a volume or snapshot.

@@ -33,6 +33,17 @@ pub enum Attach {
     InTurn(Name),
     /// As [`Self::Snapshot`], with three messages a read: what it reads on the origin is locked until it says that it is through.
     LockingSnapshot(Target),
+    /// As [`Self::Snapshot`], for a clone: whatever the snapshot is called by now.
+    Base(Base),
+}
+
+/// A snapshot of an in-place volume, below its clones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Base {
+    /// Its volume.
+    pub volume: VolumeId,
+    /// Its identity there.
+    pub epoch: Epoch,
 }
 
 /// First message on every connection. Durable before its answer: the session record, if it is new.
@@ -158,6 +169,8 @@ pub enum Place {
     Origin,
     /// In a layer of a thin volume, where it stays. What lies beyond the end of the file reads as zeros.
     Layer(Layer),
+    /// Wherever that snapshot has it when it is read ([`Attach::Base`]). What lies beyond its end reads as zeros.
+    Base(Base),
 }
 
 /// A run of chunks with its place.
@@ -327,7 +340,7 @@ pub enum FromServer {
     },
     /// Answer to [`ToServer::Commit`]: durable.
     Committed,
-    /// As [`Self::SnapshotAdvice`], to the writer of a thin volume that is about to be rolled back to a snapshot: when another
+    /// As [`Self::SnapshotAdvice`], to the writer of a thin volume that is about to be rolled back, or to be flat: when another
     /// epoch begins, nothing is known any more of where chunks lie. A writer that does not know this message leaves, and the
     /// volume stays as it is.
     RollbackAdvice {

@@ -23,6 +23,8 @@ pub enum Canary {
     SkipUpload,
     /// Give a volume another size although it was rolled back since what is cut off was zeroed.
     ResizeOverRollback,
+    /// Make a clone flat, and let its writer go on reading the parent.
+    FlattenUntold,
     /// Carry a resent request out again.
     ApplyTwice,
     /// Take freed space for reusable although clients may still read it.
@@ -49,7 +51,7 @@ pub enum Canary {
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 20] = [
+    pub const ALL: [(Self, &'static str); 21] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -59,6 +61,7 @@ impl Canary {
         (Self::GrantLocked, "grant-locked"),
         (Self::SkipUpload, "skip-upload"),
         (Self::ResizeOverRollback, "resize-over-rollback"),
+        (Self::FlattenUntold, "flatten-untold"),
         (Self::ApplyTwice, "apply-twice"),
         (Self::ReuseHeldSpace, "reuse-held-space"),
         (Self::FreeBeforeRecord, "free-before-record"),

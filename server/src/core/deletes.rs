@@ -42,6 +42,11 @@ impl ServerCore {
             self.record(Record::VolumeDelete { volume: id });
             return Ok(OperatorReply::Done);
         }
+        if self.state.volume(id).is_some_and(|volume| volume.origin != Origin::Pool) {
+            // Its owner would take the origin for free.
+            let reason = format!("clones still read the origin of {name}; delete or flatten them first");
+            return Err(Refusal::new(RefusalKind::Busy, reason));
+        }
         let is_taken =
             |to: &Name| self.state.volume_by_name(to).is_some() || self.operations.will_take_name(to);
         let name = name_of_doomed(name, id.file_name(), is_taken);
@@ -63,7 +68,9 @@ impl ServerCore {
             .readers_of(volume, epoch)
             .map(|s| format!("node {} (pid {})", s.node, s.pid))
             .collect();
-        if !readers.is_empty() && !force {
+        // Clones may be among the readers, and nobody loses a snapshot that stays for them.
+        let has_clones = self.state.clones_of(volume, epoch).next().is_some();
+        if !readers.is_empty() && !force && !has_clones {
             let reason = format!("{target} is read on {}; detach it, or use --force", readers.join(", "));
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }

@@ -7,11 +7,10 @@
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{ChunkRange, Epoch, InstanceId, Name, RequestId, Target, VolumeId};
+use csnap_proto::{ChunkRange, Epoch, InstanceId, RequestId, Target, VolumeId};
 
-use super::operate::RequestKey;
 use super::{ConnId, ServerCore};
-use crate::state::{Burial, CLONE_DEPTH_MAX, Origin, Record, Volume};
+use crate::state::{Burial, CLONE_DEPTH_MAX, Origin, Record};
 
 impl ServerCore {
     /// The thin volume that the session of this connection writes, if what is written now goes to layers; refuses otherwise.
@@ -80,10 +79,6 @@ impl ServerCore {
     /// The snapshot that a clone is to be made of.
     pub(super) fn clonable(&self, of: &Target) -> Result<(VolumeId, Epoch), Refusal> {
         let (id, epoch) = self.snapshot_id(of)?;
-        let volume = self.state.volume(id).expect("just looked up");
-        if !volume.is_settled(epoch) {
-            self.check_settles(volume, epoch, of)?;
-        }
         if self.state.clone_depth(id) >= CLONE_DEPTH_MAX {
             let copy = "copy it with csnap volume create --layout thin --from";
             let reason = format!("{of} is a clone of a clone, {CLONE_DEPTH_MAX} times; {copy} {of}");
@@ -92,70 +87,21 @@ impl ServerCore {
         Ok((id, epoch))
     }
 
-    /// Refuses for a snapshot of a volume that cannot get thin now, with all that the snapshot holds on its head.
-    fn check_settles(&self, volume: &Volume, snapshot: Epoch, of: &Target) -> Result<(), Refusal> {
-        let (name, copy) = (&volume.name, format!("copy it with csnap volume create --from {of}"));
-        let (kind, reason) = if volume.origin != Origin::Pool {
-            let reason = format!("{name} lies outside of the pool, so its snapshots have no clones; {copy}");
-            (RefusalKind::Invalid, reason)
-        } else if !volume.is_unchanged_since(snapshot) {
-            let reason =
-                format!("{name} was overwritten in place after {of}; clone a new snapshot, or {copy}");
-            (RefusalKind::Invalid, reason)
-        } else if let Some(writer) = self.state.writer_of(volume.id) {
-            let who = format!("node {} (pid {})", writer.node, writer.pid);
-            let reason = format!(
-                "{name} is in-place and attached on {who}: detach it before its first clone, or {copy}"
-            );
-            (RefusalKind::Busy, reason)
-        } else if volume.restoring.is_some() {
-            return Err(self.restoring(volume));
-        } else if self.grants.concern(volume.id) || self.creates.change_who_has(volume.id) {
-            (RefusalKind::Busy, format!("somebody is about to work on {name}; try again"))
-        } else {
-            return Ok(());
-        };
-        Err(Refusal::new(kind, reason))
-    }
-
-    /// Has nothing written in place any more to a volume of which a snapshot gets its first clone.
-    pub(super) fn make_thin(&mut self, volume: VolumeId) {
-        if let Some(of) = self.state.volume(volume).filter(|of| of.layers_from().is_none()) {
+    /// A snapshot gets a clone. If all of it lies on the head of an in-place volume that nobody has, that gets thin: then clones read it
+    /// without a message.
+    pub(super) fn make_thin_if_idle(&mut self, volume: VolumeId, snapshot: Epoch) {
+        let Some(of) = self.state.volume(volume) else { return };
+        let is_idle = self.state.writer_of(volume).is_none()
+            && of.restoring.is_none()
+            && !self.grants.concern(volume)
+            && !self.creates.change_who_has(volume);
+        if is_idle
+            && of.origin == Origin::Pool
+            && of.layers_from().is_none()
+            && of.is_unchanged_since(snapshot)
+        {
             self.record(Record::VolumeThin { volume, from: of.epoch, parent: None });
         }
-    }
-
-    /// The asking process, which has the clone for itself, put on its head what it had of its parent, or is about to.
-    pub(super) fn flatten_volume(
-        &mut self,
-        key: RequestKey,
-        name: &Name,
-        is_copied: bool,
-    ) -> Result<OperatorReply, Refusal> {
-        let id = self.held_by_asker(key, name, "flattened")?;
-        let volume = self.state.volume(id).expect("just looked up");
-        if volume.parent().is_none() {
-            let reason = format!("{name} is no clone: it needs no other volume");
-            return Err(Refusal::new(RefusalKind::Invalid, reason));
-        }
-        let busy = |reason| Err(Refusal::new(RefusalKind::Busy, reason));
-        let snapshots = self.state.snapshot_count(id);
-        if snapshots > 0 {
-            return busy(format!(
-                "{name} has {snapshots} snapshots, which need its parent, too; delete them first"
-            ));
-        }
-        if let Some(reader) = self.state.sessions_of(id).nth(1) {
-            let who = format!("node {} (pid {})", reader.node, reader.pid);
-            return busy(format!("a snapshot of {name} that was deleted is still open on {who}; detach it"));
-        }
-        if volume.has_history() || self.creates.are_wanted(id) {
-            return busy(format!("a snapshot of {name} is being made, or was just deleted; try again"));
-        }
-        if is_copied {
-            self.record(Record::VolumeFlattened { volume: id });
-        }
-        Ok(OperatorReply::Done)
     }
 
     pub(super) fn on_buried(&mut self, burial: Burial, failed: Option<String>) {

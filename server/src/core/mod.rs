@@ -20,6 +20,7 @@ mod commit;
 mod connection;
 mod create;
 mod deletes;
+mod flatten;
 mod full;
 mod grant;
 mod in_turn;

@@ -192,7 +192,10 @@ impl ServerCore {
             R::ServerReaped { term } => self.on_server_reaped(term),
             R::Fence { whom } => self.fence(&whom),
             R::Redo { writer, volume, epoch, raised } => self.on_redo(writer, volume, epoch, raised),
-            R::VolumeFlatten { name, is_copied } => self.flatten_volume(key, &name, is_copied),
+            R::VolumeFlatten { name, is_copied, since } => {
+                return self.on_volume_flatten(key, name, is_copied, since);
+            }
+            R::VolumeGrow { volume, size_bytes } => self.grow_volume(volume, size_bytes),
             R::SnapshotPriority { target, priority } => self.snapshot_priority(&target, priority),
             R::SnapshotsWeigh { targets } => self.weigh(&targets),
             R::SpaceHeld { name } => self.held_by_snapshots(&name),
@@ -380,8 +383,9 @@ impl ServerCore {
             self.pipeline.then(Output::RemoveHead { volume: volume.id, layers: Vec::new() });
             return self.answer(key, Err(refusal));
         }
-        if let NewLayout::Clone(parent, _) = volume.layout {
-            self.make_thin(parent);
+        // A writable view is gone soon, and changes nobody's layout.
+        if let (NewLayout::Clone(parent, epoch), None) = (volume.layout, volume.importer) {
+            self.make_thin_if_idle(parent, epoch);
         }
         self.record(Record::VolumeCreate {
             id: volume.id,

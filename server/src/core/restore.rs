@@ -1,7 +1,7 @@
 //! Volumes under an operator's hands: resized, or rolled back to a snapshot.
 //!
 //! The operator's process does the I/O, as the volume's one writer; the server sees to it that nobody else has the volume
-//! meanwhile. What is half rolled back is of no use to a guest, so it stays blocked when the process is lost, until somebody
+//! meanwhile (but for growth, which needs no writes). What is half rolled back is of no use to a guest, so it stays blocked when the process is lost, until somebody
 //! finishes the work. What the volume held before is in a snapshot that is made in the step in which it is blocked.
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
@@ -17,19 +17,14 @@ use crate::state::{Record, Restoring, Session, Volume};
 
 impl ServerCore {
     /// A volume that the asking process has attached: nobody else writes meanwhile.
-    pub(super) fn held_by_asker(
-        &self,
-        key: RequestKey,
-        name: &Name,
-        done: &str,
-    ) -> Result<VolumeId, Refusal> {
+    fn held_by_asker(&self, key: RequestKey, name: &Name) -> Result<VolumeId, Refusal> {
         let volume = self.volume_id(name)?;
         let asker = self.state.session(key.session).map(|session| session.instance);
         match self.state.writer_of(volume) {
             Some(writer) if Some(writer.instance) == asker => Ok(volume),
             Some(writer) => Err(self.held_by(name.as_str(), writer)),
             None => {
-                let reason = format!("{name} is {done} by whoever has it attached");
+                let reason = format!("{name} is resized by whoever has it attached");
                 Err(Refusal::new(RefusalKind::Invalid, reason))
             }
         }
@@ -41,7 +36,7 @@ impl ServerCore {
         name: &Name,
         size_bytes: u64,
     ) -> Result<OperatorReply, Refusal> {
-        let volume = self.held_by_asker(key, name, "resized")?;
+        let volume = self.held_by_asker(key, name)?;
         if !(1..=VOLUME_BYTES_MAX).contains(&size_bytes) {
             let reason = format!("a volume has between 1 and {VOLUME_BYTES_MAX} bytes, not {size_bytes}");
             return Err(Refusal::new(RefusalKind::Invalid, reason));
@@ -60,6 +55,36 @@ impl ServerCore {
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         self.record(Record::VolumeResize { volume, size_bytes });
+        Ok(OperatorReply::Done)
+    }
+
+    /// Nothing that the writer does within the old size is wrong in the new one, so it need not stand still.
+    pub(super) fn grow_volume(
+        &mut self,
+        volume: VolumeId,
+        size_bytes: u64,
+    ) -> Result<OperatorReply, Refusal> {
+        let of = self
+            .state
+            .volume(volume)
+            .ok_or_else(|| Refusal::new(RefusalKind::NotFound, "the volume is gone"))?;
+        self.check_not_doomed(volume)?;
+        if of.restoring.is_some() {
+            return Err(self.restoring(of));
+        }
+        if of.importer.is_some() {
+            return Err(Refusal::new(RefusalKind::Busy, format!("{} is being imported", of.name)));
+        }
+        if !(of.size_bytes..=VOLUME_BYTES_MAX).contains(&size_bytes) {
+            let reason = format!("{} has {} bytes, and cannot grow to {size_bytes}", of.name, of.size_bytes);
+            return Err(Refusal::new(RefusalKind::Invalid, reason));
+        }
+        self.record(Record::VolumeResize { volume, size_bytes });
+        // It learns the size with its next IdentifyOk, as it would from a successor; no answer made for the old size follows that.
+        let writer = self.state.writer_of(volume).map(|writer| writer.id);
+        if let Some(conn) = writer.and_then(|writer| self.connections.of_session(writer)) {
+            self.part_with(conn, None);
+        }
         Ok(OperatorReply::Done)
     }
 

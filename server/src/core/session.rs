@@ -84,6 +84,10 @@ impl ServerCore {
         }
         match &identify.attach {
             Attach::Operator => Ok(Attached::Operator),
+            Attach::Base(base) => match self.state.snapshot(base.volume, base.epoch) {
+                Some(_) => Ok(Attached::Snapshot(base.volume, base.epoch)),
+                None => Err(Refusal::new(RefusalKind::NotFound, "the snapshot is gone")),
+            },
             Attach::Snapshot(target) => self.snapshot_id(target).map(|(v, e)| Attached::Snapshot(v, e)),
             Attach::LockingSnapshot(target) => {
                 self.snapshot_id(target).map(|(v, e)| Attached::LockingSnapshot(v, e))

@@ -9,7 +9,7 @@
 //! then: to *flatten* it is to put there what it has of its parent, and to say so once all of it is there.
 //!
 //! A volume that is in-place gets thin when the first clone is made of a snapshot that it did not change since: from then on
-//! nothing overwrites its head.
+//! nothing overwrites its head. Any other snapshot of it is a *base*: its clones read it as readers of snapshots do.
 //!
 //! What nobody reads any more is *dead*, and its space goes back to the file system. Nobody ever writes there again, for no epoch
 //! comes back: whoever punches late, or twice, a deposed server even, does no harm. Nobody reads there either: a writer says
@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use csnap_proto::ids::{Epoch, VolumeId};
 use csnap_proto::limits::CHUNKS_PER_MESSAGE_MAX;
-use csnap_proto::message::volume::{Extent, Place};
+use csnap_proto::message::volume::{Base, Extent, Place};
 use csnap_proto::units::{Chunk, ChunkRange, Layer};
 
 use super::dead::Dead;
@@ -31,8 +31,9 @@ use super::unsummed::Unsummed;
 use super::volume::Volume;
 use super::{Corrupt, State, clip};
 
-/// Clones of clones of clones: a look-up may go through all of them. Beyond, one is made of a copy.
-pub const CLONE_DEPTH_MAX: usize = 32;
+/// Clones of clones of clones: a look-up may go through all of them. Beyond, one is made of a copy. It recurses: so many take a
+/// small part of a thread's stack.
+pub const CLONE_DEPTH_MAX: usize = 256;
 
 /// What a thin volume has beside its map.
 #[derive(Clone, Debug)]
@@ -92,7 +93,7 @@ impl Volume {
         self.layers.as_ref().is_some_and(|layers| self.epoch >= layers.from)
     }
 
-    /// Whether everything that a snapshot holds stays where it is, in layers: then it can have clones.
+    /// Whether everything that a snapshot holds stays where it is, in layers: then its clones need not ask again.
     #[must_use]
     pub fn is_settled(&self, snapshot: Epoch) -> bool {
         self.is_layered() && self.layers.as_ref().is_some_and(|layers| snapshot >= layers.in_place)
@@ -260,7 +261,7 @@ impl State {
         let mut push = |range: ChunkRange, birth: Epoch, kept: Kept| {
             let place = match (kept, layers.parent) {
                 (Kept::Inherited, Some((parent, epoch))) => {
-                    return self.locate_onto(parent, epoch, range, extents);
+                    return self.locate_inherited(parent, epoch, range, extents);
                 }
                 (Kept::Layer, _) => Place::Layer(layers.of(volume.id, birth)),
                 (Kept::Store(at), _) => Place::Store(at),
@@ -280,6 +281,17 @@ impl State {
                 push(ChunkRange::one(chunk), birth, kept);
             }
         });
+    }
+
+    /// Appends where a clone finds chunks of its parent. Those that may still move it must ask for with each read.
+    fn locate_inherited(&self, parent: VolumeId, epoch: Epoch, range: ChunkRange, extents: &mut Vec<Extent>) {
+        match self.volume(parent).filter(|of| !of.is_settled(epoch)) {
+            Some(of) => {
+                let place = Place::Base(Base { volume: parent, epoch });
+                push_extent(extents, Extent { range, place }, of.chunk.blocks());
+            }
+            None => self.locate_onto(parent, epoch, range, extents),
+        }
     }
 
     /// The clones that a snapshot must stay for: those that are not deleted, and those of which somebody has a snapshot open.
@@ -340,7 +352,7 @@ impl State {
         let chunk = match parent {
             None => None,
             Some((of, epoch)) => {
-                let is_whole = |of: &&Volume| of.snapshots.get(epoch).is_some() && of.is_settled(epoch);
+                let is_whole = |of: &&Volume| of.snapshots.get(epoch).is_some();
                 let of =
                     self.volume(of).filter(is_whole).filter(|of| self.clone_depth(of.id) < CLONE_DEPTH_MAX);
                 Some(of.ok_or_else(|| Corrupt::new("a clone of what cannot have one"))?.chunk)

@@ -13,8 +13,9 @@ pub mod stamp;
 pub mod terms;
 pub mod volume;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use csnap_proto::message::volume::Base;
 use csnap_proto::{Name, RequestToken};
 
 use self::spans::Spans;
@@ -30,6 +31,8 @@ pub use volume::{Life, Snapshot, Volume};
 pub struct Model {
     /// Volumes, in the order in which they were made.
     pub volumes: Vec<Volume>,
+    /// What in-place snapshots held when they got a clone. Simulated clones read it here: how snapshots are read, readers show.
+    pub bases: BTreeMap<Base, Vec<u8>>,
     /// Servers.
     pub terms: Terms,
     writes: u64,

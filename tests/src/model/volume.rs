@@ -60,6 +60,8 @@ pub struct Volume {
     pub thin: bool,
     /// Bytes, where that is known: somebody may give it another size.
     pub size_bytes: Option<u64>,
+    /// The size that it was last asked to grow to, of which its guest may hear late.
+    pub grows_to: u64,
     /// Of the largest size that it ever had. What is cut off is zeros, also when it comes back.
     sectors: Vec<Sector>,
     /// What a clone began with.
@@ -78,7 +80,19 @@ impl Volume {
         let count = usize::try_from(size_bytes / SECTOR).expect("simulated volumes are small");
         let (sectors, size_bytes) = (vec![Sector::new(now); count], Some(size_bytes));
         let (id, thin, of_parent, dirty, is_rolled_back, snapshots) = Default::default();
-        Self { tag, name, id, thin, size_bytes, sectors, of_parent, dirty, is_rolled_back, snapshots }
+        Self {
+            tag,
+            name,
+            id,
+            thin,
+            size_bytes,
+            grows_to: 0,
+            sectors,
+            of_parent,
+            dirty,
+            is_rolled_back,
+            snapshots,
+        }
     }
 
     /// A clone that begins with this content.

@@ -4,18 +4,15 @@
 
 use std::collections::BTreeSet;
 
-use csnap_proto::message::volume::{Extent, Place};
-use csnap_proto::{Chunk, ChunkRange, ChunkSize, Name, RequestToken, Term, Time};
-use csnap_server::arena::arena_path;
+use csnap_proto::{Name, RequestToken, Term, Time};
 use csnap_server::check::{self, Wanted};
-use csnap_server::copy::head_path;
 use csnap_server::replay::StateReplay;
 use csnap_server::state::{State, Volume};
 use csnap_server::term::{Follower, open_pool, take_over};
 use csnap_storage::sim::{SimDisk, SimNode, SimStorage, executor};
-use csnap_storage::{Access, Storage};
 
 use super::World;
+use super::content::{current_content, snapshot_content};
 use crate::model::Life;
 use crate::process::Process;
 use crate::sim::{POOL, ProcId};
@@ -128,20 +125,18 @@ impl World {
             if expected.is_some_and(|size| size != known.size_bytes) {
                 return Err(format!("{} has {} bytes, not {expected:?}", volume.name, known.size_bytes));
             }
-            let head = disk.peek(&head_path(known.id)).ok_or_else(|| format!("{}: no head", volume.name))?;
-            volume.check_survived(&current_content(disk, state, known, &head)?)?;
+            volume.check_survived(&current_content(disk, state, known)?)?;
             let rows: Vec<_> = state.snapshots(known.id).cloned().collect();
             volume.check_list(u64::MAX, &rows.iter().map(|row| row.name.clone()).collect())?;
             there.push(rows.iter().filter_map(|row| volume.snapshot_named(&row.name)).collect());
             for row in rows {
                 let of = &self.sim.model.volumes[index];
                 let token = of.snapshot_named(&row.name).expect("the list was just checked");
-                let all = ChunkRange { first: Chunk(0), count: known.chunk.chunks_in(row.size_bytes) };
-                let extents = state.locate(known.id, row.epoch, all);
-                let content = content_of(disk, &extents, known.chunk, row.size_bytes, &head)?;
+                let content = snapshot_content(disk, state, known.id, row.epoch)?;
                 self.sim.model.read_snapshot(index, token, 0, &content)?;
             }
         }
+        self.check_copies(disk, state)?;
         self.sim.model.check_together(&there)
     }
 
@@ -165,7 +160,14 @@ impl World {
     }
 
     fn store_is_empty(&self) -> bool {
-        self.live_state().is_some_and(|state| state.used_bytes() == 0)
+        let Some(state) = self.live_state() else { return false };
+        // Copies are not deleted, and clones keep their bases.
+        let stays = |volume: &&Volume| {
+            let is_base = |epoch| !volume.is_settled(epoch) && state.is_needed(volume.id, epoch);
+            self.sender.is_copy(&volume.name)
+                || state.snapshots(volume.id).any(|snapshot| is_base(snapshot.epoch))
+        };
+        state.used_bytes() <= state.volumes().filter(stays).map(|volume| state.store_bytes(volume.id)).sum()
     }
 
     pub(super) fn live_state(&self) -> Option<&State> {
@@ -201,54 +203,4 @@ fn take_over_pool(storage: &SimStorage, term: Term) -> Result<State, String> {
     let taken =
         executor::run(take_over(&pool, term, follower, || Time(0))).map_err(|error| error.to_string())?;
     Ok(taken.replay.into_state())
-}
-
-/// What a volume holds, put together from the medium by the state alone.
-pub(super) fn current_content(
-    disk: &SimDisk,
-    state: &State,
-    volume: &Volume,
-    head: &[u8],
-) -> Result<Vec<u8>, String> {
-    if !volume.is_layered() {
-        return Ok(head.to_vec());
-    }
-    let all = ChunkRange { first: Chunk(0), count: volume.chunks() };
-    content_of(disk, &state.head_map(volume.id, all), volume.chunk, volume.size_bytes, head)
-}
-
-/// What lies there.
-pub(super) fn content_of(
-    disk: &SimDisk,
-    extents: &[Extent],
-    chunk: ChunkSize,
-    size_bytes: u64,
-    head: &[u8],
-) -> Result<Vec<u8>, String> {
-    let mut content: Vec<u8> = Vec::new();
-    for extent in extents {
-        let len = usize::try_from(extent.range.count * chunk.bytes()).map_err(|_| "an extent is too long")?;
-        let from =
-            usize::try_from(chunk.offset_of(extent.range.first)).map_err(|_| "an extent is too far")?;
-        match extent.place {
-            Place::Zero => content.resize(content.len() + len, 0),
-            Place::Origin => content.extend_from_slice(&head[from..(from + len).min(head.len())]),
-            Place::Layer(layer) => {
-                let file = disk.peek(&layer.path()).ok_or_else(|| format!("{layer:?} is missing"))?;
-                let end = content.len() + len;
-                content.extend_from_slice(&file[from.min(file.len())..(from + len).min(file.len())]);
-                content.resize(end, 0);
-            }
-            Place::Store(at) => {
-                let storage = disk.storage(SimNode(1));
-                let piece = executor::run(async {
-                    let arena = storage.open(&arena_path(at.term, at.arena), Access::Read).await?;
-                    storage.read(&arena, at.offset(), len).await
-                });
-                content.extend_from_slice(&piece.map_err(|error| error.to_string())?);
-            }
-        }
-    }
-    content.truncate(usize::try_from(size_bytes).map_err(|_| "too large")?);
-    Ok(content)
 }

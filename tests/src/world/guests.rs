@@ -269,8 +269,16 @@ impl World {
         self.guests[index].refused_since = None;
         let Some(attachment) = self.attachment(exporter, number) else { return LOOK_AGAIN };
         let (depth, size) = (attachment.depth(), attachment.size_bytes());
-        if self.guests[index].upkeep.is_some() {
-            return self.keep_up(index, exporter, number);
+        if let Some(is_live) = self.guests[index].upkeep.as_ref().map(|upkeep| upkeep.is_live) {
+            let wait = self.keep_up(index, exporter, number);
+            let goes_on = is_live
+                && !self.calm
+                && depth < self.sim.plan.work.depth
+                && self.holds(index, (exporter, number));
+            if goes_on && let Some(ask) = self.any_request(exporter, number, size) {
+                self.sim.tell(0, exporter, Event::Ask(ask));
+            }
+            return wait;
         }
         if !self.guests[index].reads {
             self.check_size(self.guests[index].volume, size);

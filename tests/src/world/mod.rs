@@ -5,11 +5,12 @@
 //!
 //! - `events`: what happens next; `life`: processes come and go; `disk`: operations take their time;
 //! - `guests`: virtual machines that write, flush, trim and read; `upkeep`: they resize and flatten what they have;
-//! - `operators`: people and what they ask; `rollbacks`;
+//! - `operators`: people and what they ask; `rollbacks`; `sender`: copies of snapshots; `content`: what the medium holds;
 //! - `lockds`: their group, what befalls one of them, and who looks after it;
 //! - `mutex`: worlds of lockds and a register alone;
 //! - `scene`: worlds driven by hand; `storm`: faults; `ending`: calm, then everything is looked at, down to the medium.
 
+mod content;
 mod disk;
 mod ending;
 mod events;
@@ -20,6 +21,7 @@ mod mutex;
 mod operators;
 mod rollbacks;
 mod scene;
+mod sender;
 mod storm;
 mod upkeep;
 
@@ -106,6 +108,7 @@ pub struct World {
     procs: BTreeMap<ProcId, Slot>,
     guests: Vec<Guest>,
     operators: Operators,
+    sender: sender::Sender,
     last_attachment: u64,
     /// Operations of each disk that were given their time.
     seen: Vec<u64>,
@@ -164,6 +167,7 @@ impl World {
             procs: BTreeMap::new(),
             guests: Vec::new(),
             operators: Operators::default(),
+            sender: sender::Sender::default(),
             last_attachment: 0,
             seen,
             calm: false,

@@ -7,10 +7,10 @@ use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{
     Fenced, OperatorReply, OperatorRequest, Refusal, RefusalKind, Source, VolumeInfo,
 };
+use csnap_proto::message::volume::{Base, Head};
 use csnap_proto::{ChunkSize, Name, RequestToken, SessionId, Target};
-use csnap_server::copy::head_path;
 
-use super::ending::current_content;
+use super::content::{current_content, snapshot_content};
 use super::{Guest, Script, World};
 use crate::model::{Life, Volume};
 use crate::process::Process;
@@ -146,6 +146,7 @@ impl World {
     pub(super) fn on_operators(&mut self) {
         self.script_later(LOOK_AGAIN, Script::Operators);
         self.take_answers();
+        self.go_on_sending();
         if !self.calm && !self.operators.new_clones.is_empty() {
             self.settle_clones();
         }
@@ -333,7 +334,9 @@ impl World {
 
     /// Asks for a clone of a snapshot; false if the volume has none.
     fn begin_clone(&mut self, volume: usize) -> bool {
-        let token = self.live_snapshot(volume).filter(|_| self.sim.model.volumes[volume].thin);
+        let token = self
+            .live_snapshot(volume)
+            .filter(|_| self.sim.plan.work.bases || self.sim.model.volumes[volume].thin);
         let Some(token) = token else { return false };
         self.operators.clones += 1;
         let name = Name::new(format!("c{}", self.operators.clones)).expect("a valid name");
@@ -348,14 +351,20 @@ impl World {
     /// A clone that was made gets a guest, as soon as a server serves that can say what it holds.
     fn settle_clones(&mut self) {
         let Some(state) = self.live_state() else { return };
-        let mut found = Vec::new();
+        let (mut found, mut bases) = (Vec::new(), Vec::new());
         for (info, parent, token) in &self.operators.new_clones {
             let Some(clone) = state.volume(info.id) else { return };
             let disk = &self.sim.disks[POOL];
-            let head = disk.peek(&head_path(info.id)).unwrap_or_default();
-            found.push((info.clone(), *parent, *token, current_content(disk, state, clone, &head)));
+            if let Some((volume, epoch)) = clone.parent() {
+                bases.extend(
+                    snapshot_content(disk, state, volume, epoch)
+                        .map(|content| (Base { volume, epoch }, content)),
+                );
+            }
+            found.push((info.clone(), *parent, *token, current_content(disk, state, clone)));
         }
         self.operators.new_clones.clear();
+        self.sim.model.bases.extend(bases);
         for (info, parent, token, content) in found {
             let content = match content {
                 Ok(content) => content,
@@ -450,7 +459,7 @@ impl World {
                         .model
                         .volumes
                         .iter_mut()
-                        .find(|known| known.thin && known.id == Some(info.id))
+                        .find(|known| matches!(info.head, Head::Thin { .. }) && known.id == Some(info.id))
                     {
                         // The operator does not wait for an agent that could tell what its redo file says.
                         volume.power_lost(now);

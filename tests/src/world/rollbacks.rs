@@ -1,11 +1,10 @@
 //! Operators who have thin volumes rolled back, under their guests.
 
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
-use csnap_proto::{Chunk, ChunkRange, RequestToken, Target};
-use csnap_server::copy::head_path;
+use csnap_proto::{RequestToken, Target};
 
 use super::World;
-use super::ending::content_of;
+use super::content::snapshot_content;
 use super::operators::Errand;
 use crate::model::Life;
 use crate::process::operator::Answer;
@@ -30,12 +29,7 @@ impl World {
         let Some(found) = state.volume_by_name(&of) else { return };
         let Some(snapshot) = state.snapshot_by_name(found.id, &name) else { return };
         let identity = (found.id, snapshot.epoch);
-        let size_bytes = snapshot.size_bytes;
-        let disk = &self.sim.disks[POOL];
-        let head = disk.peek(&head_path(found.id)).unwrap_or_default();
-        let all = ChunkRange { first: Chunk(0), count: found.chunk.chunks_in(size_bytes) };
-        let extents = state.locate(found.id, snapshot.epoch, all);
-        let content = content_of(disk, &extents, found.chunk, size_bytes, &head);
+        let content = snapshot_content(&self.sim.disks[POOL], state, found.id, snapshot.epoch);
         let keep = self.new_name();
         let kept = RequestToken(self.sim.draw());
         let now = self.sim.instant();

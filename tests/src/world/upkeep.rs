@@ -1,5 +1,5 @@
 //! Guests that give their volume another size, or make a clone need its parent no more: what `csnap volume resize` and
-//! `csnap volume flatten` do, in the same steps. Such a command has the volume to itself, as the guest has here.
+//! `csnap volume flatten` do, in the same steps. The guest goes on with its requests meanwhile, unless the volume shrinks.
 //!
 //! Two things are left to tests of the commands: that what is cut off is asked for holes, which are not zeroed, and that the parent is
 //! attached to be read.
@@ -8,11 +8,9 @@ use std::collections::VecDeque;
 
 use csnap_client::core::Op;
 use csnap_proto::message::operate::{OperatorRequest, RefusalKind};
-use csnap_proto::{Chunk, ChunkRange};
-use csnap_server::copy::head_path;
 
 use super::World;
-use super::ending::content_of;
+use super::content::snapshot_content;
 use super::guests::{BLOCK, LOOK_AGAIN};
 use super::operators::Errand;
 use crate::process::exporter::{Attachment, HeadWork};
@@ -35,6 +33,8 @@ enum Step {
     Extend(u64),
     /// The head gets what the parent holds.
     Fill,
+    /// The attachment hears that it has so many bytes.
+    Grown(u64),
     /// The server is told.
     Tell(OperatorRequest),
 }
@@ -49,11 +49,13 @@ pub(super) struct Upkeep {
     /// Works on the head that were done before.
     works: u64,
     answered: bool,
+    /// The guest goes on meanwhile, and afterwards.
+    pub(super) is_live: bool,
 }
 
 impl Upkeep {
-    fn new(steps: impl IntoIterator<Item = Step>) -> Self {
-        Self { steps: steps.into_iter().collect(), since: None, works: 0, answered: false }
+    fn new(steps: impl IntoIterator<Item = Step>, is_live: bool) -> Self {
+        Self { steps: steps.into_iter().collect(), since: None, works: 0, answered: false, is_live }
     }
 }
 
@@ -67,6 +69,14 @@ impl World {
             return;
         }
         model.reach(to);
+        model.grows_to = 0;
+        // Rollbacks and receives make volumes larger that they have to themselves.
+        if let Some(volume) = model.id.filter(|_| to > size && self.sim.rng.chance(0.8)) {
+            model.grows_to = to;
+            let tell = Step::Tell(OperatorRequest::VolumeGrow { volume, size_bytes: to });
+            self.guests[guest].upkeep = Some(Upkeep::new([Step::Extend(to), tell, Step::Grown(to)], true));
+            return;
+        }
         let mut steps = vec![Step::Extend(to.max(size))];
         if to < size {
             let zeros = Op::WriteZeroes { fua: false, may_punch: true };
@@ -74,21 +84,24 @@ impl World {
             steps.push(Step::Io { op: Op::Flush, offset: 0, len: 0 });
         }
         steps.push(Step::Tell(OperatorRequest::VolumeResize { name: model.name.clone(), size_bytes: to }));
-        self.guests[guest].upkeep = Some(Upkeep::new(steps));
+        self.guests[guest].upkeep = Some(Upkeep::new(steps, false));
     }
 
     /// The guest has a clone that it makes flat.
     pub(super) fn begin_flatten(&mut self, guest: usize) {
         let name = self.sim.model.volumes[self.guests[guest].volume].name.clone();
-        let tell = |is_copied| Step::Tell(OperatorRequest::VolumeFlatten { name: name.clone(), is_copied });
-        self.guests[guest].upkeep = Some(Upkeep::new([tell(false), Step::Fill, tell(true)]));
+        let Some(clone) = self.live_state().and_then(|state| state.volume_by_name(&name)) else { return };
+        let since = (clone.id, clone.epoch);
+        let tell =
+            |is_copied| Step::Tell(OperatorRequest::VolumeFlatten { name: name.clone(), is_copied, since });
+        self.guests[guest].upkeep = Some(Upkeep::new([tell(false), Step::Fill, tell(true)], true));
     }
 
     /// Goes on with it. Whatever fails, the volume is as it was, and the guest leaves it.
     pub(super) fn keep_up(&mut self, guest: usize, exporter: ProcId, number: u64) -> u64 {
         let now = self.sim.now();
         let Some(attachment) = self.attachment(exporter, number) else { return LOOK_AGAIN };
-        let (works, depth) = (attachment.head_works(), attachment.depth());
+        let (works, depth, size) = (attachment.head_works(), attachment.depth(), attachment.size_bytes());
         let (failed, last) = (attachment.has_failed(), attachment.last_done());
         let upkeep = self.guests[guest].upkeep.as_mut().expect("the caller looked");
         let told = matches!(upkeep.steps.front(), Some(Step::Tell(_)));
@@ -101,6 +114,7 @@ impl World {
                 None => true,
                 Some(Step::Io { op, offset, len }) => depth == 0 && last == Some((*op, *offset, *len)),
                 Some(Step::Extend(_) | Step::Fill) => works > upkeep.works,
+                Some(Step::Grown(to)) => size >= *to,
                 Some(Step::Tell(_)) => upkeep.answered,
             };
             if !done {
@@ -111,6 +125,11 @@ impl World {
         let step = upkeep.steps.front().cloned();
         (upkeep.since, upkeep.works, upkeep.answered) = (Some(now), works, false);
         let ask = match step {
+            None if upkeep.is_live => {
+                self.guests[guest].upkeep = None;
+                return LOOK_AGAIN;
+            }
+            Some(Step::Grown(_)) => return LOOK_AGAIN,
             None => return self.leave(guest, exporter, number),
             Some(Step::Io { op, offset, len }) => {
                 Ask::Io { attachment: number, op, offset, len, fast: false }
@@ -134,13 +153,11 @@ impl World {
         let state = self.live_state()?;
         let clone = state.volume_by_name(&self.sim.model.volumes[self.guests[guest].volume].name)?;
         let (parent, epoch) = clone.parent()?;
-        let (of, snapshot) = (state.volume(parent)?, state.snapshot(parent, epoch)?);
-        let disk = &self.sim.disks[POOL];
-        let head = disk.peek(&head_path(parent)).unwrap_or_default();
-        let all = ChunkRange { first: Chunk(0), count: of.chunk.chunks_in(snapshot.size_bytes) };
-        let size_bytes = snapshot.size_bytes.min(clone.size_bytes);
-        match content_of(disk, &state.locate(parent, epoch, all), of.chunk, size_bytes, &head) {
-            Ok(content) => Some(content),
+        match snapshot_content(&self.sim.disks[POOL], state, parent, epoch) {
+            Ok(mut content) => {
+                content.truncate(usize::try_from(clone.size_bytes).ok()?);
+                Some(content)
+            }
             Err(what) => {
                 self.sim.violation(format!("the parent of a clone: {what}"));
                 None
@@ -151,7 +168,7 @@ impl World {
     fn tell_server(&mut self, guest: usize, held: (ProcId, u64), request: OperatorRequest) {
         let volume = self.guests[guest].volume;
         let Some(instance) = self.instance_of(held.0) else { return };
-        if let OperatorRequest::VolumeResize { .. } = request {
+        if let OperatorRequest::VolumeResize { .. } | OperatorRequest::VolumeGrow { .. } = request {
             self.sim.model.volumes[volume].size_bytes = None;
         }
         let host = self.guests[guest].host;
@@ -169,7 +186,11 @@ impl World {
     ) {
         let volume = self.guests[guest].volume;
         match (answer, asked) {
-            (Ok(_), OperatorRequest::VolumeResize { size_bytes, .. }) => {
+            (
+                Ok(_),
+                OperatorRequest::VolumeResize { size_bytes, .. }
+                | OperatorRequest::VolumeGrow { size_bytes, .. },
+            ) => {
                 // Once nobody has it, it may be rolled back to what had another size.
                 self.sim.model.volumes[volume].size_bytes =
                     Some(*size_bytes).filter(|_| self.holds(guest, held));
@@ -181,13 +202,11 @@ impl World {
             }
             (Ok(_), _) => {}
             (Err(refusal), _) => match refusal.kind {
-                RefusalKind::Busy => {}
+                RefusalKind::Busy | RefusalKind::TimedOut => {}
                 // Whoever had it is gone, or was taken for dead.
                 RefusalKind::Invalid if !self.holds(guest, held) => {}
                 // It is flat, and nobody heard of it.
-                RefusalKind::Invalid
-                    if matches!(asked, OperatorRequest::VolumeFlatten { is_copied: false, .. }) =>
-                {
+                RefusalKind::Invalid if matches!(asked, OperatorRequest::VolumeFlatten { .. }) => {
                     self.guests[guest].has_clone = false;
                 }
                 RefusalKind::Media | RefusalKind::NoSpace if self.may_fail() => {}
@@ -217,6 +236,7 @@ impl World {
         match model.size_bytes {
             _ if changes || model.is_rolled_back => {}
             None => model.size_bytes = Some(size),
+            Some(known) if known < size && size == model.grows_to => model.size_bytes = Some(size),
             Some(known) if known != size => {
                 let name = model.name.clone();
                 self.sim.violation(format!("{name} has {size} bytes, and should have {known}"));

@@ -30,6 +30,7 @@ mod inject_others;
 mod integrity;
 mod lifecycle;
 mod linearizable;
+mod live;
 mod lock_load;
 mod lockds;
 mod locks;

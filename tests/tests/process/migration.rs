@@ -1,5 +1,5 @@
 //! A guest of a real QEMU: it moves from one host to another and back, each with its own node's exporter, while both have its disk in turn;
-//! and it goes on when its exporter dies.
+//! and it goes on when its exporter dies, or its disk grows. The disk is given to it as `csnap qemu` says.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 
 use super::clients::path;
-use super::cluster::{Cluster, signal, wait_until};
+use super::cluster::{Cluster, binary, signal, wait_until};
 use super::nbd::Nbd;
 use super::steps::check_pool;
 
@@ -58,8 +58,12 @@ impl Guest {
     fn start(cluster: &Cluster, (node, export): (u32, &str), incoming: Option<&Path>) -> Self {
         let (home, monitor) = (qemu(), cluster.scratch().join(format!("monitor{node}")));
         let _ = std::fs::remove_file(&monitor);
-        let server = json!({ "type": "unix", "path": cluster.socket(node) });
-        let disk = json!({ "driver": "nbd", "node-name": "disk", "server": server, "export": export, "reconnect-delay": 60 });
+        let dir = cluster.data().join(format!("n{node}"));
+        let mut told = Command::new(binary());
+        told.args(["--dir", path(&dir), "--json", "qemu", "vm"])
+            .args(export.ends_with("+shared").then_some("--movable"));
+        let told: Value = serde_json::from_slice(&told.output().expect("it runs").stdout).expect("JSON");
+        let [blockdev, device] = ["blockdev", "device"].map(|option| told[option].as_str().expect("options"));
         let mut command = Command::new(home.join("usr/bin/qemu-system-x86_64"));
         command.env("LD_LIBRARY_PATH", home.join("usr/lib/x86_64-linux-gnu"));
         for share in ["usr/share/qemu", "usr/share/seabios"] {
@@ -76,7 +80,7 @@ impl Guest {
             "-vga",
             "none",
         ]);
-        command.args(["-blockdev", &disk.to_string(), "-device", "virtio-blk-pci,drive=disk,bootindex=0"]);
+        command.args(["-blockdev", blockdev, "-device", &format!("{device},bootindex=0")]);
         command.args(["-qmp", &format!("unix:{},server=on,wait=off", path(&monitor))]);
         if let Some(incoming) = incoming {
             command.args(["-incoming", &format!("unix:{}", path(incoming))]);
@@ -207,4 +211,23 @@ fn a_guest_goes_on_when_its_exporter_is_killed() {
     let last = check_counts(&mut disk.expect("just opened"));
     println!("{last} writes, three exporters killed, nothing lost");
     check_pool(cluster);
+}
+
+#[test]
+fn a_running_qemu_learns_that_its_disk_has_grown() {
+    let cluster = Cluster::start(1);
+    install(&cluster, "vm");
+    let mut guest = Guest::start(&cluster, (1, "vm"), None);
+    for size in [2u64 << 20, 1 << 30] {
+        guest.wait_for(100);
+        cluster.csnap(&["volume", "resize", "vm", "--size", &size.to_string()]);
+        for line in cluster.csnap(&["qemu", "vm", "--grown"]).lines() {
+            let command: Value = serde_json::from_str(line).expect("JSON");
+            guest.ask(command["execute"].as_str().expect("a command"), &command["arguments"]);
+        }
+        assert_eq!(guest.ask("query-block", &json!({}))[0]["inserted"]["image"]["virtual-size"], size);
+    }
+    guest.wait_for(100);
+    guest.ask("stop", &json!({}));
+    check_counts(&mut Nbd::must_open(&cluster.socket(1), "vm"));
 }

@@ -65,7 +65,9 @@ impl Image {
     fn detach(&mut self, cluster: &Cluster) {
         self.disk = None;
         wait_until("the volume is given back", || {
-            json(cluster, &["volume", "show", &self.name])["attached"] == serde_json::Value::Array(vec![])
+            // Its clones may go on reading its snapshots.
+            let shown = json(cluster, &["volume", "show", &self.name]);
+            shown["attached"].as_array().expect("rows").iter().all(|row| row["snapshot"].is_string())
         });
     }
 }
@@ -170,7 +172,7 @@ impl Random {
             (5..7, Some(snapshot)) => self.read_snapshot(volume, &snapshot),
             (7..11, Some(snapshot)) => self.delete_snapshot(volume, &snapshot),
             (11..13, Some(snapshot)) => self.roll_back(volume, &snapshot),
-            (13..15, Some(snapshot)) if self.images[volume].thin => self.clone_of(volume, &snapshot),
+            (13..15, Some(snapshot)) => self.clone_of(volume, &snapshot),
             (15, _) => self.resize(volume),
             (16, Some(snapshot)) => self.look_at_changes(volume, &snapshot),
             (17, _) if self.images.len() > 3 => self.delete_volume(volume),
@@ -298,7 +300,6 @@ impl Random {
         let snapshots: Vec<String> = self.images[volume].snapshots.keys().cloned().collect();
         snapshots.iter().for_each(|snapshot| self.delete_snapshot(volume, snapshot));
         let image = &mut self.images[volume];
-        image.detach(&self.cluster);
         // Deleted snapshots may be on their way out; those that have clones stay, and need its parent.
         let mut is_needed = false;
         wait_until("the clone is flattened", || {
@@ -357,13 +358,20 @@ impl Random {
     fn resize(&mut self, volume: usize) {
         let blocks = 1 + self.rng.below(1024);
         let image = &mut self.images[volume];
-        image.detach(&self.cluster);
         let size = blocks * BLOCK;
         let shrinks = index(size) < image.bytes.len();
+        // A connection that stays keeps the attachment, under which the volume grows.
+        let old = image.disk.take().filter(|_| !shrinks);
+        if shrinks {
+            image.detach(&self.cluster);
+        }
         let force: &[&str] = if shrinks { &["--force"] } else { &[] };
         self.cluster
             .csnap(&[&["volume", "resize", &image.name, "--size", &size.to_string()], force].concat());
         image.bytes.resize(index(size), 0);
+        if old.is_some() {
+            image.disk(&self.cluster);
+        }
         self.did("resizes");
     }
 

@@ -75,18 +75,11 @@ fn an_image_in_place_has_clones_which_can_do_without_it() {
     let (image, other) = (filled(&cluster, "image", 24), filled(&cluster, "other", 24));
     cluster.csnap(&["volume", "create", "golden", "--from", path(&image)]);
     cluster.csnap(&["snapshot", "create", "golden@old"]);
-    let disk = Nbd::must_open(&cluster.socket(1), "golden");
-    let line = cluster.refused(1, &["clone", "golden@old", "c"]);
-    assert!(line.contains("golden is in-place and attached on node n1"), "{line}");
-    drop(disk);
     must("nbdcopy", &[path(&other), &cluster.uri(1, "golden")]);
     let is_free = |name: &str| {
         json(&cluster, &["volume", "show", name])["attached"] == serde_json::Value::Array(vec![])
     };
     wait_until("the image is given back", || is_free("golden"));
-    let line = cluster.refused(1, &["clone", "golden@old", "c"]);
-    assert!(line.contains("golden was overwritten in place after golden@old"), "{line}");
-
     cluster.csnap(&["snapshot", "create", "golden@v1"]);
     cluster.csnap(&["clone", "golden@v1", "c"]);
     assert_eq!(json(&cluster, &["volume", "show", "golden"])["layout"], "thin");

@@ -146,7 +146,7 @@ fn a_volume_grows_and_shrinks_and_its_snapshots_do_not() {
     let size = |export: &str| Nbd::must_open(&socket, export).size_bytes;
     let mut disk = Nbd::must_open(&socket, "v");
     assert_eq!(disk.write(8 * MIB - BLOCK, &[5; BLOCK as usize]), 0);
-    let line = cluster.refused(1, &["volume", "resize", "v", "--size", "16M"]);
+    let line = cluster.refused(1, &["volume", "resize", "v", "--size", "6M"]);
     assert!(line.contains("attached on node n1"), "{line}");
     drop(disk);
     wait_until("the volume is given back", || {

@@ -99,6 +99,12 @@ impl Layers {
         self.places.start_at(Place::Layer(Layer::head(self.volume)));
     }
 
+    /// The volume got larger.
+    pub(super) fn grow(&mut self, size_bytes: u64) {
+        self.size_bytes = size_bytes;
+        self.places.forget();
+    }
+
     /// The server has heard of everything.
     fn is_settled(&self) -> bool {
         self.unsaid.len() == 0 && self.raising.is_empty()
@@ -445,6 +451,7 @@ impl ClientCore {
         let keeps = self.config.canaries.has(Canary::KeepPlacesOverRollback);
         if std::mem::take(&mut self.layers().may_be_rolled_back) && !keeps {
             self.layers().places.forget();
+            out.push(Output::PlacesForgotten);
         }
         self.layers().look_again = true;
         out.push(Output::NewLayer { layer });
@@ -469,7 +476,7 @@ fn meet(a: ChunkRange, b: ChunkRange) -> Option<ChunkRange> {
 fn covers(extents: &[Extent], range: ChunkRange) -> bool {
     let mut next = range.first;
     for extent in extents {
-        let is_place = matches!(extent.place, Place::Layer(_) | Place::Zero);
+        let is_place = matches!(extent.place, Place::Layer(_) | Place::Base(_) | Place::Zero);
         if !is_place || extent.range.first != next || extent.range.count > range.end().0 - next.0 {
             return false;
         }

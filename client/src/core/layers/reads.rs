@@ -64,6 +64,7 @@ impl ClientCore {
                     IoOp::HeadRead { request: key, offset: from, len, buffer_at }
                 }
                 Place::Layer(layer) => IoOp::LayerRead { request: key, layer, offset: from, len, buffer_at },
+                Place::Base(base) => IoOp::BaseRead { request: key, base, offset: from, len, buffer_at },
                 _ => IoOp::ReadZeros { request: key, len, buffer_at },
             };
             self.start_io(IoFor::Located(key, since), io, out);

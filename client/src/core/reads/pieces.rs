@@ -104,6 +104,7 @@ fn part(piece: &Piece, extent: &Extent, chunk: ChunkSize) -> IoOp {
         Place::Zero => IoOp::ReadZeros { request, len, buffer_at },
         Place::Origin => IoOp::HeadRead { request, offset: from, len, buffer_at },
         Place::Layer(layer) => IoOp::LayerRead { request, layer, offset: from, len, buffer_at },
+        Place::Base(base) => IoOp::BaseRead { request, base, offset: from, len, buffer_at },
         Place::Store(location) => IoOp::StoreRead { request, location, skip: from - start, len, buffer_at },
     }
 }

@@ -150,7 +150,8 @@ impl World {
                 }
                 Output::Send { conn, frame } => self.on_send(conn, frame),
                 Output::Disconnect { .. } => self.drop_connection(),
-                Output::Attached { .. } | Output::Wanted => {}
+                Output::Attached { .. } | Output::Wanted | Output::Grown { .. } | Output::PlacesForgotten => {
+                }
                 Output::Ended(error) => panic!("ended: {error}"),
                 Output::OpenFast { .. } => {
                     assert!(!self.answered, "fast writes while stopped");

@@ -80,6 +80,7 @@ impl Pool {
                     self.stored[&at.plus(nth)]
                 }
                 Place::Zero => 0,
+                Place::Base(_) => panic!("only settled snapshots have clones here"),
             })
         };
         extents.iter().flat_map(of).collect()
@@ -439,7 +440,7 @@ fn run(pool: &mut Pool, step: &Step) {
 }
 
 #[test]
-fn a_snapshot_older_than_what_was_overwritten_in_place_never_has_clones() {
+fn a_snapshot_older_than_what_was_overwritten_in_place_never_settles() {
     let mut pool = Pool::new(false);
     pool.snapshot(0);
     pool.write(0, 5, 1, 7);

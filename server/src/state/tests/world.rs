@@ -428,7 +428,7 @@ impl World {
                         Place::Zero => 0,
                         Place::Origin => model.head[index(chunk.0)],
                         Place::Store(at) => self.store[&at.plus(nth * model.blocks)],
-                        Place::Layer(_) => panic!("an in-place volume has no layers"),
+                        Place::Layer(_) | Place::Base(_) => panic!("an in-place volume has no layers"),
                     };
                     assert_eq!(got, want, "{chunk:?} of snapshot {epoch}");
                 }
@@ -483,7 +483,7 @@ impl World {
             let extents = self.state.locate(model.id, epoch, range(0, image.len() as u64));
             let stored = extents.into_iter().filter_map(|e| match e.place {
                 Place::Store(at) => Some((at, u32::try_from(e.range.count).expect("few"))),
-                Place::Zero | Place::Origin | Place::Layer(_) => None,
+                Place::Zero | Place::Origin | Place::Layer(_) | Place::Base(_) => None,
             });
             stored.flat_map(|(at, count)| (0..count).map(move |i| at.plus(i * model.blocks))).collect()
         };

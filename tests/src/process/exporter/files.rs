@@ -21,7 +21,9 @@ impl ExporterProc {
         let attachment = self.attachments.get_mut(&number).expect("the caller looked it up");
         let (storage, path) = (self.storage.clone(), head_path(geometry.volume));
         let access = if attachment.is_writer() { Access::ReadWrite } else { Access::Read };
-        sim.model.volumes[attachment.what.volume].id = Some(geometry.volume);
+        if !attachment.is_copy {
+            sim.model.volumes[attachment.what.volume].id = Some(geometry.volume);
+        }
         if attachment.is_writer() {
             // It begins an empty one.
             sim.hosts[self.host.0].redo.remove(&(self.instance, geometry.volume));
@@ -138,7 +140,7 @@ impl ExporterProc {
             match op {
                 // Nothing was written since the last drain.
                 IoOp::HeadSync | IoOp::Writeback => return self.step_io(sim, number, io, Ok(())),
-                IoOp::LayerRead { .. } | IoOp::ReadZeros { .. } => {}
+                IoOp::LayerRead { .. } | IoOp::BaseRead { .. } | IoOp::ReadZeros { .. } => {}
                 _ => {
                     attachment.held.push((io, op));
                     if let Some(layer) = attachment.layer.filter(|_| !attachment.makes_layer) {
@@ -169,8 +171,19 @@ impl ExporterProc {
             }
             _ => Bytes::new(),
         };
+        let base = op.base().map_or_else(Vec::new, |base| {
+            sim.tally.reached("a clone read its in-place parent");
+            sim.model.bases[&base].clone()
+        });
+        // A layer that is open is not made longer when its volume grows.
+        let op = match (op, attachment.layer) {
+            (IoOp::HeadRead { request, offset, len, buffer_at }, Some(layer)) if attachment.has_grown() => {
+                IoOp::LayerRead { request, layer, offset, len, buffer_at }
+            }
+            _ => op,
+        };
         self.tasks.spawn(async move {
-            let result = io_result(perform(&storage, &head, op, data).await);
+            let result = io_result(perform(&storage, &head, &base, op, data).await);
             Ended::Io { attachment: number, io, result }
         });
     }
@@ -193,6 +206,7 @@ impl ExporterProc {
             IoOp::HeadRead { request, len, buffer_at, .. }
             | IoOp::StoreRead { request, len, buffer_at, .. }
             | IoOp::LayerRead { request, len, buffer_at, .. }
+            | IoOp::BaseRead { request, len, buffer_at, .. }
             | IoOp::ReadZeros { request, len, buffer_at } => result.and_then(|bytes| {
                 if bytes.len() != index(len) {
                     return Err(IoFailure::Media("a file is shorter than it should be".to_owned()));
@@ -312,8 +326,9 @@ async fn make_layer(storage: &SimStorage, path: &str, size_bytes: u64) -> Result
 }
 
 /// What lies there; zeros beyond the end.
-async fn read_layer(
+async fn read_place(
     storage: &SimStorage,
+    base: &[u8],
     place: Place,
     offset: u64,
     len: u64,
@@ -325,11 +340,20 @@ async fn read_layer(
         let file = storage.open(&layer.path(), Access::Read).await?;
         found = storage.read(&file, offset, index(len)).await?.to_vec();
     }
+    if let Place::Base(_) = place {
+        found.extend(base.iter().skip(index(offset)).take(index(len)));
+    }
     found.resize(index(len), 0);
     Ok(found)
 }
 
-async fn perform(storage: &SimStorage, head: &SimFile, op: IoOp, data: Bytes) -> Result<Bytes, StorageError> {
+async fn perform(
+    storage: &SimStorage,
+    head: &SimFile,
+    base: &[u8],
+    op: IoOp,
+    data: Bytes,
+) -> Result<Bytes, StorageError> {
     match op {
         IoOp::HeadRead { offset, len, .. } => storage.read(head, offset, index(len)).await,
         IoOp::ReadZeros { len, .. } => Ok(Bytes::from(vec![0; index(len)])),
@@ -338,16 +362,19 @@ async fn perform(storage: &SimStorage, head: &SimFile, op: IoOp, data: Bytes) ->
             storage.read(&arena, location.offset() + skip, index(len)).await
         }
         IoOp::LayerRead { layer, offset, len, .. } => {
-            read_layer(storage, Place::Layer(layer), offset, len).await.map(Bytes::from)
+            read_place(storage, base, Place::Layer(layer), offset, len).await.map(Bytes::from)
+        }
+        IoOp::BaseRead { base: of, offset, len, .. } => {
+            read_place(storage, base, Place::Base(of), offset, len).await.map(Bytes::from)
         }
         IoOp::Raise { offset, len, buffer_at, content, before, after, .. } => {
             let start = offset - before.len;
-            let mut whole = read_layer(storage, before.place, start, before.len).await?;
+            let mut whole = read_place(storage, base, before.place, start, before.len).await?;
             match content {
                 Content::Data => whole.extend_from_slice(&data[index(buffer_at)..index(buffer_at + len)]),
                 Content::Zeros { .. } => whole.resize(whole.len() + index(len), 0),
             }
-            whole.extend(read_layer(storage, after.place, offset + len, after.len).await?);
+            whole.extend(read_place(storage, base, after.place, offset + len, after.len).await?);
             storage.write(head, start, Bytes::from(whole)).await.map(|()| Bytes::new())
         }
         IoOp::Runs { .. } => Ok(Bytes::new()),

@@ -1,11 +1,13 @@
 //! What the holder of a volume does to its head, beside the requests of guests: the file grows with the volume, and gets what a
-//! clone has of its parent.
+//! clone has of its parent, or what was sent.
 
 use bytes::Bytes;
+use csnap_client::core::{Input, Op, Request, RequestKey};
 use csnap_storage::sim::{SimFile, SimStorage};
 use csnap_storage::{Storage, StorageError};
 
-use super::{Ended, ExporterProc};
+use super::{Ended, ExporterProc, Running};
+use crate::model::Stamp;
 use crate::sim::Sim;
 
 /// Written at once, bytes.
@@ -16,7 +18,7 @@ const PIECE_BYTES: usize = 64 << 10;
 pub enum HeadWork {
     /// It gets so many bytes, if it has fewer.
     Extend(u64),
-    /// It holds this from its start on, and nothing else.
+    /// It holds this from its start on.
     Fill(Vec<u8>),
 }
 
@@ -33,6 +35,18 @@ impl ExporterProc {
             };
             Ended::Head { attachment: number, result }
         });
+    }
+
+    /// Writes a piece of a stream to a copy.
+    pub(super) fn put(&mut self, sim: &mut Sim, number: u64, offset: u64, buffer: Vec<u8>) {
+        let Some(attachment) = self.attachments.get_mut(&number) else { return };
+        attachment.last_key += 1;
+        let (key, op, len) = (RequestKey(attachment.last_key), Op::Write { fua: false }, buffer.len() as u64);
+        let (asked, since, stamp) = (sim.instant(), sim.now(), Stamp::NEW);
+        attachment
+            .requests
+            .insert(key, Running { op, offset, len, asked, since, stamp, buffer, writing: false });
+        self.step(sim, number, Input::Request(Request { key, op, offset, len }));
     }
 
     pub(super) fn on_head(&mut self, sim: &mut Sim, number: u64, result: Result<(), StorageError>) {
@@ -61,9 +75,6 @@ async fn fill(
     content: Vec<u8>,
     syncs: bool,
 ) -> Result<(), StorageError> {
-    // Somebody may have been interrupted here.
-    let size_bytes = storage.stat_file(head).await?.size_bytes;
-    storage.punch(head, 0, size_bytes).await?;
     for (piece, offset) in content.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
         if piece.iter().any(|byte| *byte != 0) {
             storage.write(head, offset, Bytes::copy_from_slice(piece)).await?;

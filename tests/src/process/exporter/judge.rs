@@ -11,6 +11,9 @@ use crate::sim::{POOL, Sim};
 
 impl Attachment {
     pub(super) fn write_begins(&mut self, sim: &mut Sim, key: RequestKey) {
+        if self.is_copy {
+            return;
+        }
         let running = self.requests.get_mut(&key).expect("writes belong to requests");
         running.writing = true;
         let now = sim.instant();
@@ -19,6 +22,9 @@ impl Attachment {
     }
 
     pub(super) fn write_ends(&mut self, sim: &mut Sim, key: RequestKey, done: bool) {
+        if self.is_copy {
+            return;
+        }
         let running = self.requests.get_mut(&key).expect("writes belong to requests");
         running.writing = false;
         let now = sim.instant();

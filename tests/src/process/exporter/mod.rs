@@ -43,7 +43,7 @@ const AGENT_PAUSE: u64 = 50_000;
 pub struct Attach {
     /// Number of the attachment, unique in the world.
     pub number: u64,
-    /// Index of the volume in the model.
+    /// Index of the volume in the model; of a copy, that of its source.
     pub volume: usize,
     /// Volume or snapshot, by its name.
     pub target: Target,
@@ -143,6 +143,10 @@ pub struct Attachment {
     asking: bool,
     /// The last request that succeeded.
     last_done: Option<(Op, u64, u64)>,
+    /// What that one read.
+    pub last_read: Vec<u8>,
+    /// It writes a copy, which the model judges when it is whole.
+    is_copy: bool,
     /// Works on its head that were done.
     head_works: u64,
     /// A request failed, or such a work.
@@ -215,7 +219,11 @@ impl Attachment {
     /// Bytes of it, once attached.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
-        self.geometry.as_ref().map_or(0, |geometry| geometry.size_bytes)
+        self.core.geometry().map_or(0, |geometry| geometry.size_bytes)
+    }
+
+    fn has_grown(&self) -> bool {
+        self.geometry.as_ref().is_some_and(|at_first| at_first.size_bytes < self.size_bytes())
     }
 
     fn is_writer(&self) -> bool {
@@ -297,6 +305,9 @@ impl ExporterProc {
             Event::Ask(Ask::Io { attachment, op, offset, len, fast }) => {
                 self.request(sim, attachment, op, offset, len, fast);
             }
+            Event::Ask(Ask::Put { attachment, offset, content }) => {
+                self.put(sim, attachment, offset, content)
+            }
             Event::Ask(Ask::Head { attachment, work }) => self.work_on_head(sim, attachment, work),
             Event::Accepted(_) | Event::Ended(_) | Event::Ask(_) | Event::Said(_) => {}
         }
@@ -322,6 +333,7 @@ impl ExporterProc {
             writeback_bytes: sim.plan.writeback_bytes,
             canaries: sim.plan.canaries.client.clone(),
         };
+        let is_copy = what.target.volume != sim.model.volumes[what.volume].name;
         let number = what.number;
         let attachment = Attachment {
             what,
@@ -344,6 +356,8 @@ impl ExporterProc {
             question: None,
             asking: false,
             last_done: None,
+            last_read: Vec::new(),
+            is_copy,
             head_works: 0,
             has_failed: false,
             conn: None,
@@ -411,6 +425,9 @@ impl ExporterProc {
         match output {
             // Nobody has volumes in turn here.
             Output::Wanted => {}
+            // Files are opened for each read.
+            Output::PlacesForgotten => {}
+            Output::Grown { .. } => sim.tally.reached("a volume grew under its guest"),
             Output::NeedServer { suspect } => {
                 attachment.wanted = Some(suspect);
                 self.seek(sim, number);
@@ -472,7 +489,10 @@ impl ExporterProc {
         match result {
             Ok(()) => {
                 attachment.last_done = Some((running.op, running.offset, running.len));
-                attachment.on_success(sim, &running);
+                if !attachment.is_copy {
+                    attachment.on_success(sim, &running);
+                }
+                attachment.last_read = running.buffer;
             }
             Err(error) => {
                 attachment.has_failed = true;
