@@ -1,35 +1,59 @@
-//! Any bytes as an NBD client's negotiation, cut anywhere: ends or waits, and writes no more than it was asked for.
+//! Options and then any bytes as an NBD client's negotiation, before TLS and after it: where TLS is required, no export is asked about
+//! without it.
 #![no_main]
+
+#[path = "../nbd.rs"]
+mod nbd;
 
 use csnap_nbd_export::core::handshake::{Answer, Ask, Handshake, Progress, Security};
 use csnap_nbd_export::{Bitmap, Bitmaps, ExportInfo, Listed, OpenError};
+use libfuzzer_sys::arbitrary::{Result, Unstructured};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    // Past the client's flags, where everything interesting begins.
-    let mut client = 3u32.to_be_bytes().to_vec();
-    client.extend_from_slice(data);
+    let _ = negotiate(Unstructured::new(data));
+});
+
+fn negotiate(mut u: Unstructured) -> Result<()> {
+    let mut security = *u.choose(&[Security::None, Security::Offered, Security::Required])?;
+    let mut messages = vec![u.int_in_range(0..=4u32)?.to_be_bytes().to_vec()];
+    while u.arbitrary()? {
+        messages.push(nbd::any_option(&mut u)?.1);
+    }
+    messages.push(u.take_rest().to_vec());
     let mut out = Vec::new();
-    let mut handshake = Handshake::new(Security::Offered, &mut out);
-    let mut input = client.as_slice();
-    loop {
-        let Progress::Ask(ask) = handshake.advance(&mut input, &mut out) else { return };
-        let export = |name: String| match name.as_str() {
-            "" | "demo" => Ok(demo()),
-            _ => Err(OpenError::Refused("not given".to_owned())),
-        };
-        let answer = match ask {
-            Ask::List => Answer::List(Ok(vec![Listed { name: "demo".to_owned(), description: String::new() }])),
-            Ask::Info(name) | Ask::Open(name) => Answer::Export(export(name)),
-            Ask::Bitmaps(_, Bitmaps::Named(names)) => {
-                Answer::Bitmaps(Ok(names.into_iter().map(|name| Bitmap { name, id: 1 }).collect()))
+    let mut handshake = Handshake::new(security, &mut out);
+    for mut input in messages.iter().map(Vec::as_slice) {
+        loop {
+            match handshake.advance(&mut input, &mut out) {
+                Progress::NeedInput => break,
+                Progress::StartTls => (handshake, security) = (handshake.secured(), Security::On),
+                Progress::Ask(ask) => {
+                    assert_ne!(security, Security::Required, "{ask:?} before TLS");
+                    if handshake.answer(answer(ask), &mut out) != Progress::NeedInput {
+                        return Ok(());
+                    }
+                }
+                Progress::Attached(..) | Progress::Close(_) => return Ok(()),
             }
-            Ask::Bitmaps(_, Bitmaps::All) => Answer::Bitmaps(Ok(vec![Bitmap { name: "a".to_owned(), id: 1 }])),
-        };
-        if handshake.answer(answer, &mut out) != Progress::NeedInput {
-            return;
         }
     }
-});
+    Ok(())
+}
+
+fn answer(ask: Ask) -> Answer {
+    let export = |name: String| match name.as_str() {
+        "" | "mem" => Ok(demo()),
+        _ => Err(OpenError::Refused("not given".to_owned())),
+    };
+    match ask {
+        Ask::List => Answer::List(Ok(vec![Listed { name: "demo".to_owned(), description: String::new() }])),
+        Ask::Info(name) | Ask::Open(name) => Answer::Export(export(name)),
+        Ask::Bitmaps(_, Bitmaps::Named(names)) => {
+            Answer::Bitmaps(Ok(names.into_iter().map(|name| Bitmap { name, id: 1 }).collect()))
+        }
+        Ask::Bitmaps(_, Bitmaps::All) => Answer::Bitmaps(Ok(vec![Bitmap { name: "a".to_owned(), id: 1 }])),
+    }
+}
 
 fn demo() -> ExportInfo {
     ExportInfo {

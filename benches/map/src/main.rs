@@ -73,9 +73,9 @@ fn main() -> anyhow::Result<()> {
             "| written after a snapshot | chunks | writes a second | most memory meanwhile, MiB | in the pool, MiB | look-up, µs | \
              put away after {LOOKS} look-ups, µs | copied for a checkpoint, µs | snapshot, µs | \
              another server begins: ms | with, MiB | after {LOOKS} look-ups, MiB | \
-             one that stood by takes over: ms | given back by deletes, chunks a second |"
+             one that stood by takes over: ms | deletes are durable: ms | given back by deletes, chunks a second |"
         );
-        println!("|{}", "---|".repeat(14));
+        println!("|{}", "---|".repeat(15));
         if cli.volume.is_none() {
             measure("all in sequence", &cli, false).await?;
         }
@@ -124,7 +124,9 @@ async fn measure(what: &str, cli: &Cli, at_random: bool) -> anyhow::Result<()> {
     );
     std::io::stdout().flush()?;
     let deleting = now();
-    let freed = map.delete_all().await?;
+    map.delete_all().await?;
+    print!("{:.1} | ", micros(deleting.elapsed()) / 1000.0);
+    let freed = map.reap_all().await?;
     println!("{:.0} |", per_second(freed, deleting.elapsed()));
     Ok(())
 }

@@ -168,12 +168,17 @@ impl Map {
         Ok(time)
     }
 
-    /// Deletes every snapshot, and counts the versions that went with them.
-    pub(crate) async fn delete_all(&mut self) -> anyhow::Result<u64> {
+    /// Deletes every snapshot, durably.
+    pub(crate) async fn delete_all(&mut self) -> anyhow::Result<()> {
         let epochs: Vec<Epoch> = self.state.snapshots(self.volume).map(|snapshot| snapshot.epoch).collect();
         for epoch in epochs {
             self.record(&Record::SnapshotDelete { volume: self.volume, epoch }).await?;
         }
+        self.append().await
+    }
+
+    /// Takes out of the map what deleted snapshots held; how many chunks.
+    pub(crate) async fn reap_all(&mut self) -> anyhow::Result<u64> {
         let mut freed = 0;
         while let Some(record) = self.state.next_reap(SLICE_VERSIONS) {
             if let Record::Reaped { dead, .. } = &record {

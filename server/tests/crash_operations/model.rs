@@ -328,6 +328,7 @@ async fn read_snapshot(
     for extent in state.locate(volume.id, epoch, all_chunks(volume)) {
         let len = index(extent.range.count * volume.chunk.bytes());
         match extent.place {
+            Place::Base(_) => unreachable!("these histories have no clones"),
             Place::Zero => content.resize(content.len() + len, 0),
             Place::Origin => {
                 let file = open_head(storage, volume, Access::Read).await?;

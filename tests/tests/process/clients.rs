@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use super::cluster::Cluster;
 
-fn run(program: &str, arguments: &[&str]) -> Output {
+pub(crate) fn run(program: &str, arguments: &[&str]) -> Output {
     let output = Command::new(program).args(arguments).output();
     output.unwrap_or_else(|error| panic!("{program} does not start ({error}); ./test installs it"))
 }
@@ -89,6 +89,20 @@ fn qemu_tools_read_write_compare_and_map() {
     let compared = must("qemu-img", &["compare", "-f", "raw", "-F", "qcow2", &uri, path(&copy)]);
     assert!(compared.contains("identical"), "{compared}");
     must("qemu-img", &["map", "--output=json", "-f", "raw", &uri]);
+}
+
+#[test]
+fn a_qcow2_inside_a_volume_checks_clean_and_so_does_its_snapshot() {
+    let cluster = Cluster::start(1);
+    let uri = cluster.uri(1, "demo");
+    must("qemu-img", &["create", "-f", "qcow2", &uri, "256M"]);
+    must("qemu-io", &["-f", "qcow2", "-c", "write -P 1 0 8M", &uri]);
+    cluster.csnap(&["snapshot", "create", "demo@a"]);
+    must("qemu-io", &["-f", "qcow2", "-c", "write -P 2 4M 8M", "-c", "discard 0 1M", &uri]);
+    for (export, read) in [("demo", "read -P 2 4M 8M"), ("demo@a", "read -P 1 0 8M")] {
+        must("qemu-img", &["check", "-f", "qcow2", &cluster.uri(1, export)]);
+        must("qemu-io", &["-r", "-f", "qcow2", "-c", read, &cluster.uri(1, export)]);
+    }
 }
 
 #[test]

@@ -406,6 +406,12 @@ impl Drop for Cluster {
         for pid in self.processes() {
             signal(pid, "KILL");
         }
+        // Whatever a test has killed, the pool that it leaves is sound.
+        let pool = self.data().join("pool");
+        if !std::thread::panicking() && pool.join("pool.toml").exists() {
+            wait_until("nothing of it runs", || self.processes().is_empty());
+            self.csnap(&["check", "--pool", pool.to_str().expect("temporary directories are text")]);
+        }
         drop(self.disk.take());
     }
 }

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use super::clients::run;
 use super::cluster::{Cluster, Server, is_alive, signal, wait_until};
 use super::disk::Disk;
 use super::guest::Story;
@@ -233,4 +234,47 @@ fn a_full_file_system_gives_up_snapshots_where_the_operator_wants_that() {
     cluster.down();
     let pool = cluster.data().join("pool");
     println!("{}", cluster.csnap(&["check", "--pool", pool.to_str().expect("text")]));
+}
+
+#[test]
+fn fio_fills_the_pool_under_either_policy_and_goes_on_when_there_is_space() {
+    for (policy, layout) in [
+        ("enospc", "thin"),
+        ("enospc", "in-place"),
+        ("drop-snapshots", "thin"),
+        ("drop-snapshots", "in-place"),
+    ] {
+        let mut cluster = Cluster::start_on_disk(1, 2 * DISK_BYTES);
+        cluster.down();
+        let chosen = format!("on_full = \"{policy}\"");
+        cluster.configure(&[("on_full = \"enospc\"", &chosen), ("full_below_bytes = 1073741824", RESERVE)]);
+        cluster.up();
+        cluster.csnap(&["volume", "create", "v", "--layout", layout, "--size", "48M"]);
+        // It stays attached all the while.
+        let _disk = Nbd::must_open(&cluster.socket(1), "v");
+        let fio = |size: &str, pattern: u8| {
+            let job = format!(
+                "--name=full --ioengine=nbd --uri={} --rw=randwrite --bs=64k --iodepth=8 --size={size} --verify=pattern --verify_pattern={pattern} --verify_state_save=0",
+                cluster.uri(1, "v")
+            );
+            let output = run("fio", &job.split(' ').collect::<Vec<_>>());
+            let said = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success() || said.contains("No space left"), "{said}");
+            output.status.success()
+        };
+        assert!(fio("1M", 1));
+        cluster.csnap(&["snapshot", "create", "v@cheap"]);
+        assert!(fio("48M", 2));
+        cluster.csnap(&["snapshot", "create", "v@dear"]);
+        cluster.csnap(&["snapshot", "priority", "v@dear", "127"]);
+        cluster.disk().take_all("ballast");
+        assert!(!fio("48M", 3), "{policy}, {layout}: there is no room for that");
+        wait_until("the policy has had its way", || {
+            cluster.csnap(&["snapshot", "list"]).contains("cheap") == (policy == "enospc")
+        });
+        cluster.disk().give_back("ballast");
+        wait_until("the guest can write again", || fio("48M", 4));
+        let kept = Nbd::must_open(&cluster.socket(1), "v@dear").read(0, 48 << 20).expect("a read");
+        assert!(kept.iter().all(|byte| *byte == 2), "{policy}, {layout}: the snapshot changed");
+    }
 }

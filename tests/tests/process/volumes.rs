@@ -2,10 +2,11 @@
 //! and snapshot several at one instant.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use csnap_storage::sim::Rng;
 use serde_json::Value;
 
 use super::clients::{must, path};
@@ -283,4 +284,50 @@ fn a_volume_is_sent_to_another_pool_and_then_what_changed() {
     there.csnap(&["snapshot", "create", "x@b"]);
     let refused = receive(&there, "x", &sent(&here, "v@b..c")).expect_err("another's");
     assert!(refused.contains("is not the snapshot"), "{refused}");
+}
+
+#[test]
+fn changes_cost_what_changed_and_a_killed_receive_goes_on_to_the_same_hash() {
+    const CHUNK: u64 = 16 << 10;
+    const SIZE: u64 = 200 * MIB;
+    let (here, there) = (Cluster::start(1), Cluster::start(1));
+    let image = filled(&here, "image", (SIZE / MIB) as usize);
+    here.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&image)]);
+    here.csnap(&["snapshot", "create", "v@a"]);
+    receive(&there, "w", &sent(&here, "v@a")).expect("received");
+    let (mut disk, mut rng) = (Nbd::must_open(&here.socket(1), "v"), Rng::new(1));
+    for hundred in 0..SIZE / CHUNK / 100 {
+        assert_eq!(disk.write((hundred * 100 + rng.below(100)) * CHUNK, &[9; BLOCK as usize]), 0);
+    }
+    here.csnap(&["snapshot", "create", "v@b"]);
+    // A shell's count of bytes read includes its children's.
+    let (changes, send) =
+        (here.scratch().join("changes"), r#""$0" --dir "$1" send v@a..b >"$2" && grep rchar /proc/$$/io"#);
+    let counted = must("bash", &["-c", send, path(&binary()), path(&here.data()), path(&changes)]);
+    let read: u64 = counted.trim().trim_start_matches("rchar: ").parse().expect("a number");
+    println!("1 % of the chunks changed, {:.3} % of the data was read", read as f64 * 100.0 / SIZE as f64);
+    assert!((SIZE / 100..=SIZE * 105 / 10_000).contains(&read));
+
+    let stream = std::fs::read(&changes).expect("it is there");
+    for _ in 0..5 {
+        // It is refused until the one before is declared dead. More than a pipe holds, so that it is at work.
+        wait_until("a receive is killed half-way", || {
+            let mut command = Command::new(binary());
+            command
+                .args(["--dir", path(&there.data()), "receive", "w"])
+                .stdin(Stdio::piped())
+                .stderr(Stdio::null());
+            let mut child = command.spawn().expect("the binary starts");
+            let part = &stream[..stream.len() / 4 + rng.index(stream.len() * 3 / 4)];
+            let taken = child.stdin.as_mut().expect("piped").write_all(part);
+            child.kill().and_then(|()| child.wait()).expect("it is ours");
+            taken.is_ok()
+        });
+    }
+    wait_until("it is received", || receive(&there, "w", &changes).is_ok());
+    let hash = |cluster: &Cluster, of| {
+        let said = cluster.csnap(&["snapshot", "verify", of]);
+        said.split_whitespace().find(|word| word.len() == 64).expect("a hash").to_owned()
+    };
+    assert_eq!(hash(&here, "v@b"), hash(&there, "w@b"));
 }
