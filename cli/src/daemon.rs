@@ -94,7 +94,7 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
         locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
     };
     let result = runtime
-        .block_on(async { csnap_nbd_export::run(config, on_signal(Stop::Restart, Stop::Soft)?).await });
+        .block_on(async { csnap_nbd_export::run(config, exporter_stop()?).await });
     runtime.shutdown_background();
     result
 }
@@ -154,17 +154,23 @@ fn block_on(daemon: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<
 
 /// Done at the first SIGTERM or SIGINT.
 fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
-    on_signal((), ())
-}
-
-/// The same, with what each of them means.
-fn on_signal<T>(terminated: T, interrupted: T) -> anyhow::Result<impl Future<Output = T>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {
         tokio::select! {
-            _ = terminate.recv() => terminated,
-            _ = interrupt.recv() => interrupted,
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+/// The same, or a soft stop at SIGUSR1: that gives guests errors, so it is no signal that a terminal sends.
+fn exporter_stop() -> anyhow::Result<impl Future<Output = Stop>> {
+    let (shutdown, mut soft) = (shutdown()?, signal(SignalKind::user_defined1())?);
+    Ok(async move {
+        tokio::select! {
+            () = shutdown => Stop::Restart,
+            _ = soft.recv() => Stop::Soft,
         }
     })
 }

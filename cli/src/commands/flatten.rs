@@ -39,6 +39,7 @@ async fn flatten(session: &mut Session, config: &ClientConfig, name: &Name) -> a
     let parent = Volume::open(config.clone(), parent.clone()).await?;
     let copied = async {
         let shared = shared(session, &parent, &clone).await?;
+check_space(session, &head, &shared).await?;
         session.during(copy(&parent, &head, &shared)).await?;
         // What the guest has overwritten since this run began, or an earlier one, was copied for nothing.
         head.punch(written(session, &parent, &clone).await?).await?;
@@ -82,15 +83,18 @@ async fn shared(
 ) -> anyhow::Result<Vec<(u64, u64)>> {
     let written = written(session, parent, clone).await?;
     let data = resize::data_between(parent, 0, clone.size_bytes.min(parent.size_bytes())).await?;
-    let data: Vec<_> =
-        data.into_iter().flat_map(|(offset, length)| gaps(&written, offset, offset + length)).collect();
-    let needed: u64 = data.iter().map(|(_, length)| length).sum();
+Ok(data.into_iter().flat_map(|(offset, length)| gaps(&written, offset, offset + length)).collect())
+}
+
+/// What an interrupted run has copied stays, since another one may rely on it, and is written to the same place again.
+async fn check_space(session: &mut Session, head: &SpareHead, shared: &[(u64, u64)]) -> anyhow::Result<()> {
+    let all: u64 = shared.iter().map(|(_, length)| length).sum();
+    let needed = all.saturating_sub(head.allocated_bytes().await?);
     let free = rollback::free_bytes(session).await?;
     if needed > free {
-        let (needed, free) = (size::show(needed), size::show(free));
-        bail!("{needed} are shared with {}, and the pool has {free} free; add space", parent.target());
+        bail!("{} are to be copied, and the pool has {} free; add space", size::show(needed), size::show(free));
     }
-    Ok(data)
+    Ok(())
 }
 
 /// Puts `ranges` (offset and length, bytes) of the parent on the clone's own head, durably. Zeros are there already.

@@ -4,13 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::bail;
+use csnap_proto::blob::is_zero;
 use csnap_client::{ClientConfig, SpareHead, Volume};
 use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 use csnap_proto::{Name, Target};
 
-use super::content::client_config;
+use super::content::{client_config, pieces};
 use crate::operator::Session;
 use crate::{agents, pool, size};
 
@@ -87,7 +88,7 @@ pub(crate) async fn resize(
 async fn cut(volume: &Arc<Volume>, size_bytes: u64, force: bool) -> anyhow::Result<()> {
     let data = data_between(volume, size_bytes, volume.geometry().size_bytes).await?;
     let bytes: u64 = data.iter().map(|(_, length)| length).sum();
-    if bytes > 0 && !force {
+    if !force && !are_zeros(volume, &data).await? {
         let name = &volume.target().volume;
         bail!("{} of data in {name} would be cut off; make a snapshot, and use --force", size::show(bytes));
     }
@@ -97,6 +98,16 @@ async fn cut(volume: &Arc<Volume>, size_bytes: u64, force: bool) -> anyhow::Resu
         }
     }
     Ok(volume.flush().await?)
+}
+
+/// What takes space need not hold anything: the last block of a volume that grew does not.
+async fn are_zeros(volume: &Volume, ranges: &[(u64, u64)]) -> anyhow::Result<bool> {
+    for (offset, length) in ranges.iter().flat_map(|&(offset, length)| pieces(offset, length)) {
+        if !is_zero(&volume.read(offset, usize::try_from(length)?).await?) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Offset and length of what is not known to be zeros between two offsets, bytes.

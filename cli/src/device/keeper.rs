@@ -38,7 +38,7 @@ const WAITS_AFTER_CHANGE: Duration = Duration::from_secs(2);
 const SPARES_MAX: usize = 3;
 
 /// Between looks at the size: NBD has no way to tell of it.
-const SIZE_EVERY: Duration = Duration::from_secs(2);
+const SIZE_EVERY: Duration = Duration::from_secs(5);
 
 /// While somebody else has the name of what the device was connected to.
 const STRANGER_PAUSE: Duration = Duration::from_secs(5);

@@ -19,6 +19,9 @@ use super::remote::{Address, Remote};
 /// A server that is there answers at once; one that attaches a volume may wait for a failover.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 
+/// A look does not wait for one: a dead socket may have to be replaced meanwhile.
+const LOOK_WITHIN: Duration = Duration::from_secs(1);
+
 /// How long a connection is silent before it is looked whether the other end is there, how often again, and how many times.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVES: u32 = 3;
@@ -40,15 +43,15 @@ pub(super) struct Export {
 
 /// Connects, and attaches the export: requests may follow.
 pub(super) fn connect(remote: &Remote) -> anyhow::Result<(OwnedFd, Export)> {
-    open(remote, option::GO).with_context(|| format!("cannot attach {remote}"))
+    open(remote, option::GO, ANSWERS_WITHIN).with_context(|| format!("cannot attach {remote}"))
 }
 
 /// What the export is by now; attaches nothing.
 pub(super) fn look(remote: &Remote) -> anyhow::Result<Export> {
-    open(remote, option::INFO).map(|(_, export)| export)
+    open(remote, option::INFO, LOOK_WITHIN).map(|(_, export)| export)
 }
 
-fn open(remote: &Remote, option: u32) -> anyhow::Result<(OwnedFd, Export)> {
+fn open(remote: &Remote, option: u32, patience: Duration) -> anyhow::Result<(OwnedFd, Export)> {
     // The kernel would keep to a timeout that is left on a socket.
     match &remote.address {
         Address::Tcp(address) => {
@@ -59,14 +62,14 @@ fn open(remote: &Remote, option: u32) -> anyhow::Result<(OwnedFd, Export)> {
             set_tcp_keepidle(&stream, KEEPALIVE_IDLE)?;
             set_tcp_keepintvl(&stream, KEEPALIVE_IDLE)?;
             set_tcp_keepcnt(&stream, KEEPALIVES)?;
-            stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
+            stream.set_read_timeout(Some(patience))?;
             let export = ask(&mut stream, option, &remote.export)?;
             stream.set_read_timeout(None)?;
             Ok((stream.into(), export))
         }
         Address::Unix(path) => {
             let mut stream = UnixStream::connect(path)?;
-            stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
+            stream.set_read_timeout(Some(patience))?;
             let export = ask(&mut stream, option, &remote.export)?;
             stream.set_read_timeout(None)?;
             Ok((stream.into(), export))

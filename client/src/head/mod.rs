@@ -10,7 +10,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -148,6 +148,10 @@ impl HeadFile {
         &self.path
     }
 
+pub(crate) fn allocated_bytes(&self) -> Result<u64, RequestError> {
+Ok(self.file.metadata().map_err(|error| cannot("examine", &self.path, &error))?.blocks() * 512)
+}
+
     /// Has reads come from the medium: what a failed sync lost may still be in the page cache.
     pub(crate) fn drop_cache(&self) -> Result<(), RequestError> {
         self.file.sync_all().map_err(|error| cannot("sync", &self.path, &error))?;
@@ -230,13 +234,13 @@ impl HeadFile {
 
     /// Writes into the page cache are likely to return at once.
     pub(crate) fn is_quick(&self) -> bool {
-        self.is_buffered() && self.pace.is_quick()
+        self.direct.is_none() && self.pace.is_quick()
     }
 
-    /// I/O goes through the page cache.
-    pub(crate) fn is_buffered(&self) -> bool {
-        self.direct.is_none()
-    }
+/// Such a write goes into the page cache, and has to read nothing first.
+pub(crate) fn only_copies(&self, offset: u64, len: u64) -> bool {
+self.direct.is_none() && offset.is_multiple_of(PAGE_BYTES) && len.is_multiple_of(PAGE_BYTES)
+}
 
     /// A partial page has to be read before it can be written: only if that does not wait.
     fn edges_are_cached(&self, offset: u64, len: u64) -> Result<bool, IoFailure> {

@@ -2,8 +2,10 @@
 //! is, with four messages, through an attachment of its own that is made when it is first needed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::{Attach, Base};
 use csnap_proto::{Name, Target};
 use tokio::sync::Mutex;
@@ -12,6 +14,9 @@ use super::io::{Fetched, RUNS_MAX, as_len};
 use super::volume::{ClientConfig, Volume};
 use crate::core::{Carry, IoFailure, RequestError};
 use crate::head::BlockRun;
+
+/// Before a server is asked again that has no session to spare.
+const BUSY_PAUSE: Duration = Duration::from_millis(500);
 
 /// See the module. Clones are thin, so only the first of a chain can be in-place: there is one base at most.
 #[derive(Debug)]
@@ -25,20 +30,23 @@ impl BaseReader {
         Self { config, attached: Mutex::default() }
     }
 
+    async fn attach(&self, base: Base) -> Result<Arc<Volume>, RequestError> {
+        let name = |text| Name::new(text).expect("numbers are names");
+        let shown = Target { volume: name(base.volume.file_name()), snapshot: Some(name(base.epoch.0.to_string())) };
+        loop {
+            match Box::pin(Volume::open_as(self.config.clone(), shown.clone(), Attach::Base(base))).await {
+                Err(RequestError::Refused(refusal)) if refusal.kind == RefusalKind::Busy => tokio::time::sleep(BUSY_PAUSE).await,
+                opened => return opened,
+            }
+        }
+    }
+
     /// The snapshot, and how many of `len` bytes at `offset` it has: its last chunk may be a part of the clone's.
     async fn open(&self, base: Base, offset: u64, len: u64) -> Result<(Arc<Volume>, u64), IoFailure> {
         let mut attached = self.attached.lock().await;
         let snapshot = match attached.clone().filter(|snapshot| snapshot.ended().is_none()) {
             Some(snapshot) => snapshot,
-            None => {
-                let name = |text| Name::new(text).expect("numbers are names");
-                let shown = Target {
-                    volume: name(base.volume.file_name()),
-                    snapshot: Some(name(base.epoch.0.to_string())),
-                };
-                let opened = Box::pin(Volume::open_as(self.config.clone(), shown, Attach::Base(base))).await;
-                attached.insert(opened.map_err(failure)?).clone()
-            }
+None => attached.insert(self.attach(base).await.map_err(failure)?).clone(),
         };
         let inside = snapshot.geometry().size_bytes.saturating_sub(offset).min(len);
         Ok((snapshot, inside))

@@ -59,6 +59,14 @@ impl SpareHead {
             .await
     }
 
+    /// The space that it takes, bytes.
+    ///
+    /// # Errors
+    /// The medium failed.
+    pub async fn allocated_bytes(&self) -> Result<u64, RequestError> {
+        self.run(HeadFile::allocated_bytes).await
+    }
+
     /// Makes durable what was put there.
     ///
     /// # Errors
@@ -67,10 +75,7 @@ impl SpareHead {
         self.run(|head| Ok(head.sync()?)).await
     }
 
-    async fn run(
-        &self,
-        work: impl FnOnce(&HeadFile) -> Result<(), RequestError> + Send + 'static,
-    ) -> Result<(), RequestError> {
+async fn run<T: Send + 'static>(&self, work: impl FnOnce(&HeadFile) -> Result<T, RequestError> + Send + 'static) -> Result<T, RequestError> {
         let head = Arc::clone(&self.file);
         spawn_blocking(move || work(&head)).await.expect("work on a file does not panic")
     }

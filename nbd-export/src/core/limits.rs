@@ -68,8 +68,8 @@ pub const OUTPUT_HIGH_BYTES: usize = 256 << 10;
 /// Largest read that is answered in one piece straight from the buffer, bytes: the largest that Linux's client sends.
 pub const WHOLE_READ_BYTES: usize = 1280 << 10;
 
-/// Reads beyond [`WHOLE_READ_BYTES`] in one piece that nobody is seen to take, bytes a second for all clients together: a few per
-/// cent of one processor.
+/// Reads beyond [`WHOLE_READ_BYTES`] in one piece that nobody is seen to take, bytes a second for all clients together and each power
+/// of two: a few per cent of one processor.
 pub const UNTAKEN_BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// A client that asks for such reads is closed when it takes no byte of its replies for so long: Linux gives a request up by then.

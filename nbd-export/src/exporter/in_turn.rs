@@ -138,7 +138,7 @@ impl InTurn {
     }
 
     /// Has it if it is given in time; whether it was.
-    async fn take_soon(self: &Arc<Self>) -> Result<bool, RequestError> {
+    pub(super) async fn take_soon(self: &Arc<Self>) -> Result<bool, RequestError> {
         let taken = tokio::time::timeout(PATIENCE, self.volume()).await;
         taken.map_or(Ok(false), |taken| taken.map(|_| true))
     }

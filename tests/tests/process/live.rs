@@ -1,4 +1,4 @@
-//! What is done to volumes under their guests: they are cloned, made flat, and grow.
+//! What is done to volumes under their guests: they are cloned, made flat, grow, and are taken away.
 
 use super::clients::path;
 use super::cluster::{Cluster, signal, wait_until};
@@ -97,4 +97,18 @@ fn a_volume_grows_under_its_guest() {
         writer.stop_and_verify();
     }
     check_pool(cluster);
+}
+
+#[test]
+fn a_soft_stop_asks_guests_to_leave_and_keeps_what_they_wrote() {
+    const ESHUTDOWN: u32 = 108;
+    let cluster = Cluster::start(2);
+    let mut disk = Nbd::must_open(&cluster.socket(1), "demo");
+    assert_eq!(disk.write(0, &[1; BLOCK]), 0);
+    signal(cluster.pid("n1", "export_pid"), "USR1");
+    wait_until("it is told", || disk.read(0, BLOCK) == Err(ESHUTDOWN));
+    drop(disk);
+    wait_until("another node reads it", || {
+        Nbd::open(&cluster.socket(2), "demo").is_ok_and(|mut disk| disk.read(0, BLOCK) == Ok(vec![1; BLOCK]))
+    });
 }

@@ -133,12 +133,12 @@ impl Shared {
     fn hand_over(self: &Arc<Self>, head: Arc<HeadFile>, started: Started) {
         let Started { io, op, data, fetched } = started;
         let is_plain = match op {
-            IoOp::HeadWrite { .. } => true,
+            IoOp::HeadWrite { offset, len, .. } => head.only_copies(offset, len),
             // What is copied along may have to be read from the disk.
-            IoOp::Raise { before, after, content: Content::Data, .. } => before.len + after.len == 0,
+            IoOp::Raise { offset, len, before, after, content: Content::Data, .. } => before.len + after.len == 0 && head.only_copies(offset, len),
             _ => false,
         };
-        let threads = if is_plain && head.is_buffered() { &self.writer } else { &self.threads };
+        let threads = if is_plain { &self.writer } else { &self.threads };
         let shared = self.clone();
         threads.run(move || {
             let wanted = op.request().is_none_or(|request| shared.is_awaited(request));

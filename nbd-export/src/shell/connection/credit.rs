@@ -1,7 +1,7 @@
 //! Credit for large reads in one piece.
 //!
 //! Such a reply cannot report an error once it has begun, so all of it is read first: 28 bytes of a client cost up to 64 MiB of ours.
-//! As in TCP's slow start, a connection is trusted with as much as it has taken so far. Larger reads take turns, of all connections;
+//! As in TCP's slow start, a connection is trusted with as much as it has taken so far. Larger reads take turns with others of their size;
 //! a turn ends when the client has taken as much, or else when [`UNTAKEN_BYTES_PER_SECOND`] has paid for it.
 
 use std::pin::Pin;
@@ -13,8 +13,8 @@ use tokio::time::{Sleep, sleep};
 
 use crate::core::limits::{PAYLOAD_BYTES_MAX, STALL_TIME_MAX, UNTAKEN_BYTES_PER_SECOND};
 
-/// Of this process.
-static TURN: Mutex<()> = Mutex::const_new(());
+/// Of this process, by the power of two of a read's length: a short turn does not wait behind long ones.
+static TURNS: [Mutex<()>; PAYLOAD_BYTES_MAX.ilog2() as usize + 1] = [const { Mutex::const_new(()) }; _];
 
 /// Of one connection. See the module.
 #[derive(Default)]
@@ -45,7 +45,7 @@ impl Credit {
             let turn = tokio::select! {
                 biased;
                 () = has_taken(&mut taken, bytes) => return,
-                turn = TURN.lock() => turn,
+                turn = TURNS[bytes.ilog2() as usize].lock() => turn,
             };
             // On a task of its own: to leave does not end the turn.
             tokio::spawn(async move {
@@ -91,6 +91,8 @@ mod tests {
             good.admit(bytes).await;
             assert_eq!(began.elapsed().as_secs(), nth);
         }
+Credit::default().admit(bytes / 8).await;
+assert_eq!(began.elapsed().as_secs(), 2, "a smaller one is not behind them");
         for (mut credit, is_closed) in [(good, true), (Credit::default(), false)] {
             let stalled = timeout(2 * STALL_TIME_MAX, poll_fn(|cx| credit.poll_stalled(cx))).await;
             assert_eq!(stalled.is_ok(), is_closed);
