@@ -93,8 +93,7 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
         unique_cache_bytes,
         locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
     };
-    let result = runtime
-        .block_on(async { csnap_nbd_export::run(config, exporter_stop()?).await });
+    let result = runtime.block_on(async { csnap_nbd_export::run(config, exporter_stop()?).await });
     runtime.shutdown_background();
     result
 }

@@ -159,11 +159,16 @@ fn canary_send_too_little() {
 
 #[test]
 fn canary_make_a_clone_flat_and_not_tell_its_writer() {
-    is_caught("make a clone flat and not tell its writer", &core(CoreCanary::FlattenUntold), |plan| {
-        let mut plan = thin(busy(plan, &[], 1_000_000));
-        (plan.work.clones, plan.work.flat, plan.work.hot_blocks) = (6, 0.3, 4);
-        plan
-    });
+    is_caught_from(
+        38,
+        "make a clone flat and not tell its writer",
+        &core(CoreCanary::FlattenUntold),
+        |plan| {
+            let mut plan = thin(busy(plan, &[], 1_000_000));
+            (plan.work.clones, plan.work.flat, plan.work.hot_blocks) = (6, 0.3, 4);
+            plan
+        },
+    );
 }
 
 #[test]

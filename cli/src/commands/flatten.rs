@@ -39,7 +39,7 @@ async fn flatten(session: &mut Session, config: &ClientConfig, name: &Name) -> a
     let parent = Volume::open(config.clone(), parent.clone()).await?;
     let copied = async {
         let shared = shared(session, &parent, &clone).await?;
-check_space(session, &head, &shared).await?;
+        check_space(session, &head, &shared).await?;
         session.during(copy(&parent, &head, &shared)).await?;
         // What the guest has overwritten since this run began, or an earlier one, was copied for nothing.
         head.punch(written(session, &parent, &clone).await?).await?;
@@ -83,7 +83,7 @@ async fn shared(
 ) -> anyhow::Result<Vec<(u64, u64)>> {
     let written = written(session, parent, clone).await?;
     let data = resize::data_between(parent, 0, clone.size_bytes.min(parent.size_bytes())).await?;
-Ok(data.into_iter().flat_map(|(offset, length)| gaps(&written, offset, offset + length)).collect())
+    Ok(data.into_iter().flat_map(|(offset, length)| gaps(&written, offset, offset + length)).collect())
 }
 
 /// What an interrupted run has copied stays, since another one may rely on it, and is written to the same place again.
@@ -92,7 +92,11 @@ async fn check_space(session: &mut Session, head: &SpareHead, shared: &[(u64, u6
     let needed = all.saturating_sub(head.allocated_bytes().await?);
     let free = rollback::free_bytes(session).await?;
     if needed > free {
-        bail!("{} are to be copied, and the pool has {} free; add space", size::show(needed), size::show(free));
+        bail!(
+            "{} are to be copied, and the pool has {} free; add space",
+            size::show(needed),
+            size::show(free)
+        );
     }
     Ok(())
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::bail;
-use csnap_proto::blob::is_zero;
 use csnap_client::{ClientConfig, SpareHead, Volume};
+use csnap_proto::blob::is_zero;
 use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};

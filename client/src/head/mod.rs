@@ -148,9 +148,9 @@ impl HeadFile {
         &self.path
     }
 
-pub(crate) fn allocated_bytes(&self) -> Result<u64, RequestError> {
-Ok(self.file.metadata().map_err(|error| cannot("examine", &self.path, &error))?.blocks() * 512)
-}
+    pub(crate) fn allocated_bytes(&self) -> Result<u64, RequestError> {
+        Ok(self.file.metadata().map_err(|error| cannot("examine", &self.path, &error))?.blocks() * 512)
+    }
 
     /// Has reads come from the medium: what a failed sync lost may still be in the page cache.
     pub(crate) fn drop_cache(&self) -> Result<(), RequestError> {
@@ -237,10 +237,10 @@ Ok(self.file.metadata().map_err(|error| cannot("examine", &self.path, &error))?.
         self.direct.is_none() && self.pace.is_quick()
     }
 
-/// Such a write goes into the page cache, and has to read nothing first.
-pub(crate) fn only_copies(&self, offset: u64, len: u64) -> bool {
-self.direct.is_none() && offset.is_multiple_of(PAGE_BYTES) && len.is_multiple_of(PAGE_BYTES)
-}
+    /// Such a write goes into the page cache, and has to read nothing first.
+    pub(crate) fn only_copies(&self, offset: u64, len: u64) -> bool {
+        self.direct.is_none() && offset.is_multiple_of(PAGE_BYTES) && len.is_multiple_of(PAGE_BYTES)
+    }
 
     /// A partial page has to be read before it can be written: only if that does not wait.
     fn edges_are_cached(&self, offset: u64, len: u64) -> Result<bool, IoFailure> {

@@ -32,10 +32,13 @@ impl BaseReader {
 
     async fn attach(&self, base: Base) -> Result<Arc<Volume>, RequestError> {
         let name = |text| Name::new(text).expect("numbers are names");
-        let shown = Target { volume: name(base.volume.file_name()), snapshot: Some(name(base.epoch.0.to_string())) };
+        let shown =
+            Target { volume: name(base.volume.file_name()), snapshot: Some(name(base.epoch.0.to_string())) };
         loop {
             match Box::pin(Volume::open_as(self.config.clone(), shown.clone(), Attach::Base(base))).await {
-                Err(RequestError::Refused(refusal)) if refusal.kind == RefusalKind::Busy => tokio::time::sleep(BUSY_PAUSE).await,
+                Err(RequestError::Refused(refusal)) if refusal.kind == RefusalKind::Busy => {
+                    tokio::time::sleep(BUSY_PAUSE).await
+                }
                 opened => return opened,
             }
         }
@@ -46,7 +49,7 @@ impl BaseReader {
         let mut attached = self.attached.lock().await;
         let snapshot = match attached.clone().filter(|snapshot| snapshot.ended().is_none()) {
             Some(snapshot) => snapshot,
-None => attached.insert(self.attach(base).await.map_err(failure)?).clone(),
+            None => attached.insert(self.attach(base).await.map_err(failure)?).clone(),
         };
         let inside = snapshot.geometry().size_bytes.saturating_sub(offset).min(len);
         Ok((snapshot, inside))

@@ -75,7 +75,10 @@ impl SpareHead {
         self.run(|head| Ok(head.sync()?)).await
     }
 
-async fn run<T: Send + 'static>(&self, work: impl FnOnce(&HeadFile) -> Result<T, RequestError> + Send + 'static) -> Result<T, RequestError> {
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&HeadFile) -> Result<T, RequestError> + Send + 'static,
+    ) -> Result<T, RequestError> {
         let head = Arc::clone(&self.file);
         spawn_blocking(move || work(&head)).await.expect("work on a file does not panic")
     }

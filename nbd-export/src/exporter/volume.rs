@@ -97,9 +97,11 @@ impl VolumeExport {
 
     /// The server says that the volume has grown under this attachment, which hears so by itself.
     pub(super) async fn follow_growth(&self, size_bytes: u64) -> Result<(), RequestError> {
-if let Behind::InTurn(volume) = &self.behind && !volume.take_soon().await? {
-return Ok(()); // The old size is as good, while another one does not give it back.
-}
+        if let Behind::InTurn(volume) = &self.behind
+            && !volume.take_soon().await?
+        {
+            return Ok(()); // The old size is as good, while another one does not give it back.
+        }
         let volume = self.volume().await?;
         volume.grown_to(size_bytes).await;
         self.size_bytes.fetch_max(volume.size_bytes(), Ordering::Release);

@@ -156,8 +156,10 @@ fn a_volume_grows_and_shrinks_and_its_snapshots_do_not() {
     cluster.csnap(&["snapshot", "create", "v@a"]);
     cluster.csnap(&["volume", "resize", "v", "--size", "16M"]);
     assert_eq!((size("v"), size("v@a")), (16 * MIB, 8 * MIB));
-assert_eq!(Nbd::must_open(&socket, "v").read(16 * MIB - 1, 1), Ok(vec![0]));
-wait_until("zeros are cut off without force", || cluster.run(&["volume", "resize", "v", "--size", "15M"]).status.success());
+    assert_eq!(Nbd::must_open(&socket, "v").read(16 * MIB - 1, 1), Ok(vec![0]));
+    wait_until("zeros are cut off without force", || {
+        cluster.run(&["volume", "resize", "v", "--size", "15M"]).status.success()
+    });
     let line = cluster.refused(1, &["volume", "resize", "v", "--size", "4M"]);
     assert!(line.contains("4K of data") && line.contains("--force"), "{line}");
     cluster.csnap(&["volume", "resize", "v", "--size", "4M", "--force"]);

@@ -135,7 +135,9 @@ impl Shared {
         let is_plain = match op {
             IoOp::HeadWrite { offset, len, .. } => head.only_copies(offset, len),
             // What is copied along may have to be read from the disk.
-            IoOp::Raise { offset, len, before, after, content: Content::Data, .. } => before.len + after.len == 0 && head.only_copies(offset, len),
+            IoOp::Raise { offset, len, before, after, content: Content::Data, .. } => {
+                before.len + after.len == 0 && head.only_copies(offset, len)
+            }
             _ => false,
         };
         let threads = if is_plain { &self.writer } else { &self.threads };

@@ -91,8 +91,8 @@ mod tests {
             good.admit(bytes).await;
             assert_eq!(began.elapsed().as_secs(), nth);
         }
-Credit::default().admit(bytes / 8).await;
-assert_eq!(began.elapsed().as_secs(), 2, "a smaller one is not behind them");
+        Credit::default().admit(bytes / 8).await;
+        assert_eq!(began.elapsed().as_secs(), 2, "a smaller one is not behind them");
         for (mut credit, is_closed) in [(good, true), (Credit::default(), false)] {
             let stalled = timeout(2 * STALL_TIME_MAX, poll_fn(|cx| credit.poll_stalled(cx))).await;
             assert_eq!(stalled.is_ok(), is_closed);

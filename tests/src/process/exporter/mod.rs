@@ -501,6 +501,10 @@ impl ExporterProc {
         }
         if attachment.released == Some(key) {
             attachment.stage = Stage::Released;
+            if attachment.is_copy {
+                // No guest takes it away, and its lock with it.
+                (attachment.lock, attachment.head) = (None, None);
+            }
         }
     }
 
