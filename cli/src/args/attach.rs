@@ -37,7 +37,7 @@ pub(crate) struct DeviceShape {
     /// Sector of the device, bytes: 512, or a power of two up to 4096. The same every time, or partitions are not found.
     #[arg(long, default_value_t = BLOCK_BYTES, value_parser = parse_block)]
     pub(crate) block_size: u32,
-    /// Connections of the device, each with a queue. With several, the kernel sends a request again that takes over 30 s, and the
+    /// Connections of the device. With several, the kernel sends a request again that takes over 30 s, and the
     /// first one may still be carried out afterwards.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub(crate) connections: u8,
