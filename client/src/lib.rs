@@ -19,5 +19,5 @@ pub use head::{BlockRun, INLINE_WRITES_MAX};
 #[cfg(feature = "shell")]
 pub use shell::{
     Attempt, ClientConfig, DISK_THREADS_MAX, HELD_BYTES_MAX, LinkError, Operator, OperatorError,
-    ServerSource, SpareHead, Volume,
+    ServerSource, Sharing, SpareHead, Volume,
 };

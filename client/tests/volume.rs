@@ -241,6 +241,9 @@ fn answer(script: &Script, frame: &Frame<ToServer>) -> Option<FromServer> {
             script.released.notify_one();
             FromServer::Released
         }
+        ToServer::Claim(..) | ToServer::Unclaim(_) | ToServer::Reclaim(_) => {
+            unreachable!("there is one writer")
+        }
         ToServer::Operate { sequence, .. } => {
             let is_deaf = script.deaf.load(Ordering::SeqCst);
             script.operated.lock().expect("no panic").push(*sequence);

@@ -61,6 +61,7 @@ fn demo() -> ExportInfo {
         description: String::new(),
         size_bytes: 1 << 30,
         read_only: false,
+        block_min: 1,
         block_preferred: 4096,
         multi_conn: true,
         fast_zero: false,

@@ -8,6 +8,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let Some((&flags, data)) = data.split_first() else { return };
     let bit = |n: u8| flags & (1 << n) != 0;
     let terms = Terms {
+        block_min: 1,
         size_bytes: if bit(4) { u64::MAX >> 1 } else { 1 << 20 },
         read_only: bit(0),
         form: if bit(5) { Form::Extended } else if bit(1) { Form::Structured } else { Form::Simple },

@@ -24,7 +24,9 @@ pub struct ExportInfo {
     pub size_bytes: u64,
     /// Writes are refused.
     pub read_only: bool,
-    /// Block that clients should align to, bytes; a power of two. Any alignment is served all the same.
+    /// Block that changes must be aligned to, bytes; a power of two.
+    pub block_min: u32,
+    /// Block that clients should align to, bytes; a power of two.
     pub block_preferred: u32,
     /// A flush on one connection covers what was acknowledged on every other, and all see one content.
     pub multi_conn: bool,

@@ -255,6 +255,9 @@ pub struct Target {
 /// Behind the name of a volume, in the name of its export: exporters have it in turn.
 pub const SHARED: &str = "+shared";
 
+/// Behind the name of a volume, in the name of its export: several nodes write it at the same time.
+pub const MULTI: &str = "+multi";
+
 impl std::str::FromStr for Target {
     type Err = NameError;
     fn from_str(text: &str) -> Result<Self, NameError> {

@@ -43,6 +43,16 @@ pub const CHUNK_BYTES_MAX: u64 = 4 << 20;
 /// Chunks in one page of uniqueness bits: 64 bytes of bits, 2 MiB of a volume at 4 KiB chunks.
 pub const CHUNKS_PER_PAGE: u64 = 512;
 
+/// Most nodes that write one volume at the same time: the largest cluster that GFS2 is supported on.
+pub const WRITERS_MAX: usize = 16;
+
+/// What one of several writers changes is whole blocks of this size, bytes: less would be read, changed and written back, over
+/// what another host has written meanwhile.
+pub const MULTI_BLOCK_BYTES: u32 = 4096;
+
+/// Most claims that one session has or waits for: they fit one frame, and cover 512 GiB at 16 KiB chunks.
+pub const CLAIMS_MAX: usize = 1 << 16;
+
 /// Most snapshots that are made together, of one instant: their records fit a batch of the journal.
 pub const SNAPSHOTS_PER_CREATE_MAX: usize = 1024;
 

@@ -194,6 +194,8 @@ pub struct Work {
     pub volumes: Vec<(u64, u64)>,
     /// Which of them are thin.
     pub thin: Vec<usize>,
+    /// Which of them, and of the clones that follow them, have a writer on every node.
+    pub multi: Vec<usize>,
     /// Clones of their snapshots that are made, at most.
     pub clones: usize,
     /// Snapshots of in-place volumes have clones, too.
@@ -328,7 +330,8 @@ impl Plan {
         pool.segment_bytes = [64 << 10, 128 << 10, 256 << 10, 1 << 20][rng.index(4)];
         let mut faults = Self::draw_faults(rng);
         let chunks = [4096, 4096, 16384, 65536];
-        let volumes = (0..2 + rng.below(2)).map(|_| (chunks[rng.index(4)], 64 << rng.below(3))).collect();
+        let mut volumes: Vec<_> =
+            (0..2 + rng.below(2)).map(|_| (chunks[rng.index(4)], 64 << rng.below(3))).collect();
         // Of its own, so that what is drawn for the lockds changes nothing else.
         let group = &mut Rng::new(seed ^ 0x6c6f_636b_6473);
         let lockds = Self::draw_lockds(group, nodes);
@@ -343,6 +346,12 @@ impl Plan {
         let rollback_every = if layout.chance(0.5) { 4_000_000 + layout.below(8_000_000) } else { 0 };
         let locking = layout.below(3);
         let (resize, flat) = ([0.0, 0.001, 0.01][layout.index(3)], [0.0, 0.002, 0.02][layout.index(3)]);
+        let sharing = &mut Rng::new(seed ^ 0x006d_756c_7469);
+        let multi = if sharing.chance(0.25) { vec![0, volumes.len()] } else { Vec::new() };
+        if !multi.is_empty() && sharing.chance(0.3) {
+            // Requests that need the claims of two pages.
+            volumes[0] = (4096, csnap_proto::limits::CHUNKS_PER_PAGE + 8);
+        }
         let hosts = lockds.iter().map(|host| host.0 + 1).max().unwrap_or(0).max(nodes);
         let elections = if group.chance(0.1) { Timing::FAST } else { Timing::DEFAULT };
         Self {
@@ -380,6 +389,7 @@ impl Plan {
             work: Work {
                 volumes,
                 thin,
+                multi,
                 clones,
                 bases: true,
                 sends: layout.chance(0.5),
@@ -426,6 +436,7 @@ impl Plan {
         plan.work = Work {
             volumes: vec![(4096, 64)],
             thin: Vec::new(),
+            multi: Vec::new(),
             clones: 0,
             bases: false,
             sends: false,

@@ -38,6 +38,8 @@ pub const STATES: &[&str] = &[
     "a thin volume was rolled back to a snapshot",
     "a volume got another size",
     "a clone was made flat",
+    "a claim was recalled",
+    "a writer reclaimed what it had",
     "a clone read its in-place parent",
     "a volume grew under its guest",
     "a snapshot was sent and received",

@@ -35,6 +35,7 @@ fn busy(plan: Plan, faults: &[Fault], every: u64) -> Plan {
     plan.work.volumes.truncate(2);
     plan.work.volumes.iter_mut().for_each(|(chunk, blocks)| (*chunk, *blocks) = (4096, 64));
     plan.work.thin.clear();
+    plan.work.multi.clear();
     plan.work.rollback_every = 0;
     (plan.work.resize, plan.work.flat) = (0.0, 0.0);
     (plan.work.bases, plan.work.sends) = (false, false);
@@ -54,6 +55,12 @@ fn busy(plan: Plan, faults: &[Fault], every: u64) -> Plan {
 fn thin(mut plan: Plan) -> Plan {
     plan.work.volumes.iter_mut().for_each(|(chunk, _)| *chunk = 16384);
     plan.work.thin = vec![0, 1];
+    plan
+}
+
+/// The same with a writer on every node.
+fn multi(mut plan: Plan) -> Plan {
+    plan.work.multi = vec![0, 1];
     plan
 }
 
@@ -144,6 +151,34 @@ fn canary_keep_unique_bits_over_growth() {
         let mut plan = busy(plan, &[], 1_000_000);
         (plan.work.resize, plan.work.create_every) = (0.05, 2_000_000);
         plan
+    });
+}
+
+#[test]
+fn canary_claim_without_a_recall() {
+    is_caught("claim without a recall", &core(CoreCanary::ClaimWithoutRecall), |plan| {
+        multi(thin(busy(plan, &[], 1_000_000)))
+    });
+}
+
+#[test]
+fn canary_skip_the_reclaim() {
+    is_caught("skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
+        multi(thin(slow_writes(busy(plan, &[Fault::KillServer], 1_000_000))))
+    });
+}
+
+#[test]
+fn canary_drain_one_of_several_writers() {
+    is_caught("drain one of several writers", &core(CoreCanary::DrainOneOfSeveral), |plan| {
+        multi(busy(plan, &[], 1_000_000))
+    });
+}
+
+#[test]
+fn canary_keep_places_over_a_recall() {
+    is_caught("keep places over a recall", &client(ClientCanary::KeepPlacesOverRecall), |plan| {
+        multi(thin(busy(plan, &[], 1_000_000)))
     });
 }
 

@@ -5,10 +5,11 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use csnap_proto::InstanceId;
 use csnap_proto::message::operate::OperatorRequest;
 use csnap_storage::Identity;
-use csnap_storage::posix::identity_of;
-use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
+use csnap_storage::posix::{identity_of, writers};
+use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -87,10 +88,10 @@ async fn declare(
                 }
                 declaration.on_answer(answer)
             }
-            Next::Look(file) => declaration.on_sight(within(until, look_at(pool, file)).await?),
+            Next::Look(file) => declaration.on_sight(within(until, look_at(pool, file, dead)).await?),
             Next::LookAgain(file) => {
                 tokio::time::sleep(LOOK_AGAIN).await;
-                declaration.on_sight(within(until, look_at(pool, file)).await?)
+                declaration.on_sight(within(until, look_at(pool, file, dead)).await?)
             }
             Next::ReadRedo(head) => {
                 let (redo, pool, began) = (redo.clone(), pool.to_path_buf(), Instant::now());
@@ -114,9 +115,10 @@ async fn within<T>(until: Instant, work: impl Future<Output = anyhow::Result<T>>
     tokio::time::timeout_at(until, work).await.context("it took too long")?
 }
 
-async fn look_at(pool: &Path, file: Held) -> anyhow::Result<Sight> {
+async fn look_at(pool: &Path, file: Held, dead: Dead) -> anyhow::Result<Sight> {
     let pool = pool.to_path_buf();
-    on_thread(move || look(&pool, &file)).await
+    let writer = if let Dead::Client(run) = dead { Some(run.instance) } else { None };
+    on_thread(move || look(&pool, &file, writer)).await
 }
 
 /// A mount that hangs keeps the thread, whoever gives up waiting: so there are only so many.
@@ -133,8 +135,8 @@ async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static)
     Ok(tokio::task::spawn_blocking(work).await?)
 }
 
-/// Whether the lock of a file can be had; it is let go again at once.
-fn look(pool: &Path, file: &Held) -> Sight {
+/// Whether a server, or this writer, may still have the lock of a file.
+fn look(pool: &Path, file: &Held, writer: Option<InstanceId>) -> Sight {
     let (path, identity) = match file {
         Held::Gate(term) => (pool.join("term").join(term.to_string()).join("gate"), None),
         Held::Head(volume) => (pool.join("head").join(volume.file_name()), None),
@@ -156,9 +158,12 @@ fn look(pool: &Path, file: &Held) -> Sight {
         (Some(adopted), Ok(found)) if !found.is_still(adopted) => return Sight::Replaced,
         _ => {}
     }
-    match flock(&opened, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Sight::Free,
-        Err(Errno::WOULDBLOCK) => Sight::Locked,
+    match writer.map_or_else(
+        || writers::is_had_alone(&opened),
+        |writer| writers::may_be_written_by(&opened, writer.0),
+    ) {
+        Ok(false) => Sight::Free,
+        Ok(true) => Sight::Locked,
         Err(error) => Sight::Unknown(format!("cannot lock {shown}: {error}")),
     }
 }
@@ -181,25 +186,25 @@ mod tests {
     }
 
     fn lock(file: &File) {
-        flock(file, FlockOperation::NonBlockingLockExclusive).expect("nobody has it");
+        assert!(writers::try_lock_alone(file).expect("there are locks"));
     }
 
     #[test]
     fn a_lock_can_be_had_only_when_the_last_handle_is_gone() {
         let pool = pool();
         let gate = Held::Gate(Term(7));
-        assert_eq!(look(pool.path(), &gate), Sight::Missing);
+        assert_eq!(look(pool.path(), &gate, None), Sight::Missing);
         let dir = pool.path().join("term").join(Term(7).to_string());
         std::fs::create_dir_all(&dir).expect("fresh");
         let server = File::create(dir.join("gate")).expect("fresh");
         lock(&server);
         let in_flight = server.try_clone().expect("one more handle");
-        assert_eq!(look(pool.path(), &gate), Sight::Locked);
+        assert_eq!(look(pool.path(), &gate, None), Sight::Locked);
         drop(server);
-        assert_eq!(look(pool.path(), &gate), Sight::Locked, "its last I/O is still on its way");
+        assert_eq!(look(pool.path(), &gate, None), Sight::Locked, "its last I/O is still on its way");
         drop(in_flight);
-        assert_eq!(look(pool.path(), &gate), Sight::Free);
-        assert_eq!(look(pool.path(), &gate), Sight::Free, "looking holds nothing");
+        assert_eq!(look(pool.path(), &gate, None), Sight::Free);
+        assert_eq!(look(pool.path(), &gate, None), Sight::Free, "looking holds nothing");
     }
 
     #[test]
@@ -214,7 +219,7 @@ mod tests {
     fn nothing_is_said_of_a_pool_that_is_not_mounted() {
         let empty = tempfile::tempdir().expect("a directory");
         for file in [Held::Gate(Term(7)), Held::Head(VolumeId(1))] {
-            assert!(matches!(look(empty.path(), &file), Sight::Unknown(_)), "{file:?}");
+            assert!(matches!(look(empty.path(), &file, None), Sight::Unknown(_)), "{file:?}");
         }
     }
 
@@ -226,10 +231,10 @@ mod tests {
         lock(&adopted);
         let Identity { device, inode } = identity_of(&adopted).expect("open");
         let origin = Held::Origin { path: path.to_str().expect("text").to_owned(), device, inode };
-        assert_eq!(look(pool.path(), &origin), Sight::Locked);
+        assert_eq!(look(pool.path(), &origin, None), Sight::Locked);
         std::fs::remove_file(&path).expect("it is there");
-        assert_eq!(look(pool.path(), &origin), Sight::Missing);
+        assert_eq!(look(pool.path(), &origin, None), Sight::Missing);
         std::fs::write(&path, "").expect("free");
-        assert_eq!(look(pool.path(), &origin), Sight::Replaced, "the old one is still locked");
+        assert_eq!(look(pool.path(), &origin, None), Sight::Replaced, "the old one is still locked");
     }
 }

@@ -24,6 +24,9 @@ pub(crate) struct Attach {
     /// List devices that are connected.
     #[arg(long, conflicts_with_all = ["what", "uri"])]
     list: bool,
+    /// Other hosts write the volume at the same time, and say this too: for cluster file systems. Sectors have 4096 bytes.
+    #[arg(long, conflicts_with_all = ["list", "uri"])]
+    pub(crate) multi: bool,
     #[command(flatten)]
     pub(crate) shape: DeviceShape,
     /// Be what stays behind a device.
@@ -85,6 +88,9 @@ impl Attach {
     pub(crate) fn usage(&self) -> Result<AttachUse<'_>, &'static str> {
         match (&self.what, &self.device, &self.uri) {
             (None, ..) => Ok(AttachUse::List),
+            (Some(What::Export(target)), ..) if self.multi && target.snapshot.is_some() => {
+                Err("--multi is for volumes; a snapshot is open to everybody anyway")
+            }
             (Some(What::Export(target)), None, None) => Ok(AttachUse::Locate(target)),
             (Some(What::Export(target)), Some(device), None) => Ok(AttachUse::Connect(target, device)),
             (Some(What::Device(device)), None, Some(uri)) if self.keep => Ok(AttachUse::Keep(uri, device)),

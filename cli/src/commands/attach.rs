@@ -1,10 +1,12 @@
 //! `csnap attach`: where a volume or snapshot is to be had over NBD.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use anyhow::bail;
-use csnap_proto::Target;
+use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::operate::OperatorRequest;
+use csnap_proto::{MULTI, Target};
 use serde_json::json;
 
 use crate::args::{Attach, AttachUse, DeviceShape};
@@ -13,9 +15,10 @@ use crate::operator::Session;
 use crate::{agents, device, output};
 
 pub(crate) async fn run(dir: &Path, json: bool, attach: &Attach) -> anyhow::Result<()> {
+    let suffix = if attach.multi { MULTI } else { "" };
     match attach.usage().map_err(anyhow::Error::msg)? {
         AttachUse::Locate(target) => {
-            let uris = locate(dir, target).await?;
+            let uris = locate(dir, target, suffix).await?;
             if json {
                 output::json(&json!({ "uri": uris[0], "uris": uris }))
             } else {
@@ -23,8 +26,14 @@ pub(crate) async fn run(dir: &Path, json: bool, attach: &Attach) -> anyhow::Resu
             }
         }
         AttachUse::Connect(target, device) => {
-            let uri = locate(dir, target).await?.swap_remove(0);
-            connect(uri.parse().map_err(anyhow::Error::msg)?, device, attach.shape).await
+            let uri = locate(dir, target, suffix).await?.swap_remove(0);
+            let block_size = if attach.multi { MULTI_BLOCK_BYTES } else { attach.shape.block_size };
+            connect(
+                uri.parse().map_err(anyhow::Error::msg)?,
+                device,
+                DeviceShape { block_size, ..attach.shape },
+            )
+            .await
         }
         AttachUse::ConnectTo(remote, device) => connect(remote.clone(), device, attach.shape).await,
         AttachUse::List => device::list(json),
@@ -38,8 +47,8 @@ async fn connect(remote: Remote, device: &Path, shape: DeviceShape) -> anyhow::R
     tokio::task::spawn_blocking(move || device::attach(&remote, &device, shape)).await?
 }
 
-/// Where this node's exporter has it: at least one URI, the nearest first.
-pub(super) async fn locate(dir: &Path, target: &Target) -> anyhow::Result<Vec<String>> {
+/// Where this node's exporter has it, with `suffix` behind its name: at least one URI, the nearest first.
+pub(super) async fn locate(dir: &Path, target: &Target, suffix: &str) -> anyhow::Result<Vec<String>> {
     let mut session = Session::open(dir).await?;
     let request = match &target.snapshot {
         None => OperatorRequest::VolumeShow { name: target.volume.clone() },
@@ -50,7 +59,7 @@ pub(super) async fn locate(dir: &Path, target: &Target) -> anyhow::Result<Vec<St
     session.close().await;
     let own = status.nodes.into_iter().find(|node| node.node == status.node);
     let bases = own.map(|node| node.info.nbd).unwrap_or_default();
-    let uris: Vec<_> = bases.iter().map(|base| uri(base, target)).collect();
+    let uris: Vec<_> = bases.iter().map(|base| uri(base, &format!("{target}{suffix}"))).collect();
     if uris.is_empty() {
         bail!("node {} has no exporter up; see csnap status and its log", status.node);
     }
@@ -58,13 +67,13 @@ pub(super) async fn locate(dir: &Path, target: &Target) -> anyhow::Result<Vec<St
 }
 
 /// The URI of one export, from that of its exporter.
-pub(crate) fn uri(base: &str, target: &Target) -> String {
+pub(crate) fn uri(base: &str, export: &impl Display) -> String {
     let (address, query) = match base.split_once('?') {
         Some((address, query)) => (address, format!("?{query}")),
         None => (base, String::new()),
     };
     let slash = if address.ends_with('/') { "" } else { "/" };
-    format!("{address}{slash}{target}{query}")
+    format!("{address}{slash}{export}{query}")
 }
 
 #[cfg(test)]
@@ -73,13 +82,12 @@ mod tests {
 
     #[test]
     fn the_name_goes_before_the_query() {
-        let target = "demo@a".parse().expect("a target");
         for (base, full) in [
             ("nbd://127.0.0.1:10809", "nbd://127.0.0.1:10809/demo@a"),
             ("nbd://127.0.0.1:10809/", "nbd://127.0.0.1:10809/demo@a"),
             ("nbd+unix:///?socket=/d/n1/nbd.sock", "nbd+unix:///demo@a?socket=/d/n1/nbd.sock"),
         ] {
-            assert_eq!(uri(base, &target), full);
+            assert_eq!(uri(base, &"demo@a"), full);
         }
     }
 }

@@ -4,7 +4,8 @@ use std::fmt::Write;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use csnap_proto::{SHARED, Target};
+use csnap_proto::limits::MULTI_BLOCK_BYTES;
+use csnap_proto::{MULTI, SHARED, Target};
 use serde_json::{Value, json};
 
 use super::attach::locate;
@@ -26,6 +27,9 @@ pub(crate) struct GuestDisk {
     /// For a guest that may move to another host while it runs.
     #[arg(long)]
     movable: bool,
+    /// For guests on several hosts that have a cluster file system on it. They may move, too.
+    #[arg(long, conflicts_with = "movable")]
+    multi: bool,
 }
 
 /// Which disk, and what to say of it.
@@ -41,9 +45,13 @@ pub(crate) struct QemuDisk {
 impl GuestDisk {
     /// The name that the exporters know.
     fn export(&self) -> String {
-        let Self { target, movable } = self;
-        // Snapshots are open to everybody anyway.
-        if *movable && target.snapshot.is_none() { format!("{target}{SHARED}") } else { target.to_string() }
+        match self {
+            // Snapshots are open to everybody anyway.
+            Self { target, .. } if target.snapshot.is_some() => target.to_string(),
+            Self { target, multi: true, .. } => format!("{target}{MULTI}"),
+            Self { target, movable: true, .. } => format!("{target}{SHARED}"),
+            Self { target, .. } => target.to_string(),
+        }
     }
 }
 
@@ -74,7 +82,7 @@ pub(crate) async fn libvirt(dir: &Path, json: bool, disk: &GuestDisk) -> anyhow:
 
 /// The unix socket of this node's exporter.
 async fn socket(dir: &Path, target: &Target) -> anyhow::Result<String> {
-    let remotes = locate(dir, target).await?;
+    let remotes = locate(dir, target, "").await?;
     let mut remotes = remotes.iter().filter_map(|uri| uri.parse::<Remote>().ok());
     let socket = remotes.find_map(|remote| remote.socket().and_then(Path::to_str).map(str::to_owned));
     socket.context("the exporter has no unix socket; see csnap status")
@@ -90,7 +98,14 @@ fn options(socket: &str, disk: &GuestDisk) -> (String, String) {
         "driver=raw,node-name={name},file.driver=nbd,file.server.type=unix,file.server.path={socket},file.export={export},\
          file.reconnect-delay={RECONNECT_SECONDS},file.open-timeout={RECONNECT_SECONDS},discard=unmap{read_only}"
     );
-    (blockdev, format!("virtio-blk-pci,drive={name}"))
+    let mut device = format!("virtio-blk-pci,drive={name}");
+    if disk.multi {
+        // Of smaller sectors QEMU would read whole blocks and write them back, over what another host has written.
+        device += &format!(
+            ",share-rw=on,logical_block_size={MULTI_BLOCK_BYTES},physical_block_size={MULTI_BLOCK_BYTES}"
+        );
+    }
+    (blockdev, device)
 }
 
 /// QEMU asks for the size of an export only when it connects: so a new connection takes the place of the old one, below the raw
@@ -130,6 +145,9 @@ fn element(socket: &str, disk: &GuestDisk) -> String {
         }
     }
     let read_only = if target.snapshot.is_some() { "  <readonly/>\n" } else { "" };
+    let blocks =
+        format!("logical_block_size='{MULTI_BLOCK_BYTES}' physical_block_size='{MULTI_BLOCK_BYTES}'");
+    let multi = if disk.multi { format!("  <shareable/>\n  <blockio {blocks}/>\n") } else { String::new() };
     format!(
         "<disk type='network' device='disk'>\n  \
          <driver name='qemu' type='raw' cache='none' discard='unmap'/>\n  \
@@ -137,7 +155,7 @@ fn element(socket: &str, disk: &GuestDisk) -> String {
          <host transport='unix' socket='{escaped}'/>\n    \
          <reconnect delay='{RECONNECT_SECONDS}'/>\n  \
          </source>\n  \
-         <target dev='vda' bus='virtio'/>\n{read_only}\
+         <target dev='vda' bus='virtio'/>\n{read_only}{multi}\
          </disk>\n"
     )
 }
@@ -148,7 +166,7 @@ mod tests {
 
     #[test]
     fn odd_paths_stay_what_they_are() {
-        let disk = |target: Target, movable| GuestDisk { target, movable };
+        let disk = |target: Target, movable| GuestDisk { target, movable, multi: false };
         let snapshot = disk("vm1@a".parse().expect("a target"), false);
         let (blockdev, device) = options("/run/a, b/nbd.sock", &snapshot);
         assert!(blockdev.contains("server.path=/run/a,, b/nbd.sock,file.export=vm1@a,"), "{blockdev}");

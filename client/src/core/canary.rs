@@ -35,6 +35,8 @@ pub enum Canary {
     SayDuringReads,
     /// Go on with what was known of a volume that was rolled back.
     KeepPlacesOverRollback,
+    /// Go on with what was known of a page before another writer had it.
+    KeepPlacesOverRecall,
     /// Go on with the unique bits of a volume that got larger.
     KeepUniqueOverGrowth,
 }
@@ -42,7 +44,7 @@ pub enum Canary {
 impl Canary {
     /// Every one, with the name that a command line knows it by.
     #[cfg(feature = "canary")]
-    pub const ALL: [(&'static str, Self); 15] = [
+    pub const ALL: [(&'static str, Self); 16] = [
         ("complete-read-at-message-2", Self::CompleteReadAtMessage2),
         ("confirm-broken-mark", Self::ConfirmBrokenMark),
         ("finish-elsewhere", Self::FinishElsewhere),
@@ -58,6 +60,7 @@ impl Canary {
         ("say-before-sync", Self::SayBeforeSync),
         ("say-during-reads", Self::SayDuringReads),
         ("keep-places-over-rollback", Self::KeepPlacesOverRollback),
+        ("keep-places-over-recall", Self::KeepPlacesOverRecall),
     ];
 }
 

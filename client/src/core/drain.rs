@@ -121,7 +121,7 @@ impl ClientCore {
     pub(super) fn go_on_draining(&mut self, out: &mut Vec<Output>) {
         if let Stop::Telling { advice } = self.stop
             && self.is_all_said()
-            && !self.is_read_over_rollback()
+            && !self.is_read_over_move()
             && self.end.is_none()
         {
             return self.answer(advice, out);

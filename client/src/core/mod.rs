@@ -1,4 +1,4 @@
-//! The decisions of one attachment: a volume with its one writer, or a reader of a snapshot.
+//! The decisions of one attachment: a writer of a volume, or a reader of a snapshot.
 //!
 //! A state machine: [`ClientCore::step`] takes one [`Input`] and appends [`Output`]s, which the caller carries out in
 //! order; [`ClientCore::next_deadline`] says when to call with [`Input::Tick`] at the latest. No I/O, clock, randomness or
@@ -21,6 +21,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::volume::{Attach, FromServer, Geometry, NO_TERM, Place, ToServer};
 use csnap_proto::{ChunkRange, Epoch, Frame, RequestId, Term, Time};
 
@@ -250,12 +251,15 @@ impl ClientCore {
         if let Some(why) = self.link.waiting() {
             return Some(why.to_owned());
         }
-        let drained = self.stop.waiting()?;
-        Some(drained.to_owned())
+        self.stop.waiting().or_else(|| self.waiting_for_claims()).map(str::to_owned)
     }
 
     fn is_writer(&self) -> bool {
-        matches!(self.config.attach, Attach::Writer(_) | Attach::InTurn(_))
+        matches!(self.config.attach, Attach::Writer(_) | Attach::InTurn(_) | Attach::Multi(_))
+    }
+
+    fn is_multi(&self) -> bool {
+        matches!(self.config.attach, Attach::Multi(_))
     }
 
     fn epoch(&self) -> Option<Epoch> {
@@ -315,10 +319,20 @@ impl ClientCore {
             return Ok(());
         }
         let end = request.offset.checked_add(request.len);
-        match end {
-            Some(end) if request.len > 0 && end <= attached.geometry.size_bytes => Ok(()),
-            _ => Err(RequestError::Invalid("an empty range, or one beyond the end of the volume")),
+        if request.len == 0 || end.is_none_or(|end| end > attached.geometry.size_bytes) {
+            return Err(RequestError::Invalid("an empty range, or one beyond the end of the volume"));
         }
+        if self.is_multi() && changes && !is_whole_blocks(request.offset, request.len) {
+            return Err(RequestError::Invalid(
+                "a volume with several writers is changed in whole blocks of 4 KiB",
+            ));
+        }
+        if self.is_multi()
+            && self.is_beyond_claims(attached.geometry.chunk.covering(request.offset, request.len))
+        {
+            return Err(RequestError::Invalid("too long a range for a volume with several writers"));
+        }
+        Ok(())
     }
 
     fn read_head(&mut self, request: Request, out: &mut Vec<Output>) {
@@ -362,6 +376,11 @@ impl ClientCore {
         self.go_on_layers(out);
         self.go_on_draining(out);
         self.go_on_writing(now, out);
+        while self.wake_claimants() {
+            self.go_on_layers(out);
+            self.go_on_writing(now, out);
+        }
+        self.send_claims(out);
         self.ask_where(now, out);
         self.write_back(now, out);
         self.go_on_reading(now, out);
@@ -400,6 +419,7 @@ impl ClientCore {
 
     fn complete(&mut self, key: RequestKey, result: Result<(), RequestError>, out: &mut Vec<Output>) {
         let pending = self.requests.remove(&key).expect("only pending requests are completed");
+        self.unpin(key);
         let result = match (&self.end, pending) {
             (
                 Some(end),
@@ -480,9 +500,16 @@ impl ClientCore {
             FromServer::Committed => self.on_committed(id, out),
             FromServer::SnapshotGone => self.fail(session::snapshot_gone(), out),
             FromServer::Wanted => out.push(Output::Wanted),
+            FromServer::Claimed(claim) => self.on_claimed(claim),
+            FromServer::Recall(claim) => self.on_recall(claim),
             FromServer::IdentifyOk(_) | FromServer::Operated(_) => {
                 self.break_off(now, "an answer that nobody asked for", out);
             }
         }
     }
+}
+
+/// Whether one of several writers may change these bytes: see [`MULTI_BLOCK_BYTES`].
+pub(crate) fn is_whole_blocks(offset: u64, len: u64) -> bool {
+    (offset | len).is_multiple_of(MULTI_BLOCK_BYTES.into())
 }

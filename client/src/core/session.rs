@@ -264,7 +264,8 @@ impl ClientCore {
             }
             None => {
                 let is_thin = matches!(geometry.head, Head::Thin { .. }) && self.is_writer();
-                self.layers = is_thin.then(|| Layers::new(&geometry, self.config.unique_cache_bytes));
+                self.layers =
+                    is_thin.then(|| Layers::new(&geometry, self.config.unique_cache_bytes, self.is_multi()));
                 self.attached = Some(Attached { geometry: geometry.clone(), epoch: ok.epoch, lease });
                 out.push(Output::Attached { geometry, epoch: ok.epoch });
             }
@@ -299,6 +300,7 @@ impl ClientCore {
         self.link = Link::Ready { conn, term };
         self.renewal = Renewal { next: now.after(lease / 5), unanswered: None };
         self.upload_locks(out);
+        self.reclaim(out);
         self.read_waiting(out);
     }
 

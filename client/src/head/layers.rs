@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, chown};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_proto::Layer;
@@ -61,15 +62,20 @@ impl Layers {
         Ok(open.entry(layer).or_insert(file).clone())
     }
 
-    /// The layer that is written from now on, open to write, `size_bytes` long; made if it is not there.
+    /// The layer that is written from now on, open to write; made, `size_bytes` long, if it is not there. Nobody else makes it
+    /// meanwhile.
     pub(crate) fn make(&self, layer: Layer, size_bytes: u64) -> Result<HeadFile, IoFailure> {
-        if let Some(found) = self.find(layer, size_bytes)? {
-            return Ok(found);
-        }
         let path = self.config.pool.join(layer.path());
         let made = || -> io::Result<()> {
             let heads = File::open(self.config.pool.join(HEADS))?;
-            OpenOptions::new().write(true).create_new(true).mode(LAYER_MODE).open(&path)?;
+            let create = || OpenOptions::new().write(true).create_new(true).mode(LAYER_MODE).open(&path);
+            // Unlike a look-up, this is never answered from what a host remembers of a shared directory.
+            match create() {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+                Err(_) if is_made(&path)? => return Ok(()),
+                Err(_) => drop(std::fs::remove_file(&path).and_then(|()| create())?),
+                Ok(_) => {}
+            }
             // Whoever runs a command as root must not lock the daemons out.
             let owner = heads.metadata()?;
             if path.metadata()?.uid() != owner.uid() {
@@ -81,20 +87,20 @@ impl Layers {
         HeadFile::open_layer(&self.config, layer, size_bytes, true)
     }
 
-    /// The same, if somebody wrote to it before. One without a length was never written: its name may not be durable, and a second
-    /// sync would not say so.
+    /// The same, if somebody has made it.
     pub(crate) fn find(&self, layer: Layer, size_bytes: u64) -> Result<Option<HeadFile>, IoFailure> {
         let path = self.config.pool.join(layer.path());
-        match path.metadata() {
-            Ok(found) if found.len() > 0 => {
-                HeadFile::open_layer(&self.config, layer, size_bytes, true).map(Some)
-            }
-            Ok(_) => {
-                std::fs::remove_file(&path).map_err(|error| failure("remove", &path, &error))?;
-                Ok(None)
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failure("look for", &path, &error)),
-        }
+        let is_made = is_made(&path).map_err(|error| failure("look for", &path, &error))?;
+        is_made.then(|| HeadFile::open_layer(&self.config, layer, size_bytes, true)).transpose()
+    }
+}
+
+/// A layer gets its length when its name is durable. One without was never written, and is made anew: a second sync of the
+/// directory would not say that the first one failed.
+fn is_made(path: &Path) -> io::Result<bool> {
+    match File::open(path) {
+        Ok(file) => Ok(file.metadata()?.len() > 0),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
     }
 }

@@ -1,7 +1,7 @@
 //! The data plane: the head as a file or device, the arenas of the store, both without a server in between.
 //!
 //! Everything here blocks but what is called `try_`; callers put it on threads that may block. One open file description a
-//! head: a writer holds `flock(LOCK_EX)` on it, and the kernel gives that up only when the last I/O through it has returned,
+//! head: a writer holds a lock on it ([`writers`]), and the kernel gives that up only when the last I/O through it has returned,
 //! so whoever obtains the lock next knows that nothing of ours is still to land.
 //!
 //! On one host the page cache is coherent and I/O is buffered. In a pool that hosts share it is not, and I/O is direct
@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, FlockOperation, OFlags, SeekFrom};
+use rustix::fs::{FallocateFlags, OFlags, SeekFrom};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use csnap_proto::Layer;
 use csnap_proto::message::volume::{Geometry, Head};
+use csnap_proto::{InstanceId, Layer};
 use csnap_storage::Identity;
-use csnap_storage::posix::{forget_unwritten, identity_of};
+use csnap_storage::posix::{forget_unwritten, identity_of, writers};
 
 use crate::core::{IoFailure, RequestError};
 
@@ -107,7 +107,7 @@ impl HeadFile {
         Self::of(file, path.clone(), direct).map_err(|error| cannot("examine", &path, &error))
     }
 
-    /// Opens a layer that is there; whoever writes makes it at least `size_bytes` long.
+    /// Opens a layer that is there; whoever writes makes a new one `size_bytes` long.
     fn open_layer(
         config: &DataConfig,
         layer: Layer,
@@ -117,7 +117,7 @@ impl HeadFile {
         let path = config.pool.join(layer.path());
         let opened = || {
             let file = open_data(&path, writes, config.shared)?;
-            if writes && file.metadata()?.len() < size_bytes {
+            if writes && file.metadata()?.len() == 0 {
                 file.set_len(size_bytes)?;
                 file.sync_all()?;
             }
@@ -135,13 +135,14 @@ impl HeadFile {
         Ok(Self { file, path, block_bytes, direct, ahead, nowait, pace, syncing, pads: false })
     }
 
-    /// Tries to take the writer's lock; `false` if another process has it, or I/O of a dead one is still in flight.
-    pub(crate) fn try_lock(&self) -> Result<bool, RequestError> {
-        match rustix::fs::flock(&self.file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(true),
-            Err(Errno::WOULDBLOCK) => Ok(false),
-            Err(error) => Err(cannot("lock", &self.path, &error.into())),
-        }
+    /// Tries to take a writer's lock, for this run of a process if it is `one_of_several`; `false` if another process is in the way,
+    /// or I/O of a dead one is still in flight.
+    pub(crate) fn try_lock(&self, one_of_several: Option<InstanceId>) -> Result<bool, RequestError> {
+        let locked = match one_of_several {
+            None => writers::try_lock_alone(&self.file),
+            Some(run) => writers::try_lock_beside(&self.file, run.0),
+        };
+        locked.map_err(|error| cannot("lock", &self.path, &error))
     }
 
     pub(crate) fn path(&self) -> &Path {

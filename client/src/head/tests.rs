@@ -153,13 +153,13 @@ fn a_head_has_one_writer_until_the_last_handle_is_gone() {
     let pool = Pool::new();
     let first = std::sync::Arc::new(pool.open(false).expect("opens"));
     let second = pool.open(false).expect("opens");
-    assert_eq!(first.try_lock(), Ok(true));
-    assert_eq!(second.try_lock(), Ok(false));
+    assert_eq!(first.try_lock(None), Ok(true));
+    assert_eq!(second.try_lock(None), Ok(false));
     let in_flight = first.clone();
     drop(first);
-    assert_eq!(second.try_lock(), Ok(false));
+    assert_eq!(second.try_lock(None), Ok(false));
     drop(in_flight);
-    assert_eq!(second.try_lock(), Ok(true));
+    assert_eq!(second.try_lock(None), Ok(true));
 }
 
 #[test]

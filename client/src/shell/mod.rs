@@ -29,4 +29,4 @@ pub use operator::{Operator, OperatorError};
 pub use room::HELD_BYTES_MAX;
 pub use spare::SpareHead;
 pub use threads::DISK_THREADS_MAX;
-pub use volume::{Attempt, ClientConfig, Volume};
+pub use volume::{Attempt, ClientConfig, Sharing, Volume};

@@ -22,7 +22,7 @@ use super::heads::Heads;
 use super::redo::Redo;
 use super::room::{self, Room};
 use super::threads::{DISK_THREADS_MAX, Threads};
-use super::volume::ClientConfig;
+use super::volume::{ClientConfig, Sharing};
 use crate::core::{ClientCore, ConnId, Input, IoId, IoOp, Op, Output, Request, RequestError, RequestKey};
 use crate::head::{BlockRun, HeadFile};
 
@@ -43,6 +43,8 @@ pub(super) struct Shared {
     pub(super) size_bytes: AtomicU64,
     /// It writes a thin volume.
     is_thin: AtomicBool,
+    /// It is one of several writers.
+    pub(super) is_multi: bool,
     pub(super) heads: Heads,
     pub(super) base: BaseReader,
     pub(super) redo: Redo,
@@ -156,6 +158,7 @@ impl Shared {
         };
         let runtime = Handle::current();
         Self {
+            is_multi: config.sharing == Sharing::Multi && target.snapshot.is_none(),
             target,
             threads: Arc::new(Threads::new(runtime.clone(), DISK_THREADS_MAX - 1)),
             writer: Arc::new(Threads::new(runtime.clone(), 1)),

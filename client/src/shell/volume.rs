@@ -18,6 +18,7 @@ use super::link::ServerSource;
 use super::shared::{Answer, Shared};
 use crate::core::{
     Canaries, ClientCore, CoreConfig, Input, Op, RequestError, UNIQUE_CACHE_BYTES, WRITEBACK_BYTES,
+    is_whole_blocks,
 };
 use crate::head::{BlockRun, DataConfig, HeadFile};
 
@@ -33,6 +34,18 @@ const SNAPSHOT_STATUS_CHUNKS_MAX: u64 = 16 * CHUNKS_PER_MESSAGE_MAX;
 /// Pause between attempts at the lock of a head that another process still holds.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
+/// With whom a volume is written; they all say the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sharing {
+    /// With nobody.
+    Alone,
+    /// One node at a time: see [`Volume::wanted`].
+    InTurn,
+    /// Several nodes at the same time, as a disk that they all see: what is over on one is read by all, and is durable with a
+    /// flush on any. Changes are of whole blocks of 4 KiB.
+    Multi,
+}
+
 /// How volumes are attached; one for all of a process.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
@@ -46,8 +59,8 @@ pub struct ClientConfig {
     pub node: Name,
     /// This run of this process.
     pub instance: InstanceId,
-    /// Volumes that are written are had in turn with others who do the same: see [`Volume::wanted`].
-    pub in_turn: bool,
+    /// With whom volumes are written.
+    pub sharing: Sharing,
     /// Snapshots are read with three messages instead of four: the server locks what is read where the volume's writer may want
     /// it next, who waits for a reader that does not go on.
     pub locks_reads: bool,
@@ -77,7 +90,7 @@ impl ClientConfig {
             shared: false,
             node,
             instance,
-            in_turn: false,
+            sharing: Sharing::Alone,
             locks_reads: false,
             unique_cache_bytes: UNIQUE_CACHE_BYTES,
             writeback_bytes: WRITEBACK_BYTES,
@@ -106,7 +119,7 @@ impl From<bool> for Attempt {
     }
 }
 
-/// An attached volume (its one writer) or snapshot (read-only).
+/// An attached volume or snapshot (read-only).
 ///
 /// Requests wait for a server as long as it takes; they fail only with what [`RequestError`] names. A future that is
 /// dropped gives the request up: what it did stays, I/O under way goes on, and none begins.
@@ -140,8 +153,11 @@ impl Volume {
     /// Refused by the server (busy, not found, …), or the head cannot be opened.
     pub async fn open(config: ClientConfig, target: Target) -> Result<Arc<Self>, RequestError> {
         let attach = match &target.snapshot {
-            None if config.in_turn => Attach::InTurn(target.volume.clone()),
-            None => Attach::Writer(target.volume.clone()),
+            None => match config.sharing {
+                Sharing::Alone => Attach::Writer(target.volume.clone()),
+                Sharing::InTurn => Attach::InTurn(target.volume.clone()),
+                Sharing::Multi => Attach::Multi(target.volume.clone()),
+            },
             Some(_) if config.locks_reads => Attach::LockingSnapshot(target.clone()),
             Some(_) => Attach::Snapshot(target.clone()),
         };
@@ -154,7 +170,6 @@ impl Volume {
         target: Target,
         attach: Attach,
     ) -> Result<Arc<Self>, RequestError> {
-        let writes = target.snapshot.is_none();
         let data = config.data();
         let redo = config.redo.clone().map(|dir| (dir, config.instance));
         let core = ClientCore::new(core_config(&config, attach)?);
@@ -162,10 +177,11 @@ impl Volume {
         let mut unreleased = Unreleased(Some(shared.clone()));
         tokio::spawn(driver::run(shared.clone(), config.source));
         let geometry = attached(&shared).await?;
-        if let Some((dir, instance)) = redo.filter(|_| shared.is_thin()) {
+        // One of several acknowledges nothing of which the server has not heard.
+        if let Some((dir, instance)) = redo.filter(|_| shared.is_thin() && !shared.is_multi) {
             open_redo(&shared, &dir, instance, geometry.volume)?;
         }
-        open_head(&shared, data, geometry.clone(), writes).await?;
+        open_head(&shared, data, geometry.clone(), config.instance).await?;
         unreleased.0 = None;
         Ok(Arc::new(Self { shared, geometry }))
     }
@@ -202,6 +218,12 @@ impl Volume {
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.shared.target.snapshot.is_some()
+    }
+
+    /// Other nodes may write it at the same time.
+    #[must_use]
+    pub fn is_multi(&self) -> bool {
+        self.shared.is_multi
     }
 
     /// Messages sent and received since the attachment, by name.
@@ -256,7 +278,7 @@ impl Volume {
     /// As [`Self::write`].
     pub fn try_write(&self, offset: u64, data: &[u8]) -> Result<Attempt, RequestError> {
         self.check(offset, data.len() as u64)?;
-        if self.is_read_only() {
+        if self.is_read_only() || (self.is_multi() && !is_whole_blocks(offset, data.len() as u64)) {
             return Ok(Attempt::WouldBlock);
         }
         Ok(self.shared.write_fast(offset, data)?.into())
@@ -502,12 +524,13 @@ async fn open_head(
     shared: &Arc<Shared>,
     data: DataConfig,
     geometry: Geometry,
-    writes: bool,
+    instance: InstanceId,
 ) -> Result<(), RequestError> {
+    let writes = shared.target.snapshot.is_none();
     let size_bytes = geometry.size_bytes;
     let open = move || HeadFile::open(&data, &geometry, writes);
     let head = tokio::task::spawn_blocking(open).await.expect("opening does not panic")?;
-    while writes && !head.try_lock()? {
+    while writes && !head.try_lock(shared.is_multi.then_some(instance))? {
         if let Some(error) = &shared.lock().ended {
             return Err(error.clone());
         }

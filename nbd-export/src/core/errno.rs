@@ -44,6 +44,8 @@ pub enum Problem {
     Contexts,
     /// FLUSH with a range.
     FlushRange,
+    /// A change of a part of the minimum block.
+    Unaligned,
     /// It came during a soft stop.
     ShuttingDown,
     /// The export failed.
@@ -64,6 +66,7 @@ pub fn errno(problem: Problem) -> Errno {
         | Problem::NoContext
         | Problem::Contexts
         | Problem::FlushRange
+        | Problem::Unaligned
         | Problem::Export(ErrorKind::Invalid) => Errno::EINVAL,
         Problem::Export(ErrorKind::Io) => Errno::EIO,
         Problem::Export(ErrorKind::NotSupported) => Errno::ENOTSUP,
@@ -86,6 +89,7 @@ impl Problem {
             Self::NoContext => "no metadata context was negotiated",
             Self::Contexts => "a payload that names no negotiated contexts, or one of them twice",
             Self::FlushRange => "a flush has no range",
+            Self::Unaligned => "this export is changed in whole blocks of its minimum size",
             Self::ShuttingDown => "the exporter is shutting down; disconnect",
             Self::Export(_) => "the export failed",
         }

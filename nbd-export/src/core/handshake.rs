@@ -428,6 +428,7 @@ impl Handshake {
         let terms = Terms {
             size_bytes: export.size_bytes,
             read_only: export.read_only,
+            block_min: export.block_min,
             form: self.form,
             contexts: u32::try_from(contexts.len()).expect("few"),
             fast_zero: export.fast_zero && !export.read_only,

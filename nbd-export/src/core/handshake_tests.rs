@@ -10,6 +10,7 @@ fn demo() -> ExportInfo {
         description: "a volume".into(),
         size_bytes: 1 << 30,
         read_only: false,
+        block_min: 1,
         block_preferred: 4096,
         multi_conn: true,
         fast_zero: true,
@@ -135,8 +136,14 @@ fn terms(end: &Progress) -> Terms {
 fn go_describes_and_attaches() {
     let (kinds, end, opened) = conversation(&[go(opt::GO, "demo", &[1, 2, 3])]);
     assert_eq!(kinds, [(7, rep::INFO), (7, rep::INFO), (7, rep::INFO), (7, rep::INFO), (7, rep::ACK)]);
-    let expected =
-        Terms { size_bytes: 1 << 30, read_only: false, form: Form::Simple, contexts: 0, fast_zero: true };
+    let expected = Terms {
+        size_bytes: 1 << 30,
+        read_only: false,
+        block_min: 1,
+        form: Form::Simple,
+        contexts: 0,
+        fast_zero: true,
+    };
     assert_eq!(terms(&end), expected);
     assert_eq!(opened, ["demo"]);
 }

@@ -107,11 +107,12 @@ pub fn describe(
         let text = cut(&export.description, STRING_BYTES_MAX);
         put(out, option, option_reply::INFO, &[&info::DESCRIPTION.to_be_bytes(), text]);
     }
-    if wanted.block_size {
+    // proto.md, "Size constraints": a server that has some should say so unasked.
+    if wanted.block_size || export.block_min > 1 {
         let kind = info::BLOCK_SIZE.to_be_bytes();
         let preferred = export.block_preferred.to_be_bytes();
         let largest = PAYLOAD_BYTES_ADVERTISED.to_be_bytes();
-        put(out, option, option_reply::INFO, &[&kind, &1u32.to_be_bytes(), &preferred, &largest]);
+        put(out, option, option_reply::INFO, &[&kind, &export.block_min.to_be_bytes(), &preferred, &largest]);
     }
     ack(out, option);
 }

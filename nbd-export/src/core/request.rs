@@ -68,6 +68,8 @@ pub struct Terms {
     pub size_bytes: u64,
     /// Writes are refused.
     pub read_only: bool,
+    /// Changes are of whole blocks of so many bytes; a power of two.
+    pub block_min: u32,
     /// How requests and replies look.
     pub form: Form,
     /// So many contexts were selected, with numbers from 1 on: BLOCK_STATUS is answered if there is one.
@@ -221,6 +223,9 @@ fn check(header: &Header, terms: &Terms) -> Result<Command, Problem> {
     if changes && terms.read_only {
         return Err(Problem::ReadOnly);
     }
+    if changes && !(header.offset | header.len).is_multiple_of(terms.block_min.into()) {
+        return Err(Problem::Unaligned);
+    }
     if matches!(command, Command::Flush) {
         return if header.offset == 0 && header.len == 0 { Ok(command) } else { Err(Problem::FlushRange) };
     }
@@ -284,8 +289,14 @@ mod tests {
     use super::*;
 
     const SIZE: u64 = 1 << 20;
-    const TERMS: Terms =
-        Terms { size_bytes: SIZE, read_only: false, form: Form::Structured, contexts: 3, fast_zero: true };
+    const TERMS: Terms = Terms {
+        size_bytes: SIZE,
+        read_only: false,
+        block_min: 1,
+        form: Form::Structured,
+        contexts: 3,
+        fast_zero: true,
+    };
 
     fn header(command: u16, flags: u16, offset: u64, len: u64) -> Header {
         Header { flags, command, cookie: 7, offset, len }

@@ -3,14 +3,14 @@
 //! Whoever needs the volume asks for it, and the exporter that has it gives it back as soon as its requests are over: drained, synced,
 //! nothing remembered. Then it is the other one's. Requests wait meanwhile. So there is one writer at any moment, every one sees
 //! what was written before, and a guest moves to another host while both ends have its disk open. Each change of hands takes some
-//! milliseconds: it is nothing for file systems that many hosts write at the same time.
+//! milliseconds: file systems that many hosts write at the same time use `VOL+multi`.
 //!
 //! Invariant: a request holds `has` for reading until it is over, and the volume changes hands only under its write lock.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use csnap_client::{ClientConfig, Operator, RequestError, Volume};
+use csnap_client::{ClientConfig, Operator, RequestError, Sharing, Volume};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::volume::Geometry;
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard, watch};
@@ -68,7 +68,7 @@ impl InTurn {
         geometry: Geometry,
         operator: Arc<Mutex<Operator>>,
     ) -> Result<Arc<Self>, RequestError> {
-        let config = ClientConfig { in_turn: true, ..config };
+        let config = ClientConfig { sharing: Sharing::InTurn, ..config };
         let (has, refused, here) =
             (RwLock::new(Has::Nothing), watch::Sender::default(), watch::Sender::new(()));
         let this = Arc::new(Self { config, geometry, has, refused, here });

@@ -1,12 +1,13 @@
 //! What the name of an export asks for: `VOL` a volume, `VOL@SNAP` a snapshot, and `VOL@-15m` or `VOL@2026-11-20T10:00Z` the youngest
 //! snapshot of that time, whatever it is called; no snapshot can be called so. With `+rw` behind a snapshot it is a writable view
-//! of it, with `+shared` behind a volume one that exporters have in turn. The empty name leaves the choice to the exporter.
+//! of it, with `+shared` behind a volume one that exporters have in turn, with `+multi` one that they write at the same
+//! time. The empty name leaves the choice to the exporter.
 
 use std::str::FromStr;
 use std::time::Duration;
 
 use csnap_proto::units::WallMillis;
-use csnap_proto::{Name, SHARED, Target};
+use csnap_proto::{MULTI, Name, SHARED, Target};
 use time::OffsetDateTime;
 use time::format_description::well_known::Iso8601;
 
@@ -23,6 +24,8 @@ pub(super) enum ExportName {
     Scratch(Box<ExportName>),
     /// The volume, in turn with others who call it so.
     InTurn(Name),
+    /// The volume, at the same time as others who call it so.
+    Multi(Name),
 }
 
 /// What makes the name of a snapshot that of a writable view.
@@ -56,12 +59,16 @@ impl FromStr for ExportName {
         if let Some(of) = text.strip_suffix(SHARED) {
             return Name::new(of).map(Self::InTurn).map_err(|_| format!("{SHARED} follows a volume"));
         }
+        if let Some(of) = text.strip_suffix(MULTI) {
+            return Name::new(of).map(Self::Multi).map_err(|_| format!("{MULTI} follows a volume"));
+        }
         if let Some(of) = text.strip_suffix(SCRATCH) {
             return match of.parse()? {
                 Self::Target(Target { snapshot: None, .. })
                 | Self::Default
                 | Self::Scratch(_)
-                | Self::InTurn(_) => Err(format!("{SCRATCH} follows a snapshot")),
+                | Self::InTurn(_)
+                | Self::Multi(_) => Err(format!("{SCRATCH} follows a snapshot")),
                 snapshot => Ok(Self::Scratch(Box::new(snapshot))),
             };
         }
@@ -145,9 +152,17 @@ mod tests {
             assert_eq!(named(&format!("{snapshot}+rw")), of);
         }
         assert_eq!(named("vm+shared"), Name::new("vm").ok().map(ExportName::InTurn));
-        for name in
-            ["vm+rw", "+rw", "vm@daily+rw+rw", "vm@daily+ro", "+shared", "vm@daily+shared", "vm+shared+rw"]
-        {
+        for name in [
+            "vm+rw",
+            "+rw",
+            "vm@daily+rw+rw",
+            "vm@daily+ro",
+            "+shared",
+            "vm@daily+shared",
+            "vm+shared+rw",
+            "vm@daily+multi",
+            "vm+multi+rw",
+        ] {
             assert_eq!(named(name), None, "{name}");
         }
     }

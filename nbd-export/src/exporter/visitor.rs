@@ -34,7 +34,9 @@ impl<X: Exports> Visitor<X> {
         let covers = |grant: &Grant, name: &ExportName| match name {
             ExportName::Target(target) => grant.covers(target),
             ExportName::Youngest { volume, .. } => grant.covers_snapshots_of(volume),
-            ExportName::InTurn(volume) => grant.covers(&Target { volume: volume.clone(), snapshot: None }),
+            ExportName::InTurn(volume) | ExportName::Multi(volume) => {
+                grant.covers(&Target { volume: volume.clone(), snapshot: None })
+            }
             ExportName::Default | ExportName::Scratch(_) => false,
         };
         let is_given = |grant: &Grant, name: &ExportName| match name {

@@ -6,8 +6,8 @@ use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use csnap_client::{ErrnoClass, Operator, RequestError, Volume};
-use csnap_proto::Target;
 use csnap_proto::message::volume::Geometry;
+use csnap_proto::{MULTI, SHARED, Target};
 use csnap_transport::Complaints;
 use tokio::sync::{Mutex, RwLockReadGuard};
 
@@ -133,9 +133,13 @@ impl VolumeExport {
         }
     }
 
-    /// Whether it is had in turn with other exporters.
-    pub(super) fn is_in_turn(&self) -> bool {
-        matches!(self.behind, Behind::InTurn(_))
+    /// What stands behind the name of a volume that is had like this.
+    pub(super) fn suffix(&self) -> &'static str {
+        match &self.behind {
+            Behind::Own(volume) if volume.is_multi() => MULTI,
+            Behind::Own(_) => "",
+            Behind::InTurn(_) => SHARED,
+        }
     }
 
     /// Why it is of no use any more, if so: every request fails with it.

@@ -1,6 +1,6 @@
 //! What can be attached by name, and the attachments: `VOL` is a volume's head, `VOL@SNAP` a snapshot, `VOL@-15m` the youngest
 //! that is so old, `VOL@SNAP+rw` a writable view ([`scratch`]), `VOL+shared` a volume that others have in turn
-//! ([`super::in_turn`]); the empty name is the only volume, else `demo`.
+//! ([`super::in_turn`]), `VOL+multi` one that they write too; the empty name is the only volume, else `demo`.
 //!
 //! Names are the server's: it is asked at every opening what a name means now. An attachment stays with the volume or
 //! snapshot that it was made of, whatever that is called later.
@@ -17,14 +17,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use csnap_client::{ClientConfig, Operator, OperatorError, RequestError, Volume};
+use csnap_client::{ClientConfig, Operator, OperatorError, RequestError, Sharing, Volume};
+use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::operate::{
     OperatorReply, OperatorRequest, Refusal, RefusalKind, SnapshotInfo, VolumeInfo,
 };
 use csnap_proto::message::volume::{Geometry, Head};
 use csnap_proto::units::WallMillis;
-use csnap_proto::{ChunkSize, Epoch, Name, SHARED, Target, Term, VolumeId};
+use csnap_proto::{ChunkSize, Epoch, MULTI, Name, SHARED, Target, Term, VolumeId};
 use rustix::fs::{FallocateFlags, Mode as FileMode, OFlags, fallocate};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::task::spawn_blocking;
@@ -72,6 +73,8 @@ enum Mode {
     Scratch,
     /// In turn with other exporters.
     InTurn,
+    /// At the same time as other exporters.
+    Multi,
 }
 
 /// See the module.
@@ -220,13 +223,16 @@ impl Volumes {
             ExportName::InTurn(volume) => {
                 (ExportName::Target(Target { volume, snapshot: None }), Mode::InTurn)
             }
+            ExportName::Multi(volume) => (ExportName::Target(Target { volume, snapshot: None }), Mode::Multi),
             name => (name, Mode::Own),
         };
         let target = match of {
             ExportName::Default => self.default().await?,
             ExportName::Target(target) => target,
             ExportName::Youngest { volume, by } => self.youngest_by(&volume, by.seen_from(now())).await?,
-            ExportName::Scratch(_) | ExportName::InTurn(_) => unreachable!("there are no views of views"),
+            ExportName::Scratch(_) | ExportName::InTurn(_) | ExportName::Multi(_) => {
+                unreachable!("there are no views of views")
+            }
         };
         Ok((target, mode))
     }
@@ -358,7 +364,8 @@ impl Volumes {
             let geometry = self.geometry_of(target).await?;
             InTurn::open(client, geometry, Arc::clone(&self.operator)).await.map(Behind::InTurn)
         } else {
-            Volume::open(client, target.clone()).await.map(Behind::Own)
+            let sharing = if mode == Mode::Multi { Sharing::Multi } else { Sharing::Alone };
+            Volume::open(ClientConfig { sharing, ..client }, target.clone()).await.map(Behind::Own)
         };
         opened.map_err(|error| match error {
             RequestError::Refused(refusal) => refused(&refusal),
@@ -376,9 +383,9 @@ impl Volumes {
     ) -> Result<Option<Arc<VolumeExport>>, OpenError> {
         let mut slot = slot.lock().await;
         let export = match &slot.export {
-            Some(export) if target.snapshot.is_none() && export.is_in_turn() != (mode == Mode::InTurn) => {
+            Some(export) if target.snapshot.is_none() && export.suffix() != mode.suffix() => {
                 // What one of them was promised the other would break.
-                let name = if export.is_in_turn() { format!("{target}{SHARED}") } else { target.to_string() };
+                let name = format!("{target}{}", export.suffix());
                 let reason = format!(
                     "{target} is attached here as {name}; call it so, too, or close those connections"
                 );
@@ -568,6 +575,7 @@ impl Found {
             description: format!("{}, {}{epoch}", description(target), volume.file_name()),
             size_bytes: self.size_bytes,
             read_only: target.snapshot.is_some(),
+            block_min: 1,
             block_preferred: 4096,
             // All connections share one attachment, and its flush covers whatever was written through it.
             multi_conn: true,
@@ -577,18 +585,28 @@ impl Found {
 }
 
 impl Mode {
+    /// What stands behind the name of what is had like this.
+    fn suffix(self) -> &'static str {
+        match self {
+            Self::Own => "",
+            Self::Scratch => SCRATCH,
+            Self::InTurn => SHARED,
+            Self::Multi => MULTI,
+        }
+    }
+
     /// What is had like this, by its name.
     fn shown(self, of: &Target, info: ExportInfo) -> ExportInfo {
-        let description = |what: &str| format!("{what}, {}", info.description);
-        match self {
-            Self::Own => info,
-            Self::Scratch => {
-                let (name, description) = (format!("{of}{SCRATCH}"), description("writable view"));
-                ExportInfo { name, description, read_only: false, ..info }
-            }
-            Self::InTurn => {
-                ExportInfo { name: format!("{of}{SHARED}"), description: description("had in turn"), ..info }
-            }
+        let (what, info) = match self {
+            Self::Own => return info,
+            Self::Scratch => ("writable view", ExportInfo { read_only: false, ..info }),
+            Self::InTurn => ("had in turn", info),
+            Self::Multi => ("with several writers", ExportInfo { block_min: MULTI_BLOCK_BYTES, ..info }),
+        };
+        ExportInfo {
+            name: format!("{of}{}", self.suffix()),
+            description: format!("{what}, {}", info.description),
+            ..info
         }
     }
 }

@@ -213,6 +213,7 @@ impl MemoryExports {
             description: "memory".to_owned(),
             size_bytes,
             read_only,
+            block_min: 1,
             block_preferred: 4096,
             multi_conn: true,
             fast_zero: true,

@@ -13,7 +13,9 @@ use crate::ids::{
     Epoch, FreeBatchId, InstanceId, Name, ReadId, RequestToken, Secret, Sequence, SessionId, Target, Term,
     VolumeId,
 };
-use crate::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE, PATH_BYTES_MAX, RANGES_PER_MESSAGE_MAX};
+use crate::limits::{
+    CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE, CLAIMS_MAX, PATH_BYTES_MAX, RANGES_PER_MESSAGE_MAX,
+};
 use crate::units::{ChunkRange, ChunkSize, Layer, Location, StoreExtent};
 
 /// Bytes of uniqueness bits of one page.
@@ -35,6 +37,26 @@ pub enum Attach {
     LockingSnapshot(Target),
     /// As [`Self::Snapshot`], for a clone: whatever the snapshot is called by now.
     Base(Base),
+    /// One of several sessions that write a volume at the same time; all of them attach it so.
+    Multi(Name),
+}
+
+/// What one of several writers of a thin volume may claim. A request takes what it needs in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Claim {
+    /// The chunks of this page (see [`UniquePage::page`]) that are not in the current layer yet.
+    Page(u64),
+    /// Making the file of the current layer.
+    Layer,
+}
+
+/// What a claim allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ClaimMode {
+    /// Reading chunks where they lie: nobody raises them.
+    Shared,
+    /// Raising them, too: nobody else reads them.
+    Exclusive,
 }
 
 /// A snapshot of an in-place volume, below its clones.
@@ -265,6 +287,14 @@ pub enum ToServer {
     /// These were all. From a session that locks what it reads, after each [`IdentifyOk`] and before its next read: until then a
     /// new server grants its writer no chunk of the volume. Has no answer.
     UploadDone,
+    /// From one of several writers of a thin volume, which does not have this claim. [`FromServer::Claimed`] follows when nobody is in
+    /// the way: that may take long, so it does not count as an answer.
+    Claim(Claim, ClaimMode),
+    /// Gives a claim back: no I/O relies on it, and what was raised under it is committed. Has no answer.
+    Unclaim(Claim),
+    /// All that the session has, first after each [`IdentifyOk`]: until then a new server gives nobody a claim of the volume. Has no
+    /// answer.
+    Reclaim(Vec<(Claim, ClaimMode)>),
 }
 
 /// Server to client or operator.
@@ -349,6 +379,10 @@ pub enum FromServer {
     },
     /// Somebody else wants the volume that this session has in turn. Said again each time that he asks.
     Wanted,
+    /// The session has what it asked for with [`ToServer::Claim`]. What it knew of the page before may be stale.
+    Claimed(Claim),
+    /// Another writer waits for this claim. → [`ToServer::Unclaim`].
+    Recall(Claim),
 }
 
 pub(super) fn check_ranges(ranges: &[ChunkRange]) -> Result<(), &'static str> {
@@ -376,6 +410,7 @@ impl Message for ToServer {
             | Self::UploadReadLock { ranges, .. }
             | Self::Commit { raised: ranges, .. } => check_ranges(ranges),
             Self::Operate { request, .. } => request.check(),
+            Self::Reclaim(claims) if claims.len() > CLAIMS_MAX => Err("number of claims"),
             _ => Ok(()),
         }
     }
@@ -429,13 +464,24 @@ impl ToServer {
             Self::EndSnapshotRead { .. } => "EndSnapshotRead",
             Self::UploadReadLock { .. } => "UploadReadLock",
             Self::UploadDone => "UploadDone",
+            Self::Claim(..) => "Claim",
+            Self::Unclaim(_) => "Unclaim",
+            Self::Reclaim(_) => "Reclaim",
         }
     }
 
     /// Whether the peer waits for an answer, so that it counts as a request that has none yet.
     #[must_use]
     pub fn is_answered(&self) -> bool {
-        !matches!(self, Self::EndSnapshotRead { .. } | Self::UploadReadLock { .. } | Self::UploadDone)
+        !matches!(
+            self,
+            Self::EndSnapshotRead { .. }
+                | Self::UploadReadLock { .. }
+                | Self::UploadDone
+                | Self::Claim(..)
+                | Self::Unclaim(_)
+                | Self::Reclaim(_)
+        )
     }
 }
 
@@ -463,6 +509,8 @@ impl FromServer {
             Self::Committed => "Committed",
             Self::RollbackAdvice { .. } => "RollbackAdvice",
             Self::Wanted => "Wanted",
+            Self::Claimed(_) => "Claimed",
+            Self::Recall(_) => "Recall",
         }
     }
 }

@@ -21,6 +21,12 @@ pub enum Canary {
     GrantLocked,
     /// Grant chunks before readers have uploaded what they locked with the server before.
     SkipUpload,
+    /// Give a claim that another writer has.
+    ClaimWithoutRecall,
+    /// Give claims before every writer has said what it got from the server before.
+    SkipReclaim,
+    /// Make a snapshot with only one of several writers asked to drain.
+    DrainOneOfSeveral,
     /// Give a volume another size although it was rolled back since what is cut off was zeroed.
     ResizeOverRollback,
     /// Make a clone flat, and let its writer go on reading the parent.
@@ -51,7 +57,7 @@ pub enum Canary {
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 21] = [
+    pub const ALL: [(Self, &'static str); 24] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -60,6 +66,9 @@ impl Canary {
         (Self::ConfirmElsewhere, "confirm-elsewhere"),
         (Self::GrantLocked, "grant-locked"),
         (Self::SkipUpload, "skip-upload"),
+        (Self::ClaimWithoutRecall, "claim-without-recall"),
+        (Self::SkipReclaim, "skip-reclaim"),
+        (Self::DrainOneOfSeveral, "drain-one-of-several"),
         (Self::ResizeOverRollback, "resize-over-rollback"),
         (Self::FlattenUntold, "flatten-untold"),
         (Self::ApplyTwice, "apply-twice"),

@@ -24,6 +24,9 @@ pub enum CloseReason {
     /// It spoke of read locks that it cannot have.
     #[error("it spoke of read locks that it cannot have")]
     Locks,
+    /// It is not one of several writers, asked twice for a claim, or for more than [`csnap_proto::limits::CLAIMS_MAX`].
+    #[error("it spoke of claims that it cannot have")]
+    Claims,
     /// Its Identify was answered with a refusal.
     #[error("its session was refused")]
     Refused,

@@ -121,8 +121,11 @@ impl ServerCore {
         if let Some(connection) = self.connections.remove(conn) {
             self.grants.forget(conn);
             self.marks.forget(conn);
-            if let Some(Peer { attached: Attached::Writer(volume), .. }) = connection.peer {
-                self.writer_broke(volume, conn);
+            if let Some(peer) = connection.peer
+                && let Some(volume) = peer.attached.writes()
+            {
+                self.writer_broke(volume, peer.session);
+                self.cancel_claims(volume, peer.session);
             }
         }
     }
@@ -175,6 +178,9 @@ impl ServerCore {
             (Some(_), ToServer::Release) => self.on_release(conn, id),
             (Some(_), ToServer::QueryMap { ranges }) => self.on_query_map(conn, id, &ranges),
             (Some(_), ToServer::Commit { epoch, raised }) => self.on_commit(conn, id, epoch, raised),
+            (Some(_), ToServer::Claim(claim, mode)) => self.on_claim(conn, claim, mode),
+            (Some(_), ToServer::Unclaim(claim)) => self.on_unclaim(conn, claim),
+            (Some(_), ToServer::Reclaim(claims)) => self.on_reclaim(conn, claims),
             (Some(_), ToServer::Operate { sequence, lowest_unanswered, request }) => {
                 self.on_operate(conn, id, sequence, lowest_unanswered, request);
             }

@@ -18,11 +18,11 @@ use std::collections::btree_map::Entry;
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Epoch, Name, RequestId, RequestToken, Target, VolumeId};
+use csnap_proto::{Epoch, Name, RequestId, RequestToken, SessionId, Target, VolumeId};
 
 pub(super) use self::in_hand::{Creates, Then};
 
-use self::in_hand::{Create, Phase, Sync};
+use self::in_hand::{Create, Drain, Phase, Sync};
 use super::canary::Canary;
 use super::operate::{Purpose, RequestKey};
 use super::timing::CreateClock;
@@ -117,17 +117,21 @@ impl ServerCore {
 
     /// Begins anew with one volume of a create.
     fn begin_drain(&mut self, volume: VolumeId, key: RequestKey) -> Result<(), Refusal> {
-        let writer = self.state.writer_of(volume).map(|session| session.id);
-        let conn = writer.and_then(|session| self.connections.of_session(session));
+        let mut writers: Vec<SessionId> = self.state.writers_of(volume).map(|session| session.id).collect();
+        if self.config.broken.breaks(Canary::DrainOneOfSeveral) {
+            writers.truncate(1);
+        }
         let then = self.creates.get(key).map(|create| create.then);
-        let phase = if self.config.broken.breaks(Canary::SkipDrain) {
-            Phase::AtRest { drained: conn }
-        } else if writer.is_none() && matches!(then, Some(Then::Open { .. })) {
+        let phase = if !writers.is_empty() {
+            let drain = |session| match self.connections.of_session(session) {
+                None => (session, Drain::Absent),
+                Some(conn) if self.config.broken.breaks(Canary::SkipDrain) => (session, Drain::Done(conn)),
+                Some(conn) => (session, self.advise(conn, key)),
+            };
+            Phase::Draining(writers.into_iter().map(drain).collect())
+        } else if matches!(then, Some(Then::Open { .. })) {
             // Whoever filled it alone had it, and made it durable.
-            Phase::AtRest { drained: None }
-        } else if writer.is_some() {
-            // An absent writer is advised when it comes back, and named when it does not.
-            Phase::Draining { asked: conn.map(|conn| (conn, self.advise(conn, key))) }
+            Phase::Synced
         } else {
             if self.state.volume(volume).is_none() {
                 return Err(Refusal::new(RefusalKind::NotFound, "the volume is gone"));
@@ -159,15 +163,15 @@ impl ServerCore {
         let now = self.now;
         let Some(create) = self.creates.get_mut(key) else { return };
         create.phases.insert(volume, phase);
-        match phase {
-            Phase::Draining { .. } => create.clock.advise(now),
+        match create.phases[&volume] {
+            Phase::Draining(_) => create.clock.advise(now),
             Phase::Syncing if !create.holds_up_a_writer() => create.clock.writer_left(),
-            Phase::Syncing | Phase::AtRest { .. } => {}
+            Phase::Syncing | Phase::Synced => {}
         }
     }
 
-    /// Asks a writer to drain; the id of the asking, which the answer carries.
-    fn advise(&mut self, conn: ConnId, key: RequestKey) -> RequestId {
+    /// Asks a writer to drain.
+    fn advise(&mut self, conn: ConnId, key: RequestKey) -> Drain {
         self.creates.last_advice += 1;
         let id = RequestId(self.creates.last_advice);
         if let Some(create) = self.creates.get(key) {
@@ -181,21 +185,24 @@ impl ServerCore {
             };
             self.send(conn, id, message);
         }
-        id
+        Drain::Asked(conn, id)
     }
 
-    /// A writer identified itself while a create is active: it is asked to drain anew, whoever was asked before.
+    /// A writer identified itself while a create is active: it is asked to drain anew, whatever it answered before.
     pub(super) fn advise_newcomer(&mut self, volume: VolumeId, conn: ConnId) {
+        let Some(session) = self.connections.peer(conn).map(|peer| peer.session) else { return };
         let Some((key, create)) = self.creates.active(volume) else { return };
         if !create.holds_up_a_writer() {
             create.by = self.now.after(self.config.drain_patience);
         }
-        let phase = if self.config.broken.breaks(Canary::NotDrainedAnew) {
-            Phase::AtRest { drained: Some(conn) }
+        let mut drains = create.drains(volume).map(std::mem::take).unwrap_or_default();
+        let drain = if self.config.broken.breaks(Canary::NotDrainedAnew) {
+            Drain::Done(conn)
         } else {
-            Phase::Draining { asked: Some((conn, self.advise(conn, key))) }
+            self.advise(conn, key)
         };
-        self.set_phase(volume, key, phase);
+        drains.insert(session, drain);
+        self.set_phase(volume, key, Phase::Draining(drains));
         self.record_if_at_rest(key);
     }
 
@@ -203,13 +210,12 @@ impl ServerCore {
         let Some(volume) = self.writes_to(conn) else { return };
         self.send_withheld_back(conn);
         let Some((key, create)) = self.creates.active(volume) else { return };
-        let asked = match create.phases.get(&volume) {
-            Some(Phase::Draining { asked }) => *asked,
-            _ => None,
-        };
-        if create.token == advice && asked == Some((conn, id)) {
+        if create.token == advice
+            && let Some(drains) = create.drains(volume)
+            && let Some(drain) = drains.values_mut().find(|drain| **drain == Drain::Asked(conn, id))
+        {
+            *drain = Drain::Done(conn);
             self.creates.failed_syncs.remove(&volume);
-            self.set_phase(volume, key, Phase::AtRest { drained: Some(conn) });
             self.record_if_at_rest(key);
         }
     }
@@ -236,7 +242,7 @@ impl ServerCore {
                 self.fail_create(key, Refusal::new(refusal.kind, reason));
             }
             _ => {
-                self.set_phase(volume, key, Phase::AtRest { drained: None });
+                self.set_phase(volume, key, Phase::Synced);
                 self.record_if_at_rest(key);
             }
         }
@@ -338,7 +344,7 @@ impl ServerCore {
     fn end_create(&mut self, key: RequestKey) -> Option<CreateClock> {
         let (create, next) = self.creates.remove(key)?;
         for (&volume, phase) in &create.phases {
-            self.resume(volume, phase.writer(), create.token);
+            phase.stopped().for_each(|conn| self.resume(volume, conn, create.token));
         }
         next.into_iter().for_each(|next| self.begin_create(next));
         Some(create.clock)
@@ -359,14 +365,13 @@ impl ServerCore {
         if create.phases.is_empty() {
             return "another snapshot of one of the volumes is still being made; try again".to_owned();
         }
-        let find =
-            |is: fn(&Phase) -> bool| create.phases.iter().find(|(_, phase)| is(phase)).map(|(v, _)| *v);
-        let Some(volume) = find(|phase| matches!(phase, Phase::Draining { .. })) else {
-            let syncing = find(|phase| matches!(phase, Phase::Syncing)).and_then(|v| self.state.volume(v));
+        let Some(straggler) = create.phases.values().find_map(Phase::straggler) else {
+            let syncing = create.phases.iter().find(|(_, phase)| matches!(phase, Phase::Syncing));
+            let syncing = syncing.and_then(|(volume, _)| self.state.volume(*volume));
             let name = syncing.map_or_else(|| "one of the volumes".to_owned(), |v| v.name.to_string());
             return format!("the head of {name} was not synced in time; look at its disk, or leave it out");
         };
-        let Some(writer) = self.state.writer_of(volume) else {
+        let Some(writer) = self.state.session(straggler) else {
             return "the writer left while it was asked to drain; try again".to_owned();
         };
         let who = format!("the writer on node {} (pid {})", writer.node, writer.pid);
@@ -377,32 +382,29 @@ impl ServerCore {
         }
     }
 
-    /// The volume's writing session ended: the active create goes on without it.
+    /// A writing session ended: the active create goes on without it. If it died, what it wrote last is not durable, so those
+    /// that are left drain anew.
     pub(super) fn writer_left(&mut self, volume: VolumeId) {
         let Some((key, create)) = self.creates.active(volume) else { return };
-        let had_none =
-            matches!(create.phases.get(&volume), Some(Phase::Syncing | Phase::AtRest { drained: None }));
-        if !had_none && let Err(refusal) = self.begin_drain(volume, key) {
+        if create.drains(volume).is_some()
+            && let Err(refusal) = self.begin_drain(volume, key)
+        {
             self.fail_create(key, refusal);
         }
     }
 
-    /// The connection of the volume's writer broke. If it had drained, it is asked again when it is back.
-    pub(super) fn writer_broke(&mut self, volume: VolumeId, conn: ConnId) {
-        let Some((key, create)) = self.creates.active(volume) else { return };
-        if let Some(Phase::AtRest { drained: Some(drained) }) = create.phases.get(&volume)
-            && *drained == conn
-        {
-            self.set_phase(volume, key, Phase::Draining { asked: None });
+    /// The connection of a writer broke. Also if it had drained, it is asked again when it is back.
+    pub(super) fn writer_broke(&mut self, volume: VolumeId, session: SessionId) {
+        let drains = self.creates.active(volume).and_then(|(_, create)| create.drains(volume));
+        if let Some(drain) = drains.and_then(|drains| drains.get_mut(&session)) {
+            *drain = Drain::Absent;
         }
     }
 
-    fn resume(&mut self, volume: VolumeId, conn: Option<ConnId>, advice: RequestToken) {
+    fn resume(&mut self, volume: VolumeId, conn: ConnId, advice: RequestToken) {
         let Some(epoch) = self.state.volume(volume).map(|v| v.epoch) else { return };
         let all_unique = self.is_all_unique(volume);
-        if let Some(conn) = conn {
-            self.send(conn, RequestId(0), FromServer::Resume { advice, epoch, all_unique });
-        }
+        self.send(conn, RequestId(0), FromServer::Resume { advice, epoch, all_unique });
     }
 }
 

@@ -10,7 +10,7 @@ use csnap_proto::message::volume::FromServer;
 use csnap_proto::{ChunkRange, Epoch, InstanceId, RequestId, Target, VolumeId};
 
 use super::{ConnId, ServerCore};
-use crate::state::{Burial, CLONE_DEPTH_MAX, Origin, Record};
+use crate::state::{Attached, Burial, CLONE_DEPTH_MAX, Origin, Record};
 
 impl ServerCore {
     /// The thin volume that the session of this connection writes, if what is written now goes to layers; refuses otherwise.
@@ -38,6 +38,9 @@ impl ServerCore {
 
     pub(super) fn on_commit(&mut self, conn: ConnId, id: RequestId, epoch: Epoch, raised: Vec<ChunkRange>) {
         let Some(volume) = self.layered_writer(conn, id) else { return };
+        if !self.may_raise(conn, &raised) {
+            return self.refuse(conn, id, RefusalKind::Invalid, "chunks raised without a claim");
+        }
         match self.raise(volume, epoch, raised) {
             Ok(()) => self.send(conn, id, FromServer::Committed),
             Err(refusal) => self.refuse(conn, id, refusal.kind, refusal.reason),
@@ -52,7 +55,10 @@ impl ServerCore {
         epoch: Epoch,
         raised: Vec<ChunkRange>,
     ) -> Result<OperatorReply, Refusal> {
-        if self.state.writer_of(volume).is_none_or(|session| session.instance != writer) {
+        // One of several has said all that it acknowledged.
+        let alone =
+            self.state.writer_of(volume).filter(|session| session.attached == Attached::Writer(volume));
+        if alone.is_none_or(|session| session.instance != writer) {
             return Err(Refusal::new(RefusalKind::NotFound, "this process does not write the volume"));
         }
         // An epoch ends when everything of it was heard.

@@ -15,6 +15,7 @@
 
 mod background;
 pub mod canary;
+mod claims;
 mod closing;
 mod commit;
 mod connection;
@@ -52,6 +53,7 @@ pub use self::io::{
 };
 pub use self::operate::TASKS_AT_ONCE;
 
+use self::claims::Claims;
 use self::commit::Pipeline;
 use self::connection::Connections;
 use self::create::Creates;
@@ -114,6 +116,7 @@ pub struct ServerCore {
     grants: Grants,
     marks: Marks<ConnId>,
     locks: Locks,
+    claims: Claims,
     creates: Creates,
     operations: Operations,
     background: background::Background,
@@ -149,6 +152,7 @@ impl ServerCore {
             grants: Grants::default(),
             marks: Marks::default(),
             locks,
+            claims: Claims::default(),
             creates: Creates::default(),
             operations: Operations::default(),
             background: background::Background::default(),

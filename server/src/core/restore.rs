@@ -13,7 +13,7 @@ use super::ServerCore;
 use super::canary::Canary;
 use super::create::Then;
 use super::operate::RequestKey;
-use crate::state::{Record, Restoring, Session, Volume};
+use crate::state::{Attached, Record, Restoring, Session, Volume};
 
 impl ServerCore {
     /// A volume that the asking process has attached: nobody else writes meanwhile.
@@ -21,7 +21,9 @@ impl ServerCore {
         let volume = self.volume_id(name)?;
         let asker = self.state.session(key.session).map(|session| session.instance);
         match self.state.writer_of(volume) {
-            Some(writer) if Some(writer.instance) == asker => Ok(volume),
+            Some(writer) if Some(writer.instance) == asker && writer.attached == Attached::Writer(volume) => {
+                Ok(volume)
+            }
             Some(writer) => Err(self.held_by(name.as_str(), writer)),
             None => {
                 let reason = format!("{name} is resized by whoever has it attached");
@@ -81,8 +83,9 @@ impl ServerCore {
         }
         self.record(Record::VolumeResize { volume, size_bytes });
         // It learns the size with its next IdentifyOk, as it would from a successor; no answer made for the old size follows that.
-        let writer = self.state.writer_of(volume).map(|writer| writer.id);
-        if let Some(conn) = writer.and_then(|writer| self.connections.of_session(writer)) {
+        let present =
+            self.state.writers_of(volume).filter_map(|writer| self.connections.of_session(writer.id));
+        for conn in present.collect::<Vec<_>>() {
             self.part_with(conn, None);
         }
         Ok(OperatorReply::Done)

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use csnap_proto::limits::SESSIONS_MAX;
+use csnap_proto::limits::{MULTI_BLOCK_BYTES, SESSIONS_MAX, WRITERS_MAX};
 use csnap_proto::message::operate::{Fenced, OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::{Attach, Forget, FromServer, Geometry, Identify, IdentifyOk};
-use csnap_proto::{Epoch, FreeBatchId, InstanceId, Name, RequestId, SessionId, Target, Term, VolumeId};
+use csnap_proto::{
+    Epoch, FreeBatchId, InstanceId, MULTI, Name, RequestId, SessionId, Target, Term, VolumeId,
+};
 
 use super::connection::Peer;
 use super::{CloseReason, ConnId, Out, ServerCore};
@@ -52,8 +54,10 @@ impl ServerCore {
                 self.refuse(conn, id, RefusalKind::Busy, reason);
                 return self.part_with(conn, Some(CloseReason::Refused));
             }
-            if let Attached::Writer(volume) = attached {
-                self.in_turn.attach(volume, peer.hands_over);
+            match attached {
+                Attached::Writer(volume) => self.in_turn.attach(volume, peer.hands_over),
+                Attached::Multi(_) => self.claims.open(peer.session),
+                _ => {}
             }
             self.open_session(&peer);
         }
@@ -92,11 +96,14 @@ impl ServerCore {
             Attach::LockingSnapshot(target) => {
                 self.snapshot_id(target).map(|(v, e)| Attached::LockingSnapshot(v, e))
             }
-            Attach::Writer(name) | Attach::InTurn(name) => {
+            Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name) => {
                 let volume = self.volume_id(name)?;
                 self.check_not_doomed(volume)?;
                 self.check_import(volume, identify)?;
                 self.check_restored(volume, identify)?;
+                if matches!(identify.attach, Attach::Multi(_)) {
+                    return self.admit_beside(volume, name, &identify.node);
+                }
                 match self.state.writer_of(volume) {
                     None if self.in_turn.is_for_another(volume, identify.instance, self.now) => {
                         let reason =
@@ -119,6 +126,30 @@ impl ServerCore {
         }
     }
 
+    /// Whether a node may write a volume beside those that do.
+    fn admit_beside(&self, volume: VolumeId, name: &Name, node: &Name) -> Result<Attached, Refusal> {
+        let attached = Attached::Multi(volume);
+        // What a guest sends again to a new exporter must not be overtaken by what the one before has left in flight.
+        let in_the_way = |writer: &&Session| writer.attached != attached || writer.node == *node;
+        if let Some(holder) = self.state.writers_of(volume).find(in_the_way) {
+            return Err(self.held_by(name.as_str(), holder));
+        }
+        self.check_free(volume)?;
+        if self.state.writers_of(volume).count() >= WRITERS_MAX {
+            let reason =
+                format!("{name} is written by {WRITERS_MAX} nodes, which is the most; detach it on one");
+            return Err(Refusal::new(RefusalKind::Busy, reason));
+        }
+        if self.state.volume(volume).is_some_and(|of| !of.size_bytes.is_multiple_of(MULTI_BLOCK_BYTES.into()))
+        {
+            let reason = format!(
+                "several writers need whole blocks; resize {name} to a multiple of {MULTI_BLOCK_BYTES} bytes"
+            );
+            return Err(Refusal::new(RefusalKind::Invalid, reason));
+        }
+        Ok(attached)
+    }
+
     /// A volume that is being imported is its importer's alone.
     fn check_import(&self, volume: VolumeId, identify: &Identify) -> Result<(), Refusal> {
         let importer = self.state.volume(volume).and_then(|v| v.importer).and_then(|s| self.state.session(s));
@@ -138,7 +169,8 @@ impl ServerCore {
         } else {
             ("attached, and lost: it must come back, be reaped or be fenced,", "")
         };
-        let reason = format!("{name} is {state} on node {} (pid {}){hint}", holder.node, holder.pid);
+        let how = if matches!(holder.attached, Attached::Multi(_)) { MULTI } else { "" };
+        let reason = format!("{name}{how} is {state} on node {} (pid {}){hint}", holder.node, holder.pid);
         Refusal::new(RefusalKind::Busy, reason)
     }
 
@@ -179,7 +211,7 @@ impl ServerCore {
         };
         match attached {
             Attached::Operator => {}
-            Attached::Writer(volume) => {
+            Attached::Writer(volume) | Attached::Multi(volume) => {
                 answer.geometry = self.geometry(volume, None);
                 answer.epoch = self.state.volume(volume).map_or(Epoch(0), |v| v.epoch);
                 answer.all_unique = self.is_all_unique(volume);
@@ -193,8 +225,8 @@ impl ServerCore {
         let advice_follows = answer.advice_follows;
         let gone = attached.snapshot().is_some() && answer.geometry.is_none();
         self.send(conn, id, FromServer::IdentifyOk(answer));
-        match attached {
-            Attached::Writer(volume) if advice_follows => self.advise_newcomer(volume, conn),
+        match attached.writes() {
+            Some(volume) if advice_follows => self.advise_newcomer(volume, conn),
             // Not a refusal: the session still has to say that it forgot what it knew of the store.
             _ if gone => self.send(conn, RequestId(0), FromServer::SnapshotGone),
             _ => {}
@@ -215,10 +247,7 @@ impl ServerCore {
 
     /// The volume that the session of this connection writes.
     pub(super) fn writes_to(&self, conn: ConnId) -> Option<VolumeId> {
-        match self.connections.peer(conn)?.attached {
-            Attached::Writer(volume) => Some(volume),
-            Attached::Snapshot(..) | Attached::LockingSnapshot(..) | Attached::Operator => None,
-        }
+        self.connections.peer(conn)?.attached.writes()
     }
 
     pub(super) fn on_renew(&mut self, conn: ConnId, id: RequestId, forgotten: FreeBatchId) {
@@ -234,7 +263,9 @@ impl ServerCore {
             connection.told = last.batch;
         }
         let (epoch, all_unique) = match peer.attached {
-            Attached::Writer(v) => (self.state.volume(v).map(|v| v.epoch), self.is_all_unique(v)),
+            Attached::Writer(v) | Attached::Multi(v) => {
+                (self.state.volume(v).map(|v| v.epoch), self.is_all_unique(v))
+            }
             Attached::Snapshot(_, epoch) | Attached::LockingSnapshot(_, epoch) => (Some(epoch), false),
             Attached::Operator => (None, false),
         };
@@ -268,13 +299,8 @@ impl ServerCore {
         let looked_at: BTreeSet<VolumeId> = looked_at.into_iter().collect();
         let sessions: Vec<(SessionId, Attached)> =
             self.state.sessions().filter(|s| s.instance == instance).map(|s| (s.id, s.attached)).collect();
-        let unseen = sessions.iter().find_map(|(_, attached)| match *attached {
-            Attached::Writer(volume) if looked_at.contains(&volume) || self.goes_with_importer(volume) => {
-                None
-            }
-            Attached::Writer(volume) => Some(volume),
-            Attached::Snapshot(..) | Attached::LockingSnapshot(..) | Attached::Operator => None,
-        });
+        let mut written = sessions.iter().filter_map(|(_, attached)| attached.writes());
+        let unseen = written.find(|volume| !looked_at.contains(volume) && !self.goes_with_importer(*volume));
         if let Some(volume) = unseen {
             let shown = self.state.volume(volume).map_or_else(|| volume.to_string(), |v| v.name.to_string());
             let reason = format!(
@@ -311,7 +337,7 @@ impl ServerCore {
         self.record(Record::SessionEnd { session });
         match attached {
             Attached::Operator => self.end_imports(session),
-            Attached::Writer(volume) => {
+            Attached::Writer(volume) | Attached::Multi(volume) => {
                 let importer_gone = self
                     .state
                     .volume(volume)
@@ -321,6 +347,7 @@ impl ServerCore {
                     self.record(Record::VolumeDelete { volume });
                 }
                 self.in_turn.end(volume, self.now);
+                self.end_claims(volume, session);
                 self.writer_left(volume);
             }
             Attached::LockingSnapshot(volume, _) => self.unlock_all(volume, session),

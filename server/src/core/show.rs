@@ -17,6 +17,9 @@ use crate::state::{Origin, Session, Snapshot, Volume};
 /// Attachments that one row shows: enough to find somebody to ask; a snapshot can have any number of readers.
 const ATTACHMENTS_SHOWN_MAX: usize = 16;
 
+// Agents find there what a dead process wrote.
+const _: () = assert!(csnap_proto::limits::WRITERS_MAX <= ATTACHMENTS_SHOWN_MAX);
+
 /// What a page's reply has beside its rows, bytes: its kind, the number of rows, whether more follow.
 const PAGE_REST_BYTES_MAX: usize = 16;
 
@@ -103,7 +106,6 @@ impl ServerCore {
     /// A volume that exists, as shown.
     pub(super) fn volume_info(&self, id: VolumeId) -> VolumeInfo {
         let volume = self.state.volume(id).expect("callers looked it up");
-        let writer = self.state.writer_of(id);
         let attached: Vec<Attachment> = self
             .state
             .sessions_of(id)
@@ -111,7 +113,7 @@ impl ServerCore {
             .take(ATTACHMENTS_SHOWN_MAX)
             .map(|session| self.attachment(session))
             .collect();
-        let lost = writer.filter(|w| self.connections.of_session(w.id).is_none());
+        let lost = self.state.writers_of(id).find(|w| self.connections.of_session(w.id).is_none());
         let lost = lost.map(|w| {
             format!(
                 "its writer on node {} (pid {}) is lost; it must come back, be reaped or be fenced",

@@ -7,7 +7,7 @@ use csnap_proto::units::{Chunk, StoreExtent};
 
 use super::arena::Mark;
 use super::layers::Layers;
-use super::record::{Attached, Kept};
+use super::record::Kept;
 use super::volume::{EPOCH_MAX, Volume};
 use super::{Corrupt, State};
 
@@ -89,7 +89,7 @@ impl State {
 
     fn check_attached(&self, report: &mut Report) {
         for session in self.sessions.iter() {
-            if let Attached::Writer(volume) = session.attached {
+            if let Some(volume) = session.attached.writes() {
                 report.expect(self.volume(volume).is_some(), || {
                     format!("session {} writes no volume", session.id)
                 });

@@ -327,10 +327,15 @@ impl State {
         self.sessions.operator_count()
     }
 
-    /// The session that writes the volume.
+    /// The session that writes the volume; any, if there are several.
     #[must_use]
     pub fn writer_of(&self, volume: VolumeId) -> Option<&Session> {
-        self.sessions.writer_of(volume)
+        self.writers_of(volume).next()
+    }
+
+    /// All sessions that write the volume.
+    pub fn writers_of(&self, volume: VolumeId) -> impl Iterator<Item = &Session> {
+        self.sessions.writers(volume)
     }
 
     /// Sessions that have the snapshot open.
@@ -338,9 +343,9 @@ impl State {
         self.sessions.readers(volume, epoch, epoch)
     }
 
-    /// Sessions that have the volume or a snapshot of it open, the writer first.
+    /// Sessions that have the volume or a snapshot of it open, writers first.
     pub fn sessions_of(&self, volume: VolumeId) -> impl Iterator<Item = &Session> {
-        self.writer_of(volume).into_iter().chain(self.sessions.all_readers(volume))
+        self.writers_of(volume).chain(self.sessions.all_readers(volume))
     }
 
     /// The stored answer to a mutating request.

@@ -95,15 +95,26 @@ pub enum Attached {
     Operator,
     /// It reads a snapshot, and locks what it reads on the origin: whichever server there is keeps the volume's writer away.
     LockingSnapshot(VolumeId, Epoch),
+    /// It is one of several writers of a volume.
+    Multi(VolumeId),
 }
 
 impl Attached {
+    /// The volume that it writes, alone or not.
+    #[must_use]
+    pub fn writes(self) -> Option<VolumeId> {
+        match self {
+            Self::Writer(volume) | Self::Multi(volume) => Some(volume),
+            Self::Snapshot(..) | Self::LockingSnapshot(..) | Self::Operator => None,
+        }
+    }
+
     /// The snapshot that it reads.
     #[must_use]
     pub fn snapshot(self) -> Option<(VolumeId, Epoch)> {
         match self {
             Self::Snapshot(volume, epoch) | Self::LockingSnapshot(volume, epoch) => Some((volume, epoch)),
-            Self::Writer(_) | Self::Operator => None,
+            Self::Writer(_) | Self::Multi(_) | Self::Operator => None,
         }
     }
 
@@ -112,7 +123,7 @@ impl Attached {
     pub fn locks(self) -> Option<VolumeId> {
         match self {
             Self::LockingSnapshot(volume, _) => Some(volume),
-            Self::Writer(_) | Self::Snapshot(..) | Self::Operator => None,
+            Self::Writer(_) | Self::Multi(_) | Self::Snapshot(..) | Self::Operator => None,
         }
     }
 }

@@ -49,7 +49,7 @@ impl Session {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
     all: BTreeMap<SessionId, Arc<Session>>,
-    writers: BTreeMap<VolumeId, SessionId>,
+    writers: BTreeSet<(VolumeId, SessionId)>,
     readers: BTreeSet<(VolumeId, Epoch, SessionId)>,
 }
 
@@ -71,8 +71,9 @@ impl Sessions {
         self.all.len() - self.writers.len() - self.readers.len()
     }
 
-    pub(super) fn writer_of(&self, volume: VolumeId) -> Option<&Session> {
-        self.get(*self.writers.get(&volume)?)
+    pub(super) fn writers(&self, volume: VolumeId) -> impl Iterator<Item = &Session> {
+        let all = (volume, SessionId([0; 16]))..=(volume, SessionId([0xff; 16]));
+        self.writers.range(all).filter_map(|(_, id)| self.get(*id))
     }
 
     /// Readers of the volume's snapshots from one epoch to another, both included.
@@ -89,14 +90,17 @@ impl Sessions {
 
     pub(super) fn open(&mut self, session: Session) -> Result<(), Corrupt> {
         let taken = match session.attached {
-            Attached::Writer(volume) => self.writers.contains_key(&volume),
+            Attached::Writer(volume) => self.writers(volume).next().is_some(),
+            Attached::Multi(volume) => self.writers(volume).any(|other| other.attached != session.attached),
             Attached::Snapshot(..) | Attached::LockingSnapshot(..) | Attached::Operator => false,
         };
         if taken || self.all.contains_key(&session.id) {
             return Err(Corrupt::new(format!("session {} exists, or its volume has a writer", session.id)));
         }
         match session.attached {
-            Attached::Writer(volume) => drop(self.writers.insert(volume, session.id)),
+            Attached::Writer(volume) | Attached::Multi(volume) => {
+                self.writers.insert((volume, session.id));
+            }
             Attached::Snapshot(volume, epoch) | Attached::LockingSnapshot(volume, epoch) => {
                 self.readers.insert((volume, epoch, session.id));
             }
@@ -109,7 +113,9 @@ impl Sessions {
     pub(super) fn end(&mut self, id: SessionId) -> Result<(), Corrupt> {
         let session = self.all.remove(&id).ok_or_else(|| Corrupt::new(format!("no session {id}")))?;
         match session.attached {
-            Attached::Writer(volume) => drop(self.writers.remove(&volume)),
+            Attached::Writer(volume) | Attached::Multi(volume) => {
+                self.writers.remove(&(volume, id));
+            }
             Attached::Snapshot(volume, epoch) | Attached::LockingSnapshot(volume, epoch) => {
                 self.readers.remove(&(volume, epoch, id));
             }

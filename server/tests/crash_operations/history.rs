@@ -401,10 +401,7 @@ pub(crate) async fn send_again(server: &mut Server, ledger: &Ledger) -> Result<(
 /// What an agent says of a writer that it saw dead.
 fn reap(server: &Server, writer: InstanceId) -> Change {
     let of_writer = server.state().sessions().filter(|session| session.instance == writer);
-    let wrote = of_writer.filter_map(|session| match session.attached {
-        Attached::Writer(volume) => Some(volume),
-        Attached::Snapshot(..) | Attached::LockingSnapshot(..) | Attached::Operator => None,
-    });
+    let wrote = of_writer.filter_map(|session| session.attached.writes());
     Change::Reap { writer, wrote: wrote.last() }
 }
 

@@ -28,6 +28,7 @@ mod storage;
 mod threads;
 #[allow(unsafe_code, reason = "the kernel is given pointers; each use says why they hold")]
 mod uring;
+pub mod writers;
 
 pub use self::buffer::AlignedBuffer;
 pub use self::file::{PosixDir, PosixFile};

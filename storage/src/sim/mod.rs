@@ -32,7 +32,8 @@
 //! on:
 //! - a failed write leaves any subset of its sectors, or a prefix if the disk is full;
 //! - a failed sync loses the unsynced content at once, or leaves it readable while no later sync ever writes it:
-//!   later syncs succeed and make durable only what was written after the failure;
+//!   later syncs succeed and make durable only what was written after the failure. Other nodes that have the file open are
+//!   told by failure of their next sync, once;
 //! - a failed sync of a directory leaves its changes visible and never durable, whoever made them and whoever syncs
 //!   later: who opens it afterwards is not told, who has it open is, by failure of the next sync of his own, once;
 //! - anything else that fails changes nothing.

@@ -51,6 +51,8 @@ struct Handle {
     inode: Inode,
     /// Of a directory: how many failures of its syncs this handle knows of.
     told: u64,
+    /// Of a file: a sync of another node has failed since this handle was opened, or synced.
+    has_news: bool,
 }
 
 pub(super) struct World {
@@ -172,7 +174,7 @@ impl World {
     fn perform(&mut self, node: SimNode, operation: &Operation, submitted_at: u64) -> Result<Answer> {
         operation.check(&self.state).or_else(|error| self.retry_with_space(operation, error))?;
         if let Some(error) = self.faults.strike(node, operation) {
-            self.fail(operation, submitted_at, &error);
+            self.fail(node, operation, submitted_at, &error);
             return Err(error);
         }
         match operation {
@@ -211,6 +213,13 @@ impl World {
                 Ok(Answer::Offset(self.state.file(file.inode()).next_data(*offset)))
             }
             Operation::Sync { file } => {
+                if self
+                    .handles
+                    .get_mut(&file.handle())
+                    .is_some_and(|handle| std::mem::take(&mut handle.has_news))
+                {
+                    return Err(failed(file.path(), "fsync", EIO, "Input/output error"));
+                }
                 self.state.file_mut(file.inode()).sync(submitted_at);
                 Ok(Answer::Unit)
             }
@@ -240,7 +249,7 @@ impl World {
     }
 
     /// What a failed operation leaves behind.
-    fn fail(&mut self, operation: &Operation, submitted_at: u64, error: &StorageError) {
+    fn fail(&mut self, node: SimNode, operation: &Operation, submitted_at: u64, error: &StorageError) {
         let rng = &mut self.rng;
         match operation {
             Operation::Write { file, offset, data } => {
@@ -255,7 +264,14 @@ impl World {
                 };
                 self.state.file_mut(file.inode()).write(seq, *offset, data, survives);
             }
-            Operation::Sync { file } => self.state.file_mut(file.inode()).sync_failed(submitted_at, rng),
+            Operation::Sync { file } => {
+                self.state.file_mut(file.inode()).sync_failed(submitted_at, rng);
+                let others = self
+                    .handles
+                    .values_mut()
+                    .filter(|other| other.inode == file.inode() && other.node != node);
+                others.for_each(|other| other.has_news = true);
+            }
             Operation::SyncDir { dir } => {
                 self.state.dir_mut(dir.inode()).sync_failed(submitted_at);
                 self.tell(dir);
@@ -289,7 +305,7 @@ impl World {
         let handle = self.next_handle;
         self.next_handle += 1;
         let told = self.state.dir(inode).map_or(0, DirData::failures);
-        self.handles.insert(handle, Handle { node, inode, told });
+        self.handles.insert(handle, Handle { node, inode, told, has_news: false });
         SimFile::new(self.me.clone(), handle, inode, path, access)
     }
 }

@@ -67,6 +67,8 @@ pub struct Volume {
     /// What a clone began with.
     of_parent: Vec<Found>,
     dirty: BTreeSet<usize>,
+    /// Offset and length of the changes that guests have asked for and not heard of, if there are several guests.
+    pub changing: BTreeMap<u64, u64>,
     /// Somebody is at rolling it back to a snapshot, or was, and nobody heard the end of it.
     pub is_rolled_back: bool,
     /// By the token of their create.
@@ -87,6 +89,7 @@ impl Volume {
             thin,
             size_bytes,
             grows_to: 0,
+            changing: BTreeMap::new(),
             sectors,
             of_parent,
             dirty,

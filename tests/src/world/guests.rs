@@ -2,6 +2,7 @@
 //! told that its attachment is over, attaches anew, here or on another node, and goes on.
 
 use csnap_client::core::{Op, RequestError};
+use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::{InstanceId, RequestToken, Target};
 
@@ -84,14 +85,28 @@ impl World {
     pub fn begin_work(&mut self) {
         let volumes = self.sim.model.volumes.len();
         for volume in 0..volumes {
-            let host = self.any_node();
-            self.add_guest(Guest::new(volume, false, host));
+            self.add_writers(volume);
         }
         for reader in 0..self.sim.plan.work.readers {
             let host = self.any_node();
             self.add_guest(Guest::new(reader % volumes, true, host));
         }
         self.script_later(0, Script::Operators);
+    }
+
+    /// The guest that writes a volume; of one on every node, the last.
+    pub(super) fn add_writers(&mut self, volume: usize) -> usize {
+        let last = self.any_node();
+        if self.is_multi(volume) {
+            for host in (0..self.sim.plan.nodes).map(HostId).filter(|host| *host != last) {
+                self.add_guest(Guest::new(volume, false, host));
+            }
+        }
+        self.add_guest(Guest::new(volume, false, last))
+    }
+
+    fn is_multi(&self, volume: usize) -> bool {
+        self.sim.plan.work.multi.contains(&volume)
     }
 
     /// Another guest.
@@ -297,8 +312,9 @@ impl World {
         } else {
             self.sim.rng.chance(plan.leave)
         };
+        let is_multi = self.is_multi(self.guests[index].volume);
         if leaves {
-            if self.sim.rng.chance(0.5) {
+            if !is_multi && self.sim.rng.chance(0.5) {
                 self.guests[index].host = self.any_node();
             }
             return self.leave(index, exporter, number);
@@ -309,7 +325,7 @@ impl World {
                 self.begin_flatten(index);
                 return think;
             }
-            if plan.resize > 0.0 && self.sim.rng.chance(plan.resize) {
+            if !is_multi && plan.resize > 0.0 && self.sim.rng.chance(plan.resize) {
                 self.begin_resize(index, size);
                 return think;
             }
@@ -328,7 +344,9 @@ impl World {
     fn any_read(&mut self, attachment: u64, size: u64) -> Option<Ask> {
         let rng = &mut self.sim.rng;
         let hot = self.sim.plan.work.hot_blocks.min(size / BLOCK);
-        let first = if rng.chance(0.7) { rng.below(hot) } else { rng.below(size / BLOCK) };
+        // Where a volume has two pages, they meet near its end.
+        let cold = if size / BLOCK > CHUNKS_PER_PAGE { size / BLOCK - hot } else { 0 };
+        let first = if rng.chance(0.7) { cold + rng.below(hot) } else { rng.below(size / BLOCK) };
         let blocks = (1 + rng.below(8)).min(size / BLOCK - first);
         Some(Ask::Io { attachment, op: Op::Read, offset: first * BLOCK, len: blocks * BLOCK, fast: false })
     }

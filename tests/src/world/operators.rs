@@ -379,8 +379,7 @@ impl World {
             self.operators.listed.push(BTreeSet::new());
             self.sim.plan.work.volumes.push((info.chunk.bytes(), info.size_bytes / 4096));
             self.sim.tally.reached("a clone was made, and written");
-            let host = self.any_node();
-            let guest = self.add_guest(Guest::new(self.sim.model.volumes.len() - 1, false, host));
+            let guest = self.add_writers(self.sim.model.volumes.len() - 1);
             self.guests[guest].has_clone = true;
         }
     }

@@ -37,6 +37,7 @@ mod locks;
 mod lockspace;
 mod messages;
 mod migration;
+mod multi;
 mod mutex;
 mod namespaces;
 mod nbd;

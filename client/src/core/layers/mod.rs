@@ -8,6 +8,8 @@
 //! everything that was raised in it; it hears of no chunk while a read may still be at its old place, which may be punched
 //! from then on; no read is under way while the volume may be rolled back to a snapshot.
 
+mod claims;
+mod multi;
 mod places;
 mod reads;
 mod unsaid;
@@ -16,9 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE};
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::volume::{Extent, Geometry, Place, ToServer};
+use csnap_proto::message::volume::{ClaimMode, Extent, Geometry, Place, ToServer};
 use csnap_proto::{Chunk, ChunkRange, ChunkSize, Epoch, Layer, RequestId, Time, VolumeId};
 
+use self::claims::Claims;
 use self::places::{Places, page_range, pages_of};
 pub(super) use self::reads::Located;
 use self::unsaid::Unsaid;
@@ -57,10 +60,14 @@ pub(super) struct Layers {
     reading: BTreeMap<u64, usize>,
     /// Up to which raise each sync under way makes all durable.
     syncing: BTreeMap<IoId, u64>,
-    /// Flushes whose sync is over, with the last raise that the server has to hear of.
+    /// Flushes whose sync is over, and raises of one of several writers, with the last raise that the server has to hear of.
     unheard: Vec<(u64, RequestKey)>,
     /// The volume is about to be rolled back, or was to be: in the next epoch chunks may lie elsewhere.
     may_be_rolled_back: bool,
+    /// Of one of several writers.
+    claims: Option<Claims>,
+    /// Something was raised here in this epoch, so nobody need make its layer.
+    has_file: bool,
 }
 
 /// A write that raises chunks.
@@ -72,7 +79,7 @@ struct Raising {
 }
 
 impl Layers {
-    pub(super) fn new(geometry: &Geometry, cache_bytes: usize) -> Self {
+    pub(super) fn new(geometry: &Geometry, cache_bytes: usize, is_multi: bool) -> Self {
         let (unsaid, raising, is_full, waiting, look_again, wanted, asked) = Default::default();
         let (reading, syncing, unheard, may_be_rolled_back) = Default::default();
         Self {
@@ -91,6 +98,8 @@ impl Layers {
             syncing,
             unheard,
             may_be_rolled_back,
+            claims: is_multi.then(Claims::default),
+            has_file: false,
         }
     }
 
@@ -125,6 +134,11 @@ impl Layers {
         self.asked.clear();
         self.unsaid.say_again();
         self.look_again = true;
+    }
+
+    /// Whether chunks may lie elsewhere as soon as the next epoch has begun, without this writer's doing.
+    fn may_move(&self) -> bool {
+        self.may_be_rolled_back || self.claims.is_some()
     }
 
     fn is_raising(&self, range: ChunkRange) -> bool {
@@ -188,7 +202,9 @@ impl ClientCore {
 
     /// Whether all chunks of a range lie in the layer that is written.
     pub(super) fn owns(&mut self, range: ChunkRange, layer: Layer) -> bool {
-        self.layers.as_mut().and_then(|layers| layers.places.one(range)) == Some(Place::Layer(layer))
+        self.layers.as_mut().is_some_and(|layers| {
+            layers.places.one(range) == Some(Place::Layer(layer)) && !layers.is_unheard(range)
+        })
     }
 
     fn layers(&mut self) -> &mut Layers {
@@ -210,7 +226,8 @@ impl ClientCore {
         self.say(out);
         let layers = self.layers();
         let needs_sync = layers.unsaid.durable() < layers.unsaid.last();
-        if layers.unsaid.len() >= UNSAID_MAX / 2 && needs_sync && layers.syncing.is_empty() {
+        let is_urgent = layers.claims.is_some() || layers.unsaid.len() >= UNSAID_MAX / 2;
+        if is_urgent && needs_sync && layers.syncing.is_empty() {
             self.start_io(IoFor::Sync(SyncFor::Room), IoOp::HeadSync, out);
         }
     }
@@ -227,6 +244,9 @@ impl ClientCore {
             return;
         }
         let Some(places) = layers.locate(range) else { return };
+        if !layers.claim(key, range, ClaimMode::Exclusive) {
+            return;
+        }
         let (mut from, mut to) = (offset, offset + len);
         let (mut before, mut after) = (layers.before(from, &places, own), layers.after(to, &places, own));
         let content = match op {
@@ -287,6 +307,12 @@ impl ClientCore {
             // Of an attachment that ended nobody will hear.
             if !has_ended {
                 layers.unsaid.add(&raising.fresh);
+            }
+            layers.has_file = true;
+            if layers.is_unheard(range) {
+                layers.unheard.push((layers.unsaid.last(), key));
+                self.writes.in_flight -= 1;
+                return;
             }
         }
         self.on_write_done(key, result, out);
@@ -359,7 +385,7 @@ impl ClientCore {
         if !layers.unsaid.on_heard(id) {
             return;
         }
-        layers.look_again |= std::mem::take(&mut layers.is_full);
+        layers.look_again |= std::mem::take(&mut layers.is_full) || layers.claims.is_some();
         let (over, unheard) =
             layers.unheard.drain(..).partition(|(number, _)| layers.unsaid.is_heard(*number));
         layers.unheard = unheard;
@@ -416,15 +442,14 @@ impl ClientCore {
         over.into_iter().for_each(|key| self.complete(key, Err(error.clone()), out));
     }
 
-    /// Whether the volume may be rolled back at any moment, or was: places that are known may be given back then. So reads wait,
-    /// as writes do.
+    /// Whether an epoch may begin at any moment, or has, in which chunks lie elsewhere. So reads wait, as writes do.
     pub(super) fn reads_wait(&self) -> bool {
-        self.stop.may_have_answered() && self.layers.as_ref().is_some_and(|layers| layers.may_be_rolled_back)
+        self.stop.may_have_answered() && self.layers.as_ref().is_some_and(Layers::may_move)
     }
 
-    /// Whether reads are under way that must be over before the volume is rolled back.
-    pub(super) fn is_read_over_rollback(&self) -> bool {
-        self.layers.as_ref().is_some_and(|layers| layers.may_be_rolled_back && !layers.reading.is_empty())
+    /// Whether reads are under way that must be over before that.
+    pub(super) fn is_read_over_move(&self) -> bool {
+        self.layers.as_ref().is_some_and(|layers| layers.may_move() && !layers.reading.is_empty())
     }
 
     /// Writes may go on, and so may reads.
@@ -454,6 +479,7 @@ impl ClientCore {
             out.push(Output::PlacesForgotten);
         }
         self.layers().look_again = true;
+        self.layers().has_file = false;
         out.push(Output::NewLayer { layer });
     }
 
@@ -462,7 +488,7 @@ impl ClientCore {
         if self.reads_wait() {
             return None;
         }
-        self.layers.as_mut()?.places.one(range)
+        self.layers.as_mut()?.places.one(range).filter(|place| self.is_still_at(range, *place))
     }
 }
 

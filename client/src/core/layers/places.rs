@@ -2,12 +2,13 @@
 //!
 //! A page has 512 chunks, as runs of one place each: a layer has every chunk as far from its start as it is in the volume. What
 //! is not here is merely not known: an evicted page costs a message, never correctness. Only the writer moves chunks, so
-//! what is known stays true until the volume is rolled back to a snapshot.
+//! what is known stays true until the volume is rolled back to a snapshot; where there are several, see [`super::multi`].
 //!
 //! A volume that has just got its first snapshot lies on its head as a whole, and nobody need be asked where: so it is with the
 //! *rest*, for as long as no page that says otherwise was evicted.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::message::volume::{Extent, Place};
@@ -66,6 +67,12 @@ impl Places {
     pub(super) fn forget(&mut self) {
         self.pages.clear();
         (self.bytes, self.rest) = (0, None);
+    }
+
+    /// Nothing is known of a page.
+    pub(super) fn forget_page(&mut self, page: u64) {
+        self.bytes -= self.pages.remove(&page).map_or(0, |page| page.bytes());
+        self.rest = None;
     }
 
     /// Where a chunk lies.
@@ -216,8 +223,8 @@ pub(super) fn page_range(page: u64) -> ChunkRange {
 }
 
 /// The pages that a range touches.
-pub(super) fn pages_of(range: ChunkRange) -> impl Iterator<Item = u64> {
-    page_of(range.first)..=page_of(Chunk(range.end().0 - 1))
+pub(super) fn pages_of(range: ChunkRange) -> Range<u64> {
+    page_of(range.first)..range.end().0.div_ceil(CHUNKS_PER_PAGE)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Reads of a thin volume, and questions what of it takes space: each run of chunks from the layer where it lies.
 
 use csnap_proto::Layer;
-use csnap_proto::message::volume::Place;
+use csnap_proto::message::volume::{ClaimMode, Place};
 
 use crate::core::{
     ClientCore, IoFailure, IoFor, IoOp, Op, Output, Pending, Request, RequestError, RequestKey,
@@ -49,6 +49,12 @@ impl ClientCore {
                 }
             },
         };
+        let stays = own.is_none_or(|own| self.owns(range, own));
+        let layers = self.layers();
+        if !stays && !layers.claim(key, range, ClaimMode::Shared) {
+            layers.waiting.insert(key);
+            return;
+        }
         layers.waiting.remove(&key);
         let since = layers.unsaid.last();
         *layers.reading.entry(since).or_default() += places.len();

@@ -1,6 +1,7 @@
 //! An I/O of the core on its way: done at once, held until its file is there, or given to a thread; and back as an event.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use csnap_proto::message::volume::Place;
@@ -53,6 +54,7 @@ impl Shared {
                 None,
                 IoOp::StoreRead { .. } | IoOp::LayerRead { .. } | IoOp::BaseRead { .. } | IoOp::Runs { .. },
             ) => first,
+            (None, IoOp::HeadSync) if self.is_multi => return self.sync_for_others(state, io),
             // Nothing was written since the last drain.
             (None, IoOp::HeadSync | IoOp::Writeback) => {
                 let State { core, outputs, .. } = state;
@@ -102,6 +104,21 @@ impl Shared {
                 _ => unreachable!("nothing else has a base"),
             };
             shared.io_done(io, op, result);
+        });
+    }
+
+    /// Nothing was written here in this epoch; but other writers may have made the layer, and a sync covers what they wrote.
+    fn sync_for_others(self: &Arc<Self>, state: &State, io: IoId) {
+        let (shared, layer) = (self.clone(), state.layer);
+        self.threads.run(move || {
+            let size_bytes = shared.size_bytes.load(Ordering::Acquire);
+            match layer.map_or(Ok(None), |layer| shared.heads.layers.find(layer, size_bytes)) {
+                Ok(Some(file)) => {
+                    let synced = file.sync().map(|()| Brought::Nothing);
+                    shared.io_done(io, IoOp::HeadSync, shared.noted(&file, IoOp::HeadSync, synced));
+                }
+                nothing => shared.io_done(io, IoOp::HeadSync, nothing.map(|_| Brought::Nothing)),
+            }
         });
     }
 

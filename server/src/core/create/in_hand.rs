@@ -82,24 +82,49 @@ pub(super) struct Create {
     pub(super) clock: CreateClock,
 }
 
-#[derive(Clone, Copy, Debug)]
+/// How far one volume is.
+#[derive(Debug)]
 pub(super) enum Phase {
-    /// The writer is to drain; `asked` is the connection that carries the Advice, and the Advice, if it is there.
-    Draining { asked: Option<(ConnId, RequestId)> },
+    /// Each of its writers is to drain.
+    Draining(BTreeMap<SessionId, Drain>),
     /// No writer: the head is being synced.
     Syncing,
-    /// At rest and durable; the writer waits on this connection, if there is one.
-    AtRest { drained: Option<ConnId> },
+    /// No writer, and durable.
+    Synced,
+}
+
+/// How far one writer is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Drain {
+    /// It is advised when it comes back, and named when it does not.
+    Absent,
+    /// It has this Advice, on this connection.
+    Asked(ConnId, RequestId),
+    /// At rest and durable; it waits on this connection.
+    Done(ConnId),
 }
 
 impl Phase {
-    /// The writer that was stopped, or asked to stop.
-    pub(super) fn writer(self) -> Option<ConnId> {
-        match self {
-            Self::Draining { asked } => asked.map(|(conn, _)| conn),
-            Self::Syncing => None,
-            Self::AtRest { drained } => drained,
-        }
+    fn drains(&self) -> impl Iterator<Item = (&SessionId, &Drain)> {
+        let drains = if let Self::Draining(drains) = self { Some(drains) } else { None };
+        drains.into_iter().flatten()
+    }
+
+    /// The writers that were stopped, or asked to stop.
+    pub(super) fn stopped(&self) -> impl Iterator<Item = ConnId> {
+        self.drains().filter_map(|(_, drain)| match *drain {
+            Drain::Absent => None,
+            Drain::Asked(conn, _) | Drain::Done(conn) => Some(conn),
+        })
+    }
+
+    /// A writer that has not drained.
+    pub(super) fn straggler(&self) -> Option<SessionId> {
+        self.drains().find(|(_, drain)| !matches!(drain, Drain::Done(_))).map(|(session, _)| *session)
+    }
+
+    fn is_at_rest(&self) -> bool {
+        !matches!(self, Self::Syncing) && self.straggler().is_none()
     }
 }
 
@@ -109,13 +134,18 @@ impl Create {
     }
 
     pub(super) fn is_at_rest(&self) -> bool {
-        let at_rest = |volume| matches!(self.phases.get(&volume), Some(Phase::AtRest { .. }));
+        let at_rest = |volume| self.phases.get(&volume).is_some_and(Phase::is_at_rest);
         self.volumes().into_iter().all(at_rest)
+    }
+
+    /// How far the writers of a volume are, if it has any.
+    pub(super) fn drains(&mut self, volume: VolumeId) -> Option<&mut BTreeMap<SessionId, Drain>> {
+        if let Phase::Draining(drains) = self.phases.get_mut(&volume)? { Some(drains) } else { None }
     }
 
     /// Whether a guest may stand still for it.
     pub(super) fn holds_up_a_writer(&self) -> bool {
-        self.phases.values().any(|phase| !matches!(phase, Phase::Syncing | Phase::AtRest { drained: None }))
+        self.phases.values().any(|phase| matches!(phase, Phase::Draining(_)))
     }
 
     /// Whether it must end in time: a guest stands still, or one volume whose disk hangs keeps others from having snapshots.

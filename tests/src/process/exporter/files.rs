@@ -52,7 +52,8 @@ impl ExporterProc {
             Ended::Opened { attachment: number, head } => {
                 let Some(attachment) = self.attachments.get_mut(&number) else { return };
                 match head {
-                    Ok(head) if attachment.is_writer() => self.lock(number, head),
+                    // Nothing of a dead process is in flight here, so one of several needs no lock of its own.
+                    Ok(head) if attachment.is_writer() && !attachment.is_multi => self.lock(number, head),
                     Ok(head) => self.open(sim, number, head),
                     Err(error) => {
                         sim.note(|| format!("attachment {number} cannot open its head: {error}"));
@@ -91,7 +92,7 @@ impl ExporterProc {
         let size_bytes = attachment.size_bytes();
         self.tasks.spawn(async move {
             let path = layer.path();
-            let file = match find_layer(&storage, &path, size_bytes).await {
+            let file = match find_layer(&storage, &path).await {
                 Ok(None) if makes => make_layer(&storage, &path, size_bytes).await.map(Some),
                 found => found,
             };
@@ -136,14 +137,18 @@ impl ExporterProc {
             attachment.held.push((io, op));
             return;
         }
-        if attachment.layer.is_some() && attachment.head.is_none() {
+        if let (Some(layer), None) = (attachment.layer, &attachment.head) {
             match op {
+                IoOp::HeadSync if attachment.is_multi => {
+                    attachment.ios.insert(io, op);
+                    return self.sync_for_others(number, io, layer);
+                }
                 // Nothing was written since the last drain.
                 IoOp::HeadSync | IoOp::Writeback => return self.step_io(sim, number, io, Ok(())),
                 IoOp::LayerRead { .. } | IoOp::BaseRead { .. } | IoOp::ReadZeros { .. } => {}
                 _ => {
                     attachment.held.push((io, op));
-                    if let Some(layer) = attachment.layer.filter(|_| !attachment.makes_layer) {
+                    if !attachment.makes_layer {
                         attachment.makes_layer = true;
                         self.open_layer(number, layer, true);
                     }
@@ -175,16 +180,26 @@ impl ExporterProc {
             sim.tally.reached("a clone read its in-place parent");
             sim.model.bases[&base].clone()
         });
-        // A layer that is open is not made longer when its volume grows.
-        let op = match (op, attachment.layer) {
-            (IoOp::HeadRead { request, offset, len, buffer_at }, Some(layer)) if attachment.has_grown() => {
-                IoOp::LayerRead { request, layer, offset, len, buffer_at }
-            }
-            _ => op,
-        };
+        let pads = attachment.layer.is_some();
         self.tasks.spawn(async move {
-            let result = io_result(perform(&storage, &head, &base, op, data).await);
+            let mut result = io_result(perform(&storage, &head, &base, op, data).await);
+            // A layer is not made longer when its volume grows.
+            if let (true, IoOp::HeadRead { len, .. }, Ok(found)) = (pads, op, &mut result) {
+                *found = [&found[..], &vec![0; index(len) - found.len()]].concat().into();
+            }
             Ended::Io { attachment: number, io, result }
+        });
+    }
+
+    /// Syncs a layer that other writers may have made.
+    fn sync_for_others(&mut self, number: u64, io: IoId, layer: Layer) {
+        let storage = self.storage.clone();
+        self.tasks.spawn(async move {
+            let synced = match find_layer(&storage, &layer.path()).await {
+                Ok(Some(file)) => storage.sync(&file).await,
+                nothing => nothing.map(drop),
+            };
+            Ended::Io { attachment: number, io, result: io_result(synced.map(|()| Bytes::new())) }
         });
     }
 
@@ -216,6 +231,8 @@ impl ExporterProc {
                 }
                 Ok(())
             }),
+            // It counts when the server has heard of it.
+            IoOp::Raise { .. } if attachment.is_multi => result.map(drop),
             IoOp::HeadWrite { request, .. }
             | IoOp::Raise { request, .. }
             | IoOp::HeadPunch { request, .. }
@@ -300,25 +317,19 @@ fn note_raised(sim: &mut Sim, (host, writer): (HostId, InstanceId), layer: Layer
 
 /// A layer has a length once its name is durable, so that one whose making failed is made anew: a second sync of the directory
 /// would not say what the first one lost.
-async fn find_layer(storage: &SimStorage, path: &str, wanted: u64) -> Result<Option<SimFile>, StorageError> {
-    let size_bytes = match storage.stat(path).await {
+async fn find_layer(storage: &SimStorage, path: &str) -> Result<Option<SimFile>, StorageError> {
+    let file = match storage.open(path, Access::ReadWrite).await {
         Err(StorageError::NotFound { .. }) => return Ok(None),
-        found => found?.size_bytes,
+        opened => opened?,
     };
-    if size_bytes == 0 {
-        storage.unlink(path).await?;
-        return Ok(None);
-    }
-    let file = storage.open(path, Access::ReadWrite).await?;
-    if size_bytes < wanted {
-        // The volume got larger since.
-        storage.set_len(&file, wanted).await?;
-    }
-    Ok(Some(file))
+    Ok((storage.stat_file(&file).await?.size_bytes > 0).then_some(file))
 }
 
 async fn make_layer(storage: &SimStorage, path: &str, size_bytes: u64) -> Result<SimFile, StorageError> {
     let heads = storage.open_dir("head").await?;
+    if storage.stat(path).await.is_ok() {
+        storage.unlink(path).await?;
+    }
     let file = storage.create(path).await?;
     storage.sync_dir(&heads).await?;
     storage.set_len(&file, size_bytes).await?;

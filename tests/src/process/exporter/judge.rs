@@ -7,9 +7,24 @@ use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::{FromServer, ToServer};
 
 use super::{Attachment, Running};
+use crate::model::Stamp;
 use crate::sim::{POOL, Sim};
 
 impl Attachment {
+    /// Whether this guest may change these bytes: a cluster file system lets one node at a time. Reads may meet anything.
+    pub(super) fn reserve(&self, sim: &mut Sim, offset: u64, len: u64) -> bool {
+        let changing = &mut sim.model.volumes[self.what.volume].changing;
+        let is_free = changing.range(..offset + len).next_back().is_none_or(|(at, len)| at + len <= offset);
+        is_free && changing.insert(offset, len).is_none()
+    }
+
+    /// The request is over, or its process is.
+    pub(super) fn unreserve(&self, sim: &mut Sim, running: &Running) {
+        if self.is_multi && running.stamp != Stamp::NEW {
+            sim.model.volumes[self.what.volume].changing.remove(&running.offset);
+        }
+    }
+
     pub(super) fn write_begins(&mut self, sim: &mut Sim, key: RequestKey) {
         if self.is_copy {
             return;
@@ -110,7 +125,10 @@ impl Attachment {
         }
     }
 
-    pub(super) fn note_request(&mut self, frame: &Frame<ToServer>) {
+    pub(super) fn note_request(&mut self, sim: &mut Sim, frame: &Frame<ToServer>) {
+        if matches!(&frame.message, ToServer::Reclaim(claims) if !claims.is_empty()) {
+            sim.tally.reached("a writer reclaimed what it had");
+        }
         if frame.id.0 != 0 {
             self.unanswered.insert(frame.id, frame.message.name());
         }
@@ -119,6 +137,7 @@ impl Attachment {
     pub(super) fn note_answer(&mut self, sim: &mut Sim, frame: &Frame<FromServer>) {
         self.unanswered.remove(&frame.id);
         match &frame.message {
+            FromServer::Recall(_) => sim.tally.reached("a claim was recalled"),
             FromServer::Retry { .. } => sim.tally.reached("a finish met a broken mark"),
             FromServer::IdentifyOk(ok) if ok.advice_follows => {
                 sim.tally.reached("a writer identified itself during a drain");

@@ -147,6 +147,8 @@ pub struct Attachment {
     pub last_read: Vec<u8>,
     /// It writes a copy, which the model judges when it is whole.
     is_copy: bool,
+    /// It is one of several writers.
+    is_multi: bool,
     /// Works on its head that were done.
     head_works: u64,
     /// A request failed, or such a work.
@@ -220,10 +222,6 @@ impl Attachment {
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.core.geometry().map_or(0, |geometry| geometry.size_bytes)
-    }
-
-    fn has_grown(&self) -> bool {
-        self.geometry.as_ref().is_some_and(|at_first| at_first.size_bytes < self.size_bytes())
     }
 
     fn is_writer(&self) -> bool {
@@ -315,7 +313,10 @@ impl ExporterProc {
 
     fn attach(&mut self, sim: &mut Sim, what: Attach) {
         let (session, secret) = sim.draw_session();
+        let is_copy = what.target.volume != sim.model.volumes[what.volume].name;
+        let is_multi = !is_copy && what.snapshot.is_none() && sim.plan.work.multi.contains(&what.volume);
         let attach = match what.snapshot {
+            None if is_multi => Wanted::Multi(what.target.volume.clone()),
             None => Wanted::Writer(what.target.volume.clone()),
             Some(_) if what.number.checked_rem(sim.plan.work.locking) == Some(0) => {
                 Wanted::LockingSnapshot(what.target.clone())
@@ -333,7 +334,6 @@ impl ExporterProc {
             writeback_bytes: sim.plan.writeback_bytes,
             canaries: sim.plan.canaries.client.clone(),
         };
-        let is_copy = what.target.volume != sim.model.volumes[what.volume].name;
         let number = what.number;
         let attachment = Attachment {
             what,
@@ -358,6 +358,7 @@ impl ExporterProc {
             last_done: None,
             last_read: Vec::new(),
             is_copy,
+            is_multi,
             head_works: 0,
             has_failed: false,
             conn: None,
@@ -385,6 +386,9 @@ impl ExporterProc {
         let key = RequestKey(attachment.last_key);
         let zeros = !matches!(op, Op::Write { .. });
         let changes = !matches!(op, Op::Read | Op::Status | Op::Flush | Op::Release);
+        if changes && attachment.is_multi && !attachment.reserve(sim, offset, len) {
+            return;
+        }
         let stamp = if changes { sim.model.stamp(zeros) } else { Stamp::NEW };
         let content = match op {
             Op::Write { .. } => sim.model.volumes[attachment.what.volume].content(offset, len, stamp),
@@ -433,7 +437,7 @@ impl ExporterProc {
                 self.seek(sim, number);
             }
             Output::Send { conn, frame } => {
-                attachment.note_request(&frame);
+                attachment.note_request(sim, &frame);
                 sim.send(self.id, NetConn(conn.0), &frame);
             }
             Output::Disconnect { conn, .. } => {
@@ -482,7 +486,11 @@ impl ExporterProc {
     /// A guest gets its answer: the model judges it.
     fn complete(&mut self, sim: &mut Sim, number: u64, key: RequestKey, result: Result<(), RequestError>) {
         let attachment = self.attachments.get_mut(&number).expect("the caller looked it up");
+        if attachment.requests[&key].writing {
+            attachment.write_ends(sim, key, result.is_ok());
+        }
         let running = attachment.requests.remove(&key).expect("a request completes once");
+        attachment.unreserve(sim, &running);
         sim.mix(sim.now() ^ number.rotate_left(40) ^ key.0.rotate_left(20));
         sim.tally.did("requests", 1);
         sim.longest_wait = sim.longest_wait.max(sim.now() - running.since);
@@ -512,6 +520,7 @@ impl ExporterProc {
     pub fn on_killed(&mut self, sim: &mut Sim) {
         let now = sim.instant();
         for attachment in self.attachments.values() {
+            attachment.requests.values().for_each(|running| attachment.unreserve(sim, running));
             for running in attachment.requests.values().filter(|running| running.writing) {
                 let volume = &mut sim.model.volumes[attachment.what.volume];
                 volume.write_ends(now, running.offset, running.len, running.stamp, false);
