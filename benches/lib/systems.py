@@ -246,8 +246,8 @@ class Csnap(System):
         ready = [node for node in status["nodes"] if node["nbd"] and node["server_pid"]]
         return status["server"]["state"] == "serving" and len(ready) == nodes
 
-    def start(self, size_mib):
-        self.up()
+    def start(self, size_mib, nodes=1):
+        self.up(nodes)
         raw = self.work / "source"
         write_raw(raw, size_mib)
         chunk = ["--chunk", self.chunk] if self.chunk else []
