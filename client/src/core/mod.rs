@@ -292,7 +292,7 @@ impl ClientCore {
             Op::Write { .. } | Op::Trim { .. } | Op::WriteZeroes { .. } => self.begin_write(request, out),
             Op::Flush if self.is_writer() => self.begin_flush(key, out),
             Op::Flush => out.push(Output::Complete { request: key, result: Ok(()) }),
-            Op::Release => self.begin_release(key),
+            Op::Release => self.begin_release(key, out),
         }
     }
 

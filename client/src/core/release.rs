@@ -62,7 +62,8 @@ impl Releasing {
 }
 
 impl ClientCore {
-    pub(super) fn begin_release(&mut self, key: RequestKey) {
+    pub(super) fn begin_release(&mut self, key: RequestKey, out: &mut Vec<Output>) {
+        self.give_up_claimants(out);
         self.requests.insert(key, Pending::Release);
         self.release = Releasing::Finishing(key);
     }

@@ -428,7 +428,8 @@ impl Volume {
         tokio::task::spawn_blocking(move || work(&head)).await.expect("work on a file does not panic")
     }
 
-    /// Drains, syncs and gives the volume back: when this returns another may have it. Requests that come after it fail.
+    /// Drains, syncs and gives the volume back: when this returns another may have it. Requests that come after it fail; of one of
+    /// several writers, so do those that wait for a claim.
     /// Dropping the last handle does the same without waiting.
     ///
     /// # Errors

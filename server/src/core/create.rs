@@ -123,8 +123,12 @@ impl ServerCore {
         }
         let then = self.creates.get(key).map(|create| create.then);
         let phase = if !writers.is_empty() {
+            let is_first = self.creates.get(key).is_some_and(|create| !create.phases.contains_key(&volume));
+            let spares =
+                is_first && writers.iter().any(|session| self.connections.of_session(*session).is_none());
             let drain = |session| match self.connections.of_session(session) {
                 None => (session, Drain::Absent),
+                Some(_) if spares => (session, Drain::Spared),
                 Some(conn) if self.config.broken.breaks(Canary::SkipDrain) => (session, Drain::Done(conn)),
                 Some(conn) => (session, self.advise(conn, key)),
             };
@@ -202,6 +206,12 @@ impl ServerCore {
             self.advise(conn, key)
         };
         drains.insert(session, drain);
+        if !drains.values().any(|drain| *drain == Drain::Absent) {
+            for (other, drain) in drains.iter_mut().filter(|(_, drain)| **drain == Drain::Spared) {
+                *drain =
+                    self.connections.of_session(*other).map_or(Drain::Absent, |conn| self.advise(conn, key));
+            }
+        }
         self.set_phase(volume, key, Phase::Draining(drains));
         self.record_if_at_rest(key);
     }

@@ -4,7 +4,7 @@
 //! meanwhile (but for growth, which needs no writes). What is half rolled back is of no use to a guest, so it stays blocked when the process is lost, until somebody
 //! finishes the work. What the volume held before is in a snapshot that is made in the step in which it is blocked.
 
-use csnap_proto::limits::VOLUME_BYTES_MAX;
+use csnap_proto::limits::{MULTI_BLOCK_BYTES, VOLUME_BYTES_MAX};
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::Identify;
 use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
@@ -79,6 +79,13 @@ impl ServerCore {
         }
         if !(of.size_bytes..=VOLUME_BYTES_MAX).contains(&size_bytes) {
             let reason = format!("{} has {} bytes, and cannot grow to {size_bytes}", of.name, of.size_bytes);
+            return Err(Refusal::new(RefusalKind::Invalid, reason));
+        }
+        let has_several =
+            self.state.writer_of(volume).is_some_and(|writer| writer.attached == Attached::Multi(volume));
+        if has_several && !size_bytes.is_multiple_of(MULTI_BLOCK_BYTES.into()) {
+            let reason =
+                format!("{} has several writers; give it a multiple of {MULTI_BLOCK_BYTES} bytes", of.name);
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
         self.record(Record::VolumeResize { volume, size_bytes });

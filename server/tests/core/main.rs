@@ -11,6 +11,7 @@ mod imports;
 mod lists;
 mod locks;
 mod many;
+mod multi;
 mod reads;
 mod restores;
 mod rollbacks;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use csnap_storage::sim::Rng;
 
 use super::cluster::{Cluster, signal, wait_until};
-use super::nbd::Nbd;
+use super::nbd::{Nbd, WRITE};
 use super::steps::check_pool;
 
 const BLOCK: usize = 4096;
@@ -143,6 +143,24 @@ fn what_was_written_in_this_epoch_costs_nobody_a_message_and_outlives_its_writer
 }
 
 #[test]
+fn a_guest_that_waits_for_a_frozen_node_can_leave_and_come_back() {
+    let cluster = Cluster::start(2);
+    create(&cluster, "thin");
+    cluster.csnap(&["snapshot", "create", "thin@empty"]);
+    let [mut first, mut second] = [1, 2].map(|node| open(&cluster, node, "thin"));
+    write(&mut second, 0, 1);
+    let frozen = cluster.pid("n2", "export_pid");
+    signal(frozen, "STOP");
+    first.send(WRITE, offset(8), 4096, &[9; BLOCK]);
+    assert_eq!(stamps(&mut first, 0, 1), [1], "what is committed needs no claim");
+    drop(first);
+    wait_until("the first node has left", || !cluster.csnap(&["volume", "show", "thin"]).contains("n1"));
+    write(&mut open(&cluster, 1, "thin"), BLOCKS - 1, 2);
+    signal(frozen, "CONT");
+    assert_eq!([8, BLOCKS - 1].map(|block| stamps(&mut second, block, 1)), [[0], [2]]);
+}
+
+#[test]
 fn parts_of_blocks_and_writers_of_another_kind_are_refused() {
     let cluster = Cluster::start(2);
     let mut disk = open(&cluster, 1, "demo");
@@ -155,6 +173,11 @@ fn parts_of_blocks_and_writers_of_another_kind_are_refused() {
         assert!(refusal(node, name).contains("demo+multi"), "{name} on node {node}");
     }
     assert!(cluster.refused(1, &["volume", "delete", "demo"]).contains("demo+multi"));
+    assert!(
+        cluster
+            .refused(1, &["volume", "resize", "demo", "--size", "1073742336"])
+            .contains("multiple of 4096")
+    );
     create(&cluster, "thin");
     let _alone = Nbd::must_open(&cluster.socket(1), "thin");
     assert!(refusal(2, "thin+multi").contains("thin is attached on node n1"));

@@ -13,7 +13,7 @@ use csnap_proto::message::volume::{Claim, ClaimMode, Place};
 use super::Layers;
 use super::claims::{Claims, NEEDED_MAX};
 use super::places::pages_of;
-use crate::core::{Canary, ClientCore, Output, RequestKey};
+use crate::core::{Canary, ClientCore, Output, RequestError, RequestKey};
 
 impl Layers {
     /// Whether some of these chunks were raised here, and other writers cannot know yet.
@@ -70,6 +70,15 @@ impl ClientCore {
     pub(in crate::core) fn unpin(&mut self, key: RequestKey) {
         if let Some(claims) = self.claims() {
             claims.unpin(key);
+        }
+    }
+
+    /// A release does not wait for other nodes, which may be lost: what has not begun is given up.
+    pub(in crate::core) fn give_up_claimants(&mut self, out: &mut Vec<Output>) {
+        if self.claims().is_some() {
+            let mut waiting = self.writes.take_unissued();
+            waiting.append(&mut self.layers().waiting);
+            waiting.into_iter().for_each(|key| self.complete(key, Err(RequestError::Released), out));
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use csnap_proto::Layer;
 use csnap_proto::message::volume::Place;
 
 use super::{Shared, State};
@@ -114,12 +115,22 @@ impl Shared {
             let size_bytes = shared.size_bytes.load(Ordering::Acquire);
             match layer.map_or(Ok(None), |layer| shared.heads.layers.find(layer, size_bytes)) {
                 Ok(Some(file)) => {
+                    let file = Arc::new(file);
+                    shared.keep_open(layer, &file);
                     let synced = file.sync().map(|()| Brought::Nothing);
                     shared.io_done(io, IoOp::HeadSync, shared.noted(&file, IoOp::HeadSync, synced));
                 }
                 nothing => shared.io_done(io, IoOp::HeadSync, nothing.map(|_| Brought::Nothing)),
             }
         });
+    }
+
+    /// The kernel tells of data that it could not write whoever has the file open, and not those who open it later.
+    fn keep_open(&self, layer: Option<Layer>, file: &Arc<HeadFile>) {
+        let state = self.lock();
+        if state.layer == layer && !state.makes_layer && self.heads.written().is_none() {
+            self.heads.set_written(Some(file.clone()));
+        }
     }
 
     /// Makes the layer that is to be written: what waits for it begins when it is there.

@@ -98,6 +98,8 @@ pub(super) enum Phase {
 pub(super) enum Drain {
     /// It is advised when it comes back, and named when it does not.
     Absent,
+    /// It goes on until those that are absent are back: a lost node must not stop the others with every create.
+    Spared,
     /// It has this Advice, on this connection.
     Asked(ConnId, RequestId),
     /// At rest and durable; it waits on this connection.
@@ -113,18 +115,20 @@ impl Phase {
     /// The writers that were stopped, or asked to stop.
     pub(super) fn stopped(&self) -> impl Iterator<Item = ConnId> {
         self.drains().filter_map(|(_, drain)| match *drain {
-            Drain::Absent => None,
+            Drain::Absent | Drain::Spared => None,
             Drain::Asked(conn, _) | Drain::Done(conn) => Some(conn),
         })
     }
 
-    /// A writer that has not drained.
+    /// A writer that the others wait for.
     pub(super) fn straggler(&self) -> Option<SessionId> {
-        self.drains().find(|(_, drain)| !matches!(drain, Drain::Done(_))).map(|(session, _)| *session)
+        self.drains()
+            .find(|(_, drain)| matches!(drain, Drain::Absent | Drain::Asked(..)))
+            .map(|(session, _)| *session)
     }
 
     fn is_at_rest(&self) -> bool {
-        !matches!(self, Self::Syncing) && self.straggler().is_none()
+        !matches!(self, Self::Syncing) && self.drains().all(|(_, drain)| matches!(drain, Drain::Done(_)))
     }
 }
 
