@@ -36,7 +36,7 @@ impl<S: Storage> Clone for Arena<S> {
 struct Sums {
     summer: Summer,
     turns: Turns,
-    /// The page that was written last.
+    /// The page that was used last.
     page: RefCell<Option<(u64, Vec<u32>)>>,
 }
 
@@ -51,6 +51,11 @@ impl<S: Storage> Arenas<S> {
     /// None yet, and at most so many later.
     pub(crate) fn new(most: usize) -> Self {
         Self { open: Shelf::new(most), sums: BTreeMap::new() }
+    }
+
+    /// It is about to be unlinked.
+    pub(crate) fn close(&mut self, of: (Term, u32)) {
+        self.open.remove(of);
     }
 
     fn sums_of(&mut self, of: (Term, u32)) -> Rc<Sums> {
@@ -90,6 +95,22 @@ impl<S: Storage> Arena<S> {
             let blocks = (u64::from(first)..).zip(data.as_chunks::<BLOCK_BYTES>().0);
             sums.extend(blocks.map(|(block, content)| (block, own.summer.sum(block, content))));
         }
+    }
+
+    /// Whether whole blocks that were read from `first` on are what was written there, as far as sums tell.
+    pub(crate) async fn is_sound(&self, storage: &S, first: u32, data: &[u8]) -> Result<bool, StorageError> {
+        let Some(own) = &self.sums else { return Ok(true) };
+        let _turn = own.turns.take().await;
+        for (block, content) in (u64::from(first)..).zip(data.as_chunks::<BLOCK_BYTES>().0) {
+            let (number, _) = place_of(block);
+            let page = self.page(storage, own, number).await?;
+            let known = page[usize::try_from(block % SUMS_PER_PAGE).expect("below 1023")];
+            *own.page.borrow_mut() = Some((number, page));
+            if !own.summer.is_silent(known) && known != own.summer.sum(block, content) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Writes the sums of these blocks, in order, beside all others; 0 where nothing is. Pages that say nothing any more take no space.

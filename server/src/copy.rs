@@ -1,5 +1,5 @@
 //! Copy-out, the procedure: a head's old content goes to the places reserved for it in the store, durable before it
-//! is reported.
+//! is reported. Compaction does the same with what is in the store already.
 //!
 //! It is the only place where the server moves data, and it never writes a head. Content that is all zeros is not
 //! written. What it writes is referred to by nobody until the core has recorded it.
@@ -24,7 +24,7 @@ use crate::core::COPIES_IN_FLIGHT_MAX;
 use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, CopyOut};
 use crate::shelf::Shelf;
-use crate::state::Origin;
+use crate::state::{Move, Origin};
 
 /// Runs of one copy-out that are read side by side. On a cold disk each read is a seek, and the queue of two copy-outs keeps
 /// any device busy; at most the bytes of one copy-out wait to be written.
@@ -112,6 +112,11 @@ impl<S: Storage> Files<S> {
         self.heads.borrow_mut().remove(volume);
     }
 
+    /// Forgets an arena that is going away.
+    pub(crate) fn close_arena(&self, term: Term, arena: u32) {
+        self.arenas.borrow_mut().close((term, arena));
+    }
+
     /// An arena, for writing.
     pub(crate) async fn arena(&self, term: Term, arena: u32) -> Result<Arena<S>, StorageError> {
         arena::open(&self.arenas, &self.storage, (term, arena)).await
@@ -144,6 +149,28 @@ pub async fn copy_out<S: Storage>(files: &Files<S>, job: &CopyOut) -> Result<Vec
     }
     store.sync().await?;
     Ok(zeros)
+}
+
+/// Copies versions of so many `blocks` each within the store, one after the other, and syncs them. What is damaged is refused: it would
+/// get a new sum, and pass for sound.
+pub async fn move_versions<S: Storage>(files: &Files<S>, blocks: u32, moves: &[Move]) -> Result<(), Failure> {
+    let refused = |reason| Failure::Refused(CopyError::Origin(reason));
+    let unread = |error: StorageError| refused(error.to_string());
+    let len = index(u64::from(blocks) * CHUNK_BYTES_MIN);
+    let mut store = StoreWriter { files, gathered: None, written: BTreeMap::new() };
+    for Move { version, to } in moves {
+        let (Location { term, arena, block }, offset) = (version.at, version.at.offset());
+        let from = files.arena(term, arena).await.map_err(unread)?;
+        let data = files.storage.read(&from.file, offset, len).await.map_err(unread)?;
+        if data.len() != len || !from.is_sound(&files.storage, block, &data).await.map_err(unread)? {
+            return Err(refused(format!(
+                "{len} bytes at {offset} of {} differ from their sums",
+                arena::arena_path(term, arena)
+            )));
+        }
+        store.put(*to, &data).await?;
+    }
+    store.sync().await
 }
 
 /// Writes neighbouring places with one call: scattered chunks of a busy volume get contiguous places, and a write of its
@@ -357,6 +384,24 @@ mod tests {
             let content = disk.peek(&arena_path(Term(1), n)).expect("it is there");
             assert_eq!(content, [1; 4096][..], "arena {n}");
         }
+    }
+
+    #[test]
+    fn a_move_is_durable_and_gives_no_damage_a_new_sum() {
+        let disk = heads_and_arenas(2);
+        let files = Files::new(disk.storage(SimNode(1)));
+        let source =
+            run(files.storage.open(&arena_path(Term(1), 0), Access::ReadWrite)).expect("it is there");
+        run(files.storage.set_len(&source, csnap_proto::sums::SUMMED_ARENA_BYTES)).expect("the disk is well");
+        run(copy_out(&files, &one_chunk(VolumeId(0), 0..1))).expect("the disk is well");
+        let [at, to] = [0, 1].map(|arena| Location { term: Term(1), arena, block: 0 });
+        let version =
+            crate::state::StoredVersion { chunk: Chunk(0), birth: csnap_proto::Epoch::BEFORE_ALL, at };
+        run(move_versions(&files, 1, &[Move { version, to }])).expect("it is sound");
+        disk.poke(&arena_path(Term(1), 0), 77, &[9]).expect("it is there");
+        assert!(matches!(run(move_versions(&files, 1, &[Move { version, to }])), Err(Failure::Refused(_))));
+        disk.power_loss(7);
+        assert_eq!(disk.peek(&arena_path(Term(1), 1)).expect("it is there"), [1; 4096][..]);
     }
 
     #[test]

@@ -16,9 +16,9 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::arena::arena_path;
 use crate::check::lock_gate;
-use crate::copy::{Failure, Files, copy_out, head_path};
+use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
-use crate::core::{Input, Output, Task, TaskDone};
+use crate::core::{CopyError, Input, Output, Task, TaskDone};
 use crate::state::{Burial, OpenPages, Origin, State};
 use crate::sums::{remove, sum_layer};
 use crate::term::checkpoint::Written;
@@ -102,7 +102,7 @@ impl<S: Storage> Workbench<S> {
         &self.journal
     }
 
-    /// Does what `output` asks for. `None` for outputs that do not concern storage.
+    /// Does what `output` asks for. `None` for outputs of which the core hears nothing.
     ///
     /// # Errors
     /// When the journal or the store cannot be trusted any more: the process must end.
@@ -122,6 +122,20 @@ impl<S: Storage> Workbench<S> {
                     Err(Failure::Fatal(error)) => return Err(error.into()),
                 };
                 Input::CopiedOut { copy, result }
+            }
+            Output::Move { blocks, moves } => {
+                let failed = match move_versions(&self.files, blocks, &moves).await {
+                    Ok(()) => None,
+                    Err(Failure::Refused(CopyError::Origin(reason))) => Some(reason),
+                    Err(Failure::Refused(CopyError::NoSpace)) => Some("no space left".to_owned()),
+                    Err(Failure::Fatal(error)) => return Err(error.into()),
+                };
+                Input::Moved { failed }
+            }
+            Output::RemoveArena { term, arena } => {
+                self.files.close_arena(term, arena);
+                let _ = remove(&self.storage, &arena_path(term, arena)).await; // `csnap check` names one that stays.
+                return Ok(None);
             }
             Output::GrowArena { extent, create } => {
                 let _turn = self.ground.take().await;

@@ -55,6 +55,8 @@ pub const STATES: &[&str] = &[
     "a connection broke on one side only",
     "a clock stood still",
     "freed space was reused",
+    "versions were moved out of a sparse arena",
+    "an empty arena was unlinked",
     "several requests became one write",
     "lockd was killed with requests gathered and not settled",
     "a lockd came late and began every lease anew",

@@ -183,6 +183,13 @@ fn canary_keep_places_over_a_recall() {
 }
 
 #[test]
+fn canary_unlink_an_arena_without_a_record() {
+    is_caught("unlink an arena without a record", &core(CoreCanary::UnlinkArenaUnrecorded), |plan| {
+        busy(plan, &[Fault::KillServer], 4_000_000)
+    });
+}
+
+#[test]
 fn canary_send_too_little() {
     let canaries = Canaries { send_too_little: true, ..Canaries::default() };
     is_caught("send too little", &canaries, |plan| {

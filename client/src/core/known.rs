@@ -1,6 +1,6 @@
 //! Where chunks of a snapshot lie, as far as its reader knows.
 //!
-//! A snapshot does not change, so neither do the places of its chunks; but for those still on the origin, which are never kept here.
+//! A snapshot does not change, so the places of its chunks stay good; but for those still on the origin, which are never kept here.
 //! They count as long as a server has the session: for one that was fenced they may hold something else.
 //! What the server takes back ([`super::forget`]) it tells first, and then nothing is known any more. What is not here costs a
 //! message, never correctness. (The writer of a thin volume has [`super::layers`], whose chunks are in no store.)

@@ -42,8 +42,8 @@ pub(super) struct Background {
     removing: BTreeSet<VolumeId>,
     /// Batches that everybody confirmed, free once this mark is settled.
     freeing: Option<(BatchId, Vec<FreeBatchId>)>,
-    /// When a version was last reaped, or a batch became free.
-    reclaimed: Time,
+    /// When a version was last reaped or moved, or a batch became free.
+    pub(super) reclaimed: Time,
     next_sweep: Time,
     /// When the next tick is due, whatever else happens.
     pub(super) next_tick: Time,

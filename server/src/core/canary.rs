@@ -51,13 +51,15 @@ pub enum Canary {
     LeaveArenaUnnamed,
     /// Record a copy-out whose data is not durable.
     LeaveCopyUnsynced,
+    /// Unlink an arena that the journal still knows.
+    UnlinkArenaUnrecorded,
     /// Make a snapshot of a head that nobody synced.
     SkipHeadSync,
 }
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 24] = [
+    pub const ALL: [(Self, &'static str); 25] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -81,6 +83,7 @@ impl Canary {
         (Self::LeaveRemovalUnsynced, "leave-removal-unsynced"),
         (Self::LeaveArenaUnnamed, "leave-arena-unnamed"),
         (Self::LeaveCopyUnsynced, "leave-copy-unsynced"),
+        (Self::UnlinkArenaUnrecorded, "unlink-arena-unrecorded"),
         (Self::SkipHeadSync, "skip-head-sync"),
     ];
 }

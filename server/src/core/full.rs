@@ -35,7 +35,7 @@ pub(super) struct Watch {
     looks: bool,
     next: Time,
     /// There was little, and people were told.
-    is_low: bool,
+    pub(super) is_low: bool,
 }
 
 impl ServerCore {

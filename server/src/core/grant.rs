@@ -27,7 +27,7 @@ use csnap_proto::{
 use self::waiting::{QueryId, Waiting};
 use super::canary::Canary;
 use super::{ConnId, CopyError, CopyId, CopyOut, Out, Output, ServerCore};
-use crate::state::{Kept, Record, Sharing, SupersededRun};
+use crate::state::{Kept, NeedSpace, Record, Sharing, SupersededRun};
 
 /// Copy-outs in flight at once, of all volumes. One that reads from a device that hangs keeps its place for as long, and what
 /// it has asked the storage for ([`crate::copy`]).
@@ -79,7 +79,7 @@ pub(super) struct Grants {
     jobs: BTreeMap<CopyId, Job>,
     /// Nothing is missing of them but that readers are through ([`super::locks`]).
     withheld: BTreeMap<QueryId, Query>,
-    growing: bool,
+    pub(super) growing: bool,
     /// There was no place for the last chunks: none is looked for until space comes.
     stuck: bool,
     /// The file system had no room for more arena when it was last asked.
@@ -220,13 +220,7 @@ impl ServerCore {
                 Err(need) => need,
             };
             if !self.grants.full {
-                if !std::mem::replace(&mut self.grants.growing, true) {
-                    if need.new_arena {
-                        let Location { term, arena, .. } = need.grow.at;
-                        self.record(Record::ArenaSummed { term, arena });
-                    }
-                    out.push(Output::GrowArena { extent: need.grow, create: need.new_arena });
-                }
+                self.grow_store(need, out);
                 self.grants.stuck = true;
                 self.grants.waiting.put_back(volume, chunks);
                 return None;
@@ -244,6 +238,17 @@ impl ServerCore {
         }
     }
 
+    /// One growth at a time.
+    pub(super) fn grow_store(&mut self, need: NeedSpace, out: Out) {
+        if !std::mem::replace(&mut self.grants.growing, true) {
+            if need.new_arena {
+                let Location { term, arena, .. } = need.grow.at;
+                self.record(Record::ArenaSummed { term, arena });
+            }
+            out.push(Output::GrowArena { extent: need.grow, create: need.new_arena });
+        }
+    }
+
     /// Whether a refusal for want of space would be premature: what was deleted is on its way back, or an older server's
     /// space is about to be known free.
     pub(super) fn space_may_come_back(&self) -> bool {
@@ -253,7 +258,11 @@ impl ServerCore {
 
     pub(super) fn on_arena_grown(&mut self, extent: StoreExtent, grown: bool) {
         (self.grants.growing, self.grants.stuck) = (false, false);
-        if grown { self.record(Record::ArenaReserve { extent }) } else { self.grants.full = true }
+        if grown {
+            return self.record(Record::ArenaReserve { extent });
+        }
+        self.grants.full = true;
+        self.give_up_compaction();
     }
 
     pub(super) fn on_copied_out(&mut self, copy: CopyId, result: Result<Vec<ChunkRange>, CopyError>) {

@@ -5,7 +5,7 @@ use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_proto::{ChunkRange, Frame, Layer, StoreExtent, Target, Term, VolumeId};
 
 use super::closing::CloseReason;
-use crate::state::{Burial, Origin, State};
+use crate::state::{Burial, Move, Origin, State};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
@@ -50,7 +50,7 @@ pub struct CopyOut {
 /// Why a copy-out did not happen. Nothing refers to what was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyError {
-    /// The head could not be read.
+    /// What was to be copied could not be read.
     Origin(String),
     /// The store has no room after all.
     NoSpace,
@@ -164,6 +164,11 @@ pub enum Input {
         /// Runs whose content was all zeros (nothing was written for them), or why it failed.
         result: Result<Vec<ChunkRange>, CopyError>,
     },
+    /// Versions were copied within the store, durably.
+    Moved {
+        /// Why not, if so.
+        failed: Option<String>,
+    },
     /// Room was made in the store, or could not be.
     ArenaGrown {
         /// Where.
@@ -252,6 +257,20 @@ pub enum Output {
         copy: CopyId,
         /// What.
         job: CopyOut,
+    },
+    /// Copy versions within the store and sync them, report [`Input::Moved`].
+    Move {
+        /// Of each.
+        blocks: u32,
+        /// Which, and the places that were reserved for them.
+        moves: Vec<Move>,
+    },
+    /// Unlink an arena that nothing refers to. If it stays, it is a leftover that takes no space.
+    RemoveArena {
+        /// Whose.
+        term: Term,
+        /// Its number.
+        arena: u32,
     },
     /// Reserve room in the store, report [`Input::ArenaGrown`].
     GrowArena {

@@ -18,6 +18,7 @@ pub mod canary;
 mod claims;
 mod closing;
 mod commit;
+mod compact;
 mod connection;
 mod create;
 mod deletes;
@@ -82,6 +83,8 @@ pub struct Config {
     pub low_bytes: u64,
     /// Versions of deleted snapshots that are worked off in one slice.
     pub reap_slice_versions: usize,
+    /// How often the store is looked at for arenas that are worth emptying.
+    pub compact_every: Duration,
     /// The rule that a test breaks.
     pub broken: canary::Broken,
 }
@@ -97,6 +100,7 @@ impl Config {
             on_full: OnFull::default(),
             low_bytes: LOW_BYTES,
             reap_slice_versions: background::REAP_SLICE_VERSIONS,
+            compact_every: Duration::from_secs(10),
             broken: canary::Broken::default(),
         }
     }
@@ -121,6 +125,7 @@ pub struct ServerCore {
     operations: Operations,
     background: background::Background,
     summing: sums::Summing,
+    compaction: compact::Compaction,
     watch: full::Watch,
     checkpoint_due: bool,
     draining: bool,
@@ -157,6 +162,7 @@ impl ServerCore {
             operations: Operations::default(),
             background: background::Background::default(),
             summing: sums::Summing::default(),
+            compaction: compact::Compaction::default(),
             watch: full::Watch::default(),
             checkpoint_due: false,
             draining: false,
@@ -187,6 +193,7 @@ impl ServerCore {
             }
             Input::Gate { open: false, .. } => self.exit(Exit::Deposed, out),
             Input::CopiedOut { copy, result } => self.on_copied_out(copy, result),
+            Input::Moved { failed } => self.on_moved(failed),
             Input::ArenaGrown { extent, grown } => self.on_arena_grown(extent, grown),
             Input::TaskEnded { task, done } => self.on_task_ended(task, done),
             Input::Punched { extents } => self.on_punched(extents),
@@ -224,6 +231,7 @@ impl ServerCore {
         }
         self.start_tasks(out);
         self.start_copies(out);
+        self.compact(out);
         self.work_in_background(out);
         if self.draining && self.is_quiet() {
             self.exit(Exit::Drained, out);

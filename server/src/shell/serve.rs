@@ -297,11 +297,8 @@ impl<S: Storage> Server<S> {
                         if commits {
                             answers.borrow_mut().end(now());
                         }
-                        if let Some(Ok(Done {
-                            input: Input::Summed { layer, failed: Some(reason) }, ..
-                        })) = &result
-                        {
-                            tracing::warn!(?layer, reason, "its content is not verified yet when it is read");
+                        if let Some(Ok(Done { input, .. })) = &result {
+                            warn_of(input);
                         }
                         if let Some(result) = result {
                             let _ = done.send(result);
@@ -311,6 +308,17 @@ impl<S: Storage> Server<S> {
             }
         }
         None
+    }
+}
+
+/// Tells people of background work that failed, which nobody waits for.
+fn warn_of(input: &Input) {
+    match input {
+        Input::Summed { layer, failed: Some(reason) } => {
+            tracing::warn!(?layer, reason, "its content is not verified yet when it is read");
+        }
+        Input::Moved { failed: Some(reason) } => tracing::warn!(reason, "an arena cannot be compacted"),
+        _ => {}
     }
 }
 

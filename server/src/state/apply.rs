@@ -77,6 +77,8 @@ impl State {
             Record::SnapshotReaped { volume, snapshot } => self.apply_snapshot_reaped(*volume, *snapshot),
             Record::ArenaReserve { extent } => self.space.back(*extent),
             Record::ArenaSummed { .. } => Ok(()),
+            Record::ArenaRemoved { term, arena } => self.space.remove((*term, *arena)),
+            Record::Moved { volume, moves } => self.apply_moved(*volume, moves),
             Record::Punched { extents } => self.space.punched(extents),
             Record::FreeBatchSealed { batch } => self.apply_sealed(*batch),
             Record::BatchReusable { batch } => self.space.release(*batch),

@@ -182,6 +182,11 @@ impl Arena {
         self.backed - self.taken
     }
 
+    /// It takes no space on disk, and nothing is under way there.
+    pub(super) fn is_bare(&self) -> bool {
+        self.backed == 0 && self.promised == 0
+    }
+
     pub(super) fn touched(&self) -> u32 {
         self.touched
     }

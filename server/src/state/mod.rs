@@ -19,6 +19,7 @@ mod births;
 mod changes;
 mod check;
 mod checkpoint;
+mod compact;
 mod dead;
 mod doomed;
 mod free;
@@ -50,14 +51,15 @@ use csnap_proto::message::volume::{Extent, Place, UniquePage};
 use csnap_proto::units::{Chunk, ChunkRange, Layer, Location, StoreExtent};
 
 pub use checkpoint::PIECE_BYTES_MAX;
+pub use compact::{MapCursor, Remnants};
 pub use layers::{Burial, CLONE_DEPTH_MAX};
 pub use load::Loader;
 pub use map::Sharing;
 pub use pages::{MapMemory, OpenPages, Unwritten};
 pub(crate) use reap::cost_of;
 pub use record::{
-    Attached, DeadRun, Kept, Origin, RECORD_BYTES_MAX, RESULT_BYTES_MAX, RUNS_PER_RECORD_MAX, Record,
-    Restoring, SupersededRun,
+    Attached, DeadRun, Kept, Move, Origin, RECORD_BYTES_MAX, RESULT_BYTES_MAX, RUNS_PER_RECORD_MAX, Record,
+    Restoring, StoredVersion, SupersededRun,
 };
 pub use session::{Session, StoredResult};
 pub use space::{Held, NeedSpace};
@@ -445,7 +447,7 @@ impl State {
     /// Space that must wait before it can be used, and for whom.
     #[must_use]
     pub fn held(&self) -> Held {
-        let mut held = Held { bytes: self.space.frees.blocks() * CHUNK_BYTES_MIN, because: Vec::new() };
+        let mut held = Held { bytes: self.unconfirmed_bytes(), because: Vec::new() };
         let mut by_session: BTreeMap<SessionId, u64> = BTreeMap::new();
         for batch in self.space.frees.sealed.values() {
             batch

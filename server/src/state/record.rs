@@ -12,7 +12,9 @@ use csnap_proto::ids::{
 };
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, PATH_BYTES_MAX, VOLUME_BYTES_MAX};
 use csnap_proto::message::operate::{BirthCursor, ContentHash, OperatorReply, Refusal};
-use csnap_proto::units::{BLOCKS_PER_ARENA, ChunkRange, ChunkSize, Layer, Location, StoreExtent, WallMillis};
+use csnap_proto::units::{
+    BLOCKS_PER_ARENA, Chunk, ChunkRange, ChunkSize, Layer, Location, StoreExtent, WallMillis,
+};
 use serde::{Deserialize, Serialize};
 
 use super::Corrupt;
@@ -126,6 +128,26 @@ impl Attached {
             Self::Writer(_) | Self::Multi(_) | Self::Snapshot(..) | Self::Operator => None,
         }
     }
+}
+
+/// A version of a chunk in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredVersion {
+    /// Of which chunk.
+    pub chunk: Chunk,
+    /// When its content was written.
+    pub birth: Epoch,
+    /// Where it lies.
+    pub at: Location,
+}
+
+/// Such a version gets another place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// Which, and where it lay.
+    pub version: StoredVersion,
+    /// Free until now.
+    pub to: Location,
 }
 
 /// A volume that is being rolled back: half of it may be of the snapshot and half not.
@@ -432,6 +454,20 @@ pub enum Record {
         /// Which.
         layer: Layer,
     },
+    /// Versions lie elsewhere in the store, where they were made durable before. Their old places go to the open batch of frees.
+    Moved {
+        /// Of which volume.
+        volume: VolumeId,
+        /// Which, and whither.
+        moves: Vec<Move>,
+    },
+    /// An arena that takes no space is no part of the store any more; its file is unlinked afterwards.
+    ArenaRemoved {
+        /// Whose.
+        term: Term,
+        /// Its number.
+        arena: u32,
+    },
 }
 
 impl Record {
@@ -472,6 +508,7 @@ impl Record {
             Self::Reaped { dead, .. } => {
                 dead.len() <= RUNS_PER_RECORD_MAX && ranges_are_bounded(dead.iter().map(|run| run.range))
             }
+            Self::Moved { moves, .. } => moves.len() <= RUNS_PER_RECORD_MAX,
             Self::ArenaReserve { extent } => extent_fits_arena(*extent),
             Self::Punched { extents } => {
                 extents.len() <= RUNS_PER_RECORD_MAX && extents.iter().copied().all(extent_fits_arena)
@@ -526,6 +563,8 @@ impl Record {
             Self::Recounted { .. } => "Recounted",
             Self::ArenaSummed { .. } => "ArenaSummed",
             Self::LayerSummed { .. } => "LayerSummed",
+            Self::Moved { .. } => "Moved",
+            Self::ArenaRemoved { .. } => "ArenaRemoved",
         }
     }
 }
@@ -554,6 +593,7 @@ impl Record {
             | Self::SnapshotHash { volume, .. }
             | Self::Superseded { volume, .. }
             | Self::Raised { volume, .. }
+            | Self::Moved { volume, .. }
             | Self::Reaped { volume, .. }
             | Self::SnapshotReaped { volume, .. } => Some(*volume),
             Self::LayerPunched { layer, .. } | Self::LayerRemoved { layer } | Self::LayerSummed { layer } => {
@@ -564,6 +604,7 @@ impl Record {
             | Self::TermDead { .. }
             | Self::ArenaReserve { .. }
             | Self::ArenaSummed { .. }
+            | Self::ArenaRemoved { .. }
             | Self::FreeBatchSealed { .. }
             | Self::FreesConfirmed { .. }
             | Self::BatchReusable { .. }

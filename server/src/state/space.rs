@@ -51,14 +51,16 @@ pub(super) struct Space {
     /// Those with blocks to give out or to punch. Most are full: a search that looked at them all would cost every first
     /// overwrite more, the larger the store is.
     pub(super) with_room: BTreeSet<(Term, u32)>,
+    /// Those that give out no places, so that they get empty ([`super::compact`]).
+    pub(super) emptied: BTreeSet<(Term, u32)>,
     pub(super) frees: Frees,
 }
 
 impl Space {
     pub(super) fn new() -> Self {
         let frees = Frees::new(FreeBatchId(1));
-        let (alive, arenas, with_room) = Default::default();
-        Self { term: Term(0), alive, arenas, with_room, frees }
+        let (alive, arenas, with_room, emptied) = Default::default();
+        Self { term: Term(0), alive, arenas, with_room, emptied, frees }
     }
 
     pub(super) fn open_batch(&self) -> &OpenBatch {
@@ -77,6 +79,7 @@ impl Space {
         }
         self.term = term;
         self.alive.insert(term, node);
+        self.emptied.clear();
         // What an older server had under way is not ours; its arenas are not either, until it is known dead. What it reserved
         // ahead stays so: we are about to need it.
         for arena in self.arenas.values_mut().filter(|arena| arena.promised() > 0) {
@@ -101,7 +104,22 @@ impl Space {
         Ok(())
     }
 
-    fn usable(&self) -> impl Iterator<Item = (Location, &Arena)> {
+    pub(super) fn is_emptied(&self, at: Location) -> bool {
+        self.emptied.contains(&(at.term, at.arena))
+    }
+
+    /// The last arena of this term stays, or its number would be given again: clients keep arenas open by it.
+    pub(super) fn may_go(&self, (term, arena): (Term, u32)) -> bool {
+        self.is_usable(term) && (term < self.term || arena.saturating_add(1) < self.next_arena())
+    }
+
+    pub(super) fn remove(&mut self, key: (Term, u32)) -> Result<(), Corrupt> {
+        self.emptied.remove(&key);
+        let was_bare = self.may_go(key) && self.arenas.remove(&key).is_some_and(|arena| arena.is_bare());
+        if was_bare { Ok(()) } else { Err(Corrupt::new("removed an arena that is needed")) }
+    }
+
+    pub(super) fn usable(&self) -> impl Iterator<Item = (Location, &Arena)> {
         let usable = self.arenas.iter().filter(|((term, _), _)| self.is_usable(*term));
         usable.map(|(&(term, arena), found)| (Location { term, arena, block: 0 }, &**found))
     }
@@ -117,7 +135,8 @@ impl Space {
         let mut places = Vec::new();
         let mut missing = chunks;
         for whole in [true, false] {
-            for (at, arena) in self.usable_with_room().filter(|(_, arena)| arena.available() >= blocks) {
+            let open = self.usable_with_room().filter(|(at, _)| !self.is_emptied(*at));
+            for (at, arena) in open.filter(|(_, arena)| arena.available() >= blocks) {
                 missing -= arena.find(missing, blocks, whole, &mut |block, blocks| {
                     push_extent(&mut places, StoreExtent { at: Location { block, ..at }, blocks });
                 });
@@ -137,7 +156,7 @@ impl Space {
     }
 
     fn growth(&self, missing_chunks: u64, blocks: u32) -> NeedSpace {
-        let grown = self.usable().find_map(|(at, arena)| {
+        let grown = self.usable().filter(|(at, _)| !self.is_emptied(*at)).find_map(|(at, arena)| {
             let block = arena.growable(GROWTH_BLOCKS_MIN, blocks)?;
             Some(StoreExtent { at: Location { block, ..at }, blocks: GROUP_BLOCKS })
         });

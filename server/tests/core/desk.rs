@@ -125,6 +125,8 @@ impl Desk {
                 return Some(Input::Punched { extents });
             }
             Output::RemoveHead { volume, .. } => return Some(Input::HeadRemoved { volume }),
+            Output::Move { .. } => return Some(Input::Moved { failed: None }),
+            Output::RemoveArena { .. } => {}
             Output::Sum { layer } => return Some(Input::Summed { layer, failed: None }),
             Output::Bury { burial } => return Some(Input::Buried { burial, failed: None }),
             Output::Dropped { snapshot, .. } => self.dropped.push(snapshot.to_string()),

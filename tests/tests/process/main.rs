@@ -13,6 +13,7 @@ mod backup;
 mod certificates;
 mod clients;
 mod cluster;
+mod compaction;
 mod descriptors;
 mod disk;
 mod failover;

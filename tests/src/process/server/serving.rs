@@ -101,6 +101,11 @@ impl ServerProc {
                             sim.note_store_use(*extent);
                         }
                     }
+                    Output::Move { moves, .. } => {
+                        sim.note(|| format!("term {} moves {moves:?}", serving.term));
+                        sim.tally.reached("versions were moved out of a sparse arena");
+                    }
+                    Output::RemoveArena { .. } => sim.tally.reached("an empty arena was unlinked"),
                     Output::Punch { extents } => {
                         let term = serving.term;
                         sim.note(|| format!("term {term} punches {extents:?}"));

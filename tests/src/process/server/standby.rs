@@ -86,6 +86,7 @@ impl ServerProc {
             low_bytes: 0,
             // Small, so that takeovers come in between.
             reap_slice_versions: 4,
+            compact_every: std::time::Duration::from_secs(1),
             broken: sim.plan.canaries.core,
         };
         let wall = WallMillis(sim.now() / 1000);
