@@ -132,7 +132,7 @@ pub(crate) enum Command {
         /// Repair what can be repaired.
         #[arg(long)]
         repair: bool,
-        /// Read all that thin volumes and their snapshots share, and compare it with its sums.
+        /// Read all content that nobody writes any more, and compare it with its sums.
         #[arg(long)]
         data: bool,
     },
@@ -283,7 +283,7 @@ pub(crate) enum Node {
         #[arg(value_parser = parse_priority)]
         priority: Priority,
     },
-    /// Take from a lost node what it has attached, once it cannot write any more.
+    /// Take from a lost node what it has attached, once it can neither write nor read the pool any more.
     Fence {
         node: Name,
         /// You made sure: it is without power, or its storage refuses it.

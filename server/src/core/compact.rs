@@ -2,20 +2,23 @@
 //!
 //! A move is a copy-out from the store: the content is durable at a reserved place before one record says that it lies there. The old
 //! place is freed like that of a deleted version, so it is used again only when every reader has confirmed in a Renew that it forgot it.
-//! One slice at a time, with a tick's rest after each: some 20 MiB a second at most. A successor begins anew with what is left.
+//! One slice at a time, with a tick's rest for each MiB: some 20 MiB a second at most. A successor begins anew with what is left.
 //!
 //! Invariants: a copy is believed only if its version still lies where it was read, in an arena that gave out no place meanwhile;
-//! guests come first, so it ends when the store cannot grow.
+//! guests come first, so it never takes the pool below its mark, for which snapshots might be dropped.
 
 use csnap_proto::{StoreExtent, Time};
 
 use super::background::TICK;
 use super::canary::Canary;
 use super::{Out, Output, ServerCore};
-use crate::state::{MapCursor, Move, Record, Remnants};
+use crate::state::{BLOCKS_PER_SLICE, MapCursor, Move, Record, Remnants};
 
 /// Nothing more is moved while readers may still know so much that was freed, bytes: it takes its space twice.
 const UNCONFIRMED_BYTES_MAX: u64 = 128 << 20;
+
+/// Readers are waited for so many times as long as it is from one look to the next. Then the arenas are used again.
+const PATIENCE: u32 = 6;
 
 /// After a pass that left something behind, the next one waits so many times as long as usual: what is damaged stays so.
 const BACK_OFF: u32 = 360;
@@ -28,6 +31,8 @@ pub(super) struct Compaction {
     next: Time,
     /// Before this, only arenas that are empty go.
     moves_from: Time,
+    /// When the pass last got on.
+    progress: Time,
 }
 
 #[derive(Debug, Default)]
@@ -55,20 +60,44 @@ impl ServerCore {
     }
 
     fn choose_arenas(&mut self) -> Stage {
-        if self.state.begin_emptying(!self.watch.is_low && self.now >= self.compaction.moves_from) {
+        if self.state.begin_emptying(self.has_space_to_move() && self.now >= self.compaction.moves_from) {
+            self.compaction.progress = self.now;
             return Stage::Searching(MapCursor::START);
         }
         self.compaction.next = self.now.after(self.config.compact_every);
         Stage::Idle
     }
 
+    fn has_space_to_move(&self) -> bool {
+        self.watch.spare_bytes >= 2 * UNCONFIRMED_BYTES_MAX
+    }
+
+    /// Rests for a tick; gives up if readers have held it up for long.
+    fn await_readers(&mut self) {
+        self.compaction.next = self.now.after(TICK);
+        if self.now >= self.compaction.progress.after(self.config.compact_every * PATIENCE) {
+            self.give_up_compaction();
+        }
+    }
+
     fn move_slice(&mut self, cursor: MapCursor, out: Out) -> Stage {
-        if self.grants.growing || self.state.unconfirmed_bytes() >= UNCONFIRMED_BYTES_MAX {
+        if !self.state.has_remnants() {
+            return Stage::Removing;
+        }
+        if self.grants.growing {
             return Stage::Searching(cursor);
         }
-        let Some(found) = self.state.has_remnants().then(|| self.state.remnants(cursor)).flatten() else {
-            return Stage::Removing;
-        };
+        if self.state.unconfirmed_bytes() >= UNCONFIRMED_BYTES_MAX {
+            self.await_readers();
+            return Stage::Searching(cursor);
+        }
+        self.compaction.progress = self.now;
+        // What it would move may be about to die, and what a delete frees should not wait for the readers of another volume.
+        if self.state.next_reap(1).is_some() {
+            self.compaction.next = self.now.after(TICK);
+            return Stage::Searching(cursor);
+        }
+        let Some(found) = self.state.remnants(cursor) else { return Stage::Removing };
         if found.versions.is_empty() {
             self.compaction.next = self.now.after(TICK);
             return Stage::Searching(found.next);
@@ -84,7 +113,7 @@ impl ServerCore {
                 out.push(Output::Move { blocks, moves: moves.clone() });
                 Stage::Copying(found, moves)
             }
-            Err(need) if need.new_arena || self.watch.is_low => {
+            Err(need) if need.new_arena || !self.has_space_to_move() => {
                 self.give_up_compaction();
                 Stage::Idle
             }
@@ -108,7 +137,8 @@ impl ServerCore {
             self.record(Record::Moved { volume, moves });
             self.background.reclaimed = self.now;
         }
-        (self.compaction.stage, self.compaction.next) = (Stage::Searching(next), self.now.after(TICK));
+        let rest = TICK * blocks.div_ceil(BLOCKS_PER_SLICE);
+        (self.compaction.stage, self.compaction.next) = (Stage::Searching(next), self.now.after(rest));
     }
 
     fn remove_arena(&mut self) -> Stage {
@@ -119,8 +149,8 @@ impl ServerCore {
                 self.record(Record::ArenaRemoved { term, arena });
             }
             self.pipeline.then(Output::RemoveArena { term, arena });
-        } else if self.state.has_remnants() && self.state.unconfirmed_bytes() == 0 {
-            self.give_up_compaction();
+        } else if self.state.has_remnants() {
+            self.await_readers();
         }
         if self.state.is_emptying() { Stage::Removing } else { Stage::Idle }
     }

@@ -35,7 +35,9 @@ pub(super) struct Watch {
     looks: bool,
     next: Time,
     /// There was little, and people were told.
-    pub(super) is_low: bool,
+    is_low: bool,
+    /// What was free above the mark at the last look.
+    pub(super) spare_bytes: u64,
 }
 
 impl ServerCore {
@@ -52,6 +54,7 @@ impl ServerCore {
         let TaskDone::Free { bytes: free_bytes } = *done else { return };
         let (low_bytes, was_low) = (self.config.low_bytes, self.watch.is_low);
         let is_low = free_bytes < low_bytes;
+        self.watch.spare_bytes = free_bytes.saturating_sub(low_bytes);
         // What comes and goes around the mark is one event.
         if is_low != was_low && (is_low || free_bytes >= low_bytes + low_bytes / 8) {
             self.watch.is_low = is_low;

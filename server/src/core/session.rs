@@ -17,7 +17,7 @@ use super::connection::Peer;
 use super::{CloseReason, ConnId, Out, ServerCore};
 use crate::state::{Attached, Record, Session};
 
-/// Batches in one Renewed; the client comes back for more with its next Renew.
+/// Batches in one Renewed; if there are more, the last one stands for them all, and says to forget everything.
 const FORGETS_PER_RENEW_MAX: usize = 16;
 
 /// Operators' sessions at once. Most end with their command, the others by the sweep; they hold nothing but results, and must
@@ -83,7 +83,7 @@ impl ServerCore {
             }
         }
         if identify.cached_epoch.is_some() {
-            let reason = "the session is over: its node was fenced, or it was taken for dead; attach anew";
+            let reason = "the session is over: its node was fenced, or it was taken for dead";
             return Err(Refusal::new(RefusalKind::NotFound, reason));
         }
         match &identify.attach {
@@ -274,12 +274,14 @@ impl ServerCore {
     }
 
     fn forgets(&self, session: SessionId, told: FreeBatchId) -> Vec<Forget> {
-        let batches = self.state.unconfirmed_frees(session).filter(|(batch, _)| *batch > told);
+        let mut batches = self.state.unconfirmed_frees(session).filter(|(batch, _)| *batch > told);
         let forget = |(batch, extents): (FreeBatchId, &[csnap_proto::StoreExtent])| {
             let too_many = extents.len() > EXTENTS_PER_FORGET_MAX / FORGETS_PER_RENEW_MAX;
             Forget { batch, extents: if too_many { Vec::new() } else { extents.to_vec() } }
         };
-        batches.take(FORGETS_PER_RENEW_MAX).map(forget).collect()
+        let mut forgets: Vec<Forget> = batches.by_ref().take(FORGETS_PER_RENEW_MAX - 1).map(forget).collect();
+        forgets.extend(batches.last().map(|(batch, _)| Forget { batch, extents: Vec::new() }));
+        forgets
     }
 
     pub(super) fn on_release(&mut self, conn: ConnId, id: RequestId) {

@@ -20,7 +20,7 @@ const SPARSE_BLOCKS: u32 = BLOCKS_PER_ARENA / 4;
 const VERSIONS_PER_SLICE: usize = 4096;
 
 /// Blocks that one slice moves, unless a chunk is larger: 1 MiB.
-const BLOCKS_PER_SLICE: u32 = 256;
+pub(crate) const BLOCKS_PER_SLICE: u32 = 256;
 
 /// The next version that a pass over all maps looks at.
 #[derive(Clone, Copy, Debug)]

@@ -51,6 +51,7 @@ use csnap_proto::message::volume::{Extent, Place, UniquePage};
 use csnap_proto::units::{Chunk, ChunkRange, Layer, Location, StoreExtent};
 
 pub use checkpoint::PIECE_BYTES_MAX;
+pub(crate) use compact::BLOCKS_PER_SLICE;
 pub use compact::{MapCursor, Remnants};
 pub use layers::{Burial, CLONE_DEPTH_MAX};
 pub use load::Loader;
