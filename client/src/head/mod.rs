@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, OFlags, SeekFrom};
+use rustix::fs::{FallocateFlags, OFlags, SeekFrom, Timespec, Timestamps, UTIME_NOW};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use csnap_proto::message::volume::{Geometry, Head};
@@ -117,9 +117,8 @@ impl HeadFile {
         let path = config.pool.join(layer.path());
         let opened = || {
             let file = open_data(&path, writes, config.shared)?;
-            if writes && file.metadata()?.len() == 0 {
-                file.set_len(size_bytes)?;
-                file.sync_all()?;
+            if writes {
+                secure_length(&file, size_bytes)?;
             }
             let direct =
                 config.shared.then(|| Direct::new(LAYER_ALIGN)).transpose().map_err(io::Error::other)?;
@@ -416,6 +415,19 @@ fn open_data(path: &Path, writes: bool, shared: bool) -> io::Result<File> {
     }
     rustix::fs::fcntl_setfl(&file, kept)?;
     Ok(file)
+}
+
+/// Makes the length of a layer durable; a new one gets `size_bytes`. Also of one that has a length: the sync of whoever gave it may have
+/// failed, and then no later one writes the inode unless it is changed again.
+fn secure_length(layer: &File, size_bytes: u64) -> io::Result<()> {
+    if layer.metadata()?.len() == 0 {
+        layer.set_len(size_bytes)?;
+    } else {
+        // Setting the same length might cut off what another writer has put behind it meanwhile.
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        rustix::fs::futimens(layer, &Timestamps { last_access: now, last_modification: now })?;
+    }
+    layer.sync_all().inspect_err(|_| forget_unwritten(layer))
 }
 
 /// What `fallocate` takes multiples of: a file system zeroes parts of its blocks itself, a block device refuses them.

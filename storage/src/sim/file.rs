@@ -131,7 +131,8 @@ impl FileData {
             self.zero(seq, len, size);
             self.allocated.remove(len.div_ceil(BLOCK)..u64::MAX);
         }
-        if len != size {
+        // Also the same length changes the inode, which the next sync writes.
+        if len != size || len != self.size_durable {
             self.size_unsynced.push(Unsynced::new(seq, len));
         }
     }

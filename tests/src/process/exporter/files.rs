@@ -322,7 +322,13 @@ async fn find_layer(storage: &SimStorage, path: &str) -> Result<Option<SimFile>,
         Err(StorageError::NotFound { .. }) => return Ok(None),
         opened => opened?,
     };
-    Ok((storage.stat_file(&file).await?.size_bytes > 0).then_some(file))
+    let size_bytes = storage.stat_file(&file).await?.size_bytes;
+    if size_bytes == 0 {
+        return Ok(None);
+    }
+    // The sync of whoever gave it that length may have failed. Files have no times here, which the real thing changes instead.
+    storage.set_len(&file, size_bytes).await?;
+    Ok(Some(file))
 }
 
 async fn make_layer(storage: &SimStorage, path: &str, size_bytes: u64) -> Result<SimFile, StorageError> {
