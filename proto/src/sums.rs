@@ -74,6 +74,12 @@ impl Summer {
         crc32c::crc32c_append(self.seed(block), bytes).max(1)
     }
 
+    /// Whether zeros, and so holes, have the sum 0.
+    #[must_use]
+    pub fn has_holes(self) -> bool {
+        self.has_holes
+    }
+
     /// Whether a sum says nothing.
     #[must_use]
     pub fn is_silent(self, sum: u32) -> bool {

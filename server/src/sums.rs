@@ -15,6 +15,9 @@ use crate::term::names;
 /// Blocks that are read at once: some 50 microseconds of work, for which others wait.
 const BLOCKS_AT_ONCE: u64 = 93;
 
+/// Blocks that are read behind a hole: a usual chunk, and one that tells whether the next hole begins there.
+const BLOCKS_AFTER_HOLE: u64 = 5;
+
 /// Sums may take this part of the free space, so that nobody misses it.
 const PART_OF_FREE: u64 = 16;
 
@@ -87,7 +90,7 @@ async fn write_sums<S: Storage>(
     storage.sync(&sums).await
 }
 
-/// The sums of these blocks of a file, as far as that goes.
+/// The sums of these blocks of a file, as far as that goes. Holes of a layer are not read: most layers have little else.
 pub(crate) async fn sums_of<S: Storage>(
     storage: &S,
     content: &S::File,
@@ -96,9 +99,19 @@ pub(crate) async fn sums_of<S: Storage>(
     pause: &impl AsyncFn(),
 ) -> Result<Vec<u32>, StorageError> {
     let mut sums = Vec::new();
-    let mut at = blocks.start;
+    let (mut at, mut at_once) = (blocks.start, BLOCKS_AFTER_HOLE);
     while at < blocks.end {
-        let count = BLOCKS_AT_ONCE.min(blocks.end - at);
+        if summer.has_holes() && sums.last().is_none_or(|sum| *sum == 0) {
+            let data = storage.next_data(content, at * BLOCK_BYTES as u64).await?;
+            let data = data.map(|offset| offset / BLOCK_BYTES as u64);
+            let Some(data) = data.filter(|data| *data < blocks.end) else { break };
+            if data > at {
+                sums.extend((at..data).map(|_| 0));
+                (at, at_once) = (data, BLOCKS_AFTER_HOLE);
+            }
+        }
+        let count = at_once.min(blocks.end - at);
+        at_once = BLOCKS_AT_ONCE.min(4 * at_once);
         let bytes = usize::try_from(count).expect("few") * BLOCK_BYTES;
         let read = storage.read(content, at * BLOCK_BYTES as u64, bytes).await?;
         let (whole, rest) = read.as_chunks::<BLOCK_BYTES>();
@@ -137,6 +150,23 @@ mod tests {
     use super::*;
 
     const LAYER: Layer = Layer { volume: VolumeId(7), epoch: Epoch(3) };
+
+    #[test]
+    fn holes_have_their_sums_without_being_read() {
+        let storage = SimDisk::new(1).storage(SimNode(1));
+        let (summer, reads) = (Summer::of_layer(LAYER), Cell::new(0));
+        let written = [0, 500, 501, 502, 503, 504, 505, 1022, 1023];
+        let sums = run(async {
+            let layer = storage.create("layer").await?;
+            for block in written {
+                storage.write(&layer, block * BLOCK_BYTES as u64, vec![9; BLOCK_BYTES].into()).await?;
+            }
+            sums_of(&storage, &layer, summer, 0..SUMS_PER_PAGE, &async || reads.set(reads.get() + 1)).await
+        });
+        let sum = |block| if written.contains(&block) { summer.sum(block, &[9; BLOCK_BYTES]) } else { 0 };
+        assert_eq!(sums.expect("the disk is well"), (0..SUMS_PER_PAGE).map(sum).collect::<Vec<_>>());
+        assert_eq!(reads.get(), 4);
+    }
 
     #[test]
     fn a_layer_that_is_removed_meanwhile_leaves_no_sums() {
