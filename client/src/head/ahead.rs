@@ -9,9 +9,10 @@
 
 use std::fs::File;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
-use rustix::fs::Advice;
+use rustix::fs::{Advice, SeekFrom, seek};
 
 /// Asked for at once: more would be cut to what the device takes in one request.
 const PIECE_BYTES: u64 = 128 << 10;
@@ -85,16 +86,30 @@ impl ReadAhead {
         Self::default()
     }
 
-    /// A read is about to wait for the disk: with it, what will probably be read next.
-    pub(super) fn on_miss(&self, file: &File, offset: u64, len: u64) {
+    /// A read is about to wait for the disk: with it, what will probably be read next. Where a layer has holes, other layers will be.
+    pub(super) fn on_miss(&self, file: &File, is_layer: bool, offset: u64, len: u64) {
         let wanted = self.streams.lock().unwrap_or_else(PoisonError::into_inner).on_miss(offset, len);
-        let Some((offset, len)) = wanted else { return };
-        let mut done = 0;
-        while let Some(piece) = NonZeroU64::new(PIECE_BYTES.min(len - done)) {
+        let Some((mut at, len)) = wanted else { return };
+        let end = at + len;
+        let next = |at| if is_layer { next_piece_of_data(file, at) } else { Some(at..at + PIECE_BYTES) };
+        while let Some(piece) = next(at)
+            && let Some(len) = NonZeroU64::new(piece.end.min(end).saturating_sub(piece.start))
+        {
             // It is only a hint, and the end of the file only its end.
-            let _ = rustix::fs::fadvise(file, offset + done, Some(piece), Advice::WillNeed);
-            done += piece.get();
+            let _ = rustix::fs::fadvise(file, piece.start, Some(len), Advice::WillNeed);
+            at = piece.end;
         }
+    }
+}
+
+/// At most [`PIECE_BYTES`], at or behind `at`, that begin and end with data.
+fn next_piece_of_data(file: &File, at: u64) -> Option<Range<u64>> {
+    let start = seek(file, SeekFrom::Data(at)).ok()?;
+    let end = start + PIECE_BYTES;
+    // The search for a hole may go through the whole file, unless one is known to be near.
+    match seek(file, SeekFrom::Data(end - 1)) == Ok(end - 1) {
+        true => Some(start..end),
+        false => Some(start..seek(file, SeekFrom::Hole(start)).ok()?),
     }
 }
 
@@ -103,6 +118,18 @@ mod tests {
     use super::*;
 
     const KIB: u64 = 1024;
+
+    #[test]
+    fn holes_of_a_layer_are_left_out() {
+        let file = tempfile::tempfile().expect("a file");
+        for (at, len) in [(64 * KIB, 64 << 10), (1024 * KIB, 192 << 10)] {
+            rustix::io::pwrite(&file, &vec![1; len], at).expect("there is room");
+        }
+        let next = |last: &Range<u64>| next_piece_of_data(&file, last.end);
+        let pieces =
+            std::iter::successors(next(&(0..0)), next).map(|piece| piece.start / KIB..piece.end / KIB);
+        assert_eq!(pieces.collect::<Vec<_>>(), [64..128, 1024..1152, 1152..1216]);
+    }
 
     #[test]
     fn a_sequential_reader_is_read_ahead_of_further_and_further() {

@@ -256,7 +256,7 @@ impl HeadFile {
         let read = match &self.direct {
             Some(direct) => direct.read(&self.file, offset, len, self.pads),
             None => {
-                self.ahead.on_miss(&self.file, offset, len as u64);
+                self.ahead.on_miss(&self.file, self.pads, offset, len as u64);
                 let mut buf = vec![0; len];
                 let read = match self.pads {
                     true => direct::read_up_to(&self.file, offset, &mut buf).map(drop),
