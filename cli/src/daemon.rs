@@ -22,8 +22,8 @@ use crate::{pool, supervisor};
 const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Descriptors that every daemon asks for, as far as the hard limit goes: of an exporter, which needs the most, a
-/// connection takes one and an attachment up to 64 arenas.
-const DESCRIPTORS: u64 = 65_536;
+/// connection takes one and each layer of a thin volume two. So many systemd allows a service.
+const DESCRIPTORS: u64 = 524_288;
 
 /// `csnap agent`
 pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
@@ -123,7 +123,7 @@ fn start(daemon: &Daemon) -> anyhow::Result<()> {
 }
 
 /// The soft limit of descriptors is made for programs that use `select`.
-fn raise_descriptors() {
+pub(crate) fn raise_descriptors() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.map_or(DESCRIPTORS, |maximum| maximum.min(DESCRIPTORS));
     if limit.current.is_some_and(|current| current < wanted) {

@@ -20,6 +20,12 @@ impl Descriptors {
         (self.limit / 2).min(most)
     }
 
+    /// What is left beside [`Self::connections`], of which there are `most`, and a quarter for everything else.
+    #[must_use]
+    pub fn spare(self, most: usize) -> usize {
+        self.limit - self.limit / 4 - self.connections(most)
+    }
+
     /// Files of one kind that are kept open for the next use: an eighth, and not more than `most`. Two kinds leave a
     /// quarter for everything that is open only while it is used.
     #[must_use]

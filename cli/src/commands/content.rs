@@ -28,6 +28,8 @@ pub(crate) enum Before {
 
 /// How this process attaches volumes: as the one that asks the server for changes to them.
 pub(crate) async fn client_config(session: &Session) -> anyhow::Result<ClientConfig> {
+    // Whoever reads a thin volume keeps its layers open.
+    crate::daemon::raise_descriptors();
     let path = pool::path_of(&session.agent).await?;
     let shared = pool::open(&path).await?.toml.shared;
     let servers = ServerSource::Agents(vec![session.agent.clone()]);

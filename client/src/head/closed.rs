@@ -35,6 +35,11 @@ impl ClosedLayer {
         Ok(Self { file: HeadFile::open_layer(config, layer, 0, false)?, sums })
     }
 
+    /// The server has removed it: nobody will read here again.
+    pub(super) fn is_removed(&self) -> bool {
+        self.file.is_removed()
+    }
+
     /// Fills `buf` from the page cache; `false`, and `buf` void, if that would wait for the disk, or needs a closer look.
     pub(crate) fn try_read(&self, offset: u64, buf: &mut [u8]) -> Result<bool, IoFailure> {
         let Some(file) = self.sums.file.get() else {

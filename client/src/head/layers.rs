@@ -1,6 +1,5 @@
 //! Layers of thin volumes: the one that is written, and others that are read.
 
-use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, chown};
@@ -9,11 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_proto::Layer;
 
+use super::kept::Kept;
 use super::{ClosedLayer, DataConfig, HeadFile, failure};
 use crate::core::IoFailure;
 
-/// Layers that one attachment holds open to read: another costs an open.
-const OPEN_MAX: usize = 64;
+/// For each layer that is opened, so many are closed if they are gone: more than one, so that they do not pile up.
+const SWEPT_PER_OPEN: usize = 2;
 
 /// Where layers are, in the pool.
 const HEADS: &str = "head";
@@ -25,7 +25,7 @@ const LAYER_MODE: u32 = 0o600;
 #[derive(Debug)]
 pub(crate) struct Layers {
     config: DataConfig,
-    open: Mutex<BTreeMap<Layer, Arc<ClosedLayer>>>,
+    open: Mutex<Kept<Arc<ClosedLayer>>>,
 }
 
 impl Layers {
@@ -33,13 +33,13 @@ impl Layers {
         Self { config, open: Mutex::default() }
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<Layer, Arc<ClosedLayer>>> {
+    fn open(&self) -> MutexGuard<'_, Kept<Arc<ClosedLayer>>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A layer, if it is open: this does not wait.
     pub(crate) fn known(&self, layer: Layer) -> Option<Arc<ClosedLayer>> {
-        self.open().get(&layer).cloned()
+        self.open().get(layer)
     }
 
     /// Closes them: a file that is deleted takes space as long as it is open.
@@ -54,12 +54,19 @@ impl Layers {
             return Ok(file);
         }
         let file = Arc::new(ClosedLayer::open(&self.config, layer)?);
-        let mut open = self.open();
-        if open.len() >= OPEN_MAX {
-            // Those of the same volume come and go together: the oldest is as good as any.
-            open.pop_first();
+        self.sweep();
+        let let_go = self.open().keep(layer, file.clone());
+        drop(let_go);
+        Ok(file)
+    }
+
+    fn sweep(&self) {
+        for _ in 0..SWEPT_PER_OPEN {
+            let Some((layer, file)) = self.open().next_in_turn() else { return };
+            if file.is_removed() {
+                self.open().remove(layer);
+            }
         }
-        Ok(open.entry(layer).or_insert(file).clone())
     }
 
     /// The layer that is written from now on, open to write; made, `size_bytes` long, if it is not there. Nobody else makes it

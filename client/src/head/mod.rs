@@ -30,6 +30,7 @@ mod arenas;
 mod blocks;
 mod closed;
 mod direct;
+mod kept;
 mod layers;
 mod pace;
 mod syncing;
@@ -146,6 +147,11 @@ impl HeadFile {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Its name is gone.
+    fn is_removed(&self) -> bool {
+        !self.file.metadata().is_ok_and(|found| found.nlink() > 0)
     }
 
     pub(crate) fn allocated_bytes(&self) -> Result<u64, RequestError> {

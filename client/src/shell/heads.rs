@@ -57,9 +57,10 @@ impl Heads {
         if self.ended.load(Ordering::Acquire) { None } else { self.first() }
     }
 
-    /// Closes what may be locked.
+    /// Closes what may be locked, and the layers, which may be thousands.
     pub(super) fn close(&self) {
         self.set_written(None);
         drop(self.first.write().unwrap_or_else(PoisonError::into_inner).take());
+        self.layers.close();
     }
 }

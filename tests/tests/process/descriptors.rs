@@ -3,7 +3,8 @@
 use std::net::TcpStream;
 
 use super::cluster::{Cluster, wait_until};
-use super::writer::Writer;
+use super::nbd::Nbd;
+use super::writer::{Writer, stamped};
 
 /// Soft and hard limit of open files of a process.
 fn limits(pid: u32) -> (String, String) {
@@ -54,4 +55,20 @@ fn strangers_take_no_descriptor_that_a_file_needs() {
     cluster.csnap(&["snapshot", "create", "demo@b"]);
     assert_eq!(cluster.server(), server, "nobody died");
     guest.stop_and_verify();
+}
+
+#[test]
+fn a_volume_is_read_that_lies_in_more_layers_than_may_be_open() {
+    const LAYERS: u64 = 330;
+    const CHUNK: u64 = 16 << 10;
+    let cluster = Cluster::start_with_descriptors(1, 320, 320);
+    cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--size", "8M"]);
+    let mut disk = Nbd::must_open(&cluster.socket(1), "v");
+    for layer in 0..LAYERS {
+        assert_eq!(disk.write(layer * CHUNK, &stamped(layer, 1)), 0);
+        cluster.csnap(&["snapshot", "create", &format!("v@{layer}")]);
+    }
+    for layer in (0..LAYERS).chain(0..LAYERS) {
+        assert_eq!(disk.read(layer * CHUNK, 4096), Ok(stamped(layer, 1)));
+    }
 }
