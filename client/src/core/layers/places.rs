@@ -10,6 +10,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bitvec::BitArr;
+use bitvec::array::BitArray;
 use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::message::volume::{Extent, Place};
 use csnap_proto::{Chunk, ChunkRange};
@@ -18,24 +20,19 @@ use csnap_proto::{Chunk, ChunkRange};
 const PAGES_MIN: usize = 32;
 
 /// What a page takes beside its runs, bytes: its entry in a node that may be half full, and the header of an allocation.
-const PAGE_BYTES: usize = 96;
+const PAGE_BYTES: usize = 224;
 
 #[expect(clippy::cast_possible_truncation, reason = "512")]
-const PAGE_END: u16 = CHUNKS_PER_PAGE as u16;
-
-/// Chunks of one place, up to the next run.
-#[derive(Clone, Copy, Debug)]
-struct Run {
-    first: u16,
-    place: Place,
-}
+const PAGE_END: usize = CHUNKS_PER_PAGE as usize;
 
 #[derive(Debug)]
 struct Page {
     /// Looked up since the hand of the clock last passed.
     used: bool,
-    /// From chunk 0 of the page on; never empty.
-    runs: Vec<Run>,
+    /// The chunks with which a run begins; chunk 0 is one. To count them takes one line of the processor's cache, a search nine.
+    firsts: BitArr!(for PAGE_END, in u64),
+    /// Where each run lies; neighbours differ.
+    runs: Vec<Place>,
 }
 
 /// See the module.
@@ -79,7 +76,7 @@ impl Places {
     pub(super) fn get(&mut self, chunk: Chunk) -> Option<Place> {
         let Some(page) = self.pages.get_mut(&page_of(chunk)) else { return self.rest };
         page.used = true;
-        Some(page.runs[page.run_of(index_of(chunk))].place)
+        Some(page.runs[page.run_of(index_of(chunk))])
     }
 
     /// Where all chunks of `range` lie, if that is known and one place.
@@ -93,11 +90,10 @@ impl Places {
                 Some(found) => {
                     found.used = true;
                     let nth = found.run_of(index_of(first));
-                    // Neighbouring runs have different places.
-                    if found.runs.get(nth + 1).is_some_and(|next| next.first <= index_of(last)) {
+                    if last != first && found.run_of(index_of(last)) != nth {
                         return None;
                     }
-                    found.runs[nth].place
+                    found.runs[nth]
                 }
             };
             if one.is_some_and(|one| one != place) {
@@ -124,10 +120,10 @@ impl Places {
             };
             found.used = true;
             let mut at = first;
-            for nth in found.run_of(index_of(first))..found.runs.len() {
-                let next = found.runs.get(nth + 1).map_or(PAGE_END, |next| next.first);
-                let to = Chunk(whole.first.0 + u64::from(next)).min(end);
-                push(at, to, found.runs[nth].place);
+            for place in &found.runs[found.run_of(index_of(first))..] {
+                let more = found.firsts[index_of(at) + 1..].leading_zeros();
+                let to = Chunk(at.0 + 1 + more as u64).min(end);
+                push(at, to, *place);
                 at = to;
                 if at == end {
                     break;
@@ -139,10 +135,8 @@ impl Places {
 
     /// Takes in what the server said of a whole page, or of its part that is in the volume.
     pub(super) fn learn(&mut self, page: u64, extents: &[Extent]) {
-        let run = |extent: &Extent| Run { first: index_of(extent.range.first), place: extent.place };
-        let runs: Vec<Run> = extents.iter().map(run).collect();
-        debug_assert!(runs.first().is_some_and(|run| run.first == 0));
-        self.insert(page, Page { used: true, runs });
+        let runs = extents.iter().filter(|extent| extent.range.count > 0);
+        self.insert(page, Page::of(runs.map(|extent| (index_of(extent.range.first), extent.place))));
         self.evict();
     }
 
@@ -152,7 +146,7 @@ impl Places {
             let whole = page_range(number);
             if !self.pages.contains_key(&number) {
                 let Some(rest) = self.rest else { continue };
-                self.insert(number, Page { used: true, runs: vec![Run { first: 0, place: rest }] });
+                self.insert(number, Page::of([(0, rest)]));
             }
             let page = self.pages.get_mut(&number).expect("just looked up");
             let before = page.bytes();
@@ -188,24 +182,37 @@ impl Places {
 }
 
 impl Page {
-    fn bytes(&self) -> usize {
-        PAGE_BYTES + self.runs.capacity() * size_of::<Run>()
+    /// Of runs in order, each by its first chunk.
+    fn of(runs: impl IntoIterator<Item = (usize, Place)>) -> Self {
+        let mut page = Self { used: true, firsts: BitArray::ZERO, runs: Vec::new() };
+        for (first, place) in runs {
+            page.firsts.set(first, true);
+            page.runs.push(place);
+        }
+        debug_assert!(page.firsts[0]);
+        page.runs.shrink_to_fit();
+        page
     }
 
-    fn run_of(&self, index: u16) -> usize {
-        self.runs.partition_point(|run| run.first <= index) - 1
+    fn bytes(&self) -> usize {
+        PAGE_BYTES + self.runs.capacity() * size_of::<Place>()
+    }
+
+    fn run_of(&self, index: usize) -> usize {
+        self.firsts[..=index].count_ones() - 1
     }
 
     /// The chunks from `first` up to, not including, `end` lie there.
-    fn set(&mut self, first: u16, end: u16, place: Place) {
+    fn set(&mut self, first: usize, end: usize, place: Place) {
         // The runs that begin in the range or right behind it give way; a new one begins only where the place changes.
-        let from = self.runs.partition_point(|run| run.first < first);
-        let to = from + self.runs[from..].iter().take_while(|run| run.first <= end).count();
-        let goes_on = self.runs[..from].last().is_some_and(|before| before.place == place);
-        let behind = Run { first: end, ..self.runs[to - 1] };
-        let own = (!goes_on).then_some(Run { first, place });
-        let behind = (end < PAGE_END && behind.place != place).then_some(behind);
-        self.runs.splice(from..to, own.into_iter().chain(behind));
+        let last = end.min(PAGE_END - 1);
+        let (from, to) = (self.firsts[..first].count_ones(), self.run_of(last));
+        let own = Some(place).filter(|place| self.runs[..from].last() != Some(place));
+        let behind = Some(self.runs[to]).filter(|behind| end < PAGE_END && *behind != place);
+        self.firsts[first..=last].fill(false);
+        self.firsts.set(last, behind.is_some());
+        self.firsts.set(first, own.is_some());
+        self.runs.splice(from..to + 1, own.into_iter().chain(behind));
     }
 }
 
@@ -213,8 +220,8 @@ fn page_of(chunk: Chunk) -> u64 {
     chunk.0 / CHUNKS_PER_PAGE
 }
 
-fn index_of(chunk: Chunk) -> u16 {
-    u16::try_from(chunk.0 % CHUNKS_PER_PAGE).expect("below 512")
+fn index_of(chunk: Chunk) -> usize {
+    usize::try_from(chunk.0 % CHUNKS_PER_PAGE).expect("below 512")
 }
 
 /// The chunks of a page.
