@@ -27,6 +27,8 @@ pub struct Canaries {
     pub careless_register: bool,
     /// Whoever makes a clone flat does not sync what it puts on its head.
     pub flat_without_sync: bool,
+    /// Whoever finds a layer takes its length for durable.
+    pub trust_length: bool,
     /// Whoever sends what changed leaves the last range out.
     pub send_too_little: bool,
 }

@@ -3,10 +3,10 @@
 use csnap_client::core::{Op, RequestError};
 use csnap_proto::Name;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
-use csnap_storage::sim::OperationKind;
-use csnap_tests::plan::{Plan, Spot};
+use csnap_storage::sim::{Fault as DiskFault, FaultError, OperationKind};
+use csnap_tests::plan::{Canaries, Fault, Plan, Spot};
 use csnap_tests::process::exporter::Stage;
-use csnap_tests::sim::HostId;
+use csnap_tests::sim::{HostId, POOL};
 use csnap_tests::tally::Tally;
 use csnap_tests::world::{Deed, Guest, Trap, World};
 
@@ -170,4 +170,43 @@ fn known_chunks_cost_no_message_and_others_what_the_protocol_says() {
     world.io(locking, Op::Release, 0, 0);
     world.io(head, Op::Release, 0, 0);
     world.finish();
+}
+
+/// The first sync of a new layer fails; the next writer flushes; the power is lost.
+fn flush_after_a_failed_first_sync(canaries: &Canaries) {
+    for seed in 1..=12 {
+        let mut plan = Plan { canaries: canaries.clone(), ..Plan::calm(seed) };
+        plan.work.thin = vec![0];
+        let mut world = World::begun(plan);
+        world.snapshot(0);
+        let first = world.attach(0, 0, None);
+        world.io(first, WRITE, 0, CHUNK);
+        let fault = DiskFault::once(OperationKind::Sync, 1, FaultError::Io);
+        world.sim.disks[POOL].fail(DiskFault { path_prefix: "head/".to_owned(), ..fault });
+        world.begin_io(first, Op::Flush, 0, 0);
+        world.wait("the flush fails", |world| world.error(first).is_some());
+        world.kill_now(first.exporter);
+        world.pass(3 * SECOND);
+        let second = world.attach(1, 0, None);
+        world.io(second, Op::Write { fua: true }, 8 * CHUNK, CHUNK);
+        world.io(second, Op::Release, 0, 0);
+        world.pass(SECOND);
+        world.strike(Fault::PowerLoss);
+        world.pass(10 * SECOND);
+        let third = world.attach(2, 0, None);
+        world.io(third, Op::Read, 8 * CHUNK, CHUNK);
+        world.io(third, Op::Release, 0, 0);
+        world.finish();
+    }
+}
+
+#[test]
+fn flushed_data_outlives_the_power_in_a_layer_whose_first_sync_failed() {
+    flush_after_a_failed_first_sync(&Canaries::default());
+}
+
+#[test]
+#[should_panic(expected = "XXX")]
+fn canary_trust_the_length_of_a_layer() {
+    flush_after_a_failed_first_sync(&Canaries { trust_length: true, ..Canaries::default() });
 }

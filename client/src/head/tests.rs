@@ -3,7 +3,7 @@
 
 use std::fs::File;
 
-use csnap_proto::{ChunkSize, Name, Target, VolumeId};
+use csnap_proto::{ChunkSize, Epoch, Name, Target, VolumeId};
 use csnap_storage::posix::loop_device::{LoopDevice, Medium};
 use proptest::prelude::*;
 
@@ -38,6 +38,10 @@ impl Pool {
             chunk: ChunkSize::MIN,
             head,
         }
+    }
+
+    fn layers(&self) -> Layers {
+        Layers::new(DataConfig { pool: self.dir.path().to_owned(), shared: false })
     }
 
     fn open(&self, shared: bool) -> Result<HeadFile, RequestError> {
@@ -248,4 +252,35 @@ fn a_path_that_leads_to_no_storage_is_refused_and_not_waited_for() {
     std::fs::write(at("head"), b"x").expect("a file");
     let head = open_data(&at("head"), true, false).expect("a head");
     assert!(!rustix::fs::fcntl_getfl(&head).expect("its flags").contains(OFlags::NONBLOCK));
+}
+
+fn layer(epoch: u64) -> Layer {
+    Layer { volume: VolumeId(7), epoch: Epoch(epoch) }
+}
+
+#[test]
+fn whoever_finds_a_layer_changes_its_inode_and_not_its_length() {
+    let pool = Pool::new();
+    let made = pool.layers().make(layer(2), 2 * SIZE).expect("there is room").file;
+    made.set_modified(std::time::UNIX_EPOCH).expect("it is ours");
+    pool.layers().find(layer(2), SIZE).expect("opens").expect("it was made");
+    let inode = made.metadata().expect("it is open");
+    assert!(inode.mtime() > 0, "no sync would write a length that an earlier one failed to");
+    assert_eq!(inode.len(), 2 * SIZE);
+}
+
+#[test]
+fn layers_that_were_removed_are_closed_as_others_are_opened() {
+    let pool = Pool::new();
+    let layers = pool.layers();
+    for epoch in 1..=20 {
+        let path = pool.dir.path().join(layer(epoch).path());
+        File::create(&path).expect("fresh");
+        layers.get(layer(epoch)).expect("opens");
+        if epoch > 1 {
+            std::fs::remove_file(path).expect("it is there");
+        }
+    }
+    let open: Vec<u64> = (1..=20).filter(|epoch| layers.known(layer(*epoch)).is_some()).collect();
+    assert_eq!(open, [1, 20]);
 }

@@ -82,17 +82,18 @@ impl ExporterProc {
         let Some(attachment) = self.attachments.get_mut(&number) else { return };
         attachment.lock = Some(head.clone());
         match attachment.layer {
-            Some(layer) => self.open_layer(number, layer, false),
+            Some(layer) => self.open_layer(sim, number, layer, false),
             None => self.begin(sim, number, Some(head)),
         }
     }
 
-    fn open_layer(&mut self, number: u64, layer: Layer, makes: bool) {
+    fn open_layer(&mut self, sim: &Sim, number: u64, layer: Layer, makes: bool) {
         let (storage, attachment) = (self.storage.clone(), &self.attachments[&number]);
-        let size_bytes = attachment.size_bytes();
+        let (size_bytes, trusts) = (attachment.size_bytes(), sim.plan.canaries.trust_length);
         self.tasks.spawn(async move {
             let path = layer.path();
             let file = match find_layer(&storage, &path).await {
+                Ok(Some(file)) if !trusts => secure_length(&storage, file).await.map(Some),
                 Ok(None) if makes => make_layer(&storage, &path, size_bytes).await.map(Some),
                 found => found,
             };
@@ -111,7 +112,7 @@ impl ExporterProc {
         attachment.makes_layer = false;
         match (attachment.layer, file) {
             // A snapshot was made while it was looked for.
-            (Some(now), _) if now != layer => self.open_layer(number, now, false),
+            (Some(now), _) if now != layer => self.open_layer(sim, number, now, false),
             (_, Ok(file)) => self.begin(sim, number, file),
             (_, Err(error)) => {
                 let held = std::mem::take(&mut attachment.held);
@@ -150,7 +151,7 @@ impl ExporterProc {
                     attachment.held.push((io, op));
                     if !attachment.makes_layer {
                         attachment.makes_layer = true;
-                        self.open_layer(number, layer, true);
+                        self.open_layer(sim, number, layer, true);
                     }
                     return;
                 }
@@ -196,7 +197,7 @@ impl ExporterProc {
         let storage = self.storage.clone();
         self.tasks.spawn(async move {
             let synced = match find_layer(&storage, &layer.path()).await {
-                Ok(Some(file)) => storage.sync(&file).await,
+                Ok(Some(file)) => async { storage.sync(&secure_length(&storage, file).await?).await }.await,
                 nothing => nothing.map(drop),
             };
             Ended::Io { attachment: number, io, result: io_result(synced.map(|()| Bytes::new())) }
@@ -322,13 +323,13 @@ async fn find_layer(storage: &SimStorage, path: &str) -> Result<Option<SimFile>,
         Err(StorageError::NotFound { .. }) => return Ok(None),
         opened => opened?,
     };
-    let size_bytes = storage.stat_file(&file).await?.size_bytes;
-    if size_bytes == 0 {
-        return Ok(None);
-    }
-    // The sync of whoever gave it that length may have failed. Files have no times here, which the real thing changes instead.
-    storage.set_len(&file, size_bytes).await?;
-    Ok(Some(file))
+    Ok((storage.stat_file(&file).await?.size_bytes > 0).then_some(file))
+}
+
+/// The sync of whoever gave a layer its length may have failed. Files have no times here, which the real thing changes instead.
+async fn secure_length(storage: &SimStorage, layer: SimFile) -> Result<SimFile, StorageError> {
+    storage.set_len(&layer, storage.stat_file(&layer).await?.size_bytes).await?;
+    Ok(layer)
 }
 
 async fn make_layer(storage: &SimStorage, path: &str, size_bytes: u64) -> Result<SimFile, StorageError> {
