@@ -99,7 +99,7 @@ pub(crate) async fn sums_of<S: Storage>(
     pause: &impl AsyncFn(),
 ) -> Result<Vec<u32>, StorageError> {
     let mut sums = Vec::new();
-    let (mut at, mut at_once) = (blocks.start, BLOCKS_AFTER_HOLE);
+    let (mut at, mut at_once, mut since_pause) = (blocks.start, BLOCKS_AFTER_HOLE, 0);
     while at < blocks.end {
         if summer.has_holes() && sums.last().is_none_or(|sum| *sum == 0) {
             let data = storage.next_data(content, at * BLOCK_BYTES as u64).await?;
@@ -126,8 +126,13 @@ pub(crate) async fn sums_of<S: Storage>(
         if read.len() < bytes {
             break;
         }
-        pause().await;
+        since_pause += count;
+        if since_pause >= BLOCKS_AT_ONCE {
+            since_pause = 0;
+            pause().await;
+        }
     }
+    pause().await;
     Ok(sums)
 }
 
@@ -154,18 +159,18 @@ mod tests {
     #[test]
     fn holes_have_their_sums_without_being_read() {
         let storage = SimDisk::new(1).storage(SimNode(1));
-        let (summer, reads) = (Summer::of_layer(LAYER), Cell::new(0));
+        let (summer, pauses) = (Summer::of_layer(LAYER), Cell::new(0));
         let written = [0, 500, 501, 502, 503, 504, 505, 1022, 1023];
         let sums = run(async {
             let layer = storage.create("layer").await?;
             for block in written {
                 storage.write(&layer, block * BLOCK_BYTES as u64, vec![9; BLOCK_BYTES].into()).await?;
             }
-            sums_of(&storage, &layer, summer, 0..SUMS_PER_PAGE, &async || reads.set(reads.get() + 1)).await
+            sums_of(&storage, &layer, summer, 0..SUMS_PER_PAGE, &async || pauses.set(pauses.get() + 1)).await
         });
         let sum = |block| if written.contains(&block) { summer.sum(block, &[9; BLOCK_BYTES]) } else { 0 };
         assert_eq!(sums.expect("the disk is well"), (0..SUMS_PER_PAGE).map(sum).collect::<Vec<_>>());
-        assert_eq!(reads.get(), 4);
+        assert_eq!(pauses.get(), 1, "less than a piece was read");
     }
 
     #[test]
