@@ -19,7 +19,7 @@ use crate::check::lock_gate;
 use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, Input, Output, Task, TaskDone};
-use crate::state::{Burial, OpenPages, Origin, State};
+use crate::state::{Burial, LayerVersions, OpenPages, Origin, State};
 use crate::sums::{remove, sum_layer};
 use crate::term::checkpoint::Written;
 use crate::term::wait::Turns;
@@ -344,8 +344,26 @@ impl<S: Storage> Workbench<S> {
             Task::SyncHead { volume, origin, layer } => self.sync_head(volume, &origin, layer).await,
             Task::Measure => self.measure().await,
             Task::MeasureFree => self.storage.free_bytes().await.map(|bytes| TaskDone::Free { bytes }),
+            Task::FindHoles { among } => self.find_holes(among).await.map(TaskDone::Holes),
         };
         done.unwrap_or_else(|error| TaskDone::Failed(refusal(&error)))
+    }
+
+    async fn find_holes(&self, among: Vec<LayerVersions>) -> Result<Vec<LayerVersions>, StorageError> {
+        (self.pause)().await;
+        let mut holes = Vec::new();
+        for versions in among {
+            let file = match self.storage.open(&versions.layer.path(), Access::Read).await {
+                Err(StorageError::NotFound { .. }) => continue,
+                file => file?,
+            };
+            let size = versions.chunk;
+            let starts = versions.chunks.iter().map(|chunk| size.offset_of(*chunk)).collect();
+            let found = versions.chunks.into_iter().zip(self.storage.next_data_each(&file, starts).await?);
+            let empty = found.filter(|(chunk, data)| data.is_none_or(|data| size.chunk_at(data) > *chunk));
+            holes.push(LayerVersions { chunks: empty.map(|(chunk, _)| chunk).collect(), ..versions });
+        }
+        Ok(holes)
     }
 
     async fn create_head(&self, volume: VolumeId, size_bytes: u64) -> Result<TaskDone, StorageError> {

@@ -173,6 +173,20 @@ pub trait Storage: Clone + 'static {
     /// Where the next bytes at or after `offset` lie that take space; none up to the end of the file. Also bytes that take none, where
     /// the medium does not say.
     fn next_data(&self, file: &Self::File, offset: u64) -> impl Future<Output = Result<Option<u64>>>;
+    /// The same for each of many offsets.
+    fn next_data_each(
+        &self,
+        file: &Self::File,
+        offsets: Vec<u64>,
+    ) -> impl Future<Output = Result<Vec<Option<u64>>>> {
+        async move {
+            let mut found = Vec::with_capacity(offsets.len());
+            for offset in offsets {
+                found.push(self.next_data(file, offset).await?);
+            }
+            Ok(found)
+        }
+    }
     /// All of `data` at `offset`; the file grows if need be.
     fn write(&self, file: &Self::File, offset: u64, data: Bytes) -> impl Future<Output = Result<()>>;
     /// Makes everything written to the file before durable. A failure is final.

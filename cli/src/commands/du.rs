@@ -49,7 +49,7 @@ pub(crate) async fn run(dir: &Path, json: bool, only: Option<Name>, why: bool) -
     output::print(&output::table(&["VOLUME", "HELD", "SNAPSHOTS"], &rows))
 }
 
-async fn held(session: &mut Session, name: &Name) -> anyhow::Result<Vec<HeldSpace>> {
+pub(super) async fn held(session: &mut Session, name: &Name) -> anyhow::Result<Vec<HeldSpace>> {
     match session.request(OperatorRequest::SpaceHeld { name: name.clone() }).await? {
         OperatorReply::Held(held) => Ok(held),
         other => Err(unexpected(&other)),

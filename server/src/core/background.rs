@@ -91,6 +91,7 @@ impl ServerCore {
             self.pipeline.then(Output::Bury { burial });
         }
         self.sum_next_layer(out);
+        self.search_holes();
         let all_dead = self.state.older_terms().next().is_none();
         let removable: Vec<VolumeId> = self
             .state

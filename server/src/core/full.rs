@@ -84,6 +84,7 @@ impl ServerCore {
     fn least_important(&self, asking: Option<VolumeId>) -> Option<(VolumeId, Epoch)> {
         let volumes =
             self.state.volumes().map(|volume| volume.id).filter(|volume| !self.is_space_held(*volume));
+        let in_doubt = self.holes.in_doubt();
         let all = volumes.flat_map(|volume| {
             let may_go = self.state.snapshots(volume).filter(|snapshot| self.may_go(volume, snapshot.epoch));
             let may_go: Vec<&Snapshot> = may_go.collect();
@@ -91,7 +92,9 @@ impl ServerCore {
             // Without a snapshot that shares them, chunks need no copy: that one helps though it holds nothing yet.
             let youngest = self.state.youngest_live_snapshot(volume);
             let sharing = youngest.filter(|epoch| asking == Some(volume) && epochs.contains(epoch));
-            let helps = sharing.is_some() || self.state.freed_by(volume, &epochs) > 0;
+            let chunk_bytes = self.state.volume(volume).map_or(0, |of| of.chunk.bytes());
+            let perhaps_holes = in_doubt.get(&volume).map_or(0, |chunks| chunks * chunk_bytes);
+            let helps = sharing.is_some() || self.state.freed_by(volume, &epochs) > perhaps_holes;
             let rank = move |snapshot: &Snapshot| {
                 let epoch = snapshot.epoch;
                 let is_read = self.state.readers_of(volume, epoch).next().is_some();

@@ -5,7 +5,7 @@ use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_proto::{ChunkRange, Frame, Layer, StoreExtent, Target, Term, VolumeId};
 
 use super::closing::CloseReason;
-use crate::state::{Burial, Move, Origin, State};
+use crate::state::{Burial, LayerVersions, Move, Origin, State};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
@@ -84,6 +84,11 @@ pub enum Task {
     Measure,
     /// Ask it only what is free.
     MeasureFree,
+    /// Ask it which versions take no space.
+    FindHoles {
+        /// Of these.
+        among: Vec<LayerVersions>,
+    },
 }
 
 /// What came of a [`Task`].
@@ -116,6 +121,8 @@ pub enum TaskDone {
         /// Taken by heads and layers, bytes.
         heads_bytes: u64,
     },
+    /// Versions that take no space.
+    Holes(Vec<LayerVersions>),
     /// A head was opened, and its sync failed: nothing is known of what was written to it since the last good one.
     SyncFailed {
         /// What the medium said.

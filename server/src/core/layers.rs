@@ -73,6 +73,7 @@ impl ServerCore {
             let reason = "chunks raised in another epoch, or beyond the end of the volume";
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
+        self.holes.on_raised(volume, epoch, &raised);
         self.record(Record::Raised { volume, birth: epoch, ranges: raised });
         Ok(())
     }

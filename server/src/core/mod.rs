@@ -25,6 +25,7 @@ mod deletes;
 mod flatten;
 mod full;
 mod grant;
+mod holes;
 mod in_turn;
 mod io;
 mod layers;
@@ -125,6 +126,7 @@ pub struct ServerCore {
     operations: Operations,
     background: background::Background,
     summing: sums::Summing,
+    holes: holes::HoleSearch,
     compaction: compact::Compaction,
     watch: full::Watch,
     checkpoint_due: bool,
@@ -162,6 +164,7 @@ impl ServerCore {
             operations: Operations::default(),
             background: background::Background::default(),
             summing: sums::Summing::default(),
+            holes: holes::HoleSearch::default(),
             compaction: compact::Compaction::default(),
             watch: full::Watch::default(),
             checkpoint_due: false,

@@ -52,6 +52,7 @@ pub(super) enum Purpose {
     AdoptVolume { key: RequestKey, volume: NewVolume },
     Status { key: RequestKey },
     WatchSpace,
+    FindHoles,
 }
 
 #[derive(Debug)]
@@ -268,6 +269,7 @@ impl ServerCore {
             }
             Some(Purpose::Status { key }) => self.answer_status(key, done),
             Some(Purpose::WatchSpace) => self.on_space_seen(&done),
+            Some(Purpose::FindHoles) => self.on_holes_found(done),
             Some(Purpose::CreateVolume { key, volume }) => {
                 let result = match done {
                     TaskDone::Failed(refusal) => Err(refusal),

@@ -84,6 +84,7 @@ impl State {
             Record::BatchReusable { batch } => self.space.release(*batch),
             Record::VolumeThin { volume, from, parent } => self.apply_thin(*volume, *from, *parent),
             Record::Raised { volume, birth, ranges } => self.apply_raised(*volume, *birth, ranges),
+            Record::HolesFound { volume, birth, ranges } => self.apply_holes(*volume, *birth, ranges),
             Record::LayerPunched { layer, ranges } => self.apply_punched(*layer, ranges),
             Record::LayerRemoved { layer } => self.apply_layer_removed(*layer),
             Record::LayerSummed { layer } => self.apply_summed(*layer),
@@ -234,7 +235,9 @@ impl State {
                     space.take(StoreExtent { at, blocks })?;
                 }
                 Kept::Zero => {}
-                Kept::Layer | Kept::Inherited => return Err(Corrupt::new("superseded into a layer")),
+                Kept::Layer | Kept::Hole | Kept::Inherited => {
+                    return Err(Corrupt::new("superseded into a layer"));
+                }
             }
             for (chunk, index) in run.range.chunks().zip(0u32..) {
                 if volume.map.head_birth(chunk) != run.old_birth {

@@ -263,7 +263,7 @@ impl State {
                 (Kept::Inherited, Some((parent, epoch))) => {
                     return self.locate_inherited(parent, epoch, range, extents);
                 }
-                (Kept::Layer, _) => Place::Layer(layers.of(volume.id, birth)),
+                (Kept::Layer | Kept::Hole, _) => Place::Layer(layers.of(volume.id, birth)),
                 (Kept::Store(at), _) => Place::Store(at),
                 (Kept::Zero | Kept::Inherited, _) => Place::Zero,
             };

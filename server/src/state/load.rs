@@ -307,10 +307,10 @@ impl Loader {
                 for ((chunk, birth), kept) in versions {
                     match kept {
                         Kept::Store(at) => state.space.load_taken(StoreExtent { at, blocks })?,
-                        Kept::Layer | Kept::Inherited if volume.layers.is_none() => {
+                        Kept::Layer | Kept::Hole | Kept::Inherited if volume.layers.is_none() => {
                             return Err(Corrupt::new("a version in a layer of a volume that has none"));
                         }
-                        Kept::Zero | Kept::Layer | Kept::Inherited => {}
+                        Kept::Zero | Kept::Layer | Kept::Hole | Kept::Inherited => {}
                     }
                     volume.map.load_version(chunk, birth, kept)?;
                 }

@@ -134,6 +134,16 @@ impl ChunkMap {
         self.stored += u64::from(kept.takes_space());
     }
 
+    /// A version that stayed in its layer takes no space there; `false` if there is no such version, or that is known.
+    pub(super) fn mark_hole(&mut self, chunk: Chunk, birth: Epoch) -> bool {
+        let is_news = self.versions.get((chunk, birth)) == Some(Kept::Layer);
+        if is_news {
+            self.versions.insert((chunk, birth), Kept::Hole);
+            self.stored -= 1;
+        }
+        is_news
+    }
+
     /// Nobody needs the old content of a head chunk: the head is born anew in `epoch`.
     pub(super) fn bear_anew(&mut self, chunk: Chunk, epoch: Epoch) {
         if let Some(old) = self.heads.insert(chunk, epoch) {

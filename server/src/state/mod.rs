@@ -23,6 +23,7 @@ mod compact;
 mod dead;
 mod doomed;
 mod free;
+mod holes;
 mod layers;
 mod leaves;
 mod lineage;
@@ -53,11 +54,13 @@ use csnap_proto::units::{Chunk, ChunkRange, Layer, Location, StoreExtent};
 pub use checkpoint::PIECE_BYTES_MAX;
 pub(crate) use compact::BLOCKS_PER_SLICE;
 pub use compact::{MapCursor, Remnants};
+pub use holes::LayerVersions;
+pub(crate) use holes::RaisedRun;
 pub use layers::{Burial, CLONE_DEPTH_MAX};
 pub use load::Loader;
 pub use map::Sharing;
 pub use pages::{MapMemory, OpenPages, Unwritten};
-pub(crate) use reap::cost_of;
+pub(crate) use reap::{cost_of, runs_of};
 pub use record::{
     Attached, DeadRun, Kept, Move, Origin, RECORD_BYTES_MAX, RESULT_BYTES_MAX, RUNS_PER_RECORD_MAX, Record,
     Restoring, StoredVersion, SupersededRun,
@@ -399,17 +402,19 @@ impl State {
         self.space.used_bytes()
     }
 
-    /// Store space of one volume's versions, bytes.
+    /// Space that the snapshots of one volume hold, bytes.
     #[must_use]
     pub fn store_bytes(&self, volume: VolumeId) -> u64 {
-        self.volumes.get(&volume).map_or(0, |volume| volume.map.stored() * volume.chunk.bytes())
+        self.volumes.get(&volume).map_or(0, |volume| volume.held_chunks() * volume.chunk.bytes())
     }
 
     /// What deleting a live snapshot would free, bytes: the versions that only it reads. One look-up: lists ask it of a
     /// thousand snapshots in one step.
     #[must_use]
     pub fn own_bytes(&self, volume: VolumeId, epoch: Epoch) -> u64 {
-        self.volume(volume).map_or(0, |volume| volume.held_within(epoch, epoch) * volume.chunk.bytes())
+        self.volume(volume)
+            .filter(|volume| !volume.goes_on_from(epoch))
+            .map_or(0, |volume| volume.held_within(epoch, epoch) * volume.chunk.bytes())
     }
 
     /// What deleting these live snapshots would free together, bytes.
@@ -438,7 +443,7 @@ impl State {
     /// The stretches of live snapshots that hold space of a volume, each with its oldest and its youngest one, and bytes.
     pub fn held_by_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = (&Snapshot, &Snapshot, u64)> {
         self.volume(volume).into_iter().flat_map(|volume| {
-            volume.stretches.iter().filter_map(|((oldest, youngest), chunks)| {
+            volume.held().filter_map(|((oldest, youngest), chunks)| {
                 let (oldest, youngest) = (volume.snapshots.get(oldest)?, volume.snapshots.get(youngest)?);
                 Some((oldest, youngest, chunks * volume.chunk.bytes()))
             })

@@ -127,7 +127,7 @@ impl Volume {
                 map.stored += if first.1.takes_space() { entries } else { 0 };
                 let is_kept = |kept| match kept {
                     Kept::Store(at) => extent_fits_arena(StoreExtent { at, blocks }),
-                    Kept::Layer | Kept::Inherited => has_layers,
+                    Kept::Layer | Kept::Hole | Kept::Inherited => has_layers,
                     Kept::Zero => true,
                 };
                 if let Kept::Store(_) = first.1 {

@@ -42,10 +42,10 @@ pub(crate) fn cost_of(run: &DeadRun) -> u64 {
 const PAGES_PER_COUNT: usize = if cfg!(test) { 1 } else { 16 };
 
 /// Pages of the map that one slice reads from the pool, about: guests wait for them, and so does what applies the slice.
-const READS_PER_SLICE_MAX: u64 = 16;
+pub(super) const READS_PER_SLICE_MAX: u64 = 16;
 
 /// Neighbouring chunks joined.
-fn runs_of(chunks: impl Iterator<Item = Chunk>) -> impl Iterator<Item = ChunkRange> {
+pub(crate) fn runs_of(chunks: impl Iterator<Item = Chunk>) -> impl Iterator<Item = ChunkRange> {
     let mut chunks = chunks.peekable();
     std::iter::from_fn(move || {
         let mut run = ChunkRange::one(chunks.next()?);
@@ -92,7 +92,7 @@ impl State {
         let mut freed: Vec<StoreExtent> = Vec::new();
         for run in dead {
             let kept = reaped.reap_run(run)?;
-            let is_buried = kept.iter().all(|kept| *kept == Kept::Layer);
+            let is_buried = kept.iter().all(|kept| kept.is_in_layer());
             if is_buried {
                 reaped.bury(run.range, run.birth);
                 continue;
@@ -100,7 +100,7 @@ impl State {
             for (chunk, kept) in run.range.chunks().zip(kept) {
                 match kept {
                     Kept::Store(at) => push_extent(&mut freed, StoreExtent { at, blocks }),
-                    Kept::Layer => reaped.bury(ChunkRange::one(chunk), run.birth),
+                    Kept::Layer | Kept::Hole => reaped.bury(ChunkRange::one(chunk), run.birth),
                     Kept::Zero | Kept::Inherited => {}
                 }
             }

@@ -57,9 +57,16 @@ pub enum Kept {
     Layer,
     /// Nowhere here: a clone has it from its parent.
     Inherited,
+    /// As `Layer`, and the layer has a hole there. It is read all the same, so that sums tell if the medium made that.
+    Hole,
 }
 
 impl Kept {
+    /// Whether it is read in the layer of its birth.
+    pub(super) fn is_in_layer(self) -> bool {
+        matches!(self, Self::Layer | Self::Hole)
+    }
+
     /// Whether it takes space of the pool.
     pub(super) fn takes_space(self) -> bool {
         matches!(self, Self::Store(_) | Self::Layer)
@@ -468,6 +475,15 @@ pub enum Record {
         /// Its number.
         arena: u32,
     },
+    /// Versions of a thin volume take no space, as far as they are still there.
+    HolesFound {
+        /// Whose.
+        volume: VolumeId,
+        /// Of the versions.
+        birth: Epoch,
+        /// Their chunks.
+        ranges: Vec<ChunkRange>,
+    },
 }
 
 impl Record {
@@ -514,7 +530,9 @@ impl Record {
                 extents.len() <= RUNS_PER_RECORD_MAX && extents.iter().copied().all(extent_fits_arena)
             }
             Self::Result { result, .. } => result_is_bounded(result),
-            Self::Raised { ranges, .. } | Self::LayerPunched { ranges, .. } => {
+            Self::Raised { ranges, .. }
+            | Self::HolesFound { ranges, .. }
+            | Self::LayerPunched { ranges, .. } => {
                 ranges.len() <= RUNS_PER_RECORD_MAX && ranges_are_bounded(ranges.iter().copied())
             }
             _ => true,
@@ -565,6 +583,7 @@ impl Record {
             Self::LayerSummed { .. } => "LayerSummed",
             Self::Moved { .. } => "Moved",
             Self::ArenaRemoved { .. } => "ArenaRemoved",
+            Self::HolesFound { .. } => "HolesFound",
         }
     }
 }
@@ -593,6 +612,7 @@ impl Record {
             | Self::SnapshotHash { volume, .. }
             | Self::Superseded { volume, .. }
             | Self::Raised { volume, .. }
+            | Self::HolesFound { volume, .. }
             | Self::Moved { volume, .. }
             | Self::Reaped { volume, .. }
             | Self::SnapshotReaped { volume, .. } => Some(*volume),

@@ -387,6 +387,32 @@ impl Volume {
         self.lineage.left_in(birth).map_or(end, |left| end.min(left))
     }
 
+    /// Chunks that snapshots hold. What a rollback left on the head counts as the version below it, unless that takes no space.
+    pub(super) fn held_chunks(&self) -> u64 {
+        self.map.stored().max(self.left().map(|(_, chunks)| chunks).sum())
+    }
+
+    /// Stretches of snapshots, and the chunks that go with each. None go with one that the volume goes on from.
+    pub(super) fn held(&self) -> impl Iterator<Item = ((Epoch, Epoch), u64)> + '_ {
+        let may_go = move |((oldest, youngest), _): &((Epoch, Epoch), u64)| {
+            !self.lineage.rollbacks().any(|rollback| (*oldest..=*youngest).contains(&rollback.to))
+        };
+        self.stretches.iter().chain(self.left()).filter(may_go)
+    }
+
+    /// Of each rollback the snapshots of the time that it left, and what of that lies on the head.
+    fn left(&self) -> impl Iterator<Item = ((Epoch, Epoch), u64)> + '_ {
+        let mut earlier = Epoch::BEFORE_ALL;
+        self.lineage.rollbacks().filter_map(move |rollback| {
+            // What an earlier one left is that one's.
+            let since = std::mem::replace(&mut earlier, rollback.at).max(rollback.to.next());
+            let oldest = self.snapshots.from(since).next()?.epoch;
+            let youngest = self.snapshots.youngest_before(rollback.at)?;
+            let chunks = self.left_heads(rollback, oldest, youngest);
+            (chunks > 0).then_some(((oldest, youngest), chunks))
+        })
+    }
+
     /// Chunks that go with the live snapshots from `oldest` to `youngest`, if all of them are deleted.
     pub(super) fn held_within(&self, oldest: Epoch, youngest: Epoch) -> u64 {
         let concerned =

@@ -117,6 +117,7 @@ impl Desk {
                     }
                     Task::SyncHead { .. } => self.held.sync.clone().unwrap_or(TaskDone::Done),
                     Task::CreateHead { .. } => TaskDone::Done,
+                    Task::FindHoles { .. } => TaskDone::Holes(Vec::new()),
                 };
                 return Some(Input::TaskEnded { task, done });
             }

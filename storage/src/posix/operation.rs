@@ -71,10 +71,10 @@ pub(super) enum Operation {
         file: PosixFile,
         len: u64,
     },
-    /// The next bytes that take space.
+    /// The next bytes that take space, from each offset on.
     NextData {
         file: PosixFile,
-        offset: u64,
+        offsets: Vec<u64>,
     },
     List {
         root: Root,
@@ -134,7 +134,7 @@ pub(super) enum Outcome {
     Read(Bytes),
     Names(Vec<String>),
     Bytes(u64),
-    Offset(Option<u64>),
+    Offsets(Vec<Option<u64>>),
     Device { size_bytes: u64, identity: Identity },
 }
 

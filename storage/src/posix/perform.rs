@@ -51,15 +51,10 @@ pub(super) fn perform(operation: Operation) -> Finished {
             done(retry_on_intr(|| fs::fallocate(file.fd(), mode, offset, len)))
         }
         Operation::SetLen { file, len } => done(retry_on_intr(|| fs::ftruncate(file.fd(), len))),
-        Operation::NextData { file, offset } => match fs::seek(file.fd(), SeekFrom::Data(offset)) {
-            Ok(data) => Ok(Outcome::Offset(Some(data))),
-            Err(Errno::NXIO) => Ok(Outcome::Offset(None)),
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => {
-                let end = fs::seek(file.fd(), SeekFrom::End(0))?;
-                Ok(Outcome::Offset((offset < end).then_some(offset)))
-            }
-            Err(errno) => Err(errno),
-        },
+        Operation::NextData { file, offsets } => {
+            let found = offsets.into_iter().map(|offset| next_data(file.fd(), offset));
+            found.collect::<Result<_, _>>().map(Outcome::Offsets)
+        }
         Operation::List { root, path } => {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
             let dir = retry_on_intr(|| fs::openat(&*root, &path, flags, Mode::empty()))?;
@@ -118,4 +113,15 @@ fn names(dir: BorrowedFd<'_>) -> Result<Vec<String>, Errno> {
     }
     names.sort_unstable();
     Ok(names)
+}
+
+/// Where the file system does not say, all of a file is data.
+fn next_data(file: impl AsFd, offset: u64) -> Result<Option<u64>, Errno> {
+    match fs::seek(&file, SeekFrom::Data(offset)) {
+        Err(Errno::NXIO) => Ok(None),
+        Err(Errno::INVAL | Errno::OPNOTSUPP) => {
+            Ok((offset < fs::seek(&file, SeekFrom::End(0))?).then_some(offset))
+        }
+        found => found.map(Some),
+    }
 }

@@ -223,9 +223,13 @@ impl Storage for PosixStorage {
     }
 
     async fn next_data(&self, file: &PosixFile, offset: u64) -> Result<Option<u64>> {
-        let next = Operation::NextData { file: file.clone(), offset };
+        Ok(self.next_data_each(file, vec![offset]).await?[0])
+    }
+
+    async fn next_data_each(&self, file: &PosixFile, offsets: Vec<u64>) -> Result<Vec<Option<u64>>> {
+        let next = Operation::NextData { file: file.clone(), offsets };
         match self.submit(file.path(), "search for data", next).await? {
-            Outcome::Offset(next) => Ok(next),
+            Outcome::Offsets(next) => Ok(next),
             _ => unreachable!("a search gives an offset"),
         }
     }

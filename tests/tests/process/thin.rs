@@ -226,3 +226,28 @@ fn servers_die_while_a_thin_volume_with_snapshots_is_written() {
     println!("{writes} writes, ten servers killed, longest stall {}, nothing lost", ms(longest));
     check_pool(cluster);
 }
+
+#[test]
+fn snapshots_hold_what_was_data_and_no_holes() {
+    let cluster = Cluster::start(1);
+    cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--size", "64M"]);
+    let guest = |does: &str| must("qemu-io", &["-f", "raw", "-d", "unmap", "-c", does, &cluster.uri(1, "v")]);
+    guest("write 0 2M");
+    for (snapshot, then) in [("v@a", "write 8M 4M"), ("v@b", "discard 1M 31M"), ("v@c", "write 1M 16M")] {
+        cluster.csnap(&["snapshot", "create", snapshot]);
+        guest(then);
+    }
+    wait_until("holes are found", || json(&cluster, &["du", "v"])[0]["held_bytes"] == 5 * MIB);
+    assert_eq!(json(&cluster, &["snapshot", "delete", "v@a..c", "--dry-run"])["freed_bytes"], 5 * MIB);
+    let holds = |snapshot| {
+        let shown = json(&cluster, &["snapshot", "show", snapshot]);
+        ["own_bytes", "shared_bytes"].map(|key| shown[key].as_u64().expect("a number"))
+    };
+    assert_eq!(["v@a", "v@b", "v@c"].map(holds), [[0, MIB], [4 * MIB, MIB], [0, 0]]);
+    cluster.csnap(&["snapshot", "rollback", "v@c"]);
+    let most = &json(&cluster, &["du", "v", "--why"])[0]["held_by"][0];
+    assert!(most["oldest"].to_string().contains("before-rollback") && most["bytes"] == 16 * MIB, "{most}");
+    cluster.csnap(&["snapshot", "rollback", "v@b"]);
+    assert_eq!(holds("v@b"), [0, 0], "it is the volume's again");
+    check_pool(cluster);
+}

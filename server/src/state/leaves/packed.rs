@@ -327,6 +327,7 @@ pub(in crate::state) enum KeptStep {
     Zero,
     Layer,
     Inherited,
+    Hole,
     Store(<Location as Packed>::Step),
 }
 
@@ -339,6 +340,7 @@ impl Packed for Kept {
         match next {
             Self::Zero => KeptStep::Zero,
             Self::Layer => KeptStep::Layer,
+            Self::Hole => KeptStep::Hole,
             Self::Inherited => KeptStep::Inherited,
             Self::Store(at) => KeptStep::Store(place_of(self).step_to(at)),
         }
@@ -348,6 +350,7 @@ impl Packed for Kept {
         match step {
             KeptStep::Zero => Self::Zero,
             KeptStep::Layer => Self::Layer,
+            KeptStep::Hole => Self::Hole,
             KeptStep::Inherited => Self::Inherited,
             KeptStep::Store(step) => Self::Store(place_of(self).after(step, times)),
         }
@@ -355,7 +358,7 @@ impl Packed for Kept {
 
     fn reaches(self, step: KeptStep, times: u64) -> bool {
         match step {
-            KeptStep::Zero | KeptStep::Layer | KeptStep::Inherited => true,
+            KeptStep::Zero | KeptStep::Layer | KeptStep::Hole | KeptStep::Inherited => true,
             KeptStep::Store(step) => place_of(self).reaches(step, times),
         }
     }
@@ -365,6 +368,7 @@ impl Packed for Kept {
             KeptStep::Zero => onto.push(0),
             KeptStep::Layer => onto.push(1),
             KeptStep::Inherited => onto.push(2),
+            KeptStep::Hole => onto.push(4),
             KeptStep::Store(step) => {
                 onto.push(3);
                 Location::push(step, onto);
@@ -378,6 +382,7 @@ impl Packed for Kept {
             1 => Some(KeptStep::Layer),
             2 => Some(KeptStep::Inherited),
             3 => Location::pull(bytes).map(KeptStep::Store),
+            4 => Some(KeptStep::Hole),
             _ => None,
         }
     }
@@ -446,7 +451,13 @@ mod tests {
             arena,
             block,
         });
-        prop_oneof![Just(Kept::Zero), Just(Kept::Layer), Just(Kept::Inherited), at.prop_map(Kept::Store)]
+        prop_oneof![
+            Just(Kept::Zero),
+            Just(Kept::Layer),
+            Just(Kept::Hole),
+            Just(Kept::Inherited),
+            at.prop_map(Kept::Store)
+        ]
     }
 
     fn comes_back<K, V>(entries: &[(K, V)])

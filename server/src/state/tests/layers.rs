@@ -1,7 +1,7 @@
 //! Thin volumes and clones at random, on files that hold what was written: a place that is read after it was given back, or
 //! that is not the one, shows as wrong content. The first volume may be in-place until it gets a clone.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use csnap_proto::ids::{Epoch, RequestToken, SessionId, VolumeId};
 use csnap_proto::message::volume::{Extent, Place};
@@ -9,7 +9,9 @@ use csnap_proto::units::{Chunk, ChunkRange, ChunkSize, Layer, Location, WallMill
 use proptest::prelude::*;
 
 use super::world::{World, name, range, session_id};
-use crate::state::{Attached, Burial, CLONE_DEPTH_MAX, Kept, Origin, Record, Sharing, SupersededRun};
+use crate::state::{
+    Attached, Burial, CLONE_DEPTH_MAX, Kept, LayerVersions, Origin, RaisedRun, Record, Sharing, SupersededRun,
+};
 
 /// Chunks of the first volume: more than one page of bits.
 const CHUNKS: u64 = 600;
@@ -31,6 +33,8 @@ struct Pool {
     stored: BTreeMap<Location, u64>,
     /// Readers, with what their snapshots hold.
     readers: BTreeMap<SessionId, (VolumeId, Epoch, Vec<Extent>, Vec<u64>)>,
+    /// Where nobody has looked for holes yet.
+    raised: VecDeque<RaisedRun>,
 }
 
 fn index(number: u64) -> usize {
@@ -39,8 +43,8 @@ fn index(number: u64) -> usize {
 
 impl Pool {
     fn new(is_thin: bool) -> Self {
-        let (volumes, files, sums, stored, readers) = Default::default();
-        let mut pool = Self { world: World::new(), volumes, files, sums, stored, readers };
+        let (volumes, files, sums, stored, readers, raised) = Default::default();
+        let mut pool = Self { world: World::new(), volumes, files, sums, stored, readers, raised };
         let thin = is_thin.then_some((Epoch::FIRST.next(), None));
         pool.create(CHUNKS, thin, vec![0; index(CHUNKS)]);
         pool
@@ -112,6 +116,7 @@ impl Pool {
         }
         if is_layered {
             self.world.record(Record::Raised { volume: id, birth, ranges: vec![range(first, count)] });
+            self.raised.push_back(RaisedRun { volume: id, epoch: birth, range: range(first, count) });
         }
     }
 
@@ -264,8 +269,22 @@ impl Pool {
         self.world.record(Record::LayerSummed { layer });
     }
 
+    fn find_holes(&mut self) {
+        for LayerVersions { layer, birth, mut chunks, .. } in
+            self.world.state.take_superseded(&mut self.raised)
+        {
+            // Also where there is none: nothing but counts may depend on it.
+            chunks.retain(|chunk| !self.files.contains_key(&(layer, chunk.0)) || chunk.0 % 16 == 15);
+            let ranges: Vec<_> = BTreeSet::from_iter(chunks).into_iter().map(ChunkRange::one).collect();
+            if !ranges.is_empty() {
+                self.world.record(Record::HolesFound { volume: layer.volume, birth, ranges });
+            }
+        }
+    }
+
     /// One piece of background work; false if there is none.
     fn tidy(&mut self, budget: usize) -> bool {
+        self.find_holes();
         if let Some(layer) = self.world.state.next_unsummed(&BTreeSet::new()) {
             self.sum(layer);
             return true;

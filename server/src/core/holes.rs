@@ -1,0 +1,62 @@
+//! Finding out, in the background, which versions of thin volumes take no space; what for, `state::holes` says.
+//!
+//! What is still to be looked at only this server knows. If it ends first, or writers outrun it for long, those versions go on counting
+//! as whole chunks.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use csnap_proto::{ChunkRange, Epoch, VolumeId};
+
+use super::operate::Purpose;
+use super::{ServerCore, Task, TaskDone};
+use crate::state::{LayerVersions, RaisedRun, Record, runs_of};
+
+/// Runs that wait: 4 MiB, and as many as a writer may say at once.
+const WAITING_MAX: usize = 1 << 17;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct HoleSearch {
+    waiting: VecDeque<RaisedRun>,
+    under_way: Option<Vec<LayerVersions>>,
+}
+
+impl HoleSearch {
+    pub(super) fn on_raised(&mut self, volume: VolumeId, epoch: Epoch, ranges: &[ChunkRange]) {
+        let runs = ranges.iter().map(|&range| RaisedRun { volume, epoch, range });
+        self.waiting.extend(runs.take(WAITING_MAX - self.waiting.len()));
+    }
+
+    /// How many chunks of each volume may yet turn out to be holes.
+    pub(super) fn in_doubt(&self) -> BTreeMap<VolumeId, u64> {
+        let waiting = self.waiting.iter().map(|run| (run.volume, run.range.count));
+        let under_way = self.under_way.iter().flatten().map(|of| (of.layer.volume, of.chunks.len() as u64));
+        let mut all = BTreeMap::new();
+        waiting.chain(under_way).for_each(|(volume, chunks)| *all.entry(volume).or_default() += chunks);
+        all
+    }
+}
+
+impl ServerCore {
+    pub(super) fn search_holes(&mut self) {
+        if self.holes.under_way.is_some() || self.holes.waiting.is_empty() {
+            return;
+        }
+        let among = self.state.take_superseded(&mut self.holes.waiting);
+        self.holes.under_way = Some(among.clone());
+        self.start_task(Purpose::FindHoles, Task::FindHoles { among });
+    }
+
+    pub(super) fn on_holes_found(&mut self, done: TaskDone) {
+        self.holes.under_way = None;
+        let TaskDone::Holes(holes) = done else { return };
+        for LayerVersions { layer, birth, mut chunks, .. } in holes {
+            chunks.sort_unstable();
+            chunks.dedup();
+            if !chunks.is_empty() && self.state.volume(layer.volume).is_some() {
+                let ranges = runs_of(chunks.into_iter()).collect();
+                self.record(Record::HolesFound { volume: layer.volume, birth, ranges });
+            }
+        }
+    }
+}
