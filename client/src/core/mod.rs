@@ -299,7 +299,7 @@ impl ClientCore {
     /// Refuses what cannot be done, whatever comes.
     fn check(&self, request: Request) -> Result<(), RequestError> {
         if self.release.begun() {
-            return Err(RequestError::Released);
+            return Err(self.end.clone().unwrap_or(RequestError::Released));
         }
         let changes = match request.op {
             Op::Release => return Ok(()),

@@ -22,7 +22,7 @@ use super::heads::Heads;
 use super::redo::Redo;
 use super::room::{self, Room};
 use super::threads::{DISK_THREADS_MAX, Threads};
-use super::volume::{ClientConfig, Sharing};
+use super::volume::{ClientConfig, Sharing, start_release};
 use crate::core::{ClientCore, ConnId, Input, IoId, IoOp, Op, Output, Request, RequestError, RequestKey};
 use crate::head::{BlockRun, HeadFile};
 
@@ -243,6 +243,11 @@ impl Shared {
                 }
                 state.ended = Some(error);
                 self.heads.end();
+                // The space of a snapshot that is gone waits for its readers' sessions, and an idle guest may never leave.
+                if self.target.snapshot.is_some() && state.attached.is_some() {
+                    let shared = self.clone();
+                    self.runtime.spawn(async move { start_release(&shared) });
+                }
                 self.changed.notify_waiters();
             }
             Output::NewLayer { layer } => {

@@ -459,7 +459,7 @@ impl Drop for Volume {
 }
 
 /// Begins the release unless it has begun. Nobody need wait for it: the driver and a task of its own see it through.
-fn start_release(shared: &Arc<Shared>) {
+pub(super) fn start_release(shared: &Arc<Shared>) {
     if std::mem::replace(&mut shared.lock().release_begun, true) {
         return;
     }

@@ -1,6 +1,7 @@
 //! Thin volumes and clones: what is written while snapshots live goes elsewhere, and is there whoever dies.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 
 use super::clients::{must, path};
 use super::cluster::{Cluster, signal, wait_until};
@@ -250,4 +251,21 @@ fn snapshots_hold_what_was_data_and_no_holes() {
     cluster.csnap(&["snapshot", "rollback", "v@b"]);
     assert_eq!(holds("v@b"), [0, 0], "it is the volume's again");
     check_pool(cluster);
+}
+
+#[test]
+fn an_idle_reader_of_a_snapshot_that_is_gone_holds_no_space() {
+    let cluster = Cluster::start(1);
+    let image = filled(&cluster, "image", 8);
+    cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&image)]);
+    cluster.csnap(&["snapshot", "create", "v@a"]);
+    let mut reader = Nbd::must_open(&cluster.socket(1), "v@a");
+    reader.read(0, 4096).expect("a read");
+    must("nbdcopy", &["--flush", path(&image), &cluster.uri(1, "v")]);
+    cluster.csnap(&["snapshot", "delete", "--force", "v@a"]);
+    wait_until("its space is back", || {
+        let files = std::fs::read_dir(cluster.data().join("pool/head")).expect("a pool").flatten();
+        files.flat_map(|file| file.metadata()).map(|file| file.blocks() * 512).sum::<u64>() < 9 * MIB
+    });
+    assert_eq!(reader.read(0, 4096), Err(5), "EIO");
 }
