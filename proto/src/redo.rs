@@ -28,6 +28,13 @@ pub fn file_name(writer: InstanceId, volume: VolumeId) -> String {
     format!("{writer}-{}", volume.file_name())
 }
 
+/// What the agent calls such a file when its layer could not be made durable. The kernel says that only once, so this tells the next
+/// writer of the volume on the node, whose guest may be the same.
+#[must_use]
+pub fn lost_name(volume: VolumeId) -> String {
+    format!("lost-{}", volume.file_name())
+}
+
 /// Appends the runs of chunks whose bits are set, in order, joined to the last where they go on. `bits` begins with that of
 /// chunk `first`, a multiple of 8.
 pub fn runs(bits: &[u8], first: u64, runs: &mut Vec<ChunkRange>) {

@@ -8,7 +8,7 @@ use anyhow::Context;
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, RANGES_PER_MESSAGE_MAX};
 use csnap_proto::redo;
 use csnap_proto::{Chunk, ChunkRange, Epoch, InstanceId, Layer};
-use csnap_storage::posix::boot_id;
+use csnap_storage::posix::{boot_id, forget_unwritten};
 use tracing::warn;
 
 use crate::core::{Redo, ThinHead};
@@ -53,7 +53,10 @@ impl RedoFiles {
         let file = File::open(&written).with_context(|| format!("cannot open {}", written.display()))?;
         if let Err(error) = file.sync_data() {
             // Some of it may be lost, and another sync would not say so: nobody may tell the server that it is there.
-            std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+            let gone = std::fs::rename(&path, self.dir.join(redo::lost_name(head.volume)))
+                .or_else(|_| std::fs::remove_file(&path));
+            forget_unwritten(&file);
+            gone.with_context(|| format!("cannot remove {}", path.display()))?;
             return Err(error).with_context(|| {
                 format!(
                     "{} could not be made durable: writes that were not flushed are lost",

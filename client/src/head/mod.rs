@@ -118,14 +118,38 @@ impl HeadFile {
         let path = config.pool.join(layer.path());
         let opened = || {
             let file = open_data(&path, writes, config.shared)?;
-            if writes {
-                secure_length(&file, size_bytes)?;
-            }
             let direct =
                 config.shared.then(|| Direct::new(LAYER_ALIGN)).transpose().map_err(io::Error::other)?;
-            Ok(Self { pads: true, ..Self::of(file, path.clone(), direct)? })
+            let layer = Self { pads: true, ..Self::of(file, path.clone(), direct)? };
+            if writes {
+                layer.secure_length(size_bytes)?;
+            }
+            Ok(layer)
         };
         opened().map_err(|error: io::Error| failure("open", &path, &error))
+    }
+
+    /// Makes the length of a layer durable; a new one gets `size_bytes`. Also of one that has a length: the sync of whoever gave it may
+    /// have failed, and then no later one writes the inode unless it is changed again.
+    fn secure_length(&self, size_bytes: u64) -> io::Result<()> {
+        if self.file.metadata()?.len() == 0 {
+            self.file.set_len(size_bytes)?;
+            return self.file.sync_all();
+        }
+        // Setting the same length might cut off what another writer has put behind it meanwhile.
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        rustix::fs::futimens(&self.file, &Timestamps { last_access: now, last_modification: now })?;
+        // It may be about what the writer before wrote: a guest must hear that from its flush, a failed attach it would just repeat.
+        if let Err(error) = self.file.sync_all() {
+            self.fail_syncs(&error);
+            self.forget_unwritten();
+        }
+        Ok(())
+    }
+
+    /// Another sync than [`Self::sync`] took the kernel's one report of data that is lost.
+    pub(crate) fn fail_syncs(&self, error: &io::Error) {
+        let _ = self.syncing.run(|| Err(self.failure("sync", error)));
     }
 
     fn of(file: File, path: PathBuf, direct: Option<Direct>) -> io::Result<Self> {
@@ -421,19 +445,6 @@ fn open_data(path: &Path, writes: bool, shared: bool) -> io::Result<File> {
     }
     rustix::fs::fcntl_setfl(&file, kept)?;
     Ok(file)
-}
-
-/// Makes the length of a layer durable; a new one gets `size_bytes`. Also of one that has a length: the sync of whoever gave it may have
-/// failed, and then no later one writes the inode unless it is changed again.
-fn secure_length(layer: &File, size_bytes: u64) -> io::Result<()> {
-    if layer.metadata()?.len() == 0 {
-        layer.set_len(size_bytes)?;
-    } else {
-        // Setting the same length might cut off what another writer has put behind it meanwhile.
-        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
-        rustix::fs::futimens(layer, &Timestamps { last_access: now, last_modification: now })?;
-    }
-    layer.sync_all().inspect_err(|_| forget_unwritten(layer))
 }
 
 /// What `fallocate` takes multiples of: a file system zeroes parts of its blocks itself, a block device refuses them.

@@ -178,10 +178,15 @@ impl Volume {
         tokio::spawn(driver::run(shared.clone(), config.source));
         let geometry = attached(&shared).await?;
         // One of several acknowledges nothing of which the server has not heard.
-        if let Some((dir, instance)) = redo.filter(|_| shared.is_thin() && !shared.is_multi) {
-            open_redo(&shared, &dir, instance, geometry.volume)?;
-        }
+        let was_lost = match redo.filter(|_| shared.is_thin() && !shared.is_multi) {
+            Some((dir, instance)) => open_redo(&shared, &dir, instance, geometry.volume)?,
+            None => false,
+        };
         open_head(&shared, data, geometry.clone(), config.instance).await?;
+        if let Some(written) = shared.heads.written().filter(|_| was_lost) {
+            written
+                .fail_syncs(&std::io::Error::other("the medium lost writes of the process before this one"));
+        }
         unreleased.0 = None;
         Ok(Arc::new(Self { shared, geometry }))
     }
@@ -507,14 +512,17 @@ async fn attached(shared: &Arc<Shared>) -> Result<Geometry, RequestError> {
         .await
 }
 
+/// Begins the redo file; says whether writes of the last writer on this node were lost, and nobody was told.
 fn open_redo(
     shared: &Shared,
     dir: &Path,
     instance: InstanceId,
     volume: VolumeId,
-) -> Result<(), RequestError> {
-    let opened =
-        boot_id().and_then(|boot| shared.redo.open(dir.join(boot).join(redo::file_name(instance, volume))));
+) -> Result<bool, RequestError> {
+    let opened = boot_id().map(|boot| dir.join(boot)).and_then(|dir| {
+        shared.redo.open(dir.join(redo::file_name(instance, volume)))?;
+        Ok(std::fs::remove_file(dir.join(redo::lost_name(volume))).is_ok())
+    });
     let cannot =
         |error| RequestError::Media(format!("cannot keep a redo file in {}: {error}", dir.display()));
     opened.map_err(cannot)

@@ -7,6 +7,7 @@ use super::clients::{must, path};
 use super::cluster::{Cluster, signal, wait_until};
 use super::nbd::{ERR_POLICY, Nbd};
 use super::steps::check_pool;
+use super::strace::Strace;
 use super::volumes::{filled, json, same};
 use super::writer::{Writer, ms, stamped};
 
@@ -268,4 +269,29 @@ fn an_idle_reader_of_a_snapshot_that_is_gone_holds_no_space() {
         files.flat_map(|file| file.metadata()).map(|file| file.blocks() * 512).sum::<u64>() < 9 * MIB
     });
     assert_eq!(reader.read(0, 4096), Err(5), "EIO");
+}
+
+#[test]
+fn a_guest_hears_of_writes_that_were_lost_with_its_exporter() {
+    let cluster = Cluster::start(1);
+    cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--size", "8M"]);
+    cluster.csnap(&["snapshot", "create", "v@a"]);
+    let mut disk = Nbd::must_open(&cluster.socket(1), "v");
+    assert_eq!(disk.write(0, &stamped(0, 1)), 0);
+    let files = std::fs::read_dir(cluster.data().join("pool/head")).expect("a pool").flatten();
+    let layer =
+        files.map(|file| file.path()).find(|file| path(file).ends_with(".2")).expect("it was written");
+    let fault = ["-P", path(&layer), "-e", "inject=fdatasync:error=EIO"];
+    let (log, agent) = (cluster.scratch().join("strace.log"), cluster.pid("n1", "agent_pid"));
+    let strace = Strace::attach(log, &[agent], std::time::Duration::from_secs(60), &fault).expect("it lives");
+    signal(cluster.pid("n1", "export_pid"), "KILL");
+    wait_until("the agent's sync has failed", || strace.seen().contains("INJECTED"));
+    strace.detach();
+    for expected in [5, 0] {
+        wait_until("the guest is back", || {
+            let Ok(Ok(mut disk)) = Nbd::try_open(&cluster.socket(1), "v") else { return false };
+            assert_eq!(disk.flush(), expected, "EIO, once");
+            true
+        });
+    }
 }
