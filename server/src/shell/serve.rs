@@ -58,7 +58,7 @@ pub(super) async fn serve<S: Storage>(
     let bench = Workbench::new(&pool, journal.clone()).keeping_open(kept_open).pausing(pause, rest());
     let connections_max = descriptors.connections(CONNECTIONS_MAX);
     let mut server = Server::new(core, bench, connections_max, link.answers.clone());
-    let mut keeper = spawn_local(keep_segments(journal, link.answers.clone()));
+    let mut keeper = spawn_local(keep_segments(pool.storage.clone(), journal, link.answers.clone()));
     let _life = show_life(&server.bench).await?;
     link.tell(ToAgent::ServerServing { term });
     tracing::info!(%term, "serving");

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use csnap_proto::Term;
 use csnap_proto::message::local::ToAgent;
-use csnap_storage::Storage;
+use csnap_storage::{Storage, StorageError};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 use super::link::{Link, Order};
 use crate::replay::StateReplay;
+use crate::term::ballast::BALLAST;
 use crate::term::{Follower, Pool, TakenOver, TermError, take_over};
 
 /// How often a standby looks for news. What it has not seen yet is read at takeover, so this bounds only that.
@@ -77,6 +78,12 @@ async fn anoint<S: Storage>(
         Err(TermError::Deposed(term)) => {
             tracing::info!(%term, "a later term has begun already");
             Ok(None)
+        }
+        Err(full @ TermError::Storage(StorageError::NoSpace { .. })) => {
+            tracing::error!(
+                "no space to take over: add some, or stop all writers and delete {BALLAST} in the pool"
+            );
+            Err(full)
         }
         Err(error) => Err(error),
     }

@@ -12,7 +12,7 @@ use tokio::time::{Duration, sleep};
 use super::answers::Answers;
 use super::now;
 use crate::state::State;
-use crate::term::{Fatal, Journal, Position, Prepared};
+use crate::term::{Fatal, Journal, Position, Prepared, ballast};
 use crate::work::{Done, Pause, Workbench};
 
 /// How long after a takeover the first checkpoint is written: out of the way of the clients that come back, and soon
@@ -116,6 +116,7 @@ async fn give_way<S: Storage>(journal: &Journal<S>) {
 /// Keeps the next segment ready, and some aside for the next terms: at once if the term after this one would find none, else when
 /// the clients are back.
 pub(super) async fn keep_segments<S: Storage>(
+    storage: S,
     journal: Journal<S>,
     answers: Rc<RefCell<Answers>>,
 ) -> Result<(), Fatal> {
@@ -133,6 +134,9 @@ pub(super) async fn keep_segments<S: Storage>(
         if next == Prepared::NoSpace || journal.set_aside().await? == Prepared::NoSpace {
             sleep(RETRY_SEGMENT).await;
             continue;
+        }
+        if let Err(error) = ballast::keep(&storage).await {
+            tracing::warn!(%error, "no ballast for a full pool");
         }
         journal.segment_taken().await;
     }

@@ -18,6 +18,7 @@
 //!
 //! *Architecture Invariant*: nothing here compares a time, and nothing waits for a time to pass.
 
+pub mod ballast;
 mod block;
 pub mod canary;
 pub mod checkpoint;

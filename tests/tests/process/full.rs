@@ -278,3 +278,20 @@ fn fio_fills_the_pool_under_either_policy_and_goes_on_when_there_is_space() {
         assert!(kept.iter().all(|byte| *byte == 2), "{policy}, {layout}: the snapshot changed");
     }
 }
+
+#[test]
+fn a_full_pool_that_has_used_up_its_reserve_is_served_again_without_its_ballast() {
+    let mut cluster = Cluster::start_on_disk(1, 2 * DISK_BYTES);
+    let pool = cluster.data().join("pool");
+    let ballast = pool.join("emergency-ballast");
+    wait_until("there is ballast", || ballast.metadata().is_ok_and(|file| file.len() > 0));
+    cluster.csnap(&["snapshot", "create", "demo@a"]);
+    cluster.down();
+    for term in std::fs::read_dir(pool.join("term")).expect("a pool").flatten() {
+        drop(["next-0", "next-1"].map(|set_aside| std::fs::remove_file(term.path().join(set_aside))));
+    }
+    cluster.disk().take_all("others");
+    std::fs::remove_file(ballast).expect("it is there");
+    cluster.up();
+    cluster.csnap(&["snapshot", "delete", "demo@a"]);
+}
