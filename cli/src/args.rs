@@ -86,11 +86,20 @@ pub(crate) enum Command {
         /// Most bytes a second.
         #[arg(long, value_parser = crate::size::parse)]
         rate: Option<u64>,
+        /// The receiver has what lies before this offset: of that, send only hashes. If it has less, it says how much.
+        #[arg(long, value_name = "OFFSET", value_parser = crate::size::parse)]
+        resume: Option<u64>,
     },
     /// Read from standard input what csnap send wrote: a new volume, or the next snapshot of one.
     Receive {
         /// The volume.
         name: Name,
+        /// Of a new volume.
+        #[arg(long, value_enum, default_value_t = Layout::InPlace)]
+        layout: Layout,
+        /// Keep what there is of a new volume if its stream breaks off, for csnap send --resume.
+        #[arg(long)]
+        resumable: bool,
     },
     /// Print the URI of a volume or snapshot, or connect a device to it.
     Attach(Attach),

@@ -113,6 +113,26 @@ pub(crate) fn pieces(offset: u64, length: u64) -> impl Iterator<Item = (u64, u64
     starts.take_while(move |at| *at < end).map(move |at| (at, next(at).min(end) - at))
 }
 
+/// What of `ranges` is in none of `others`, which are in order and apart.
+pub(crate) fn without(ranges: &[(u64, u64)], others: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    ranges.iter().flat_map(|&(offset, length)| gaps(others, offset, offset + length)).collect()
+}
+
+/// What lies between `ranges`, which are in order and apart, from `at` up to `end`.
+fn gaps(ranges: &[(u64, u64)], mut at: u64, end: u64) -> Vec<(u64, u64)> {
+    let first = ranges.partition_point(|(offset, length)| offset + length <= at);
+    let mut gaps = Vec::new();
+    for &(offset, length) in ranges[first..].iter().take_while(|(offset, _)| *offset < end).chain([&(end, 0)])
+    {
+        let until = offset.min(end);
+        if at < until {
+            gaps.push((at, until - at));
+        }
+        at = at.max(offset + length);
+    }
+    gaps
+}
+
 /// On a terminal only.
 pub(crate) fn progress(length: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
@@ -125,6 +145,15 @@ pub(crate) fn progress(length: u64) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn gaps_are_what_was_not_written() {
+        assert_eq!(gaps(&[], 0, 10), [(0, 10)]);
+        assert_eq!(gaps(&[(0, 3), (5, 2)], 0, 10), [(3, 2), (7, 3)]);
+        assert_eq!(gaps(&[(2, 2), (8, 4)], 0, 9), [(0, 2), (4, 4)]);
+        assert_eq!(gaps(&[(0, 1), (2, 2), (6, 1), (30, 1)], 3, 9), [(4, 2), (7, 2)]);
+        assert_eq!(gaps(&[(0, 20)], 0, 9), []);
+    }
 
     #[test]
     fn pieces_cover_a_range_and_begin_at_their_multiples() {

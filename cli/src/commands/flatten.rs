@@ -14,7 +14,7 @@ use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 use csnap_proto::message::volume::Head;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::content::{PIECES_AT_ONCE, client_config, pieces, progress};
+use super::content::{PIECES_AT_ONCE, client_config, pieces, progress, without};
 use super::{diff, resize, rollback};
 use crate::operator::Session;
 use crate::{agents, size};
@@ -83,7 +83,7 @@ async fn shared(
 ) -> anyhow::Result<Vec<(u64, u64)>> {
     let written = written(session, parent, clone).await?;
     let data = resize::data_between(parent, 0, clone.size_bytes.min(parent.size_bytes())).await?;
-    Ok(data.into_iter().flat_map(|(offset, length)| gaps(&written, offset, offset + length)).collect())
+    Ok(without(&data, &written))
 }
 
 /// What an interrupted run has copied stays, since another one may rely on it, and is written to the same place again.
@@ -117,33 +117,4 @@ async fn copy(parent: &Volume, head: &SpareHead, ranges: &[(u64, u64)]) -> anyho
     head.sync().await?;
     progress.finish_and_clear();
     Ok(())
-}
-
-/// What lies between `ranges`, which are in order and apart, from `at` up to `end`.
-fn gaps(ranges: &[(u64, u64)], mut at: u64, end: u64) -> Vec<(u64, u64)> {
-    let first = ranges.partition_point(|(offset, length)| offset + length <= at);
-    let mut gaps = Vec::new();
-    for &(offset, length) in ranges[first..].iter().take_while(|(offset, _)| *offset < end).chain([&(end, 0)])
-    {
-        let until = offset.min(end);
-        if at < until {
-            gaps.push((at, until - at));
-        }
-        at = at.max(offset + length);
-    }
-    gaps
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn gaps_are_what_was_not_written() {
-        assert_eq!(gaps(&[], 0, 10), [(0, 10)]);
-        assert_eq!(gaps(&[(0, 3), (5, 2)], 0, 10), [(3, 2), (7, 3)]);
-        assert_eq!(gaps(&[(2, 2), (8, 4)], 0, 9), [(0, 2), (4, 4)]);
-        assert_eq!(gaps(&[(0, 1), (2, 2), (6, 1), (30, 1)], 3, 9), [(4, 2), (7, 2)]);
-        assert_eq!(gaps(&[(0, 20)], 0, 9), []);
-    }
 }

@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 
 use super::content::{self, Before, client_config, copy, progress};
 use super::qcow2;
+use super::resize::data_between;
 use crate::args::{ImageFormat, Layout, VolumeCreate};
 use crate::operator::{Session, unexpected};
 use crate::{agents, pool, size};
@@ -147,7 +148,9 @@ async fn fill(config: ClientConfig, volume: Name, content: Content, length: u64)
             copy_image(&volume, image, length).await
         }
         Content::Qcow2(path) => qcow2::convert(&path, &config.pool, &volume).await,
-        Content::Snapshot(from) => copy(&from, &volume, &[(0, length)], Before::Zeros).await,
+        Content::Snapshot(from) => {
+            async { copy(&from, &volume, &data_between(&from, 0, length).await?, Before::Zeros).await }.await
+        }
     };
     let released = volume.release().await;
     copied.and(released.map_err(Into::into))

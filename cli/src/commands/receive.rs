@@ -2,31 +2,36 @@
 //!
 //! Until the stream has ended well nobody else can have the volume. A new one is made whole or not at all. Of one that was there
 //! half may be changed when the stream breaks off: it stays blocked until the stream was given again, or it was rolled back.
+//!
+//! Nothing is remembered of how far a stream came. One that is resumed has hashes in the place of what came before, and they are
+//! compared with what the volume holds. A new volume that is to be resumable goes on from a snapshot of its empty self.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use csnap_client::{ClientConfig, Volume};
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo, Source};
-use csnap_proto::{Name, Target};
-use futures_util::{TryStreamExt, stream};
+use csnap_proto::{Name, RequestToken, Target};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
-use super::content::{Before, PIECES_AT_ONCE, clear, client_config, differs, put};
+use super::content::{
+    Before, PIECE_BYTES, PIECES_AT_ONCE, clear, client_config, copy, differs, put, without,
+};
 use super::diff;
 use super::resize::{data_between, resize};
-use super::rollback::{Blocked, block, roll_back};
+use super::rollback::{Blocked, block};
 use super::stream::{Header, Identity, Item, Reader, What};
+use crate::args::Layout;
 use crate::operator::{Session, unexpected};
 use crate::{agents, pool};
 
 /// What the reading of standard input brings, and how it ended.
 type Items = mpsc::Receiver<anyhow::Result<Item>>;
 
-pub(crate) async fn run(dir: &Path, name: Name) -> anyhow::Result<()> {
+pub(crate) async fn run(dir: &Path, name: Name, layout: Layout, resumable: bool) -> anyhow::Result<()> {
     let (items, mut queue) = mpsc::channel(PIECES_AT_ONCE);
     tokio::task::spawn_blocking(move || read(&items));
     let Some(What::Header(header)) = queue.recv().await.transpose()?.map(|item| item.what) else {
@@ -41,7 +46,8 @@ pub(crate) async fn run(dir: &Path, name: Name) -> anyhow::Result<()> {
         bail!("the stream is damaged: a volume of {} bytes", header.size_bytes);
     }
     let received = match &header.since {
-        None => receive_new(&mut session, &config, &name, &header, queue).await,
+        None if resumable => receive_resumably(&mut session, &config, &name, &header, layout, queue).await,
+        None => receive_new(&mut session, &config, &name, &header, layout, queue).await,
         Some(since) => receive_next(&mut session, &config, &name, &header, since, queue).await,
     };
     session.close().await;
@@ -68,19 +74,57 @@ fn read(items: &mpsc::Sender<anyhow::Result<Item>>) {
     }
 }
 
+/// A hidden volume, which goes with the session unless it is finished.
+async fn create(session: &mut Session, name: &Name, header: &Header, layout: Layout) -> anyhow::Result<()> {
+    let Header { size_bytes, chunk, .. } = *header;
+    let source = match layout {
+        Layout::InPlace => Source::Import,
+        Layout::Thin => Source::ImportThin,
+    };
+    session
+        .request(OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source })
+        .await
+        .map(drop)
+}
+
 async fn receive_new(
     session: &mut Session,
     config: &ClientConfig,
     name: &Name,
     header: &Header,
+    layout: Layout,
     items: Items,
 ) -> anyhow::Result<()> {
-    let (size_bytes, chunk, source) = (header.size_bytes, header.chunk, Source::Import);
-    let create = OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source };
-    session.request(create).await?;
-    let applied = session.during(apply(config, name, items, Before::Zeros, size_bytes)).await;
-    applied.with_context(|| format!("volume {name} was not made"))?;
-    finish(session, name, header).await
+    create(session, name, header, layout).await?;
+    let fill = async |volume: &Volume| apply(volume, items, Before::Zeros, &mut Vec::new()).await;
+    session
+        .during(writing(config, name, fill))
+        .await
+        .with_context(|| format!("volume {name} was not made"))?;
+    finish(session, name, &header.snapshot).await
+}
+
+async fn receive_resumably(
+    session: &mut Session,
+    config: &ClientConfig,
+    name: &Name,
+    header: &Header,
+    layout: Layout,
+    items: Items,
+) -> anyhow::Result<()> {
+    // No other stream goes on from it.
+    let token = RequestToken(header.snapshot.token.0.map(|byte| !byte));
+    let empty = Identity { name: Name::new("before-receive")?, token };
+    if session.volumes().await?.iter().all(|volume| volume.name != *name) {
+        create(session, name, header, layout).await?;
+        finish(session, name, &empty).await?;
+    }
+    if !has(session, name, &empty).await? {
+        bail!("volume {name} exists, and does not wait for this stream");
+    }
+    receive_next(session, config, name, header, &empty, items).await?;
+    let target = Target { volume: name.clone(), snapshot: Some(empty.name) };
+    session.request(OperatorRequest::SnapshotDelete { target, force: true }).await.map(drop)
 }
 
 async fn receive_next(
@@ -91,7 +135,7 @@ async fn receive_next(
     since: &Identity,
     items: Items,
 ) -> anyhow::Result<()> {
-    if has_it_already(session, name, header).await? {
+    if has(session, name, &header.snapshot).await? {
         // Whoever sends it is to see it taken.
         let mut items = items;
         while items.recv().await.transpose()?.is_some_and(|item| item.what != What::End) {}
@@ -118,30 +162,48 @@ async fn receive_next(
         session.done(OperatorRequest::VolumeRestored { name: name.clone(), forget: true }).await?;
         bail!("{name} was written since {target}; roll it back first: csnap snapshot rollback {target}");
     }
-    let received = async {
-        if resumed {
-            // Whatever was interrupted: half of it may lie where the stream brings nothing.
-            roll_back(session, config, &base).await?;
-        }
-        let old = base.geometry().size_bytes;
-        if old != header.size_bytes {
-            resize(session, config, name.clone(), header.size_bytes, true).await?;
-        }
-        session.during(apply(config, name, items, Before::Anything, old)).await?;
-        finish(session, name, header).await
-    };
-    let received = received.await;
+    let mut brought = Vec::new();
+    let received = go_on_from(session, config, &base, header, items, &mut brought).await;
     base.release().await?;
     received.with_context(|| {
-        format!(
-            "{name} is half changed; give the stream again, or undo it with csnap snapshot rollback {target}"
-        )
+        let again = format!("give the stream again, or the rest of it (send --resume {})", end_of(&brought));
+        format!("{name} is half changed; {again}, or undo it with csnap snapshot rollback {target}")
     })
 }
 
+/// Makes a volume that is blocked its snapshot `base` with the stream on top, whatever it holds.
+async fn go_on_from(
+    session: &mut Session,
+    config: &ClientConfig,
+    base: &Volume,
+    header: &Header,
+    items: Items,
+    brought: &mut Vec<(u64, u64)>,
+) -> anyhow::Result<()> {
+    let (name, size) = (&base.target().volume, header.size_bytes);
+    if session.volume(name).await?.size_bytes != size {
+        resize(session, config, name.clone(), size, true).await?;
+    }
+    // Whatever was interrupted: half of it may lie where the stream brings nothing.
+    let stray =
+        diff::between(session, base.target(), &Target { volume: name.clone(), snapshot: None }).await?;
+    stray.check_from(base.geometry())?;
+    let common = base.geometry().size_bytes.min(size);
+    let stray = without(&stray.ranges, &[(common, VOLUME_BYTES_MAX)]);
+    let change = async |volume: &Volume| {
+        volume.drop_cache().await?;
+        // Beyond its old size an adopted origin may have anything.
+        let beyond = data_between(volume, common, size).await?;
+        apply(volume, items, Before::Anything, brought).await?;
+        clear(volume, &without(&beyond, brought)).await?;
+        copy(base, volume, &without(&stray, brought), Before::Anything).await
+    };
+    session.during(writing(config, name, change)).await?;
+    finish(session, name, &header.snapshot).await
+}
+
 /// Whether the volume has the snapshot, from an earlier time. Another one of its name is in the way.
-async fn has_it_already(session: &mut Session, name: &Name, header: &Header) -> anyhow::Result<bool> {
-    let wanted = &header.snapshot;
+async fn has(session: &mut Session, name: &Name, wanted: &Identity) -> anyhow::Result<bool> {
     let mut after = None;
     loop {
         let request = OperatorRequest::SnapshotList { volume: Some(name.clone()), after };
@@ -178,45 +240,70 @@ async fn is_written(
     differs
 }
 
-/// Writes the content where it belongs; durable when it returns. What the volume has beyond its `old` size may be anything, where it
-/// was adopted, and is zeros first.
-async fn apply(
+/// Has the volume attached during `work`; what that wrote is durable when it returns.
+async fn writing(
     config: &ClientConfig,
     name: &Name,
-    items: Items,
-    before: Before,
-    old: u64,
+    work: impl AsyncFnOnce(&Volume) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let volume = Volume::open(config.clone(), Target { volume: name.clone(), snapshot: None }).await?;
-    let applied = async {
-        if before == Before::Anything {
-            volume.drop_cache().await?;
-        }
-        clear(&volume, &data_between(&volume, old, volume.geometry().size_bytes).await?).await?;
-        apply_to(&volume, items, before).await
-    };
-    let applied = applied.await;
-    let released = volume.release().await;
-    applied.and(released.map_err(Into::into))
+    let worked = work(&volume).await;
+    let (flushed, released) = (volume.flush().await, volume.release().await);
+    worked.and(flushed.and(released).map_err(Into::into))
 }
 
-async fn apply_to(volume: &Arc<Volume>, items: Items, before: Before) -> anyhow::Result<()> {
+/// Writes the content where it belongs, and adds to `brought` where that was: offsets and lengths, in order.
+async fn apply(
+    volume: &Volume,
+    items: Items,
+    before: Before,
+    brought: &mut Vec<(u64, u64)>,
+) -> anyhow::Result<()> {
     let next = |mut items: Items| async {
         let item = items.recv().await.transpose()?.context("the stream was cut off")?;
         anyhow::Ok((item.what != What::End).then_some((item, items)))
     };
-    let write = async |item: Item| match item.what {
-        What::Data { offset } => put(volume, offset, item.content, before).await,
-        What::Zeros { offset, length } => Ok(volume.write_zeroes(offset, length, false, true).await?),
+    let applied = stream::try_unfold(items, next).map(async |item| apply_one(volume, item?, before).await);
+    let mut applied = std::pin::pin!(applied.buffered(PIECES_AT_ONCE));
+    while let Some((offset, length)) = applied.try_next().await? {
+        let end = end_of(brought);
+        match brought.last_mut() {
+            _ if offset < end => bail!("the stream is damaged: its pieces are not in order"),
+            Some((_, last)) if offset == end => *last += length,
+            _ => brought.push((offset, length)),
+        }
+    }
+    Ok(())
+}
+
+async fn apply_one(volume: &Volume, item: Item, before: Before) -> anyhow::Result<(u64, u64)> {
+    let (offset, length) = match item.what {
+        What::Data { offset } => (offset, item.content.len() as u64),
+        What::Zeros { offset, length } | What::Known { offset, length, .. } => (offset, length),
         What::Header(_) | What::End => bail!("the stream is damaged: it begins twice"),
     };
-    stream::try_unfold(items, next).try_for_each_concurrent(PIECES_AT_ONCE, write).await?;
-    Ok(volume.flush().await?)
+    if length > PIECE_BYTES || offset.saturating_add(length) > volume.size_bytes() {
+        bail!("the stream is damaged: a piece of {length} bytes at {offset}");
+    }
+    match item.what {
+        What::Known { hash, .. } => {
+            if blake3::hash(&volume.read(offset, usize::try_from(length)?).await?) != hash {
+                bail!("the stream leaves out what lies at {offset}, which has not arrived");
+            }
+        }
+        What::Zeros { .. } => volume.write_zeroes(offset, length, false, true).await?,
+        _ => put(volume, offset, item.content, before).await?,
+    }
+    Ok((offset, length))
+}
+
+fn end_of(ranges: &[(u64, u64)]) -> u64 {
+    ranges.last().map_or(0, |(offset, length)| offset + length)
 }
 
 /// The volume holds the snapshot: it gets it, and is everybody's.
-async fn finish(session: &mut Session, name: &Name, header: &Header) -> anyhow::Result<()> {
-    let Identity { name: snapshot, token } = header.snapshot.clone();
+async fn finish(session: &mut Session, name: &Name, snapshot: &Identity) -> anyhow::Result<()> {
+    let Identity { name: snapshot, token } = snapshot.clone();
     let target = Target { volume: name.clone(), snapshot: Some(snapshot) };
     session.request(OperatorRequest::VolumeReceived { target, token, forget: true }).await.map(drop)
 }

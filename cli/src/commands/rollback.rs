@@ -133,11 +133,7 @@ fn name_of(now: OffsetDateTime) -> anyhow::Result<Name> {
 }
 
 /// Gives a volume, which is blocked for this session, the size and content of its snapshot `from`.
-pub(super) async fn roll_back(
-    session: &mut Session,
-    config: &ClientConfig,
-    from: &Volume,
-) -> anyhow::Result<()> {
+async fn roll_back(session: &mut Session, config: &ClientConfig, from: &Volume) -> anyhow::Result<()> {
     let target = &from.geometry().target;
     let name = target.volume.clone();
     let volume = session.volume(&name).await?;

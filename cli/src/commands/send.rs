@@ -14,12 +14,18 @@ use tokio::time::Instant;
 
 use super::content::{PIECES_AT_ONCE, client_config, pieces, progress};
 use super::diff;
+use super::resize::data_between;
 use super::stream::{Header, Identity, Item, What, Writer};
 use crate::agents;
 use crate::args::Span;
 use crate::operator::Session;
 
-pub(crate) async fn run(dir: &Path, what: Span, rate: Option<u64>) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    dir: &Path,
+    what: Span,
+    rate: Option<u64>,
+    resume: Option<u64>,
+) -> anyhow::Result<()> {
     if std::io::stdout().is_terminal() {
         bail!("a snapshot is nothing for a terminal; send it to a file, or to csnap receive");
     }
@@ -42,10 +48,13 @@ pub(crate) async fn run(dir: &Path, what: Span, rate: Option<u64>) -> anyhow::Re
         size_bytes: geometry.size_bytes,
         chunk: geometry.chunk,
     };
-    let ranges = if header.since.is_some() { changed.ranges } else { vec![(0, geometry.size_bytes)] };
+    let ranges = match header.since {
+        Some(_) => changed.ranges,
+        None => session.during(data_between(&snapshot, 0, geometry.size_bytes)).await?,
+    };
     let (items, queue) = mpsc::channel(PIECES_AT_ONCE);
     let writer = tokio::task::spawn_blocking(move || write(queue));
-    let sent = session.during(send(&snapshot, header, &ranges, rate, &items)).await;
+    let sent = session.during(send(&snapshot, header, &ranges, rate, resume.unwrap_or(0), &items)).await;
     // Whoever does not take it any more says why; one that merely waits for its reader must not keep our own error back.
     if sent.is_ok() || items.is_closed() {
         drop(items);
@@ -70,6 +79,7 @@ async fn send(
     header: Header,
     ranges: &[(u64, u64)],
     rate: Option<u64>,
+    resume: u64,
     items: &mpsc::Sender<Item>,
 ) -> anyhow::Result<()> {
     let is_whole = header.since.is_none();
@@ -87,11 +97,14 @@ async fn send(
         let item = match is_zero(&content) {
             true if is_whole => None,
             true => Some(What::Zeros { offset, length }.into()),
+            false if offset + length <= resume => {
+                Some(What::Known { offset, length, hash: blake3::hash(&content).into() }.into())
+            }
             false => Some(Item { what: What::Data { offset }, content }),
         };
         if let Some(item) = item {
+            sent += item.content.len() as u64;
             items.send(item).await.context("nobody takes it any more")?;
-            sent += length;
         }
         if let Some(rate) = rate {
             #[allow(clippy::cast_precision_loss, reason = "a pause need not be exact")]

@@ -53,6 +53,12 @@ pub(crate) enum What {
         length: u64,
     },
     End,
+    /// The receiver has this piece from a stream that broke off: content with this blake3.
+    Known {
+        offset: u64,
+        length: u64,
+        hash: [u8; 32],
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -133,7 +133,7 @@ async fn read(config: &ClientConfig, snapshot: &SnapshotInfo) -> anyhow::Result<
     let bar = progress(geometry.size_bytes);
     let read = async |(offset, length): (u64, u64)| {
         let len = usize::try_from(length).expect("a piece is small");
-        volume.read(offset, len).await
+        volume.read(offset, len).await.with_context(|| format!("its {len} bytes at {offset}"))
     };
     let mut hasher = blake3::Hasher::new();
     let all = stream::iter(pieces(0, geometry.size_bytes)).map(read).buffered(PIECES_AT_ONCE);

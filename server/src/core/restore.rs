@@ -212,7 +212,7 @@ impl ServerCore {
                 format!("{} is being rolled back to {to} on node {} (pid {})", volume.name, by.node, by.pid)
             }
             None => format!(
-                "rolling {} back to {to} was interrupted; finish it with csnap snapshot rollback {to}",
+                "a rollback or receive of {} was interrupted; run it again, or csnap snapshot rollback {to}",
                 volume.name
             ),
         };

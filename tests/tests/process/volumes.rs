@@ -217,13 +217,14 @@ pub(crate) fn sent(cluster: &Cluster, what: &str) -> std::path::PathBuf {
     path
 }
 
-/// Receives a stream; what is said if it is refused.
+/// Receives a stream into a volume, which options may follow; what is said if it is refused.
 pub(crate) fn receive(cluster: &Cluster, volume: &str, stream: &Path) -> Result<(), String> {
     let mut command = Command::new(binary());
     command
         .arg("--dir")
         .arg(cluster.data())
-        .args(["receive", volume])
+        .arg("receive")
+        .args(volume.split(' '))
         .stdin(File::open(stream).expect("a file"));
     let output = command.output().expect("the binary starts");
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -334,4 +335,42 @@ fn changes_cost_what_changed_and_a_killed_receive_goes_on_to_the_same_hash() {
         said.split_whitespace().find(|word| word.len() == 64).expect("a hash").to_owned()
     };
     assert_eq!(hash(&here, "v@b"), hash(&there, "w@b"));
+}
+
+#[test]
+fn a_stream_that_broke_off_is_resumed_without_what_has_arrived() {
+    let cluster = Cluster::start(1);
+    let (first, second) = (filled(&cluster, "first", 16), filled(&cluster, "second", 16));
+    cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&first)]);
+    cluster.csnap(&["snapshot", "create", "v@a"]);
+    cluster.csnap(&["snapshot", "create", "v@same"]);
+    must("nbdcopy", &[path(&second), &cluster.uri(1, "v")]);
+    cluster.csnap(&["snapshot", "create", "v@b"]);
+    let file = cluster.scratch().join("stream");
+    for layout in ["in-place", "thin"] {
+        // Never more than 9 MiB get through.
+        let give = |what: &str, resume: &str| {
+            let mut stream = cluster.run(&["send", what, "--resume", resume]).stdout;
+            stream.truncate(9 << 20);
+            std::fs::write(&file, stream).expect("a file");
+            receive(&cluster, &format!("{layout} --resumable --layout {layout}"), &file)
+        };
+        let break_off = |what| {
+            for (resume, why) in [("0", "cut off"), ("16M", "has not arrived")] {
+                let said = give(what, resume).expect_err("half of it is missing");
+                assert!(said.contains(why) && said.contains("--resume 8388608"), "{said}");
+            }
+        };
+        break_off("v@a");
+        give("v@a", "8M").expect("the rest");
+        break_off("v@a..b");
+        give("v@a..same", "0").expect("another stream, which brings nothing");
+        break_off("v@same..b");
+        give("v@same..b", "8M").expect("the rest");
+        for (snapshot, image) in [("a", &first), ("same", &first), ("b", &second)] {
+            same(&cluster, &format!("{layout}@{snapshot}"), image);
+        }
+        let shown = json(&cluster, &["volume", "show", layout]);
+        assert!(shown["layout"] == layout && shown["snapshots"] == 3, "{shown}");
+    }
 }
