@@ -232,10 +232,10 @@ impl ServerCore {
             self.pipeline.part();
             self.on_tick(out);
         }
-        self.start_tasks(out);
         self.start_copies(out);
         self.compact(out);
         self.work_in_background(out);
+        self.start_tasks(out);
         if self.draining && self.is_quiet() {
             self.exit(Exit::Drained, out);
             return;

@@ -9,7 +9,6 @@ use csnap_proto::ids::Epoch;
 use csnap_proto::units::{Chunk, Layer};
 
 use super::layers::Layers;
-use super::record::Kept;
 use super::volume::Volume;
 use super::{Corrupt, State};
 
