@@ -50,7 +50,12 @@ impl RedoFiles {
         }
         let layer = Layer { volume: head.volume, epoch };
         let written = pool.join(layer.path());
-        let file = File::open(&written).with_context(|| format!("cannot open {}", written.display()))?;
+        let has_head = || pool.join(Layer::head(head.volume).path()).exists();
+        let file = match File::open(&written) {
+            // Its epoch is long over, and the server has removed what nobody needed.
+            Err(error) if error.kind() == ErrorKind::NotFound && has_head() => return Ok(None),
+            file => file.with_context(|| format!("cannot open {}", written.display()))?,
+        };
         if let Err(error) = file.sync_data() {
             // Some of it may be lost, and another sync would not say so: nobody may tell the server that it is there.
             let gone = std::fs::rename(&path, self.dir.join(redo::lost_name(head.volume)))
@@ -140,9 +145,11 @@ mod tests {
         std::fs::create_dir_all(&files.dir).expect("fresh");
         let path = files.dir.join(redo::file_name(head.writer, head.volume));
         std::fs::write(&path, noted).expect("fresh");
-        assert!(files.read(&pool, head).is_err(), "its layer is missing");
+        assert!(files.read(&pool, head).is_err(), "the pool is missing");
         let layer = Layer { volume: head.volume, epoch: Epoch(2) };
         std::fs::create_dir_all(pool.join("head")).expect("fresh");
+        File::create(pool.join(Layer::head(head.volume).path())).expect("fresh");
+        assert_eq!(files.read(&pool, head).expect("a layer that was removed holds nobody up"), None);
         File::create(pool.join(layer.path())).expect("fresh");
         let first = ChunkRange { count: CHUNKS_PER_MESSAGE_MAX, ..run };
         let rest = ChunkRange { first: first.end(), count: 3 };
