@@ -4,13 +4,16 @@
 //! then, and the content is taken for what it is.
 
 use std::fs::File;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use csnap_proto::Layer;
-use csnap_proto::sums::{BLOCK_BYTES, Summer};
+use csnap_proto::blob::is_zero;
+use csnap_proto::sums::{BLOCK_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer, place_of};
+use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::blocks::{BLOCK, around, damaged, fill};
@@ -63,10 +66,39 @@ impl ClosedLayer {
         }
     }
 
-    /// What of the range takes space, as [`HeadFile::runs`] says it.
+    /// What of the range takes space, as [`HeadFile::runs`] says it. A hole where there was data passes for data: whoever copies
+    /// must read it, and learn of the damage.
     pub(crate) fn runs(&self, offset: u64, len: u64, most: usize) -> Result<Vec<BlockRun>, IoFailure> {
-        self.file.runs(offset, len, most)
+        let mut runs = self.file.runs(offset, len, most)?;
+        let Some(sums) = self.sums.find() else { return Ok(runs) };
+        let mut at = offset;
+        for run in &mut runs {
+            if run.hole && were_zeros(sums, at.div_ceil(BLOCK)..(at + run.len).div_ceil(BLOCK)) != Ok(true) {
+                (run.hole, run.zero) = (false, false);
+            }
+            at += run.len;
+        }
+        Ok(runs)
     }
+}
+
+/// Whether all these blocks have the sum of zeros.
+fn were_zeros(sums: &File, mut blocks: Range<u64>) -> Result<bool, Errno> {
+    const PAGE: u64 = PAGE_BYTES as u64;
+    while !blocks.is_empty() {
+        let (page, from) = place_of(blocks.start);
+        let (_, last) = place_of(blocks.end.min((page + 1) * SUMS_PER_PAGE) - 1);
+        let known = &mut [0; PAGE_BYTES][from..last + size_of::<u32>()];
+        fill(sums, page * PAGE + from as u64, known, ReadWriteFlags::empty())?;
+        if !is_zero(known) {
+            return Ok(false);
+        }
+        blocks.start = match seek(sums, SeekFrom::Data((page + 1) * PAGE)) {
+            Err(Errno::NXIO) => break,
+            next => next? / PAGE * SUMS_PER_PAGE,
+        };
+    }
+    Ok(true)
 }
 
 /// The sums of a layer; the server makes them some time after it was closed.
@@ -197,6 +229,15 @@ mod tests {
             pool.put(&LAYER.path(), &content);
             assert!(pool.open().read(BLOCK, BLOCK_BYTES).is_err());
         }
+    }
+
+    #[test]
+    fn content_that_vanished_is_no_hole() {
+        let pool = Pool::new(3);
+        pool.sum();
+        pool.put(&LAYER.path(), &pool.content[..2 * BLOCK_BYTES]);
+        let is_hole = |block| pool.open().runs(block * BLOCK, 1 << 30, 1).expect("it is there")[0].zero;
+        assert_eq!([2, 3].map(is_hole), [false, true]);
     }
 
     #[test]
