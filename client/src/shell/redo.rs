@@ -11,7 +11,11 @@ use csnap_proto::{ChunkRange, Epoch};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Redo(Mutex<Option<Notes>>);
+pub(super) struct Redo {
+    notes: Mutex<Option<Notes>>,
+    /// The file that says that writes of the last writer were lost, until somebody was told.
+    loss: Mutex<Option<PathBuf>>,
+}
 
 #[derive(Debug)]
 struct Notes {
@@ -22,7 +26,7 @@ struct Notes {
 
 impl Redo {
     fn notes(&self) -> MutexGuard<'_, Option<Notes>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Begins an empty one; before, nothing is kept.
@@ -38,6 +42,20 @@ impl Redo {
         give_to_daemons(&path)?;
         *self.notes() = Some(Notes { path, file, epoch: Epoch::BEFORE_ALL });
         Ok(())
+    }
+
+    /// Whether the agent has left this file: see [`csnap_proto::redo::lost_name`].
+    pub(super) fn find_loss(&self, path: PathBuf) -> bool {
+        let is_there = path.exists();
+        *self.loss.lock().unwrap_or_else(PoisonError::into_inner) = is_there.then_some(path);
+        is_there
+    }
+
+    /// The next writer need not be told of that. If the file stays, it is told once too often.
+    pub(super) fn forget_loss(&self) {
+        if let Some(path) = self.loss.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            let _ = std::fs::remove_file(path);
+        }
     }
 
     /// These chunks lie in the layer of that epoch, as a whole. None of an earlier one is still to be told.

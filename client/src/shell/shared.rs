@@ -366,7 +366,11 @@ impl Shared {
     pub(super) async fn request(self: &Arc<Self>, op: Op, offset: u64, len: u64, data: Bytes) -> Done {
         let place = self.room.enter(op, data.len()).await;
         let done = self.begin(op, offset, len, data, Some(place));
-        done.await.expect("the core completes every request")
+        let done = done.await.expect("the core completes every request");
+        if let Err(RequestError::Media(_)) = done {
+            self.redo.forget_loss();
+        }
+        done
     }
 
     /// Hands the release to the core.

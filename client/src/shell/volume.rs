@@ -186,6 +186,8 @@ impl Volume {
         if let Some(written) = shared.heads.written().filter(|_| was_lost) {
             written
                 .fail_syncs(&std::io::Error::other("the medium lost writes of the process before this one"));
+        } else {
+            shared.redo.forget_loss();
         }
         unreleased.0 = None;
         Ok(Arc::new(Self { shared, geometry }))
@@ -521,7 +523,7 @@ fn open_redo(
 ) -> Result<bool, RequestError> {
     let opened = boot_id().map(|boot| dir.join(boot)).and_then(|dir| {
         shared.redo.open(dir.join(redo::file_name(instance, volume)))?;
-        Ok(std::fs::remove_file(dir.join(redo::lost_name(volume))).is_ok())
+        Ok(shared.redo.find_loss(dir.join(redo::lost_name(volume))))
     });
     let cannot =
         |error| RequestError::Media(format!("cannot keep a redo file in {}: {error}", dir.display()));

@@ -287,6 +287,8 @@ fn a_guest_hears_of_writes_that_were_lost_with_its_exporter() {
     signal(cluster.pid("n1", "export_pid"), "KILL");
     wait_until("the agent's sync has failed", || strace.seen().contains("INJECTED"));
     strace.detach();
+    wait_until("somebody has merely looked", || matches!(Nbd::try_open(&cluster.socket(1), "v"), Ok(Ok(_))));
+    wait_until("and has left", || json(&cluster, &["volume", "show", "v"])["attached"][0].is_null());
     for expected in [5, 0] {
         wait_until("the guest is back", || {
             let Ok(Ok(mut disk)) = Nbd::try_open(&cluster.socket(1), "v") else { return false };
