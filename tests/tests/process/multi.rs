@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use csnap_storage::sim::Rng;
 
-use super::cluster::{Cluster, signal, wait_until};
+use super::cluster::{Cluster, is_stopped, signal, wait_until};
 use super::nbd::{Nbd, WRITE};
 use super::steps::check_pool;
 
@@ -151,6 +151,7 @@ fn a_guest_that_waits_for_a_frozen_node_can_leave_and_come_back() {
     write(&mut second, 0, 1);
     let frozen = cluster.pid("n2", "export_pid");
     signal(frozen, "STOP");
+    wait_until("it stands still", || is_stopped(frozen));
     first.send(WRITE, offset(8), 4096, &[9; BLOCK]);
     assert_eq!(stamps(&mut first, 0, 1), [1], "what is committed needs no claim");
     drop(first);
