@@ -71,11 +71,11 @@ fn main() -> anyhow::Result<()> {
         }
         println!(
             "| written after a snapshot | chunks | writes a second | most memory meanwhile, MiB | in the pool, MiB | look-up, µs | \
-             put away after {LOOKS} look-ups, µs | copied for a checkpoint, µs | snapshot, µs | \
+             put away after {LOOKS} look-ups, µs | copied for a checkpoint, µs | snapshot, µs | clone, µs | \
              another server begins: ms | with, MiB | after {LOOKS} look-ups, MiB | \
              one that stood by takes over: ms | deletes are durable: ms | given back by deletes, chunks a second |"
         );
-        println!("|{}", "---|".repeat(15));
+        println!("|{}", "---|".repeat(16));
         if cli.volume.is_none() {
             measure("all in sequence", &cli, false).await?;
         }
@@ -102,24 +102,26 @@ async fn measure(what: &str, cli: &Cli, at_random: bool) -> anyhow::Result<()> {
 
     let looked = look_up(&map.state, &map, cli.all());
     let (tidied, ()) = timed(|| map.state.tidy());
-    let (cloned, clone) = timed(|| map.state.clone());
-    drop(clone);
+    let (copied, copy) = timed(|| map.state.clone());
+    drop(copy);
     let snapshotted = now();
     map.snapshot().await?;
     let snapshotted = snapshotted.elapsed();
+    let cloned = map.time_clone(cli.all()).await?;
     let (begun, with, after) = begin_elsewhere(pool.path(), cli)?;
     let taken = map.hand_over().await?;
     let per_second = |count: u64, time: Duration| count as f64 / time.as_secs_f64();
     print!(
-        "| {what} | {} | {:.0} | {:.0} | {:.0} | {:.2} | {:.0} | {:.0} | {:.0} | {begun} | {with} | {after} | {:.1} | ",
+        "| {what} | {} | {:.0} | {:.0} | {:.0} | {:.2} | {:.0} | {:.0} | {:.0} | {:.0} | {begun} | {with} | {after} | {:.1} | ",
         cli.chunks,
         per_second(cli.chunks, written),
         mib(most),
         mib(map.written_bytes()?),
         micros(looked) / f64::from(LOOKS),
         micros(tidied),
-        micros(cloned),
+        micros(copied),
         micros(snapshotted),
+        micros(cloned),
         micros(taken) / 1000.0,
     );
     std::io::stdout().flush()?;

@@ -64,21 +64,43 @@ impl Map {
     pub(crate) async fn new(directory: &Path, chunks: u64, cache_bytes: u64) -> anyhow::Result<Self> {
         let pool = create_pool(&storage(directory)?, &PoolToml::new(POOL, false)).await?;
         let mut map = serve(directory, pool, Term(1), memory(cache_bytes)).await?;
-        let (volume, size_bytes) = (map.volume, chunks * ChunkSize::THIN.bytes());
         map.record(&Record::TermBegin { term: Term(1), node: Name::new("bench")? }).await?;
-        map.record(&Record::VolumeCreate {
+        map.create(map.volume, chunks, None).await?;
+        map.snapshot().await?;
+        Ok(map)
+    }
+
+    async fn create(
+        &mut self,
+        volume: VolumeId,
+        chunks: u64,
+        parent: Option<(VolumeId, Epoch)>,
+    ) -> anyhow::Result<()> {
+        self.record(&Record::VolumeCreate {
             id: volume,
-            name: Name::new("volume")?,
-            size_bytes,
+            name: Name::new(volume.file_name())?,
+            size_bytes: chunks * ChunkSize::THIN.bytes(),
             chunk: ChunkSize::THIN,
             origin: Origin::Pool,
             created: WallMillis(0),
             importer: None,
         })
         .await?;
-        map.record(&Record::VolumeThin { volume, from: Epoch::FIRST.next(), parent: None }).await?;
-        map.snapshot().await?;
-        Ok(map)
+        let from = if parent.is_some() { Epoch::FIRST } else { Epoch::FIRST.next() };
+        self.record(&Record::VolumeThin { volume, from, parent }).await
+    }
+
+    /// How long a clone of the last snapshot takes to be durable; it is deleted again.
+    pub(crate) async fn time_clone(&mut self, chunks: u64) -> anyhow::Result<Duration> {
+        let volume = VolumeId::new(Term(1), 1).context("the second one")?;
+        let last = self.state.youngest_live_snapshot(self.volume).context("there is one")?;
+        let began = crate::now();
+        self.create(volume, chunks, Some((self.volume, last))).await?;
+        self.append().await?;
+        let took = began.elapsed();
+        self.record(&Record::VolumeDelete { volume }).await?;
+        self.append().await?;
+        Ok(took)
     }
 
     async fn record(&mut self, record: &Record) -> anyhow::Result<()> {
