@@ -191,7 +191,10 @@ fn flush_after_a_failed_first_sync(canaries: &Canaries) {
         world.io(second, Op::Write { fua: true }, 8 * CHUNK, CHUNK);
         world.io(second, Op::Release, 0, 0);
         world.pass(SECOND);
-        world.strike(Fault::PowerLoss);
+        // At first it may only lie in wait for a write.
+        while world.sim.is_alive(second.exporter) {
+            world.strike(Fault::PowerLoss);
+        }
         world.pass(10 * SECOND);
         let third = world.attach(2, 0, None);
         world.io(third, Op::Read, 8 * CHUNK, CHUNK);
@@ -206,7 +209,7 @@ fn flushed_data_outlives_the_power_in_a_layer_whose_first_sync_failed() {
 }
 
 #[test]
-#[should_panic(expected = "XXX")]
+#[should_panic(expected = "Zeros was read, but it held")]
 fn canary_trust_the_length_of_a_layer() {
     flush_after_a_failed_first_sync(&Canaries { trust_length: true, ..Canaries::default() });
 }
