@@ -21,8 +21,8 @@ RESERVED_MIB_MAX = 17  # one step of an arena, and directories
 class CreateCosts:
     """Snapshot creates as the server times them, on small and large volumes, empty and not, busy and not."""
 
-    def __init__(self, tools, work, many):
-        self.system = Csnap(tools, work, "creates")
+    def __init__(self, tools, work, many, layout):
+        self.system = Csnap(tools, work, "creates", layout)
         self.many, self.rows, self.made = many, [], {}
 
     def measure(self):
@@ -36,7 +36,7 @@ class CreateCosts:
 
     def measure_volume(self, name, size):
         volume = f"v{size}"
-        self.system.csnap("volume", "create", volume, "--size", size)
+        self.system.csnap("volume", "create", volume, "--layout", self.system.layout, "--size", size)
         size_mib = self.system.volume(volume)["size_bytes"] >> 20
         uri = self.system.uri_of(volume)
         self.take(name, "empty", volume, CREATES)
