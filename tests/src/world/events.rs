@@ -82,7 +82,11 @@ impl World {
             Script::Operators => self.on_operators(),
             Script::Fault => self.on_fault(),
             Script::Undo(undo) => self.undo(undo),
-            Script::Strike { deed: Deed::PowerLoss, .. } => self.strike(crate::plan::Fault::PowerLoss),
+            Script::Strike { deed: Deed::PowerLoss, .. } => {
+                // This is the moment that was waited for: it does not lie in wait again.
+                self.power_trap = true;
+                self.strike(crate::plan::Fault::PowerLoss);
+            }
             Script::Strike { proc, .. } => self.kill(proc, false),
             Script::Lockds => self.look_after_lockds(),
             Script::Restart { host, what } => {
