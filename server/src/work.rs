@@ -31,6 +31,12 @@ const STATS_AT_ONCE: usize = 32;
 /// Space of a dead layer that is freed at once, bytes; some two GiB a second go so.
 const FREED_AT_ONCE_BYTES: u64 = 4 << 20;
 
+/// Pauses after each such piece while nobody needs the space: at full speed a busy guest loses a quarter of its writes.
+const PAUSES_WITHOUT_HURRY: u32 = 6;
+
+/// Nobody needs it soon while so much is free, bytes.
+const AMPLE_BYTES: u64 = 8 << 30;
+
 /// What Linux says of a length beyond what the file system takes.
 const EFBIG: i32 = 27;
 
@@ -293,8 +299,10 @@ impl<S: Storage> Workbench<S> {
                 match self.storage.open(&layer.path(), Access::ReadWrite).await {
                     Err(StorageError::NotFound { .. }) => {}
                     file => {
-                        let pause = || (self.pause)();
-                        give_back(&self.storage, &file?, FREED_AT_ONCE_BYTES, pause).await?;
+                        give_back(&self.storage, &file?, FREED_AT_ONCE_BYTES, async || {
+                            self.pause_freeing().await
+                        })
+                        .await?;
                     }
                 }
                 self.remove_layer(*layer).await?;
@@ -334,6 +342,13 @@ impl<S: Storage> Workbench<S> {
             Ok(()) if self.broken.breaks(Canary::LeaveRemovalUnsynced) => Ok(()),
             Ok(()) | Err(StorageError::NotFound { .. }) => Ok(self.storage.sync_dir(&heads).await?),
             Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn pause_freeing(&self) {
+        let is_ample = self.storage.free_bytes().await.is_ok_and(|free| free >= AMPLE_BYTES);
+        for _ in 0..if is_ample { PAUSES_WITHOUT_HURRY } else { 1 } {
+            (self.pause)().await;
         }
     }
 
