@@ -295,7 +295,7 @@ class Csnap(System):
             time.sleep(0.1)
             return looks[-3:] == looks[-1:] * 3
 
-        wait_until(f"{self.name} is at rest", at_rest)
+        wait_until(f"{self.name} is at rest", at_rest, 1200)  # thousands of layers get their sums
 
 
 class CsnapChain(Csnap):

@@ -4,6 +4,7 @@
 //! Whoever comes late, a deposed server even, does no harm: the content of a closed layer is what it is, and so are its sums. Only
 //! dead places may be punched meanwhile, which nobody reads.
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer};
@@ -73,10 +74,18 @@ async fn write_sums<S: Storage>(
     let sums = storage.create(draft).await?;
     let summer = Summer::of_layer(layer);
     let (mut at, mut unread) = (0, 0);
+    let since_pause = Cell::new(0);
+    let on_read = async |blocks| {
+        since_pause.set(since_pause.get() + blocks);
+        if since_pause.get() >= BLOCKS_AT_ONCE {
+            since_pause.set(0);
+            pause().await;
+        }
+    };
     while let Some(data) = storage.next_data(content, at).await? {
         let page = data / COVERED_BYTES;
         let blocks = page * SUMS_PER_PAGE..(page + 1) * SUMS_PER_PAGE;
-        let bytes = match sums_of(storage, content, summer, blocks, pause).await {
+        let bytes = match sums_of(storage, content, summer, blocks, &on_read).await {
             Ok(found) => summer.page(page, &found),
             Err(StorageError::Io { .. }) if unread < UNREAD_PAGES_MAX => {
                 unread += 1;
@@ -91,15 +100,16 @@ async fn write_sums<S: Storage>(
 }
 
 /// The sums of these blocks of a file, as far as that goes. Holes of a layer are not read: most layers have little else.
+/// `on_read` hears how many blocks were, each time.
 pub(crate) async fn sums_of<S: Storage>(
     storage: &S,
     content: &S::File,
     summer: Summer,
     blocks: Range<u64>,
-    pause: &impl AsyncFn(),
+    on_read: &impl AsyncFn(u64),
 ) -> Result<Vec<u32>, StorageError> {
     let mut sums = Vec::new();
-    let (mut at, mut at_once, mut since_pause) = (blocks.start, BLOCKS_AFTER_HOLE, 0);
+    let (mut at, mut at_once) = (blocks.start, BLOCKS_AFTER_HOLE);
     while at < blocks.end {
         if summer.has_holes() && sums.last().is_none_or(|sum| *sum == 0) {
             let data = storage.next_data(content, at * BLOCK_BYTES as u64).await?;
@@ -126,13 +136,8 @@ pub(crate) async fn sums_of<S: Storage>(
         if read.len() < bytes {
             break;
         }
-        since_pause += count;
-        if since_pause >= BLOCKS_AT_ONCE {
-            since_pause = 0;
-            pause().await;
-        }
+        on_read(count).await;
     }
-    pause().await;
     Ok(sums)
 }
 
@@ -146,8 +151,6 @@ pub(crate) async fn remove<S: Storage>(storage: &S, path: &str) -> Result<(), St
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use csnap_proto::{Epoch, VolumeId};
     use csnap_storage::sim::executor::run;
     use csnap_storage::sim::{SimDisk, SimNode};
@@ -159,18 +162,19 @@ mod tests {
     #[test]
     fn holes_have_their_sums_without_being_read() {
         let storage = SimDisk::new(1).storage(SimNode(1));
-        let (summer, pauses) = (Summer::of_layer(LAYER), Cell::new(0));
+        let (summer, read) = (Summer::of_layer(LAYER), Cell::new(0));
         let written = [0, 500, 501, 502, 503, 504, 505, 1022, 1023];
         let sums = run(async {
             let layer = storage.create("layer").await?;
             for block in written {
                 storage.write(&layer, block * BLOCK_BYTES as u64, vec![9; BLOCK_BYTES].into()).await?;
             }
-            sums_of(&storage, &layer, summer, 0..SUMS_PER_PAGE, &async || pauses.set(pauses.get() + 1)).await
+            sums_of(&storage, &layer, summer, 0..SUMS_PER_PAGE, &async |blocks| read.set(read.get() + blocks))
+                .await
         });
         let sum = |block| if written.contains(&block) { summer.sum(block, &[9; BLOCK_BYTES]) } else { 0 };
         assert_eq!(sums.expect("the disk is well"), (0..SUMS_PER_PAGE).map(sum).collect::<Vec<_>>());
-        assert_eq!(pauses.get(), 1, "less than a piece was read");
+        assert_eq!(read.get(), 5 + 5 + 20 + 1);
     }
 
     #[test]

@@ -125,7 +125,7 @@ impl<F: Clone> AtRest<F> {
             let first = next * SUMS_PER_PAGE;
             let blocks = first..self.blocks.min(first + SUMS_PER_PAGE);
             let known = self.known(storage, next).await?;
-            let read = sums_of(storage, &self.content, self.summer, blocks.clone(), &async || ()).await;
+            let read = sums_of(storage, &self.content, self.summer, blocks.clone(), &async |_| ()).await;
             on_read(COVERED_BYTES);
             let mut found = match read {
                 Err(error @ StorageError::Io { .. }) => {
