@@ -218,7 +218,7 @@ class Csnap(System):
 
     def disks(self):
         """The files that the measured volume lies in: not the clones and layers that hold next to nothing."""
-        stats = ((head, head.stat()) for head in (self.data / "pool" / "head").iterdir())
+        stats = ((head, os.stat(str(head).removesuffix(".sums"))) for head in (self.data / "pool" / "head").iterdir())
         return [head for head, stat in stats if stat.st_size and stat.st_blocks * 512 > stat.st_size / 64]
 
     def uri_of(self, volume):
@@ -293,9 +293,11 @@ class Csnap(System):
                 return False
             looks.append((status["pool"]["used_bytes"], status["pool"]["held_bytes"], self.store_mib()))
             time.sleep(0.1)
-            return looks[-3:] == looks[-1:] * 3
+            # What is used may go on growing for long, by the sums of thousands of layers.
+            last = looks[-3:]
+            return len(last) == 3 and last == sorted(last) and len({look[1:] for look in last}) == 1
 
-        wait_until(f"{self.name} is at rest", at_rest, 1200)  # thousands of layers get their sums
+        wait_until(f"{self.name} is at rest", at_rest)
 
 
 class CsnapChain(Csnap):
