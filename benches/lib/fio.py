@@ -27,6 +27,7 @@ JOBS = {
     "write-q32": Job("randwrite", "4k", 32, "IOPS"),
     "read-q1": Job("randread", "4k", 1, "IOPS"),
     "write-q1": Job("randwrite", "4k", 1, "IOPS"),
+    "read-64k": Job("randread", "64k", 16, "MiB/s"),
     "seq-read": Job("read", "1M", 8, "MiB/s"),
     "seq-write": Job("write", "1M", 8, "MiB/s"),
     "first-overwrite": Job("randwrite", "4k", 32, "IOPS", once=True),
@@ -36,7 +37,7 @@ JOBS = {
 def run_fio(job, uri, seconds, size_mib, ramp_seconds=0):
     """One run, not counting what comes before the ramp's end."""
     job = JOBS[job]
-    extra = [f"--runtime={seconds}", "--gtod_reduce=1"]
+    extra = [runtime(seconds), "--gtod_reduce=1"]
     if ramp_seconds:
         extra.append(f"--ramp_time={int(ramp_seconds * 1000)}ms")
     if not job.once:
@@ -44,6 +45,11 @@ def run_fio(job, uri, seconds, size_mib, ramp_seconds=0):
     side = finish(start(uri, job.rw, job.bs, job.depth, size_mib, *extra))
     figure = side["iops"] if job.unit == "IOPS" else side["bw_bytes"] / (1 << 20)
     return Run(figure, side["total_ios"], side["client_us"])
+
+
+def runtime(seconds):
+    """The option that ends a run; of plain seconds fio drops the fraction."""
+    return f"--runtime={round(seconds * 1000)}ms"
 
 
 def start(uri, rw, bs, depth, size_mib, *extra):
