@@ -1,10 +1,11 @@
 //! `csnap snapshot rollback`: a volume gets the content of a snapshot back. What it held before stays in a snapshot.
 //!
 //! The server does it at once for a thin volume, also while a guest has it. One that was overwritten in place gets it by ordinary writes of
-//! what changed since, which this process does. Then the server lets nobody else have the volume until all is done; if this process is
-//! lost half-way, the same command goes on, and writes only what still differs.
+//! what changed since, which this process does; an exporter that has it lends it for that, and its guest waits. The server lets nobody else
+//! have the volume until all is done; if this process is lost half-way, the same command goes on, and writes only what still differs.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use csnap_client::{Changed, ClientConfig, Volume};
@@ -12,12 +13,19 @@ use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
 use csnap_proto::{Name, RequestToken, Target};
 use time::OffsetDateTime;
+use tokio::time::{Instant, sleep};
 
 use super::content::{Before, client_config, copy};
 use super::diff;
 use super::resize;
 use crate::operator::{Session, draw, unexpected};
 use crate::{agents, size};
+
+/// How long an exporter may take to lend its volume: it syncs first, some seconds' worth at most.
+const BORROW_PATIENCE: Duration = Duration::from_secs(10);
+
+/// Pause before it is asked again.
+const BORROW_PAUSE: Duration = Duration::from_millis(5);
 
 pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
@@ -35,6 +43,7 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
         let changed = diff::between(&mut session, &target, &head).await?;
         check_space(&mut session, &changed).await?;
     }
+    let was_lent = borrow(&mut session, &target).await?;
     let Blocked { kept, .. } = block(&mut session, &from, true).await?;
     let restored = async {
         roll_back(&mut session, &config, &from).await?;
@@ -43,6 +52,9 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
     let restored = restored.await;
     from.release().await?;
     session.close().await;
+    if let Some(kept) = kept.as_ref().filter(|_| was_lent && restored.is_ok()) {
+        warn_of_guest("", &kept.target);
+    }
     restored.with_context(|| {
         let undo = kept.map(|kept| format!(", or undo it with csnap snapshot rollback {}", kept.target));
         let name = &target.volume;
@@ -71,12 +83,31 @@ async fn roll_back_at_once(session: &mut Session, target: &Target) -> anyhow::Re
     if let OperatorReply::Volume(volume) = reply
         && let Some(writer) = volume.attached.iter().find(|attachment| attachment.snapshot.is_none())
     {
-        let who = format!("node {} (pid {})", writer.node, writer.pid);
-        eprintln!(
-            "csnap: {name} is attached on {who}: a guest that has it mounted must not go on with what it remembers; reset it, or undo this with csnap snapshot rollback {kept}"
-        );
+        warn_of_guest(&format!(" on node {} (pid {})", writer.node, writer.pid), &kept);
     }
     Ok(true)
+}
+
+/// `kept` has what the guest remembers.
+fn warn_of_guest(place: &str, kept: &Target) {
+    let name = &kept.volume;
+    eprintln!(
+        "csnap: {name} is attached{place}: a guest that has it mounted must not go on with what it remembers; reset it, or undo this with csnap snapshot rollback {kept}"
+    );
+}
+
+/// Waits until whoever has the volume has lent it, if it will; whether anybody was asked. One who does not is named by [`block`].
+async fn borrow(session: &mut Session, target: &Target) -> anyhow::Result<bool> {
+    let (until, mut was_asked) = (Instant::now() + BORROW_PATIENCE, false);
+    while Instant::now() < until {
+        match session.request(OperatorRequest::VolumeBorrow { target: target.clone() }).await? {
+            OperatorReply::Asked => was_asked = true,
+            OperatorReply::Done => break,
+            other => return Err(unexpected(&other)),
+        }
+        sleep(BORROW_PAUSE).await;
+    }
+    Ok(was_asked)
 }
 
 /// A volume that nobody but this session may have.

@@ -255,7 +255,10 @@ impl ClientCore {
     }
 
     fn is_writer(&self) -> bool {
-        matches!(self.config.attach, Attach::Writer(_) | Attach::InTurn(_) | Attach::Multi(_))
+        matches!(
+            self.config.attach,
+            Attach::Writer(_) | Attach::Lent(_) | Attach::InTurn(_) | Attach::Multi(_)
+        )
     }
 
     fn is_multi(&self) -> bool {

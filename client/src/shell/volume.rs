@@ -164,7 +164,15 @@ impl Volume {
         Self::open_as(config, target, attach).await
     }
 
-    /// The same for what `attach` says; people know it as `target`.
+    /// Attaches again a volume that was released because an operator [wanted](Self::wanted) it, whatever it is called by now.
+    ///
+    /// # Errors
+    /// As [`Self::open`]: refused as busy while the operator is at work, as invalid if somebody else has it.
+    pub async fn take_back(config: ClientConfig, lent: &Geometry) -> Result<Arc<Self>, RequestError> {
+        Self::open_as(config, lent.target.clone(), Attach::Lent(lent.volume)).await
+    }
+
+    /// As [`Self::open`], for what `attach` says; people know it as `target`.
     pub(super) async fn open_as(
         config: ClientConfig,
         target: Target,
@@ -257,8 +265,8 @@ impl Volume {
         self.shared.lock().ended.clone()
     }
 
-    /// Waits until another one wants the volume, which this one has in turn: then it should be released soon. Returns also when the
-    /// attachment is over.
+    /// Waits until another one wants the volume, who has it in turn with this one or rolls it back: then it should be released soon.
+    /// Returns also when the attachment is over.
     pub async fn wanted(&self) {
         self.shared
             .wait_for(|state| (state.is_wanted || state.ended.is_some() || state.release_begun).then_some(()))

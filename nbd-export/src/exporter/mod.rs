@@ -2,7 +2,7 @@
 //!
 //! - [`mod@volumes`]: what can be attached, by name, and who shares an attachment;
 //! - [`volume`]: one attachment as an [`crate::Export`];
-//! - `in_turn`: one that several exporters have in turn;
+//! - `tenancy`: one that is given away under its connections, for a rollback or in turn with other exporters;
 //! - `bitmaps`: what changed in a snapshot since older ones; `name`: what a name asks for;
 //! - `visitor`: what somebody sees who came over a network;
 //! - `agent`: what the node's agent is told.
@@ -12,9 +12,9 @@
 
 mod agent;
 mod bitmaps;
-mod in_turn;
 mod name;
 mod scratch;
+mod tenancy;
 mod visitor;
 pub mod volume;
 pub mod volumes;

@@ -12,8 +12,8 @@ use csnap_transport::Complaints;
 use tokio::sync::{Mutex, RwLockReadGuard};
 
 use super::bitmaps;
-use super::in_turn::InTurn;
 use super::scratch::View;
+use super::tenancy::Tenancy;
 use crate::core::limits::CACHE_PIECE_BYTES;
 use crate::export::{Attempt, Bitmap, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, Zeroing};
 
@@ -42,24 +42,25 @@ pub struct VolumeExport {
 /// What requests go to.
 #[derive(Debug)]
 pub(super) enum Behind {
-    /// Ours as long as somebody has it open here.
-    Own(Arc<Volume>),
-    InTurn(Arc<InTurn>),
+    /// A snapshot, or a volume with several writers: attached as long as somebody has it open here.
+    Fixed(Arc<Volume>),
+    /// A volume with one writer at a time.
+    Tenancy(Arc<Tenancy>),
 }
 
 impl Behind {
     pub(super) fn geometry(&self) -> &Geometry {
         match self {
-            Self::Own(volume) => volume.geometry(),
-            Self::InTurn(volume) => volume.geometry(),
+            Self::Fixed(volume) => volume.geometry(),
+            Self::Tenancy(volume) => volume.geometry(),
         }
     }
 }
 
 /// The volume, for as long as a request lasts.
 enum Held<'a> {
-    Own(&'a Volume),
-    InTurn(RwLockReadGuard<'a, Arc<Volume>>),
+    Fixed(&'a Volume),
+    Tenancy(RwLockReadGuard<'a, Arc<Volume>>),
 }
 
 impl Deref for Held<'_> {
@@ -67,8 +68,8 @@ impl Deref for Held<'_> {
 
     fn deref(&self) -> &Volume {
         match self {
-            Self::Own(volume) => volume,
-            Self::InTurn(volume) => volume,
+            Self::Fixed(volume) => volume,
+            Self::Tenancy(volume) => volume,
         }
     }
 }
@@ -80,11 +81,7 @@ impl VolumeExport {
         view: Option<Arc<View>>,
         zeroes_fast: bool,
     ) -> Self {
-        let target = match &behind {
-            Behind::Own(volume) => volume.target().clone(),
-            Behind::InTurn(volume) => volume.geometry().target.clone(),
-        };
-        let target = std::sync::Mutex::new(target);
+        let target = std::sync::Mutex::new(behind.geometry().target.clone());
         let (bitmaps, complaints) = (bitmaps::Known::new(operator), std::sync::Mutex::default());
         let size_bytes = AtomicU64::new(behind.geometry().size_bytes);
         Self { behind, size_bytes, target, bitmaps, complaints, zeroes_fast, _view: view }
@@ -97,7 +94,7 @@ impl VolumeExport {
 
     /// The server says that the volume has grown under this attachment, which hears so by itself.
     pub(super) async fn follow_growth(&self, size_bytes: u64) -> Result<(), RequestError> {
-        if let Behind::InTurn(volume) = &self.behind
+        if let Behind::Tenancy(volume) = &self.behind
             && !volume.take_soon().await?
         {
             return Ok(()); // The old size is as good, while another one does not give it back.
@@ -120,41 +117,41 @@ impl VolumeExport {
 
     async fn volume(&self) -> Result<Held<'_>, RequestError> {
         match &self.behind {
-            Behind::Own(volume) => Ok(Held::Own(volume)),
-            Behind::InTurn(volume) => volume.volume().await.map(Held::InTurn),
+            Behind::Fixed(volume) => Ok(Held::Fixed(volume)),
+            Behind::Tenancy(volume) => volume.volume().await.map(Held::Tenancy),
         }
     }
 
     /// The attachment, if there is one at this moment.
     pub(super) fn attached(&self) -> Option<impl Deref<Target = Volume>> {
         match &self.behind {
-            Behind::Own(volume) => Some(Held::Own(volume)),
-            Behind::InTurn(volume) => volume.try_volume().map(Held::InTurn),
+            Behind::Fixed(volume) => Some(Held::Fixed(volume)),
+            Behind::Tenancy(volume) => volume.try_volume().map(Held::Tenancy),
         }
     }
 
     /// What stands behind the name of a volume that is had like this.
     pub(super) fn suffix(&self) -> &'static str {
         match &self.behind {
-            Behind::Own(volume) if volume.is_multi() => MULTI,
-            Behind::Own(_) => "",
-            Behind::InTurn(_) => SHARED,
+            Behind::Fixed(volume) if volume.is_multi() => MULTI,
+            Behind::Tenancy(volume) if volume.is_in_turn() => SHARED,
+            Behind::Fixed(_) | Behind::Tenancy(_) => "",
         }
     }
 
     /// Why it is of no use any more, if so: every request fails with it.
     pub(super) fn ended(&self) -> Option<RequestError> {
         match &self.behind {
-            Behind::Own(volume) => volume.ended(),
-            Behind::InTurn(volume) => volume.failed(),
+            Behind::Fixed(volume) => volume.ended(),
+            Behind::Tenancy(volume) => volume.failed(),
         }
     }
 
     /// Why requests wait or fail, if they do, for people.
     pub(super) fn waiting(&self) -> Option<String> {
         match &self.behind {
-            Behind::Own(volume) => volume.waiting(),
-            Behind::InTurn(volume) => volume.waiting(),
+            Behind::Fixed(volume) => volume.waiting(),
+            Behind::Tenancy(volume) => volume.waiting(),
         }
     }
 
@@ -173,8 +170,8 @@ impl VolumeExport {
     /// Gives the volume back: everybody here is gone.
     pub(super) async fn release(&self) -> Result<(), RequestError> {
         match &self.behind {
-            Behind::Own(volume) => volume.release().await,
-            Behind::InTurn(volume) => volume.release().await,
+            Behind::Fixed(volume) => volume.release().await,
+            Behind::Tenancy(volume) => volume.release().await,
         }
     }
 }
@@ -223,7 +220,7 @@ impl Export for VolumeExport {
     async fn flush(&self) -> Result<(), ExportError> {
         match &self.behind {
             // What was written before it was given away was made durable then.
-            Behind::InTurn(volume) if volume.try_volume().is_none() && !volume.is_ours().await? => Ok(()),
+            Behind::Tenancy(volume) if volume.try_volume().is_none() && !volume.is_ours().await? => Ok(()),
             _ => self.told(self.volume().await?.flush().await),
         }
     }

@@ -1,6 +1,6 @@
 //! What can be attached by name, and the attachments: `VOL` is a volume's head, `VOL@SNAP` a snapshot, `VOL@-15m` the youngest
 //! that is so old, `VOL@SNAP+rw` a writable view ([`scratch`]), `VOL+shared` a volume that others have in turn
-//! ([`super::in_turn`]), `VOL+multi` one that they write too; the empty name is the only volume, else `demo`.
+//! ([`super::tenancy`]), `VOL+multi` one that they write too; the empty name is the only volume, else `demo`.
 //!
 //! Names are the server's: it is asked at every opening what a name means now. An attachment stays with the volume or
 //! snapshot that it was made of, whatever that is called later.
@@ -32,9 +32,9 @@ use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 use super::bitmaps;
-use super::in_turn::InTurn;
 use super::name::{ExportName, SCRATCH};
 use super::scratch;
+use super::tenancy::Tenancy;
 use super::volume::{Behind, VolumeExport};
 use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
 
@@ -360,12 +360,21 @@ impl Volumes {
 
     async fn open_behind(&self, target: &Target, mode: Mode) -> Result<Behind, OpenError> {
         let client = self.client.clone();
-        let opened = if mode == Mode::InTurn {
-            let geometry = self.geometry_of(target).await?;
-            InTurn::open(client, geometry, Arc::clone(&self.operator)).await.map(Behind::InTurn)
-        } else {
-            let sharing = if mode == Mode::Multi { Sharing::Multi } else { Sharing::Alone };
-            Volume::open(ClientConfig { sharing, ..client }, target.clone()).await.map(Behind::Own)
+        let opened = match mode {
+            Mode::InTurn => {
+                let geometry = self.geometry_of(target).await?;
+                Tenancy::in_turn(client, geometry, Arc::clone(&self.operator)).await.map(Behind::Tenancy)
+            }
+            Mode::Multi => {
+                let client = ClientConfig { sharing: Sharing::Multi, ..client };
+                Volume::open(client, target.clone()).await.map(Behind::Fixed)
+            }
+            Mode::Own | Mode::Scratch => match Volume::open(client.clone(), target.clone()).await {
+                Ok(volume) if !volume.is_read_only() => {
+                    Ok(Behind::Tenancy(Tenancy::alone(client, volume).await))
+                }
+                opened => opened.map(Behind::Fixed),
+            },
         };
         opened.map_err(|error| match error {
             RequestError::Refused(refusal) => refused(&refusal),

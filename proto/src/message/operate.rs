@@ -178,7 +178,7 @@ pub enum OperatorRequest {
     },
     /// A volume is about to be rolled back to a snapshot. It gets a snapshot as it is now, and from then on only the asking
     /// process may attach it, until [`Self::VolumeRestored`]; if that one is lost, whoever asks for this again. Then no other
-    /// snapshot is made. Refused while attached. → [`OperatorReply::Snapshot`] of what it held, [`OperatorReply::Done`] if that is gone.
+    /// snapshot is made. Refused while attached, but see [`Self::VolumeBorrow`]. → [`OperatorReply::Snapshot`] of what it held, [`OperatorReply::Done`] if that is gone.
     VolumeRestore {
         /// What it is rolled back to.
         target: Target,
@@ -283,6 +283,12 @@ pub enum OperatorRequest {
         volume: VolumeId,
         /// New size, bytes; at least the present one.
         size_bytes: u64,
+    },
+    /// Whoever has a volume is asked to lend it for `VolumeRestore`, and gets it back afterwards. → [`OperatorReply::Asked`], or
+    /// [`OperatorReply::Done`] when nobody has it who could be asked.
+    VolumeBorrow {
+        /// What it is to be rolled back to.
+        target: Target,
     },
 }
 
@@ -504,6 +510,8 @@ pub enum OperatorReply {
     /// Nothing was done: chunks of the volume were overwritten in place after that snapshot, or may be, so somebody has to copy them back
     /// (`VolumeRestore`).
     MustCopy,
+    /// The volume's writer was asked for it: ask again.
+    Asked,
 }
 
 impl OperatorReply {
@@ -597,6 +605,7 @@ impl OperatorRequest {
                 | Self::SpaceHeld { .. }
                 | Self::SnapshotHash { hash: None, .. }
                 | Self::Diff { .. }
+                | Self::VolumeBorrow { .. }
                 | Self::Status
         )
     }

@@ -39,6 +39,9 @@ pub enum Attach {
     Base(Base),
     /// One of several sessions that write a volume at the same time; all of them attach it so.
     Multi(Name),
+    /// As [`Self::Writer`], by the one who gave it back for a rollback ([`FromServer::Wanted`]): whatever it is called by now. Refused as
+    /// busy until the rollback is over, and as invalid if another one has it then.
+    Lent(VolumeId),
 }
 
 /// What one of several writers of a thin volume may claim. A request takes what it needs in this order.
@@ -377,7 +380,8 @@ pub enum FromServer {
         /// As with [`Self::SnapshotAdvice`].
         advice: RequestToken,
     },
-    /// Somebody else wants the volume that this session has in turn. Said again each time that he asks.
+    /// Somebody else wants the volume: one who has it in turn with this session, or an operator who rolls it back. Said again each time
+    /// that he asks.
     Wanted,
     /// The session has what it asked for with [`ToServer::Claim`]. What it knew of the page before may be stale.
     Claimed(Claim),

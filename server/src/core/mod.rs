@@ -29,6 +29,7 @@ mod holes;
 mod in_turn;
 mod io;
 mod layers;
+mod loans;
 mod locks;
 mod marks;
 mod operate;
@@ -61,6 +62,7 @@ use self::connection::Connections;
 use self::create::Creates;
 use self::grant::Grants;
 use self::in_turn::InTurn;
+use self::loans::Loans;
 use self::locks::Locks;
 use self::marks::Marks;
 use self::operate::Operations;
@@ -118,6 +120,7 @@ pub struct ServerCore {
     pipeline: Pipeline,
     connections: Connections,
     in_turn: InTurn,
+    loans: Loans,
     grants: Grants,
     marks: Marks<ConnId>,
     locks: Locks,
@@ -156,6 +159,7 @@ impl ServerCore {
             pipeline: Pipeline::default(),
             connections: Connections::default(),
             in_turn: InTurn::default(),
+            loans: Loans::default(),
             grants: Grants::default(),
             marks: Marks::default(),
             locks,

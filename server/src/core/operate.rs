@@ -172,6 +172,7 @@ impl ServerCore {
             }
             R::VolumeRename { from, to } => self.rename_volume(&from, to),
             R::VolumeResize { name, size_bytes } => self.resize_volume(key, &name, size_bytes),
+            R::VolumeBorrow { target } => self.borrow_volume(&target),
             R::VolumeRestore { target, identity, anew, keep, token } => {
                 return self.on_volume_restore(key, (&target, identity, anew), keep, token);
             }

@@ -180,6 +180,7 @@ impl ServerCore {
     pub(super) fn open_restored(&mut self, volume: VolumeId, forget: bool) {
         let kept = self.state.volume(volume).and_then(|v| v.restoring).map(|restoring| restoring.kept);
         self.record(Record::VolumeRestore { volume, restoring: None });
+        self.loans.on_restored(volume, self.now);
         let Some(epoch) = kept.filter(|kept| forget && self.state.snapshot(volume, *kept).is_some()) else {
             return;
         };

@@ -35,10 +35,10 @@ impl ServerCore {
     /// Whether the volume can be rolled back to the snapshot at once; refuses if it cannot be rolled back at all as it is.
     pub(super) fn check_rollback(&self, of: &Volume, to: Epoch) -> Result<bool, Refusal> {
         let name = &of.name;
-        let Some(snapshot) = self.state.snapshot(of.id, to) else {
+        if self.state.snapshot(of.id, to).is_none() {
             let reason = format!("the snapshot that {name} was to be rolled back to is gone");
             return Err(Refusal::new(RefusalKind::NotFound, reason));
-        };
+        }
         // Whoever began to copy goes on.
         if !of.is_settled(to) || of.restoring.is_some() {
             return Ok(false);
@@ -48,15 +48,19 @@ impl ServerCore {
                 format!("{name} was rolled back too often; delete snapshots that were made before it was");
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
-        if let Some(writer) = self.state.writer_of(of.id).filter(|_| snapshot.size_bytes != of.size_bytes) {
-            let (was, is) = (snapshot.size_bytes, of.size_bytes);
-            let who = format!("node {} (pid {})", writer.node, writer.pid);
-            let reason = format!(
-                "{name} has {is} bytes and had {was} then, which whoever has it would not notice; detach it on {who}"
-            );
-            return Err(Refusal::new(RefusalKind::Busy, reason));
-        }
-        Ok(true)
+        self.check_size_stays(of, to).map(|()| true)
+    }
+
+    /// Refuses where the volume would get another size under its writer.
+    pub(super) fn check_size_stays(&self, of: &Volume, to: Epoch) -> Result<(), Refusal> {
+        let (name, is) = (&of.name, of.size_bytes);
+        let was = self.state.snapshot(of.id, to).map_or(is, |snapshot| snapshot.size_bytes);
+        let Some(writer) = self.state.writer_of(of.id).filter(|_| was != is) else { return Ok(()) };
+        let who = format!("node {} (pid {})", writer.node, writer.pid);
+        let reason = format!(
+            "{name} has {is} bytes and had {was} then, which whoever has it would not notice; detach it on {who}"
+        );
+        Err(Refusal::new(RefusalKind::Busy, reason))
     }
 
     /// In the step in which what it held is kept.

@@ -32,9 +32,10 @@ impl ServerCore {
         let attached = match self.admit(&identify) {
             Ok(attached) => attached,
             Err(refusal) => {
-                // Those who have a volume in turn ask again and again.
-                let reason = (!matches!(identify.attach, Attach::InTurn(_))).then_some(CloseReason::Refused);
+                let asks_often = matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_));
+                let reason = (!asks_often).then_some(CloseReason::Refused);
                 self.ask_for(&identify);
+                self.on_lender_refused(&identify);
                 self.send(conn, id, FromServer::Refused(refusal));
                 return self.part_with(conn, reason);
             }
@@ -55,7 +56,10 @@ impl ServerCore {
                 return self.part_with(conn, Some(CloseReason::Refused));
             }
             match attached {
-                Attached::Writer(volume) => self.in_turn.attach(volume, peer.hands_over),
+                Attached::Writer(volume) => {
+                    self.in_turn.attach(volume, peer.hands_over);
+                    self.loans.on_attached(volume, peer.instance);
+                }
                 Attached::Multi(_) => self.claims.open(peer.session),
                 _ => {}
             }
@@ -97,32 +101,39 @@ impl ServerCore {
                 self.snapshot_id(target).map(|(v, e)| Attached::LockingSnapshot(v, e))
             }
             Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name) => {
-                let volume = self.volume_id(name)?;
-                self.check_not_doomed(volume)?;
-                self.check_import(volume, identify)?;
-                self.check_restored(volume, identify)?;
-                if matches!(identify.attach, Attach::Multi(_)) {
-                    return self.admit_beside(volume, name, &identify.node);
-                }
-                match self.state.writer_of(volume) {
-                    None if self.in_turn.is_for_another(volume, identify.instance, self.now) => {
-                        let reason =
-                            format!("{name} was given back for somebody who asked for it before; try again");
-                        Err(Refusal::new(RefusalKind::Busy, reason))
-                    }
-                    None if matches!(identify.attach, Attach::Writer(_)) => {
-                        self.check_free(volume).map(|()| Attached::Writer(volume))
-                    }
-                    None => Ok(Attached::Writer(volume)),
-                    Some(holder) if matches!(identify.attach, Attach::InTurn(_)) && self.keeps(holder) => {
-                        let held = self.held_by(name.as_str(), holder).reason;
-                        let reason =
-                            format!("{held}, and not as {name}+shared, so it is not given to others");
-                        Err(Refusal::new(RefusalKind::Invalid, reason))
-                    }
-                    Some(holder) => Err(self.held_by(name.as_str(), holder)),
-                }
+                self.admit_writer(self.volume_id(name)?, identify)
             }
+            Attach::Lent(volume) => self.admit_writer(*volume, identify),
+        }
+    }
+
+    /// Whether a new session may write a volume.
+    fn admit_writer(&self, volume: VolumeId, identify: &Identify) -> Result<Attached, Refusal> {
+        let gone = || Refusal::new(RefusalKind::NotFound, "the volume is gone");
+        let of = self.state.volume(volume).ok_or_else(gone)?;
+        let name = &of.name;
+        self.check_not_doomed(volume)?;
+        self.check_import(volume, identify)?;
+        self.check_restored(volume, identify)?;
+        self.check_not_lent(of, identify)?;
+        match (&identify.attach, self.state.writer_of(volume)) {
+            (Attach::Multi(_), _) => self.admit_beside(volume, name, &identify.node),
+            (_, None) if self.in_turn.is_for_another(volume, identify.instance, self.now) => {
+                let reason = format!("{name} was given back for somebody who asked for it before; try again");
+                Err(Refusal::new(RefusalKind::Busy, reason))
+            }
+            (Attach::InTurn(_), None) => Ok(Attached::Writer(volume)),
+            (_, None) => self.check_free(volume).map(|()| Attached::Writer(volume)),
+            (Attach::InTurn(_), Some(holder)) if self.keeps(holder) => {
+                let held = self.held_by(name.as_str(), holder).reason;
+                let reason = format!("{held}, and not as {name}+shared, so it is not given to others");
+                Err(Refusal::new(RefusalKind::Invalid, reason))
+            }
+            // Its guest must not go on where another one has written.
+            (Attach::Lent(_), Some(holder)) if holder.instance != identify.instance => {
+                Err(Refusal { kind: RefusalKind::Invalid, ..self.held_by(name.as_str(), holder) })
+            }
+            (_, Some(holder)) => Err(self.held_by(name.as_str(), holder)),
         }
     }
 

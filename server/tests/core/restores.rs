@@ -1,5 +1,7 @@
 //! Volumes that an operator's process resizes or sets back: nobody else has them meanwhile.
 
+use std::time::Duration;
+
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::volume::{Attach, FromServer, ToServer};
 use csnap_proto::{Epoch, InstanceId, Term, VolumeId};
@@ -58,6 +60,55 @@ fn a_volume_that_is_rolled_back_is_for_nobody_else_until_it_is_done() {
     desk.say(ConnId(4), ToServer::Release);
     assert_eq!(desk.operate(1, 6, restored()), DONE);
     assert!(matches!(desk.connect(5, 5, Attach::Writer(name("v"))), FromServer::IdentifyOk(_)));
+}
+
+fn borrow() -> OperatorRequest {
+    OperatorRequest::VolumeBorrow { target: target("v@a") }
+}
+
+/// `v@a`; the writer, process 2, was asked for `v` and gave it back.
+fn lent() -> (Desk, Attach) {
+    let mut desk = Desk::with_writer();
+    desk.snapshot(2, "a");
+    assert_eq!(desk.operate(1, 3, borrow()), FromServer::Operated(OperatorReply::Asked));
+    assert_eq!(desk.to(2).last(), Some(&&FromServer::Wanted));
+    desk.say(ConnId(2), ToServer::Release);
+    assert_eq!(desk.operate(1, 4, borrow()), DONE);
+    let back = Attach::Lent(desk.volume_named("v"));
+    (desk, back)
+}
+
+#[test]
+fn nobody_comes_between_a_lender_and_its_volume() {
+    let (mut desk, back) = lent();
+    let (busy, stranger) = (Some(RefusalKind::Busy), || Attach::Writer(name("v")));
+    assert_eq!(refused(&desk.connect_of(2, 3, 3, back.clone())), busy, "the operator has yet to begin");
+    assert_eq!(refused(&desk.connect(4, 4, Attach::Multi(name("v")))), busy);
+    desk.operate(1, 5, restore("kept", 3));
+    assert!(matches!(desk.connect_of(1, 5, 5, stranger()), FromServer::IdentifyOk(_)));
+    desk.say(ConnId(5), ToServer::Release);
+    desk.pass(Duration::from_secs(2));
+    assert_eq!(refused(&desk.connect_of(2, 6, 6, back.clone())), busy, "it is half rolled back");
+    assert_eq!(desk.operate(1, 6, restored()), DONE);
+    assert_eq!(refused(&desk.connect(7, 7, stranger())), busy);
+    assert!(matches!(desk.connect_of(2, 8, 8, back), FromServer::IdentifyOk(_)));
+    desk.say(ConnId(8), ToServer::Release);
+    assert!(matches!(desk.connect(9, 9, stranger()), FromServer::IdentifyOk(_)), "the loan is over");
+}
+
+#[test]
+fn a_lender_has_its_volume_back_when_the_operator_never_begins() {
+    let (mut desk, back) = lent();
+    desk.pass(Duration::from_secs(2));
+    assert!(matches!(desk.connect_of(2, 3, 3, back), FromServer::IdentifyOk(_)));
+}
+
+#[test]
+fn a_lender_that_stayed_away_does_not_go_on_after_another_writer() {
+    let (mut desk, back) = lent();
+    desk.pass(Duration::from_secs(2));
+    assert!(matches!(desk.connect(3, 3, Attach::Writer(name("v"))), FromServer::IdentifyOk(_)));
+    assert_eq!(refused(&desk.connect_of(2, 4, 4, back)), Some(RefusalKind::Invalid));
 }
 
 #[test]

@@ -265,7 +265,7 @@ impl Random {
     fn roll_back(&mut self, volume: usize, snapshot: &str) {
         let image = &mut self.images[volume];
         let to = image.snapshots[snapshot].clone();
-        if !image.thin || to.len() != image.bytes.len() || self.rng.chance(0.2) {
+        if to.len() != image.bytes.len() || self.rng.chance(0.2) {
             image.detach(&self.cluster);
         }
         let before = |cluster: &Cluster, name: &str| -> Vec<String> {

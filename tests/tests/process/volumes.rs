@@ -10,8 +10,8 @@ use csnap_storage::sim::Rng;
 use serde_json::Value;
 
 use super::clients::{must, path};
-use super::cluster::{Cluster, binary, wait_until};
-use super::nbd::{ERR_POLICY, Nbd};
+use super::cluster::{Cluster, binary, signal, wait_until};
+use super::nbd::{ERR_POLICY, Nbd, READ};
 
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
@@ -69,6 +69,57 @@ fn a_diff_names_what_was_written_and_nothing_else() {
     assert!(line.contains("one volume"), "{line}");
 }
 
+/// Kills a rollback of `v` that has begun to copy, and waits until the server knows.
+fn interrupt_rollback(cluster: &Cluster, to: &str) {
+    let mut command = Command::new(binary());
+    command.arg("--dir").arg(cluster.data()).args(["snapshot", "rollback", to]);
+    let mut rollback = command.stderr(Stdio::null()).spawn().expect("the binary starts");
+    let blocked =
+        || json(cluster, &["volume", "show", "v"])["blocked"].as_str().unwrap_or_default().to_owned();
+    wait_until("the volume is being rolled back", || blocked().contains("being rolled back"));
+    rollback.kill().expect("it is ours");
+    rollback.wait().expect("it was killed");
+    wait_until("its end is noticed", || blocked().contains("interrupted"));
+}
+
+#[test]
+fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_of_it() {
+    let cluster = Cluster::start(2);
+    let (first, second) = (filled(&cluster, "first", 128), filled(&cluster, "second", 128));
+    let last_block = |image: &Path| std::fs::read(image).expect("ours").split_off((128 << 20) - 4096);
+    cluster.csnap(&["volume", "create", "old", "--layout", "in-place", "--from", path(&first)]);
+    cluster.csnap(&["snapshot", "create", "old@good"]);
+    let mut guest = Nbd::must_open(&cluster.socket(2), "old");
+    must("nbdcopy", &[path(&second), &cluster.uri(2, "old")]);
+    cluster.csnap(&["volume", "rename", "old", "v"]);
+
+    interrupt_rollback(&cluster, "v@good");
+    guest.send(READ, 128 * MIB - BLOCK, 4096, &[]);
+    signal(cluster.server().pid, "KILL");
+    assert!(Nbd::open(&cluster.socket(1), "v").is_err());
+    assert!(!guest.has_answer(), "half of it is of no use");
+    cluster.csnap(&["snapshot", "rollback", "v@good"]);
+    assert_eq!((guest.reply().1, guest.data(4096)), (0, last_block(&first)));
+
+    // What it wrote and did not flush is kept, too.
+    assert_eq!(guest.write(0, &[7; 4096]), 0);
+    let snapshots = cluster.csnap(&["snapshot", "list", "v"]);
+    let kept = snapshots.split_whitespace().find(|word| word.starts_with("v@before-rollback-"));
+    let told = cluster.run(&["snapshot", "rollback", kept.expect("what it held is kept")]);
+    let told = String::from_utf8_lossy(&told.stderr);
+    assert_eq!(guest.read(128 * MIB - BLOCK, 4096), Ok(last_block(&second)));
+    let (_, undo) = told.trim().rsplit_once("csnap snapshot rollback ").expect("how it is undone");
+    assert_eq!(Nbd::must_open(&cluster.socket(1), undo).read(0, 4096), Ok(vec![7; 4096]));
+
+    // One who leaves while it waits keeps nothing.
+    interrupt_rollback(&cluster, "v@good");
+    guest.send(READ, 0, 4096, &[]);
+    drop(guest);
+    cluster.csnap(&["snapshot", "rollback", "v@good"]);
+    wait_until("another node may have it", || Nbd::open(&cluster.socket(1), "v").is_ok());
+    same(&cluster, "v", &first);
+}
+
 #[test]
 fn a_volume_is_rolled_back_also_when_the_command_dies_half_way() {
     let cluster = Cluster::start(1);
@@ -77,23 +128,11 @@ fn a_volume_is_rolled_back_also_when_the_command_dies_half_way() {
     cluster.csnap(&["snapshot", "create", "v@good"]);
     must("nbdcopy", &[path(&second), &cluster.uri(1, "v")]);
 
-    let guest = Nbd::must_open(&cluster.socket(1), "v");
-    let line = cluster.refused(1, &["snapshot", "rollback", "v@good"]);
-    assert!(line.contains("attached on node n1"), "{line}");
-    drop(guest);
     wait_until("the volume is given back", || {
         json(&cluster, &["volume", "show", "v"])["attached"] == Value::Array(vec![])
     });
 
-    let mut command = Command::new(binary());
-    command.arg("--dir").arg(cluster.data()).args(["snapshot", "rollback", "v@good"]);
-    let mut rollback = command.stderr(Stdio::null()).spawn().expect("the binary starts");
-    let blocked =
-        || json(&cluster, &["volume", "show", "v"])["blocked"].as_str().unwrap_or_default().to_owned();
-    wait_until("the volume is being rolled back", || blocked().contains("being rolled back"));
-    rollback.kill().expect("it is ours");
-    rollback.wait().expect("it was killed");
-    wait_until("its end is noticed", || blocked().contains("interrupted"));
+    interrupt_rollback(&cluster, "v@good");
     let refused = Nbd::open(&cluster.socket(1), "v").map(drop).expect_err("half of it is of no use");
     assert_eq!(refused.code, ERR_POLICY);
     assert!(refused.message.contains("csnap snapshot rollback v@good"), "{}", refused.message);

@@ -1,13 +1,16 @@
-//! A volume that several exporters have in turn: `VOL+shared`, which all of them must call so.
+//! A volume that an exporter is the one writer of, and gives away under its connections when it is asked for it: as soon as its
+//! requests are over, drained, synced, nothing remembered. Requests wait until it has it again. So there is one writer at any moment,
+//! and every one sees what was written before.
 //!
-//! Whoever needs the volume asks for it, and the exporter that has it gives it back as soon as its requests are over: drained, synced,
-//! nothing remembered. Then it is the other one's. Requests wait meanwhile. So there is one writer at any moment, every one sees
-//! what was written before, and a guest moves to another host while both ends have its disk open. Each change of hands takes some
-//! milliseconds: file systems that many hosts write at the same time use `VOL+multi`.
+//! - `VOL` is *lent* to an operator who copies a snapshot back, and to nobody else. It is taken back as soon as that is over.
+//! - `VOL+shared` is had *in turn* by the exporters that call it so: whoever needs it asks for it. So a guest moves to another host
+//!   while both ends have its disk open. Each change of hands takes some milliseconds: file systems that many hosts write at the same
+//!   time use `VOL+multi`.
 //!
 //! Invariant: a request holds `has` for reading until it is over, and the volume changes hands only under its write lock.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use csnap_client::{ClientConfig, Operator, RequestError, Sharing, Volume};
@@ -19,11 +22,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// A volume that was given is kept at least so long: enough for thousands of requests, and little beside what changing hands takes.
 const KEPT: Duration = Duration::from_millis(20);
 
-/// Who wants it asks again after so long: often at first, for it is given within milliseconds as a rule, and always before the
-/// server forgets who asked.
-const ASK_AGAIN: Duration = Duration::from_millis(4);
-const ASK_SELDOM: Duration = Duration::from_millis(200);
-const ASKED_OFTEN: Duration = Duration::from_millis(200);
+/// Who wants it asks again after this part of the time that he has waited: often at first, for it is given within milliseconds as a
+/// rule, and always before the server forgets who asked.
+const ASK_AGAIN_PART: u32 = 16;
+const ASK_AGAIN_MIN: Duration = Duration::from_millis(4);
+const ASK_AGAIN_MAX: Duration = Duration::from_millis(200);
 
 /// A client that attaches it waits so long for it, and is told then why it is not to be had.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -33,20 +36,22 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct InTurn {
+pub(super) struct Tenancy {
     config: ClientConfig,
     geometry: Geometry,
+    /// When it was last given away, bytes: it may have grown since it was attached.
+    size_bytes: AtomicU64,
     has: RwLock<Has>,
     /// Why it was not given when it was asked for last.
     refused: watch::Sender<String>,
-    /// Closed with this: a volume that nobody gave back goes then.
+    /// Changes with the release, and is closed with this: nobody looks after the volume any more.
     here: watch::Sender<()>,
 }
 
 #[derive(Debug)]
 enum Has {
     Volume(Arc<Volume>),
-    /// Another exporter has it, or nobody.
+    /// Another one has it, or nobody.
     Nothing,
     /// What was not flushed may be lost.
     Failed(RequestError),
@@ -61,17 +66,27 @@ enum Asked {
     Kept(RequestError),
 }
 
-impl InTurn {
-    /// The volume, once it is given, or soon; refused if somebody has it alone.
-    pub(super) async fn open(
+impl Tenancy {
+    fn new(config: ClientConfig, geometry: Geometry) -> Arc<Self> {
+        let (has, size_bytes) = (RwLock::new(Has::Nothing), AtomicU64::new(geometry.size_bytes));
+        let (refused, here) = Default::default();
+        Arc::new(Self { config, geometry, size_bytes, has, refused, here })
+    }
+
+    /// Of a volume that was attached alone, with this configuration.
+    pub(super) async fn alone(config: ClientConfig, volume: Arc<Volume>) -> Arc<Self> {
+        let this = Self::new(config, volume.geometry().clone());
+        this.keep(&mut *this.has.write().await, volume);
+        this
+    }
+
+    /// The volume in turn with others, once it is given, or soon; refused if somebody has it alone.
+    pub(super) async fn in_turn(
         config: ClientConfig,
         geometry: Geometry,
         operator: Arc<Mutex<Operator>>,
     ) -> Result<Arc<Self>, RequestError> {
-        let config = ClientConfig { sharing: Sharing::InTurn, ..config };
-        let (has, refused, here) =
-            (RwLock::new(Has::Nothing), watch::Sender::default(), watch::Sender::new(()));
-        let this = Arc::new(Self { config, geometry, has, refused, here });
+        let this = Self::new(ClientConfig { sharing: Sharing::InTurn, ..config }, geometry);
         match this.ask().await? {
             Asked::Given(volume) => this.keep(&mut *this.has.write().await, volume),
             Asked::Kept(error) => return Err(error),
@@ -86,6 +101,10 @@ impl InTurn {
         &self.geometry
     }
 
+    pub(super) fn is_in_turn(&self) -> bool {
+        self.config.sharing == Sharing::InTurn
+    }
+
     /// The volume for one request, once it is ours.
     pub(super) async fn volume(self: &Arc<Self>) -> Result<RwLockReadGuard<'_, Arc<Volume>>, RequestError> {
         loop {
@@ -98,8 +117,12 @@ impl InTurn {
             }
             let mut has = self.has.write().await;
             if matches!(*has, Has::Nothing) {
-                let volume = self.take().await?;
-                self.keep(&mut has, volume);
+                match self.take().await {
+                    Ok(volume) => self.keep(&mut has, volume),
+                    // Others may write it from now on.
+                    Err(error) if !self.is_in_turn() => *has = Has::Failed(error),
+                    Err(error) => return Err(error),
+                }
             }
         }
     }
@@ -147,16 +170,24 @@ impl InTurn {
     async fn take(&self) -> Result<Arc<Volume>, RequestError> {
         let began = Instant::now();
         loop {
-            if let Asked::Given(volume) = self.ask().await? {
-                return Ok(volume);
+            match self.ask().await? {
+                Asked::Given(volume) => return Ok(volume),
+                Asked::Kept(error) if !self.is_in_turn() => {
+                    return Err(RequestError::Lost(error.to_string()));
+                }
+                Asked::Kept(_) | Asked::Later => {}
             }
-            sleep(if began.elapsed() < ASKED_OFTEN { ASK_AGAIN } else { ASK_SELDOM }).await;
+            sleep((began.elapsed() / ASK_AGAIN_PART).clamp(ASK_AGAIN_MIN, ASK_AGAIN_MAX)).await;
         }
     }
 
     /// Asks for it; whoever has it in turn hears of that.
     async fn ask(&self) -> Result<Asked, RequestError> {
-        let volume = match Volume::open(self.config.clone(), self.geometry.target.clone()).await {
+        let opened = match self.is_in_turn() {
+            true => Volume::open(self.config.clone(), self.geometry.target.clone()).await,
+            false => Volume::take_back(self.config.clone(), &self.geometry).await,
+        };
+        let volume = match opened {
             Ok(volume) => volume,
             Err(RequestError::Refused(refusal)) => match refusal.kind {
                 RefusalKind::Busy => {
@@ -170,7 +201,7 @@ impl InTurn {
             Err(error) => return Err(error),
         };
         let (is, was) = (volume.geometry(), &self.geometry);
-        if is.volume == was.volume && is.size_bytes >= was.size_bytes {
+        if is.volume == was.volume && is.size_bytes >= self.size_bytes.load(Ordering::Relaxed) {
             return Ok(Asked::Given(volume));
         }
         volume.release().await?;
@@ -185,10 +216,19 @@ impl InTurn {
         tokio::spawn(async move {
             tokio::select! {
                 () = volume.wanted() => sleep_until(kept).await,
-                _ = here.changed() => {}
+                _ = here.changed() => return,
             }
-            if let Some(this) = this.upgrade() {
+            let Some(this) = this.upgrade() else { return };
+            if this.is_in_turn() {
                 this.give_back(&volume).await;
+            } else if volume.ended().is_none() {
+                this.give_back(&volume).await;
+                drop(volume);
+                // Also without a request: the server keeps it only for one who asks. A failure is what the next request gets.
+                tokio::select! {
+                    _ = this.volume() => {}
+                    _ = here.changed() => {}
+                }
             }
         });
     }
@@ -200,14 +240,14 @@ impl InTurn {
         }
         // Also where the attachment failed: a guest may be on its way to a better host. What comes here fails from now on.
         let released = volume.release().await;
-        let error = released.err().or_else(|| volume.ended());
+        let (target, error) = (&self.geometry.target, released.err().or_else(|| volume.ended()));
         match &error {
             // It may happen many times a second.
-            None => tracing::debug!(target = %self.geometry.target, "given to another exporter"),
-            Some(error) => {
-                tracing::warn!(target = %self.geometry.target, %error, "given to another exporter")
-            }
+            None if self.is_in_turn() => tracing::debug!(%target, "given to another exporter"),
+            None => tracing::info!(%target, "lent for a rollback"),
+            Some(error) => tracing::warn!(%target, %error, "given away"),
         }
+        self.size_bytes.store(volume.size_bytes(), Ordering::Relaxed);
         *has = error.map_or(Has::Nothing, Has::Failed);
     }
 
@@ -235,6 +275,7 @@ impl InTurn {
 
     /// Everybody here is gone.
     pub(super) async fn release(&self) -> Result<(), RequestError> {
+        self.here.send_replace(());
         let mut has = self.has.write().await;
         match std::mem::replace(&mut *has, Has::Failed(RequestError::Released)) {
             Has::Volume(volume) => volume.release().await,
