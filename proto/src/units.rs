@@ -159,6 +159,13 @@ impl ChunkRange {
         self.first < other.end() && other.first < self.end()
     }
 
+    /// The chunks that both runs have, if there are any.
+    #[must_use]
+    pub fn meet(self, other: Self) -> Option<Self> {
+        let (first, end) = (self.first.max(other.first), self.end().min(other.end()));
+        (first < end).then(|| Self { first, count: end.0 - first.0 })
+    }
+
     /// Whether `chunk` is one of the run.
     #[must_use]
     pub fn contains(self, chunk: Chunk) -> bool {

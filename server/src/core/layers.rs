@@ -7,10 +7,10 @@
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{ChunkRange, Epoch, InstanceId, RequestId, Target, VolumeId};
+use csnap_proto::{ChunkRange, Epoch, InstanceId, RequestId, VolumeId};
 
 use super::{ConnId, ServerCore};
-use crate::state::{Attached, Burial, CLONE_DEPTH_MAX, Origin, Record};
+use crate::state::{Attached, Burial, Origin, Record};
 
 impl ServerCore {
     /// The thin volume that the session of this connection writes, if what is written now goes to layers; refuses otherwise.
@@ -81,17 +81,6 @@ impl ServerCore {
     fn are_inside(&self, volume: VolumeId, ranges: &[ChunkRange]) -> bool {
         let chunks = self.state.volume(volume).map_or(0, |v| v.chunks());
         ranges.iter().all(|range| range.end().0 <= chunks)
-    }
-
-    /// The snapshot that a clone is to be made of.
-    pub(super) fn clonable(&self, of: &Target) -> Result<(VolumeId, Epoch), Refusal> {
-        let (id, epoch) = self.snapshot_id(of)?;
-        if self.state.clone_depth(id) >= CLONE_DEPTH_MAX {
-            let copy = "copy it with csnap volume create --layout thin --from";
-            let reason = format!("{of} is a clone of a clone, {CLONE_DEPTH_MAX} times; {copy} {of}");
-            return Err(Refusal::new(RefusalKind::Invalid, reason));
-        }
-        Ok((id, epoch))
     }
 
     /// A snapshot gets a clone. If all of it lies on the head of an in-place volume that nobody has, that gets thin: then clones read it

@@ -297,7 +297,7 @@ impl ServerCore {
         let layout = match &source {
             Source::Empty | Source::Adopt { .. } | Source::Import => NewLayout::InPlace,
             Source::Thin | Source::ImportThin => NewLayout::Thin,
-            Source::Clone { of } | Source::Scratch { of } => match self.clonable(of) {
+            Source::Clone { of } | Source::Scratch { of } => match self.snapshot_id(of) {
                 Ok((parent, epoch)) => NewLayout::Clone(parent, epoch),
                 Err(refusal) => return self.answer(key, Err(refusal)),
             },
@@ -416,12 +416,11 @@ impl ServerCore {
         if volume.importer.is_some_and(|session| self.state.session(session).is_none()) {
             return Err(Refusal::new(RefusalKind::Denied, format!("who imports {} is gone", volume.name)));
         }
-        if let NewLayout::Clone(parent, epoch) = volume.layout {
-            let of = self.target(parent, epoch).ok_or_else(|| {
-                let reason = format!("the snapshot that {} was to be a clone of is gone", volume.name);
-                Refusal::new(RefusalKind::NotFound, reason)
-            })?;
-            self.clonable(&of)?;
+        if let NewLayout::Clone(parent, epoch) = volume.layout
+            && self.state.snapshot(parent, epoch).is_none()
+        {
+            let reason = format!("the snapshot that {} was to be a clone of is gone", volume.name);
+            return Err(Refusal::new(RefusalKind::NotFound, reason));
         }
         Ok(())
     }

@@ -20,20 +20,14 @@ use std::collections::BTreeSet;
 
 use csnap_proto::ids::{Epoch, VolumeId};
 use csnap_proto::limits::CHUNKS_PER_MESSAGE_MAX;
-use csnap_proto::message::volume::{Base, Extent, Place};
 use csnap_proto::units::{Chunk, ChunkRange, Layer};
 
 use super::dead::Dead;
-use super::map::push_extent;
 use super::record::{Kept, Origin};
 use super::session::Session;
 use super::unsummed::Unsummed;
 use super::volume::Volume;
-use super::{Corrupt, State, clip};
-
-/// Clones of clones of clones: a look-up may go through all of them. Beyond, one is made of a copy. It recurses: so many take a
-/// small part of a thread's stack.
-pub const CLONE_DEPTH_MAX: usize = 256;
+use super::{Corrupt, State};
 
 /// What a thin volume has beside its map.
 #[derive(Clone, Debug)]
@@ -170,20 +164,6 @@ impl Volume {
         Ok(())
     }
 
-    /// The youngest version of a chunk that one sees from an epoch.
-    fn version_seen(&self, chunk: Chunk, from: Epoch) -> Option<(Epoch, Kept)> {
-        let mut until = from;
-        loop {
-            let (birth, kept) = self.map.version_before(chunk, until.next())?;
-            // What is seen from there is seen from `from`.
-            let seen = self.lineage.seen_up_to(birth, until);
-            if seen == birth {
-                return Some((birth, kept));
-            }
-            until = seen;
-        }
-    }
-
     /// The current epoch is about to end, and nobody writes any more what was written in it. If nothing was raised in it, its layer may
     /// be there all the same, for nothing: that its first chunk is dead says so.
     pub(super) fn end_layer(&mut self) {
@@ -236,76 +216,11 @@ impl State {
             .is_some_and(|volume| !volume.is_layered() && volume.snapshots.youngest().is_none())
     }
 
-    /// Where the current content of the part of `range` lies that is in the volume, in order; of a layered one.
-    #[must_use]
-    pub fn head_map(&self, volume: VolumeId, range: ChunkRange) -> Vec<Extent> {
-        let mut extents = Vec::new();
-        if let Some(volume) = self.volume(volume).filter(|volume| volume.is_layered())
-            && let Some(range) = clip(range, volume.chunks())
-        {
-            self.locate_layered(volume, volume.epoch, range, &mut extents);
-        }
-        extents
-    }
-
-    /// Appends where the chunks of `range` lay at the end of an epoch.
-    pub(super) fn locate_layered(
-        &self,
-        volume: &Volume,
-        until: Epoch,
-        range: ChunkRange,
-        extents: &mut Vec<Extent>,
-    ) {
-        let Some(layers) = &volume.layers else { return };
-        let blocks = volume.chunk.blocks();
-        let mut push = |range: ChunkRange, birth: Epoch, kept: Kept| {
-            let place = match (kept, layers.parent) {
-                (Kept::Inherited, Some((parent, epoch))) => {
-                    return self.locate_inherited(parent, epoch, range, extents);
-                }
-                (Kept::Layer | Kept::Hole, _) => Place::Layer(layers.of(volume.id, birth)),
-                (Kept::Store(at), _) => Place::Store(at),
-                (Kept::Zero | Kept::Inherited, _) => Place::Zero,
-            };
-            push_extent(extents, Extent { range, place }, blocks);
-        };
-        volume.map.each_head_run(range, |run, birth| {
-            if volume.lineage.sees(until, birth) {
-                let kept = if layers.is_inherited(birth) { Kept::Inherited } else { Kept::Layer };
-                return push(run, birth, kept);
-            }
-            for chunk in run.chunks() {
-                // A chunk whose head is younger than a live snapshot has a version for it.
-                let (birth, kept) =
-                    volume.version_seen(chunk, until).unwrap_or((Epoch::BEFORE_ALL, Kept::Zero));
-                push(ChunkRange::one(chunk), birth, kept);
-            }
-        });
-    }
-
-    /// Appends where a clone finds chunks of its parent. Those that may still move it must ask for with each read.
-    fn locate_inherited(&self, parent: VolumeId, epoch: Epoch, range: ChunkRange, extents: &mut Vec<Extent>) {
-        match self.volume(parent).filter(|of| !of.is_settled(epoch)) {
-            Some(of) => {
-                let place = Place::Base(Base { volume: parent, epoch });
-                push_extent(extents, Extent { range, place }, of.chunk.blocks());
-            }
-            None => self.locate_onto(parent, epoch, range, extents),
-        }
-    }
-
     /// The clones that a snapshot must stay for: those that are not deleted, and those of which somebody has a snapshot open.
     pub fn clones_of(&self, volume: VolumeId, epoch: Epoch) -> impl Iterator<Item = &Volume> {
         let of = (volume, epoch, VolumeId(0))..=(volume, epoch, VolumeId(u64::MAX));
         let clones = self.clones.range(of).filter_map(|(_, _, clone)| self.volumes.get(clone));
         clones.filter(|clone| !clone.deleted || self.sessions.all_readers(clone.id).next().is_some())
-    }
-
-    /// How many snapshots a look-up in the volume may go through.
-    #[must_use]
-    pub fn clone_depth(&self, volume: VolumeId) -> usize {
-        let parent = |volume: &VolumeId| Some(self.volumes.get(volume)?.parent()?.0);
-        std::iter::successors(Some(volume), parent).skip(1).count()
     }
 
     /// Who has a snapshot of the volume open that is deleted: what he reads must stay what it is.
@@ -352,9 +267,8 @@ impl State {
         let chunk = match parent {
             None => None,
             Some((of, epoch)) => {
-                let is_whole = |of: &&Volume| of.snapshots.get(epoch).is_some();
-                let of =
-                    self.volume(of).filter(is_whole).filter(|of| self.clone_depth(of.id) < CLONE_DEPTH_MAX);
+                // Parents are older than their clones, so no look-up goes round in a circle.
+                let of = self.volume(of).filter(|of| of.id < id && of.snapshots.get(epoch).is_some());
                 Some(of.ok_or_else(|| Corrupt::new("a clone of what cannot have one"))?.chunk)
             }
         };

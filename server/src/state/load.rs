@@ -14,7 +14,7 @@ use super::arena::{Arena, GROUP_BLOCKS, GROUP_WORDS, GROUPS, GroupBits, Mark};
 use super::births::Births;
 use super::checkpoint::{Form, GroupRow, PIECE_BYTES_MAX, Row, SessionRow, VolumeRow};
 use super::free::{BATCH_ID_MAX, Frees};
-use super::layers::{CLONE_DEPTH_MAX, Layers};
+use super::layers::Layers;
 use super::lineage::Lineage;
 use super::map::ChunkMap;
 use super::pages::{Files, MapMemory, OpenFile, Paging};
@@ -259,9 +259,7 @@ impl Loader {
             Row::Thin { from, in_place, parent } => {
                 let fits = from >= Epoch::FIRST
                     && in_place < from
-                    && parent.is_none_or(|(parent, _)| {
-                        parent < volume.id && state.clone_depth(parent) < CLONE_DEPTH_MAX
-                    });
+                    && parent.is_none_or(|(parent, _)| parent < volume.id);
                 if !fits || volume.layers.is_some() || volume.origin != Origin::Pool {
                     return Err(Corrupt::new("a thin volume that cannot be"));
                 }

@@ -28,6 +28,7 @@ mod layers;
 mod leaves;
 mod lineage;
 mod load;
+mod locate;
 mod map;
 mod pages;
 mod parts;
@@ -48,7 +49,7 @@ use std::rc::Rc;
 use csnap_proto::ids::{Epoch, FreeBatchId, Name, PoolId, Sequence, SessionId, Term, VolumeId};
 use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::operate::ContentHash;
-use csnap_proto::message::volume::{Extent, Place, UniquePage};
+use csnap_proto::message::volume::UniquePage;
 use csnap_proto::units::{Chunk, ChunkRange, Layer, Location, StoreExtent};
 
 pub use checkpoint::PIECE_BYTES_MAX;
@@ -56,7 +57,7 @@ pub(crate) use compact::BLOCKS_PER_SLICE;
 pub use compact::{MapCursor, Remnants};
 pub use holes::LayerVersions;
 pub(crate) use holes::RaisedRun;
-pub use layers::{Burial, CLONE_DEPTH_MAX};
+pub use layers::Burial;
 pub use load::Loader;
 pub use map::Sharing;
 pub use pages::{MapMemory, OpenPages, Unwritten};
@@ -287,32 +288,6 @@ impl State {
         match self.volume(volume) {
             Some(volume) => volume.map.unique_page(page, volume.chunks(), volume.snapshots.youngest()),
             None => map::ChunkMap::default().unique_page(page, u64::MAX, Some(Epoch(0))),
-        }
-    }
-
-    /// Where the chunks of `range` lie in a live snapshot, in order, neighbours merged. What lies beyond the
-    /// snapshot's end is zeros; its last chunk may be partial. Empty if there is no such snapshot.
-    #[must_use]
-    pub fn locate(&self, volume: VolumeId, epoch: Epoch, range: ChunkRange) -> Vec<Extent> {
-        let mut extents = Vec::new();
-        self.locate_onto(volume, epoch, range, &mut extents);
-        extents
-    }
-
-    /// The same, appended.
-    fn locate_onto(&self, volume: VolumeId, epoch: Epoch, range: ChunkRange, extents: &mut Vec<Extent>) {
-        let Some(volume) = self.volume(volume) else { return };
-        let Some(snapshot) = volume.snapshots.get(epoch) else { return };
-        let (blocks, chunks) = (volume.chunk.blocks(), volume.chunk.chunks_in(snapshot.size_bytes));
-        let inside = clip(range, chunks).unwrap_or(ChunkRange { first: range.first, count: 0 });
-        if volume.is_layered() {
-            self.locate_layered(volume, epoch, inside, extents);
-        } else {
-            volume.map.locate(inside, epoch, blocks, extents);
-        }
-        if inside.count < range.count {
-            let beyond = ChunkRange { first: inside.end(), count: range.count - inside.count };
-            map::push_extent(extents, Extent { range: beyond, place: Place::Zero }, blocks);
         }
     }
 

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use super::world::{World, name, range, session_id};
 use crate::state::{
-    Attached, Burial, CLONE_DEPTH_MAX, Kept, LayerVersions, Origin, RaisedRun, Record, Sharing, SupersededRun,
+    Attached, Burial, Kept, LayerVersions, Origin, RaisedRun, Record, Sharing, SupersededRun,
 };
 
 /// Chunks of the first volume: more than one page of bits.
@@ -510,22 +510,23 @@ fn a_volume_that_was_rolled_back_is_one_like_others_once_what_it_left_is_deleted
 }
 
 #[test]
-fn a_look_up_goes_through_so_many_clones_and_no_more() {
+fn a_look_up_goes_through_any_number_of_clones() {
+    const DEPTH: usize = 10_000;
     let mut pool = Pool::new(true);
-    let clone_of = |pool: &mut Pool, depth: usize| {
+    pool.write(0, 0, CHUNKS, 1);
+    for depth in 0..DEPTH {
         pool.snapshot(depth);
-        (pool.volumes[depth].id, pool.nth(depth, 0).expect("just made"))
-    };
-    for depth in 0..CLONE_DEPTH_MAX {
-        let parent = clone_of(&mut pool, depth);
-        pool.create(CHUNKS, Some((Epoch::FIRST, Some(parent))), vec![0; index(CHUNKS)]);
+        let parent = (pool.volumes[depth].id, pool.nth(depth, 0).expect("just made"));
+        pool.create(CHUNKS, Some((Epoch::FIRST, Some(parent))), pool.volumes[depth].head.clone());
+        if depth % 1000 == 0 {
+            pool.write(depth + 1, depth as u64 / 1000, 2, depth as u64 + 2);
+        }
     }
-    pool.check();
+    let Model { id, head, .. } = &pool.volumes[DEPTH];
+    assert_eq!(head[..3], [2, 1002, 2002]);
+    assert_eq!(head.last(), Some(&1), "something is of the very first");
+    assert_eq!(&pool.content(*id, &pool.head_of(DEPTH)), head);
     pool.world.check_recovery();
-    let parent = Some(clone_of(&mut pool, CLONE_DEPTH_MAX));
-    pool.create(CHUNKS, None, vec![0; index(CHUNKS)]);
-    let volume = pool.volumes.last().expect("just made").id;
-    assert!(pool.world.state.apply(&Record::VolumeThin { volume, from: Epoch::FIRST, parent }).is_err());
 }
 
 proptest! {
