@@ -70,10 +70,14 @@ impl Known {
         self.runs.insert(range.first, (range.count, place));
     }
 
-    /// Where `range` begins, if all of it is known and one run.
-    pub(super) fn one(&self, range: ChunkRange, chunk: ChunkSize) -> Option<Place> {
+    /// The first chunks of `range` that are one run, if they are known.
+    pub(super) fn first_run(&self, range: ChunkRange, chunk: ChunkSize) -> Option<Extent> {
         let (&first, &(count, place)) = self.runs.range(..=range.first).next_back()?;
-        (range.end().0 <= first.0 + count).then(|| nth(place, range.first.0 - first.0, chunk))
+        let before = range.first.0 - first.0;
+        (before < count).then(|| Extent {
+            range: ChunkRange { count: range.count.min(count - before), ..range },
+            place: nth(place, before, chunk),
+        })
     }
 
     /// Extents that cover `range` exactly, in order, if all of it is known.
@@ -146,12 +150,12 @@ mod tests {
                 prop_assert!(known.runs.len() <= runs_max + 1);
                 for count in [1, 7, 60] {
                     let range = ChunkRange { first: Chunk(first), count: count.min(240 - first) };
-                    let one = known.one(range, CHUNK);
+                    let run = known.first_run(range, CHUNK);
                     let Some(found) = known.find(range, CHUNK) else {
-                        prop_assert_eq!(one, None);
+                        prop_assert!(run.is_none_or(|run| run.range.count < range.count));
                         continue;
                     };
-                    prop_assert!(one.is_none_or(|one| found.len() == 1 && found[0].place == one));
+                    prop_assert_eq!(run.as_ref(), found.first());
                     let places = |extent: &Extent| {
                         let place = extent.place;
                         (0..extent.range.count).map(move |nth| Some(super::nth(place, nth, CHUNK)))

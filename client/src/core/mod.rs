@@ -229,11 +229,13 @@ impl ClientCore {
         len > 0 && self.is_unique(attached.geometry.chunk.covering(offset, len))
     }
 
-    /// Where these bytes lie, if that is known and one place; of the store, where their first chunk does. As [`Self::known_unique`] for
-    /// who is about to write. To read, it counts only as long as nothing steps this core: the place may be punched soon after.
-    pub fn find(&mut self, offset: u64, len: u64) -> Option<Place> {
-        let range = self.attached.as_ref()?.geometry.chunk.covering(offset, len);
-        if self.is_writer() { self.find_layer(range) } else { self.find_known(range) }
+    /// How many of these bytes, from the first on, lie in one place, and where, if that is known; of the store, where their first chunk
+    /// does. It counts only as long as nothing steps this core: the place may be punched soon after. `len` is not 0.
+    pub fn find(&mut self, offset: u64, len: u64) -> Option<(u64, Place)> {
+        let chunk = self.attached.as_ref()?.geometry.chunk;
+        let range = chunk.covering(offset, len);
+        let run = if self.is_writer() { self.find_layer(range) } else { self.find_known(range) }?;
+        Some((len.min(chunk.offset_of(run.range.end()) - offset), run.place))
     }
 
     /// Nothing is left to be said to any server.

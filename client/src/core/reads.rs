@@ -186,10 +186,10 @@ impl ClientCore {
     }
 
     /// Where a range of a snapshot begins, if all of it lies in one piece and that is known.
-    pub(super) fn find_known(&self, range: ChunkRange) -> Option<Place> {
+    pub(super) fn find_known(&self, range: ChunkRange) -> Option<Extent> {
         let counts = self.link.ready().is_some() && self.end.is_none() && !self.release.begun();
         let chunk = self.attached.as_ref().filter(|_| counts)?.geometry.chunk;
-        self.reads.known.one(range, chunk)
+        self.reads.known.first_run(range, chunk)
     }
 
     /// Chunks of a snapshot, if all of them have final places: those of a thin volume.

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use csnap_proto::message::volume::Place;
 
 use super::gate::Entry;
-use super::io::AT_ONCE_BYTES_MAX;
-use super::shared::Shared;
+use super::io::{AT_ONCE_BYTES_MAX, as_len};
+use super::shared::{Shared, State};
 use crate::core::{Input, IoFailure, RequestError};
 
 /// Fast writes tell the core of their bytes this often: an eighth of what starts writeback by default.
@@ -41,14 +41,14 @@ impl Shared {
     /// waited for. The range lies within the volume.
     pub(super) fn read_fast(self: &Arc<Self>, offset: u64, out: &mut [u8]) -> Result<bool, IoFailure> {
         if self.target.snapshot.is_some() {
-            return self.heads.live_first().map_or(Ok(false), |_| self.read_place(offset, out));
+            return self.heads.live_first().map_or(Ok(false), |_| self.read_places(offset, out));
         }
         if !self.is_thin() {
             return self.heads.live().map_or(Ok(false), |head| head.try_read(offset, out));
         }
         let read = match self.gate.enter() {
             Entry::AllUnique => self.heads.live().map_or(Ok(false), |head| head.try_read(offset, out)),
-            Entry::LookUp => self.read_place(offset, out),
+            Entry::LookUp => self.read_places(offset, out),
             Entry::Closed => Ok(false),
         };
         if self.gate.leave() {
@@ -57,28 +57,47 @@ impl Shared {
         read
     }
 
-    /// Nobody tells the server that a chunk has left its place as long as the core is locked: so the place stays what it is.
-    fn read_place(&self, offset: u64, out: &mut [u8]) -> Result<bool, IoFailure> {
-        if out.len() as u64 > AT_ONCE_BYTES_MAX {
-            return Ok(false);
+    /// Run by run: with every snapshot a volume that is written at random lies in more places, and a thread for each would take
+    /// longer than all the copying.
+    fn read_places(&self, mut offset: u64, mut out: &mut [u8]) -> Result<bool, IoFailure> {
+        while !out.is_empty() {
+            // Nobody tells the server that a chunk has left its place as long as the core is locked: so the place stays what it is.
+            let mut state = self.lock();
+            let Some((len, place)) = state.find(offset, AT_ONCE_BYTES_MAX.min(out.len() as u64)) else {
+                return Ok(false);
+            };
+            let (run, rest) = out.split_at_mut(as_len(len));
+            if !self.read_place(&state, place, offset, run)? {
+                return Ok(false);
+            }
+            (offset, out) = (offset + len, rest);
         }
-        let mut state = self.lock();
-        match state.find(offset, out.len() as u64) {
-            Some(Place::Zero) => {
+        Ok(true)
+    }
+
+    fn read_place(
+        &self,
+        state: &State,
+        place: Place,
+        offset: u64,
+        out: &mut [u8],
+    ) -> Result<bool, IoFailure> {
+        match place {
+            Place::Zero => {
                 out.fill(0);
                 Ok(true)
             }
-            Some(Place::Layer(layer)) if state.written_layer() == Some(layer) => {
+            Place::Layer(layer) if state.written_layer() == Some(layer) => {
                 self.heads.live().map_or(Ok(false), |file| file.try_read(offset, out))
             }
-            Some(Place::Layer(layer)) => {
+            Place::Layer(layer) => {
                 self.heads.layers.known(layer).map_or(Ok(false), |file| file.try_read(offset, out))
             }
-            Some(Place::Store(location)) => {
+            Place::Store(location) => {
                 let skip = state.attached.as_ref().map_or(0, |of| offset % of.chunk.bytes());
                 Ok(self.heads.arenas.try_read(location, skip, out))
             }
-            _ => Ok(false),
+            Place::Origin | Place::Base(_) => Ok(false),
         }
     }
 }

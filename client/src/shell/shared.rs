@@ -421,7 +421,7 @@ impl State {
     }
 
     /// See [`ClientCore::find`].
-    pub(super) fn find(&mut self, offset: u64, len: u64) -> Option<Place> {
+    pub(super) fn find(&mut self, offset: u64, len: u64) -> Option<(u64, Place)> {
         self.core.find(offset, len)
     }
 

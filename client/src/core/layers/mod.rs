@@ -169,7 +169,7 @@ impl Layers {
     fn learn(&mut self, page: u64, extents: &[Extent], own: Layer) {
         self.places.learn(page, extents);
         let part = self.part_of(page);
-        for raised in self.unsaid.meeting(part).filter_map(|raised| meet(raised, part)) {
+        for raised in self.unsaid.meeting(part).filter_map(|raised| raised.meet(part)) {
             self.places.set(raised, Place::Layer(own));
         }
     }
@@ -202,9 +202,10 @@ impl ClientCore {
 
     /// Whether all chunks of a range lie in the layer that is written.
     pub(super) fn owns(&mut self, range: ChunkRange, layer: Layer) -> bool {
-        self.layers.as_mut().is_some_and(|layers| {
-            layers.places.one(range) == Some(Place::Layer(layer)) && !layers.is_unheard(range)
-        })
+        let own = Place::Layer(layer);
+        self.layers
+            .as_mut()
+            .is_some_and(|layers| layers.places.all_at(range, own) && !layers.is_unheard(range))
     }
 
     fn layers(&mut self) -> &mut Layers {
@@ -274,7 +275,7 @@ impl ClientCore {
         }
         let range = chunk.covering(from, to - from);
         let fresh = places.iter().filter(|(_, place)| *place != own);
-        let fresh = fresh.filter_map(|(run, _)| meet(*run, range)).collect();
+        let fresh = fresh.filter_map(|(run, _)| run.meet(range)).collect();
         self.layers().raising.insert(range.first, Raising { count: range.count, fresh });
         self.writes.in_flight += 1;
         let op = IoOp::Raise {
@@ -483,19 +484,13 @@ impl ClientCore {
         out.push(Output::NewLayer { layer });
     }
 
-    /// Where a range of a thin volume lies, if that is known and one place.
-    pub(super) fn find_layer(&mut self, range: ChunkRange) -> Option<Place> {
+    /// The first chunks of a range of a thin volume that lie in one place, if that is known.
+    pub(super) fn find_layer(&mut self, range: ChunkRange) -> Option<Extent> {
         if self.reads_wait() {
             return None;
         }
-        self.layers.as_mut()?.places.one(range).filter(|place| self.is_still_at(range, *place))
+        self.layers.as_mut()?.places.first_run(range).filter(|run| self.is_still_at(run.range, run.place))
     }
-}
-
-/// The chunks that both runs have, if there are any.
-fn meet(a: ChunkRange, b: ChunkRange) -> Option<ChunkRange> {
-    let (first, end) = (a.first.max(b.first), a.end().min(b.end()));
-    (first < end).then(|| ChunkRange { first, count: end.0 - first.0 })
 }
 
 /// Whether an answer covers `range`, with places that a thin volume has.

@@ -79,56 +79,39 @@ impl Places {
         Some(page.runs[page.run_of(index_of(chunk))])
     }
 
-    /// Where all chunks of `range` lie, if that is known and one place.
-    pub(super) fn one(&mut self, range: ChunkRange) -> Option<Place> {
-        let mut one = None;
-        for page in pages_of(range) {
-            let whole = page_range(page);
-            let (first, last) = (whole.first.max(range.first), Chunk(whole.end().min(range.end()).0 - 1));
-            let place = match self.pages.get_mut(&page) {
-                None => self.rest?,
-                Some(found) => {
-                    found.used = true;
-                    let nth = found.run_of(index_of(first));
-                    if last != first && found.run_of(index_of(last)) != nth {
-                        return None;
-                    }
-                    found.runs[nth]
-                }
-            };
-            if one.is_some_and(|one| one != place) {
-                return None;
+    /// The first chunks of `range` that lie in one place, within one page; if that is known.
+    pub(super) fn first_run(&mut self, range: ChunkRange) -> Option<Extent> {
+        let index = index_of(range.first);
+        let end = index_of(Chunk(range.end().min(page_range(page_of(range.first)).end()).0 - 1)) + 1;
+        let (more, place) = match self.pages.get_mut(&page_of(range.first)) {
+            None => (end - index - 1, self.rest?),
+            Some(page) => {
+                page.used = true;
+                (page.firsts[index + 1..end].leading_zeros(), page.runs[page.run_of(index)])
             }
-            one = Some(place);
+        };
+        Some(Extent { range: ChunkRange { count: 1 + more as u64, ..range }, place })
+    }
+
+    /// Whether all chunks of `range` are known to lie there.
+    pub(super) fn all_at(&mut self, mut range: ChunkRange, place: Place) -> bool {
+        while range.count > 0 {
+            let Some(run) = self.first_run(range).filter(|run| run.place == place) else { return false };
+            range = ChunkRange { first: run.range.end(), count: range.count - run.range.count };
         }
-        one
+        true
     }
 
     /// The runs of one place each that `range` has; `None` if not all of them are known.
-    pub(super) fn runs(&mut self, range: ChunkRange) -> Option<Vec<(ChunkRange, Place)>> {
+    pub(super) fn runs(&mut self, mut range: ChunkRange) -> Option<Vec<(ChunkRange, Place)>> {
         let mut runs: Vec<(ChunkRange, Place)> = Vec::new();
-        for page in pages_of(range) {
-            let whole = page_range(page);
-            let (first, end) = (whole.first.max(range.first), whole.end().min(range.end()));
-            let mut push = |first: Chunk, end: Chunk, place: Place| match runs.last_mut() {
-                Some((last, before)) if *before == place => last.count += end.0 - first.0,
-                _ => runs.push((ChunkRange { first, count: end.0 - first.0 }, place)),
-            };
-            let Some(found) = self.pages.get_mut(&page) else {
-                push(first, end, self.rest?);
-                continue;
-            };
-            found.used = true;
-            let mut at = first;
-            for place in &found.runs[found.run_of(index_of(first))..] {
-                let more = found.firsts[index_of(at) + 1..].leading_zeros();
-                let to = Chunk(at.0 + 1 + more as u64).min(end);
-                push(at, to, *place);
-                at = to;
-                if at == end {
-                    break;
-                }
+        while range.count > 0 {
+            let Extent { range: run, place } = self.first_run(range)?;
+            match runs.last_mut() {
+                Some((last, before)) if *before == place => last.count += run.count,
+                _ => runs.push((run, place)),
             }
+            range = ChunkRange { first: run.end(), count: range.count - run.count };
         }
         Some(runs)
     }
@@ -281,8 +264,7 @@ mod tests {
                 prop_assert!(runs.windows(2).all(|pair| pair[0].1 != pair[1].1));
                 for range in [range, ChunkRange { count: 3, ..range }, ChunkRange { count: 1, ..range }] {
                     let runs = places.runs(range).expect("known");
-                    let one = if let [(_, place)] = runs[..] { Some(place) } else { None };
-                    prop_assert_eq!(places.one(range), one);
+                    prop_assert_eq!(places.all_at(range, runs[0].1), runs.len() == 1);
                 }
             }
         }
