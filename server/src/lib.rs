@@ -4,11 +4,12 @@
 //! - [`state`]: what the journal records: volumes, snapshots, the versioned chunk map, store space, sessions;
 //! - [`term`]: procedures that make a server a term: journal, gate, seal, takeover, checkpoint;
 //! - [`replay`]: the seam between the two; [`pages`]: what both know of the files in which large maps lie;
-//! - [`copy`], [`arena`], `sums`, [`work`]: procedures that carry a core's outputs out;
+//! - [`copy`], [`arena`], `sums`, `bury`, [`work`]: procedures that carry a core's outputs out;
 //! - [`check`]: the offline verifier;
 //! - `shell`: the daemon.
 
 pub mod arena;
+mod bury;
 pub mod check;
 pub mod copy;
 pub mod core;

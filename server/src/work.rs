@@ -10,16 +10,17 @@ use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::sums::SUMMED_ARENA_BYTES;
 use csnap_proto::{Layer, StoreExtent, Term, VolumeId};
-use csnap_storage::{Access, Identity, Storage, StorageError, give_back};
+use csnap_storage::{Access, Identity, Storage, StorageError};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::arena::arena_path;
+use crate::bury::{Pace, bury, remove_layer};
 use crate::check::lock_gate;
 use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, Input, Output, Task, TaskDone};
-use crate::state::{Burial, LayerVersions, OpenPages, Origin, State};
+use crate::state::{LayerVersions, OpenPages, Origin, State};
 use crate::sums::{remove, sum_layer};
 use crate::term::checkpoint::Written;
 use crate::term::wait::Turns;
@@ -27,15 +28,6 @@ use crate::term::{Fatal, Journal, Pool, Position, names, pages};
 
 /// Files whose size is asked for at once: a pool may have a hundred thousand.
 const STATS_AT_ONCE: usize = 32;
-
-/// Space of a dead layer that is freed at once, bytes; some two GiB a second go so.
-const FREED_AT_ONCE_BYTES: u64 = 4 << 20;
-
-/// Pauses after each such piece while nobody needs the space: at full speed a busy guest loses a quarter of its writes.
-const PAUSES_WITHOUT_HURRY: u32 = 6;
-
-/// Nobody needs it soon while so much is free, bytes.
-const AMPLE_BYTES: u64 = 8 << 30;
 
 /// What Linux says of a length beyond what the file system takes.
 const EFBIG: i32 = 27;
@@ -61,13 +53,20 @@ pub struct Workbench<S: Storage> {
     ground: Rc<Turns>,
     /// Between pieces of what is deleted.
     pause: Pause,
-    /// Between pieces of what is summed.
-    rest: Pause,
+    /// Between pieces of what is summed or punched.
+    rest: Rest,
     broken: Broken,
 }
 
 /// Leaves the disk to others for a moment.
 pub type Pause = Rc<dyn Fn() -> LocalBoxFuture<'static, ()>>;
+
+/// Makes a pause for work that begins now: the longer each piece of that took, the longer it is.
+pub type Rest = fn() -> Pause;
+
+fn no_pause() -> Pause {
+    Rc::new(|| Box::pin(std::future::ready(())))
+}
 
 impl<S: Storage> Workbench<S> {
     /// Nothing open yet but the journal.
@@ -79,8 +78,8 @@ impl<S: Storage> Workbench<S> {
             pool: pool.clone(),
             journal,
             ground: Rc::default(),
-            pause: Rc::new(|| Box::pin(std::future::ready(()))),
-            rest: Rc::new(|| Box::pin(std::future::ready(()))),
+            pause: no_pause(),
+            rest: no_pause,
             broken: Broken::default(),
         }
     }
@@ -91,9 +90,9 @@ impl<S: Storage> Workbench<S> {
         Self { files: self.files.keeping_open(most), ..self }
     }
 
-    /// The same, with a pause between pieces of what is deleted, and a rest between those of what is summed.
+    /// The same, with a pause between pieces of what is deleted, and a rest between those of what is summed or punched.
     #[must_use]
-    pub fn pausing(self, pause: Pause, rest: Pause) -> Self {
+    pub fn pausing(self, pause: Pause, rest: Rest) -> Self {
         Self { pause, rest, ..self }
     }
 
@@ -159,13 +158,14 @@ impl<S: Storage> Workbench<S> {
                 Input::HeadRemoved { volume }
             }
             Output::Sum { layer } => {
-                let by = self.journal.term();
-                let summed = sum_layer(&self.storage, layer, by, async || (self.rest)().await).await;
+                let (by, rest) = (self.journal.term(), (self.rest)());
+                let summed = sum_layer(&self.storage, layer, by, async || rest().await).await;
                 Input::Summed { layer, failed: summed.err().map(|error| error.to_string()) }
             }
-            Output::Bury { burial } => {
+            Output::Bury { burial, gently_above } => {
+                let pace = Pace { gently_above, pause: self.pause.clone(), rest: (self.rest)() };
                 // It stays where it is: not worth a server.
-                let failed = self.bury(&burial).await.err().map(|error| error.to_string());
+                let failed = bury(&self.storage, &burial, &pace).await.err().map(|error| error.to_string());
                 Input::Buried { burial, failed }
             }
             Output::Send { .. }
@@ -291,50 +291,11 @@ impl<S: Storage> Workbench<S> {
         Ok(())
     }
 
-    async fn bury(&self, burial: &Burial) -> Result<(), StorageError> {
-        match burial {
-            Burial::Remove { layer } => {
-                let heads = self.storage.open_dir(names::HEADS).await?;
-                // Nobody reads there, but somebody may have it open still: it would take space until he closes it.
-                match self.storage.open(&layer.path(), Access::ReadWrite).await {
-                    Err(StorageError::NotFound { .. }) => {}
-                    file => {
-                        give_back(&self.storage, &file?, FREED_AT_ONCE_BYTES, async || {
-                            self.pause_freeing().await
-                        })
-                        .await?;
-                    }
-                }
-                self.remove_layer(*layer).await?;
-                self.storage.sync_dir(&heads).await
-            }
-            Burial::Punch { layer, ranges, chunk_bytes } => {
-                let file = match self.storage.open(&layer.path(), Access::ReadWrite).await {
-                    // Its volume was deleted meanwhile.
-                    Err(StorageError::NotFound { .. }) => return Ok(()),
-                    file => file?,
-                };
-                for range in ranges {
-                    let offset = range.first.0 * chunk_bytes;
-                    self.storage.punch(&file, offset, range.count * chunk_bytes).await?;
-                }
-                // What is not durable of this comes back as space that nobody knows to be dead.
-                self.storage.sync(&file).await
-            }
-        }
-    }
-
-    /// With its sums: last, for whoever makes some looks whether it is there.
-    async fn remove_layer(&self, layer: Layer) -> Result<(), StorageError> {
-        remove(&self.storage, &layer.path()).await?;
-        remove(&self.storage, &layer.sums_path()).await
-    }
-
     async fn remove_head(&self, volume: VolumeId, layers: &[Layer]) -> Result<(), Fatal> {
         self.files.close_head(volume);
         let heads = self.storage.open_dir("head").await?;
         for layer in layers {
-            self.remove_layer(*layer).await?;
+            remove_layer(&self.storage, *layer).await?;
         }
         let removed = self.storage.unlink(&head_path(volume)).await;
         remove(&self.storage, &Layer::head(volume).sums_path()).await?;
@@ -342,13 +303,6 @@ impl<S: Storage> Workbench<S> {
             Ok(()) if self.broken.breaks(Canary::LeaveRemovalUnsynced) => Ok(()),
             Ok(()) | Err(StorageError::NotFound { .. }) => Ok(self.storage.sync_dir(&heads).await?),
             Err(error) => Err(error.into()),
-        }
-    }
-
-    async fn pause_freeing(&self) {
-        let is_ample = self.storage.free_bytes().await.is_ok_and(|free| free >= AMPLE_BYTES);
-        for _ in 0..if is_ample { PAUSES_WITHOUT_HURRY } else { 1 } {
-            (self.pause)().await;
         }
     }
 

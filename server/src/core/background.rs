@@ -26,6 +26,9 @@ const BATCHES_PER_SLICE: usize = 8;
 /// Extents punched in one go: some 10 ms of a plain disk.
 const PUNCH_SLICE_EXTENTS: usize = 64;
 
+/// Nobody needs dead space soon while so much is free above the low mark, bytes: some seconds of all that a quick disk takes.
+const AMPLE_BYTES: u64 = 8 << 30;
+
 /// An operator's session whose owner vanished is kept this long for a resend.
 const OPERATOR_PATIENCE: Duration = Duration::from_secs(600);
 
@@ -88,7 +91,9 @@ impl ServerCore {
             && let Some(burial) = self.state.next_burial(PUNCH_SLICE_EXTENTS, &self.background.spared)
         {
             self.background.burying = true;
-            self.pipeline.then(Output::Bury { burial });
+            let has_guests = self.state.sessions().any(|session| session.attached != Attached::Operator);
+            let gently_above = has_guests.then(|| self.config.low_bytes.saturating_add(AMPLE_BYTES));
+            self.pipeline.then(Output::Bury { burial, gently_above });
         }
         self.sum_next_layer(out);
         self.search_holes();

@@ -309,6 +309,8 @@ pub enum Output {
     Bury {
         /// What to do.
         burial: Burial,
+        /// While the pool has more bytes free than this, guests come first; none if there are no guests.
+        gently_above: Option<u64>,
     },
     /// Put sums beside a closed layer, report [`Input::Summed`].
     Sum {

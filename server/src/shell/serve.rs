@@ -55,7 +55,7 @@ pub(super) async fn serve<S: Storage>(
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);
     let kept_open = descriptors.kept_open(FILES_KEPT_OPEN_MAX);
     let pause = Rc::new(|| Box::pin(sleep(PIECE_PAUSE)) as LocalBoxFuture<'static, ()>);
-    let bench = Workbench::new(&pool, journal.clone()).keeping_open(kept_open).pausing(pause, rest());
+    let bench = Workbench::new(&pool, journal.clone()).keeping_open(kept_open).pausing(pause, rest);
     let connections_max = descriptors.connections(CONNECTIONS_MAX);
     let mut server = Server::new(core, bench, connections_max, link.answers.clone());
     let mut keeper = spawn_local(keep_segments(pool.storage.clone(), journal, link.answers.clone()));

@@ -33,8 +33,8 @@ const NEXT_SEGMENT_AFTER: Duration = Duration::from_millis(150);
 /// Pause between pieces of a segment that is made ahead, or given back: guests have most of the disk meanwhile.
 pub(super) const PIECE_PAUSE: Duration = Duration::from_millis(2);
 
-/// Whoever reads what nobody waits for rests so many times as long as each piece took: guests have four fifths of any disk.
-const REST_TIMES: u32 = 4;
+/// Whoever does what nobody waits for rests so many times as long as each piece took: guests have six sevenths of any disk.
+const REST_TIMES: u32 = 6;
 
 /// But not longer.
 const REST_MAX: Duration = Duration::from_secs(1);

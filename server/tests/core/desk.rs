@@ -129,7 +129,7 @@ impl Desk {
             Output::Move { .. } => return Some(Input::Moved { failed: None }),
             Output::RemoveArena { .. } => {}
             Output::Sum { layer } => return Some(Input::Summed { layer, failed: None }),
-            Output::Bury { burial } => return Some(Input::Buried { burial, failed: None }),
+            Output::Bury { burial, .. } => return Some(Input::Buried { burial, failed: None }),
             Output::Dropped { snapshot, .. } => self.dropped.push(snapshot.to_string()),
             Output::Space { is_low, .. } => self.told_low.push(is_low),
             Output::Exit { reason } => self.exit = Some(reason),

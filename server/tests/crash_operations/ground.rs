@@ -87,7 +87,7 @@ fn a_layer_is_emptied_when_it_is_dead_and_not_when_its_volume_goes() {
     let layer = Layer { volume, epoch: Epoch(2) };
     for (removal, left) in [
         (Output::RemoveHead { volume, layers: vec![layer] }, 4096),
-        (Output::Bury { burial: Burial::Remove { layer } }, 0),
+        (Output::Bury { burial: Burial::Remove { layer }, gently_above: None }, 0),
     ] {
         let file = run(storage.create(&layer.path())).expect("the disk is well");
         run(storage.write(&file, 0, vec![7; 4096].into())).expect("the disk is well");

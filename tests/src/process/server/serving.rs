@@ -110,7 +110,7 @@ impl ServerProc {
                         let term = serving.term;
                         sim.note(|| format!("term {term} punches {extents:?}"));
                     }
-                    Output::Bury { burial } => {
+                    Output::Bury { burial, .. } => {
                         let term = serving.term;
                         sim.note(|| format!("term {term} buries {burial:?}"));
                         sim.tally.reached("a layer was punched, or removed");

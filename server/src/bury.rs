@@ -1,0 +1,120 @@
+//! Dead places of layers, the procedure: they go back to the file system, at a pace that guests do not notice.
+//!
+//! At full speed a busy guest on the same disk loses a quarter to a third of its writes (`benches/operate`). So it is full speed only
+//! when there is no guest, or space runs short.
+
+use csnap_proto::Layer;
+use csnap_storage::{Access, Storage, StorageError, give_back};
+
+use crate::state::Burial;
+use crate::sums::remove;
+use crate::term::names;
+use crate::work::Pause;
+
+/// Space of a dead layer that is freed at once, bytes; more than a GiB a second goes so.
+const FREED_AT_ONCE_BYTES: u64 = 4 << 20;
+
+/// Pauses after each such piece for the sake of guests. They are counted, for what a piece costs the disk comes later, with its discard.
+const GENTLE_PAUSES: u32 = 12;
+
+/// How much is left to guests.
+pub(crate) struct Pace {
+    /// See [`Output::Bury`](crate::core::Output::Bury).
+    pub(crate) gently_above: Option<u64>,
+    /// Between pieces of a layer that is removed.
+    pub(crate) pause: Pause,
+    /// After holes were punched.
+    pub(crate) rest: Pause,
+}
+
+impl Pace {
+    /// Asked again and again: a large layer takes minutes.
+    async fn is_gentle<S: Storage>(&self, storage: &S) -> bool {
+        let Some(ample) = self.gently_above else { return false };
+        storage.free_bytes().await.is_ok_and(|free| free > ample)
+    }
+}
+
+/// Punches or removes, durably.
+///
+/// # Errors
+/// When the medium fails.
+pub(crate) async fn bury<S: Storage>(storage: &S, burial: &Burial, pace: &Pace) -> Result<(), StorageError> {
+    match burial {
+        Burial::Remove { layer } => {
+            let heads = storage.open_dir(names::HEADS).await?;
+            let pause = async || {
+                for _ in 0..if pace.is_gentle(storage).await { GENTLE_PAUSES } else { 1 } {
+                    (pace.pause)().await;
+                }
+            };
+            // Nobody reads there, but somebody may have it open still: it would take space until he closes it.
+            match storage.open(&layer.path(), Access::ReadWrite).await {
+                Err(StorageError::NotFound { .. }) => {}
+                file => give_back(storage, &file?, FREED_AT_ONCE_BYTES, pause).await?,
+            }
+            remove_layer(storage, *layer).await?;
+            storage.sync_dir(&heads).await
+        }
+        Burial::Punch { layer, ranges, chunk_bytes } => {
+            let file = match storage.open(&layer.path(), Access::ReadWrite).await {
+                // Its volume was deleted meanwhile.
+                Err(StorageError::NotFound { .. }) => return Ok(()),
+                file => file?,
+            };
+            for range in ranges {
+                storage.punch(&file, range.first.0 * chunk_bytes, range.count * chunk_bytes).await?;
+            }
+            // What is not durable of this comes back as space that nobody knows to be dead.
+            storage.sync(&file).await?;
+            if pace.is_gentle(storage).await {
+                (pace.rest)().await;
+            }
+            Ok(())
+        }
+    }
+}
+
+/// With its sums: last, for whoever makes some looks whether it is there.
+pub(crate) async fn remove_layer<S: Storage>(storage: &S, layer: Layer) -> Result<(), StorageError> {
+    remove(storage, &layer.path()).await?;
+    remove(storage, &layer.sums_path()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::rc::Rc;
+
+    use csnap_proto::{Chunk, ChunkRange, Epoch, VolumeId};
+    use csnap_storage::sim::executor::run;
+    use csnap_storage::sim::{SimDisk, SimNode};
+
+    use super::*;
+
+    const LAYER: Layer = Layer { volume: VolumeId(7), epoch: Epoch(3) };
+
+    /// How often a burial in a layer of two pieces leaves the disk to others.
+    fn pauses(burial: &Burial, gently_above: Option<u64>) -> u32 {
+        let disk = SimDisk::new(1);
+        disk.put_file(&LAYER.path(), &vec![9; 8 << 20]).expect("a fresh disk");
+        let count = Rc::new(Cell::new(0));
+        let counted = count.clone();
+        let pause: Pause = Rc::new(move || {
+            counted.set(counted.get() + 1);
+            Box::pin(async {})
+        });
+        let pace = Pace { gently_above, pause: pause.clone(), rest: pause };
+        run(bury(&disk.storage(SimNode(1)), burial, &pace)).expect("the disk is well");
+        count.get()
+    }
+
+    #[test]
+    fn guests_come_first_unless_there_are_none_or_space_runs_short() {
+        let punch =
+            Burial::Punch { layer: LAYER, ranges: vec![ChunkRange::one(Chunk(1))], chunk_bytes: 4096 };
+        let paces = [Some(0), Some(u64::MAX), None];
+        assert_eq!(paces.map(|above| pauses(&punch, above)), [1, 0, 0]);
+        assert_eq!(paces.map(|above| pauses(&Burial::Remove { layer: LAYER }, above)), [GENTLE_PAUSES, 1, 1]);
+    }
+}
