@@ -4,6 +4,7 @@
 //! what changed since, which this process does; an exporter that has it lends it for that, and its guest waits. The server lets nobody else
 //! have the volume until all is done; if this process is lost half-way, the same command goes on, and writes only what still differs.
 
+use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
@@ -43,8 +44,13 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
         let changed = diff::between(&mut session, &target, &head).await?;
         check_space(&mut session, &changed).await?;
     }
-    let was_lent = borrow(&mut session, &target).await?;
-    let Blocked { kept, .. } = block(&mut session, &from, true).await?;
+    let (Blocked { kept, .. }, is_lent) = borrow(&mut session, &from).await?;
+    if is_lent && std::io::stderr().is_terminal() {
+        eprintln!(
+            "csnap: the guest of {} waits until this is done; if it is interrupted, give it again",
+            target.volume
+        );
+    }
     let restored = async {
         roll_back(&mut session, &config, &from).await?;
         session.done(OperatorRequest::VolumeRestored { name: target.volume.clone(), forget: false }).await
@@ -52,7 +58,7 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
     let restored = restored.await;
     from.release().await?;
     session.close().await;
-    if let Some(kept) = kept.as_ref().filter(|_| was_lent && restored.is_ok()) {
+    if let Some(kept) = kept.as_ref().filter(|_| is_lent && restored.is_ok()) {
         warn_of_guest("", &kept.target);
     }
     restored.with_context(|| {
@@ -96,18 +102,32 @@ fn warn_of_guest(place: &str, kept: &Target) {
     );
 }
 
-/// Waits until whoever has the volume has lent it, if it will; whether anybody was asked. One who does not is named by [`block`].
-async fn borrow(session: &mut Session, target: &Target) -> anyhow::Result<bool> {
-    let (until, mut was_asked) = (Instant::now() + BORROW_PATIENCE, false);
-    while Instant::now() < until {
+/// Has the volume of an open snapshot blocked, once whoever has it has lent it; and whether somebody did.
+async fn borrow(session: &mut Session, to: &Volume) -> anyhow::Result<(Blocked, bool)> {
+    let (target, until) = (&to.geometry().target, Instant::now() + BORROW_PATIENCE);
+    let mut refused = None;
+    loop {
         match session.request(OperatorRequest::VolumeBorrow { target: target.clone() }).await? {
-            OperatorReply::Asked => was_asked = true,
-            OperatorReply::Done => break,
+            OperatorReply::Asked if Instant::now() < until => sleep(BORROW_PAUSE).await,
+            OperatorReply::Asked => bail!(
+                "whoever has {} does not lend it: it hangs, or is no exporter; see csnap status, or detach it",
+                target.volume
+            ),
+            reply @ (OperatorReply::Lent | OperatorReply::Done) => {
+                if let Some(error) = refused {
+                    return Err(error);
+                }
+                match block(session, to, true).await {
+                    Ok(blocked) => return Ok((blocked, reply == OperatorReply::Lent)),
+                    // A new server may have given it back to the lender, who is asked again then.
+                    Err(error) => refused = Some(error),
+                }
+                continue;
+            }
             other => return Err(unexpected(&other)),
         }
-        sleep(BORROW_PAUSE).await;
+        refused = None;
     }
-    Ok(was_asked)
 }
 
 /// A volume that nobody but this session may have.

@@ -1,6 +1,7 @@
 //! The task that owns the connection of one attachment: gets a socket when the core wants a server, moves frames, and ticks
 //! the clock. Ends when the core wants no connection any more.
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use bytes::{Buf, BytesMut};
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{FrameDecoder, Term};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 
 use super::clock;
 use super::link::{Connected, ServerSource};
@@ -22,15 +24,31 @@ const READ_BYTES: usize = 64 << 10;
 const IDLE: Duration = Duration::from_secs(3600);
 
 /// Runs until the attachment is over.
-pub(super) async fn run(shared: Arc<Shared>, source: ServerSource) {
+pub(super) async fn run(shared: Arc<Shared>, source: ServerSource, serves: watch::Receiver<Term>) {
+    tokio::select! {
+        () = keep_connected(&shared, &source) => {}
+        never = pass_news_on(&shared, serves) => match never {},
+    }
+}
+
+/// A connection to an older server than the one that serves is given up at once.
+async fn pass_news_on(shared: &Arc<Shared>, mut serves: watch::Receiver<Term>) -> Infallible {
+    while serves.changed().await.is_ok() {
+        let term = *serves.borrow_and_update();
+        shared.drive(Input::ServerServes { term });
+    }
+    std::future::pending().await
+}
+
+async fn keep_connected(shared: &Arc<Shared>, source: &ServerSource) {
     shared.drive(Input::Tick);
     while !shared.lock().is_over() {
         let wanted = shared.lock().wanted;
         match wanted {
-            None => wait(&shared).await,
+            None => wait(shared).await,
             Some(suspect) => {
-                if let Some(connected) = connect(&shared, &source, suspect).await {
-                    serve(&shared, connected).await;
+                if let Some(connected) = connect(shared, source, suspect).await {
+                    serve(shared, connected).await;
                 }
             }
         }

@@ -6,7 +6,7 @@
 //! - [`SpareHead`]: what operators' commands do to a head beside its writer;
 //! - `heads`: the files; `base`: the in-place snapshot below a clone; `redo`: what somebody must know if this process dies;
 //! - `driver`: the task that owns the connection; `link`: connected sockets from the agent;
-//! - [`Operator`]: an operator's requests to the server.
+//! - [`Operator`]: an operator's requests to the server; [`Loan`]: a writer's hold on a volume that it gives to one.
 
 mod base;
 pub(crate) mod clock;
@@ -16,6 +16,7 @@ mod gate;
 mod heads;
 mod io;
 mod link;
+mod loan;
 mod operator;
 mod redo;
 mod room;
@@ -25,6 +26,7 @@ mod threads;
 mod volume;
 
 pub use link::{LinkError, ServerSource};
+pub use loan::Loan;
 pub use operator::{Operator, OperatorError};
 pub use room::HELD_BYTES_MAX;
 pub use spare::SpareHead;

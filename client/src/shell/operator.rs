@@ -9,7 +9,8 @@ use bytes::BytesMut;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
-    Frame, FrameDecoder, FreeBatchId, InstanceId, Name, RequestId, Secret, Sequence, SessionId, Term, frame,
+    Epoch, Frame, FrameDecoder, FreeBatchId, InstanceId, Name, RequestId, Secret, Sequence, SessionId, Term,
+    frame,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -75,6 +76,28 @@ impl Operator {
         };
         let (_, untold) = watch::channel(Term(0));
         Ok(Self { source, identity, sequence: Sequence(0), line: None, term: Term(0), serves: untold })
+    }
+
+    /// The same for a session that attaches something, and asks nothing.
+    pub(super) fn attaching(mut self, attach: Attach) -> Self {
+        self.identity.attach = attach;
+        self
+    }
+
+    /// Waits until a server has the session, durably. From then on it is resumed, never opened anew.
+    pub(super) async fn open(&mut self) -> Result<(), OperatorError> {
+        while self.line.is_none() {
+            self.line = self.take_line().await?;
+        }
+        self.identity.cached_epoch = Some(Epoch::BEFORE_ALL);
+        Ok(())
+    }
+
+    /// Waits until a server has ended a session that was [opened](Self::open), or knows it no more.
+    pub(super) async fn end(mut self) {
+        while !matches!(self.ask(&ToServer::Release).await, Ok(Some(FromServer::Released)) | Err(_)) {
+            self.line = None;
+        }
     }
 
     /// Which session it is.

@@ -11,14 +11,13 @@ use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE};
 use csnap_proto::message::volume::{Attach, Geometry};
 use csnap_proto::{InstanceId, Name, Secret, SessionId, Target, Term, VolumeId, redo};
 use csnap_storage::posix::boot_id;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::driver;
 use super::link::ServerSource;
 use super::shared::{Answer, Shared};
 use crate::core::{
-    Canaries, ClientCore, CoreConfig, Input, Op, RequestError, UNIQUE_CACHE_BYTES, WRITEBACK_BYTES,
-    is_whole_blocks,
+    Canaries, ClientCore, CoreConfig, Op, RequestError, UNIQUE_CACHE_BYTES, WRITEBACK_BYTES, is_whole_blocks,
 };
 use crate::head::{BlockRun, DataConfig, HeadFile};
 
@@ -51,6 +50,9 @@ pub enum Sharing {
 pub struct ClientConfig {
     /// Where connected server sockets come from.
     pub source: ServerSource,
+    /// The newest term that serves, as far as this process is told. Without such news a frozen server is waited for until it has left
+    /// a Renew unanswered.
+    pub serves: watch::Receiver<Term>,
     /// The pool's directory on this node.
     pub pool: PathBuf,
     /// Several hosts use the pool: direct I/O.
@@ -85,6 +87,7 @@ impl ClientConfig {
         };
         Self {
             source,
+            serves: watch::channel(Term(0)).1,
             redo,
             pool,
             shared: false,
@@ -164,14 +167,6 @@ impl Volume {
         Self::open_as(config, target, attach).await
     }
 
-    /// Attaches again a volume that was released because an operator [wanted](Self::wanted) it, whatever it is called by now.
-    ///
-    /// # Errors
-    /// As [`Self::open`]: refused as busy while the operator is at work, as invalid if somebody else has it.
-    pub async fn take_back(config: ClientConfig, lent: &Geometry) -> Result<Arc<Self>, RequestError> {
-        Self::open_as(config, lent.target.clone(), Attach::Lent(lent.volume)).await
-    }
-
     /// As [`Self::open`], for what `attach` says; people know it as `target`.
     pub(super) async fn open_as(
         config: ClientConfig,
@@ -183,7 +178,7 @@ impl Volume {
         let core = ClientCore::new(core_config(&config, attach)?);
         let shared = Arc::new(Shared::new(core, target, &config));
         let mut unreleased = Unreleased(Some(shared.clone()));
-        tokio::spawn(driver::run(shared.clone(), config.source));
+        tokio::spawn(driver::run(shared.clone(), config.source, config.serves));
         let geometry = attached(&shared).await?;
         // One of several acknowledges nothing of which the server has not heard.
         let was_lost = match redo.filter(|_| shared.is_thin() && !shared.is_multi) {
@@ -271,11 +266,6 @@ impl Volume {
         self.shared
             .wait_for(|state| (state.is_wanted || state.ended.is_some() || state.release_begun).then_some(()))
             .await;
-    }
-
-    /// The agent heard that a server serves under `term`: a connection to an older one is given up at once.
-    pub fn server_serves(&self, term: Term) {
-        self.shared.drive(Input::ServerServes { term });
     }
 
     /// Fills `out` from `offset` if that needs no waiting; void after anything but [`Attempt::Done`].

@@ -10,13 +10,12 @@
 //! Invariant: a request holds `has` for reading until it is over, and the volume changes hands only under its write lock.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use csnap_client::{ClientConfig, Operator, RequestError, Sharing, Volume};
+use csnap_client::{ClientConfig, Loan, Operator, RequestError, Sharing, Volume};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::volume::Geometry;
-use tokio::sync::{Mutex, RwLock, RwLockReadGuard, watch};
+use tokio::sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// A volume that was given is kept at least so long: enough for thousands of requests, and little beside what changing hands takes.
@@ -39,8 +38,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Tenancy {
     config: ClientConfig,
     geometry: Geometry,
-    /// When it was last given away, bytes: it may have grown since it was attached.
-    size_bytes: AtomicU64,
     has: RwLock<Has>,
     /// Why it was not given when it was asked for last.
     refused: watch::Sender<String>,
@@ -51,7 +48,7 @@ pub(super) struct Tenancy {
 #[derive(Debug)]
 enum Has {
     Volume(Arc<Volume>),
-    /// Another one has it, or nobody.
+    /// Another exporter has it in turn, or nobody. No request sees this of a volume that is lent: that stays locked.
     Nothing,
     /// What was not flushed may be lost.
     Failed(RequestError),
@@ -68,9 +65,8 @@ enum Asked {
 
 impl Tenancy {
     fn new(config: ClientConfig, geometry: Geometry) -> Arc<Self> {
-        let (has, size_bytes) = (RwLock::new(Has::Nothing), AtomicU64::new(geometry.size_bytes));
         let (refused, here) = Default::default();
-        Arc::new(Self { config, geometry, size_bytes, has, refused, here })
+        Arc::new(Self { config, geometry, has: RwLock::new(Has::Nothing), refused, here })
     }
 
     /// Of a volume that was attached alone, with this configuration.
@@ -117,12 +113,8 @@ impl Tenancy {
             }
             let mut has = self.has.write().await;
             if matches!(*has, Has::Nothing) {
-                match self.take().await {
-                    Ok(volume) => self.keep(&mut has, volume),
-                    // Others may write it from now on.
-                    Err(error) if !self.is_in_turn() => *has = Has::Failed(error),
-                    Err(error) => return Err(error),
-                }
+                let volume = self.take(|| self.ask()).await?;
+                self.keep(&mut has, volume);
             }
         }
     }
@@ -167,15 +159,14 @@ impl Tenancy {
     }
 
     /// Asks until it is given.
-    async fn take(&self) -> Result<Arc<Volume>, RequestError> {
+    async fn take<F>(&self, ask: impl Fn() -> F) -> Result<Arc<Volume>, RequestError>
+    where
+        F: Future<Output = Result<Asked, RequestError>>,
+    {
         let began = Instant::now();
         loop {
-            match self.ask().await? {
-                Asked::Given(volume) => return Ok(volume),
-                Asked::Kept(error) if !self.is_in_turn() => {
-                    return Err(RequestError::Lost(error.to_string()));
-                }
-                Asked::Kept(_) | Asked::Later => {}
+            if let Asked::Given(volume) = ask().await? {
+                return Ok(volume);
             }
             sleep((began.elapsed() / ASK_AGAIN_PART).clamp(ASK_AGAIN_MIN, ASK_AGAIN_MAX)).await;
         }
@@ -183,10 +174,16 @@ impl Tenancy {
 
     /// Asks for it; whoever has it in turn hears of that.
     async fn ask(&self) -> Result<Asked, RequestError> {
-        let opened = match self.is_in_turn() {
-            true => Volume::open(self.config.clone(), self.geometry.target.clone()).await,
-            false => Volume::take_back(self.config.clone(), &self.geometry).await,
-        };
+        let opened = Volume::open(self.config.clone(), self.geometry.target.clone()).await;
+        self.judge(opened, self.geometry.size_bytes).await
+    }
+
+    /// What an attempt to attach it again came to; guests may know of `size_bytes`.
+    async fn judge(
+        &self,
+        opened: Result<Arc<Volume>, RequestError>,
+        size_bytes: u64,
+    ) -> Result<Asked, RequestError> {
         let volume = match opened {
             Ok(volume) => volume,
             Err(RequestError::Refused(refusal)) => match refusal.kind {
@@ -194,18 +191,19 @@ impl Tenancy {
                     self.refused.send_replace(refusal.reason);
                     return Ok(Asked::Later);
                 }
-                RefusalKind::Invalid => return Ok(Asked::Kept(RequestError::Refused(refusal))),
+                RefusalKind::Invalid if self.is_in_turn() => {
+                    return Ok(Asked::Kept(RequestError::Refused(refusal)));
+                }
                 // It makes no difference to a guest why the disk that it has fails.
                 _ => return Err(RequestError::Media(refusal.reason)),
             },
             Err(error) => return Err(error),
         };
-        let (is, was) = (volume.geometry(), &self.geometry);
-        if is.volume == was.volume && is.size_bytes >= self.size_bytes.load(Ordering::Relaxed) {
+        if volume.geometry().volume == self.geometry.volume && volume.size_bytes() >= size_bytes {
             return Ok(Asked::Given(volume));
         }
         volume.release().await?;
-        let name = &was.target;
+        let name = &self.geometry.target;
         Err(RequestError::Lost(format!("{name} is another volume than before, or is smaller")))
     }
 
@@ -218,37 +216,55 @@ impl Tenancy {
                 () = volume.wanted() => sleep_until(kept).await,
                 _ = here.changed() => return,
             }
-            let Some(this) = this.upgrade() else { return };
-            if this.is_in_turn() {
-                this.give_back(&volume).await;
-            } else if volume.ended().is_none() {
-                this.give_back(&volume).await;
-                drop(volume);
-                // Also without a request: the server keeps it only for one who asks. A failure is what the next request gets.
-                tokio::select! {
-                    _ = this.volume() => {}
-                    _ = here.changed() => {}
-                }
+            match this.upgrade() {
+                // Also where the attachment failed: a guest may be on its way to a better host.
+                Some(this) if this.is_in_turn() => drop(this.give_back(&volume).await),
+                Some(this) if volume.ended().is_none() => this.lend(volume, here).await,
+                _ => {}
             }
         });
     }
 
-    async fn give_back(&self, volume: &Arc<Volume>) {
+    /// Releases the volume, if it is still that one: then it stays locked for the caller, unless the attachment failed. What comes here
+    /// fails from then on.
+    async fn give_back(&self, volume: &Arc<Volume>) -> Option<RwLockWriteGuard<'_, Has>> {
         let mut has = self.has.write().await;
         if !matches!(&*has, Has::Volume(ours) if Arc::ptr_eq(ours, volume)) {
-            return;
+            return None;
         }
-        // Also where the attachment failed: a guest may be on its way to a better host. What comes here fails from now on.
-        let released = volume.release().await;
-        let (target, error) = (&self.geometry.target, released.err().or_else(|| volume.ended()));
-        match &error {
-            // It may happen many times a second.
-            None if self.is_in_turn() => tracing::debug!(%target, "given to another exporter"),
-            None => tracing::info!(%target, "lent for a rollback"),
-            Some(error) => tracing::warn!(%target, %error, "given away"),
+        let (target, released) = (&self.geometry.target, volume.release().await);
+        if let Some(error) = released.err().or_else(|| volume.ended()) {
+            tracing::warn!(%target, %error, "given away");
+            *has = Has::Failed(error);
+            return None;
         }
-        self.size_bytes.store(volume.size_bytes(), Ordering::Relaxed);
-        *has = error.map_or(Has::Nothing, Has::Failed);
+        // It may happen many times a second.
+        tracing::debug!(%target, "given away");
+        *has = Has::Nothing;
+        Some(has)
+    }
+
+    /// Gives the volume to an operator, and has it again afterwards, unless everybody is gone from `here` by then.
+    async fn lend(self: &Arc<Self>, volume: Arc<Volume>, mut here: watch::Receiver<()>) {
+        let target = &self.geometry.target;
+        let loan = match Loan::open(self.config.clone(), &volume).await {
+            Ok(loan) => loan,
+            Err(error) => return tracing::warn!(%target, %error, "not lent for a rollback"),
+        };
+        let Some(mut has) = self.give_back(&volume).await else { return loan.end().await };
+        tracing::info!(%target, "lent for a rollback");
+        let ask = || async { self.judge(loan.take_back().await, volume.size_bytes()).await };
+        let taken = tokio::select! {
+            taken = self.take(ask) => Some(taken),
+            _ = here.changed() => None,
+        };
+        // Before it can be lent again.
+        loan.end().await;
+        match taken {
+            Some(Ok(volume)) => self.keep(&mut has, volume),
+            Some(Err(error)) => *has = Has::Failed(error),
+            None => {}
+        }
     }
 
     /// Takes the volume if nobody has it, for as long as clients are here.

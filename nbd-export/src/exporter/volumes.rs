@@ -81,7 +81,7 @@ enum Mode {
 pub struct Volumes {
     client: ClientConfig,
     operator: Arc<tokio::sync::Mutex<Operator>>,
-    /// The newest term that serves, for the operator.
+    /// The newest term that serves, for the operator and all attachments.
     serves: watch::Sender<Term>,
     slots: Mutex<BTreeMap<Identity, Arc<tokio::sync::Mutex<Slot>>>>,
     /// What is attached, for reports; entries come and go with the slots'.
@@ -117,7 +117,7 @@ impl Volumes {
         let (serves, told) = watch::channel(Term(0));
         Self {
             punches: OnceCell::new(),
-            client,
+            client: ClientConfig { serves: told.clone(), ..client },
             operator: Arc::new(tokio::sync::Mutex::new(operator.told_by(told))),
             serves,
             slots: Mutex::default(),
@@ -142,9 +142,6 @@ impl Volumes {
     /// A server serves under `term`: nobody waits for an older one any more.
     pub fn server_serves(&self, term: Term) {
         self.serves.send_replace(term);
-        for reported in locked(&self.attached).values() {
-            reported.export.attached().iter().for_each(|volume| volume.server_serves(term));
-        }
     }
 
     /// Waits until something was attached or given back, or a connection came or went.

@@ -284,8 +284,8 @@ pub enum OperatorRequest {
         /// New size, bytes; at least the present one.
         size_bytes: u64,
     },
-    /// Whoever has a volume is asked to lend it for `VolumeRestore`, and gets it back afterwards. → [`OperatorReply::Asked`], or
-    /// [`OperatorReply::Done`] when nobody has it who could be asked.
+    /// Whoever has a volume is asked to lend it for `VolumeRestore`, and gets it back afterwards. → [`OperatorReply::Asked`], then
+    /// [`OperatorReply::Lent`]; or [`OperatorReply::Done`] if nobody has it who could be asked.
     VolumeBorrow {
         /// What it is to be rolled back to.
         target: Target,
@@ -512,6 +512,8 @@ pub enum OperatorReply {
     MustCopy,
     /// The volume's writer was asked for it: ask again.
     Asked,
+    /// It has lent it, and waits. It takes it back unless the rollback begins within a second.
+    Lent,
 }
 
 impl OperatorReply {

@@ -39,8 +39,11 @@ pub enum Attach {
     Base(Base),
     /// One of several sessions that write a volume at the same time; all of them attach it so.
     Multi(Name),
-    /// As [`Self::Writer`], by the one who gave it back for a rollback ([`FromServer::Wanted`]): whatever it is called by now. Refused as
-    /// busy until the rollback is over, and as invalid if another one has it then.
+    /// The process that writes a volume is about to release it for a rollback ([`FromServer::Wanted`]). As long as this session lasts
+    /// nobody else may attach it but the operator who does that. It sends nothing but Renew and Release.
+    Lender(VolumeId),
+    /// As [`Self::Writer`], by a process that has such a session: whatever the volume is called by now. Refused as busy until the
+    /// rollback is over.
     Lent(VolumeId),
 }
 

@@ -19,7 +19,7 @@ const CLONES_SHOWN: usize = 3;
 impl ServerCore {
     pub(super) fn delete_volume(&mut self, name: &Name) -> Result<OperatorReply, Refusal> {
         let id = self.volume_id(name)?;
-        if let Some(holder) = self.state.writer_of(id) {
+        if let Some(holder) = self.state.holder_of(id) {
             return Err(self.held_by(name.as_str(), holder));
         }
         self.check_free(id)?;

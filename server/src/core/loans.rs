@@ -1,65 +1,40 @@
 //! Volumes that their exporters lend to an operator, who copies a snapshot back ([`super::restore`]): guests wait, and stay connected.
 //!
-//! The lender gives its session back as any writer does, and attaches anew when the rollback is over. So there is one writer at any
-//! moment. This only keeps others from coming in between; a new server learns it again when the lender asks next.
+//! The exporter opens a session as the volume's *lender*, releases the volume as any writer does, and attaches it anew when the rollback
+//! is over. So there is one writer at any moment.
+//!
+//! Invariant: while a volume has a lender, nobody writes it but the lender's process and the operator who rolls it back. That session is
+//! journaled and ends as all do, never by a timeout: a guest does not go on where a third one has written.
 
 use std::time::Duration;
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::{Attach, FromServer, Identify};
-use csnap_proto::{InstanceId, RequestId, Target, Time, VolumeId};
+use csnap_proto::{RequestId, Target, Time, VolumeId};
 
 use super::{ByVolume, ServerCore};
-use crate::state::{Attached, Volume};
+use crate::state::{Attached, Session, Volume};
 
-/// So long a volume is kept for the operator or the lender who asked for it last: both ask several times a second.
+/// So long after an operator asked for a volume its lender does not get it back: the rollback begins within milliseconds.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Until when operators want which volumes. Not known to the next server: then one may have to ask again.
 #[derive(Debug, Default)]
-pub(super) struct Loans(ByVolume<Loan>);
+pub(super) struct Borrowed(ByVolume<Time>);
 
-#[derive(Clone, Copy, Debug)]
-struct Loan {
-    lender: InstanceId,
-    next: Next,
-    until: Time,
-}
-
-/// Whose turn it is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
-    Operator,
-    Lender,
-}
-
-impl Loans {
-    fn keep(&mut self, volume: VolumeId, lender: InstanceId, next: Next, now: Time) {
-        self.0.retain(|_, loan| now < loan.until);
-        self.0.insert(volume, Loan { lender, next, until: now.after(PATIENCE) });
+impl Borrowed {
+    fn want(&mut self, volume: VolumeId, now: Time) {
+        self.0.retain(|_, until| now < *until);
+        self.0.insert(volume, now.after(PATIENCE));
     }
 
-    fn get(&self, volume: VolumeId, now: Time) -> Option<Loan> {
-        self.0.get(&volume).copied().filter(|loan| now < loan.until)
-    }
-
-    /// If the volume is lent, it is that one's turn now.
-    fn pass(&mut self, volume: VolumeId, next: Next, now: Time) {
-        if let Some(loan) = self.get(volume, now) {
-            self.keep(volume, loan.lender, next, now);
-        }
+    fn is_wanted(&self, volume: VolumeId, now: Time) -> bool {
+        self.0.get(&volume).is_some_and(|until| now < *until)
     }
 
     /// The rollback is over.
-    pub(super) fn on_restored(&mut self, volume: VolumeId, now: Time) {
-        self.pass(volume, Next::Lender, now);
-    }
-
-    /// That process has the volume now.
-    pub(super) fn on_attached(&mut self, volume: VolumeId, instance: InstanceId) {
-        if self.0.get(&volume).is_some_and(|loan| loan.lender == instance) {
-            self.0.remove(&volume);
-        }
+    pub(super) fn on_restored(&mut self, volume: VolumeId) {
+        self.0.remove(&volume);
     }
 }
 
@@ -68,37 +43,61 @@ impl ServerCore {
     pub(super) fn borrow_volume(&mut self, target: &Target) -> Result<OperatorReply, Refusal> {
         let (volume, to) = self.snapshot_id(target)?;
         let of = self.state.volume(volume).expect("just looked up");
-        let Some(writer) = self.state.writer_of(volume) else {
-            self.loans.pass(volume, Next::Operator, self.now);
-            return Ok(OperatorReply::Done);
-        };
-        let may_lend =
-            writer.attached == Attached::Writer(volume) && self.keeps(writer) && of.restoring.is_none();
-        let Some(conn) = self.connections.of_session(writer.id).filter(|_| may_lend) else {
-            return Ok(OperatorReply::Done);
-        };
         self.check_size_stays(of, to)?;
-        self.loans.keep(volume, writer.instance, Next::Operator, self.now);
-        self.send(conn, RequestId(0), FromServer::Wanted);
-        Ok(OperatorReply::Asked)
+        let reply = match self.state.writer_of(volume) {
+            None if self.state.lender_of(volume).is_some() => OperatorReply::Lent,
+            Some(writer) if of.restoring.is_none() && writer.attached == Attached::Writer(volume) => {
+                match self.connections.of_session(writer.id) {
+                    Some(conn) if self.keeps(writer) => self.send(conn, RequestId(0), FromServer::Wanted),
+                    // It may be on its way from the server before this one.
+                    None if self.now < self.began.after(PATIENCE) => {}
+                    _ => return Ok(OperatorReply::Done),
+                }
+                OperatorReply::Asked
+            }
+            _ => return Ok(OperatorReply::Done),
+        };
+        self.borrowed.want(volume, self.now);
+        Ok(reply)
     }
 
-    /// Refuses whoever comes out of turn. During the rollback itself [`Self::check_restored`] does.
-    pub(super) fn check_not_lent(&self, of: &Volume, identify: &Identify) -> Result<(), Refusal> {
-        let loan = self.loans.get(of.id, self.now).filter(|_| of.restoring.is_none());
-        if loan.is_none_or(|loan| (loan.next, loan.lender) == (Next::Lender, identify.instance)) {
-            return Ok(());
-        }
-        let reason = format!("{} is attached, and was lent for a rollback; try again", of.name);
-        Err(Refusal::new(RefusalKind::Busy, reason))
-    }
-
-    /// A lender could not have its volume back: it is next, when the rollback is over.
-    pub(super) fn on_lender_refused(&mut self, identify: &Identify) {
-        if let Attach::Lent(volume) = identify.attach
-            && self.state.volume(volume).is_some_and(|of| of.restoring.is_some())
+    /// Whether a process may become the lender of a volume.
+    pub(super) fn admit_lender(&self, volume: VolumeId, identify: &Identify) -> Result<Attached, Refusal> {
+        let writer = self.state.writer_of(volume).map(|writer| (writer.instance, writer.attached));
+        if writer == Some((identify.instance, Attached::Writer(volume)))
+            && self.state.lender_of(volume).is_none()
         {
-            self.loans.keep(volume, identify.instance, Next::Lender, self.now);
+            return Ok(Attached::Lender(volume));
+        }
+        Err(Refusal::new(RefusalKind::Invalid, "a volume is lent by its one writer, and once at a time"))
+    }
+
+    /// Refuses a writer who comes out of turn. During the rollback itself [`Self::check_restored`] does.
+    pub(super) fn check_not_lent(&self, of: &Volume, identify: &Identify) -> Result<(), Refusal> {
+        let takes_back = matches!(identify.attach, Attach::Lent(_));
+        match self.state.lender_of(of.id) {
+            Some(lender) if takes_back && lender.instance == identify.instance => {
+                if !self.borrowed.is_wanted(of.id, self.now) {
+                    return Ok(());
+                }
+                Err(Refusal::new(RefusalKind::Busy, format!("{} is about to be rolled back", of.name)))
+            }
+            _ if takes_back => {
+                let reason = format!("{} was given to others meanwhile: this node was fenced", of.name);
+                Err(Refusal::new(RefusalKind::Invalid, reason))
+            }
+            Some(lender) if of.restoring.is_none() => {
+                Err(Refusal::new(RefusalKind::Busy, why_lent(of, lender)))
+            }
+            Some(_) | None => Ok(()),
         }
     }
+}
+
+/// For people.
+pub(super) fn why_lent(of: &Volume, lender: &Session) -> String {
+    format!(
+        "{} is lent for a rollback by node {} (pid {}), whose guest waits for it",
+        of.name, lender.node, lender.pid
+    )
 }

@@ -62,7 +62,7 @@ use self::connection::Connections;
 use self::create::Creates;
 use self::grant::Grants;
 use self::in_turn::InTurn;
-use self::loans::Loans;
+use self::loans::Borrowed;
 use self::locks::Locks;
 use self::marks::Marks;
 use self::operate::Operations;
@@ -120,7 +120,7 @@ pub struct ServerCore {
     pipeline: Pipeline,
     connections: Connections,
     in_turn: InTurn,
-    loans: Loans,
+    borrowed: Borrowed,
     grants: Grants,
     marks: Marks<ConnId>,
     locks: Locks,
@@ -159,7 +159,7 @@ impl ServerCore {
             pipeline: Pipeline::default(),
             connections: Connections::default(),
             in_turn: InTurn::default(),
-            loans: Loans::default(),
+            borrowed: Borrowed::default(),
             grants: Grants::default(),
             marks: Marks::default(),
             locks,

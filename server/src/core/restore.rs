@@ -149,15 +149,19 @@ impl ServerCore {
     ) -> Result<(), Refusal> {
         let of = self.check_identity(target, identity)?;
         let (volume, epoch) = identity;
-        if let Some(writer) = self.state.writer_of(volume) {
-            return Err(self.held_by(target.volume.as_str(), writer));
-        }
-        self.check_free(volume)?;
-        let Some(interrupted) = of.restoring else { return Ok(()) };
         // Whoever rolled it back before this one must be gone.
         let asker = self.state.session(key.session).map(|session| session.instance);
         let is_gone = self.restorer_of(of).is_none_or(|by| Some(by.instance) == asker);
-        if is_gone && (anew || interrupted.to == epoch) { Ok(()) } else { Err(self.restoring(of)) }
+        if of.restoring.is_some_and(|interrupted| !is_gone || (!anew && interrupted.to != epoch)) {
+            return Err(self.restoring(of));
+        }
+        // It is lent for a rollback, not for a stream to be received.
+        let lender = self.state.lender_of(volume).filter(|_| !anew);
+        if let Some(holder) = self.state.writer_of(volume).or(lender) {
+            return Err(self.held_by(target.volume.as_str(), holder));
+        }
+        self.check_size_stays(of, epoch)?;
+        self.check_free(volume)
     }
 
     pub(super) fn on_volume_restored(
@@ -180,7 +184,7 @@ impl ServerCore {
     pub(super) fn open_restored(&mut self, volume: VolumeId, forget: bool) {
         let kept = self.state.volume(volume).and_then(|v| v.restoring).map(|restoring| restoring.kept);
         self.record(Record::VolumeRestore { volume, restoring: None });
-        self.loans.on_restored(volume, self.now);
+        self.borrowed.on_restored(volume);
         let Some(epoch) = kept.filter(|kept| forget && self.state.snapshot(volume, *kept).is_some()) else {
             return;
         };

@@ -51,11 +51,11 @@ impl ServerCore {
         self.check_size_stays(of, to).map(|()| true)
     }
 
-    /// Refuses where the volume would get another size under its writer.
+    /// Refuses where the volume would get another size under a guest.
     pub(super) fn check_size_stays(&self, of: &Volume, to: Epoch) -> Result<(), Refusal> {
         let (name, is) = (&of.name, of.size_bytes);
         let was = self.state.snapshot(of.id, to).map_or(is, |snapshot| snapshot.size_bytes);
-        let Some(writer) = self.state.writer_of(of.id).filter(|_| was != is) else { return Ok(()) };
+        let Some(writer) = self.state.holder_of(of.id).filter(|_| was != is) else { return Ok(()) };
         let who = format!("node {} (pid {})", writer.node, writer.pid);
         let reason = format!(
             "{name} has {is} bytes and had {was} then, which whoever has it would not notice; detach it on {who}"

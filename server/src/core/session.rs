@@ -35,7 +35,6 @@ impl ServerCore {
                 let asks_often = matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_));
                 let reason = (!asks_often).then_some(CloseReason::Refused);
                 self.ask_for(&identify);
-                self.on_lender_refused(&identify);
                 self.send(conn, id, FromServer::Refused(refusal));
                 return self.part_with(conn, reason);
             }
@@ -56,10 +55,7 @@ impl ServerCore {
                 return self.part_with(conn, Some(CloseReason::Refused));
             }
             match attached {
-                Attached::Writer(volume) => {
-                    self.in_turn.attach(volume, peer.hands_over);
-                    self.loans.on_attached(volume, peer.instance);
-                }
+                Attached::Writer(volume) => self.in_turn.attach(volume, peer.hands_over),
                 Attached::Multi(_) => self.claims.open(peer.session),
                 _ => {}
             }
@@ -103,6 +99,7 @@ impl ServerCore {
             Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name) => {
                 self.admit_writer(self.volume_id(name)?, identify)
             }
+            Attach::Lender(volume) => self.admit_lender(*volume, identify),
             Attach::Lent(volume) => self.admit_writer(*volume, identify),
         }
     }
@@ -128,10 +125,6 @@ impl ServerCore {
                 let held = self.held_by(name.as_str(), holder).reason;
                 let reason = format!("{held}, and not as {name}+shared, so it is not given to others");
                 Err(Refusal::new(RefusalKind::Invalid, reason))
-            }
-            // Its guest must not go on where another one has written.
-            (Attach::Lent(_), Some(holder)) if holder.instance != identify.instance => {
-                Err(Refusal { kind: RefusalKind::Invalid, ..self.held_by(name.as_str(), holder) })
             }
             (_, Some(holder)) => Err(self.held_by(name.as_str(), holder)),
         }
@@ -221,7 +214,7 @@ impl ServerCore {
             advice_follows: false,
         };
         match attached {
-            Attached::Operator => {}
+            Attached::Lender(_) | Attached::Operator => {}
             Attached::Writer(volume) | Attached::Multi(volume) => {
                 answer.geometry = self.geometry(volume, None);
                 answer.epoch = self.state.volume(volume).map_or(Epoch(0), |v| v.epoch);
@@ -278,7 +271,7 @@ impl ServerCore {
                 (self.state.volume(v).map(|v| v.epoch), self.is_all_unique(v))
             }
             Attached::Snapshot(_, epoch) | Attached::LockingSnapshot(_, epoch) => (Some(epoch), false),
-            Attached::Operator => (None, false),
+            Attached::Lender(_) | Attached::Operator => (None, false),
         };
         let epoch = epoch.unwrap_or(Epoch(0));
         self.send(conn, id, FromServer::Renewed { forget, all_unique, epoch });
@@ -364,7 +357,7 @@ impl ServerCore {
                 self.writer_left(volume);
             }
             Attached::LockingSnapshot(volume, _) => self.unlock_all(volume, session),
-            Attached::Snapshot(..) => {}
+            Attached::Snapshot(..) | Attached::Lender(_) => {}
         }
     }
 

@@ -10,6 +10,7 @@ use csnap_proto::message::volume::Head;
 use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
 use serde::Serialize;
 
+use super::loans::why_lent;
 use super::operate::{REPLY_BYTES_MAX, RequestKey};
 use super::{ServerCore, TaskDone};
 use crate::state::{Origin, Session, Snapshot, Volume};
@@ -121,6 +122,8 @@ impl ServerCore {
             )
         });
         let blocked = lost.or_else(|| volume.restoring.map(|_| self.restoring(volume).reason));
+        let lent = self.state.lender_of(id).map(|lender| why_lent(volume, lender));
+        let blocked = blocked.into_iter().chain(lent).reduce(|why, lent| format!("{why}; {lent}"));
         let blocked = blocked.or_else(|| self.why_withheld(id));
         let blocked = blocked.or_else(|| volume.is_doomed().then(|| self.why_doomed(volume)));
         VolumeInfo {

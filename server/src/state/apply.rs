@@ -267,7 +267,9 @@ impl State {
                 let (id, secret, instance, pid) = (*session, *secret, *instance, *pid);
                 let (attached, opened, node) = (*attached, *opened, node.clone());
                 let exists = match attached {
-                    Attached::Writer(volume) | Attached::Multi(volume) => self.volume(volume).is_some(),
+                    Attached::Writer(volume) | Attached::Multi(volume) | Attached::Lender(volume) => {
+                        self.volume(volume).is_some()
+                    }
                     Attached::Snapshot(volume, epoch) | Attached::LockingSnapshot(volume, epoch) => {
                         self.snapshot(volume, epoch).is_some()
                     }

@@ -314,6 +314,18 @@ impl State {
         self.writers_of(volume).next()
     }
 
+    /// The session of whoever has lent the volume for a rollback.
+    #[must_use]
+    pub fn lender_of(&self, volume: VolumeId) -> Option<&Session> {
+        self.sessions.lender(volume)
+    }
+
+    /// The session of a guest that has the volume: a lender's, or else a writer's.
+    #[must_use]
+    pub fn holder_of(&self, volume: VolumeId) -> Option<&Session> {
+        self.lender_of(volume).or_else(|| self.writer_of(volume))
+    }
+
     /// All sessions that write the volume.
     pub fn writers_of(&self, volume: VolumeId) -> impl Iterator<Item = &Session> {
         self.sessions.writers(volume)

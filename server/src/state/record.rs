@@ -106,6 +106,8 @@ pub enum Attached {
     LockingSnapshot(VolumeId, Epoch),
     /// It is one of several writers of a volume.
     Multi(VolumeId),
+    /// Its process gave a volume to an operator, and alone may have it afterwards.
+    Lender(VolumeId),
 }
 
 impl Attached {
@@ -114,7 +116,7 @@ impl Attached {
     pub fn writes(self) -> Option<VolumeId> {
         match self {
             Self::Writer(volume) | Self::Multi(volume) => Some(volume),
-            Self::Snapshot(..) | Self::LockingSnapshot(..) | Self::Operator => None,
+            Self::Snapshot(..) | Self::LockingSnapshot(..) | Self::Lender(_) | Self::Operator => None,
         }
     }
 
@@ -123,7 +125,7 @@ impl Attached {
     pub fn snapshot(self) -> Option<(VolumeId, Epoch)> {
         match self {
             Self::Snapshot(volume, epoch) | Self::LockingSnapshot(volume, epoch) => Some((volume, epoch)),
-            Self::Writer(_) | Self::Multi(_) | Self::Operator => None,
+            Self::Writer(_) | Self::Multi(_) | Self::Lender(_) | Self::Operator => None,
         }
     }
 
@@ -132,7 +134,7 @@ impl Attached {
     pub fn locks(self) -> Option<VolumeId> {
         match self {
             Self::LockingSnapshot(volume, _) => Some(volume),
-            Self::Writer(_) | Self::Multi(_) | Self::Snapshot(..) | Self::Operator => None,
+            Self::Writer(_) | Self::Multi(_) | Self::Snapshot(..) | Self::Lender(_) | Self::Operator => None,
         }
     }
 }

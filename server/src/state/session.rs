@@ -51,6 +51,7 @@ pub(super) struct Sessions {
     all: BTreeMap<SessionId, Arc<Session>>,
     writers: BTreeSet<(VolumeId, SessionId)>,
     readers: BTreeSet<(VolumeId, Epoch, SessionId)>,
+    lenders: BTreeMap<VolumeId, SessionId>,
 }
 
 impl Sessions {
@@ -68,12 +69,16 @@ impl Sessions {
 
     /// Those that have nothing attached.
     pub(super) fn operator_count(&self) -> usize {
-        self.all.len() - self.writers.len() - self.readers.len()
+        self.all.len() - self.writers.len() - self.readers.len() - self.lenders.len()
     }
 
     pub(super) fn writers(&self, volume: VolumeId) -> impl Iterator<Item = &Session> {
         let all = (volume, SessionId([0; 16]))..=(volume, SessionId([0xff; 16]));
         self.writers.range(all).filter_map(|(_, id)| self.get(*id))
+    }
+
+    pub(super) fn lender(&self, volume: VolumeId) -> Option<&Session> {
+        self.get(*self.lenders.get(&volume)?)
     }
 
     /// Readers of the volume's snapshots from one epoch to another, both included.
@@ -92,6 +97,7 @@ impl Sessions {
         let taken = match session.attached {
             Attached::Writer(volume) => self.writers(volume).next().is_some(),
             Attached::Multi(volume) => self.writers(volume).any(|other| other.attached != session.attached),
+            Attached::Lender(volume) => self.lenders.contains_key(&volume),
             Attached::Snapshot(..) | Attached::LockingSnapshot(..) | Attached::Operator => false,
         };
         if taken || self.all.contains_key(&session.id) {
@@ -104,6 +110,7 @@ impl Sessions {
             Attached::Snapshot(volume, epoch) | Attached::LockingSnapshot(volume, epoch) => {
                 self.readers.insert((volume, epoch, session.id));
             }
+            Attached::Lender(volume) => drop(self.lenders.insert(volume, session.id)),
             Attached::Operator => {}
         }
         self.all.insert(session.id, Arc::new(session));
@@ -119,6 +126,7 @@ impl Sessions {
             Attached::Snapshot(volume, epoch) | Attached::LockingSnapshot(volume, epoch) => {
                 self.readers.remove(&(volume, epoch, id));
             }
+            Attached::Lender(volume) => drop(self.lenders.remove(&volume)),
             Attached::Operator => {}
         }
         Ok(())
@@ -148,7 +156,10 @@ impl Sessions {
                 report(what);
             }
         }
-        if rebuilt.writers != self.writers || rebuilt.readers != self.readers {
+        if rebuilt.writers != self.writers
+            || rebuilt.readers != self.readers
+            || rebuilt.lenders != self.lenders
+        {
             report("the indexes of sessions do not match them".to_owned());
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
+use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::volume::{Attach, FromServer, ToServer};
 use csnap_proto::{Epoch, InstanceId, Term, VolumeId};
 use csnap_server::core::ConnId;
@@ -66,16 +66,29 @@ fn borrow() -> OperatorRequest {
     OperatorRequest::VolumeBorrow { target: target("v@a") }
 }
 
-/// `v@a`; the writer, process 2, was asked for `v` and gave it back.
+fn rollback(keep: &str, number: u64) -> OperatorRequest {
+    let OperatorRequest::VolumeRestore { target, identity, keep, token, .. } = restore(keep, number) else {
+        unreachable!("it is one")
+    };
+    OperatorRequest::VolumeRestore { target, identity, anew: true, keep, token }
+}
+
+fn is_welcome(answer: FromServer) -> bool {
+    matches!(answer, FromServer::IdentifyOk(_))
+}
+
+/// `v@a`; the writer, process 2, was asked for `v` and has lent it, by a session on connection 20.
 fn lent() -> (Desk, Attach) {
     let mut desk = Desk::with_writer();
     desk.snapshot(2, "a");
+    let volume = desk.volume_named("v");
     assert_eq!(desk.operate(1, 3, borrow()), FromServer::Operated(OperatorReply::Asked));
     assert_eq!(desk.to(2).last(), Some(&&FromServer::Wanted));
+    assert!(!is_welcome(desk.connect(21, 21, Attach::Lender(volume))), "it is not that one's to lend");
+    assert!(is_welcome(desk.connect_of(2, 20, 20, Attach::Lender(volume))));
     desk.say(ConnId(2), ToServer::Release);
-    assert_eq!(desk.operate(1, 4, borrow()), DONE);
-    let back = Attach::Lent(desk.volume_named("v"));
-    (desk, back)
+    assert_eq!(desk.operate(1, 4, borrow()), FromServer::Operated(OperatorReply::Lent));
+    (desk, Attach::Lent(volume))
 }
 
 #[test]
@@ -84,30 +97,36 @@ fn nobody_comes_between_a_lender_and_its_volume() {
     let (busy, stranger) = (Some(RefusalKind::Busy), || Attach::Writer(name("v")));
     assert_eq!(refused(&desk.connect_of(2, 3, 3, back.clone())), busy, "the operator has yet to begin");
     assert_eq!(refused(&desk.connect(4, 4, Attach::Multi(name("v")))), busy);
-    desk.operate(1, 5, restore("kept", 3));
-    assert!(matches!(desk.connect_of(1, 5, 5, stranger()), FromServer::IdentifyOk(_)));
+    assert_eq!(refused(&desk.operate(1, 5, restore("kept", 3))), busy, "nor does a stream");
+    desk.operate(1, 6, rollback("kept", 4));
+    assert!(is_welcome(desk.connect_of(1, 5, 5, stranger())));
     desk.say(ConnId(5), ToServer::Release);
     desk.pass(Duration::from_secs(2));
     assert_eq!(refused(&desk.connect_of(2, 6, 6, back.clone())), busy, "it is half rolled back");
-    assert_eq!(desk.operate(1, 6, restored()), DONE);
+    assert_eq!(desk.operate(1, 7, restored()), DONE);
+
+    // However long the lender stays away, and whoever serves.
+    let mut desk = Desk::over(Term(2), desk.core.state().clone());
+    desk.pass(Duration::from_secs(700));
     assert_eq!(refused(&desk.connect(7, 7, stranger())), busy);
-    assert!(matches!(desk.connect_of(2, 8, 8, back), FromServer::IdentifyOk(_)));
-    desk.say(ConnId(8), ToServer::Release);
-    assert!(matches!(desk.connect(9, 9, stranger()), FromServer::IdentifyOk(_)), "the loan is over");
+    assert!(is_welcome(desk.connect_of(2, 8, 8, back)));
+    desk.check();
 }
 
 #[test]
 fn a_lender_has_its_volume_back_when_the_operator_never_begins() {
     let (mut desk, back) = lent();
     desk.pass(Duration::from_secs(2));
-    assert!(matches!(desk.connect_of(2, 3, 3, back), FromServer::IdentifyOk(_)));
+    assert!(is_welcome(desk.connect_of(2, 3, 3, back)));
 }
 
 #[test]
-fn a_lender_that_stayed_away_does_not_go_on_after_another_writer() {
+fn a_lender_that_was_fenced_does_not_go_on() {
     let (mut desk, back) = lent();
-    desk.pass(Duration::from_secs(2));
-    assert!(matches!(desk.connect(3, 3, Attach::Writer(name("v"))), FromServer::IdentifyOk(_)));
+    let lender = desk.core.state().lender_of(desk.volume_named("v")).expect("it is lent").id;
+    assert_eq!(desk.operate(1, 5, OperatorRequest::Fence { whom: Fenced::Session(lender) }), DONE);
+    assert!(is_welcome(desk.connect(3, 3, Attach::Writer(name("v")))));
+    desk.say(ConnId(3), ToServer::Release);
     assert_eq!(refused(&desk.connect_of(2, 4, 4, back)), Some(RefusalKind::Invalid));
 }
 

@@ -88,6 +88,8 @@ fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_o
     let (first, second) = (filled(&cluster, "first", 128), filled(&cluster, "second", 128));
     let last_block = |image: &Path| std::fs::read(image).expect("ours").split_off((128 << 20) - 4096);
     cluster.csnap(&["volume", "create", "old", "--layout", "in-place", "--from", path(&first)]);
+    cluster.csnap(&["snapshot", "create", "old@small"]);
+    cluster.csnap(&["volume", "resize", "old", "--size", "129M"]);
     cluster.csnap(&["snapshot", "create", "old@good"]);
     let mut guest = Nbd::must_open(&cluster.socket(2), "old");
     must("nbdcopy", &[path(&second), &cluster.uri(2, "old")]);
@@ -97,8 +99,16 @@ fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_o
     guest.send(READ, 128 * MIB - BLOCK, 4096, &[]);
     signal(cluster.server().pid, "KILL");
     assert!(Nbd::open(&cluster.socket(1), "v").is_err());
+    let line = cluster.refused(1, &["snapshot", "rollback", "v@small"]);
+    assert!(line.contains("would not notice"), "{line}");
     assert!(!guest.has_answer(), "half of it is of no use");
+    let exporter = cluster.pid("n2", "export_pid");
+    signal(exporter, "STOP");
     cluster.csnap(&["snapshot", "rollback", "v@good"]);
+    signal(cluster.server().pid, "KILL");
+    let refused = Nbd::open(&cluster.socket(1), "v").map(drop).expect_err("it is still the guest's");
+    assert!(refused.message.contains("lent"), "{}", refused.message);
+    signal(exporter, "CONT");
     assert_eq!((guest.reply().1, guest.data(4096)), (0, last_block(&first)));
 
     // What it wrote and did not flush is kept, too.
@@ -117,6 +127,7 @@ fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_o
     drop(guest);
     cluster.csnap(&["snapshot", "rollback", "v@good"]);
     wait_until("another node may have it", || Nbd::open(&cluster.socket(1), "v").is_ok());
+    File::options().write(true).open(&first).and_then(|image| image.set_len(129 * MIB)).expect("ours");
     same(&cluster, "v", &first);
 }
 
