@@ -1,21 +1,21 @@
 //! `csnap volume flatten`: a clone gets for itself what it shares with its parent, and needs that no more.
 //!
-//! What was never written to the clone is copied to its own head, while its guest goes on; only when all of it is durable there does the
+//! What the clone or any snapshot of it has of the parent is copied to its own head, while its guest goes on; only when all of it is durable there does the
 //! server know it. A run that is interrupted has changed nothing that anybody reads.
 
 use std::path::Path;
 
 use anyhow::bail;
-use csnap_client::{ClientConfig, SpareHead, Volume};
-use csnap_proto::Name;
+use csnap_client::{Changed, ClientConfig, SpareHead, Volume};
 use csnap_proto::blob::is_zero;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 use csnap_proto::message::volume::Head;
+use csnap_proto::{Name, Target};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::content::{PIECES_AT_ONCE, client_config, pieces, progress, without};
-use super::{diff, resize, rollback};
+use super::{diff, resize, rollback, snapshot};
 use crate::operator::Session;
 use crate::{agents, size};
 
@@ -42,7 +42,7 @@ async fn flatten(session: &mut Session, config: &ClientConfig, name: &Name) -> a
         check_space(session, &head, &shared).await?;
         session.during(copy(&parent, &head, &shared)).await?;
         // What the guest has overwritten since this run began, or an earlier one, was copied for nothing.
-        head.punch(written(session, &parent, &clone).await?).await?;
+        head.punch(written(session, &parent, &clone).await?.ranges).await?;
         anyhow::Ok(())
     };
     let copied = copied.await;
@@ -52,27 +52,37 @@ async fn flatten(session: &mut Session, config: &ClientConfig, name: &Name) -> a
 }
 
 fn request(clone: &VolumeInfo, is_copied: bool) -> OperatorRequest {
-    OperatorRequest::VolumeFlatten { name: clone.name.clone(), is_copied, since: (clone.id, clone.epoch) }
+    OperatorRequest::VolumeFlatten { volume: clone.id, is_copied }
 }
 
-/// Offset and length of what a clone will never have of its parent again.
-async fn written(
-    session: &mut Session,
-    parent: &Volume,
-    clone: &VolumeInfo,
-) -> anyhow::Result<Vec<(u64, u64)>> {
-    let geometry = clone.geometry();
-    let written = diff::between(session, parent.target(), &geometry.target).await?;
-    written.check_to(&geometry)?;
+/// What neither a clone nor a snapshot of it will ever have of its parent again: what was written up to its oldest snapshot, from which
+/// all others go on; or up to now, if it has none.
+async fn written(session: &mut Session, parent: &Volume, clone: &VolumeInfo) -> anyhow::Result<Changed> {
+    let name = &clone.name;
+    let written = loop {
+        let before = session.volume(name).await?;
+        let oldest = snapshot::listed(session, Some(name)).await?.into_iter().next();
+        let (to, epoch) = match oldest {
+            Some(oldest) if oldest.volume == clone.id => (oldest.target, Some(oldest.epoch)),
+            _ => (Target { volume: name.clone(), snapshot: None }, None),
+        };
+        let written = diff::between(session, parent.target(), &to).await?;
+        let after = session.volume(name).await?;
+        if [before.id, written.of.volume, after.id] != [clone.id; 3] || written.of.to != epoch {
+            bail!("{to} was renamed meanwhile; try again");
+        }
+        // A snapshot from before some of those writes would need what they replaced.
+        if epoch.is_some() || (after.snapshots, after.epoch) == (0, before.epoch) {
+            break written;
+        }
+    };
     // Names may have gone to others: what is open must be the snapshot that it is a clone of.
     let open = diff::between(session, parent.target(), parent.target()).await?;
     open.check_from(parent.geometry())?;
     if open.of.from_token != written.of.from_token {
         bail!("{} was renamed meanwhile; try again", parent.target());
     }
-    // A snapshot from before those writes could bring it back.
-    session.done(request(clone, false)).await?;
-    Ok(written.ranges)
+    Ok(written)
 }
 
 /// Offset and length of the data that a clone has of its parent.
@@ -82,8 +92,9 @@ async fn shared(
     clone: &VolumeInfo,
 ) -> anyhow::Result<Vec<(u64, u64)>> {
     let written = written(session, parent, clone).await?;
-    let data = resize::data_between(parent, 0, clone.size_bytes.min(parent.size_bytes())).await?;
-    Ok(without(&data, &written))
+    // What lies beyond its size of then was zeroed before it was cut off.
+    let data = resize::data_between(parent, 0, written.of.size_bytes.min(parent.size_bytes())).await?;
+    Ok(without(&data, &written.ranges))
 }
 
 /// What an interrupted run has copied stays, since another one may rely on it, and is written to the same place again.

@@ -50,7 +50,7 @@ impl SpareHead {
         self.run(move |head| Ok(head.write(offset, &content)?)).await
     }
 
-    /// Gives back the space of `ranges` (offset and length, bytes) that a clone without snapshots has overwritten.
+    /// Gives back the space of `ranges` (offset and length, bytes) that a clone has overwritten before all its snapshots.
     ///
     /// # Errors
     /// The medium failed.

@@ -222,14 +222,14 @@ pub enum OperatorRequest {
         raised: Vec<ChunkRange>,
     },
     /// A clone has on its own head what it had of its parent, and is none any more. The asking process put it there, durably; whoever
-    /// has the clone attached goes on. Refused while it has snapshots. → [`OperatorReply::Done`].
+    /// has the clone attached goes on. Refused while anybody else may know places in the parent: a reader of one of its snapshots, or whoever
+    /// has a clone of one. → [`OperatorReply::Done`].
     VolumeFlatten {
-        /// Its name.
-        name: Name,
-        /// It is there. Without this nothing is changed, and the answer says whether it would be refused.
+        /// The one whose head that is.
+        volume: VolumeId,
+        /// All is there that its oldest snapshot, or else the clone itself, has of the parent. Without this nothing is changed, and the
+        /// answer says whether it would be refused.
         is_copied: bool,
-        /// Its identity and epoch when the copy began; refused if they are others by now.
-        since: (VolumeId, Epoch),
     },
     /// What a snapshot is worth when space runs out. → [`OperatorReply::Done`], or [`OperatorReply::Priority`] if none is given.
     SnapshotPriority {

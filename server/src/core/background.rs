@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use csnap_proto::{FreeBatchId, Layer, SessionId, StoreExtent, Time, VolumeId};
+use csnap_proto::{Epoch, FreeBatchId, Layer, SessionId, StoreExtent, Time, VolumeId};
 
 use super::canary::Canary;
 use super::{BatchId, Out, Output, ServerCore};
@@ -130,6 +130,10 @@ impl ServerCore {
                     budget = if cost == 0 { 0 } else { budget.saturating_sub(cost) };
                 }
                 Record::Recounted { .. } => budget = 0,
+                Record::InheritanceTaken { volume, ranges, .. } => {
+                    self.holes.on_raised(*volume, Epoch::FIRST, ranges);
+                    budget = 0;
+                }
                 _ => {}
             }
             self.record(record);

@@ -182,7 +182,7 @@ impl ServerCore {
             let advice = create.token;
             let message = match create.then {
                 Then::RollBack { .. } => FromServer::RollbackAdvice { advice },
-                Then::Flatten { .. } if !self.config.broken.breaks(Canary::FlattenUntold) => {
+                Then::Flatten if !self.config.broken.breaks(Canary::FlattenUntold) => {
                     FromServer::RollbackAdvice { advice }
                 }
                 _ => FromServer::SnapshotAdvice { advice },
@@ -270,14 +270,14 @@ impl ServerCore {
             let (epoch, size_bytes) =
                 self.state.volume(volume).map(|v| (v.epoch, v.size_bytes)).expect("just looked up");
             let (created, token) = (self.wall, identity(volume, token, then));
-            if matches!(then, Then::Flatten { .. }) {
+            if matches!(then, Then::Flatten) {
                 self.record(Record::VolumeFlattened { volume });
             }
             self.record(Record::SnapshotCreate { volume, epoch, name, size_bytes, created, token });
             made.push((volume, epoch));
             match then {
                 Then::Nothing => {}
-                Then::Flatten { .. } => {
+                Then::Flatten => {
                     made.pop();
                     self.record(Record::SnapshotDelete { volume, epoch });
                 }
@@ -318,8 +318,8 @@ impl ServerCore {
             if of.restoring.is_some() && !create.then.opens(of) {
                 return Err(self.restoring(of));
             }
-            if let Then::Flatten { since } = create.then {
-                self.check_flatten(&of.name, (of.id, since))?;
+            if matches!(create.then, Then::Flatten) {
+                self.check_flatten(of)?;
             }
             if let Then::RollBack { to } = create.then
                 && !self.check_rollback(of, to)?

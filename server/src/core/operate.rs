@@ -194,9 +194,7 @@ impl ServerCore {
             R::ServerReaped { term } => self.on_server_reaped(term),
             R::Fence { whom } => self.fence(&whom),
             R::Redo { writer, volume, epoch, raised } => self.on_redo(writer, volume, epoch, raised),
-            R::VolumeFlatten { name, is_copied, since } => {
-                return self.on_volume_flatten(key, name, is_copied, since);
-            }
+            R::VolumeFlatten { volume, is_copied } => return self.on_volume_flatten(key, volume, is_copied),
             R::VolumeGrow { volume, size_bytes } => self.grow_volume(volume, size_bytes),
             R::SnapshotPriority { target, priority } => self.snapshot_priority(&target, priority),
             R::SnapshotsWeigh { targets } => self.weigh(&targets),

@@ -89,6 +89,9 @@ impl State {
             Record::LayerRemoved { layer } => self.apply_layer_removed(*layer),
             Record::LayerSummed { layer } => self.apply_summed(*layer),
             Record::VolumeFlattened { volume } => self.apply_flattened(*volume),
+            Record::InheritanceTaken { volume, ranges, next } => {
+                self.any_volume_mut(*volume)?.take_inheritance(ranges, *next)
+            }
             Record::FreesConfirmed { .. }
             | Record::SessionOpen { .. }
             | Record::SessionEnd { .. }

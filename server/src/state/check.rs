@@ -200,6 +200,13 @@ impl Volume {
             let inside = (count > 0 || self.map.is_named(head)) && head <= self.epoch;
             report.expect(inside, || format!("volume {}: the head birth of {chunk:?} cannot be", self.name));
         }
+        if let Some(layers) = self.layers.as_ref().filter(|layers| layers.parent.is_none()) {
+            let is_counted = |chunk: &Chunk| layers.inheriting.is_none_or(|next| *chunk < next);
+            let mut counted = self.map.versions().take_while(|((chunk, _), _)| is_counted(chunk));
+            report.expect(counted.all(|(_, kept)| kept != Kept::Inherited), || {
+                format!("volume {}: it has something of a parent, and is no clone", self.name)
+            });
+        }
         report.expect(versions.next().is_none(), || {
             format!("volume {}: a version without a head birth", self.name)
         });

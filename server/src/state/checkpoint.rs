@@ -148,6 +148,8 @@ pub(super) enum Row {
     Unsummed {
         layers: Vec<Epoch>,
     },
+    /// Follows them, too: of a flattened clone, where its inherited versions are yet to be counted.
+    Inheriting(Chunk),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -213,6 +215,7 @@ impl Row {
             | Self::Rollbacks { .. }
             | Self::Fading(_)
             | Self::RolledBackUnder(_)
+            | Self::Inheriting(_)
             | Self::Unsummed { .. } => (3, 1),
             Self::Dying { .. } => (3, 2),
             Self::Snapshots { .. } | Self::Fates { .. } | Self::Hashes { .. } => (3, 3),
@@ -369,6 +372,7 @@ fn volume_rows(volume: &Volume, form: Form, whole_bytes_max: u64) -> impl Iterat
     let dead = in_rows(dead, |pages| Row::Dead { pages });
     let row = std::iter::once(Row::Volume(Box::new(row)));
     let first = row.chain(thin).chain(unsummed).chain(volume.restoring.map(Row::Restoring));
+    let first = first.chain(volume.layers.as_ref().and_then(|layers| layers.inheriting).map(Row::Inheriting));
     let first = first.chain(volume.doomed.then_some(Row::Doomed));
     let first = first.chain(in_rows(volume.lineage.rollbacks(), |rollbacks| Row::Rollbacks { rollbacks }));
     let first = first.chain(volume.lineage.fading.map(Row::Fading));

@@ -38,6 +38,8 @@ pub(super) struct Layers {
     pub(super) in_place: Epoch,
     /// The snapshot that it is a clone of.
     pub(super) parent: Option<(VolumeId, Epoch)>,
+    /// Of a clone that was flattened: from this chunk on versions may still say that they are inherited.
+    pub(super) inheriting: Option<Chunk>,
     /// Places that nobody needs, by the epoch of their layer.
     pub(super) dead: Dead,
     /// Closed ones whose content could still change unnoticed.
@@ -66,7 +68,7 @@ pub enum Burial {
 impl Layers {
     pub(super) fn new(from: Epoch, in_place: Epoch, parent: Option<(VolumeId, Epoch)>) -> Self {
         let (dead, unsummed) = Default::default();
-        Self { from, in_place, parent, dead, unsummed }
+        Self { from, in_place, parent, inheriting: None, dead, unsummed }
     }
 
     /// The layer that has what was born in an epoch.
@@ -290,18 +292,6 @@ impl State {
             layers.unsummed.add(Epoch::BEFORE_ALL);
         }
         self.clones.extend(parent.map(|(parent, epoch)| (parent, epoch, id)));
-        Ok(())
-    }
-
-    pub(super) fn apply_flattened(&mut self, id: VolumeId) -> Result<(), Corrupt> {
-        let is_read = self.sessions.all_readers(id).next().is_some();
-        let volume = self.any_volume_mut(id)?;
-        let is_free = !volume.deleted && !volume.has_history() && !is_read;
-        let clone = volume.layers.as_mut().filter(|layers| is_free && layers.parent.is_some());
-        let layers = clone.ok_or_else(|| Corrupt::new("flattened what cannot be"))?;
-        layers.unsummed.add(Epoch::BEFORE_ALL);
-        let (parent, epoch) = layers.parent.take().expect("it was just looked at");
-        self.clones.remove(&(parent, epoch, id));
         Ok(())
     }
 

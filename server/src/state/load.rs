@@ -131,6 +131,7 @@ impl Loader {
             Row::Restoring(_)
             | Row::Doomed
             | Row::Unsummed { .. }
+            | Row::Inheriting(_)
             | Row::Rollbacks { .. }
             | Row::Fading(_)
             | Row::RolledBackUnder(_)
@@ -264,6 +265,11 @@ impl Loader {
                     return Err(Corrupt::new("a thin volume that cannot be"));
                 }
                 volume.make_thin(Layers::new(from, in_place, parent));
+            }
+            Row::Inheriting(next) => {
+                let flat = volume.layers.as_mut().filter(|layers| layers.parent.is_none());
+                flat.ok_or_else(|| Corrupt::new("takes over from a parent, and was not flattened"))?
+                    .inheriting = Some(next);
             }
             Row::Unsummed { layers: unsummed } => {
                 let are_closed = unsummed.iter().all(|layer| volume.is_closed(*layer));

@@ -100,9 +100,9 @@ impl Volume {
         let Some(layers) = &self.layers else { return };
         let place = |birth: Epoch, kept: Kept| match kept {
             Kept::Inherited if layers.parent.is_some() => None,
-            Kept::Layer | Kept::Hole => Some(Place::Layer(layers.of(self.id, birth))),
+            Kept::Layer | Kept::Hole | Kept::Inherited => Some(Place::Layer(layers.of(self.id, birth))),
             Kept::Store(at) => Some(Place::Store(at)),
-            Kept::Zero | Kept::Inherited => Some(Place::Zero),
+            Kept::Zero => Some(Place::Zero),
         };
         self.map.each_head_run(range, |run, birth| {
             if self.lineage.sees(until, birth) {

@@ -144,6 +144,21 @@ impl ChunkMap {
         is_news
     }
 
+    /// The first chunk from that one on that has versions, and where its oldest is kept.
+    pub(super) fn first_version_from(&self, chunk: Chunk) -> Option<(Chunk, Kept)> {
+        self.versions.from((chunk, Epoch::BEFORE_ALL)).next().map(|((chunk, _), kept)| (chunk, kept))
+    }
+
+    /// What a chunk had of a parent lies on the head; `false` if there is no such version.
+    pub(super) fn take_inherited(&mut self, chunk: Chunk) -> bool {
+        let is_there = self.versions.get((chunk, Epoch::BEFORE_ALL)) == Some(Kept::Inherited);
+        if is_there {
+            self.versions.insert((chunk, Epoch::BEFORE_ALL), Kept::Layer);
+            self.stored += 1;
+        }
+        is_there
+    }
+
     /// Nobody needs the old content of a head chunk: the head is born anew in `epoch`.
     pub(super) fn bear_anew(&mut self, chunk: Chunk, epoch: Epoch) {
         if let Some(old) = self.heads.insert(chunk, epoch) {

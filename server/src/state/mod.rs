@@ -22,6 +22,7 @@ mod checkpoint;
 mod compact;
 mod dead;
 mod doomed;
+mod flatten;
 mod free;
 mod holes;
 mod layers;

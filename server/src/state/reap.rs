@@ -69,9 +69,10 @@ impl State {
         }
         let budget = versions.clamp(1, RUNS_PER_RECORD_MAX);
         let read = self.paging.read_since();
-        let slice = self
-            .unsettled()
-            .find_map(|volume| volume.next_slice(budget, open.id, &read).or_else(|| volume.next_count()));
+        let slice = self.unsettled().find_map(|volume| {
+            let slice = volume.next_slice(budget, open.id, &read).or_else(|| volume.next_count());
+            slice.or_else(|| volume.next_inheritance(&read))
+        });
         slice.or_else(|| (!open.is_empty()).then_some(Record::FreeBatchSealed { batch: open.id }))
     }
 
@@ -100,8 +101,11 @@ impl State {
             for (chunk, kept) in run.range.chunks().zip(kept) {
                 match kept {
                     Kept::Store(at) => push_extent(&mut freed, StoreExtent { at, blocks }),
-                    Kept::Layer | Kept::Hole => reaped.bury(ChunkRange::one(chunk), run.birth),
-                    Kept::Zero | Kept::Inherited => {}
+                    Kept::Inherited if reaped.parent().is_some() => {}
+                    Kept::Layer | Kept::Hole | Kept::Inherited => {
+                        reaped.bury(ChunkRange::one(chunk), run.birth)
+                    }
+                    Kept::Zero => {}
                 }
             }
         }

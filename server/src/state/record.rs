@@ -55,7 +55,7 @@ pub enum Kept {
     Store(Location),
     /// Where it was, in the layer of its birth: of a thin volume.
     Layer,
-    /// Nowhere here: a clone has it from its parent.
+    /// Nowhere here: a clone has it from its parent. Once that is flattened: on its head, and not counted yet.
     Inherited,
     /// As `Layer`, and the layer has a hole there. It is read all the same, so that sums tell if the medium made that.
     Hole,
@@ -400,7 +400,7 @@ pub enum Record {
     },
     /// A clone has on its own head, whole and durable, what it had of its parent, and needs that no more.
     VolumeFlattened {
-        /// Which; it has no snapshots, and nobody reads one.
+        /// Which; nobody reads through it but its writers.
         volume: VolumeId,
     },
     /// When space runs out, snapshots with a lower priority go first.
@@ -486,6 +486,15 @@ pub enum Record {
         /// Their chunks.
         ranges: Vec<ChunkRange>,
     },
+    /// Versions that a flattened clone had of its parent count as its own.
+    InheritanceTaken {
+        /// Whose.
+        volume: VolumeId,
+        /// Their chunks.
+        ranges: Vec<ChunkRange>,
+        /// Where the next slice begins; none after the last.
+        next: Option<Chunk>,
+    },
 }
 
 impl Record {
@@ -534,6 +543,7 @@ impl Record {
             Self::Result { result, .. } => result_is_bounded(result),
             Self::Raised { ranges, .. }
             | Self::HolesFound { ranges, .. }
+            | Self::InheritanceTaken { ranges, .. }
             | Self::LayerPunched { ranges, .. } => {
                 ranges.len() <= RUNS_PER_RECORD_MAX && ranges_are_bounded(ranges.iter().copied())
             }
@@ -586,6 +596,7 @@ impl Record {
             Self::Moved { .. } => "Moved",
             Self::ArenaRemoved { .. } => "ArenaRemoved",
             Self::HolesFound { .. } => "HolesFound",
+            Self::InheritanceTaken { .. } => "InheritanceTaken",
         }
     }
 }
@@ -615,6 +626,7 @@ impl Record {
             | Self::Superseded { volume, .. }
             | Self::Raised { volume, .. }
             | Self::HolesFound { volume, .. }
+            | Self::InheritanceTaken { volume, .. }
             | Self::Moved { volume, .. }
             | Self::Reaped { volume, .. }
             | Self::SnapshotReaped { volume, .. } => Some(*volume),

@@ -9,6 +9,7 @@ use csnap_proto::ids::Epoch;
 use csnap_proto::units::{Chunk, Layer};
 
 use super::layers::Layers;
+use super::record::Kept;
 use super::volume::Volume;
 use super::{Corrupt, State};
 
@@ -92,7 +93,9 @@ impl State {
         let end = if layer.epoch == Epoch::BEFORE_ALL { layers.from } else { layer.epoch.next() };
         let version = volume.map.version_before(chunk, end);
         lies_there(volume.map.head_birth(chunk))
-            || version.is_some_and(|(birth, kept)| kept.is_in_layer() && lies_there(birth))
+            || version.is_some_and(|(birth, kept)| {
+                (kept.is_in_layer() || kept == Kept::Inherited) && lies_there(birth)
+            })
     }
 
     pub(super) fn apply_summed(&mut self, layer: Layer) -> Result<(), Corrupt> {

@@ -484,6 +484,7 @@ impl Volume {
             || self.deleted
             || self.doomed
             || self.layers.as_ref().is_some_and(has_dead)
+            || self.layers.as_ref().is_some_and(|layers| layers.inheriting.is_some())
             || self.lineage.fading.is_some()
             || self.snapshots.doomed > 0
     }

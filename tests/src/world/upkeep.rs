@@ -91,9 +91,8 @@ impl World {
     pub(super) fn begin_flatten(&mut self, guest: usize) {
         let name = self.sim.model.volumes[self.guests[guest].volume].name.clone();
         let Some(clone) = self.live_state().and_then(|state| state.volume_by_name(&name)) else { return };
-        let since = (clone.id, clone.epoch);
-        let tell =
-            |is_copied| Step::Tell(OperatorRequest::VolumeFlatten { name: name.clone(), is_copied, since });
+        let volume = clone.id;
+        let tell = |is_copied| Step::Tell(OperatorRequest::VolumeFlatten { volume, is_copied });
         self.guests[guest].upkeep = Some(Upkeep::new([tell(false), Step::Fill, tell(true)], true));
     }
 
@@ -148,16 +147,13 @@ impl World {
         LOOK_AGAIN
     }
 
-    /// What the clone of a guest has of its parent, where it was not written.
+    /// What the parent of a guest's clone holds: snapshots may need what the clone has overwritten, or cut off.
     fn content_of_parent(&mut self, guest: usize) -> Option<Vec<u8>> {
         let state = self.live_state()?;
         let clone = state.volume_by_name(&self.sim.model.volumes[self.guests[guest].volume].name)?;
         let (parent, epoch) = clone.parent()?;
         match snapshot_content(&self.sim.disks[POOL], state, parent, epoch) {
-            Ok(mut content) => {
-                content.truncate(usize::try_from(clone.size_bytes).ok()?);
-                Some(content)
-            }
+            Ok(content) => Some(content),
             Err(what) => {
                 self.sim.violation(format!("the parent of a clone: {what}"));
                 None

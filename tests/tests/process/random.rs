@@ -297,18 +297,22 @@ impl Random {
         if !self.images[volume].is_clone {
             return;
         }
-        let snapshots: Vec<String> = self.images[volume].snapshots.keys().cloned().collect();
-        snapshots.iter().for_each(|snapshot| self.delete_snapshot(volume, snapshot));
-        let image = &mut self.images[volume];
-        // Deleted snapshots may be on their way out; those that have clones stay, and need its parent.
-        let mut is_needed = false;
+        let name = self.images[volume].name.clone();
         wait_until("the clone is flattened", || {
-            let output = self.cluster.run(&["volume", "flatten", &image.name]);
-            is_needed = String::from_utf8_lossy(&output.stderr).contains("snapshots, which need its parent");
-            output.status.success() || is_needed
+            let output = self.cluster.run(&["volume", "flatten", &name]);
+            // Clones of it read its parent, too.
+            let refusal = String::from_utf8_lossy(&output.stderr);
+            let is_in_the_way =
+                |image: &&mut Image| refusal.starts_with(&format!("csnap: {} is attached", image.name));
+            self.images.iter_mut().filter(is_in_the_way).for_each(|image| image.detach(&self.cluster));
+            output.status.success()
         });
-        image.is_clone = is_needed;
-        self.did(if is_needed { "clones that have clones" } else { "clones flattened" });
+        self.images[volume].is_clone = false;
+        self.did(if self.images[volume].snapshots.is_empty() {
+            "clones flattened"
+        } else {
+            "clones flattened with snapshots"
+        });
     }
 
     /// A volume of its own gets what a snapshot holds.

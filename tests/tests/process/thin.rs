@@ -100,10 +100,13 @@ fn an_image_in_place_has_clones_which_can_do_without_it() {
     let diff = json(&cluster, &["diff", "golden@v1", "c"]);
     assert_eq!(diff["ranges"].as_array().expect("a list").len(), 1, "{diff}");
     cluster.csnap(&["snapshot", "create", "c@s"]);
+    let reader = Nbd::must_open(&cluster.socket(1), "c@s");
     let line = cluster.refused(1, &["volume", "flatten", "c"]);
-    assert!(line.contains("c has 1 snapshots"), "{line}");
-    cluster.csnap(&["snapshot", "delete", "c@s"]);
-    // The deleted one is reaped in the background, and what was read is given back soon.
+    assert!(line.contains("a snapshot of c is attached"), "{line}");
+    drop(reader);
+    // Only the snapshot has this of the parent then.
+    assert_eq!(Nbd::must_open(&cluster.socket(1), "c").write(0, &[5; 1 << 20]), 0);
+    // What was read is given back soon.
     let done = |command: &[&str]| {
         wait_until(&command.join(" "), || cluster.run(command).status.success());
     };
@@ -114,6 +117,8 @@ fn an_image_in_place_has_clones_which_can_do_without_it() {
         done(&["snapshot", "delete", snapshot]);
     }
     done(&["volume", "delete", "golden"]);
+    same(&cluster, "c@s", &changed);
+    cluster.csnap(&["snapshot", "rollback", "c@s"]);
     same(&cluster, "c", &changed);
     check_pool(cluster);
 }

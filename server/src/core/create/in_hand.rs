@@ -47,8 +47,8 @@ pub(in crate::core) enum Then {
     Block { to: Epoch, by: SessionId },
     /// It goes on from a snapshot.
     RollBack { to: Epoch },
-    /// It needs its parent no more, if it still is in this epoch; the snapshot is not kept.
-    Flatten { since: Epoch },
+    /// It needs its parent no more; the snapshot is not kept.
+    Flatten,
     /// It was hidden or blocked for this session, and is everybody's from now on; `forget` what it held before.
     Open { by: SessionId, forget: bool },
 }
@@ -63,7 +63,7 @@ impl Then {
     /// For whom it is done, if nobody else may have the volume meanwhile.
     pub(super) fn by(self) -> Option<SessionId> {
         match self {
-            Self::Nothing | Self::RollBack { .. } | Self::Flatten { .. } => None,
+            Self::Nothing | Self::RollBack { .. } | Self::Flatten => None,
             Self::Block { by, .. } | Self::Open { by, .. } => Some(by),
         }
     }

@@ -184,12 +184,14 @@ impl Pool {
     fn flatten(&mut self, volume: usize) {
         let id = self.volumes[volume].id;
         let of = self.world.state.volume(id).expect("lives");
-        let until = of.epoch;
-        if of.parent().is_none() || of.has_history() || self.world.state.sessions_of(id).next().is_some() {
+        let Some((parent, epoch)) = of.parent().filter(|_| self.world.state.reader_through(id).is_none())
+        else {
             return;
-        }
-        let (written, _) = self.world.state.changes(id, (Epoch::BEFORE_ALL, until), None);
-        for (chunk, content) in (0..).zip(self.volumes[volume].head.clone()) {
+        };
+        let oldest = self.nth(volume, 0).unwrap_or(of.epoch);
+        let (written, _) = self.world.state.changes(id, (Epoch::BEFORE_ALL, oldest), None);
+        let parent = self.volumes.iter().find(|model| model.id == parent).expect("it has a clone");
+        for (chunk, content) in (0..).zip(parent.snapshots[&epoch].clone()) {
             let is_written = written.iter().any(|run| run.first.0 <= chunk && chunk < run.end().0);
             if !is_written && content != 0 {
                 self.files.insert((Layer::head(id), chunk), content);
@@ -507,6 +509,37 @@ fn a_volume_that_was_rolled_back_is_one_like_others_once_what_it_left_is_deleted
     }
     assert!(!is_rolled_back(&pool) && pool.volumes[0].snapshots.is_empty());
     assert_eq!(pool.files.len(), 10, "what it holds, and nothing else");
+}
+
+#[test]
+fn snapshots_of_a_flattened_clone_keep_what_they_had_of_its_parent_and_hold_its_space() {
+    let mut pool = Pool::new(true);
+    pool.write(0, 0, 100, 1);
+    pool.snapshot(0);
+    pool.clone_one(0, 0);
+    pool.write(1, 0, 10, 2);
+    pool.snapshot(1);
+    pool.write(1, 5, 45, 3);
+    pool.clone_one(1, 0);
+    let (id, held) =
+        (pool.volumes[1].id, |pool: &Pool| pool.world.state.store_bytes(pool.volumes[1].id) / 4096);
+    pool.snapshot(2);
+    pool.open(2, 0);
+    assert!(
+        pool.world.state.clone().apply(&Record::VolumeFlattened { volume: id }).is_err(),
+        "he knows the parent"
+    );
+    pool.end(0);
+    pool.flatten(1);
+    pool.delete(0, 0);
+    pool.write(0, 0, 100, 4);
+    assert_eq!(held(&pool), 5);
+    while pool.tidy(2) {
+        pool.check();
+        pool.world.check_recovery();
+    }
+    assert_eq!(held(&pool), 45);
+    pool.wind_up();
 }
 
 #[test]
