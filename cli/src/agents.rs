@@ -6,16 +6,20 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use bytes::BytesMut;
 use csnap_proto::frame::{FrameDecoder, encode};
-use csnap_proto::message::local::{AgentStatus, FromAgent, ToAgent};
+use csnap_proto::message::local::{AgentStatus, FromAgent, ServerState, ToAgent};
 use csnap_proto::{Frame, Name, RequestId, Term};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio::sync::watch;
 
 /// An agent answers within 100 ms; one that takes this long is frozen.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// An agent gives a wish ten seconds.
 pub(crate) const WISH_WITHIN: Duration = Duration::from_secs(15);
+
+/// How often a command asks who serves: little beside a lease, and most commands are over before.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// A node's agent, up or not.
 #[derive(Clone, Debug)]
@@ -85,6 +89,21 @@ pub(crate) async fn status(socket: &Path) -> anyhow::Result<AgentStatus> {
         FromAgent::Status(status) => Ok(*status),
         _ => bail!("agent at {} answered another question", socket.display()),
     }
+}
+
+/// The newest term that serves, as that agent knows it, for as long as anybody listens. Guests may wait for a command, so it must not
+/// wait for a frozen server longer than they would.
+pub(crate) fn serving_term(socket: PathBuf) -> watch::Receiver<Term> {
+    let (newest, serves) = watch::channel(Term(0));
+    tokio::spawn(async move {
+        while tokio::time::timeout(LOOK_EVERY, newest.closed()).await.is_err() {
+            let server = status(&socket).await.ok().and_then(|status| status.server);
+            if let Some(server) = server.filter(|server| server.state == ServerState::Ready) {
+                newest.send_replace(server.term);
+            }
+        }
+    });
+    serves
 }
 
 /// The first agent that answers, with its status.

@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use csnap_client::{Operator, OperatorError, ServerSource};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, VolumeInfo};
-use csnap_proto::{InstanceId, Name};
+use csnap_proto::{InstanceId, Name, Term};
+use tokio::sync::watch;
 
 use crate::agents;
 
@@ -26,6 +27,8 @@ pub(crate) struct Session {
     pub(crate) node: Name,
     /// This run of this process.
     pub(crate) instance: InstanceId,
+    /// The newest term that serves.
+    pub(crate) serves: watch::Receiver<Term>,
 }
 
 /// Sixteen random bytes.
@@ -51,8 +54,9 @@ impl Session {
     fn new(all: Vec<PathBuf>, agent: PathBuf, node: Name) -> anyhow::Result<Self> {
         let instance = InstanceId(draw()?);
         let source = ServerSource::Agents(all);
-        let operator = Operator::new(source, node.clone(), instance)?;
-        Ok(Self { operator, agent, node, instance })
+        let serves = agents::serving_term(agent.clone());
+        let operator = Operator::new(source, node.clone(), instance)?.told_by(serves.clone());
+        Ok(Self { operator, agent, node, instance, serves })
     }
 
     /// One request; waits over failovers, and says what for.

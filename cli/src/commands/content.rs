@@ -34,7 +34,7 @@ pub(crate) async fn client_config(session: &Session) -> anyhow::Result<ClientCon
     let shared = pool::open(&path).await?.toml.shared;
     let servers = ServerSource::Agents(vec![session.agent.clone()]);
     let config = ClientConfig::new(servers, path, session.node.clone(), session.instance);
-    Ok(ClientConfig { shared, ..config })
+    Ok(ClientConfig { shared, serves: session.serves.clone(), ..config })
 }
 
 /// Copies `ranges` (offset and length, bytes) of a snapshot to the same places of a volume; durable when it returns.

@@ -47,6 +47,10 @@ async fn flatten(session: &mut Session, config: &ClientConfig, name: &Name) -> a
     };
     let copied = copied.await;
     let released = parent.release().await;
+    if copied.is_err() {
+        // If somebody else was quicker, that is the reason.
+        session.done(request(&clone, false)).await?;
+    }
     copied.and(released.map_err(Into::into))?;
     session.done(request(&clone, true)).await
 }

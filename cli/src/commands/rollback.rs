@@ -14,7 +14,7 @@ use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
 use csnap_proto::{Name, RequestToken, Target};
 use time::OffsetDateTime;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::content::{Before, client_config, copy};
 use super::diff;
@@ -22,8 +22,8 @@ use super::resize;
 use crate::operator::{Session, draw, unexpected};
 use crate::{agents, size};
 
-/// How long an exporter may take to lend its volume: it syncs first, some seconds' worth at most.
-const BORROW_PATIENCE: Duration = Duration::from_secs(10);
+/// How often an exporter is asked to lend its volume: ten seconds' worth, for it syncs first. Time without a server does not count.
+const BORROW_ASKS_MAX: u32 = 2000;
 
 /// Pause before it is asked again.
 const BORROW_PAUSE: Duration = Duration::from_millis(5);
@@ -104,11 +104,14 @@ fn warn_of_guest(place: &str, kept: &Target) {
 
 /// Has the volume of an open snapshot blocked, once whoever has it has lent it; and whether somebody did.
 async fn borrow(session: &mut Session, to: &Volume) -> anyhow::Result<(Blocked, bool)> {
-    let (target, until) = (&to.geometry().target, Instant::now() + BORROW_PATIENCE);
-    let mut refused = None;
+    let target = &to.geometry().target;
+    let (mut asks, mut refused) = (0, None);
     loop {
         match session.request(OperatorRequest::VolumeBorrow { target: target.clone() }).await? {
-            OperatorReply::Asked if Instant::now() < until => sleep(BORROW_PAUSE).await,
+            OperatorReply::Asked if asks < BORROW_ASKS_MAX => {
+                (asks, refused) = (asks + 1, None);
+                sleep(BORROW_PAUSE).await;
+            }
             OperatorReply::Asked => bail!(
                 "whoever has {} does not lend it: it hangs, or is no exporter; see csnap status, or detach it",
                 target.volume
@@ -122,11 +125,9 @@ async fn borrow(session: &mut Session, to: &Volume) -> anyhow::Result<(Blocked, 
                     // A new server may have given it back to the lender, who is asked again then.
                     Err(error) => refused = Some(error),
                 }
-                continue;
             }
             other => return Err(unexpected(&other)),
         }
-        refused = None;
     }
 }
 

@@ -167,6 +167,14 @@ impl Volume {
         Self::open_as(config, target, attach).await
     }
 
+    /// Attaches a volume again of which this process has a [`Loan`](crate::Loan), whatever it is called by now.
+    ///
+    /// # Errors
+    /// As [`Self::open`]. Refused as busy while the operator is at work, otherwise if this node was fenced.
+    pub async fn take_back(config: ClientConfig, lent: &Geometry) -> Result<Arc<Self>, RequestError> {
+        Self::open_as(config, lent.target.clone(), Attach::Lent(lent.volume)).await
+    }
+
     /// As [`Self::open`], for what `attach` says; people know it as `target`.
     pub(super) async fn open_as(
         config: ClientConfig,

@@ -247,16 +247,20 @@ impl Tenancy {
     /// Gives the volume to an operator, and has it again afterwards, unless everybody is gone from `here` by then.
     async fn lend(self: &Arc<Self>, volume: Arc<Volume>, mut here: watch::Receiver<()>) {
         let target = &self.geometry.target;
-        let loan = match Loan::open(self.config.clone(), &volume).await {
+        let mut loan = match Loan::open(&self.config, &volume).await {
             Ok(loan) => loan,
             Err(error) => return tracing::warn!(%target, %error, "not lent for a rollback"),
         };
         let Some(mut has) = self.give_back(&volume).await else { return loan.end().await };
         tracing::info!(%target, "lent for a rollback");
-        let ask = || async { self.judge(loan.take_back().await, volume.size_bytes()).await };
+        let ask = || async {
+            let opened = Volume::take_back(self.config.clone(), &self.geometry).await;
+            self.judge(opened, volume.size_bytes()).await
+        };
         let taken = tokio::select! {
             taken = self.take(ask) => Some(taken),
             _ = here.changed() => None,
+            never = loan.stay() => match never {},
         };
         // Before it can be lent again.
         loan.end().await;
