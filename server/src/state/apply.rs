@@ -163,7 +163,7 @@ impl State {
         }
     }
 
-    pub(super) fn add_volume(&mut self, volume: Volume) -> Result<(), Corrupt> {
+    pub(super) fn add_volume(&mut self, mut volume: Volume) -> Result<(), Corrupt> {
         let named = !volume.deleted;
         if self.volumes.contains_key(&volume.id) || (named && self.names.contains_key(&volume.name)) {
             return Err(Corrupt::new(format!("volume {} exists", volume.name)));
@@ -172,6 +172,7 @@ impl State {
             self.names.insert(volume.name.clone(), volume.id);
         }
         self.clones.extend(volume.parent().map(|(parent, epoch)| (parent, epoch, volume.id)));
+        volume.maps_mut().into_iter().for_each(|map| map.count_in(&self.paging));
         let id = volume.id;
         self.volumes.insert(id, volume);
         self.note_unsettled(id);

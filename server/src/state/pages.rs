@@ -154,8 +154,8 @@ struct Places {
     now: RefCell<Option<Rc<Place>>>,
     /// From when on the checkpoint that is being written counts.
     next: RefCell<Option<Rc<Place>>>,
-    /// Where what changes here is counted, as soon as something near it came from a file.
-    paging: Option<Rc<Paging>>,
+    /// Where what changes here is counted while no file has it.
+    paging: OnceCell<Rc<Paging>>,
 }
 
 impl Page {
@@ -165,12 +165,18 @@ impl Page {
 
     /// No file has it; it is of the same map.
     pub(super) fn beside(&self) -> Self {
-        Self(Rc::new(Places { paging: self.paging(), ..Places::default() }))
+        let paging = self.paging().map(OnceCell::from).unwrap_or_default();
+        Self(Rc::new(Places { paging, ..Places::default() }))
+    }
+
+    /// What changes here is counted there, also if nothing of its map ever was in a file.
+    pub(super) fn count_in(&self, paging: &Rc<Paging>) {
+        self.0.paging.get_or_init(|| Rc::clone(paging));
     }
 
     fn paging(&self) -> Option<Rc<Paging>> {
         let now = self.0.now.borrow();
-        now.as_ref().map(|place| &place.file.paging).or(self.0.paging.as_ref()).cloned()
+        now.as_ref().map(|place| &place.file.paging).or(self.0.paging.get()).cloned()
     }
 
     /// A file has it.
@@ -292,6 +298,8 @@ pub(super) type Needed = BTreeMap<PageFile, u64>;
 
 /// A sorted map, whatever is in it, as whoever keeps pages sees it.
 pub(super) trait Paged {
+    /// From now on what it gains is counted there.
+    fn count_in(&mut self, paging: &Rc<Paging>);
     /// Whether it lies in pages, and not in checkpoints as a whole.
     fn is_paged(&self, whole_bytes_max: u64) -> bool;
     /// Adds what it needs of files; returns what no file has of it, bytes.

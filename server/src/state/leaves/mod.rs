@@ -26,6 +26,7 @@ mod paged;
 mod resident;
 mod slot;
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use branch::{Branch, ENTRIES_MAX};
@@ -36,7 +37,7 @@ pub(super) use packed::Run;
 use resident::Resident;
 use slot::Slot;
 
-use super::pages::Page;
+use super::pages::{Page, Paging};
 
 /// Most leaves on one branch: their reference counts are what the first change after a clone costs, and some 16 KiB of them what is
 /// read or written where one entry is wanted. Few in unit tests, so that a thousand entries need several.
@@ -55,12 +56,15 @@ pub(super) struct Leaves<K, V> {
     opened: Opened<K>,
     /// Leaves of so many entries stay open.
     open_max: usize,
+    /// Of a map that goes to pages when it is large: whom to tell that it grows.
+    paging: Option<Rc<Paging>>,
 }
 
 /// A clone is there to be read: it leaves open what was.
 impl<K: Copy, V> Clone for Leaves<K, V> {
     fn clone(&self) -> Self {
-        Self { branches: self.branches.clone(), open_max: self.open_max, ..Self::default() }
+        let (branches, paging) = (self.branches.clone(), self.paging.clone());
+        Self { branches, open_max: self.open_max, paging, ..Self::default() }
     }
 }
 
@@ -71,6 +75,7 @@ impl<K, V> Default for Leaves<K, V> {
             resident: Resident::default(),
             opened: Opened::default(),
             open_max: OPEN_ENTRIES_MIN,
+            paging: None,
         }
     }
 }
@@ -196,6 +201,9 @@ impl<K: Packed + Ord, V: Packed> Leaves<K, V> {
             self.file(K::FIRST, Branch::default(), Page::default());
             return self.insert(key, value);
         };
+        if let Some(paging) = &self.paging {
+            slot.page.count_in(paging);
+        }
         let before = slot.insert(key, value, &mut self.opened);
         self.tend(filed);
         before

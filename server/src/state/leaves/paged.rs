@@ -10,12 +10,16 @@ use super::packed::{Packed, push_number, take_number};
 use super::slot::Slot;
 use super::{Leaves, PACKED_TOGETHER_BYTES};
 use crate::pages::PageFile;
-use crate::state::pages::{Files, Needed, Page, PageHash, Paged, Place, Unwritten};
+use crate::state::pages::{Files, Needed, Page, PageHash, Paged, Paging, Place, Unwritten};
 
 /// What a branch takes in memory that only a file has: its place in the map, and where it lies.
 const SLOT_BYTES: usize = 256;
 
 impl<K: Packed + Ord, V: Packed> Paged for Leaves<K, V> {
+    fn count_in(&mut self, paging: &Rc<Paging>) {
+        self.paging = Some(Rc::clone(paging));
+    }
+
     fn is_paged(&self, whole_bytes_max: u64) -> bool {
         let mut bytes = 0;
         self.branches.values().any(|slot| {

@@ -41,6 +41,16 @@ fn deleting_costs_what_changed_not_how_much_there_is() {
     assert_eq!(slices(&mut world, 64), 1);
 }
 
+/// Runs take next to nothing in the journal, so that one does not call for a checkpoint.
+#[test]
+fn a_map_that_never_was_in_a_file_calls_for_a_checkpoint_when_it_grows() {
+    let mut world = World::with_volume(4000, 4096);
+    world.snapshot(0);
+    assert!(!world.state.wants_checkpoint());
+    world.write(0, range(0, 4000), 1);
+    assert!(world.state.wants_checkpoint());
+}
+
 #[test]
 fn a_slice_that_finds_nothing_ends_too_and_the_next_goes_on_where_it_stopped() {
     const PAGES: u64 = 600;
