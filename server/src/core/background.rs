@@ -29,6 +29,9 @@ const PUNCH_SLICE_EXTENTS: usize = 64;
 /// Nobody needs dead space soon while so much is free above the low mark, bytes: some seconds of all that a quick disk takes.
 const AMPLE_BYTES: u64 = 8 << 30;
 
+/// And so many times what is dead: busy guests leave more than is punched gently, and that must not fill the pool.
+const FREE_PER_DEAD: u64 = 2;
+
 /// An operator's session whose owner vanished is kept this long for a resend.
 const OPERATOR_PATIENCE: Duration = Duration::from_secs(600);
 
@@ -91,9 +94,7 @@ impl ServerCore {
             && let Some(burial) = self.state.next_burial(PUNCH_SLICE_EXTENTS, &self.background.spared)
         {
             self.background.burying = true;
-            let has_guests = self.state.sessions().any(|session| session.attached != Attached::Operator);
-            let gently_above = has_guests.then(|| self.config.low_bytes.saturating_add(AMPLE_BYTES));
-            self.pipeline.then(Output::Bury { burial, gently_above });
+            self.pipeline.then(Output::Bury { burial, gently_above: self.gently_above() });
         }
         self.sum_next_layer(out);
         self.search_holes();
@@ -116,6 +117,13 @@ impl ServerCore {
                 self.on_head_removed(volume); // An adopted origin is its owner's.
             }
         }
+    }
+
+    /// See [`Output::Bury`].
+    fn gently_above(&self) -> Option<u64> {
+        let has_guests = self.state.sessions().any(|session| session.attached != Attached::Operator);
+        let ample = AMPLE_BYTES.max(self.state.dead_bytes().saturating_mul(FREE_PER_DEAD));
+        has_guests.then(|| self.config.low_bytes.saturating_add(ample))
     }
 
     /// Takes a slice of versions out of the map, of one deleted snapshot or of several small ones.

@@ -45,13 +45,16 @@ impl Births {
         true
     }
 
-    /// The same of a run of chunks.
-    pub(super) fn add_run(&mut self, epoch: Epoch, range: ChunkRange) {
+    /// The same of a run of chunks; of how many that was news.
+    pub(super) fn add_run(&mut self, epoch: Epoch, range: ChunkRange) -> u64 {
+        let mut news = 0;
         for (page, mask) in masks(range) {
             let key = (epoch, page);
-            let bits = self.pages.get(key).unwrap_or_default() | mask;
-            self.pages.insert(key, bits);
+            let before = self.pages.get(key).unwrap_or_default();
+            news += (mask & !before).count_ones() as u64;
+            self.pages.insert(key, before | mask);
         }
+        news
     }
 
     /// Nothing of a run of chunks that was born in `epoch` is left.

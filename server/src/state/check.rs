@@ -200,6 +200,12 @@ impl Volume {
             let inside = (count > 0 || self.map.is_named(head)) && head <= self.epoch;
             report.expect(inside, || format!("volume {}: the head birth of {chunk:?} cannot be", self.name));
         }
+        if let Some(dead) = self.layers.as_ref().map(|layers| &layers.dead) {
+            let counted = dead.layers().flat_map(|layer| dead.of(layer)).count() as u64;
+            report.expect(counted == dead.chunks(), || {
+                format!("volume {}: wrong count of dead places", self.name)
+            });
+        }
         if let Some(layers) = self.layers.as_ref().filter(|layers| layers.parent.is_none()) {
             let is_counted = |chunk: &Chunk| layers.inheriting.is_none_or(|next| *chunk < next);
             let mut counted = self.map.versions().take_while(|((chunk, _), _)| is_counted(chunk));

@@ -12,58 +12,75 @@ use csnap_proto::units::{Chunk, ChunkRange};
 
 use super::births::{Births, PAGE_WORDS};
 
-/// By the epoch of the layer.
+/// See the module.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Dead(Arc<BTreeMap<Epoch, Births>>);
+pub(super) struct Dead {
+    /// By the epoch of the layer: which chunks, and how many.
+    layers: Arc<BTreeMap<Epoch, (Births, u64)>>,
+    chunks: u64,
+}
 
 /// Dead chunks of one page of a layer.
 pub(super) type DeadPage = (Epoch, u64, [u64; PAGE_WORDS]);
 
 impl Dead {
     pub(super) fn add(&mut self, layer: Epoch, chunk: Chunk) {
-        Arc::make_mut(&mut self.0).entry(layer).or_default().add(layer, chunk);
+        self.add_run(layer, ChunkRange::one(chunk));
     }
 
     /// The same of a run of chunks.
     pub(super) fn add_run(&mut self, layer: Epoch, range: ChunkRange) {
-        Arc::make_mut(&mut self.0).entry(layer).or_default().add_run(layer, range);
+        let (of_layer, count) = Arc::make_mut(&mut self.layers).entry(layer).or_default();
+        let news = of_layer.add_run(layer, range);
+        *count += news;
+        self.chunks += news;
     }
 
     /// It is not dead any more, but gone; whether it was.
     pub(super) fn take(&mut self, layer: Epoch, chunk: Chunk) -> bool {
-        let all = Arc::make_mut(&mut self.0);
-        let Some(of_layer) = all.get_mut(&layer) else { return false };
+        let Some((of_layer, count)) = Arc::make_mut(&mut self.layers).get_mut(&layer) else { return false };
         let was = of_layer.take(layer, chunk);
+        *count -= u64::from(was);
+        self.chunks -= u64::from(was);
         if !of_layer.has(layer) {
-            all.remove(&layer);
+            self.take_all(layer);
         }
         was
     }
 
     /// The layer is gone.
     pub(super) fn take_all(&mut self, layer: Epoch) {
-        Arc::make_mut(&mut self.0).remove(&layer);
+        self.chunks -= Arc::make_mut(&mut self.layers).remove(&layer).map_or(0, |(_, count)| count);
+    }
+
+    /// How many there are, holes included.
+    pub(super) fn chunks(&self) -> u64 {
+        self.chunks
     }
 
     /// Layers that have any, oldest first.
     pub(super) fn layers(&self) -> impl Iterator<Item = Epoch> {
-        self.0.keys().copied()
+        self.layers.keys().copied()
     }
 
     /// Those of one layer, in order.
     pub(super) fn of(&self, layer: Epoch) -> impl Iterator<Item = Chunk> {
         let start = BirthCursor { epoch: layer, page: 0 };
-        let pages = self.0.get(&layer).map(|of_layer| of_layer.pages(start, layer));
+        let pages = self.layers.get(&layer).map(|(of_layer, _)| of_layer.pages(start, layer));
         pages.into_iter().flatten().flat_map(|(_, chunks)| chunks)
     }
 
     /// All, for a checkpoint.
     pub(super) fn pages(&self) -> impl Iterator<Item = DeadPage> + '_ {
-        self.0.values().flat_map(Births::words)
+        self.layers.values().flat_map(|(of_layer, _)| of_layer.words())
     }
 
     /// Loading: whether that is a page of its own, with something in it, of a volume that never had more than so many `chunks`.
     pub(super) fn load(&mut self, (layer, page, words): DeadPage, chunks: u64) -> bool {
-        Arc::make_mut(&mut self.0).entry(layer).or_default().load_words((layer, page), words, chunks)
+        let (of_layer, count) = Arc::make_mut(&mut self.layers).entry(layer).or_default();
+        let news: u64 = words.iter().map(|word| u64::from(word.count_ones())).sum();
+        *count += news;
+        self.chunks += news;
+        of_layer.load_words((layer, page), words, chunks)
     }
 }

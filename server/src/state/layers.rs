@@ -250,6 +250,15 @@ impl State {
         self.volumes.values().flat_map(of)
     }
 
+    /// What dead places may take, bytes.
+    #[must_use]
+    pub fn dead_bytes(&self) -> u64 {
+        let of = |volume: &Volume| {
+            Some(volume.layers.as_ref()?.dead.chunks().saturating_mul(volume.chunk.bytes()))
+        };
+        self.unsettled().filter_map(of).fold(0, u64::saturating_add)
+    }
+
     /// Dead places to give back, at most `runs` runs of them, if there are any in other layers than the `spared` ones. One at a
     /// time.
     #[must_use]
