@@ -122,8 +122,29 @@ impl Summer {
         content: &[u8],
         read: impl Fn(u64, &mut [u8]) -> Result<(), E>,
     ) -> Result<Option<u64>, E> {
-        let mut block = first;
-        let mut rest = content.as_chunks::<BLOCK_BYTES>().0;
+        self.first_unlike(first, &self.sums(first, content), read)
+    }
+
+    /// The sums of the whole blocks in `content`, which begins at block `first`.
+    #[must_use]
+    pub fn sums(self, first: u64, content: &[u8]) -> Vec<u32> {
+        (first..)
+            .zip(content.as_chunks::<BLOCK_BYTES>().0)
+            .map(|(block, bytes)| self.sum(block, bytes))
+            .collect()
+    }
+
+    /// As [`Self::first_damaged`], of content that has these sums.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn first_unlike<E>(
+        self,
+        first: u64,
+        sums: &[u32],
+        read: impl Fn(u64, &mut [u8]) -> Result<(), E>,
+    ) -> Result<Option<u64>, E> {
+        let (mut block, mut rest) = (first, sums);
         while !rest.is_empty() {
             let (page, at) = place_of(block);
             let count = rest.len().min((PAGE_BYTES - at) / SUM_BYTES);
@@ -131,14 +152,12 @@ impl Summer {
             let known = &mut known[..count * SUM_BYTES];
             read(page * PAGE_BYTES as u64 + at as u64, known)?;
             let (now, later) = rest.split_at(count);
-            let mut compared = (block..).zip(now).zip(parse(known));
-            let differs =
-                |block, content: &[u8], known| !self.is_silent(known) && self.sum(block, content) != known;
-            let unlike = compared.find(|((block, content), known)| differs(*block, *content, *known));
-            if let Some(((damaged, _), _)) = unlike
+            let unlike =
+                now.iter().zip(parse(known)).position(|(sum, known)| !self.is_silent(known) && *sum != known);
+            if let Some(nth) = unlike
                 && self.page_may_accuse(page, &read)?
             {
-                return Ok(Some(damaged));
+                return Ok(Some(block + nth as u64));
             }
             (block, rest) = (block + count as u64, later);
         }

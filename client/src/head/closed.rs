@@ -10,14 +10,14 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use csnap_proto::Layer;
 use csnap_proto::blob::is_zero;
 use csnap_proto::sums::{BLOCK_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer, place_of};
+use csnap_proto::{Layer, VolumeId};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::blocks::{BLOCK, around, damaged, fill};
-use super::{BlockRun, DataConfig, HeadFile};
+use super::{BlockRun, DataConfig, HeadFile, compared};
 use crate::core::IoFailure;
 
 /// Sums that were not there are looked for at the latest after so many reads more.
@@ -34,7 +34,7 @@ impl ClosedLayer {
     pub(super) fn open(config: &DataConfig, layer: Layer) -> Result<Self, IoFailure> {
         let (file, reads, are_due) = Default::default();
         let path = config.pool.join(layer.sums_path());
-        let sums = Sums { summer: Summer::of_layer(layer), path, file, reads, are_due };
+        let sums = Sums { volume: layer.volume, summer: Summer::of_layer(layer), path, file, reads, are_due };
         Ok(Self { file: HeadFile::open_layer(config, layer, 0, false)?, sums })
     }
 
@@ -104,6 +104,7 @@ fn were_zeros(sums: &File, mut blocks: Range<u64>) -> Result<bool, Errno> {
 /// The sums of a layer; the server makes them some time after it was closed.
 #[derive(Debug)]
 struct Sums {
+    volume: VolumeId,
     summer: Summer,
     path: PathBuf,
     file: OnceLock<File>,
@@ -141,13 +142,22 @@ impl Sums {
         content: &[u8],
         how: ReadWriteFlags,
     ) -> Result<Option<u64>, Errno> {
-        self.summer.first_damaged(offset / BLOCK, content, |at, buf| fill(file, at, buf, how).map(drop))
+        let first = offset / BLOCK;
+        let sums = self.summer.sums(first, content);
+        if compared::has(self.volume, first, &sums) {
+            return Ok(None);
+        }
+        let damaged = self.summer.first_unlike(first, &sums, |at, buf| fill(file, at, buf, how).map(drop))?;
+        if damaged.is_none() {
+            compared::keep(self.volume, first, &sums);
+        }
+        Ok(damaged)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use csnap_proto::{Epoch, VolumeId};
+    use csnap_proto::Epoch;
 
     use super::*;
 
@@ -229,6 +239,16 @@ mod tests {
             pool.put(&LAYER.path(), &content);
             assert!(pool.open().read(BLOCK, BLOCK_BYTES).is_err());
         }
+    }
+
+    #[test]
+    fn what_was_well_when_it_was_read_last_is_compared_again() {
+        let pool = Pool::new(8);
+        pool.sum();
+        let layer = pool.open();
+        layer.read(0, pool.content.len()).expect("it is well");
+        pool.damage(&LAYER.path(), 5 * BLOCK_BYTES);
+        assert!(layer.read(5 * BLOCK, BLOCK_BYTES).is_err() && layer.read(0, pool.content.len()).is_err());
     }
 
     #[test]

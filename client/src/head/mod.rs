@@ -29,6 +29,7 @@ mod ahead;
 mod arenas;
 mod blocks;
 mod closed;
+mod compared;
 mod direct;
 mod kept;
 mod layers;
@@ -443,7 +444,9 @@ fn open_data(path: &Path, writes: bool, shared: bool) -> io::Result<File> {
     if !kind.is_file() && !kind.is_block_device() {
         return Err(io::Error::other("it is neither a regular file nor a block device"));
     }
-    rustix::fs::fcntl_setfl(&file, kept)?;
+    // Times of access cost every read a look at the inode; only the owner may do without them.
+    rustix::fs::fcntl_setfl(&file, kept | OFlags::NOATIME)
+        .or_else(|_| rustix::fs::fcntl_setfl(&file, kept))?;
     Ok(file)
 }
 
