@@ -268,6 +268,10 @@ class Csnap(System):
         for name in names:
             self.csnap("snapshot", "create", f"{volume or self.top}@{name}")
 
+    def snapshot_ms(self, *targets):
+        """Makes snapshots of one instant: the time from asking the server to its answer, the drain of guests included."""
+        return json.loads(self.csnap("--json", "snapshot", "create", *targets).splitlines()[0])["took_us"] / 1000
+
     def drop_snapshot(self, *names, volume=None):
         self.csnap("snapshot", "delete", *(f"{volume or self.top}@{name}" for name in names))
 
@@ -298,6 +302,15 @@ class Csnap(System):
             return len(last) == 3 and last == sorted(last) and len({look[1:] for look in last}) == 1
 
         wait_until(f"{self.name} is at rest", at_rest)
+
+    def await_sums(self):
+        """Until all layers have their sums but the one that is written: the server makes those of some twenty small ones a second."""
+        def are_made():
+            time.sleep(0.5)
+            names = os.listdir(self.data / "pool" / "head")
+            return len(names) - 2 * sum(name.endswith(".sums") for name in names) <= 1
+
+        wait_until(f"{self.name} has its sums", are_made, seconds=3600)
 
 
 class CsnapChain(Csnap):

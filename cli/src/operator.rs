@@ -9,6 +9,7 @@ use csnap_client::{Operator, OperatorError, ServerSource};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, VolumeInfo};
 use csnap_proto::{InstanceId, Name, Term};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::agents;
 
@@ -61,30 +62,15 @@ impl Session {
 
     /// One request; waits over failovers, and says what for.
     pub(crate) async fn request(&mut self, request: OperatorRequest) -> anyhow::Result<OperatorReply> {
-        let agent = self.agent.clone();
-        let telling = async {
-            tokio::time::sleep(TELL_AFTER).await;
-            if std::io::stderr().is_terminal()
-                && let Some(why) = vacancy(&agent).await
-            {
-                eprintln!("csnap: waiting for a server: {why}");
-            }
-            std::future::pending::<std::convert::Infallible>().await
-        };
-        let asking = tokio::time::timeout(PATIENCE, self.operator.request(request));
-        let answer = tokio::select! {
-            answer = asking => answer,
-            never = telling => match never {},
-        };
-        match answer {
-            Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(OperatorError::Refused(refusal))) => bail!("{}", refusal.reason),
-            Ok(Err(error)) => Err(error.into()),
-            Err(_) => {
-                let why = vacancy(&self.agent).await.unwrap_or_else(|| "it does not answer".to_owned());
-                bail!("no server in {} s: {why}; see csnap status and the logs", PATIENCE.as_secs())
-            }
-        }
+        patiently(&self.agent, self.operator.request(request)).await
+    }
+
+    /// How long a request took, once there was a server to ask.
+    pub(crate) async fn timed(&mut self, request: OperatorRequest) -> anyhow::Result<Duration> {
+        patiently(&self.agent, self.operator.connect()).await?;
+        let asked = Instant::now();
+        self.request(request).await?;
+        Ok(asked.elapsed())
     }
 
     /// A request that answers nothing but that it is done.
@@ -138,6 +124,35 @@ impl Session {
 /// The server answered another question than the one that was asked.
 pub(crate) fn unexpected(reply: &OperatorReply) -> anyhow::Error {
     anyhow::anyhow!("the server answered another question: {reply:?}")
+}
+
+/// What needs a server, for as long as a failover may take; a person is told what `agent` knows of why there is none.
+async fn patiently<T>(
+    agent: &Path,
+    asking: impl Future<Output = Result<T, OperatorError>>,
+) -> anyhow::Result<T> {
+    let telling = async {
+        tokio::time::sleep(TELL_AFTER).await;
+        if std::io::stderr().is_terminal()
+            && let Some(why) = vacancy(agent).await
+        {
+            eprintln!("csnap: waiting for a server: {why}");
+        }
+        std::future::pending::<std::convert::Infallible>().await
+    };
+    let answer = tokio::select! {
+        answer = tokio::time::timeout(PATIENCE, asking) => answer,
+        never = telling => match never {},
+    };
+    match answer {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(OperatorError::Refused(refusal))) => bail!("{}", refusal.reason),
+        Ok(Err(error)) => Err(error.into()),
+        Err(_) => {
+            let why = vacancy(agent).await.unwrap_or_else(|| "it does not answer".to_owned());
+            bail!("no server in {} s: {why}; see csnap status and the logs", PATIENCE.as_secs())
+        }
+    }
 }
 
 async fn vacancy(agent: &Path) -> Option<String> {

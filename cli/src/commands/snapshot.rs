@@ -46,11 +46,13 @@ async fn create(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> anyhow::R
         [target] => OperatorRequest::SnapshotCreate { target: target.clone(), token },
         _ => OperatorRequest::SnapshotsCreate { targets: targets.clone(), token },
     };
-    session.request(request).await?;
+    let took_us = u64::try_from(session.timed(request).await?.as_micros())?;
     for target in targets.into_iter().filter(|_| json) {
         let reply = session.request(OperatorRequest::SnapshotShow { target }).await?;
         let OperatorReply::Snapshot(snapshot) = reply else { return Err(unexpected(&reply)) };
-        output::json(&as_json(&snapshot))?;
+        let mut made = as_json(&snapshot);
+        made["took_us"] = took_us.into();
+        output::json(&made)?;
     }
     session.close().await;
     Ok(())

@@ -84,11 +84,20 @@ impl Operator {
         self
     }
 
-    /// Waits until a server has the session, durably. From then on it is resumed, never opened anew.
-    pub(super) async fn open(&mut self) -> Result<(), OperatorError> {
+    /// Waits until a server has the session, durably. A request does that by itself.
+    ///
+    /// # Errors
+    /// The server does not take the session.
+    pub async fn connect(&mut self) -> Result<(), OperatorError> {
         while self.line.is_none() {
             self.line = self.take_line().await?;
         }
+        Ok(())
+    }
+
+    /// The same; from then on it is resumed, never opened anew.
+    pub(super) async fn open(&mut self) -> Result<(), OperatorError> {
+        self.connect().await?;
         self.identity.cached_epoch = Some(Epoch::BEFORE_ALL);
         Ok(())
     }

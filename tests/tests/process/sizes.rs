@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
+
 use super::cluster::Cluster;
 use super::nbd::Nbd;
 
@@ -39,7 +41,8 @@ fn fifteen_tebibytes_are_a_volume_as_any_other() {
     for (place, value) in places.iter().zip(1..) {
         assert_eq!(disk.write(*place, &[value; 4096]), 0);
     }
-    cluster.csnap(&["snapshot", "create", "large@a", "large@b"]);
+    let made = cluster.csnap(&["--json", "snapshot", "create", "large@a", "large@b"]);
+    let made: Value = serde_json::from_str(made.lines().next().expect("a line each")).expect("JSON");
     for place in places {
         assert_eq!(disk.write(place, &[9; 4096]), 0);
     }
@@ -57,6 +60,7 @@ fn fifteen_tebibytes_are_a_volume_as_any_other() {
     let large = volumes.iter().find(|volume| volume["name"] == "large").expect("it is there");
     assert_eq!((large["size_bytes"].as_u64(), large["snapshots"].as_u64()), (Some(LARGE), Some(2)));
     assert_eq!(status["server"]["snapshot_creates"]["count"], 1, "creates are timed");
+    assert!(made["took_us"].as_u64() > Some(0), "also by who asks: {made}");
     assert!(status["pool"]["used_bytes"].as_u64() < Some(1 << 30), "it is sparse");
 }
 
