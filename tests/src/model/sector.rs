@@ -116,16 +116,22 @@ impl Sector {
 
     /// A flush was acknowledged that was asked for at `asked`: what it held then, or something younger, survives.
     pub fn flushed(&mut self, asked: u64) {
-        let phase = self.phase_at(asked);
-        let Some(at) = self.survivors.iter().position(|stamp| phase.may_hold.contains(stamp)) else { return };
+        let held = &self.phase_at(asked).may_hold;
+        // A rollback has no place among the writes as long as nobody knows when it happens.
+        let was_held = |stamp: &Stamp| held.contains(stamp) && Some(*stamp) != self.rolled_back_to();
+        let Some(at) = self.survivors.iter().position(was_held) else { return };
         if at >= self.unsure {
             self.survive_from(at);
         }
     }
 
+    fn rolled_back_to(&self) -> Option<Stamp> {
+        self.roll_back.as_ref().map(|(_, stamp, _)| *stamp)
+    }
+
     /// Older ones are gone; but what the volume is being rolled back to may come at any time.
     fn survive_from(&mut self, at: usize) {
-        let rolled_back_to = self.roll_back.as_ref().map(|(_, stamp, _)| *stamp);
+        let rolled_back_to = self.rolled_back_to();
         let lost = self.survivors.drain(..at).find(|stamp| Some(*stamp) == rolled_back_to);
         if let Some(stamp) = lost.filter(|stamp| !self.survivors.contains(stamp)) {
             self.survivors.push(stamp);
@@ -329,6 +335,18 @@ mod tests {
         written(&mut sector, 30, 2);
         sector.written_through(stamp(2));
         assert!(sector.may_survive(Found::Zeros) && !sector.may_survive(found(stamp(1))));
+    }
+
+    #[test]
+    fn a_late_flush_does_not_put_a_rollback_after_what_was_written_through() {
+        let mut sector = Sector::new(0);
+        written(&mut sector, 10, 1);
+        sector.rollback_begins(20, Stamp::NEW);
+        written(&mut sector, 30, 2);
+        sector.written_through(stamp(2));
+        // Another guest's.
+        sector.flushed(25);
+        assert!(sector.may_survive(Found::Zeros) && sector.may_survive(found(stamp(2))));
     }
 
     #[test]
