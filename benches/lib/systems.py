@@ -304,11 +304,13 @@ class Csnap(System):
         wait_until(f"{self.name} is at rest", at_rest)
 
     def await_sums(self):
-        """Until all layers have their sums but the one that is written: the server makes those of some twenty small ones a second."""
+        """Until all layers have their sums but the one of each volume that is written: the server makes those of some twenty small ones a second."""
+        volumes = len(self.status()["volumes"])
+
         def are_made():
             time.sleep(0.5)
             names = os.listdir(self.data / "pool" / "head")
-            return len(names) - 2 * sum(name.endswith(".sums") for name in names) <= 1
+            return len(names) - 2 * sum(name.endswith(".sums") for name in names) <= volumes
 
         wait_until(f"{self.name} has its sums", are_made, seconds=3600)
 
