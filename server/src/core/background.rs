@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use csnap_proto::{Epoch, FreeBatchId, Layer, SessionId, StoreExtent, Time, VolumeId};
+use csnap_proto::{Epoch, FreeBatchId, Layer, SessionId, Time, VolumeId};
 
 use super::canary::Canary;
+use super::punch::{PUNCH_SLICE_EXTENTS, Punching};
 use super::{BatchId, Out, Output, ServerCore};
 use crate::state::{Attached, Origin, Record, cost_of};
 
@@ -23,22 +24,13 @@ const REAP_SLICE_RECORDS: usize = 6;
 /// Batches of frees that become free in one slice: some ten thousands of places, a few milliseconds.
 const BATCHES_PER_SLICE: usize = 8;
 
-/// Extents punched in one go: some 10 ms of a plain disk.
-const PUNCH_SLICE_EXTENTS: usize = 64;
-
-/// Nobody needs dead space soon while so much is free above the low mark, bytes: some seconds of all that a quick disk takes.
-const AMPLE_BYTES: u64 = 8 << 30;
-
-/// And so many times what is dead: busy guests leave more than is punched gently, and that must not fill the pool.
-const FREE_PER_DEAD: u64 = 2;
-
 /// An operator's session whose owner vanished is kept this long for a resend.
 const OPERATOR_PATIENCE: Duration = Duration::from_secs(600);
 
 /// What is under way.
 #[derive(Debug, Default)]
 pub(super) struct Background {
-    punching: bool,
+    pub(super) punching: Punching,
     pub(super) burying: bool,
     /// Layers whose dead space this server could not give back, and why the last one.
     pub(super) spared: BTreeSet<Layer>,
@@ -80,16 +72,7 @@ impl ServerCore {
         self.remove_doomed();
         self.reap_slice();
         self.free_confirmed();
-        if !self.background.punching
-            && let Some(extents) = self.state.next_punch(PUNCH_SLICE_EXTENTS)
-        {
-            self.background.punching = true;
-            if self.config.broken.breaks(Canary::FreeBeforeRecord) {
-                out.push(Output::Punch { extents });
-            } else {
-                self.pipeline.then(Output::Punch { extents });
-            }
-        }
+        self.punch_slice(out);
         if !self.background.burying
             && let Some(burial) = self.state.next_burial(PUNCH_SLICE_EXTENTS, &self.background.spared)
         {
@@ -117,13 +100,6 @@ impl ServerCore {
                 self.on_head_removed(volume); // An adopted origin is its owner's.
             }
         }
-    }
-
-    /// See [`Output::Bury`].
-    fn gently_above(&self) -> Option<u64> {
-        let has_guests = self.state.sessions().any(|session| session.attached != Attached::Operator);
-        let ample = AMPLE_BYTES.max(self.state.dead_bytes().saturating_mul(FREE_PER_DEAD));
-        has_guests.then(|| self.config.low_bytes.saturating_add(ample))
     }
 
     /// Takes a slice of versions out of the map, of one deleted snapshot or of several small ones.
@@ -180,7 +156,7 @@ impl ServerCore {
         let patient = self.now < since.after(self.config.client_lease);
         let will_confirm =
             |session: &SessionId| patient && (coming_back || self.connections.of_session(*session).is_some());
-        self.background.punching
+        self.background.punching != Punching::Idle
             || self.background.burying
             || !self.background.removing.is_empty()
             || self.state.awaited().any(|sessions| sessions.iter().all(will_confirm))
@@ -196,12 +172,6 @@ impl ServerCore {
         for (session, upto) in confirmed {
             self.record(Record::FreesConfirmed { session, upto });
         }
-    }
-
-    pub(super) fn on_punched(&mut self, extents: Vec<StoreExtent>) {
-        self.background.punching = false;
-        self.record(Record::Punched { extents });
-        self.grants.space_came_back();
     }
 
     pub(super) fn on_head_removed(&mut self, volume: VolumeId) {

@@ -36,7 +36,7 @@ pub(super) struct Watch {
     next: Time,
     /// There was little, and people were told.
     is_low: bool,
-    /// What was free above the mark at the last look.
+    /// What was free above the mark at the last look; none if the store could not grow since.
     pub(super) spare_bytes: u64,
 }
 

@@ -262,6 +262,7 @@ impl ServerCore {
             return self.record(Record::ArenaReserve { extent });
         }
         self.grants.full = true;
+        self.watch.spare_bytes = 0;
         self.give_up_compaction();
     }
 

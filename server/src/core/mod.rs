@@ -33,6 +33,7 @@ mod loans;
 mod locks;
 mod marks;
 mod operate;
+mod punch;
 mod read;
 mod restore;
 mod rollback;

@@ -359,11 +359,17 @@ impl State {
         self.space.unreserve(extent);
     }
 
-    /// Free space that takes room on disk, at most `extents` runs: to be punched once the gate was seen open, then
-    /// recorded as punched. Promised until then. An arena that nothing is kept or promised in gives back what was
-    /// reserved ahead, too: whoever has space reserved promises it at once.
-    pub fn next_punch(&mut self, extents: usize) -> Option<Vec<StoreExtent>> {
-        self.space.next_punch(extents)
+    /// Free space that takes room on disk, at most `extents` runs, and no further one once they have so many `blocks`: to be
+    /// punched once the gate was seen open, then recorded as punched. Promised until then. An arena that nothing is kept or
+    /// promised in gives back what was reserved ahead, too: whoever has space reserved promises it at once.
+    pub fn next_punch(&mut self, extents: usize, blocks: u64) -> Option<Vec<StoreExtent>> {
+        self.space.next_punch(extents, blocks)
+    }
+
+    /// Free space of the store that takes room on disk, bytes.
+    #[must_use]
+    pub fn unused_store_bytes(&self) -> u64 {
+        self.space.unused_bytes()
     }
 
     /// Closed batches that nobody is waited for. Their space is overwritten or punched once it is free, so

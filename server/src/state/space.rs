@@ -239,17 +239,18 @@ impl Space {
         arena.is_some_and(|arena| arena.all(Mark::Taken, extent.at.block, extent.blocks, true))
     }
 
-    /// Free space that takes room on disk and that nobody will need soon, at most `budget` extents of it; promised
-    /// until it is recorded as punched.
-    pub(super) fn next_punch(&mut self, budget: usize) -> Option<Vec<StoreExtent>> {
-        let budget = budget.clamp(1, RUNS_PER_RECORD_MAX);
-        let mut found: Vec<StoreExtent> = Vec::new();
+    /// See [`State::next_punch`](super::State::next_punch).
+    pub(super) fn next_punch(&mut self, extents: usize, mut blocks_left: u64) -> Option<Vec<StoreExtent>> {
+        let extents = extents.clamp(1, RUNS_PER_RECORD_MAX);
+        let (mut found, mut goes_on) = (Vec::new(), true);
         for (at, arena) in self.usable_with_room() {
             arena.punchable(&mut |block, blocks| {
                 push_extent(&mut found, StoreExtent { at: Location { block, ..at }, blocks });
-                found.len() < budget
+                blocks_left = blocks_left.saturating_sub(blocks.into());
+                goes_on = found.len() < extents && blocks_left > 0;
+                goes_on
             });
-            if found.len() >= budget {
+            if !goes_on {
                 break;
             }
         }
@@ -287,6 +288,11 @@ impl Space {
     /// Bytes of versions.
     pub(super) fn used_bytes(&self) -> u64 {
         (self.taken_blocks() - self.frees.blocks()) * CHUNK_BYTES_MIN
+    }
+
+    /// Bytes that may be given out without reserving any.
+    pub(super) fn unused_bytes(&self) -> u64 {
+        self.usable_with_room().map(|(_, arena)| u64::from(arena.available())).sum::<u64>() * CHUNK_BYTES_MIN
     }
 
     /// Blocks of versions, and of batches of frees.

@@ -13,6 +13,7 @@ mod lists;
 mod locks;
 mod many;
 mod multi;
+mod punches;
 mod reads;
 mod restores;
 mod rollbacks;

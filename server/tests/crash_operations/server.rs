@@ -199,7 +199,7 @@ impl Server {
             && state.confirmed_batches().next().is_none()
             && state.removable_heads().next().is_none()
             && state.older_terms().next().is_none()
-            && state.clone().next_punch(1).is_none()
+            && state.clone().next_punch(1, u64::MAX).is_none()
     }
 
     pub(crate) fn pass(&mut self, time: Duration) {

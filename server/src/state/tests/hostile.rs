@@ -73,7 +73,7 @@ fn exercise(mut state: State) {
             return;
         }
     }
-    let _ = state.next_punch(10);
+    let _ = state.next_punch(10, u64::MAX);
 }
 
 fn load(pieces: &[Vec<u8>]) -> Option<State> {

@@ -74,7 +74,7 @@ fn nothing_is_given_out_or_punched_in_an_older_arena_until_its_server_is_dead() 
     world.delete(0, epoch);
     while world.reap(100) {}
     world.release_batches();
-    assert!(world.state.next_punch(10).is_none());
+    assert!(world.state.next_punch(10, u64::MAX).is_none());
     assert_eq!(world.reserve(1, 1)[0].at.term, Term(2));
     let held = world.state.held();
     assert_eq!(held.bytes, 16 << 20);
@@ -197,8 +197,8 @@ fn space_under_way_to_be_punched_is_not_given_out() {
     world.delete(0, epoch);
     while world.reap(1000) {}
     world.release_batches();
-    let punching = world.state.next_punch(10).expect("something to punch");
-    assert!(world.state.next_punch(10).is_none());
+    let punching = world.state.next_punch(10, u64::MAX).expect("something to punch");
+    assert!(world.state.next_punch(10, u64::MAX).is_none());
     assert_ne!(world.reserve(1, 1)[0].at, punching[0].at);
 }
 

@@ -355,7 +355,7 @@ impl World {
     }
 
     pub(super) fn punch(&mut self, budget: usize) -> bool {
-        let Some(extents) = self.state.next_punch(budget) else { return false };
+        let Some(extents) = self.state.next_punch(budget, u64::MAX) else { return false };
         assert!(extents.len() <= budget);
         for extent in &extents {
             for block in 0..extent.blocks {

@@ -1,0 +1,90 @@
+//! Free space of the store goes back to the file system, slice by slice; and when guests come first, as they do for layers.
+//!
+//! Nobody waits for it while space is ample: what is free and not punched yet is the first to be used again. The rests between slices
+//! are the core's, for whoever rested within a punch would hold up the growth of arenas, and so first writes.
+
+use std::time::Duration;
+
+use csnap_proto::{StoreExtent, Time};
+
+use super::canary::Canary;
+use super::{Out, Output, ServerCore};
+use crate::state::{Attached, Record};
+
+/// Extents punched in one go: some 10 ms of a plain disk.
+pub(super) const PUNCH_SLICE_EXTENTS: usize = 64;
+
+/// A gentle slice ends when it has so many blocks: 16 MiB. A file system that discards answers no sync meanwhile.
+const GENTLE_SLICE_BLOCKS: u64 = 4096;
+
+/// The rest after it is so many times as long as it took: guests have six sevenths of any disk.
+const REST_TIMES: u32 = 6;
+
+/// At least this, for what a slice costs the disk comes later, with its discard.
+const REST_MIN: Duration = Duration::from_millis(50);
+
+/// And at most this.
+const REST_MAX: Duration = Duration::from_secs(1);
+
+/// Nobody needs dead space soon while so much is free above the low mark, bytes: some seconds of all that a quick disk takes.
+const AMPLE_BYTES: u64 = 8 << 30;
+
+/// And so many times what is dead: busy guests leave more than is punched gently, and that must not fill the pool.
+const FREE_PER_DEAD: u64 = 2;
+
+/// Where the punching of the store is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Punching {
+    /// There was nothing to punch.
+    #[default]
+    Idle,
+    /// A slice is under way.
+    Since(Time),
+    /// A slice is over; if guests come first, the next waits.
+    RestsUntil(Time),
+}
+
+impl ServerCore {
+    /// Begins the next slice, if it is time.
+    pub(super) fn punch_slice(&mut self, out: Out) {
+        let is_gentle = || self.ample_bytes().is_some_and(|ample| self.watch.spare_bytes > ample);
+        let blocks = match self.background.punching {
+            Punching::Since(_) => return,
+            Punching::RestsUntil(_) if !is_gentle() => u64::MAX,
+            Punching::RestsUntil(end) if self.now < end => return,
+            // The first slice is a small one in any case: that spares an idle server the question.
+            Punching::RestsUntil(_) | Punching::Idle => GENTLE_SLICE_BLOCKS,
+        };
+        let Some(extents) = self.state.next_punch(PUNCH_SLICE_EXTENTS, blocks) else {
+            self.background.punching = Punching::Idle;
+            return;
+        };
+        self.background.punching = Punching::Since(self.now);
+        if self.config.broken.breaks(Canary::FreeBeforeRecord) {
+            out.push(Output::Punch { extents });
+        } else {
+            self.pipeline.then(Output::Punch { extents });
+        }
+    }
+
+    pub(super) fn on_punched(&mut self, extents: Vec<StoreExtent>) {
+        if let Punching::Since(began) = self.background.punching {
+            let rest = self.now.since(began).saturating_mul(REST_TIMES).clamp(REST_MIN, REST_MAX);
+            self.background.punching = Punching::RestsUntil(self.now.after(rest));
+        }
+        self.record(Record::Punched { extents });
+        self.grants.space_came_back();
+    }
+
+    /// See [`Output::Bury`].
+    pub(super) fn gently_above(&self) -> Option<u64> {
+        self.ample_bytes().map(|ample| self.config.low_bytes.saturating_add(ample))
+    }
+
+    /// Guests come first while more than this is free above the low mark; `None` if there are no guests.
+    fn ample_bytes(&self) -> Option<u64> {
+        let has_guests = self.state.sessions().any(|session| session.attached != Attached::Operator);
+        let dead_bytes = || self.state.dead_bytes().saturating_add(self.state.unused_store_bytes());
+        has_guests.then(|| AMPLE_BYTES.max(dead_bytes().saturating_mul(FREE_PER_DEAD)))
+    }
+}
