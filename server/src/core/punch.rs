@@ -1,7 +1,7 @@
 //! Free space of the store goes back to the file system, slice by slice; and when guests come first, as they do for layers.
 //!
-//! Nobody waits for it while space is ample: what is free and not punched yet is the first to be used again. The rests between slices
-//! are the core's, for whoever rested within a punch would hold up the growth of arenas, and so first writes.
+//! No guest waits for it while space is ample: what is free is used again, punched or not. The rests between slices are the core's,
+//! for whoever rested within a punch would hold up the growth of arenas, and so first writes.
 
 use std::time::Duration;
 
@@ -40,20 +40,20 @@ pub(super) enum Punching {
     Idle,
     /// A slice is under way.
     Since(Time),
-    /// A slice is over; if guests come first, the next waits.
+    /// A slice is over, and guests come first.
     RestsUntil(Time),
+    /// A slice is over, and there are no guests, or space is short.
+    Hurries,
 }
 
 impl ServerCore {
     /// Begins the next slice, if it is time.
     pub(super) fn punch_slice(&mut self, out: Out) {
-        let is_gentle = || self.ample_bytes().is_some_and(|ample| self.watch.spare_bytes > ample);
         let blocks = match self.background.punching {
             Punching::Since(_) => return,
-            Punching::RestsUntil(_) if !is_gentle() => u64::MAX,
             Punching::RestsUntil(end) if self.now < end => return,
-            // The first slice is a small one in any case: that spares an idle server the question.
             Punching::RestsUntil(_) | Punching::Idle => GENTLE_SLICE_BLOCKS,
+            Punching::Hurries => u64::MAX,
         };
         let Some(extents) = self.state.next_punch(PUNCH_SLICE_EXTENTS, blocks) else {
             self.background.punching = Punching::Idle;
@@ -68,10 +68,14 @@ impl ServerCore {
     }
 
     pub(super) fn on_punched(&mut self, extents: Vec<StoreExtent>) {
-        if let Punching::Since(began) = self.background.punching {
-            let rest = self.now.since(began).saturating_mul(REST_TIMES).clamp(REST_MIN, REST_MAX);
-            self.background.punching = Punching::RestsUntil(self.now.after(rest));
-        }
+        let is_gentle = self.ample_bytes().is_some_and(|ample| self.watch.spare_bytes > ample);
+        self.background.punching = match self.background.punching {
+            Punching::Since(began) if is_gentle => {
+                let rest = self.now.since(began).saturating_mul(REST_TIMES).clamp(REST_MIN, REST_MAX);
+                Punching::RestsUntil(self.now.after(rest))
+            }
+            _ => Punching::Hurries,
+        };
         self.record(Record::Punched { extents });
         self.grants.space_came_back();
     }
