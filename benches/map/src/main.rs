@@ -28,7 +28,7 @@ struct Cli {
     /// Chunks of the volume, each of which is written after a snapshot; with K or M.
     #[arg(long, default_value = "4M", value_parser = count)]
     chunks: u64,
-    /// Chunks of a larger volume, over which random writes are spread; those alone are measured then.
+    /// Chunks of a larger volume, over which writes are spread: at random, or with `--snapshots 0` evenly.
     #[arg(long, value_parser = count)]
     volume: Option<u64>,
     /// Snapshots between which random writes fall; 0 for none of those.
@@ -76,8 +76,9 @@ fn main() -> anyhow::Result<()> {
              one that stood by takes over: ms | deletes are durable: ms | given back by deletes, chunks a second |"
         );
         println!("|{}", "---|".repeat(16));
-        if cli.volume.is_none() {
-            measure("all in sequence", &cli, false).await?;
+        let in_order = if cli.all() == cli.chunks { "all in sequence" } else { "evenly apart, in order" };
+        if cli.volume.is_none() || cli.snapshots == 0 {
+            measure(in_order, &cli, false).await?;
         }
         if cli.snapshots > 0 {
             measure(&format!("at random, over {} snapshots", cli.snapshots), &cli, true).await?;
@@ -93,6 +94,8 @@ async fn measure(what: &str, cli: &Cli, at_random: bool) -> anyhow::Result<()> {
     let mut map = Map::new(pool.path(), cli.all(), cli.cache).await?;
     if at_random {
         map.write_at_random(cli.chunks, cli.all(), cli.snapshots).await?;
+    } else if cli.all() > cli.chunks {
+        map.write_apart(cli.chunks, cli.all()).await?;
     } else {
         map.write_all(cli.chunks).await?;
     }

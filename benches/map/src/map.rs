@@ -160,6 +160,15 @@ impl Map {
         Ok(())
     }
 
+    /// So many chunks from the first to the last of `among`, evenly apart: no two make a run.
+    pub(crate) async fn write_apart(&mut self, chunks: u64, among: u64) -> anyhow::Result<()> {
+        let mut all = (0..chunks).map(|nth| ChunkRange::one(Chunk(nth * (among / chunks)))).peekable();
+        while all.peek().is_some() {
+            self.write(all.by_ref().take(32).collect()).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) async fn write_at_random(
         &mut self,
         chunks: u64,
