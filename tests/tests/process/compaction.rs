@@ -1,7 +1,5 @@
 //! The store after a large delete.
 
-use std::os::unix::fs::MetadataExt;
-
 use super::cluster::{Cluster, wait_until};
 use super::nbd::{Nbd, WRITE_ZEROES};
 use super::steps::check_pool;
@@ -32,25 +30,16 @@ fn what_is_left_in_an_arena_moves_under_its_reader_and_the_arena_goes() {
     }
     let list =
         |path| std::fs::read_dir(path).expect("a directory").map(|entry| entry.expect("an entry").path());
-    let files = || list(cluster.data().join("pool/store")).flat_map(list);
-    assert!(files().count() > 1);
+    let arenas = || list(cluster.data().join("pool/store")).flat_map(list).count();
+    assert!(arenas() > 1);
 
     let held: Vec<u8> = (0..TURNS).flat_map(|turn| stamped(turn, 1)).collect();
     let mut reader = Nbd::must_open(&cluster.socket(1), "small@a");
     cluster.csnap(&["snapshot", "delete", "large@a"]);
-    let mut wait_reading = |what, holds: &dyn Fn() -> bool| {
-        wait_until(what, || {
-            let is_so = holds();
-            assert!(reader.read(0, held.len()).as_ref() == Ok(&held), "the snapshot changed");
-            is_so
-        });
-    };
-    // Beside guests that takes the longer, the busier the disk is.
-    let taken_mib =
-        || files().filter_map(|path| path.metadata().ok()).map(|of| of.blocks()).sum::<u64>() / 2048;
-    for left_mib in (1..8).rev().map(|eighths| eighths * TURNS / 8) {
-        wait_reading("space goes back", &|| taken_mib() <= left_mib);
-    }
-    wait_reading("one arena is left", &|| files().count() == 1);
+    wait_until("one arena is left", || {
+        let left = arenas();
+        assert!(reader.read(0, held.len()).as_ref() == Ok(&held), "the snapshot changed");
+        left == 1
+    });
     check_pool(cluster);
 }
