@@ -13,7 +13,7 @@
 //! *Architecture Invariant*: a chunk is granted only when the state says that no live snapshot shares its head; marks
 //! that overlap a chunk are broken in the step that makes it unique.
 
-mod background;
+pub(crate) mod background;
 pub mod canary;
 mod claims;
 mod closing;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use csnap_proto::{StoreExtent, Time};
 
+use super::background::rest_after;
 use super::canary::Canary;
 use super::{Out, Output, ServerCore};
 use crate::state::{Attached, Record};
@@ -17,14 +18,8 @@ pub(super) const PUNCH_SLICE_EXTENTS: usize = 64;
 /// A gentle slice ends when it has so many blocks: 16 MiB. A file system that discards answers no sync meanwhile.
 const GENTLE_SLICE_BLOCKS: u64 = 4096;
 
-/// The rest after it is so many times as long as it took: guests have six sevenths of any disk.
-const REST_TIMES: u32 = 6;
-
-/// At least this, for what a slice costs the disk comes later, with its discard.
+/// The least rest after it, for what a slice costs the disk comes later, with its discard.
 const REST_MIN: Duration = Duration::from_millis(50);
-
-/// And at most this.
-const REST_MAX: Duration = Duration::from_secs(1);
 
 /// Nobody needs dead space soon while so much is free above the low mark, bytes: some seconds of all that a quick disk takes.
 const AMPLE_BYTES: u64 = 8 << 30;
@@ -71,7 +66,7 @@ impl ServerCore {
         let is_gentle = self.ample_bytes().is_some_and(|ample| self.watch.spare_bytes > ample);
         self.background.punching = match self.background.punching {
             Punching::Since(began) if is_gentle => {
-                let rest = self.now.since(began).saturating_mul(REST_TIMES).clamp(REST_MIN, REST_MAX);
+                let rest = rest_after(self.now.since(began)).max(REST_MIN);
                 Punching::RestsUntil(self.now.after(rest))
             }
             _ => Punching::Hurries,

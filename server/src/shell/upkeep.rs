@@ -11,6 +11,7 @@ use tokio::time::{Duration, sleep};
 
 use super::answers::Answers;
 use super::now;
+use crate::core::background::rest_after;
 use crate::state::State;
 use crate::term::{Fatal, Journal, Position, Prepared, ballast};
 use crate::work::{Done, Pause, Workbench};
@@ -33,12 +34,6 @@ const NEXT_SEGMENT_AFTER: Duration = Duration::from_millis(150);
 /// Pause between pieces of a segment that is made ahead, or given back: guests have most of the disk meanwhile.
 pub(super) const PIECE_PAUSE: Duration = Duration::from_millis(2);
 
-/// Whoever does what nobody waits for rests so many times as long as each piece took: guests have six sevenths of any disk.
-const REST_TIMES: u32 = 6;
-
-/// But not longer.
-const REST_MAX: Duration = Duration::from_secs(1);
-
 /// How long files stay that a checkpoint made superfluous: standbys, which look more often, read them to their ends, and load the
 /// checkpoint only if large maps have pages that go.
 const RECLAIM_AFTER: Duration = Duration::from_millis(200);
@@ -50,7 +45,7 @@ pub(super) fn rest() -> Pause {
         let since = Rc::clone(&since);
         Box::pin(async move {
             let took = now().since(since.get());
-            sleep((took * REST_TIMES).clamp(PIECE_PAUSE, REST_MAX)).await;
+            sleep(rest_after(took).max(PIECE_PAUSE)).await;
             since.set(now());
         })
     })
