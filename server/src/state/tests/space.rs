@@ -189,6 +189,30 @@ fn space_that_is_used_again_is_not_punched_while_it_is_filled() {
 }
 
 #[test]
+fn an_arena_that_is_being_emptied_is_punched_before_older_ones() {
+    const CHUNKS_PER_ARENA: u64 = 256;
+    let mut world = World::with_volume(CHUNKS_PER_ARENA, 4 << 20);
+    let others =
+        [world.create_volume(CHUNKS_PER_ARENA, 4 << 20), world.create_volume(2 * CHUNKS_PER_ARENA, 4 << 20)];
+    let mut keep = |volume, chunks| {
+        world.write(volume, range(0, chunks), 1);
+        let epoch = world.snapshot(volume);
+        world.write(volume, range(0, chunks), 2);
+        epoch
+    };
+    // What is deleted is the second half of the first arena, and all of the second.
+    keep(0, CHUNKS_PER_ARENA / 2);
+    let deleted = keep(others[1], CHUNKS_PER_ARENA * 3 / 2);
+    keep(others[0], 1);
+    world.delete(others[1], deleted);
+    while world.reap(1000) {}
+    world.release_batches();
+    assert!(world.state.begin_emptying(false));
+    let first = world.state.next_punch(1, u64::MAX).expect("something to punch");
+    assert_eq!(first[0].at.arena, 1);
+}
+
+#[test]
 fn space_under_way_to_be_punched_is_not_given_out() {
     let mut world = World::with_volume(4096, 4096);
     world.write(0, range(0, 4096), 1);
