@@ -1,10 +1,12 @@
-//! `csnap diff VOL@A VOL[@B]`: which bytes were written between two snapshots, or since one.
+//! `csnap diff VOL@A VOL[@B]`: which bytes were written between two snapshots, or since one; also to clones of clones.
 
 use std::path::Path;
 
+use anyhow::ensure;
 use csnap_client::{Changed, Diff};
 use csnap_proto::Target;
 use csnap_proto::message::operate::OperatorReply;
+use csnap_proto::message::volume::Head;
 use serde_json::json;
 
 use crate::operator::{Session, unexpected};
@@ -12,7 +14,7 @@ use crate::output;
 
 pub(crate) async fn run(dir: &Path, json: bool, from: Target, to: Target) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
-    let changed = between(&mut session, &from, &to).await?;
+    let changed = over_clones(&mut session, &from, &to).await?;
     session.close().await;
     if json {
         let ranges =
@@ -39,4 +41,53 @@ pub(crate) async fn between(session: &mut Session, from: &Target, to: &Target) -
             return Ok(changed);
         }
     }
+}
+
+/// The same, however many clones lie between the two: what was written on any part of the way.
+async fn over_clones(session: &mut Session, from: &Target, to: &Target) -> anyhow::Result<Changed> {
+    let Some(way) = way_down(session, from, to).await? else { return between(session, from, to).await };
+    let mut all = between(session, from, from).await?;
+    let (mut older, first_bytes, mut least_bytes) = (from, all.of.size_bytes, u64::MAX);
+    for younger in &way {
+        let part = between(session, older, younger).await?;
+        ensure!(all.of.to_token == Some(part.of.from_token), "{older} was renamed meanwhile; try again");
+        all.ranges.extend(part.ranges);
+        (older, least_bytes, all.of) = (younger, least_bytes.min(part.of.size_bytes), part.of);
+    }
+    // What was cut off on the way is zeros if it came back.
+    all.ranges.push((least_bytes, first_bytes.saturating_sub(least_bytes)));
+    Ok(Changed { ranges: joined(all.ranges, all.of.size_bytes), ..all })
+}
+
+/// The snapshot of the volume of `from` that `to` comes from, each snapshot between that has the next clone, and `to`. `None` unless
+/// `from` is a snapshot, and `to` of such a clone.
+async fn way_down(session: &mut Session, from: &Target, to: &Target) -> anyhow::Result<Option<Vec<Target>>> {
+    if from.snapshot.is_none() || from.volume == to.volume {
+        return Ok(None);
+    }
+    let (mut way, mut at) = (Vec::new(), to.clone());
+    while at.volume != from.volume {
+        let Head::Thin { clone_of: Some(parent), .. } = session.volume(&at.volume).await?.head else {
+            return Ok(None);
+        };
+        way.push(std::mem::replace(&mut at, parent));
+    }
+    way.push(at);
+    way.reverse();
+    Ok(Some(way))
+}
+
+/// Offsets and lengths in order, apart from each other, and within `size_bytes`.
+fn joined(mut ranges: Vec<(u64, u64)>, size_bytes: u64) -> Vec<(u64, u64)> {
+    ranges.iter_mut().for_each(|(offset, length)| *length = size_bytes.saturating_sub(*offset).min(*length));
+    ranges.retain(|(_, length)| *length > 0);
+    ranges.sort_unstable();
+    ranges.dedup_by(|(next, more), (offset, length)| {
+        let touches = *next <= *offset + *length;
+        if touches {
+            *length = (*next + *more - *offset).max(*length);
+        }
+        touches
+    });
+    ranges
 }

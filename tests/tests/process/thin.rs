@@ -8,7 +8,7 @@ use super::cluster::{Cluster, signal, wait_until};
 use super::nbd::{ERR_POLICY, Nbd};
 use super::steps::check_pool;
 use super::strace::Strace;
-use super::volumes::{filled, json, same};
+use super::volumes::{diff, filled, json, same};
 use super::writer::{Writer, ms, stamped};
 
 const BLOCK: u64 = 4096;
@@ -72,6 +72,43 @@ fn snapshots_and_clones_keep_what_they_held() {
 }
 
 #[test]
+fn a_diff_goes_through_clones_of_clones() {
+    const CHUNK: u64 = 16 << 10;
+    let cluster = Cluster::start(1);
+    let write = |volume: &str, chunks: &[u64]| {
+        let mut disk = Nbd::must_open(&cluster.socket(1), volume);
+        chunks.iter().for_each(|chunk| assert_eq!(disk.write(chunk * CHUNK, &[7; BLOCK as usize]), 0));
+    };
+    cluster.csnap(&["volume", "create", "image", "--layout", "thin", "--size", "1M"]);
+    write("image", &[0, 63]);
+    cluster.csnap(&["snapshot", "create", "image@v1"]);
+    write("image", &[2]);
+    cluster.csnap(&["snapshot", "create", "image@v2"]);
+    write("image", &[20]);
+    cluster.csnap(&["snapshot", "create", "image@v3"]);
+    cluster.csnap(&["clone", "image@v2", "child"]);
+    cluster.csnap(&["volume", "resize", "child", "--size", "1008K", "--force"]);
+    write("child", &[2, 3, 8]);
+    cluster.csnap(&["snapshot", "create", "child@s"]);
+    write("child", &[30]);
+    cluster.csnap(&["clone", "child@s", "grandchild"]);
+    cluster.csnap(&["volume", "resize", "grandchild", "--size", "2M"]);
+    write("grandchild", &[9, 100]);
+    cluster.csnap(&["snapshot", "create", "grandchild@s"]);
+    // Nothing is lost with a snapshot on the way.
+    cluster.csnap(&["snapshot", "delete", "child@s"]);
+
+    let at = |first: u64, count: u64| (first * CHUNK, count * CHUNK);
+    let (all, cut_off) = (diff(&cluster, "image@v1", "grandchild@s").0, at(63, 1));
+    assert_eq!(all, [at(2, 2), at(8, 2), cut_off, at(100, 1)]);
+    assert_eq!(diff(&cluster, "image@v1", "child").0, [at(2, 2), at(8, 1), at(30, 1)]);
+    let line = cluster.refused(1, &["diff", "image@v3", "grandchild"]);
+    assert!(line.contains("image@v2 is older than image@v3"), "{line}");
+    let line = cluster.refused(1, &["diff", "grandchild@s", "image"]);
+    assert!(line.contains("not of one volume"), "{line}");
+}
+
+#[test]
 fn an_image_in_place_has_clones_which_can_do_without_it() {
     let cluster = Cluster::start(1);
     let (image, other) = (filled(&cluster, "image", 24), filled(&cluster, "other", 24));
@@ -97,8 +134,7 @@ fn an_image_in_place_has_clones_which_can_do_without_it() {
     let changed = cluster.scratch().join("changed");
     std::fs::write(&changed, expected).expect("a file");
     wait_until("the clone is given back", || is_free("c"));
-    let diff = json(&cluster, &["diff", "golden@v1", "c"]);
-    assert_eq!(diff["ranges"].as_array().expect("a list").len(), 1, "{diff}");
+    assert_eq!(diff(&cluster, "golden@v1", "c").0.len(), 1);
     cluster.csnap(&["snapshot", "create", "c@s"]);
     let reader = Nbd::must_open(&cluster.socket(1), "c@s");
     let line = cluster.refused(1, &["volume", "flatten", "c"]);
