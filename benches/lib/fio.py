@@ -1,8 +1,17 @@
 """One measurement: a job of fio's nbd engine against a URI."""
 import json
+import random
+import signal
 import subprocess
+import time
 from dataclasses import dataclass
 from typing import NamedTuple
+
+import report
+
+TURN_SECONDS = 0.05  # thousands of requests
+WARM_SECONDS = 0.4  # for each of those that take turns: fio starts, and a guest that has just attached learns what it owns
+ENDED_STATUS = 128  # of a fio that a signal has ended
 
 
 @dataclass
@@ -47,6 +56,55 @@ def run_fio(job, uri, seconds, size_mib, ramp_seconds=0):
     return Run(figure, side["total_ios"], side["client_us"])
 
 
+def run_in_turns(job, uris, seconds, size_mib, when_warm=lambda: None):
+    """A run for each URI, all of the same stretch of time: their guests take short turns, in an order drawn anew each time.
+
+    A virtual machine is half as quick in one second as in the next, so runs that follow each other cannot tell 5 % apart. Only for
+    steady states: what a system does in the background falls into the turns of the others, too.
+    """
+    job = JOBS[job]
+    warm_seconds = WARM_SECONDS * len(uris)
+    # The ramp ends, by the clock, while all are stopped: so each counts from its first turn on.
+    endless = ["--time_based", runtime(3600), "--gtod_reduce=1", f"--ramp_time={round(warm_seconds * 1250)}ms"]
+    runs = [start(uri, job.rw, job.bs, job.depth, size_mib, *endless) for uri in uris]
+    try:
+        time.sleep(warm_seconds)
+        for run in runs:
+            run.send_signal(signal.SIGSTOP)
+        time.sleep(warm_seconds)
+        when_warm()
+        turns = {run: [] for run in runs}
+        for _ in range(max(1, round(seconds / TURN_SECONDS))):
+            for run in random.sample(runs, len(runs)):
+                turns[run].append(turn_of(run))
+        return [counted(job, run, turns[run]) for run in runs]
+    finally:
+        for run in runs:
+            run.kill()
+            run.wait()
+
+
+def turn_of(run):
+    """Lets a stopped run go on for a turn: from when to when."""
+    began = time.monotonic()
+    run.send_signal(signal.SIGCONT)
+    time.sleep(TURN_SECONDS)
+    run.send_signal(signal.SIGSTOP)
+    return began, time.monotonic()
+
+
+def counted(job, run, turns):
+    """Ends a stopped run: what it did in its turns."""
+    run.terminate()
+    run.send_signal(signal.SIGCONT)
+    since_first = time.monotonic() - turns[0][0]
+    side = finish(run, was_ended=True)
+    if side["runtime"] / 1000 < since_first - TURN_SECONDS:
+        report.progress("a fio was slow to start, and did not count its first turns")
+    amount = side["total_ios"] if job.unit == "IOPS" else side["io_bytes"] / (1 << 20)
+    return Run(amount / sum(to - began for began, to in turns), side["total_ios"], side["client_us"])
+
+
 def runtime(seconds):
     """The option that ends a run; of plain seconds fio drops the fraction."""
     return f"--runtime={round(seconds * 1000)}ms"
@@ -72,10 +130,10 @@ def end(run):
         run.communicate()
 
 
-def finish(run):
-    """What fio says of its reads or writes, once it ended."""
+def finish(run, was_ended=False):
+    """What fio says of its reads or writes, once it ended; by itself, unless it `was_ended` with a signal."""
     out, error = run.communicate()
-    if run.returncode != 0:
+    if run.returncode not in (0, ENDED_STATUS * was_ended):
         raise SystemExit(f"fio failed: {' '.join(run.args)}: {error or out}")
     job = json.loads(out[out.index("{"):])["jobs"][0]
     side = job["read" if "read" in job["job options"]["rw"] else "write"]

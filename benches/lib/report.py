@@ -35,11 +35,16 @@ def times_table(title, found, goals):
     return "\n".join(lines)
 
 
+def ratio(runs, others):
+    """The median of the ratios within each round: the machine is another one in the next."""
+    return statistics.median(run / other for run, other in zip(runs, others))
+
+
 def flatness(none, again, others):
     """Runs of a system without, of the same again, and of some with: the first two compared, each of the others with both, a verdict."""
-    own = statistics.median(none) / statistics.median(again)
-    # The better founded of the two: both runs without.
-    ratios = [statistics.median(runs) / statistics.median(none + again) for runs in others]
+    own = ratio(none, again)
+    both = [statistics.mean(pair) for pair in zip(none, again)]
+    ratios = [ratio(runs, both) for runs in others]
     spread = max(own, 1 / own) - 1
     allowed = 1 - FLAT_WITHIN - spread
     verdict = "yes" if min(ratios) >= allowed else f"no, below {allowed:.2f}"

@@ -56,6 +56,12 @@ def fill_caches(systems, size_mib):
             cache.keep(disk)
 
 
+def cpu_seconds_of(pids):
+    """Processor time that these processes have taken, in the kernel too."""
+    fields = [Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split() for pid in pids]
+    return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
+
+
 def write_raw(path, size_mib):
     """A fully written raw disk."""
     block = os.urandom(1 << 20)
@@ -84,9 +90,7 @@ class System:
         return [self.process.pid]
 
     def cpu_seconds(self):
-        """Processor time that they have taken, their kernel threads included."""
-        fields = [Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split() for pid in self.pids()]
-        return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
+        return cpu_seconds_of(self.pids())
 
     def disks(self):
         """The files that have the disk's data."""
