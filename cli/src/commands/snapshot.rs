@@ -22,7 +22,10 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Snapshot) -> anyhow::Re
         Snapshot::Delete { targets, dry_run: true, .. } => return weigh(dir, json, targets).await,
         Snapshot::Delete { targets, force, .. } => return delete(dir, targets, force).await,
         Snapshot::Verify { targets } => return verify::run(dir, json, targets).await,
-        Snapshot::Rename { target, to } => OperatorRequest::SnapshotRename { target: target.0, to },
+        Snapshot::Rename { target, to } => {
+            check_new_name(&to)?;
+            OperatorRequest::SnapshotRename { target: target.0, to }
+        }
         Snapshot::Rollback { target } => return rollback::run(dir, target.0).await,
         Snapshot::Priority { target, priority } => {
             OperatorRequest::SnapshotPriority { target: target.0, priority: Some(priority) }
@@ -34,9 +37,18 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Snapshot) -> anyhow::Re
     Ok(())
 }
 
+/// A delete that is repeated would take a name with two dots for all snapshots from one to another.
+fn check_new_name(name: &Name) -> anyhow::Result<()> {
+    if name.as_str().contains("..") {
+        bail!("{name} is no name for a snapshot: OLDER..SNAP means all from one to another");
+    }
+    Ok(())
+}
+
 /// All of one instant, or none.
 async fn create(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> anyhow::Result<()> {
     let targets: Vec<_> = targets.into_iter().map(|SnapshotName(target)| target).collect();
+    targets.iter().filter_map(|target| target.snapshot.as_ref()).try_for_each(check_new_name)?;
     if targets.len() > SNAPSHOTS_PER_CREATE_MAX {
         bail!("at most {SNAPSHOTS_PER_CREATE_MAX} snapshots are made together, not {}", targets.len());
     }
@@ -107,6 +119,7 @@ async fn all_of(session: &mut Session, spans: Vec<Span>) -> anyhow::Result<Vec<T
             continue;
         };
         let mut of_volume = listed(session, Some(&snapshot.volume)).await?;
+        // Older programs gave such names.
         let names = (oldest.snapshot.as_ref(), snapshot.snapshot.as_ref());
         let literal = names.0.zip(names.1).map(|(oldest, youngest)| format!("{oldest}..{youngest}"));
         let is_literal =

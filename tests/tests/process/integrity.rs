@@ -136,6 +136,10 @@ fn a_span_of_snapshots_goes_at_once_and_du_says_what_they_hold() {
     assert_eq!(by, ["a", "b", "c", "d"].map(alone));
     assert!(cluster.csnap(&["du", "--why"]).contains("@a"), "for people, too");
 
+    for command in [&["snapshot", "create", "demo@b..d"][..], &["snapshot", "rename", "demo@a", "b..d"]] {
+        let line = cluster.refused(1, command);
+        assert!(line.contains("b..d is no name for a snapshot"), "{line}");
+    }
     let line = cluster.refused(1, &["snapshot", "delete", "demo@c..b"]);
     assert!(line.contains("younger than"), "{line}");
     let line = cluster.refused(1, &["snapshot", "delete", "demo@none..b"]);
