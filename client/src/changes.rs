@@ -87,7 +87,7 @@ pub struct Diff {
 
 impl Diff {
     /// Of what was written after the snapshot `from`, up to `to`: a younger one, or the volume as it is. While somebody writes the
-    /// volume, what comes during the walk may be in it or not.
+    /// volume, what comes during the walk may be in it or not; of a thin one, whatever came after its last flush.
     #[must_use]
     pub fn new(from: Target, to: Target) -> Self {
         Self { from, to, runs: Runs::default(), first: None, after: None }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::ensure;
 use csnap_client::{Changed, Diff};
 use csnap_proto::Target;
-use csnap_proto::message::operate::OperatorReply;
+use csnap_proto::message::operate::{OperatorReply, VolumeInfo};
 use csnap_proto::message::volume::Head;
 use serde_json::json;
 
@@ -15,6 +15,11 @@ use crate::output;
 pub(crate) async fn run(dir: &Path, json: bool, from: Target, to: Target) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
     let changed = over_clones(&mut session, &from, &to).await?;
+    if to.snapshot.is_none() && may_have_unflushed(&session.volume(&to.volume).await?) {
+        eprintln!(
+            "csnap: {to} is attached: what its guest has not flushed may be missing; a snapshot has it all"
+        );
+    }
     session.close().await;
     if json {
         let ranges =
@@ -29,6 +34,11 @@ pub(crate) async fn run(dir: &Path, json: bool, from: Target, to: Target) -> any
     }
     let rows: Vec<_> = changed.ranges.iter().map(|(at, len)| vec![at.to_string(), len.to_string()]).collect();
     output::print(&output::table(&["OFFSET", "LENGTH"], &rows))
+}
+
+/// The server hears of writes to a thin volume only when they are durable.
+fn may_have_unflushed(volume: &VolumeInfo) -> bool {
+    matches!(volume.head, Head::Thin { .. }) && volume.attached.iter().any(|by| by.snapshot.is_none())
 }
 
 /// As [`Diff`] has it.
@@ -47,6 +57,9 @@ pub(crate) async fn between(session: &mut Session, from: &Target, to: &Target) -
 async fn over_clones(session: &mut Session, from: &Target, to: &Target) -> anyhow::Result<Changed> {
     let Some(way) = way_down(session, from, to).await? else { return between(session, from, to).await };
     let mut all = between(session, from, from).await?;
+    let fork = &way[0];
+    let is_older = between(session, fork, fork).await?.of.from < all.of.from;
+    ensure!(!is_older, "{to} comes from {fork}, which is older than {from}");
     let (mut older, first_bytes, mut least_bytes) = (from, all.of.size_bytes, u64::MAX);
     for younger in &way {
         let part = between(session, older, younger).await?;

@@ -78,6 +78,7 @@ fn a_diff_goes_through_clones_of_clones() {
     let write = |volume: &str, chunks: &[u64]| {
         let mut disk = Nbd::must_open(&cluster.socket(1), volume);
         chunks.iter().for_each(|chunk| assert_eq!(disk.write(chunk * CHUNK, &[7; BLOCK as usize]), 0));
+        assert_eq!(disk.flush(), 0);
     };
     cluster.csnap(&["volume", "create", "image", "--layout", "thin", "--size", "1M"]);
     write("image", &[0, 63]);
@@ -103,9 +104,12 @@ fn a_diff_goes_through_clones_of_clones() {
     assert_eq!(all, [at(2, 2), at(8, 2), cut_off, at(100, 1)]);
     assert_eq!(diff(&cluster, "image@v1", "child").0, [at(2, 2), at(8, 1), at(30, 1)]);
     let line = cluster.refused(1, &["diff", "image@v3", "grandchild"]);
-    assert!(line.contains("image@v2 is older than image@v3"), "{line}");
+    assert!(line.contains("grandchild comes from image@v2, which is older than image@v3"), "{line}");
     let line = cluster.refused(1, &["diff", "grandchild@s", "image"]);
     assert!(line.contains("not of one volume"), "{line}");
+    let _guest = Nbd::must_open(&cluster.socket(1), "child");
+    let told = cluster.run(&["diff", "image@v1", "child"]).stderr;
+    assert!(String::from_utf8_lossy(&told).contains("has not flushed may be missing"));
 }
 
 #[test]
