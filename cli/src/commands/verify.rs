@@ -59,11 +59,10 @@ pub(crate) async fn scrub(dir: &Path, json: bool, volume: Option<Name>) -> anyho
 async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) -> anyhow::Result<()> {
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
     let config = client_config(&session).await?;
-    let (count, mut damaged, mut unreadable) = (snapshots.len(), 0, 0);
+    let (count, mut bad) = (snapshots.len(), 0);
     for snapshot in snapshots {
         let verdict = look(&mut session, &config, &snapshot).await?;
-        damaged += usize::from(matches!(verdict, Verdict::Damaged { .. }));
-        unreadable += usize::from(matches!(verdict, Verdict::Unreadable(_)));
+        bad += usize::from(matches!(verdict, Verdict::Damaged { .. } | Verdict::Unreadable(_)));
         let (hash, text) = match verdict {
             Verdict::First(hash) => (Some(hash), "read for the first time".to_owned()),
             Verdict::Same(hash) => (Some(hash), "as before".to_owned()),
@@ -79,9 +78,9 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
         }
     }
     session.close().await;
-    if damaged + unreadable > 0 {
+    if bad > 0 {
         bail!(
-            "of {count} snapshots {damaged} are damaged and {unreadable} cannot be read; restore what you need of them from a copy"
+            "of {count} snapshots {bad} are damaged or cannot be read; restore what you need of them from a copy"
         );
     }
     Ok(())

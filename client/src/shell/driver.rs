@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::clock;
 use super::link::{Connected, ServerSource};
-use super::shared::Shared;
+use super::shared::{Shared, State};
 use crate::core::{ConnId, Input};
 
 /// Room for what arrives at a time: a few answers with their pages.
@@ -99,9 +99,10 @@ async fn serve(shared: &Arc<Shared>, connected: Connected) {
     }
     shared.drive(Input::Connected { conn, node, term });
     let result = exchange(shared, conn, &stream).await;
-    // Who refuses a session hangs up.
+    // Who refuses a session hangs up, and so does who ended it.
+    let is_needed = |state: &State| state.attached.is_some() && !state.core().needs_no_server();
     if let Err(error) = result
-        && shared.lock().attached.is_some()
+        && is_needed(&shared.lock())
     {
         tracing::info!(target = %shared.target, %error, "the connection to the server broke");
     }

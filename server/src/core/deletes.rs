@@ -30,7 +30,11 @@ impl ServerCore {
         let doomed = self.state.snapshots(id).filter(|s| self.state.is_doomed(id, s.epoch)).count();
         let others = self.state.snapshot_count(id) - doomed;
         if others > 0 || self.creates.are_wanted(id) {
-            let reason = format!("{name} has {others} snapshots; delete them first");
+            let reason = match others {
+                0 => format!("a snapshot of {name} is being made; delete it first"),
+                1 => format!("{name} has a snapshot; delete it first"),
+                _ => format!("{name} has {others} snapshots; delete them first"),
+            };
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         if let Some(reader) = self.reader_of_adopted(id) {
