@@ -1,14 +1,59 @@
 //! Unix sockets: made for owner and group, and who connects is looked at.
 
+use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use rustix::fs::Mode;
+use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
 
-/// What is taken away from a new socket: everything of others, and execution. It is left with 0660 from its first moment.
-const UMASK: u32 = 0o117;
+/// Access to a socket: owner and group.
+pub const MODE: u32 = 0o660;
+
+/// Connections that may wait to be accepted: as many as the kernel allows.
+const BACKLOG: i32 = i32::MAX;
+
+/// Listens at `path`, for owner and group whatever the umask is. A socket that nobody listens on is stale, and makes room.
+///
+/// # Errors
+/// When somebody listens there, something else is there, or it cannot be made.
+pub fn bind(path: &Path) -> io::Result<UnixListener> {
+    let address = SockAddr::unix(path)?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    // The file that bind makes takes its mode from the socket, so it is never wider than this. The umask is left alone: it is
+    // that of all threads.
+    rustix::fs::fchmod(&socket, Mode::from_raw_mode(MODE))?;
+    if let Err(error) = socket.bind(&address) {
+        if error.kind() != io::ErrorKind::AddrInUse {
+            return Err(error);
+        }
+        remove_stale(path)?;
+        socket.bind(&address)?;
+    }
+    std::fs::set_permissions(path, Permissions::from_mode(MODE))?;
+    socket.listen(BACKLOG)?;
+    UnixListener::from_std(socket.into())
+}
+
+/// Removes the socket file at `path` if nobody listens there.
+fn remove_stale(path: &Path) -> io::Result<()> {
+    if !std::fs::symlink_metadata(path)?.file_type().is_socket() {
+        return Err(io::Error::new(
+            io::ErrorKind::AlreadyExists,
+            "it is in the way and no socket; move it away",
+        ));
+    }
+    match std::os::unix::net::UnixStream::connect(path) {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+        Ok(_) => {
+            Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there; stop it first"))
+        }
+    }
+}
 
 /// A socket, and whose it is.
 #[derive(Debug)]
@@ -17,28 +62,13 @@ pub struct Listener {
     group: u32,
 }
 
-/// Binds a socket. One that nobody listens on is stale, and makes room. Not for processes with several threads: what is
-/// taken away from new files is the whole process's.
+/// As [`bind`], and looks at who connects.
 ///
 /// # Errors
-/// When somebody listens there, something else is there, or it cannot be made.
+/// Those of [`bind`].
 pub fn listen(path: &Path) -> io::Result<Listener> {
-    match std::fs::symlink_metadata(path) {
-        Ok(found) if !found.file_type().is_socket() => {
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, "something else is there"));
-        }
-        Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
-            return Err(io::ErrorKind::AddrInUse.into());
-        }
-        Ok(_) => std::fs::remove_file(path)?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
-    let before = rustix::process::umask(Mode::from_raw_mode(UMASK));
-    let listener = UnixListener::bind(path);
-    rustix::process::umask(before);
-    let group = std::fs::metadata(path)?.gid();
-    Ok(Listener { listener: listener?, group })
+    let listener = bind(path)?;
+    Ok(Listener { listener, group: std::fs::metadata(path)?.gid() })
 }
 
 impl Listener {
@@ -74,24 +104,53 @@ fn has_group(pid: i32, group: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
+
+    fn mode_of(path: &Path) -> u32 {
+        std::fs::metadata(path).expect("is there").permissions().mode() & 0o7777
+    }
 
     #[tokio::test]
     async fn a_socket_is_for_owner_and_group() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("s");
         let listener = listen(&path).expect("binds");
-        assert_eq!(std::fs::metadata(&path).expect("is there").permissions().mode() & 0o777, 0o660);
+        assert_eq!(mode_of(&path), 0o660);
         let error = listen(&path).expect_err("in use");
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         // The attempt connected once, and so do we.
         let _ours = UnixStream::connect(&path).await.expect("connects");
         let (_, who) = listener.accept().await.expect("accepts");
         assert!(who.expect("our own user").contains("process"));
-        drop(listener);
-        listen(&path).expect("a stale one makes room");
+    }
+
+    #[tokio::test]
+    async fn a_stale_socket_makes_room() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("s");
+        // It never listens: a child that another test has just forked would keep one alive that did.
+        tokio::net::UnixSocket::new_stream().expect("a socket").bind(&path).expect("binds");
+        let _listener = bind(&path).expect("replaces it");
+        assert_eq!(mode_of(&path), 0o660);
+        UnixStream::connect(&path).await.expect("connects");
+    }
+
+    #[tokio::test]
+    async fn threads_that_bind_at_once_do_not_disturb_each_other() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let threads = ["a", "b", "c", "d"].map(|name| {
+            let path = dir.path().join(name);
+            tokio::task::spawn_blocking(move || {
+                for _ in 0..500 {
+                    let _listener = listen(&path).expect("binds");
+                    assert_eq!(mode_of(&path), 0o660);
+                    std::fs::remove_file(&path).expect("is ours");
+                }
+            })
+        });
+        for thread in threads {
+            thread.await.expect("each had its mode");
+        }
     }
 
     #[tokio::test]
@@ -118,7 +177,7 @@ mod tests {
             return;
         }
         let mode = |path: &Path, mode| {
-            std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("is ours");
+            std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("is ours");
         };
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("s");

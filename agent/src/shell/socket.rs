@@ -16,7 +16,7 @@ use csnap_proto::{Descriptors, Frame, RequestId, Term};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use rustix::process::{Resource, getrlimit};
 use tokio::io::Interest;
-use tokio::net::{TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc};
 use tracing::warn;
@@ -40,10 +40,7 @@ pub(super) fn listen(path: &Path, events: Events) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let before = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o117));
-    let listener = UnixListener::bind(path);
-    rustix::process::umask(before);
-    let listener = listener?;
+    let listener = csnap_transport::unix::bind(path)?;
     tokio::spawn(async move {
         loop {
             match listener.accept().await {

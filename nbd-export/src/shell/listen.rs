@@ -2,22 +2,18 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use csnap_transport::Address;
+use csnap_transport::{Address, unix};
 use listenfd::ListenFd;
-use rustix::fs::Mode;
-use socket2::{Domain, SockAddr, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
-
-/// Access to the unix socket: owner and group. Whoever may open it may read and write every volume.
-const UNIX_MODE: u32 = 0o660;
 
 /// Kernel buffer of replies, bytes: large enough that a client reads one megabyte while the next is being fetched. The
 /// kernel cuts it to its own limit.
@@ -53,23 +49,9 @@ pub enum Accepted {
 }
 
 impl Listener {
-    /// Listens at `path`. A socket file that nobody answers at is replaced; one that is in use is an error.
+    /// Listens at `path`, as [`unix::bind`] does. Whoever may open it may read and write every volume.
     pub fn unix(path: &Path) -> io::Result<Self> {
-        let address = SockAddr::unix(path)?;
-        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        socket.set_nonblocking(true)?;
-        // The file that bind makes takes its mode from the socket, so it is never wider than this.
-        rustix::fs::fchmod(&socket, Mode::from_raw_mode(UNIX_MODE))?;
-        if let Err(error) = socket.bind(&address) {
-            if error.kind() != io::ErrorKind::AddrInUse {
-                return Err(error);
-            }
-            remove_stale(path, &address)?;
-            socket.bind(&address)?;
-        }
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(UNIX_MODE))?;
-        socket.listen(BACKLOG)?;
-        Ok(Self::Unix(UnixListener::from_std(socket.into())?, path.to_owned()))
+        Ok(Self::Unix(unix::bind(path)?, path.to_owned()))
     }
 
     /// Sockets that whoever started this process has opened for it and keeps, as systemd does: clients that come between the end of one
@@ -84,7 +66,7 @@ impl Listener {
             if let Ok(Some(listener)) = given.take_unix_listener(index) {
                 let address = listener.local_addr()?;
                 let path = address.as_pathname().ok_or_else(|| unfit("a unix socket without a path"))?;
-                let mode = std::fs::metadata(path)?.permissions().mode() & UNIX_MODE;
+                let mode = std::fs::metadata(path)?.permissions().mode() & unix::MODE;
                 std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
                 check_listens(&listener)?;
                 listener.set_nonblocking(true)?;
@@ -166,24 +148,6 @@ fn check_listens(socket: &impl std::os::fd::AsFd) -> io::Result<()> {
     if SockRef::from(socket).is_listener()? { Ok(()) } else { Err(unfit("a socket that does not listen")) }
 }
 
-/// Removes the socket file at `path` if nobody listens there.
-fn remove_stale(path: &Path, address: &SockAddr) -> io::Result<()> {
-    if !std::fs::symlink_metadata(path)?.file_type().is_socket() {
-        let what = format!("{}: is in the way and no socket; move it away", path.display());
-        return Err(io::Error::new(io::ErrorKind::AddrInUse, what));
-    }
-    let probe = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    match probe.connect(address) {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-        Ok(()) => {
-            let what = format!("{}: another process listens there; stop it first", path.display());
-            Err(io::Error::new(io::ErrorKind::AddrInUse, what))
-        }
-    }
-}
-
 /// `path` as it stands in a URI's query.
 #[must_use]
 pub fn percent_encoded(path: &Path) -> String {
@@ -205,27 +169,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stale_socket_file_is_replaced_and_a_live_one_is_not() {
+    async fn a_socket_file_has_a_uri_and_goes_with_its_listener() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("nbd sock");
-        drop(std::os::unix::net::UnixListener::bind(&path).expect("binds"));
-        assert!(path.exists(), "left by a process that was killed");
-        let listener = Listener::unix(&path).expect("replaces it");
-        let mode = std::fs::metadata(&path).expect("is there").permissions().mode();
-        assert_eq!(mode & 0o7777, UNIX_MODE);
-        let error = Listener::unix(&path).expect_err("in use");
-        assert!(error.to_string().contains("another process listens"), "{error}");
+        let listener = Listener::unix(&path).expect("binds");
+        Listener::unix(&path).expect_err("in use");
+        assert!(path.exists(), "the one that was refused has left it alone");
         assert!(listener.uri().expect("has one").ends_with("nbd%20sock"));
         drop(listener);
         assert!(!path.exists());
-    }
-
-    #[tokio::test]
-    async fn a_file_that_is_no_socket_is_left_alone() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("precious");
-        std::fs::write(&path, "data").expect("writes");
-        assert!(Listener::unix(&path).is_err());
-        assert_eq!(std::fs::read(&path).expect("is there"), b"data");
     }
 }
