@@ -48,7 +48,8 @@ impl ServerCore {
         };
         let clock = CreateClock::start(self.now);
         let by = self.now.after(self.config.drain_patience);
-        let create = Create { token, names, then, phases: ByVolume::new(), by, clock };
+        let volumes = names.iter().map(|(volume, _)| *volume).collect();
+        let create = Create { token, names, volumes, then, phases: ByVolume::new(), by, clock };
         self.creates.add(requester, create);
         self.begin_create(requester);
     }
@@ -107,7 +108,7 @@ impl ServerCore {
         let by = self.now.after(self.config.drain_patience);
         let Some(create) = self.creates.get_mut(key) else { return };
         create.by = by;
-        for volume in create.volumes() {
+        for volume in create.volumes.clone() {
             if let Err(refusal) = self.begin_drain(volume, key) {
                 return self.fail_create(key, refusal);
             }
@@ -166,10 +167,10 @@ impl ServerCore {
     fn set_phase(&mut self, volume: VolumeId, key: RequestKey, phase: Phase) {
         let now = self.now;
         let Some(create) = self.creates.get_mut(key) else { return };
-        create.phases.insert(volume, phase);
+        let had_a_writer = matches!(create.phases.insert(volume, phase), Some(Phase::Draining(_)));
         match create.phases[&volume] {
             Phase::Draining(_) => create.clock.advise(now),
-            Phase::Syncing if !create.holds_up_a_writer() => create.clock.writer_left(),
+            Phase::Syncing if had_a_writer && !create.holds_up_a_writer() => create.clock.writer_left(),
             Phase::Syncing | Phase::Synced => {}
         }
     }

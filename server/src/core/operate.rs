@@ -246,15 +246,12 @@ impl ServerCore {
     /// is started when others end.
     pub(super) fn start_tasks(&mut self, out: Out) {
         let Operations { tasks, to_start, syncs_under_way, .. } = &mut self.operations;
-        let mut free = TASKS_AT_ONCE.saturating_sub(tasks.len() - to_start.len());
-        for (task, what) in std::mem::take(to_start) {
-            let is_sync = matches!(what, Task::SyncHead { .. });
-            if free == 0 || (is_sync && *syncs_under_way == SYNCS_AT_ONCE) {
-                to_start.push_back((task, what));
-                continue;
-            }
-            free -= 1;
-            *syncs_under_way += usize::from(is_sync);
+        while tasks.len() - to_start.len() < TASKS_AT_ONCE {
+            let is_sync = |what: &Task| matches!(what, Task::SyncHead { .. });
+            let next =
+                to_start.iter().position(|(_, what)| !is_sync(what) || *syncs_under_way < SYNCS_AT_ONCE);
+            let Some((task, what)) = next.and_then(|at| to_start.remove(at)) else { return };
+            *syncs_under_way += usize::from(is_sync(&what));
             out.push(Output::Start { task, what });
         }
     }

@@ -363,8 +363,7 @@ impl ServerCore {
 
     /// Nobody will complete what an operator was importing.
     fn end_imports(&mut self, importer: SessionId) {
-        let orphans: Vec<VolumeId> =
-            self.state.volumes().filter(|v| v.importer == Some(importer)).map(|v| v.id).collect();
+        let orphans: Vec<VolumeId> = self.state.imports_of(importer).collect();
         for volume in orphans {
             if self.state.writer_of(volume).is_none() && self.state.youngest_live_snapshot(volume).is_none() {
                 self.record(Record::VolumeDelete { volume });

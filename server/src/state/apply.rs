@@ -23,7 +23,7 @@ impl State {
         record.check()?;
         self.change(record)?;
         if let Some(volume) = record.volume() {
-            self.note_unsettled(volume);
+            self.note_pending(volume);
         }
         Ok(())
     }
@@ -175,7 +175,7 @@ impl State {
         volume.maps_mut().into_iter().for_each(|map| map.count_in(&self.paging));
         let id = volume.id;
         self.volumes.insert(id, volume);
-        self.note_unsettled(id);
+        self.note_pending(id);
         self.share_open_bytes(id);
         Ok(())
     }

@@ -7,6 +7,7 @@ use csnap_proto::units::{Chunk, StoreExtent};
 
 use super::arena::Mark;
 use super::layers::Layers;
+use super::pending::Chore;
 use super::record::Kept;
 use super::volume::{EPOCH_MAX, Volume};
 use super::{Corrupt, State};
@@ -41,14 +42,12 @@ impl State {
     pub fn check(&self) -> Result<(), Vec<String>> {
         let mut report = Report(Vec::new());
         self.check_names(&mut report);
-        let unsettled = self.volumes.values().filter(|volume| volume.is_unsettled()).map(|volume| volume.id);
-        report.expect(unsettled.eq(self.unsettled.iter().copied()), || {
-            "it is not known what is left to be done of volumes".to_owned()
-        });
-        let unsummed = self.volumes.values().filter(|volume| volume.is_unsummed()).map(|volume| volume.id);
-        report.expect(unsummed.eq(self.unsummed.iter().copied()), || {
-            "it is not known which volumes have layers to be summed".to_owned()
-        });
+        for chore in Chore::ALL {
+            let those = self.volumes.values().filter(|volume| volume.has(chore)).map(|volume| &volume.id);
+            report.expect(those.eq(&self.pending[chore as usize]), || {
+                format!("it is not known what is left to be done of volumes: {chore:?}")
+            });
+        }
         self.sessions.check(&mut |problem| report.add(problem));
         self.check_attached(&mut report);
         for volume in self.volumes.values() {

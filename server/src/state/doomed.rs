@@ -4,6 +4,7 @@
 
 use csnap_proto::ids::{Epoch, Name, VolumeId};
 
+use super::pending::Chore;
 use super::record::Record;
 use super::volume::Snapshot;
 use super::{Corrupt, State};
@@ -30,7 +31,7 @@ impl State {
     /// Something doomed that nobody needs any more, as the record that deletes it.
     #[must_use]
     pub fn next_doomed(&self) -> Option<Record> {
-        self.unsettled().filter(|volume| !volume.deleted).find_map(|volume| {
+        self.pending(Chore::Reap).filter(|volume| !volume.deleted).find_map(|volume| {
             let id = volume.id;
             let is_free =
                 |epoch: &Epoch| !self.is_needed(id, *epoch) && self.readers_of(id, *epoch).next().is_none();

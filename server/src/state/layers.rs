@@ -23,6 +23,7 @@ use csnap_proto::limits::CHUNKS_PER_MESSAGE_MAX;
 use csnap_proto::units::{Chunk, ChunkRange, Layer};
 
 use super::dead::Dead;
+use super::pending::Chore;
 use super::record::{Kept, Origin};
 use super::session::Session;
 use super::unsummed::Unsummed;
@@ -235,10 +236,8 @@ impl State {
 
     /// Volumes whose dead places wait for somebody, and for whom.
     pub(super) fn held_layers(&self) -> impl Iterator<Item = (&Volume, &Session)> {
-        let has_dead = |volume: &&Volume| {
-            volume.layers.as_ref().is_some_and(|layers| layers.dead.layers().next().is_some())
-        };
-        self.volumes().filter(has_dead).filter_map(|volume| Some((volume, self.late_reader(volume)?)))
+        let with_dead = self.pending(Chore::Bury).filter(|volume| !volume.deleted);
+        with_dead.filter_map(|volume| Some((volume, self.late_reader(volume)?)))
     }
 
     /// Every layer that may be there beside a head, and whether anybody needs it.
@@ -256,16 +255,15 @@ impl State {
         let of = |volume: &Volume| {
             Some(volume.layers.as_ref()?.dead.chunks().saturating_mul(volume.chunk.bytes()))
         };
-        self.unsettled().filter_map(of).fold(0, u64::saturating_add)
+        self.pending(Chore::Bury).filter_map(of).fold(0, u64::saturating_add)
     }
 
     /// Dead places to give back, at most `runs` runs of them, if there are any in other layers than the `spared` ones. One at a
     /// time.
     #[must_use]
     pub fn next_burial(&self, runs: usize, spared: &BTreeSet<Layer>) -> Option<Burial> {
-        let with_dead = self.unsettled().filter(|volume| !volume.deleted && volume.layers.is_some());
-        with_dead
-            .filter(|volume| self.late_reader(volume).is_none())
+        self.pending(Chore::Bury)
+            .filter(|volume| !volume.deleted && self.late_reader(volume).is_none())
             .find_map(|volume| volume.next_burial(runs, spared))
     }
 

@@ -33,6 +33,7 @@ mod locate;
 mod map;
 mod pages;
 mod parts;
+mod pending;
 mod reap;
 mod record;
 mod session;
@@ -96,10 +97,7 @@ pub struct State {
     clones: BTreeSet<(VolumeId, Epoch, VolumeId)>,
     sessions: session::Sessions,
     space: space::Space,
-    /// Volumes of which something is left to be done in the background: there may be thousands of others.
-    unsettled: BTreeSet<VolumeId>,
-    /// Those with closed layers that have no sums yet.
-    unsummed: BTreeSet<VolumeId>,
+    pending: pending::Pending,
     paging: Rc<pages::Paging>,
 }
 
@@ -114,8 +112,7 @@ impl State {
             clones: BTreeSet::new(),
             sessions: session::Sessions::default(),
             space: space::Space::new(),
-            unsettled: BTreeSet::new(),
-            unsummed: BTreeSet::new(),
+            pending: pending::Pending::default(),
             paging: Rc::default(),
         }
     }
@@ -194,25 +191,6 @@ impl State {
         self.volume(volume).map_or(CHUNK_BYTES_MIN, |volume| volume.chunk.bytes())
     }
 
-    /// Those of which something is left to be done.
-    fn unsettled(&self) -> impl Iterator<Item = &Volume> {
-        self.unsettled.iter().filter_map(|id| self.volumes.get(id))
-    }
-
-    /// Looks whether something is left to be done of a volume that may have changed.
-    fn note_unsettled(&mut self, id: VolumeId) {
-        let volume = self.volumes.get(&id);
-        let is_unsettled = volume.is_some_and(Volume::is_unsettled);
-        let is_unsummed = volume.is_some_and(Volume::is_unsummed);
-        for (those, is_one) in [(&mut self.unsettled, is_unsettled), (&mut self.unsummed, is_unsummed)] {
-            if is_one {
-                those.insert(id);
-            } else {
-                those.remove(&id);
-            }
-        }
-    }
-
     /// Deleted volumes that nothing is left of but the head. Older servers that may live do not touch heads; whoever
     /// removes one is to see to it that its id stays unused.
     pub fn removable_heads(&self) -> impl Iterator<Item = VolumeId> + '_ {
@@ -220,7 +198,8 @@ impl State {
         let is_read = |volume: &Volume| {
             volume.parent().is_some() && self.sessions.all_readers(volume.id).next().is_some()
         };
-        let spent = self.unsettled().filter(move |volume| volume.is_spent() && !is_read(volume));
+        let spent =
+            self.pending(pending::Chore::Reap).filter(move |volume| volume.is_spent() && !is_read(volume));
         spent.map(|volume| volume.id)
     }
 

@@ -23,6 +23,7 @@ use csnap_proto::units::{Chunk, ChunkRange, StoreExtent};
 use super::free::push_extent;
 use super::lineage::Fading;
 use super::map::VERSIONS_PER_CHUNK_MAX;
+use super::pending::Chore;
 use super::record::{DeadRun, Kept, RUNS_PER_RECORD_MAX, Record};
 use super::volume::{EPOCH_MAX, Reaping, Volume};
 use super::{Corrupt, State};
@@ -69,7 +70,7 @@ impl State {
         }
         let budget = versions.clamp(1, RUNS_PER_RECORD_MAX);
         let read = self.paging.read_since();
-        let slice = self.unsettled().find_map(|volume| {
+        let slice = self.pending(Chore::Reap).find_map(|volume| {
             let slice = volume.next_slice(budget, open.id, &read).or_else(|| volume.next_count());
             slice.or_else(|| volume.next_inheritance(&read))
         });

@@ -9,6 +9,7 @@ use csnap_proto::ids::Epoch;
 use csnap_proto::units::{Chunk, Layer};
 
 use super::layers::Layers;
+use super::pending::Chore;
 use super::record::Kept;
 use super::volume::Volume;
 use super::{Corrupt, State};
@@ -44,11 +45,6 @@ impl Unsummed {
 }
 
 impl Volume {
-    /// Whether it has any of these.
-    pub(super) fn is_unsummed(&self) -> bool {
-        !self.deleted && self.layers.as_ref().is_some_and(|layers| !layers.unsummed.is_empty())
-    }
-
     /// Whether nobody writes to a layer any more.
     pub(super) fn is_closed(&self, layer: Epoch) -> bool {
         match &self.layers {
@@ -63,7 +59,7 @@ impl State {
     /// A closed layer without sums that is not among the `spared` ones, if there is any.
     #[must_use]
     pub fn next_unsummed(&self, spared: &BTreeSet<Layer>) -> Option<Layer> {
-        self.unsummed.iter().filter_map(|id| self.volumes.get(id)).find_map(|volume| {
+        self.pending(Chore::Sum).find_map(|volume| {
             let epochs = volume.layers.as_ref()?.unsummed.epochs();
             let mut layers = epochs.map(|epoch| Layer { volume: volume.id, epoch });
             layers.find(|layer| !spared.contains(layer))

@@ -155,6 +155,11 @@ impl Snapshots {
         self.fates().filter(|(_, fate)| fate.doomed).map(|(epoch, _)| epoch)
     }
 
+    /// Whether there are any of these, without a walk.
+    pub(super) fn has_doomed(&self) -> bool {
+        self.doomed > 0
+    }
+
     pub(super) fn set_fate(&mut self, epoch: Epoch, fate: Fate) -> Result<(), Corrupt> {
         self.get(epoch).ok_or_else(no_snapshot)?;
         self.put_fate(epoch, fate);
@@ -475,18 +480,6 @@ impl Volume {
     pub(super) fn make_thin(&mut self, layers: Layers) {
         self.map.name_layers(layers.from);
         self.layers = Some(layers);
-    }
-
-    /// Whether something of it is to be reaped, punched or removed, now or when somebody lets go of it.
-    pub(super) fn is_unsettled(&self) -> bool {
-        let has_dead = |layers: &Layers| layers.dead.layers().next().is_some();
-        !self.dying.is_empty()
-            || self.deleted
-            || self.doomed
-            || self.layers.as_ref().is_some_and(has_dead)
-            || self.layers.as_ref().is_some_and(|layers| layers.inheriting.is_some())
-            || self.lineage.fading.is_some()
-            || self.snapshots.doomed > 0
     }
 
     /// Nothing refers to the head any more: deleted, and nothing left to reap.

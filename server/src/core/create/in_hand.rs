@@ -74,6 +74,8 @@ impl Then {
 pub(super) struct Create {
     pub(super) token: RequestToken,
     pub(super) names: Vec<(VolumeId, Name)>,
+    /// Those of the names, each once.
+    pub(super) volumes: BTreeSet<VolumeId>,
     pub(super) then: Then,
     /// How far each volume is; empty while others are ahead.
     pub(super) phases: ByVolume<Phase>,
@@ -133,13 +135,9 @@ impl Phase {
 }
 
 impl Create {
-    pub(super) fn volumes(&self) -> BTreeSet<VolumeId> {
-        self.names.iter().map(|(volume, _)| *volume).collect()
-    }
-
+    /// Asked whenever one of them has come to rest. They are synced in order, so the last ones are looked at first.
     pub(super) fn is_at_rest(&self) -> bool {
-        let at_rest = |volume| self.phases.get(&volume).is_some_and(Phase::is_at_rest);
-        self.volumes().into_iter().all(at_rest)
+        self.volumes.iter().rev().all(|volume| self.phases.get(volume).is_some_and(Phase::is_at_rest))
     }
 
     /// How far the writers of a volume are, if it has any.
@@ -155,7 +153,7 @@ impl Create {
     /// Whether it must end in time: a guest stands still, or one volume whose disk hangs keeps others from having snapshots.
     /// The sync of a single head is waited for as long as it takes.
     fn has_deadline(&self) -> bool {
-        self.holds_up_a_writer() || self.volumes().len() > 1
+        self.volumes.len() > 1 || self.holds_up_a_writer()
     }
 
     pub(super) fn is_late(&self, now: Time) -> bool {
@@ -166,7 +164,7 @@ impl Create {
 impl Creates {
     /// The create waits behind those that its volumes have already.
     pub(super) fn add(&mut self, key: RequestKey, create: Create) {
-        for volume in create.volumes() {
+        for &volume in &create.volumes {
             self.queues.entry(volume).or_default().push_back(key);
         }
         self.all.insert(key, create);
@@ -184,7 +182,7 @@ impl Creates {
     pub(super) fn remove(&mut self, key: RequestKey) -> Option<(Create, Vec<RequestKey>)> {
         let create = self.all.remove(&key)?;
         let mut next: Vec<RequestKey> = Vec::new();
-        for volume in create.volumes() {
+        for &volume in &create.volumes {
             let Some(queue) = self.queues.get_mut(&volume) else { continue };
             queue.retain(|waiting| *waiting != key);
             next.extend(queue.front());
@@ -229,7 +227,7 @@ impl Creates {
     pub(super) fn may_begin(&self, key: RequestKey) -> bool {
         let is_first = |volume: &VolumeId| self.queues[volume].front() == Some(&key);
         let create = self.all.get(&key).filter(|create| create.phases.is_empty());
-        create.is_some_and(|create| create.volumes().iter().all(is_first))
+        create.is_some_and(|create| create.volumes.iter().all(is_first))
     }
 
     pub(super) fn late(&self, now: Time) -> Vec<RequestKey> {
