@@ -1,8 +1,10 @@
 //! What was written between two snapshots, or since one: gathered from the server page by page.
 
+use std::ops::Range;
+
 use csnap_proto::message::operate::{BirthCursor, Changes, OperatorRequest};
 use csnap_proto::message::volume::Geometry;
-use csnap_proto::{ChunkRange, Epoch, Target};
+use csnap_proto::{Chunk, Epoch, Target};
 
 /// Runs that are gathered before they are put in order again: a few megabytes.
 const UNSORTED_MAX: usize = 1 << 17;
@@ -22,6 +24,21 @@ pub struct Changed {
 }
 
 impl Changed {
+    /// What was written on any part of a way that begins with this one. Each part goes on from where the one before it ends; `of` is
+    /// that of the last.
+    #[must_use]
+    pub fn followed_by(self, parts: Vec<Self>) -> Self {
+        let (mut of, mut runs) = (self.of.clone(), Runs::default());
+        let first_bytes = of.size_bytes;
+        for part in std::iter::once(self).chain(parts) {
+            runs.add(part.ranges.into_iter().map(|(offset, length)| offset..offset + length));
+            // What was cut off on the way is zeros if it came back.
+            runs.add(std::iter::once(part.of.size_bytes..first_bytes));
+            of = part.of;
+        }
+        Self { ranges: runs.within(of.size_bytes), of }
+    }
+
     /// Checks that the older snapshot is the one that is attached so.
     ///
     /// # Errors
@@ -111,7 +128,9 @@ impl Diff {
     /// # Errors
     /// The names are not those of the first page any more.
     pub fn take(&mut self, mut page: Changes) -> Result<Option<Changed>, Moved> {
-        self.runs.add(std::mem::take(&mut page.ranges));
+        let offset_of = |chunk: Chunk| chunk.0.saturating_mul(page.chunk.bytes());
+        let runs = std::mem::take(&mut page.ranges);
+        self.runs.add(runs.iter().map(|run| offset_of(run.first)..offset_of(run.end())));
         self.after = page.next.filter(|next| Some(*next) > self.after);
         let of = self.first.get_or_insert_with(|| page.clone());
         if (of.volume, of.from, of.to) != (page.volume, page.from, page.to) {
@@ -120,20 +139,15 @@ impl Diff {
         if self.after.is_some() {
             return Ok(None);
         }
-        let within = |run: &ChunkRange| {
-            let offset = page.chunk.offset_of(run.first);
-            let end = (run.end().0.saturating_mul(page.chunk.bytes())).min(page.size_bytes);
-            (offset < end).then(|| (offset, end - offset))
-        };
-        let ranges = std::mem::take(&mut self.runs).in_order().iter().filter_map(within).collect();
+        let ranges = std::mem::take(&mut self.runs).within(page.size_bytes);
         Ok(Some(Changed { of: page, ranges }))
     }
 }
 
-/// Runs of chunks as they come: in any order, the same chunk more than once.
+/// Runs of bytes as they come: in any order, the same byte more than once.
 #[derive(Debug)]
 struct Runs {
-    runs: Vec<ChunkRange>,
+    runs: Vec<Range<u64>>,
     /// So many of them are in order and apart from each other.
     sorted: usize,
     /// Of more the nearest are joined.
@@ -147,18 +161,18 @@ impl Default for Runs {
 }
 
 impl Runs {
-    fn add(&mut self, more: Vec<ChunkRange>) {
-        self.runs.extend(more);
+    fn add(&mut self, more: impl Iterator<Item = Range<u64>>) {
+        self.runs.extend(more.filter(|run| !run.is_empty()));
         if self.runs.len() > 2 * self.sorted + UNSORTED_MAX {
             self.sort();
         }
     }
 
     fn sort(&mut self) {
-        self.runs.sort_unstable();
+        self.runs.sort_unstable_by_key(|run| run.start);
         self.join(0);
         if let Some(surplus) = self.runs.len().checked_sub(self.most + 1) {
-            let between = |pair: &[ChunkRange]| pair[1].first.0 - pair[0].end().0;
+            let between = |pair: &[Range<u64>]| pair[1].start - pair[0].end;
             let mut gaps: Vec<u64> = self.runs.windows(2).map(between).collect();
             let gap = *gaps.select_nth_unstable(surplus).1;
             self.join(gap);
@@ -166,26 +180,28 @@ impl Runs {
         self.sorted = self.runs.len();
     }
 
-    /// Joins what is no more than so many chunks apart.
+    /// Joins what is no more than so many bytes apart.
     fn join(&mut self, gap: u64) {
         self.runs.dedup_by(|next, last| {
-            let joins = next.first.0 <= last.end().0.saturating_add(gap);
+            let joins = next.start <= last.end.saturating_add(gap);
             if joins {
-                last.count = last.count.max(next.end().0 - last.first.0);
+                last.end = last.end.max(next.end);
             }
             joins
         });
     }
 
-    fn in_order(mut self) -> Vec<ChunkRange> {
+    /// As [`Changed::ranges`] has them.
+    fn within(mut self, size_bytes: u64) -> Vec<(u64, u64)> {
         self.sort();
-        self.runs
+        let begun = self.runs.into_iter().take_while(|run| run.start < size_bytes);
+        begun.map(|run| (run.start, run.end.min(size_bytes) - run.start)).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use csnap_proto::{Chunk, ChunkSize, RequestToken, VolumeId};
+    use csnap_proto::{ChunkRange, ChunkSize, RequestToken, VolumeId};
 
     use super::*;
 
@@ -196,19 +212,21 @@ mod tests {
     #[test]
     fn runs_that_touch_or_overlap_become_one() {
         let mut runs = Runs::default();
-        runs.add(vec![run(8, 2), run(0, 3)]);
-        runs.add(vec![run(3, 1), run(8, 1), run(9, 4), run(20, 1)]);
-        assert_eq!(runs.in_order(), [run(0, 4), run(8, 5), run(20, 1)]);
+        runs.add([8..10, 0..3].into_iter());
+        runs.add([3..4, 8..9, 9..13, 20..21].into_iter());
+        assert_eq!(runs.within(100), [(0, 4), (8, 5), (20, 1)]);
     }
 
     #[test]
     fn too_many_runs_become_fewer_and_lose_nothing() {
-        let runs = || (0..1000).map(|nth| run(nth * nth, 1));
+        let squares = || (0..1000).map(|nth| nth * nth);
         let mut all = Runs { most: 100, ..Runs::default() };
-        runs().for_each(|one| all.add(vec![one]));
-        let rough = all.in_order();
+        all.add(squares().map(|at| at..at + 1));
+        let rough = all.within(u64::MAX);
         assert!(rough.len() == 100, "{}", rough.len());
-        assert!(runs().all(|one| rough.iter().any(|run| run.contains(one.first))));
+        assert!(
+            squares().all(|at| rough.iter().any(|&(offset, length)| (offset..offset + length).contains(&at)))
+        );
     }
 
     fn page(ranges: Vec<ChunkRange>, from: u64, next: Option<u64>) -> Changes {
@@ -242,6 +260,19 @@ mod tests {
         let mut walk = diff();
         assert!(walk.take(page(vec![], 1, Some(3))).is_ok());
         assert!(walk.take(page(vec![], 2, None)).is_err());
+    }
+
+    #[test]
+    fn a_way_has_what_any_part_wrote_and_what_was_cut_off_and_came_back() {
+        let part =
+            |size_bytes, ranges| Changed { of: Changes { size_bytes, ..page(vec![], 1, None) }, ranges };
+        let way = |last_bytes| {
+            let parts = vec![part(60, vec![(10, 5)]), part(last_bytes, vec![(12, 8), (30, 1)])];
+            part(100, vec![]).followed_by(parts).ranges
+        };
+        assert_eq!(way(60), [(10, 10), (30, 1)]);
+        assert_eq!(way(80), [(10, 10), (30, 1), (60, 20)]);
+        assert_eq!(way(200), [(10, 10), (30, 1), (60, 40)]);
     }
 
     #[test]

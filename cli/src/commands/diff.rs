@@ -56,20 +56,19 @@ pub(crate) async fn between(session: &mut Session, from: &Target, to: &Target) -
 /// The same, however many clones lie between the two: what was written on any part of the way.
 async fn over_clones(session: &mut Session, from: &Target, to: &Target) -> anyhow::Result<Changed> {
     let Some(way) = way_down(session, from, to).await? else { return between(session, from, to).await };
-    let mut all = between(session, from, from).await?;
+    let start = between(session, from, from).await?;
     let fork = &way[0];
-    let is_older = between(session, fork, fork).await?.of.from < all.of.from;
+    let is_older = between(session, fork, fork).await?.of.from < start.of.from;
     ensure!(!is_older, "{to} comes from {fork}, which is older than {from}");
-    let (mut older, first_bytes, mut least_bytes) = (from, all.of.size_bytes, u64::MAX);
+    let (mut older, mut parts) = (from, Vec::new());
     for younger in &way {
         let part = between(session, older, younger).await?;
-        ensure!(all.of.to_token == Some(part.of.from_token), "{older} was renamed meanwhile; try again");
-        all.ranges.extend(part.ranges);
-        (older, least_bytes, all.of) = (younger, least_bytes.min(part.of.size_bytes), part.of);
+        let before = parts.last().unwrap_or(&start);
+        ensure!(before.of.to_token == Some(part.of.from_token), "{older} was renamed meanwhile; try again");
+        parts.push(part);
+        older = younger;
     }
-    // What was cut off on the way is zeros if it came back.
-    all.ranges.push((least_bytes, first_bytes.saturating_sub(least_bytes)));
-    Ok(Changed { ranges: joined(all.ranges, all.of.size_bytes), ..all })
+    Ok(start.followed_by(parts))
 }
 
 /// The snapshot of the volume of `from` that `to` comes from, each snapshot between that has the next clone, and `to`. `None` unless
@@ -88,19 +87,4 @@ async fn way_down(session: &mut Session, from: &Target, to: &Target) -> anyhow::
     way.push(at);
     way.reverse();
     Ok(Some(way))
-}
-
-/// Offsets and lengths in order, apart from each other, and within `size_bytes`.
-fn joined(mut ranges: Vec<(u64, u64)>, size_bytes: u64) -> Vec<(u64, u64)> {
-    ranges.iter_mut().for_each(|(offset, length)| *length = size_bytes.saturating_sub(*offset).min(*length));
-    ranges.retain(|(_, length)| *length > 0);
-    ranges.sort_unstable();
-    ranges.dedup_by(|(next, more), (offset, length)| {
-        let touches = *next <= *offset + *length;
-        if touches {
-            *length = (*next + *more - *offset).max(*length);
-        }
-        touches
-    });
-    ranges
 }
