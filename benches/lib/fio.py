@@ -11,6 +11,7 @@ import report
 
 TURN_SECONDS = 0.05  # thousands of requests
 WARM_SECONDS = 0.4  # for each of those that take turns: fio starts, and a guest that has just attached learns what it owns
+TRIES = 6  # of a round in turns, each with twice the time to start
 ENDED_STATUS = 128  # of a fio that a signal has ended
 
 
@@ -61,9 +62,18 @@ def run_in_turns(job, uris, seconds, size_mib, when_warm=lambda: None):
 
     A virtual machine is half as quick in one second as in the next, so runs that follow each other cannot tell 5 % apart. Only for
     steady states: what a system does in the background falls into the turns of the others, too.
+    A round in which a fio was slow to start, and so missed turns, is void and begun anew.
     """
-    job = JOBS[job]
-    warm_seconds = WARM_SECONDS * len(uris)
+    for tried in range(TRIES):
+        runs = take_turns(JOBS[job], uris, seconds, size_mib, WARM_SECONDS * len(uris) * 2 ** tried, when_warm)
+        if None not in runs:
+            return runs
+        report.progress("a fio was slow to start: the round is void")
+    raise SystemExit(f"a fio was slow to start {TRIES} times in a row: is the machine busy?")
+
+
+def take_turns(job, uris, seconds, size_mib, warm_seconds, when_warm):
+    """One try at it."""
     # The ramp ends, by the clock, while all are stopped: so each counts from its first turn on.
     endless = ["--time_based", runtime(3600), "--gtod_reduce=1", f"--ramp_time={round(warm_seconds * 1250)}ms"]
     runs = [start(uri, job.rw, job.bs, job.depth, size_mib, *endless) for uri in uris]
@@ -94,13 +104,13 @@ def turn_of(run):
 
 
 def counted(job, run, turns):
-    """Ends a stopped run: what it did in its turns."""
+    """Ends a stopped run: what it did in its turns; None if it did not count all of them."""
     run.terminate()
     run.send_signal(signal.SIGCONT)
     since_first = time.monotonic() - turns[0][0]
     side = finish(run, was_ended=True)
     if side["runtime"] / 1000 < since_first - TURN_SECONDS:
-        report.progress("a fio was slow to start, and did not count its first turns")
+        return None
     amount = side["total_ios"] if job.unit == "IOPS" else side["io_bytes"] / (1 << 20)
     return Run(amount / sum(to - began for began, to in turns), side["total_ios"], side["client_us"])
 
