@@ -33,6 +33,20 @@ impl Pace {
         let Some(ample) = self.gently_above else { return false };
         storage.free_bytes().await.is_ok_and(|free| free > ample)
     }
+
+    /// Gives the space of a file that nobody reads back, piece by piece. Also if somebody has it open still: it would take space until he
+    /// closes it.
+    pub(crate) async fn empty<S: Storage>(&self, storage: &S, path: &str) -> Result<(), StorageError> {
+        let pause = async || {
+            for _ in 0..if self.is_gentle(storage).await { GENTLE_PAUSES } else { 1 } {
+                (self.pause)().await;
+            }
+        };
+        match storage.open(path, Access::ReadWrite).await {
+            Err(StorageError::NotFound { .. }) => Ok(()),
+            file => give_back(storage, &file?, FREED_AT_ONCE_BYTES, pause).await,
+        }
+    }
 }
 
 /// Punches or removes, durably.
@@ -43,16 +57,7 @@ pub(crate) async fn bury<S: Storage>(storage: &S, burial: &Burial, pace: &Pace) 
     match burial {
         Burial::Remove { layer } => {
             let heads = storage.open_dir(names::HEADS).await?;
-            let pause = async || {
-                for _ in 0..if pace.is_gentle(storage).await { GENTLE_PAUSES } else { 1 } {
-                    (pace.pause)().await;
-                }
-            };
-            // Nobody reads there, but somebody may have it open still: it would take space until he closes it.
-            match storage.open(&layer.path(), Access::ReadWrite).await {
-                Err(StorageError::NotFound { .. }) => {}
-                file => give_back(storage, &file?, FREED_AT_ONCE_BYTES, pause).await?,
-            }
+            pace.empty(storage, &layer.path()).await?;
             remove_layer(storage, *layer).await?;
             storage.sync_dir(&heads).await
         }

@@ -153,7 +153,13 @@ impl<S: Storage> Workbench<S> {
                 self.punch(&extents).await?;
                 Input::Punched { extents }
             }
-            Output::RemoveHead { volume, layers } => {
+            Output::RemoveHead { volume, layers, is_read, gently_above } => {
+                if !is_read {
+                    let pace = self.pace(gently_above);
+                    for layer in layers.iter().chain([&Layer::head(volume)]) {
+                        let _ = pace.empty(&self.storage, &layer.path()).await; // What is left goes with its name.
+                    }
+                }
                 self.remove_head(volume, &layers).await?;
                 Input::HeadRemoved { volume }
             }
@@ -163,7 +169,7 @@ impl<S: Storage> Workbench<S> {
                 Input::Summed { layer, failed: summed.err().map(|error| error.to_string()) }
             }
             Output::Bury { burial, gently_above } => {
-                let pace = Pace { gently_above, pause: self.pause.clone(), rest: (self.rest)() };
+                let pace = self.pace(gently_above);
                 // It stays where it is: not worth a server.
                 let failed = bury(&self.storage, &burial, &pace).await.err().map(|error| error.to_string());
                 Input::Buried { burial, failed }
@@ -289,6 +295,10 @@ impl<S: Storage> Workbench<S> {
             arena.write_sums(&self.storage, none).await?;
         }
         Ok(())
+    }
+
+    fn pace(&self, gently_above: Option<u64>) -> Pace {
+        Pace { gently_above, pause: self.pause.clone(), rest: (self.rest)() }
     }
 
     async fn remove_head(&self, volume: VolumeId, layers: &[Layer]) -> Result<(), Fatal> {

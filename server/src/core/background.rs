@@ -101,7 +101,7 @@ impl ServerCore {
         for volume in removable {
             self.background.removing.insert(volume);
             if self.state.removable_origin(volume) == Some(&Origin::Pool) {
-                let removal = Output::RemoveHead { volume, layers: self.state.removable_layers(volume) };
+                let removal = self.removal_of(volume);
                 if self.config.broken.breaks(Canary::RemoveBeforeRecord) {
                     out.push(removal);
                 } else {
@@ -111,6 +111,12 @@ impl ServerCore {
                 self.on_head_removed(volume); // An adopted origin is its owner's.
             }
         }
+    }
+
+    /// What removes the files of a volume that was deleted, or never came to be.
+    pub(super) fn removal_of(&self, volume: VolumeId) -> Output {
+        let (layers, is_read) = (self.state.removable_layers(volume), self.state.is_read(volume));
+        Output::RemoveHead { volume, layers, is_read, gently_above: self.gently_above() }
     }
 
     /// Takes a slice of versions out of the map, of one deleted snapshot or of several small ones.

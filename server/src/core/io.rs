@@ -304,6 +304,10 @@ pub enum Output {
         volume: VolumeId,
         /// What it may have beside its head.
         layers: Vec<Layer>,
+        /// Somebody has a snapshot of it open, which was deleted by force: the files only lose their names.
+        is_read: bool,
+        /// As of [`Output::Bury`].
+        gently_above: Option<u64>,
     },
     /// Give dead places of a layer back to the file system, report [`Input::Buried`].
     Bury {

@@ -378,7 +378,7 @@ impl ServerCore {
             Err(refusal) => return self.answer(key, Err(refusal)),
         };
         if let Err(refusal) = self.check_source(&volume) {
-            self.pipeline.then(Output::RemoveHead { volume: volume.id, layers: Vec::new() });
+            self.pipeline.then(self.removal_of(volume.id));
             return self.answer(key, Err(refusal));
         }
         // A writable view is gone soon, and changes nobody's layout.

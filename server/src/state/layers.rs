@@ -223,7 +223,7 @@ impl State {
     pub fn clones_of(&self, volume: VolumeId, epoch: Epoch) -> impl Iterator<Item = &Volume> {
         let of = (volume, epoch, VolumeId(0))..=(volume, epoch, VolumeId(u64::MAX));
         let clones = self.clones.range(of).filter_map(|(_, _, clone)| self.volumes.get(clone));
-        clones.filter(|clone| !clone.deleted || self.sessions.all_readers(clone.id).next().is_some())
+        clones.filter(|clone| !clone.deleted || self.is_read(clone.id))
     }
 
     /// Who has a snapshot of the volume open that is deleted: what he reads must stay what it is.

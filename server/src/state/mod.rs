@@ -195,12 +195,16 @@ impl State {
     /// removes one is to see to it that its id stays unused.
     pub fn removable_heads(&self) -> impl Iterator<Item = VolumeId> + '_ {
         // Who still has a snapshot of a clone open reads its parent's, too.
-        let is_read = |volume: &Volume| {
-            volume.parent().is_some() && self.sessions.all_readers(volume.id).next().is_some()
-        };
+        let is_read = |volume: &Volume| volume.parent().is_some() && self.is_read(volume.id);
         let spent =
             self.pending(pending::Chore::Reap).filter(move |volume| volume.is_spent() && !is_read(volume));
         spent.map(|volume| volume.id)
+    }
+
+    /// Whether anybody has a snapshot of the volume open, deleted or not.
+    #[must_use]
+    pub fn is_read(&self, volume: VolumeId) -> bool {
+        self.sessions.all_readers(volume).next().is_some()
     }
 
     /// The layers that a deleted volume may have beside its head.

@@ -29,6 +29,23 @@ fn a_snapshot_in_use_is_deleted_only_by_force_and_its_readers_are_told() {
 }
 
 #[test]
+fn the_files_of_a_deleted_volume_are_emptied_only_if_nobody_has_a_snapshot_of_it_open() {
+    for is_read in [false, true] {
+        let mut desk = Desk::with_writer();
+        desk.snapshot(2, "a");
+        if is_read {
+            desk.connect(3, 3, Attach::Snapshot(target("v@a")));
+        }
+        desk.operate(1, 3, OperatorRequest::SnapshotDelete { target: target("v@a"), force: true });
+        let looked_at = vec![desk.volume_named("v")];
+        desk.operate(1, 4, OperatorRequest::Reaped { instance: InstanceId([2; 16]), looked_at });
+        desk.operate(1, 5, OperatorRequest::VolumeDelete { name: name("v") });
+        desk.pass(Duration::from_secs(1));
+        assert_eq!(desk.removed_while_read, [is_read]);
+    }
+}
+
+#[test]
 fn a_reader_that_was_away_when_its_snapshot_went_is_told_and_holds_nothing_any_more() {
     let mut desk = Desk::with_writer();
     desk.snapshot(2, "a");

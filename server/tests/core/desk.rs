@@ -38,6 +38,8 @@ pub(crate) struct Desk {
     pub(crate) closed: BTreeMap<ConnId, Option<CloseReason>>,
     /// Snapshots that were given up for space.
     pub(crate) dropped: Vec<String>,
+    /// Of each volume whose files were removed, whether it was said to be read still.
+    pub(crate) removed_while_read: Vec<bool>,
     /// Each time that people were told of free space, whether there was little.
     pub(crate) told_low: Vec<bool>,
     pub(crate) exit: Option<Exit>,
@@ -65,6 +67,7 @@ impl Desk {
             sent: Vec::new(),
             closed: BTreeMap::new(),
             dropped: Vec::new(),
+            removed_while_read: Vec::new(),
             told_low: Vec::new(),
             exit: None,
             held: Held::default(),
@@ -125,7 +128,10 @@ impl Desk {
                 self.held.growth_fails = false;
                 return Some(Input::Punched { extents });
             }
-            Output::RemoveHead { volume, .. } => return Some(Input::HeadRemoved { volume }),
+            Output::RemoveHead { volume, is_read, .. } => {
+                self.removed_while_read.push(is_read);
+                return Some(Input::HeadRemoved { volume });
+            }
             Output::Move { .. } => return Some(Input::Moved { failed: None }),
             Output::RemoveArena { .. } => {}
             Output::Sum { layer } => return Some(Input::Summed { layer, failed: None }),

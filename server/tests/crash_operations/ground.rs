@@ -79,14 +79,17 @@ fn the_last_word_about_reserved_space_is_true() {
 /// A snapshot that was deleted by force, and its volume, may still be read for a moment: that must be what it was. What is dead is read
 /// by nobody, and must not take space for as long as somebody has it open.
 #[test]
-fn a_layer_is_emptied_when_it_is_dead_and_not_when_its_volume_goes() {
+fn a_layer_is_emptied_unless_somebody_may_read_it() {
     let disk = new_pool(1);
     let storage = disk.storage(SimNode(1));
     let bench = run(bench(&storage));
     let volume = VolumeId::new(TERM, 0).expect("the first one");
     let layer = Layer { volume, epoch: Epoch(2) };
+    let with_volume =
+        |is_read| Output::RemoveHead { volume, layers: vec![layer], is_read, gently_above: None };
     for (removal, left) in [
-        (Output::RemoveHead { volume, layers: vec![layer] }, 4096),
+        (with_volume(true), 4096),
+        (with_volume(false), 0),
         (Output::Bury { burial: Burial::Remove { layer }, gently_above: None }, 0),
     ] {
         let file = run(storage.create(&layer.path())).expect("the disk is well");
