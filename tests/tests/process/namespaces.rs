@@ -160,6 +160,19 @@ impl Nodes {
         });
     }
 
+    /// Once all are back, has another node serve than n1.
+    fn server_away_from_the_guest(&self) -> Server {
+        for (host, _) in &HOSTS[..3] {
+            self.wait_ready(host);
+            // A node that was cut off is ready before the others have seen it join, and they refuse a move to it until then.
+            wait_until(&format!("{host} knows that n2 is up"), || self.cluster.is_up_for(host, "n2"));
+        }
+        if self.cluster.server().node == "n1" {
+            self.cluster.csnap(&["server", "move", "n2"]);
+        }
+        self.cluster.server()
+    }
+
     /// Waits until someone else serves.
     fn successor(&self, of: &Server) -> Server {
         let mut next = of.clone();
@@ -252,13 +265,7 @@ fn three_hosts_survive_killed_servers_and_cut_links() {
 
 /// Cuts the node that serves off from everybody; the guest is elsewhere and goes on with another server.
 fn cut_off_the_server(nodes: &Nodes, guest: &Writer, cut: Cut) {
-    for (host, _) in &HOSTS[..3] {
-        nodes.wait_ready(host);
-    }
-    if nodes.cluster.server().node == "n1" {
-        nodes.cluster.csnap(&["server", "move", "n2"]);
-    }
-    let server = nodes.cluster.server();
+    let server = nodes.server_away_from_the_guest();
     assert_ne!(server.node, "n1", "the guest's node is not the one to be cut off");
     nodes.cluster.csnap(&["snapshot", "create", &format!("guest@{cut:?}"), &format!("demo@{cut:?}")]);
     guest.wait_for(100);
@@ -289,13 +296,7 @@ fn a_guest_whose_own_node_is_cut_off_rewrites_what_it_knows_and_waits_for_the_re
 }
 
 fn cut_off_the_guest(nodes: &Nodes, guest: &Writer, cut: Cut) {
-    for (host, _) in &HOSTS[..3] {
-        nodes.wait_ready(host);
-    }
-    if nodes.cluster.server().node == "n1" {
-        nodes.cluster.csnap(&["server", "move", "n2"]);
-    }
-    let server = nodes.cluster.server();
+    let server = nodes.server_away_from_the_guest();
     let mut asker = Asker::new(nodes, &format!("asks{cut:?}").to_lowercase());
     nodes.cluster.csnap(&["snapshot", "create", &format!("guest@{cut:?}")]);
     let asked = || nodes.cluster.messages("n1", "guest").get("QueryWrite").copied().unwrap_or_default();
