@@ -24,6 +24,9 @@ const REAP_SLICE_RECORDS: usize = 6;
 /// Batches of frees that become free in one slice: some ten thousands of places, a few milliseconds.
 const BATCHES_PER_SLICE: usize = 8;
 
+/// Deleted volumes whose files are removed at once: each has one open, and the pace that guests bear is that of one.
+const REMOVALS_AT_ONCE: usize = 1;
+
 /// An operator's session whose owner vanished is kept this long for a resend.
 const OPERATOR_PATIENCE: Duration = Duration::from_secs(600);
 
@@ -92,12 +95,8 @@ impl ServerCore {
         }
         self.sum_next_layer(out);
         self.search_holes();
-        let all_dead = self.state.older_terms().next().is_none();
-        let removable: Vec<VolumeId> = self
-            .state
-            .removable_heads()
-            .filter(|volume| all_dead && !self.background.removing.contains(volume))
-            .collect();
+        let room = REMOVALS_AT_ONCE - self.background.removing.len();
+        let removable: Vec<VolumeId> = self.waiting_for_removal().take(room).collect();
         for volume in removable {
             self.background.removing.insert(volume);
             if self.state.removable_origin(volume) == Some(&Origin::Pool) {
@@ -111,6 +110,14 @@ impl ServerCore {
                 self.on_head_removed(volume); // An adopted origin is its owner's.
             }
         }
+    }
+
+    /// Deleted volumes whose files may go, and are not being removed yet.
+    fn waiting_for_removal(&self) -> impl Iterator<Item = VolumeId> {
+        let all_dead = self.state.older_terms().next().is_none();
+        self.state
+            .removable_heads()
+            .filter(move |volume| all_dead && !self.background.removing.contains(volume))
     }
 
     /// What removes the files of a volume that was deleted, or never came to be.
@@ -176,6 +183,7 @@ impl ServerCore {
         self.background.punching != Punching::Idle
             || self.background.burying
             || !self.background.removing.is_empty()
+            || self.waiting_for_removal().next().is_some()
             || self.state.awaited().any(|sessions| sessions.iter().all(will_confirm))
             || self.state.next_doomed().is_some()
             || self.state.next_reap(1).is_some()

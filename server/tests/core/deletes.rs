@@ -8,7 +8,7 @@ use csnap_proto::{Epoch, FreeBatchId, InstanceId, ReadId};
 use csnap_server::core::{ConnId, Input};
 
 use crate::desk::Desk;
-use crate::words::{create_snapshot, name, range, refused, target, token, volume_from};
+use crate::words::{create_snapshot, create_volume, name, range, refused, target, token, volume_from};
 
 #[test]
 fn a_snapshot_in_use_is_deleted_only_by_force_and_its_readers_are_told() {
@@ -43,6 +43,22 @@ fn the_files_of_a_deleted_volume_are_emptied_only_if_nobody_has_a_snapshot_of_it
         desk.pass(Duration::from_secs(1));
         assert_eq!(desk.removed_while_read, [is_read]);
     }
+}
+
+#[test]
+fn deleted_volumes_are_removed_one_after_another() {
+    let mut desk = Desk::with_writer();
+    desk.held.removals = true;
+    for nth in 1..=5 {
+        desk.operate(1, 10 * nth, create_volume("gone"));
+        desk.operate(1, 10 * nth + 1, OperatorRequest::VolumeDelete { name: name("gone") });
+    }
+    desk.pass(Duration::from_secs(1));
+    assert_eq!(desk.waiting.len(), 1);
+    desk.release();
+    desk.pass(Duration::from_secs(1));
+    assert_eq!(desk.removed_while_read, [false; 5]);
+    desk.check();
 }
 
 #[test]

@@ -24,6 +24,7 @@ pub(crate) struct Held {
     pub(crate) growth: bool,
     pub(crate) growth_fails: bool,
     pub(crate) tasks: bool,
+    pub(crate) removals: bool,
     /// What is free, if not plenty.
     pub(crate) free_bytes: Option<u64>,
     /// What comes of syncs of heads, if not success.
@@ -98,6 +99,7 @@ impl Desk {
             Output::CopyOut { .. } if self.held.copies => self.waiting.push(output),
             Output::GrowArena { .. } if self.held.growth => self.waiting.push(output),
             Output::Start { .. } if self.held.tasks => self.waiting.push(output),
+            Output::RemoveHead { .. } if self.held.removals => self.waiting.push(output),
             Output::Append { batch, body, .. } => {
                 assert!(body.len() <= BATCH_BYTES_MAX, "the journal takes no batch of {} bytes", body.len());
                 self.journal.extend(Record::decode_batch(&body).expect("the core's own records"));
