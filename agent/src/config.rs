@@ -95,6 +95,9 @@ pub struct NodeConfig {
     /// Bounds a client's memory of which chunks are its own, bytes a volume.
     #[serde(default = "default_unique_cache_bytes")]
     pub unique_cache_bytes: u64,
+    /// Fewest written bytes of a volume after which this node's exporter starts writeback; 0 leaves that to the kernel.
+    #[serde(default = "default_writeback_bytes")]
+    pub writeback_bytes: u64,
     /// How this node's exporter reads what snapshots still share with their volume.
     #[serde(default)]
     pub snapshot_reads: SnapshotReads,
@@ -189,6 +192,14 @@ fn default_full_below_bytes() -> u64 {
     1 << 30
 }
 
+/// A third of a second of a slow disk.
+fn default_writeback_bytes() -> u64 {
+    64 << 20
+}
+
+/// Below that a guest would be synced every few writes.
+const WRITEBACK_BYTES_MIN: u64 = 1 << 20;
+
 fn default_map_cache_bytes() -> u64 {
     64 << 20
 }
@@ -260,6 +271,7 @@ impl NodeConfig {
             full_below_bytes: default_full_below_bytes(),
             map_cache_bytes: default_map_cache_bytes(),
             unique_cache_bytes: default_unique_cache_bytes(),
+            writeback_bytes: default_writeback_bytes(),
             snapshot_reads: SnapshotReads::default(),
             tls: None,
         }
@@ -326,6 +338,9 @@ impl NodeConfig {
         }
         if self.priority > PRIORITY_MAX {
             return Err(format!("priority is at most {PRIORITY_MAX}"));
+        }
+        if (1..WRITEBACK_BYTES_MIN).contains(&self.writeback_bytes) {
+            return Err(format!("writeback_bytes is at least {WRITEBACK_BYTES_MIN}, or 0 for never"));
         }
         if self.map_cache_bytes < MAP_CACHE_BYTES_MIN {
             return Err(format!("map_cache_bytes is at least {MAP_CACHE_BYTES_MIN}"));
@@ -405,6 +420,7 @@ mod tests {
         for (change, key) in [
             ("prioritty = 3", "prioritty"),
             ("priority = 2000000", "priority"),
+            ("writeback_bytes = 64", "writeback_bytes"),
             ("map_cache_bytes = 4000", "map_cache_bytes"),
             ("renew_ms = 501", "renew_ms"),
             ("ping_timeout_ms = 1", "ping_timeout_ms"),

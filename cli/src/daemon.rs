@@ -91,6 +91,7 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
         nbd_tls: config.nbd_tls,
         nbd_access: config.nbd_access,
         unique_cache_bytes,
+        writeback_bytes: config.writeback_bytes,
         locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
     };
     let result = runtime.block_on(async { csnap_nbd_export::run(config, exporter_stop()?).await });

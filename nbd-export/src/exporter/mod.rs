@@ -66,6 +66,8 @@ pub struct ExportConfig {
     pub nbd_access: BTreeMap<Name, Vec<Grant>>,
     /// Bound of the cache of known-unique chunks, bytes a volume.
     pub unique_cache_bytes: usize,
+    /// See [`ClientConfig::writeback_bytes`].
+    pub writeback_bytes: u64,
     /// See [`ClientConfig::locks_reads`].
     pub locks_reads: bool,
 }
@@ -157,6 +159,7 @@ fn volumes(config: &ExportConfig, instance: InstanceId) -> anyhow::Result<Volume
     let mut client = ClientConfig::new(source, config.pool.clone(), config.node.clone(), instance);
     client.shared = config.pool_shared;
     client.unique_cache_bytes = config.unique_cache_bytes;
+    client.writeback_bytes = config.writeback_bytes;
     client.locks_reads = config.locks_reads;
     Ok(Volumes::new(client, operator))
 }

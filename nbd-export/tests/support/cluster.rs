@@ -228,6 +228,7 @@ impl Cluster {
             nbd_tls: None,
             nbd_access: Default::default(),
             unique_cache_bytes: 1 << 20,
+            writeback_bytes: 64 << 20,
             locks_reads: false,
         };
         let daemon = Daemon::start(move |stopped| {
