@@ -5,8 +5,9 @@
 //! failover the same create may ask again and writes may have gone on in between.
 
 use csnap_proto::message::volume::ToServer;
-use csnap_proto::{Epoch, RequestId, RequestToken};
+use csnap_proto::{Epoch, RequestId, RequestToken, Time};
 
+use super::brake::Brake;
 use super::syncs::SyncFor;
 use super::{Canary, ClientCore, IoFor, IoId, IoOp, Output};
 
@@ -24,8 +25,8 @@ pub(super) enum Stop {
     NotAttached,
     /// Writes are issued, grants are taken.
     Open,
-    /// A first sync, so that the last is short: writes to chunks known unique go on, grants are thrown away.
-    PreSync { advice: Advice, io: IoId },
+    /// A first sync, so that the last is short: writes to chunks known unique go on, braked, and grants are thrown away.
+    PreSync { advice: Advice, io: IoId, brake: Brake },
     /// Nothing is issued; what is in flight returns.
     Draining { advice: Advice },
     /// Nothing is in flight; the last sync.
@@ -38,7 +39,14 @@ pub(super) enum Stop {
 
 impl Stop {
     pub(super) fn issues(self) -> bool {
-        matches!(self, Self::Open | Self::PreSync { .. })
+        matches!(self, Self::Open) || self.brake().is_some_and(|brake| !brake.is_on())
+    }
+
+    pub(super) fn brake(self) -> Option<Brake> {
+        match self {
+            Self::PreSync { brake, .. } => Some(brake),
+            _ => None,
+        }
     }
 
     /// Whether the server may believe that all is durable and said, or does so any moment.
@@ -76,7 +84,7 @@ impl ClientCore {
         matches!(self.stop, Stop::Open)
     }
 
-    pub(super) fn on_advice(&mut self, advice: Advice, out: &mut Vec<Output>) {
+    pub(super) fn on_advice(&mut self, now: Time, advice: Advice, out: &mut Vec<Output>) {
         if !self.is_writer() || self.end.is_some() {
             return;
         }
@@ -89,9 +97,9 @@ impl ClientCore {
             Stop::Open => {
                 let io = self.start_io(IoFor::Sync(SyncFor::PreSync), IoOp::HeadSync, out);
                 self.writeback.on_sync_begun();
-                Stop::PreSync { advice, io }
+                Stop::PreSync { advice, io, brake: Brake::new(now, self.writeback.medium_rate()) }
             }
-            Stop::PreSync { io, .. } => Stop::PreSync { advice, io },
+            Stop::PreSync { io, brake, .. } => Stop::PreSync { advice, io, brake },
             _ => Stop::Draining { advice },
         };
     }
@@ -109,9 +117,23 @@ impl ClientCore {
         false
     }
 
+    /// So many bytes more are dirty.
+    pub(super) fn on_written(&mut self, bytes: u64) {
+        self.writeback.on_written(bytes);
+        if let Stop::PreSync { brake, .. } = &mut self.stop {
+            brake.on_written(bytes);
+        }
+    }
+
+    pub(super) fn go_on_braking(&mut self, now: Time) {
+        if let Stop::PreSync { brake, .. } = &mut self.stop {
+            self.writes.look_again |= brake.on_time(now);
+        }
+    }
+
     /// The first sync is done: stop.
     pub(super) fn on_pre_sync(&mut self, io: IoId) {
-        if let Stop::PreSync { advice, io: mine } = self.stop
+        if let Stop::PreSync { advice, io: mine, .. } = self.stop
             && io == mine
         {
             self.stop = Stop::Draining { advice };
@@ -193,6 +215,7 @@ impl ClientCore {
     /// The Advice will not be answered, its connection is gone; the next identification says how to go on. Writes that
     /// were not stopped yet go on meanwhile.
     pub(super) fn on_drain_broken(&mut self) {
+        self.writes.look_again |= self.stop.brake().is_some_and(|brake| brake.is_on());
         self.stop = match self.stop {
             Stop::PreSync { .. } => Stop::Open,
             Stop::Draining { .. } | Stop::FinalSync { .. } | Stop::Telling { .. } => {

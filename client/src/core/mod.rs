@@ -26,6 +26,7 @@ use csnap_proto::message::volume::{Attach, FromServer, Geometry, NO_TERM, Place,
 use csnap_proto::{ChunkRange, Epoch, Frame, RequestId, Term, Time};
 
 mod api;
+mod brake;
 mod canary;
 mod drain;
 mod forget;
@@ -195,7 +196,7 @@ impl ClientCore {
             Input::Frame { conn, frame } => self.on_frame(now, conn, frame, out),
             Input::Request(request) => self.on_request(request, out),
             Input::IoDone { io, result } => self.on_io_done(now, io, result, out),
-            Input::Written { bytes } => self.writeback.on_written(bytes),
+            Input::Written { bytes } => self.on_written(bytes),
             Input::Tick => {}
         }
         self.on_time(now, out);
@@ -207,7 +208,8 @@ impl ClientCore {
     pub fn next_deadline(&self) -> Option<Time> {
         let put_off = self.put_off_until.filter(|_| self.link.ready().is_some());
         let query = self.writes_deadline().map(|at| self.put_off_until.map_or(at, |until| until.max(at)));
-        [self.link_deadline(), put_off, query].into_iter().flatten().min()
+        let braked = self.stop.brake().and_then(|brake| brake.deadline());
+        [self.link_deadline(), put_off, query, braked].into_iter().flatten().min()
     }
 
     /// Messages sent and received since the start, by name.
@@ -377,6 +379,7 @@ impl ClientCore {
 
     /// Does whatever the last event made possible.
     fn go_on(&mut self, now: Time, out: &mut Vec<Output>) {
+        self.go_on_braking(now);
         self.go_on_fast(out);
         self.go_on_layers(out);
         self.go_on_draining(out);
@@ -488,10 +491,10 @@ impl ClientCore {
             FromServer::SnapshotRead { read, extents } => self.on_snapshot_read(now, id, read, &extents, out),
             FromServer::FinishSnapshotReadOk { read } => self.on_finished(id, read, true, out),
             FromServer::Retry { read } => self.on_finished(id, read, false, out),
-            FromServer::SnapshotAdvice { advice: token } => self.on_advice(Advice { token, id }, out),
+            FromServer::SnapshotAdvice { advice: token } => self.on_advice(now, Advice { token, id }, out),
             FromServer::RollbackAdvice { advice: token } => {
                 self.expect_rollback();
-                self.on_advice(Advice { token, id }, out);
+                self.on_advice(now, Advice { token, id }, out);
             }
             FromServer::Resume { advice, epoch, all_unique } => {
                 self.on_resume(advice, epoch, all_unique, out);

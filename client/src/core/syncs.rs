@@ -78,9 +78,9 @@ impl ClientCore {
         }
     }
 
-    /// Starts writeback if enough was written.
+    /// Starts writeback if enough was written, and no drain is at it.
     pub(super) fn write_back(&mut self, now: Time, out: &mut Vec<Output>) {
-        if self.end.is_none() && self.writeback.begin_if_due(now) {
+        if self.end.is_none() && self.stop.brake().is_none() && self.writeback.begin_if_due(now) {
             self.start_io(IoFor::Writeback, IoOp::Writeback, out);
         }
     }

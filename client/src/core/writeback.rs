@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use csnap_proto::Time;
 
+use super::WRITEBACK_BYTES;
+
 /// What a drain may find dirty, in time of the medium.
 const SYNC_TARGET: Duration = Duration::from_secs(1);
 
@@ -34,6 +36,12 @@ impl Writeback {
 
     pub(super) fn on_written(&mut self, bytes: u64) {
         self.dirty = self.dirty.saturating_add(bytes);
+    }
+
+    /// What the medium takes, bytes a second, by the last writeback and within its bounds; without any, that of a slow one. Not 0.
+    pub(super) fn medium_rate(&self) -> u64 {
+        let in_target = if self.least > 0 { self.bound } else { WRITEBACK_BYTES };
+        in_target.div_ceil(SYNC_TARGET.as_secs())
     }
 
     /// A sync begins, whoever wants it: what was written is on its way.

@@ -311,10 +311,17 @@ impl ClientCore {
         result: Result<(), IoFailure>,
         out: &mut Vec<Output>,
     ) {
-        self.writes.in_flight -= 1;
-        let len = self.write(key).request.len;
-        self.writeback.on_written(len);
+        self.on_write_returned(key);
         self.end_write(key, result, out);
+    }
+
+    /// Its I/O has. A trim leaves no data to be synced, however long it is.
+    pub(super) fn on_write_returned(&mut self, key: RequestKey) {
+        self.writes.in_flight -= 1;
+        let Request { op, len, .. } = self.write(key).request;
+        if !matches!(op, Op::Trim { .. }) {
+            self.on_written(len);
+        }
     }
 
     /// What a write does is there, or nothing was to be done.

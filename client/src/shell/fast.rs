@@ -10,8 +10,8 @@ use super::io::{AT_ONCE_BYTES_MAX, as_len};
 use super::shared::{Shared, State};
 use crate::core::{Input, IoFailure, RequestError};
 
-/// Fast writes tell the core of their bytes this often: an eighth of what starts writeback by default.
-const REPORT_BYTES: u64 = 8 << 20;
+/// Fast writes tell the core of their bytes this often. A guest that a drain slows down writes so much between two pauses.
+const REPORT_BYTES: u64 = 512 << 10;
 
 impl Shared {
     /// Writes without a step of the core: `false` if the chunks are not known to be unique, writes are stopped, or the disk

@@ -76,6 +76,8 @@ struct Raising {
     count: u64,
     /// Those that were not in the layer yet.
     fresh: Vec<ChunkRange>,
+    /// Copied from where the chunks lay: as dirty as what the guest wrote.
+    carried_bytes: u64,
 }
 
 impl Layers {
@@ -276,7 +278,8 @@ impl ClientCore {
         let range = chunk.covering(from, to - from);
         let fresh = places.iter().filter(|(_, place)| *place != own);
         let fresh = fresh.filter_map(|(run, _)| run.meet(range)).collect();
-        self.layers().raising.insert(range.first, Raising { count: range.count, fresh });
+        let carried_bytes = before.len + after.len;
+        self.layers().raising.insert(range.first, Raising { count: range.count, fresh, carried_bytes });
         self.writes.in_flight += 1;
         let op = IoOp::Raise {
             request: key,
@@ -300,8 +303,10 @@ impl ClientCore {
         out: &mut Vec<Output>,
     ) {
         let (own, has_ended) = (self.layer(), self.end.is_some());
+        let raising = self.layers().raising.remove(&range.first).expect("it was noted when it began");
+        self.on_written(raising.carried_bytes);
+        self.on_write_returned(key);
         let layers = self.layers();
-        let raising = layers.raising.remove(&range.first).expect("it was noted when it began");
         layers.look_again = true;
         if let (Ok(()), Some(own)) = (&result, own.map(Place::Layer)) {
             layers.places.set(range, own);
@@ -311,12 +316,10 @@ impl ClientCore {
             }
             layers.has_file = true;
             if layers.is_unheard(range) {
-                layers.unheard.push((layers.unsaid.last(), key));
-                self.writes.in_flight -= 1;
-                return;
+                return layers.unheard.push((layers.unsaid.last(), key));
             }
         }
-        self.on_write_done(key, result, out);
+        self.end_write(key, result, out);
     }
 
     /// Asks where chunks lie that reads and writes wait for, once those had their turn.

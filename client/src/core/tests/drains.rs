@@ -83,3 +83,58 @@ fn an_unanswered_advice_dies_with_its_connection() {
     let out = rig.attach(identify_ok(1, true, false));
     assert!(ios(&out).iter().any(|(_, op)| matches!(op, IoOp::HeadWrite { .. })));
 }
+
+/// A writer in the first sync of a drain, whose guest has just written what the medium takes in an eighth of a second: a whole
+/// second of its share. One write waits. Gives that sync.
+fn braked(rig: &mut Rig) -> IoId {
+    let sync = advise(rig, 1);
+    let (stop, op) = one_io(&rig.step(Input::Written { bytes: writer_config().writeback_bytes / 8 }));
+    assert_eq!(op, IoOp::StopFast);
+    assert_eq!(rig.done(stop), []);
+    assert_eq!(rig.write(1, 1), []);
+    sync
+}
+
+fn writes_go_on(out: &[Output]) -> bool {
+    out.iter().any(|output| matches!(output, Output::OpenFast { .. }))
+        && matches!(one_io(out).1, IoOp::HeadWrite { .. })
+}
+
+#[test]
+fn a_guest_that_outruns_the_first_sync_is_held_to_its_share() {
+    let mut rig = writer(true);
+    let began = rig.now;
+    braked(&mut rig);
+    assert_eq!(rig.core.next_deadline(), Some(began.after(Duration::from_millis(760))));
+    assert_eq!(rig.after(759), []);
+    assert!(writes_go_on(&rig.after(1)));
+}
+
+#[test]
+fn a_guest_within_its_share_is_never_held() {
+    let mut rig = writer(true);
+    advise(&mut rig, 1);
+    for _ in 0..40 {
+        assert_eq!(rig.step(Input::Written { bytes: writer_config().writeback_bytes / 80 }), []);
+        rig.after(100);
+    }
+}
+
+#[test]
+fn the_brake_ends_with_its_drain_however_that_ends() {
+    let resume = || FromServer::Resume { advice: RequestToken([1; 16]), epoch: Epoch(1), all_unique: true };
+
+    let mut rig = writer(true);
+    let sync = braked(&mut rig);
+    let last = one_io(&rig.done(sync)).0;
+    one_sent(&rig.done(last));
+    assert!(writes_go_on(&rig.frame(RequestId(0), resume())), "answered");
+
+    let mut rig = writer(true);
+    braked(&mut rig);
+    assert!(writes_go_on(&rig.frame(RequestId(0), resume())), "the server gave up");
+
+    let mut rig = writer(true);
+    braked(&mut rig);
+    assert!(writes_go_on(&rig.step(Input::Disconnected { conn: ConnId(1) })), "the server is gone");
+}

@@ -158,3 +158,23 @@ fn writeback_starts_when_enough_is_dirty() {
     let (_, op) = one_io(&rig.step(Input::Written { bytes: CHUNK }));
     assert_eq!(op, IoOp::Writeback);
 }
+
+#[test]
+fn a_trim_makes_nothing_dirty() {
+    let mut rig = writer(true);
+    let (io, _) = one_io(&rig.request(Op::Trim { fua: false }, 0, CHUNKS));
+    assert_eq!(ios(&rig.done(io)), []);
+}
+
+#[test]
+fn a_first_write_makes_all_of_its_chunk_dirty() {
+    let mut rig = Rig::new(CoreConfig { writeback_bytes: CHUNK, ..writer_config() });
+    let mut ok = identify_ok(2, false, false);
+    ok.geometry.as_mut().expect("is there").head = Head::Thin { from: Epoch(1), clone_of: None };
+    rig.attach(ok);
+    let sector = Request { key: RequestKey(1), op: Op::Write { fua: false }, offset: 512, len: 512 };
+    let (id, _) = one_sent(&rig.step(Input::Request(sector)));
+    let below = Place::Layer(Layer { volume: VolumeId(7), epoch: Epoch(1) });
+    let (raise, _) = one_io(&rig.frame(id, FromServer::Map { extents: vec![extent(0, 512, below)] }));
+    assert_eq!(one_io(&rig.done(raise)).1, IoOp::Writeback);
+}

@@ -1,0 +1,59 @@
+//! Slowing a guest down while the first sync of a drain runs.
+//!
+//! That sync is there so that the last one, for which the guest stands still, is short. But the last one has all that was written
+//! meanwhile, and a guest can write more quickly than the medium takes it: then it is no shorter than the first. So the guest gets
+//! a share of the medium's rate for that long, as QEMU slows one whose migration does not converge. Who writes less notices nothing.
+
+use std::time::Duration;
+
+use csnap_proto::Time;
+
+/// Writes get one in so many of the bytes that the medium takes; the last sync is as much shorter than the first.
+const SHARE: u32 = 8;
+
+/// What the medium takes in this time may be written on top: a stall that nobody minds.
+const FREE: Duration = Duration::from_millis(30);
+
+/// See the module. Of one first sync.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Brake {
+    began: Time,
+    /// What the medium takes, bytes a second; not 0.
+    medium_rate: u64,
+    /// Since it began, bytes.
+    written: u64,
+    is_on: bool,
+}
+
+impl Brake {
+    pub(super) fn new(now: Time, medium_rate: u64) -> Self {
+        Self { began: now, medium_rate, written: 0, is_on: false }
+    }
+
+    pub(super) fn on_written(&mut self, bytes: u64) {
+        self.written = self.written.saturating_add(bytes);
+    }
+
+    /// Puts it on if the guest is ahead of its share, and off if not. `true` if it was on until now.
+    pub(super) fn on_time(&mut self, now: Time) -> bool {
+        let was_on = self.is_on;
+        self.is_on = now < self.earned_at();
+        was_on && !self.is_on
+    }
+
+    /// No write is issued.
+    pub(super) fn is_on(&self) -> bool {
+        self.is_on
+    }
+
+    /// When it goes off, if it is on.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.is_on.then(|| self.earned_at())
+    }
+
+    /// When the guest's share amounts to what it has written.
+    fn earned_at(&self) -> Time {
+        let of_medium = Duration::from_micros(self.written.saturating_mul(1_000_000) / self.medium_rate);
+        self.began.after(of_medium.saturating_sub(FREE).saturating_mul(SHARE))
+    }
+}
