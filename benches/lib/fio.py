@@ -148,4 +148,4 @@ def finish(run, was_ended=False):
     job = json.loads(out[out.index("{"):])["jobs"][0]
     side = job["read" if "read" in job["job options"]["rw"] else "write"]
     busy_ms = job["job_runtime"] * (job["usr_cpu"] + job["sys_cpu"]) / 100
-    return {**side, "client_us": busy_ms * 1000 / max(side["total_ios"], 1)}
+    return {**side, "client_us": busy_ms * 1000 / max(side["total_ios"], 1), "flush_ns_max": job["sync"]["lat_ns"]["max"]}

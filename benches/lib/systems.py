@@ -2,6 +2,7 @@
 import argparse
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -207,11 +208,12 @@ class Qcow2Chain(QemuNbd):
 
 
 class Csnap(System):
-    """`csnap up` with one node, or more; node 1 exports the disk."""
+    """`csnap up` with one node, or more; node 1 exports the disk. `settings` are what differs in each node's agent.toml."""
     has_snapshots = True
 
-    def __init__(self, tools, work, name, layout="in-place", chunk=None):
+    def __init__(self, tools, work, name, layout="in-place", chunk=None, **settings):
         super().__init__(tools, work, name)
+        self.settings = settings
         self.layout, self.chunk, self.top = layout, chunk, "disk"
         self.data = work / "data"
         self.socket = self.data / "nbd.sock"
@@ -250,8 +252,20 @@ class Csnap(System):
         ready = [node for node in status["nodes"] if node["nbd"] and node["server_pid"]]
         return status["server"]["state"] == "serving" and len(ready) == nodes
 
+    def configure(self):
+        for config in self.data.glob("n*/agent.toml"):
+            for key, value in self.settings.items():
+                text, count = re.subn(f"(?m)^{key} = .*", f"{key} = {json.dumps(value)}", config.read_text())
+                if count != 1:
+                    raise SystemExit(f"{self.name}: this build has no setting {key}")
+                config.write_text(text)
+
     def start(self, size_mib, nodes=1):
         self.up(nodes)
+        if self.settings:
+            self.stop()
+            self.configure()
+            self.up(nodes)
         raw = self.work / "source"
         write_raw(raw, size_mib)
         chunk = ["--chunk", self.chunk] if self.chunk else []
