@@ -22,33 +22,34 @@ pub(super) struct Brake {
     medium_rate: u64,
     /// Since it began, bytes.
     written: u64,
-    is_on: bool,
+    /// Of the last step.
+    now: Time,
 }
 
 impl Brake {
     pub(super) fn new(now: Time, medium_rate: u64) -> Self {
-        Self { began: now, medium_rate, written: 0, is_on: false }
+        Self { began: now, medium_rate, written: 0, now }
     }
 
     pub(super) fn on_written(&mut self, bytes: u64) {
         self.written = self.written.saturating_add(bytes);
     }
 
-    /// Puts it on if the guest is ahead of its share, and off if not. `true` if it was on until now.
+    /// `true` if that takes it off.
     pub(super) fn on_time(&mut self, now: Time) -> bool {
-        let was_on = self.is_on;
-        self.is_on = now < self.earned_at();
-        was_on && !self.is_on
+        let was_on = self.is_on();
+        self.now = now;
+        was_on && !self.is_on()
     }
 
-    /// No write is issued.
+    /// The guest is ahead of its share: no write is issued.
     pub(super) fn is_on(&self) -> bool {
-        self.is_on
+        self.now < self.earned_at()
     }
 
     /// When it goes off, if it is on.
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.is_on.then(|| self.earned_at())
+        self.is_on().then(|| self.earned_at())
     }
 
     /// When the guest's share amounts to what it has written.

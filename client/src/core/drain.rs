@@ -49,6 +49,13 @@ impl Stop {
         }
     }
 
+    /// Writes make so many bytes dirty.
+    pub(super) fn charge(&mut self, bytes: u64) {
+        if let Self::PreSync { brake, .. } = self {
+            brake.on_written(bytes);
+        }
+    }
+
     /// Whether the server may believe that all is durable and said, or does so any moment.
     pub(super) fn may_have_answered(self) -> bool {
         matches!(self, Self::Telling { .. } | Self::Stopped { .. })
@@ -117,14 +124,6 @@ impl ClientCore {
         false
     }
 
-    /// So many bytes more are dirty.
-    pub(super) fn on_written(&mut self, bytes: u64) {
-        self.writeback.on_written(bytes);
-        if let Stop::PreSync { brake, .. } = &mut self.stop {
-            brake.on_written(bytes);
-        }
-    }
-
     pub(super) fn go_on_braking(&mut self, now: Time) {
         if let Stop::PreSync { brake, .. } = &mut self.stop {
             self.writes.look_again |= brake.on_time(now);
@@ -156,6 +155,7 @@ impl ClientCore {
             return self.answer(advice, out);
         }
         let io = self.start_io(IoFor::Sync(SyncFor::FinalSync), IoOp::HeadSync, out);
+        self.writeback.on_sync_begun();
         self.stop = Stop::FinalSync { advice, io };
     }
 
@@ -215,7 +215,6 @@ impl ClientCore {
     /// The Advice will not be answered, its connection is gone; the next identification says how to go on. Writes that
     /// were not stopped yet go on meanwhile.
     pub(super) fn on_drain_broken(&mut self) {
-        self.writes.look_again |= self.stop.brake().is_some_and(|brake| brake.is_on());
         self.stop = match self.stop {
             Stop::PreSync { .. } => Stop::Open,
             Stop::Draining { .. } | Stop::FinalSync { .. } | Stop::Telling { .. } => {

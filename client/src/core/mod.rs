@@ -196,7 +196,10 @@ impl ClientCore {
             Input::Frame { conn, frame } => self.on_frame(now, conn, frame, out),
             Input::Request(request) => self.on_request(request, out),
             Input::IoDone { io, result } => self.on_io_done(now, io, result, out),
-            Input::Written { bytes } => self.on_written(bytes),
+            Input::Written { bytes } => {
+                self.writeback.on_written(bytes);
+                self.stop.charge(bytes);
+            }
             Input::Tick => {}
         }
         self.on_time(now, out);

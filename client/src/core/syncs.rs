@@ -5,6 +5,7 @@
 
 use csnap_proto::Time;
 
+use super::drain::Stop;
 use super::{Canary, ClientCore, IoFailure, IoFor, IoId, IoOp, Output, Pending, RequestError, RequestKey};
 
 #[derive(Debug, Default)]
@@ -80,7 +81,7 @@ impl ClientCore {
 
     /// Starts writeback if enough was written, and no drain is at it.
     pub(super) fn write_back(&mut self, now: Time, out: &mut Vec<Output>) {
-        if self.end.is_none() && self.stop.brake().is_none() && self.writeback.begin_if_due(now) {
+        if self.end.is_none() && matches!(self.stop, Stop::Open) && self.writeback.begin_if_due(now) {
             self.start_io(IoFor::Writeback, IoOp::Writeback, out);
         }
     }

@@ -23,6 +23,8 @@ pub(super) struct Writeback {
     least: u64,
     /// Started for that much, bytes.
     bound: u64,
+    /// What the medium takes in [`SYNC_TARGET`], bytes; not 0.
+    in_target: u64,
     /// Bytes written since a sync of any kind was last started.
     dirty: u64,
     /// Began then, with so many bytes dirty.
@@ -31,17 +33,16 @@ pub(super) struct Writeback {
 
 impl Writeback {
     pub(super) fn new(least_bytes: u64) -> Self {
-        Self { least: least_bytes, bound: least_bytes, dirty: 0, running: None }
+        Self { least: least_bytes, bound: least_bytes, in_target: WRITEBACK_BYTES, dirty: 0, running: None }
     }
 
     pub(super) fn on_written(&mut self, bytes: u64) {
         self.dirty = self.dirty.saturating_add(bytes);
     }
 
-    /// What the medium takes, bytes a second, by the last writeback and within its bounds; without any, that of a slow one. Not 0.
+    /// What the medium takes, bytes a second, by the last writeback; before any, what a slow one does. Not 0.
     pub(super) fn medium_rate(&self) -> u64 {
-        let in_target = if self.least > 0 { self.bound } else { WRITEBACK_BYTES };
-        in_target.div_ceil(SYNC_TARGET.as_secs())
+        self.in_target.div_ceil(SYNC_TARGET.as_secs())
     }
 
     /// A sync begins, whoever wants it: what was written is on its way.
@@ -63,8 +64,8 @@ impl Writeback {
         let Some((begun, bytes)) = self.running.take() else { return };
         let took = now.since(begun).as_micros().max(1);
         let in_target = u128::from(bytes) * SYNC_TARGET.as_micros() / took;
-        let in_target = u64::try_from(in_target).unwrap_or(u64::MAX);
-        self.bound = in_target.clamp(self.least, self.least.saturating_mul(MOST_TIMES));
+        self.in_target = u64::try_from(in_target).unwrap_or(u64::MAX).max(1);
+        self.bound = self.in_target.clamp(self.least, self.least.saturating_mul(MOST_TIMES));
     }
 }
 
@@ -93,6 +94,15 @@ mod tests {
         assert_eq!(bound_after(1_000_000), LEAST);
         assert_eq!(bound_after(250_000), 4 * LEAST);
         assert_eq!(bound_after(0), MOST_TIMES * LEAST);
+    }
+
+    #[test]
+    fn the_rate_of_the_medium_is_as_measured_whatever_the_bounds() {
+        let mut writeback = Writeback::new(LEAST);
+        writeback.on_written(LEAST);
+        assert!(writeback.begin_if_due(Time(0)));
+        writeback.on_done(Time(8_000_000));
+        assert_eq!(writeback.medium_rate(), LEAST / 8);
     }
 
     #[test]

@@ -56,6 +56,8 @@ pub(super) struct Write {
     refused: Option<RequestError>,
     /// Its last query was refused as a whole, so the next asks for nobody else.
     alone: bool,
+    /// What its I/O leaves to be synced, bytes; known once that has begun.
+    dirties: u64,
 }
 
 impl Write {
@@ -107,7 +109,8 @@ impl ClientCore {
     pub(super) fn begin_write(&mut self, request: Request, out: &mut Vec<Output>) {
         let chunk = self.attached.as_ref().expect("checked on arrival").geometry.chunk;
         let range = chunk.covering(request.offset, request.len);
-        let write = Write { request, range, unasked: None, asked: 0, refused: None, alone: false };
+        let write =
+            Write { request, range, unasked: None, asked: 0, refused: None, alone: false, dirties: 0 };
         self.requests.insert(request.key, Pending::Write(write));
         if self.may_issue() && self.is_unique(range) {
             return self.issue(request.key, out);
@@ -155,6 +158,10 @@ impl ClientCore {
     fn issue_known(&mut self, out: &mut Vec<Output>) {
         let waiting: Vec<RequestKey> = self.writes.waiting.iter().copied().collect();
         for key in waiting {
+            // The one before may have put the brake on.
+            if !self.may_issue() {
+                break;
+            }
             let write = self.write(key);
             let (range, fresh) = (write.range, write.asked == 0);
             if fresh && self.is_unique(range) {
@@ -301,8 +308,25 @@ impl ClientCore {
                 IoOp::HeadWrite { request: key, offset, len }
             }
         };
-        self.writes.in_flight += 1;
+        self.on_issued(key, 0);
         self.start_io(IoFor::Write(key), io, out);
+    }
+
+    /// Its I/O begins, with so many bytes that are carried along from where its chunks lay. Trims and zeros leave no data to be synced.
+    pub(super) fn on_issued(&mut self, key: RequestKey, carried_bytes: u64) {
+        self.writes.in_flight += 1;
+        let write = self.write(key);
+        let Request { op, len, .. } = write.request;
+        let dirties = carried_bytes + if matches!(op, Op::Write { .. }) { len } else { 0 };
+        write.dirties = dirties;
+        self.stop.charge(dirties);
+    }
+
+    /// Its I/O has returned: a writeback that begins now takes its data along.
+    pub(super) fn on_returned(&mut self, key: RequestKey) {
+        self.writes.in_flight -= 1;
+        let dirties = self.write(key).dirties;
+        self.writeback.on_written(dirties);
     }
 
     pub(super) fn on_write_done(
@@ -311,17 +335,8 @@ impl ClientCore {
         result: Result<(), IoFailure>,
         out: &mut Vec<Output>,
     ) {
-        self.on_write_returned(key);
+        self.on_returned(key);
         self.end_write(key, result, out);
-    }
-
-    /// Its I/O has. A trim leaves no data to be synced, however long it is.
-    pub(super) fn on_write_returned(&mut self, key: RequestKey) {
-        self.writes.in_flight -= 1;
-        let Request { op, len, .. } = self.write(key).request;
-        if !matches!(op, Op::Trim { .. }) {
-            self.on_written(len);
-        }
     }
 
     /// What a write does is there, or nothing was to be done.

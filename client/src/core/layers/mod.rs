@@ -76,8 +76,6 @@ struct Raising {
     count: u64,
     /// Those that were not in the layer yet.
     fresh: Vec<ChunkRange>,
-    /// Copied from where the chunks lay: as dirty as what the guest wrote.
-    carried_bytes: u64,
 }
 
 impl Layers {
@@ -278,9 +276,8 @@ impl ClientCore {
         let range = chunk.covering(from, to - from);
         let fresh = places.iter().filter(|(_, place)| *place != own);
         let fresh = fresh.filter_map(|(run, _)| run.meet(range)).collect();
-        let carried_bytes = before.len + after.len;
-        self.layers().raising.insert(range.first, Raising { count: range.count, fresh, carried_bytes });
-        self.writes.in_flight += 1;
+        self.layers().raising.insert(range.first, Raising { count: range.count, fresh });
+        self.on_issued(key, before.len + after.len);
         let op = IoOp::Raise {
             request: key,
             layer,
@@ -303,10 +300,8 @@ impl ClientCore {
         out: &mut Vec<Output>,
     ) {
         let (own, has_ended) = (self.layer(), self.end.is_some());
-        let raising = self.layers().raising.remove(&range.first).expect("it was noted when it began");
-        self.on_written(raising.carried_bytes);
-        self.on_write_returned(key);
         let layers = self.layers();
+        let raising = layers.raising.remove(&range.first).expect("it was noted when it began");
         layers.look_again = true;
         if let (Ok(()), Some(own)) = (&result, own.map(Place::Layer)) {
             layers.places.set(range, own);
@@ -316,10 +311,11 @@ impl ClientCore {
             }
             layers.has_file = true;
             if layers.is_unheard(range) {
-                return layers.unheard.push((layers.unsaid.last(), key));
+                layers.unheard.push((layers.unsaid.last(), key));
+                return self.on_returned(key);
             }
         }
-        self.end_write(key, result, out);
+        self.on_write_done(key, result, out);
     }
 
     /// Asks where chunks lie that reads and writes wait for, once those had their turn.

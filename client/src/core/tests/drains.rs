@@ -88,7 +88,7 @@ fn an_unanswered_advice_dies_with_its_connection() {
 /// second of its share. One write waits. Gives that sync.
 fn braked(rig: &mut Rig) -> IoId {
     let sync = advise(rig, 1);
-    let (stop, op) = one_io(&rig.step(Input::Written { bytes: writer_config().writeback_bytes / 8 }));
+    let (stop, op) = one_io(&rig.step(Input::Written { bytes: WRITEBACK_BYTES / 8 }));
     assert_eq!(op, IoOp::StopFast);
     assert_eq!(rig.done(stop), []);
     assert_eq!(rig.write(1, 1), []);
@@ -97,7 +97,7 @@ fn braked(rig: &mut Rig) -> IoId {
 
 fn writes_go_on(out: &[Output]) -> bool {
     out.iter().any(|output| matches!(output, Output::OpenFast { .. }))
-        && matches!(one_io(out).1, IoOp::HeadWrite { .. })
+        && ios(out).iter().any(|(_, op)| matches!(op, IoOp::HeadWrite { .. }))
 }
 
 #[test]
@@ -111,11 +111,24 @@ fn a_guest_that_outruns_the_first_sync_is_held_to_its_share() {
 }
 
 #[test]
+fn large_writes_that_waited_for_the_brake_go_one_by_one() {
+    let mut rig = writer(true);
+    braked(&mut rig);
+    for nth in 1..=32 {
+        assert_eq!(rig.write(nth * 256, 256), []);
+    }
+    let writes =
+        |out: &[Output]| ios(out).iter().filter(|(_, op)| matches!(op, IoOp::HeadWrite { .. })).count();
+    assert_eq!(writes(&rig.after(770)), 2, "the small one, and the first MiB");
+    assert_eq!(writes(&rig.after(125)), 1);
+}
+
+#[test]
 fn a_guest_within_its_share_is_never_held() {
     let mut rig = writer(true);
     advise(&mut rig, 1);
     for _ in 0..40 {
-        assert_eq!(rig.step(Input::Written { bytes: writer_config().writeback_bytes / 80 }), []);
+        assert_eq!(rig.step(Input::Written { bytes: WRITEBACK_BYTES / 80 }), []);
         rig.after(100);
     }
 }

@@ -160,10 +160,12 @@ fn writeback_starts_when_enough_is_dirty() {
 }
 
 #[test]
-fn a_trim_makes_nothing_dirty() {
+fn trims_and_zeros_make_nothing_dirty() {
     let mut rig = writer(true);
-    let (io, _) = one_io(&rig.request(Op::Trim { fua: false }, 0, CHUNKS));
-    assert_eq!(ios(&rig.done(io)), []);
+    for op in [Op::Trim { fua: false }, Op::WriteZeroes { fua: false, may_punch: false }] {
+        let (io, _) = one_io(&rig.request(op, 0, CHUNKS));
+        assert_eq!(ios(&rig.done(io)), []);
+    }
 }
 
 #[test]
