@@ -233,6 +233,8 @@ fn answer(script: &Script, frame: &Frame<ToServer>) -> Option<FromServer> {
             script.advised.notify_one();
             return None;
         }
+        ToServer::Presyncing { .. } => return None,
+        ToServer::Presynced { advice } => FromServer::SnapshotAdvice { advice: *advice },
         ToServer::Renew { .. } => {
             script.renewed.notify_one();
             FromServer::Renewed { forget: vec![], all_unique, epoch }

@@ -237,6 +237,8 @@ pub struct Work {
 pub struct Slow {
     /// Writes of heads by guests.
     pub head_write: u64,
+    /// Their syncs.
+    pub head_sync: u64,
     /// Reads of heads by guests.
     pub head_read: u64,
     /// Reads of the store by guests.
@@ -411,6 +413,7 @@ impl Plan {
             },
             slow: Slow {
                 head_write: [0, 0, 20_000, 200_000][rng.index(4)],
+                head_sync: [0, 0, 0, 300_000][Rng::new(seed ^ 0x7379_6e63).index(4)],
                 head_read: [0, 0, 20_000, 200_000][rng.index(4)],
                 store_read: [0, 0, 100_000, 1_000_000][rng.index(4)],
                 copy: 0,

@@ -46,6 +46,7 @@ pub const STATES: &[&str] = &[
     "what changed was sent and received",
     "a receive that broke off was resumed",
     "a create failed because the writer did not drain",
+    "a writer put its drain off",
     "snapshots of several volumes were made together",
     "a reader's snapshot was deleted by force",
     "a server was handed over by plan",

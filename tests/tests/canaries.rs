@@ -169,6 +169,14 @@ fn canary_skip_the_reclaim() {
 }
 
 #[test]
+fn canary_resumed_counts_as_drained() {
+    is_caught("who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| Plan {
+        slow: Slow { head_sync: 200_000, ..Slow::default() },
+        ..multi(busy(plan, &[], 1_000_000))
+    });
+}
+
+#[test]
 fn canary_drain_one_of_several_writers() {
     is_caught("drain one of several writers", &core(CoreCanary::DrainOneOfSeveral), |plan| {
         multi(busy(plan, &[], 1_000_000))

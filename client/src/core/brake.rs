@@ -1,20 +1,20 @@
-//! Slowing a guest down while the first sync of a drain runs.
+//! Slowing a guest down while the first syncs of a drain run.
 //!
-//! That sync is there so that the last one, for which the guest stands still, is short. But the last one has all that was written
-//! meanwhile, and a guest can write more quickly than the medium takes it: then it is no shorter than the first. So the guest gets
+//! They are there so that the last one, for which the guest stands still, is short. But the last one has all that was written
+//! meanwhile, and a guest can write more quickly than the medium takes it: then it is no shorter than the one before. So the guest gets
 //! a share of the medium's rate for that long, as QEMU slows one whose migration does not converge. Who writes less notices nothing.
 
 use std::time::Duration;
 
 use csnap_proto::Time;
 
-/// Writes get one in so many of the bytes that the medium takes; the last sync is as much shorter than the first.
+/// Writes get one in so many of the bytes that the medium takes; the next sync is as much shorter.
 const SHARE: u32 = 8;
 
 /// What the medium takes in this time may be written on top: a stall that nobody minds.
 const FREE: Duration = Duration::from_millis(30);
 
-/// See the module. Of one first sync.
+/// See the module. From the beginning of one sync to that of the next.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Brake {
     began: Time,
@@ -29,6 +29,15 @@ pub(super) struct Brake {
 impl Brake {
     pub(super) fn new(now: Time, medium_rate: u64) -> Self {
         Self { began: now, medium_rate, written: 0, now }
+    }
+
+    pub(super) fn began(&self) -> Time {
+        self.began
+    }
+
+    /// The guest has written what it may on top of its share.
+    pub(super) fn is_burst_spent(&self) -> bool {
+        self.earned_at() > self.began
     }
 
     pub(super) fn on_written(&mut self, bytes: u64) {

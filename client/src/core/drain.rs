@@ -7,7 +7,7 @@
 use csnap_proto::message::volume::ToServer;
 use csnap_proto::{Epoch, RequestId, RequestToken, Time};
 
-use super::brake::Brake;
+use super::presync::PreSync;
 use super::syncs::SyncFor;
 use super::{Canary, ClientCore, IoFor, IoId, IoOp, Output};
 
@@ -25,8 +25,8 @@ pub(super) enum Stop {
     NotAttached,
     /// Writes are issued, grants are taken.
     Open,
-    /// A first sync, so that the last is short: writes to chunks known unique go on, braked, and grants are thrown away.
-    PreSync { advice: Advice, io: IoId, brake: Brake },
+    /// First syncs, so that the last is short: writes go on, braked; grants are thrown away unless the stop is put off.
+    PreSync(PreSync),
     /// Nothing is issued; what is in flight returns.
     Draining { advice: Advice },
     /// Nothing is in flight; the last sync.
@@ -39,20 +39,20 @@ pub(super) enum Stop {
 
 impl Stop {
     pub(super) fn issues(self) -> bool {
-        matches!(self, Self::Open) || self.brake().is_some_and(|brake| !brake.is_on())
+        matches!(self, Self::Open) || self.presync().is_some_and(|presync| !presync.brake.is_on())
     }
 
-    pub(super) fn brake(self) -> Option<Brake> {
+    pub(super) fn presync(self) -> Option<PreSync> {
         match self {
-            Self::PreSync { brake, .. } => Some(brake),
+            Self::PreSync(presync) => Some(presync),
             _ => None,
         }
     }
 
     /// Writes make so many bytes dirty.
     pub(super) fn charge(&mut self, bytes: u64) {
-        if let Self::PreSync { brake, .. } = self {
-            brake.on_written(bytes);
+        if let Self::PreSync(presync) = self {
+            presync.brake.on_written(bytes);
         }
     }
 
@@ -64,7 +64,7 @@ impl Stop {
     fn token(self) -> Option<RequestToken> {
         match self {
             Self::NotAttached | Self::Open => None,
-            Self::PreSync { advice, .. }
+            Self::PreSync(PreSync { advice, .. })
             | Self::Draining { advice }
             | Self::FinalSync { advice, .. }
             | Self::Telling { advice } => Some(advice.token),
@@ -75,7 +75,7 @@ impl Stop {
     pub(super) fn waiting(self) -> Option<&'static str> {
         match self {
             Self::NotAttached | Self::Open => None,
-            Self::PreSync { .. } | Self::Draining { .. } | Self::FinalSync { .. } | Self::Telling { .. } => {
+            Self::PreSync(_) | Self::Draining { .. } | Self::FinalSync { .. } | Self::Telling { .. } => {
                 Some("a snapshot is being made: writing out what was written before it")
             }
             Self::Stopped { .. } => {
@@ -88,7 +88,7 @@ impl Stop {
 impl ClientCore {
     /// Whether grants count now.
     pub(super) fn may_take_grants(&self) -> bool {
-        matches!(self.stop, Stop::Open)
+        matches!(self.stop, Stop::Open) || self.stop.presync().is_some_and(PreSync::is_put_off)
     }
 
     pub(super) fn on_advice(&mut self, now: Time, advice: Advice, out: &mut Vec<Output>) {
@@ -101,12 +101,8 @@ impl ClientCore {
         }
         self.stop = match self.stop {
             Stop::Open if self.config.canaries.has(Canary::DrainWithoutSync) => Stop::Draining { advice },
-            Stop::Open => {
-                let io = self.start_io(IoFor::Sync(SyncFor::PreSync), IoOp::HeadSync, out);
-                self.writeback.on_sync_begun();
-                Stop::PreSync { advice, io, brake: Brake::new(now, self.writeback.medium_rate()) }
-            }
-            Stop::PreSync { io, brake, .. } => Stop::PreSync { advice, io, brake },
+            Stop::Open => self.begin_presync(now, advice, out),
+            Stop::PreSync(presync) => presync.advised_anew(advice),
             _ => Stop::Draining { advice },
         };
     }
@@ -122,21 +118,6 @@ impl ClientCore {
     #[expect(clippy::unused_self, reason = "same call with and without the feature")]
     fn answers_at_once(&self, _: RequestToken) -> bool {
         false
-    }
-
-    pub(super) fn go_on_braking(&mut self, now: Time) {
-        if let Stop::PreSync { brake, .. } = &mut self.stop {
-            self.writes.look_again |= brake.on_time(now);
-        }
-    }
-
-    /// The first sync is done: stop.
-    pub(super) fn on_pre_sync(&mut self, io: IoId) {
-        if let Stop::PreSync { advice, io: mine, .. } = self.stop
-            && io == mine
-        {
-            self.stop = Stop::Draining { advice };
-        }
     }
 
     pub(super) fn go_on_draining(&mut self, out: &mut Vec<Output>) {
@@ -187,7 +168,7 @@ impl ClientCore {
         }
     }
 
-    /// The create is over, either way. One that is not the last Advice's came too late and changes nothing.
+    /// The create is over, either way, or put off. One that is not the last Advice's came too late and changes nothing.
     pub(super) fn on_resume(
         &mut self,
         advice: RequestToken,
@@ -201,9 +182,11 @@ impl ClientCore {
         }
     }
 
-    /// An Advice will come on this new connection.
+    /// An Advice will come on this new connection. Writes that went on without one go on until then.
     pub(super) fn await_advice(&mut self) {
-        self.stop = Stop::Stopped { answered: None };
+        if !matches!(self.stop, Stop::Open) {
+            self.stop = Stop::Stopped { answered: None };
+        }
     }
 
     pub(super) fn open_writes(&mut self) {
@@ -215,8 +198,11 @@ impl ClientCore {
     /// The Advice will not be answered, its connection is gone; the next identification says how to go on. Writes that
     /// were not stopped yet go on meanwhile.
     pub(super) fn on_drain_broken(&mut self) {
+        if let Some(presync) = self.stop.presync().filter(|presync| presync.is_put_off()) {
+            self.hung_up = Some((self.term, presync.advice.token));
+        }
         self.stop = match self.stop {
-            Stop::PreSync { .. } => Stop::Open,
+            Stop::PreSync(_) => Stop::Open,
             Stop::Draining { .. } | Stop::FinalSync { .. } | Stop::Telling { .. } => {
                 Stop::Stopped { answered: None }
             }

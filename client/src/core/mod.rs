@@ -8,7 +8,7 @@
 //! - `writes`: which write may be issued, asking for grants; `gather`: when to ask; `unique`: the cache that makes rewrites
 //!   cost nothing;
 //! - `layers`: the same for a thin volume, where chunks lie in several files;
-//! - `drain`: stopping for a snapshot create; `syncs`: flushes;
+//! - `drain`: stopping for a snapshot create; `presync`, `brake`: what keeps that stop short; `syncs`: flushes;
 //! - `reads`: the four-message read; `locks`: the three-message read; `known`: places that are kept; `forget`: store locations
 //!   that are about to be reused;
 //! - `release`: the orderly end.
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::volume::{Attach, FromServer, Geometry, NO_TERM, Place, ToServer};
-use csnap_proto::{ChunkRange, Epoch, Frame, RequestId, Term, Time};
+use csnap_proto::{ChunkRange, Epoch, Frame, RequestId, RequestToken, Term, Time};
 
 mod api;
 mod brake;
@@ -34,6 +34,7 @@ mod gather;
 mod known;
 mod layers;
 mod locks;
+mod presync;
 mod reads;
 mod release;
 mod session;
@@ -51,6 +52,7 @@ pub use unique::UniqueCache;
 use drain::{Advice, Stop};
 use forget::Forgets;
 use layers::{Layers, Located};
+use presync::PreSync;
 use reads::{PieceIo, Reads};
 use release::Releasing;
 use session::{Link, Renewal};
@@ -85,6 +87,8 @@ pub struct ClientCore {
     /// Of the writer of a thin volume.
     layers: Option<Layers>,
     stop: Stop,
+    /// The server and the create of the last connection that broke while a drain was put off.
+    hung_up: Option<(Term, RequestToken)>,
     syncs: Syncs,
     writeback: Writeback,
     reads: Reads,
@@ -94,7 +98,7 @@ pub struct ClientCore {
     put_off_until: Option<Time>,
     /// Advice answered last.
     #[cfg(feature = "canary")]
-    answered: Option<csnap_proto::RequestToken>,
+    answered: Option<RequestToken>,
     messages: BTreeMap<&'static str, u64>,
     last_io: IoId,
     last_frame: RequestId,
@@ -173,6 +177,7 @@ impl ClientCore {
             writes: Writes::default(),
             layers: None,
             stop: Stop::NotAttached,
+            hung_up: None,
             syncs: Syncs::default(),
             writeback,
             reads,
@@ -211,8 +216,8 @@ impl ClientCore {
     pub fn next_deadline(&self) -> Option<Time> {
         let put_off = self.put_off_until.filter(|_| self.link.ready().is_some());
         let query = self.writes_deadline().map(|at| self.put_off_until.map_or(at, |until| until.max(at)));
-        let braked = self.stop.brake().and_then(|brake| brake.deadline());
-        [self.link_deadline(), put_off, query, braked].into_iter().flatten().min()
+        let presync = self.stop.presync().and_then(PreSync::deadline);
+        [self.link_deadline(), put_off, query, presync].into_iter().flatten().min()
     }
 
     /// Messages sent and received since the start, by name.
@@ -364,7 +369,7 @@ impl ClientCore {
             IoFor::Raise(key, range) => self.on_raised(key, range, result, out),
             IoFor::Piece(piece) => self.on_piece_done(piece, result, out),
             IoFor::Write(key) => self.on_write_done(key, result, out),
-            IoFor::Sync(sync) => self.on_sync_done(io, sync, result, out),
+            IoFor::Sync(sync) => self.on_sync_done(now, io, sync, result, out),
             IoFor::Writeback => self.on_writeback_done(now, result, out),
             IoFor::StopFast => self.fast = Fast::Closed,
         }
@@ -382,7 +387,7 @@ impl ClientCore {
 
     /// Does whatever the last event made possible.
     fn go_on(&mut self, now: Time, out: &mut Vec<Output>) {
-        self.go_on_braking(now);
+        self.go_on_presyncing(now, out);
         self.go_on_fast(out);
         self.go_on_layers(out);
         self.go_on_draining(out);

@@ -49,6 +49,7 @@ impl ClientCore {
 
     pub(super) fn on_sync_done(
         &mut self,
+        now: Time,
         io: IoId,
         sync: SyncFor,
         result: Result<(), IoFailure>,
@@ -72,9 +73,9 @@ impl ClientCore {
                 }
                 self.start_flush(out);
             }
-            SyncFor::PreSync if result.is_ok() => self.on_pre_sync(io),
+            SyncFor::PreSync => self.on_presync_done(now, io, out),
             SyncFor::FinalSync if result.is_ok() => self.on_final_sync(io),
-            SyncFor::PreSync | SyncFor::FinalSync | SyncFor::Room => {}
+            SyncFor::FinalSync | SyncFor::Room => {}
             SyncFor::Release => self.release.on_synced(),
         }
     }

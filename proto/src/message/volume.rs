@@ -173,7 +173,7 @@ pub struct IdentifyOk {
     pub all_unique: bool,
     /// How long the server counts a silent client as present, milliseconds.
     pub lease_ms: u64,
-    /// The client must drain before it may write: an Advice follows. Otherwise this is also the Resume.
+    /// An Advice follows: a client that is new, or has stopped, does not write until its Resume. Otherwise this is also the Resume.
     pub advice_follows: bool,
 }
 
@@ -301,6 +301,17 @@ pub enum ToServer {
     /// All that the session has, first after each [`IdentifyOk`]: until then a new server gives nobody a claim of the volume. Has no
     /// answer.
     Reclaim(Vec<(Claim, ClaimMode)>),
+    /// Instead of [`Self::SnapshotAdviceOk`], with the same id: much is to be written out, and the guest goes on meanwhile. Has no
+    /// answer. A server that does not know this message hangs up; it is not told again of that create.
+    Presyncing {
+        /// Of the Advice.
+        advice: RequestToken,
+    },
+    /// After [`Self::Presyncing`], with the same id: a drain would be short now. Has no answer; another Advice follows, or the Resume.
+    Presynced {
+        /// Of the Advice.
+        advice: RequestToken,
+    },
 }
 
 /// Server to client or operator.
@@ -343,7 +354,7 @@ pub enum FromServer {
         /// Identity of the create; an Advice seen before is drained anew all the same.
         advice: RequestToken,
     },
-    /// The create is over, either way.
+    /// The create is over, either way; or it waits for another writer, and this one is advised again later.
     Resume {
         /// Of the Advice.
         advice: RequestToken,
@@ -474,6 +485,8 @@ impl ToServer {
             Self::Claim(..) => "Claim",
             Self::Unclaim(_) => "Unclaim",
             Self::Reclaim(_) => "Reclaim",
+            Self::Presyncing { .. } => "Presyncing",
+            Self::Presynced { .. } => "Presynced",
         }
     }
 
@@ -488,6 +501,8 @@ impl ToServer {
                 | Self::Claim(..)
                 | Self::Unclaim(_)
                 | Self::Reclaim(_)
+                | Self::Presyncing { .. }
+                | Self::Presynced { .. }
         )
     }
 }

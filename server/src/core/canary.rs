@@ -27,6 +27,8 @@ pub enum Canary {
     SkipReclaim,
     /// Make a snapshot with only one of several writers asked to drain.
     DrainOneOfSeveral,
+    /// Make a snapshot that was put off without asking those again who went on meanwhile.
+    ResumedCountsAsDrained,
     /// Give a volume another size although it was rolled back since what is cut off was zeroed.
     ResizeOverRollback,
     /// Make a clone flat, and let its writer go on reading the parent.
@@ -59,7 +61,7 @@ pub enum Canary {
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 25] = [
+    pub const ALL: [(Self, &'static str); 26] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -71,6 +73,7 @@ impl Canary {
         (Self::ClaimWithoutRecall, "claim-without-recall"),
         (Self::SkipReclaim, "skip-reclaim"),
         (Self::DrainOneOfSeveral, "drain-one-of-several"),
+        (Self::ResumedCountsAsDrained, "resumed-counts-as-drained"),
         (Self::ResizeOverRollback, "resize-over-rollback"),
         (Self::FlattenUntold, "flatten-untold"),
         (Self::ApplyTwice, "apply-twice"),

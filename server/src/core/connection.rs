@@ -174,6 +174,8 @@ impl ServerCore {
             (Some(_), ToServer::UploadReadLock { read, ranges }) => self.on_upload(conn, id, read, ranges),
             (Some(_), ToServer::UploadDone) => self.on_upload_done(conn, id),
             (Some(_), ToServer::SnapshotAdviceOk { advice }) => self.on_advice_ok(conn, id, advice),
+            (Some(_), ToServer::Presyncing { advice }) => self.on_presyncing(conn, id, advice),
+            (Some(_), ToServer::Presynced { advice }) => self.on_presynced(conn, id, advice),
             (Some(_), ToServer::Renew { forgotten }) => self.on_renew(conn, id, forgotten),
             (Some(_), ToServer::Release) => self.on_release(conn, id),
             (Some(_), ToServer::QueryMap { ranges }) => self.on_query_map(conn, id, &ranges),

@@ -7,12 +7,14 @@
 //! writer that (re)appears meanwhile is advised anew, whatever it answered before: only a drain that this server asked for,
 //! on the connection that is open now, counts.
 //!
-//! A writer that is absent, or does not drain in time, fails the create, not the client: it is named, and all are resumed.
+//! A writer that is absent, or does not drain in time, fails the create, not the client: it is named, and all are resumed. One
+//! that has much to write out first is waited for ([`put_off`]).
 //!
 //! Invariants: one create a volume at a time, others queue ([`in_hand`]); a create that is resent finds the snapshots made, by
-//! their token; `Resume` goes out after the records are durable, or when there will be none.
+//! their token; `Resume` goes out after the records are durable, or when there will be none of that drain.
 
 mod in_hand;
+mod put_off;
 
 use std::collections::btree_map::Entry;
 
@@ -49,7 +51,8 @@ impl ServerCore {
         let clock = CreateClock::start(self.now);
         let by = self.now.after(self.config.drain_patience);
         let volumes = names.iter().map(|(volume, _)| *volume).collect();
-        let create = Create { token, names, volumes, then, phases: ByVolume::new(), by, clock };
+        let (phases, asked) = (ByVolume::new(), self.now);
+        let create = Create { token, names, volumes, then, phases, asked, put_off_until: None, by, clock };
         self.creates.add(requester, create);
         self.begin_create(requester);
     }
@@ -220,15 +223,24 @@ impl ServerCore {
     pub(super) fn on_advice_ok(&mut self, conn: ConnId, id: RequestId, advice: RequestToken) {
         let Some(volume) = self.writes_to(conn) else { return };
         self.send_withheld_back(conn);
-        let Some((key, create)) = self.creates.active(volume) else { return };
-        if create.token == advice
-            && let Some(drains) = create.drains(volume)
-            && let Some(drain) = drains.values_mut().find(|drain| **drain == Drain::Asked(conn, id))
-        {
-            *drain = Drain::Done(conn);
+        if let Some(key) = self.move_drain(conn, advice, Drain::Asked(conn, id), Drain::Done(conn)) {
             self.creates.failed_syncs.remove(&volume);
             self.record_if_at_rest(key);
         }
+    }
+
+    /// A writer has come further; gives its create. Nothing, if it speaks of another create or was not that far.
+    fn move_drain(
+        &mut self,
+        conn: ConnId,
+        advice: RequestToken,
+        from: Drain,
+        to: Drain,
+    ) -> Option<RequestKey> {
+        let volume = self.writes_to(conn)?;
+        let (key, create) = self.creates.active(volume).filter(|(_, create)| create.token == advice)?;
+        *create.drains(volume)?.values_mut().find(|drain| **drain == from)? = to;
+        Some(key)
     }
 
     pub(super) fn on_synced_for_create(&mut self, volume: VolumeId, done: TaskDone) {
@@ -261,6 +273,7 @@ impl ServerCore {
 
     /// Once every volume is at rest and durable, this is the instant.
     fn record_if_at_rest(&mut self, key: RequestKey) {
+        self.wait_for_presyncs(key);
         let Some(create) = self.creates.get(key).filter(|create| create.is_at_rest()) else { return };
         if let Err(refusal) = self.check_still_wanted(create) {
             return self.fail_create(key, refusal);
@@ -376,7 +389,8 @@ impl ServerCore {
         if create.phases.is_empty() {
             return "another snapshot of one of the volumes is still being made; try again".to_owned();
         }
-        let Some(straggler) = create.phases.values().find_map(Phase::straggler) else {
+        let silent = create.phases.values().find_map(Phase::silent);
+        let Some(straggler) = silent.or_else(|| create.phases.values().find_map(Phase::presyncing)) else {
             let syncing = create.phases.iter().find(|(_, phase)| matches!(phase, Phase::Syncing));
             let syncing = syncing.and_then(|(volume, _)| self.state.volume(*volume));
             let name = syncing.map_or_else(|| "one of the volumes".to_owned(), |v| v.name.to_string());
@@ -397,19 +411,19 @@ impl ServerCore {
     /// that are left drain anew.
     pub(super) fn writer_left(&mut self, volume: VolumeId) {
         let Some((key, create)) = self.creates.active(volume) else { return };
-        if create.drains(volume).is_some()
-            && let Err(refusal) = self.begin_drain(volume, key)
-        {
-            self.fail_create(key, refusal);
+        if create.drains(volume).is_some() {
+            match self.begin_drain(volume, key) {
+                Ok(()) => self.record_if_at_rest(key),
+                Err(refusal) => self.fail_create(key, refusal),
+            }
         }
     }
 
     /// The connection of a writer broke. Also if it had drained, it is asked again when it is back.
     pub(super) fn writer_broke(&mut self, volume: VolumeId, session: SessionId) {
-        let drains = self.creates.active(volume).and_then(|(_, create)| create.drains(volume));
-        if let Some(drain) = drains.and_then(|drains| drains.get_mut(&session)) {
-            *drain = Drain::Absent;
-        }
+        let Some((key, _)) = self.creates.active(volume) else { return };
+        self.creates.set_drain(key, volume, session, Drain::Absent);
+        self.wait_for_presyncs(key);
     }
 
     fn resume(&mut self, volume: VolumeId, conn: ConnId, advice: RequestToken) {

@@ -283,14 +283,17 @@ impl Desk {
         assert!(matches!(answer, Some(FromServer::Operated(OperatorReply::Snapshot(_)))), "{answer:?}");
     }
 
-    /// Answers the last Advice on a connection.
+    /// The writer on a connection has drained for the last Advice.
     pub(crate) fn drained(&mut self, conn: u64, sequence: u64) {
+        self.answer_advice(conn, ToServer::SnapshotAdviceOk { advice: token(sequence) });
+    }
+
+    pub(crate) fn answer_advice(&mut self, conn: u64, message: ToServer) {
         let advice = |frame: &Frame<FromServer>| {
             matches!(frame.message, FromServer::SnapshotAdvice { .. } | FromServer::RollbackAdvice { .. })
         };
         let asked = self.sent.iter().rev().find(|(to, frame)| *to == ConnId(conn) && advice(frame));
         let id = asked.expect("an Advice").1.id;
-        let message = ToServer::SnapshotAdviceOk { advice: token(sequence) };
         self.give(Input::Frame { conn: ConnId(conn), frame: Frame { id, term: Term(0), message } });
     }
 

@@ -14,6 +14,7 @@ mod locks;
 mod many;
 mod multi;
 mod punches;
+mod put_off;
 mod reads;
 mod restores;
 mod rollbacks;

@@ -12,19 +12,19 @@ use crate::desk::Desk;
 use crate::words::{create_snapshot, create_volume, name, refused, target, token};
 
 /// An operator on connection 1, volumes `v` and `w` with their writers on connections 2 and 3.
-fn two_writers() -> Desk {
+pub(crate) fn two_writers() -> Desk {
     let mut desk = Desk::with_writer();
     desk.operate(1, 100, create_volume("w"));
     assert!(matches!(desk.connect(3, 3, Attach::Writer(name("w"))), FromServer::IdentifyOk(_)));
     desk
 }
 
-fn create(desk: &mut Desk, number: u64, targets: &[&str]) -> RequestId {
+pub(crate) fn create(desk: &mut Desk, number: u64, targets: &[&str]) -> RequestId {
     let targets = targets.iter().map(|text| target(text)).collect();
     desk.start(1, number, OperatorRequest::SnapshotsCreate { targets, token: token(number) })
 }
 
-fn made(desk: &Desk) -> usize {
+pub(crate) fn made(desk: &Desk) -> usize {
     desk.journal.iter().filter(|record| matches!(record, Record::SnapshotCreate { .. })).count()
 }
 

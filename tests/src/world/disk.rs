@@ -48,6 +48,7 @@ impl World {
         let slow = self.sim.plan.slow;
         let most = match (self.process(proc), kind, path.split('/').next()) {
             (Some(Process::Exporter(_)), OperationKind::Write, Some("head")) => slow.head_write,
+            (Some(Process::Exporter(_)), OperationKind::Sync, Some("head")) => slow.head_sync,
             (Some(Process::Exporter(_)), OperationKind::Read, Some("head")) => slow.head_read,
             (Some(Process::Exporter(_)), OperationKind::Read, Some("store")) => slow.store_read,
             (Some(Process::Server(_)), OperationKind::Read, Some("head")) => slow.copy,

@@ -11,8 +11,17 @@ use super::nbd::Nbd;
 const CHUNK: u64 = 4096;
 
 /// What belongs to the session, to time and to snapshots, and to no request.
-const APART: [&str; 7] =
-    ["Identify", "IdentifyOk", "Renew", "Renewed", "SnapshotAdvice", "SnapshotAdviceOk", "Resume"];
+const APART: [&str; 9] = [
+    "Identify",
+    "IdentifyOk",
+    "Renew",
+    "Renewed",
+    "SnapshotAdvice",
+    "Presyncing",
+    "Presynced",
+    "SnapshotAdviceOk",
+    "Resume",
+];
 
 /// Messages of one client, and what they must have come to.
 struct Counter<'a> {
@@ -118,7 +127,13 @@ fn steady_states_are_silent_and_the_rest_costs_what_the_design_says() {
     }
     count.costs("renewing alone", &[]);
     let all = count.all();
-    assert_eq!((all.get("SnapshotAdvice"), all.get("SnapshotAdviceOk")), (Some(&1), Some(&1)), "{all:?}");
+    // On a busy disk the writer asks for a second Advice.
+    let advices = 1 + all.get("Presynced").unwrap_or(&0);
+    assert_eq!(
+        (all.get("SnapshotAdvice"), all.get("SnapshotAdviceOk")),
+        (Some(&advices), Some(&1)),
+        "{all:?}"
+    );
     count.print();
     reader.print();
 }

@@ -1,4 +1,5 @@
-//! A cold cache and a slow disk: requests that need the disk do not hold up the others of their connection.
+//! A cold cache and a slow disk: requests that need the disk do not hold up the others of their connection, nor does a
+//! snapshot that needs it hold up guests.
 //!
 //! strace lets the exporter's calls to the head wait, as a slow disk would. Order is what is checked, not time: a request
 //! that is sent after a slow one is answered before it. When strace lets go, the slow one ends at once.
@@ -7,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, wait_until};
 use super::nbd::{FLUSH, Nbd, READ, WRITE};
 use super::strace::Strace;
 
@@ -117,6 +118,30 @@ fn a_flush_that_waits_for_the_disk_holds_up_nothing_else() {
     slow.answered_read(read, "a read");
     trace.detach();
     slow.answered(flushed, "and then the flush");
+}
+
+#[test]
+fn a_snapshot_that_waits_for_the_disk_stops_no_guest_and_is_made_in_the_end() {
+    let mut slow = Slow::new();
+    slow.cluster.csnap(&["volume", "create", "quiet", "--size", "4M"]);
+    let socket = slow.cluster.socket(1);
+    let mut quiet = Nbd::must_open(&socket, "quiet");
+    let trace = slow.delay("fdatasync", FOREVER);
+    let count = |volume, message| slow.cluster.messages("n1", volume).get(message).copied().unwrap_or(0);
+    let block = [7; BLOCK as usize];
+    std::thread::scope(|scope| {
+        let create = scope.spawn(|| slow.cluster.csnap(&["snapshot", "create", "demo@a", "quiet@a"]));
+        wait_until("the create is put off", || count("demo", "Presyncing") == 1);
+        // They are 3 s apart: so it lasts longer than a drain may.
+        let renewed = count("demo", "Renewed");
+        wait_until("three more renewals", || count("demo", "Renewed") >= renewed + 3);
+        assert_eq!((slow.disk.write(0, &block), quiet.write(0, &block)), (0, 0));
+        assert!(!create.is_finished(), "the guests wrote only after it");
+        trace.detach();
+    });
+    for snapshot in ["demo@a", "quiet@a"] {
+        assert_eq!(Nbd::must_open(&socket, snapshot).read(0, block.len()).expect("a read"), block);
+    }
 }
 
 #[test]

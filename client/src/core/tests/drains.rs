@@ -105,8 +105,8 @@ fn a_guest_that_outruns_the_first_sync_is_held_to_its_share() {
     let mut rig = writer(true);
     let began = rig.now;
     braked(&mut rig);
+    assert_eq!(ios(&rig.after(759)), []);
     assert_eq!(rig.core.next_deadline(), Some(began.after(Duration::from_millis(760))));
-    assert_eq!(rig.after(759), []);
     assert!(writes_go_on(&rig.after(1)));
 }
 
@@ -150,4 +150,100 @@ fn the_brake_ends_with_its_drain_however_that_ends() {
     let mut rig = writer(true);
     braked(&mut rig);
     assert!(writes_go_on(&rig.step(Input::Disconnected { conn: ConnId(1) })), "the server is gone");
+}
+
+const ADVICE: RequestToken = RequestToken([1; 16]);
+
+/// A writer whose first sync has run for a second. Gives that sync.
+fn put_off(rig: &mut Rig) -> IoId {
+    let (sync, began) = (advise(rig, 1), rig.now);
+    assert_eq!(rig.core.next_deadline(), Some(began.after(Duration::from_millis(50))));
+    assert_eq!(one_sent(&rig.after(50)).1, ToServer::Presyncing { advice: ADVICE });
+    assert_eq!(rig.after(950), []);
+    sync
+}
+
+/// The syncs that follow the first one take so many milliseconds each, and then the writer is ready.
+fn presynced_after(rig: &mut Rig, syncs_ms: &[u64]) {
+    let mut sync = put_off(rig);
+    for &ms in syncs_ms {
+        let (next, op) = one_io(&rig.done(sync));
+        assert_eq!((op, rig.count("Presynced")), (IoOp::HeadSync, 0));
+        rig.after(ms);
+        sync = next;
+    }
+    let out = rig.done(sync);
+    assert_eq!((ios(&out), one_sent(&out).1), (vec![], ToServer::Presynced { advice: ADVICE }));
+}
+
+#[test]
+fn after_a_long_sync_more_follow_until_one_is_short_or_they_get_no_shorter() {
+    presynced_after(&mut writer(true), &[200, 60, 20]);
+    presynced_after(&mut writer(true), &[200, 150]);
+}
+
+#[test]
+fn who_has_put_the_drain_off_stops_when_he_is_advised_again() {
+    let mut rig = writer(true);
+    presynced_after(&mut rig, &[10]);
+    let (write, _) = one_io(&rig.write(1, 1));
+    let (stop, op) = one_io(&rig.frame(RequestId(7), FromServer::SnapshotAdvice { advice: ADVICE }));
+    assert_eq!(op, IoOp::StopFast);
+    assert_eq!(rig.done(stop), []);
+    let (last, _) = one_io(&rig.done(write));
+    assert_eq!(one_sent(&rig.done(last)), (RequestId(7), ToServer::SnapshotAdviceOk { advice: ADVICE }));
+}
+
+#[test]
+fn who_is_advised_again_before_he_is_ready_says_so_again() {
+    let mut rig = writer(true);
+    put_off(&mut rig);
+    let out = rig.frame(RequestId(7), FromServer::SnapshotAdvice { advice: ADVICE });
+    assert_eq!(
+        (ios(&out), one_sent(&out)),
+        (vec![], (RequestId(7), ToServer::Presyncing { advice: ADVICE }))
+    );
+}
+
+#[test]
+fn who_waits_for_others_syncs_what_his_guest_writes() {
+    let mut rig = writer(true);
+    presynced_after(&mut rig, &[10]);
+    let bytes = WRITEBACK_BYTES / 50;
+    assert_eq!(rig.step(Input::Written { bytes }), []);
+    let (sync, op) = one_io(&rig.step(Input::Written { bytes }));
+    assert_eq!((op, rig.done(sync)), (IoOp::HeadSync, vec![]));
+}
+
+#[test]
+fn first_writes_do_not_wait_for_a_drain_that_is_put_off() {
+    let mut rig = writer(false);
+    advise(&mut rig, 1);
+    assert_eq!(rig.write(3, 1), []);
+    let (id, query) = sent(&rig.after(50)).pop().expect("messages");
+    assert_eq!(query, ToServer::QueryWrite { ranges: vec![range(3, 1)] });
+    assert!(matches!(one_io(&rig.grant(id, 1, &[3])).1, IoOp::HeadWrite { .. }));
+}
+
+#[test]
+fn a_guest_goes_on_over_a_new_connection_and_a_server_that_hung_up_is_not_told_again() {
+    for (terms_later, told) in [(0, 1), (1, 2)] {
+        let mut rig = writer(true);
+        put_off(&mut rig);
+        rig.step(Input::Disconnected { conn: ConnId(1) });
+        rig.term += terms_later;
+        rig.attach(identify_ok(1, true, true));
+        advise(&mut rig, 1);
+        rig.after(1000);
+        assert_eq!(rig.count("Presyncing"), told);
+        assert!(matches!(one_io(&rig.write(1, 1)).1, IoOp::HeadWrite { .. }));
+    }
+}
+
+#[test]
+fn whose_sync_failed_is_never_ready() {
+    let mut rig = writer(true);
+    let io = put_off(&mut rig);
+    let out = rig.step(Input::IoDone { io, result: Err(IoFailure::NoSpace) });
+    assert_eq!((one_io(&out).1, sent(&out)), (IoOp::StopFast, vec![]));
 }

@@ -286,6 +286,12 @@ impl World {
                     self.say(RequestId(0), FromServer::Resume { advice, epoch, all_unique: false });
                 }
             }
+            ToServer::Presyncing { .. } => {}
+            ToServer::Presynced { .. } => {
+                if frame.id == RequestId(server.advices) {
+                    self.advise();
+                }
+            }
             ToServer::Renew { .. } => {
                 self.say(frame.id, FromServer::Renewed { forget: vec![], all_unique, epoch });
             }

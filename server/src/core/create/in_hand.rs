@@ -79,6 +79,10 @@ pub(super) struct Create {
     pub(super) then: Then,
     /// How far each volume is; empty while others are ahead.
     pub(super) phases: ByVolume<Phase>,
+    /// When its request came.
+    pub(super) asked: Time,
+    /// How long writers that have much to write out are waited for, once there was one.
+    pub(super) put_off_until: Option<Time>,
     /// Nobody is kept waiting beyond this.
     pub(super) by: Time,
     pub(super) clock: CreateClock,
@@ -100,12 +104,23 @@ pub(super) enum Phase {
 pub(super) enum Drain {
     /// It is advised when it comes back, and named when it does not.
     Absent,
-    /// It goes on until those that are absent are back: a lost node must not stop the others with every create.
+    /// It goes on until those that are absent are back, or ready: a lost node must not stop the others with every create.
     Spared,
     /// It has this Advice, on this connection.
     Asked(ConnId, RequestId),
+    /// It has put that Advice off.
+    Presyncing(ConnId, RequestId),
+    /// It is ready for another, and holds its guest back until then.
+    Presynced(ConnId),
     /// At rest and durable; it waits on this connection.
     Done(ConnId),
+}
+
+impl Drain {
+    /// Where it waits, if it is at rest.
+    pub(super) fn done(self) -> Option<ConnId> {
+        if let Self::Done(conn) = self { Some(conn) } else { None }
+    }
 }
 
 impl Phase {
@@ -118,15 +133,30 @@ impl Phase {
     pub(super) fn stopped(&self) -> impl Iterator<Item = ConnId> {
         self.drains().filter_map(|(_, drain)| match *drain {
             Drain::Absent | Drain::Spared => None,
-            Drain::Asked(conn, _) | Drain::Done(conn) => Some(conn),
+            Drain::Asked(conn, _)
+            | Drain::Presyncing(conn, _)
+            | Drain::Presynced(conn)
+            | Drain::Done(conn) => Some(conn),
         })
     }
 
-    /// A writer that the others wait for.
-    pub(super) fn straggler(&self) -> Option<SessionId> {
-        self.drains()
-            .find(|(_, drain)| matches!(drain, Drain::Absent | Drain::Asked(..)))
-            .map(|(session, _)| *session)
+    fn writer(&self, that: impl Fn(Drain) -> bool) -> Option<SessionId> {
+        self.drains().find(|(_, drain)| that(**drain)).map(|(session, _)| *session)
+    }
+
+    /// A writer that has not answered.
+    pub(super) fn silent(&self) -> Option<SessionId> {
+        self.writer(|drain| matches!(drain, Drain::Absent | Drain::Asked(..)))
+    }
+
+    /// One that has answered that it takes longer.
+    pub(super) fn presyncing(&self) -> Option<SessionId> {
+        self.writer(|drain| matches!(drain, Drain::Presyncing(..)))
+    }
+
+    /// A sync runs that may be long, and that no guest stands still for.
+    pub(super) fn is_writing_out(&self) -> bool {
+        matches!(self, Self::Syncing) || self.presyncing().is_some()
     }
 
     fn is_at_rest(&self) -> bool {
@@ -143,6 +173,17 @@ impl Create {
     /// How far the writers of a volume are, if it has any.
     pub(super) fn drains(&mut self, volume: VolumeId) -> Option<&mut BTreeMap<SessionId, Drain>> {
         if let Phase::Draining(drains) = self.phases.get_mut(&volume)? { Some(drains) } else { None }
+    }
+
+    /// The writers of all volumes of which `pick` says something.
+    pub(super) fn writers<T>(
+        &self,
+        pick: impl Fn(SessionId, Drain) -> Option<T>,
+    ) -> Vec<(VolumeId, SessionId, T)> {
+        let all =
+            self.phases.iter().flat_map(|(volume, phase)| phase.drains().map(move |drain| (*volume, drain)));
+        all.filter_map(|(volume, (&session, &drain))| Some((volume, session, pick(session, drain)?)))
+            .collect()
     }
 
     /// Whether a guest may stand still for it.
@@ -176,6 +217,14 @@ impl Creates {
 
     pub(super) fn get_mut(&mut self, key: RequestKey) -> Option<&mut Create> {
         self.all.get_mut(&key)
+    }
+
+    /// Nothing, if the create does not count on that writer.
+    pub(super) fn set_drain(&mut self, key: RequestKey, volume: VolumeId, session: SessionId, to: Drain) {
+        let drains = self.get_mut(key).and_then(|create| create.drains(volume));
+        if let Some(drain) = drains.and_then(|drains| drains.get_mut(&session)) {
+            *drain = to;
+        }
     }
 
     /// Takes a create out, and those that are the first of its queues then.

@@ -129,6 +129,9 @@ impl Attachment {
         if matches!(&frame.message, ToServer::Reclaim(claims) if !claims.is_empty()) {
             sim.tally.reached("a writer reclaimed what it had");
         }
+        if matches!(frame.message, ToServer::Presynced { .. }) {
+            sim.tally.reached("a writer put its drain off");
+        }
         if frame.id.0 != 0 {
             self.unanswered.insert(frame.id, frame.message.name());
         }
