@@ -69,6 +69,11 @@ fn slow_writes(plan: Plan) -> Plan {
     Plan { slow: Slow { head_write: 60_000, ..Slow::default() }, ..plan }
 }
 
+/// Syncs that put a create off, so that those who had drained for it are advised again.
+fn slow_syncs(plan: Plan) -> Plan {
+    Plan { slow: Slow { head_sync: 200_000, ..plan.slow }, ..plan }
+}
+
 /// Reads of the head that a grant overtakes.
 fn slow_reads(plan: Plan) -> Plan {
     Plan { slow: Slow { head_read: 100_000, ..Slow::default() }, ..plan }
@@ -170,9 +175,8 @@ fn canary_skip_the_reclaim() {
 
 #[test]
 fn canary_resumed_counts_as_drained() {
-    is_caught("who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| Plan {
-        slow: Slow { head_sync: 200_000, ..Slow::default() },
-        ..multi(busy(plan, &[], 1_000_000))
+    is_caught("who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| {
+        slow_syncs(multi(busy(plan, &[], 1_000_000)))
     });
 }
 
@@ -210,7 +214,7 @@ fn canary_send_too_little() {
 #[test]
 fn canary_make_a_clone_flat_and_not_tell_its_writer() {
     is_caught_from(
-        38,
+        90,
         "make a clone flat and not tell its writer",
         &core(CoreCanary::FlattenUntold),
         |plan| {
@@ -269,8 +273,8 @@ fn canary_confirm_a_create_without_draining_anew() {
 
 #[test]
 fn canary_answer_a_known_advice_at_once() {
-    is_caught_from(70, "answer a known advice at once", &client(ClientCanary::AdviceNotAnew), |plan| {
-        slow_writes(busy(plan, &[Fault::KillServer, Fault::Cut, Fault::Cut], 300_000))
+    is_caught("answer a known advice at once", &client(ClientCanary::AdviceNotAnew), |plan| {
+        slow_syncs(slow_writes(multi(busy(plan, &[Fault::KillServer, Fault::Cut], 2_000_000))))
     });
 }
 
@@ -407,7 +411,7 @@ fn canary_reuse_held_space() {
 
 #[test]
 fn canary_sum_a_layer_before_it_is_closed_for_good() {
-    is_caught_from(50, "sum a layer before the record", &core(CoreCanary::SumBeforeRecord), |plan| {
+    is_caught_from(100, "sum a layer before the record", &core(CoreCanary::SumBeforeRecord), |plan| {
         let mut plan = thin(busy(plan, &[Fault::KillServer, Fault::SlowDisk], 150_000));
         plan.work.create_every = 100_000;
         plan
