@@ -22,6 +22,8 @@ pub struct Sector {
     survivors: Vec<Stamp>,
     /// The volume is being rolled back to a snapshot: since when, what it may hold by that, and what it held until then.
     roll_back: Option<(u64, Stamp, Vec<Stamp>)>,
+    /// When the last rollback was known to be over, and what it brought.
+    rolled_back: Option<(u64, Stamp)>,
     /// So many of the first survivors were under a sync that failed: no later sync says anything about them.
     unsure: usize,
 }
@@ -37,7 +39,7 @@ impl Sector {
     #[must_use]
     pub fn holding(now: u64, first: Stamp) -> Self {
         let new = Phase { from: now, may_hold: vec![first], settled: true };
-        Self { phases: vec![new], survivors: vec![first], roll_back: None, unsure: 0 }
+        Self { phases: vec![new], survivors: vec![first], roll_back: None, rolled_back: None, unsure: 0 }
     }
 
     fn last(&self) -> &Phase {
@@ -80,6 +82,7 @@ impl Sector {
     /// The volume was rolled back: what it held before is gone, but for what was written since that began.
     pub fn rollback_ends(&mut self, now: u64) {
         let Some((asked, stamp, held)) = self.roll_back.take() else { return };
+        self.rolled_back = Some((now, stamp));
         let mut may_hold = vec![stamp];
         let since = self.phases[self.index_at(asked)..].iter().flat_map(|phase| phase.may_hold.clone());
         for written in since.filter(|stamp| !held.contains(stamp)) {
@@ -121,7 +124,7 @@ impl Sector {
         let was_held = |stamp: &Stamp| held.contains(stamp) && Some(*stamp) != self.rolled_back_to();
         let Some(at) = self.survivors.iter().position(was_held) else { return };
         if at >= self.unsure {
-            self.survive_from(at);
+            self.survive_from(asked, at);
         }
     }
 
@@ -129,22 +132,25 @@ impl Sector {
         self.roll_back.as_ref().map(|(_, stamp, _)| *stamp)
     }
 
-    /// Older ones are gone; but what the volume is being rolled back to may come at any time.
-    fn survive_from(&mut self, at: usize) {
-        let rolled_back_to = self.rolled_back_to();
-        let lost = self.survivors.drain(..at).find(|stamp| Some(*stamp) == rolled_back_to);
-        if let Some(stamp) = lost.filter(|stamp| !self.survivors.contains(stamp)) {
-            self.survivors.push(stamp);
+    /// Older ones are gone, by a request of `asked`; but a rollback that was not over then may have come after it.
+    fn survive_from(&mut self, asked: u64, at: usize) {
+        let ended_since = self.rolled_back.filter(|(ended, _)| asked < *ended).map(|(_, stamp)| stamp);
+        let rolled_back_to = [ended_since, self.rolled_back_to()];
+        let lost: Vec<Stamp> = self.survivors.drain(..at).collect();
+        for stamp in rolled_back_to.into_iter().flatten() {
+            if lost.contains(&stamp) && !self.survivors.contains(&stamp) {
+                self.survivors.push(stamp);
+            }
         }
         self.unsure = 0;
     }
 
-    /// A write with FUA was acknowledged: it or something younger survives.
-    pub fn written_through(&mut self, stamp: Stamp) {
+    /// A write with FUA was acknowledged that was asked for at `asked`: it or something younger survives.
+    pub fn written_through(&mut self, asked: u64, stamp: Stamp) {
         if let Some(at) =
             self.survivors.iter().position(|known| *known == stamp).filter(|at| *at >= self.unsure)
         {
-            self.survive_from(at);
+            self.survive_from(asked, at);
         }
     }
 
@@ -333,7 +339,7 @@ mod tests {
         written(&mut sector, 10, 1);
         sector.rollback_begins(20, Stamp::NEW);
         written(&mut sector, 30, 2);
-        sector.written_through(stamp(2));
+        sector.written_through(30, stamp(2));
         assert!(sector.may_survive(Found::Zeros) && !sector.may_survive(found(stamp(1))));
     }
 
@@ -343,10 +349,24 @@ mod tests {
         written(&mut sector, 10, 1);
         sector.rollback_begins(20, Stamp::NEW);
         written(&mut sector, 30, 2);
-        sector.written_through(stamp(2));
+        sector.written_through(30, stamp(2));
         // Another guest's.
         sector.flushed(25);
         assert!(sector.may_survive(Found::Zeros) && sector.may_survive(found(stamp(2))));
+    }
+
+    #[test]
+    fn a_write_that_is_acknowledged_after_a_rollback_may_have_been_before_it_unless_it_began_later() {
+        let mut sector = Sector::new(0);
+        written(&mut sector, 10, 1);
+        sector.rollback_begins(20, Stamp::NEW);
+        written(&mut sector, 30, 2);
+        sector.rollback_ends(40);
+        sector.written_through(30, stamp(2));
+        assert!(sector.may_survive(Found::Zeros) && sector.may_survive(found(stamp(2))));
+        written(&mut sector, 50, 3);
+        sector.written_through(50, stamp(3));
+        assert_eq!(sector.survivors(), [stamp(3)]);
     }
 
     #[test]

@@ -149,9 +149,9 @@ impl Volume {
         });
     }
 
-    /// A write with FUA is acknowledged.
-    pub fn written_through(&mut self, offset: u64, len: u64, stamp: Stamp) {
-        Self::indexes(offset, len).for_each(|index| self.sectors[index].written_through(stamp));
+    /// A write with FUA that was asked for at `asked` is acknowledged.
+    pub fn written_through(&mut self, asked: u64, offset: u64, len: u64, stamp: Stamp) {
+        Self::indexes(offset, len).for_each(|index| self.sectors[index].written_through(asked, stamp));
     }
 
     /// A sync of the head failed.

@@ -61,7 +61,7 @@ impl Attachment {
                 Ok(())
             }
             (Op::Write { fua: true } | Op::Trim { fua: true } | Op::WriteZeroes { fua: true, .. }, _) => {
-                volume.written_through(running.offset, running.len, running.stamp);
+                volume.written_through(running.asked, running.offset, running.len, running.stamp);
                 Ok(())
             }
             _ => Ok(()),
