@@ -12,6 +12,7 @@ from pathlib import Path
 from systems import wait_until
 
 REPLICAS = 3
+GIVEN_PORTS = set()
 
 
 class LockTools:
@@ -70,11 +71,14 @@ def find_etcd(cache):
 
 
 def free_addresses(count):
-    """Addresses that were free a moment ago."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    addresses = ["127.0.0.1:%d" % each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
+    """Addresses that were free a moment ago, and that no other group has: the kernel gives a port again as soon as it is closed."""
+    addresses = []
+    while len(addresses) < count:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            port = probe.getsockname()[1]
+        if port not in GIVEN_PORTS:
+            GIVEN_PORTS.add(port)
+            addresses.append(f"127.0.0.1:{port}")
     return addresses
 
 
@@ -136,7 +140,11 @@ class Group:
         self.wait_for_leader()
 
     def wait_for_leader(self):
-        wait_until(f"{self.name} has a leader", lambda: self.leader() is not None, 60)
+        try:
+            wait_until(f"{self.name} has a leader", lambda: self.leader() is not None, 60)
+        except SystemExit as late:
+            ends = (f"{n + 1}: {line}" for n in range(REPLICAS) for line in self.log(n).splitlines()[-3:])
+            raise SystemExit("\n".join([f"{late}; its logs end with", *ends])) from None
         return self.leader()
 
     def start_one(self, n):
