@@ -1,4 +1,4 @@
-//! A create waits for writers that have much to write out, and nobody stands still meanwhile.
+//! A create waits for writers that have much to write out, and the others go on meanwhile.
 //!
 //! A writer whose first sync is long says so (Presyncing): those who have drained are resumed, and the create has [`PRESYNC_TIMES`] its
 //! patience. When the last one is ready (Presynced), those who were resumed are advised anew. One of them may have become busy since, and
