@@ -88,7 +88,7 @@ impl Stop {
 impl ClientCore {
     /// Whether grants count now.
     pub(super) fn may_take_grants(&self) -> bool {
-        matches!(self.stop, Stop::Open) || self.stop.presync().is_some_and(PreSync::is_put_off)
+        matches!(self.stop, Stop::Open) || self.stop.presync().is_some_and(PreSync::has_said_presyncing)
     }
 
     pub(super) fn on_advice(&mut self, now: Time, advice: Advice, out: &mut Vec<Output>) {
@@ -198,7 +198,7 @@ impl ClientCore {
     /// The Advice will not be answered, its connection is gone; the next identification says how to go on. Writes that
     /// were not stopped yet go on meanwhile.
     pub(super) fn on_drain_broken(&mut self) {
-        if let Some(presync) = self.stop.presync().filter(|presync| presync.is_put_off()) {
+        if let Some(presync) = self.stop.presync().filter(|presync| presync.has_said_presyncing()) {
             self.hung_up = Some((self.term, presync.advice.token));
         }
         self.stop = match self.stop {

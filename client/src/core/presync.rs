@@ -30,7 +30,7 @@ pub(super) struct PreSync {
     io: Option<IoId>,
     said: Said,
     /// No, if this server hung up when this create was put off before: it may not know the message.
-    may_put_off: bool,
+    may_say_presyncing: bool,
 }
 
 /// What the server was told in answer to the Advice.
@@ -45,7 +45,7 @@ enum Said {
 
 impl PreSync {
     /// The stop is not near: writes must not wait for it.
-    pub(super) fn is_put_off(self) -> bool {
+    pub(super) fn has_said_presyncing(self) -> bool {
         self.said != Said::Nothing
     }
 
@@ -66,7 +66,7 @@ impl PreSync {
 
     /// When the server is to be told to wait, unless it was.
     fn long_at(self) -> Option<Time> {
-        (self.said == Said::Nothing && self.may_put_off).then(|| self.brake.began().after(SHORT))
+        (self.said == Said::Nothing && self.may_say_presyncing).then(|| self.brake.began().after(SHORT))
     }
 }
 
@@ -79,8 +79,8 @@ impl ClientCore {
         let io = self.start_io(IoFor::Sync(SyncFor::PreSync), IoOp::HeadSync, out);
         self.writeback.on_sync_begun();
         self.writes.look_again = true;
-        let may_put_off = self.hung_up != Some((self.term, advice.token));
-        PreSync { advice, brake: self.new_brake(now), io: Some(io), said, may_put_off }
+        let may_say_presyncing = self.hung_up != Some((self.term, advice.token));
+        PreSync { advice, brake: self.new_brake(now), io: Some(io), said, may_say_presyncing }
     }
 
     fn new_brake(&self, now: Time) -> Brake {

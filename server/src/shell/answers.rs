@@ -9,7 +9,7 @@ use csnap_proto::Time;
 use tokio::time::Duration;
 
 /// How long steps of commits (a write and sync of the journal, a read of the gate) may be under way without one that ends.
-/// Longer than a busy disk takes, and than the 5 s that a guest stands still for a snapshot at most.
+/// Longer than a busy disk takes, and than the 5 s that a writer has for a drain.
 const PATIENCE: Duration = Duration::from_secs(15);
 
 /// Steps of commits that are under way.
