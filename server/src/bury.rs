@@ -1,11 +1,14 @@
 //! Dead places of layers, the procedure: they go back to the file system, at a pace that guests do not notice.
 //!
-//! At full speed a busy guest on the same disk loses a quarter to a third of its writes (`benches/operate`). So it is full speed only
+//! At full speed a busy guest on the same disk loses a quarter to a third of its writes (`benches/deletes`). So it is full speed only
 //! when there is no guest, or space runs short.
+
+use std::ops::Range;
 
 use csnap_proto::Layer;
 use csnap_storage::{Access, Storage, StorageError, give_back};
 
+use crate::core::GENTLE_PUNCH_BYTES;
 use crate::state::Burial;
 use crate::sums::remove;
 use crate::term::names;
@@ -47,6 +50,34 @@ impl Pace {
             file => give_back(storage, &file?, FREED_AT_ONCE_BYTES, pause).await,
         }
     }
+
+    /// Punches holes, durably: what is not comes back as space that nobody knows to be dead.
+    async fn punch<S: Storage>(
+        &self,
+        storage: &S,
+        file: &S::File,
+        holes: impl Iterator<Item = Range<u64>>,
+    ) -> Result<(), StorageError> {
+        let mut holes = holes.peekable();
+        while holes.peek().is_some() {
+            let is_gentle = self.is_gentle(storage).await;
+            let mut left = if is_gentle { GENTLE_PUNCH_BYTES } else { u64::MAX };
+            while left > 0
+                && let Some(hole) = holes.peek_mut()
+            {
+                let bytes = left.min(hole.end - hole.start);
+                storage.punch(file, hole.start, bytes).await?;
+                hole.start += bytes;
+                left -= bytes;
+                holes.next_if(Range::is_empty);
+            }
+            storage.sync(file).await?;
+            if is_gentle {
+                (self.rest)().await;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Punches or removes, durably.
@@ -67,15 +98,8 @@ pub(crate) async fn bury<S: Storage>(storage: &S, burial: &Burial, pace: &Pace) 
                 Err(StorageError::NotFound { .. }) => return Ok(()),
                 file => file?,
             };
-            for range in ranges {
-                storage.punch(&file, range.first.0 * chunk_bytes, range.count * chunk_bytes).await?;
-            }
-            // What is not durable of this comes back as space that nobody knows to be dead.
-            storage.sync(&file).await?;
-            if pace.is_gentle(storage).await {
-                (pace.rest)().await;
-            }
-            Ok(())
+            let holes = ranges.iter().map(|range| range.first.0 * chunk_bytes..range.end().0 * chunk_bytes);
+            pace.punch(storage, &file, holes).await
         }
     }
 }
@@ -101,8 +125,16 @@ mod tests {
 
     /// How often a burial in a layer of two pieces leaves the disk to others.
     fn pauses(burial: &Burial, gently_above: Option<u64>) -> u32 {
+        pauses_on(&with_layer(8), burial, gently_above)
+    }
+
+    fn with_layer(mib: usize) -> SimDisk {
         let disk = SimDisk::new(1);
-        disk.put_file(&LAYER.path(), &vec![9; 8 << 20]).expect("a fresh disk");
+        disk.put_file(&LAYER.path(), &vec![9; mib << 20]).expect("a fresh disk");
+        disk
+    }
+
+    fn pauses_on(disk: &SimDisk, burial: &Burial, gently_above: Option<u64>) -> u32 {
         let count = Rc::new(Cell::new(0));
         let counted = count.clone();
         let pause: Pause = Rc::new(move || {
@@ -121,5 +153,22 @@ mod tests {
         let paces = [Some(0), Some(u64::MAX), None];
         assert_eq!(paces.map(|above| pauses(&punch, above)), [1, 0, 0]);
         assert_eq!(paces.map(|above| pauses(&Burial::Remove { layer: LAYER }, above)), [GENTLE_PAUSES, 1, 1]);
+    }
+
+    #[test]
+    fn large_holes_are_punched_in_slices_and_nothing_beside_them() {
+        let holes_mib = [1..7, 8..36];
+        let ranges =
+            holes_mib.iter().map(|mib| ChunkRange { first: Chunk(mib.start), count: mib.end - mib.start });
+        let punch = Burial::Punch { layer: LAYER, ranges: ranges.collect(), chunk_bytes: 1 << 20 };
+        for (gently_above, rests) in [(Some(0), 3), (None, 0)] {
+            let disk = with_layer(37);
+            assert_eq!(pauses_on(&disk, &punch, gently_above), rests);
+            let content = disk.peek(&LAYER.path()).expect("the layer stays");
+            for (nth, mib) in (0..).zip(content.chunks(1 << 20)) {
+                let byte = if holes_mib.iter().any(|hole| hole.contains(&nth)) { 0 } else { 9 };
+                assert!(mib == vec![byte; 1 << 20], "MiB {nth}");
+            }
+        }
     }
 }

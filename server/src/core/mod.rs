@@ -56,6 +56,7 @@ pub use self::io::{
     BatchId, ConnId, CopyError, CopyId, CopyOut, Exit, Input, Output, Task, TaskDone, TaskId,
 };
 pub use self::operate::TASKS_AT_ONCE;
+pub(crate) use self::punch::GENTLE_PUNCH_BYTES;
 
 use self::claims::Claims;
 use self::commit::Pipeline;

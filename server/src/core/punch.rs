@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::{StoreExtent, Time};
 
 use super::background::rest_after;
@@ -15,10 +16,16 @@ use crate::state::{Attached, Record};
 /// Extents punched in one go: some 10 ms of a plain disk.
 pub(super) const PUNCH_SLICE_EXTENTS: usize = 64;
 
-/// A gentle slice ends when it has so many blocks: 16 MiB. A file system that discards answers no sync meanwhile.
-const GENTLE_SLICE_BLOCKS: u64 = 4096;
+/// What is punched between two rests, of the store or of a layer, bytes. A file system that discards answers no sync meanwhile.
+pub(crate) const GENTLE_PUNCH_BYTES: u64 = 16 << 20;
 
-/// The least rest after it, for what a slice costs the disk comes later, with its discard.
+/// A gentle slice ends when it has so many blocks.
+const GENTLE_SLICE_BLOCKS: u64 = GENTLE_PUNCH_BYTES / CHUNK_BYTES_MIN;
+
+/// Any other ends at 256 MiB: no arena grows during a slice, and a guest that attaches has to bear the rest of it.
+const HURRIED_SLICE_BLOCKS: u64 = 16 * GENTLE_SLICE_BLOCKS;
+
+/// The least rest after a gentle one, for what a slice costs the disk comes later, with its discard.
 const REST_MIN: Duration = Duration::from_millis(50);
 
 /// Nobody needs dead space soon while so much is free above the low mark, bytes: some seconds of all that a quick disk takes.
@@ -48,7 +55,7 @@ impl ServerCore {
             Punching::Since(_) => return,
             Punching::RestsUntil(end) if self.now < end => return,
             Punching::RestsUntil(_) | Punching::Idle => GENTLE_SLICE_BLOCKS,
-            Punching::Hurries => u64::MAX,
+            Punching::Hurries => HURRIED_SLICE_BLOCKS,
         };
         let Some(extents) = self.state.next_punch(PUNCH_SLICE_EXTENTS, blocks) else {
             self.background.punching = Punching::Idle;
