@@ -377,6 +377,7 @@ impl ServerCore {
     /// Creates that a writer did not let happen.
     pub(super) fn expire_creates(&mut self) {
         for key in self.creates.late(self.now) {
+            self.wait_behind_put_off(key);
             // The end of another may have let it begin just now.
             if let Some(create) = self.creates.get(key).filter(|create| create.is_late(self.now)) {
                 let refusal = Refusal::new(RefusalKind::TimedOut, self.why_late(create));

@@ -142,3 +142,28 @@ fn it_goes_on_when_the_one_that_was_waited_for_leaves() {
     desk.drained(QUIET, CREATE);
     assert_eq!(made(&desk), 2);
 }
+
+#[test]
+fn a_create_behind_it_waits_as_long_and_no_longer() {
+    let behind = || {
+        let (mut desk, _) = put_off();
+        desk.drained(QUIET, CREATE);
+        let id = create(&mut desk, CREATE + 1, &["v@b", "w@b"]);
+        pass(&mut desk, 20);
+        (desk, id)
+    };
+    let (mut desk, id) = behind();
+    presynced(&mut desk, BUSY);
+    for create in [CREATE, CREATE + 1] {
+        desk.drained(QUIET, create);
+        desk.drained(BUSY, create);
+    }
+    assert_eq!((made(&desk), desk.answer_to(id).and_then(refused)), (4, None));
+
+    let (mut desk, id) = behind();
+    assert_eq!(
+        fails_after(&mut desk, id).0,
+        10 + 5,
+        "it begins when the first one fails, and nobody answers"
+    );
+}

@@ -279,6 +279,10 @@ impl Creates {
         create.is_some_and(|create| create.volumes.iter().all(is_first))
     }
 
+    pub(super) fn is_any_put_off(&self) -> bool {
+        self.all.values().any(|create| create.put_off_until.is_some())
+    }
+
     pub(super) fn late(&self, now: Time) -> Vec<RequestKey> {
         self.all.iter().filter(|(_, create)| create.is_late(now)).map(|(key, _)| *key).collect()
     }

@@ -7,9 +7,11 @@
 //! Invariants: who was resumed does not count as drained; who is ready stays so, and writers cannot keep each other from a snapshot in
 //! turn; who does not answer an Advice at all has no more time than otherwise.
 
-use csnap_proto::{RequestId, RequestToken};
+use std::time::Duration;
 
-use super::in_hand::{Drain, Phase};
+use csnap_proto::{RequestId, RequestToken, Time};
+
+use super::in_hand::{Create, Drain, Phase};
 use crate::core::canary::Canary;
 use crate::core::operate::RequestKey;
 use crate::core::{ConnId, ServerCore};
@@ -17,14 +19,26 @@ use crate::core::{ConnId, ServerCore};
 /// A create is put off until so many times its patience with a drain after it was asked for: half of the minute that a command waits.
 const PRESYNC_TIMES: u32 = 6;
 
+fn longest_wait(create: &Create, patience: Duration) -> Time {
+    create.asked.after(patience.saturating_mul(PRESYNC_TIMES)).max(create.by)
+}
+
 impl ServerCore {
     pub(in crate::core) fn on_presyncing(&mut self, conn: ConnId, id: RequestId, advice: RequestToken) {
         let (asked, presyncing) = (Drain::Asked(conn, id), Drain::Presyncing(conn, id));
         let Some(key) = self.move_drain(conn, advice, asked, presyncing) else { return };
         let Some(create) = self.creates.get_mut(key) else { return };
-        let until = create.asked.after(self.config.drain_patience.saturating_mul(PRESYNC_TIMES));
-        create.put_off_until.get_or_insert(until.max(create.by));
+        create.put_off_until.get_or_insert(longest_wait(create, self.config.drain_patience));
         self.wait_for_presyncs(key);
+    }
+
+    /// A create whose time is up before it has begun waits on if another is put off: it may be behind that one, or behind one that is.
+    pub(super) fn wait_behind_put_off(&mut self, key: RequestKey) {
+        if self.creates.is_any_put_off()
+            && let Some(create) = self.creates.get_mut(key).filter(|create| create.phases.is_empty())
+        {
+            create.by = longest_wait(create, self.config.drain_patience);
+        }
     }
 
     pub(in crate::core) fn on_presynced(&mut self, conn: ConnId, id: RequestId, advice: RequestToken) {
