@@ -1,6 +1,6 @@
 //! Dead places of layers, the procedure: they go back to the file system, at a pace that guests do not notice.
 //!
-//! At full speed a busy guest on the same disk loses a quarter to a third of its writes (`benches/deletes`). So it is full speed only
+//! At full speed a busy guest on the same disk loses a quarter to a third of its writes (docs/measured.md). So it is full speed only
 //! when there is no guest, or space runs short.
 
 use std::ops::Range;

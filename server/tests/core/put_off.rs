@@ -9,7 +9,7 @@ use csnap_server::core::{ConnId, Input};
 
 use crate::desk::Desk;
 use crate::together::{create, made, two_writers};
-use crate::words::{name, refused, token};
+use crate::words::{create_volume, name, refused, token};
 
 const CREATE: u64 = 2;
 const BUSY: u64 = 2;
@@ -166,4 +166,21 @@ fn a_create_behind_it_waits_as_long_and_no_longer() {
         10 + 5,
         "it begins when the first one fails, and nobody answers"
     );
+}
+
+#[test]
+fn a_create_behind_a_sync_that_hangs_waits_only_while_another_is_put_off() {
+    let (mut desk, _) = put_off();
+    desk.drained(QUIET, CREATE);
+    desk.operate(1, 101, create_volume("x"));
+    desk.operate(1, 102, create_volume("y"));
+    desk.held.tasks = true;
+    create(&mut desk, 103, &["x@a"]);
+    let id = create(&mut desk, 104, &["x@b", "y@b"]);
+    pass(&mut desk, 7);
+    presynced(&mut desk, BUSY);
+    desk.drained(QUIET, CREATE);
+    desk.drained(BUSY, CREATE);
+    pass(&mut desk, 3);
+    assert_eq!(desk.answer_to(id).and_then(refused), Some(RefusalKind::TimedOut));
 }

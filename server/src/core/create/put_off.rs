@@ -32,12 +32,13 @@ impl ServerCore {
         self.wait_for_presyncs(key);
     }
 
-    /// A create whose time is up before it has begun waits on if another is put off: it may be behind that one, or behind one that is.
+    /// A create whose time is up before it has begun waits on while another is put off: it may be behind that one, or behind one that is.
     pub(super) fn wait_behind_put_off(&mut self, key: RequestKey) {
+        let patience = self.config.drain_patience;
         if self.creates.is_any_put_off()
             && let Some(create) = self.creates.get_mut(key).filter(|create| create.phases.is_empty())
         {
-            create.by = longest_wait(create, self.config.drain_patience);
+            create.by = longest_wait(create, patience).min(self.now.after(patience));
         }
     }
 
