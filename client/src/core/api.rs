@@ -311,7 +311,10 @@ pub enum IoOp {
         may_punch: bool,
     },
     /// Make everything written to the head before durable. A failure is final.
-    HeadSync,
+    HeadSync {
+        /// No request waits for it: a backlog is to be written so that others get at the medium in between.
+        in_pieces: bool,
+    },
     /// Push dirty data towards the medium. Its success promises nothing; its failure is a failed sync.
     Writeback,
     /// No fast write may begin any more; done when none is in flight.
@@ -319,6 +322,9 @@ pub enum IoOp {
 }
 
 impl IoOp {
+    /// A sync that somebody waits for.
+    pub const SYNC: Self = Self::HeadSync { in_pieces: false };
+
     /// The base that it has to read, if any.
     #[must_use]
     pub fn base(self) -> Option<Base> {
@@ -343,7 +349,7 @@ impl IoOp {
             | Self::HeadWrite { request, .. }
             | Self::HeadPunch { request, .. }
             | Self::HeadZero { request, .. } => Some(request),
-            Self::HeadSync | Self::Writeback | Self::StopFast => None,
+            Self::HeadSync { .. } | Self::Writeback | Self::StopFast => None,
         }
     }
 }

@@ -135,8 +135,7 @@ impl ClientCore {
         if self.config.canaries.has(Canary::DrainWithoutSync) {
             return self.answer(advice, out);
         }
-        let io = self.start_io(IoFor::Sync(SyncFor::FinalSync), IoOp::HeadSync, out);
-        self.writeback.on_sync_begun();
+        let io = self.start_io(IoFor::Sync(SyncFor::FinalSync), IoOp::SYNC, out);
         self.stop = Stop::FinalSync { advice, io };
     }
 

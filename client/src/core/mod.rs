@@ -377,8 +377,11 @@ impl ClientCore {
 
     fn start_io(&mut self, whose: IoFor, op: IoOp, out: &mut Vec<Output>) -> IoId {
         self.last_io = IoId(self.last_io.0 + 1);
-        if let (IoOp::HeadSync, Some(layers)) = (op, &mut self.layers) {
-            layers.on_sync_begun(self.last_io);
+        if let IoOp::HeadSync { .. } = op {
+            self.writeback.on_sync_begun();
+            if let Some(layers) = &mut self.layers {
+                layers.on_sync_begun(self.last_io);
+            }
         }
         self.ios.insert(self.last_io, whose);
         out.push(Output::StartIo { io: self.last_io, op });

@@ -76,8 +76,7 @@ impl ClientCore {
     }
 
     fn presync(&mut self, now: Time, advice: Advice, said: Said, out: &mut Vec<Output>) -> PreSync {
-        let io = self.start_io(IoFor::Sync(SyncFor::PreSync), IoOp::HeadSync, out);
-        self.writeback.on_sync_begun();
+        let io = self.start_io(IoFor::Sync(SyncFor::PreSync), IoOp::HeadSync { in_pieces: true }, out);
         self.writes.look_again = true;
         let may_say_presyncing = self.hung_up != Some((self.term, advice.token));
         PreSync { advice, brake: self.new_brake(now), io: Some(io), said, may_say_presyncing }

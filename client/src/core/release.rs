@@ -75,7 +75,7 @@ impl ClientCore {
         {
             let dirty = self.is_writer() && self.attached.is_some() && self.end.is_none();
             self.release = if dirty {
-                self.start_io(IoFor::Sync(SyncFor::Release), IoOp::HeadSync, out);
+                self.start_io(IoFor::Sync(SyncFor::Release), IoOp::SYNC, out);
                 Releasing::Syncing(key)
             } else {
                 Releasing::Asking(key, None)

@@ -42,8 +42,7 @@ impl ClientCore {
     fn start_flush(&mut self, out: &mut Vec<Output>) {
         if self.syncs.io.is_none() && !self.syncs.waiting.is_empty() {
             self.syncs.running = std::mem::take(&mut self.syncs.waiting);
-            self.writeback.on_sync_begun();
-            self.syncs.io = Some(self.start_io(IoFor::Sync(SyncFor::Flush), IoOp::HeadSync, out));
+            self.syncs.io = Some(self.start_io(IoFor::Sync(SyncFor::Flush), IoOp::SYNC, out));
         }
     }
 

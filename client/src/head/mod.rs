@@ -27,6 +27,7 @@ use crate::core::{IoFailure, RequestError};
 
 mod ahead;
 mod arenas;
+mod backlog;
 mod blocks;
 mod closed;
 mod compared;
@@ -38,6 +39,7 @@ mod syncing;
 
 use ahead::ReadAhead;
 pub(crate) use arenas::Arenas;
+use backlog::Backlog;
 use closed::ClosedLayer;
 use direct::Direct;
 pub(crate) use layers::Layers;
@@ -81,6 +83,7 @@ pub(crate) struct HeadFile {
     nowait: AtomicBool,
     pace: Pace,
     syncing: Syncing,
+    backlog: Backlog,
     /// What lies beyond its end reads as zeros: it is a layer, made before the volume grew.
     pads: bool,
 }
@@ -156,8 +159,8 @@ impl HeadFile {
     fn of(file: File, path: PathBuf, direct: Option<Direct>) -> io::Result<Self> {
         let block_bytes = block_bytes(&file)?;
         let (ahead, nowait) = (ReadAhead::of(&file), AtomicBool::new(true));
-        let (pace, syncing) = (Pace::default(), Syncing::default());
-        Ok(Self { file, path, block_bytes, direct, ahead, nowait, pace, syncing, pads: false })
+        let (pace, syncing, backlog) = (Pace::default(), Syncing::default(), Backlog::default());
+        Ok(Self { file, path, block_bytes, direct, ahead, nowait, pace, syncing, backlog, pads: false })
     }
 
     /// Tries to take a writer's lock, for this run of a process if it is `one_of_several`; `false` if another process is in the way,
@@ -315,6 +318,7 @@ impl HeadFile {
     fn write_buffered(&self, mut offset: u64, data: &[u8]) -> io::Result<()> {
         for piece in data.chunks(PIECE_BYTES) {
             self.file.write_all_at(piece, offset)?;
+            self.backlog.note(offset, piece.len() as u64);
             offset += piece.len() as u64;
         }
         Ok(())
@@ -386,9 +390,28 @@ impl HeadFile {
     /// Makes everything written before durable. A failure is final, for this and every later sync: the kernel may have
     /// dropped what it could not write.
     pub(crate) fn sync(&self) -> Result<(), IoFailure> {
+        self.backlog.overtake(|| self.as_sync(|| self.sync_whole()))
+    }
+
+    /// The same, for one who has time: a [`backlog`] goes first, in pieces.
+    pub(crate) fn sync_in_pieces(&self) -> Result<(), IoFailure> {
+        self.as_sync(|| self.backlog.work_off(&self.file).and_then(|()| self.sync_whole()))
+    }
+
+    /// Writes out what is dirty, in pieces if it is much. Its success promises nothing; its failure is that of a sync.
+    pub(crate) fn write_back(&self) -> Result<(), IoFailure> {
+        self.as_sync(|| if self.backlog.write_out(&self.file)? { Ok(()) } else { self.sync_whole() })
+    }
+
+    /// Runs what may take the kernel's one report of a failure.
+    fn as_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> Result<(), IoFailure> {
+        self.syncing.run(|| sync().map_err(|error| self.failure("sync", &error)))
+    }
+
+    fn sync_whole(&self) -> io::Result<()> {
+        self.backlog.forget();
         // One that was interrupted may have taken the kernel's one report of a failure with it: it is not asked again.
-        let sync = || rustix::fs::fdatasync(&self.file).map_err(|error| self.failure("sync", &error.into()));
-        self.syncing.run(sync)
+        Ok(rustix::fs::fdatasync(&self.file)?)
     }
 
     /// After a failed sync, which fails all later ones: nobody reads any more what it lost.

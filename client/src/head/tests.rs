@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::*;
 
 const SIZE: u64 = 256 << 10;
+const BACKLOG_BYTES: usize = 40 << 20;
 
 struct Pool {
     dir: tempfile::TempDir,
@@ -133,6 +134,49 @@ fn nobody_reads_what_a_failed_sync_lost() {
     head.forget_unwritten();
     assert!(matches!(head.sync(), Err(IoFailure::Media(_))));
     assert_eq!(pool.adopt(&device).read(0, 4096).expect("reads"), vec![1; 4096]);
+}
+
+/// A head on a device with three pieces of [`backlog`], and the medium behind it.
+fn with_backlog(pool: &Pool) -> Option<(HeadFile, LoopDevice, Medium)> {
+    let medium = Medium::new(BACKLOG_BYTES as u64);
+    let device = LoopDevice::on(medium.path(), 512)?;
+    let head = pool.adopt(&device);
+    head.write(0, &vec![1; BACKLOG_BYTES]).expect("writes, into the cache");
+    Some((head, device, medium))
+}
+
+#[test]
+fn a_backlog_reaches_the_medium_in_pieces_alone() {
+    let Some((head, _device, medium)) = with_backlog(&Pool::new()) else { return };
+    assert!(head.backlog.write_out(&head.file).expect("syncs"), "in pieces");
+    assert!(std::fs::read(medium.path()).expect("reads") == vec![1; BACKLOG_BYTES]);
+}
+
+#[test]
+fn a_sync_in_pieces_also_has_what_was_not_noted() {
+    let Some((head, _device, medium)) = with_backlog(&Pool::new()) else { return };
+    head.backlog.forget();
+    head.write(0, &vec![1; BACKLOG_BYTES / 2]).expect("writes");
+    head.sync_in_pieces().expect("syncs");
+    assert!(std::fs::read(medium.path()).expect("reads") == vec![1; BACKLOG_BYTES]);
+}
+
+#[test]
+fn no_piece_begins_while_a_flush_waits() {
+    let Some((head, _device, medium)) = with_backlog(&Pool::new()) else { return };
+    medium.take_no_more();
+    assert_eq!(head.backlog.overtake(|| head.write_back()), Ok(()), "it has tried none");
+}
+
+#[test]
+fn a_piece_that_cannot_be_written_fails_every_later_sync() {
+    for first in [HeadFile::write_back, HeadFile::sync_in_pieces] {
+        let Some((head, _device, medium)) = with_backlog(&Pool::new()) else { return };
+        medium.take_no_more();
+        assert!(matches!(first(&head), Err(IoFailure::Media(_))));
+        head.forget_unwritten();
+        assert!(matches!(head.sync(), Err(IoFailure::Media(_))));
+    }
 }
 
 /// What `change` leaves of a head full of ones: all of them outside of its range, and none inside if it `zeroes`.

@@ -75,8 +75,9 @@ pub(super) fn perform(
                 }
             }
         }
-        // Starting writeback without waiting has no safe call here; a sync on a thread of its own does as much and more.
-        IoOp::HeadSync | IoOp::Writeback => head.sync().map(nothing),
+        IoOp::HeadSync { in_pieces: false } => head.sync().map(nothing),
+        IoOp::HeadSync { in_pieces: true } => head.sync_in_pieces().map(nothing),
+        IoOp::Writeback => head.write_back().map(nothing),
         IoOp::ReadZeros { .. } | IoOp::BaseRead { .. } | IoOp::StopFast => {
             unreachable!("done without a thread")
         }

@@ -229,7 +229,7 @@ impl ClientCore {
         let needs_sync = layers.unsaid.durable() < layers.unsaid.last();
         let is_urgent = layers.claims.is_some() || layers.unsaid.len() >= UNSAID_MAX / 2;
         if is_urgent && needs_sync && layers.syncing.is_empty() {
-            self.start_io(IoFor::Sync(SyncFor::Room), IoOp::HeadSync, out);
+            self.start_io(IoFor::Sync(SyncFor::Room), IoOp::SYNC, out);
         }
     }
 

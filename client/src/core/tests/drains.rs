@@ -2,12 +2,20 @@
 
 use super::*;
 
+const PRESYNC: IoOp = IoOp::HeadSync { in_pieces: true };
+
 /// Until the fast path is stopped: the fast path's I/O and the pre-sync.
 fn advise(rig: &mut Rig, advice: u8) -> IoId {
     let (sync, op) =
         one_io(&rig.frame(RequestId(0), FromServer::SnapshotAdvice { advice: RequestToken([advice; 16]) }));
-    assert_eq!(op, IoOp::HeadSync);
+    assert!(matches!(op, IoOp::HeadSync { .. }));
     sync
+}
+
+#[test]
+fn the_first_sync_of_a_drain_leaves_room_for_others() {
+    let advice = FromServer::SnapshotAdvice { advice: RequestToken([1; 16]) };
+    assert_eq!(one_io(&writer(true).frame(RequestId(0), advice)).1, PRESYNC);
 }
 
 #[test]
@@ -20,7 +28,7 @@ fn an_advice_is_answered_after_stop_drain_and_sync() {
     assert_eq!(rig.write(2, 1), []);
     assert_eq!(ios(&rig.done(stop)), []);
     let (last, op) = one_io(&rig.done(late));
-    assert_eq!(op, IoOp::HeadSync);
+    assert_eq!(op, IoOp::SYNC);
     let (_, message) = one_sent(&rig.done(last));
     assert_eq!(message, ToServer::SnapshotAdviceOk { advice: RequestToken([1; 16]) });
     assert_eq!(rig.write(3, 1), []);
@@ -168,7 +176,7 @@ fn presynced_after(rig: &mut Rig, syncs_ms: &[u64]) {
     let mut sync = put_off(rig);
     for &ms in syncs_ms {
         let (next, op) = one_io(&rig.done(sync));
-        assert_eq!((op, rig.count("Presynced")), (IoOp::HeadSync, 0));
+        assert_eq!((op, rig.count("Presynced")), (PRESYNC, 0));
         rig.after(ms);
         sync = next;
     }
@@ -212,7 +220,7 @@ fn who_waits_for_others_syncs_what_his_guest_writes() {
     let bytes = WRITEBACK_BYTES / 50;
     assert_eq!(rig.step(Input::Written { bytes }), []);
     let (sync, op) = one_io(&rig.step(Input::Written { bytes }));
-    assert_eq!((op, rig.done(sync)), (IoOp::HeadSync, vec![]));
+    assert_eq!((op, rig.done(sync)), (PRESYNC, vec![]));
 }
 
 #[test]

@@ -196,7 +196,7 @@ impl World {
                 self.may_change(ChunkSize::MIN.covering(offset, len));
                 self.changes.insert(request.0, Change::InFlight);
             }
-            IoOp::HeadSync => {
+            IoOp::HeadSync { .. } => {
                 let returned = self.changes.iter().filter(|(_, change)| **change == Change::Returned);
                 self.syncing.insert(io, returned.map(|(number, _)| *number).collect());
             }
@@ -385,7 +385,7 @@ impl World {
             | IoOp::HeadPunch { request, .. } => {
                 self.changes.insert(request.0, Change::Returned);
             }
-            IoOp::HeadSync => {
+            IoOp::HeadSync { .. } => {
                 for number in self.syncing.remove(&io).expect("was under way") {
                     self.changes.insert(number, Change::Durable);
                 }

@@ -167,7 +167,7 @@ fn a_release_waits_for_what_came_before_syncs_and_is_sent_again() {
     let stop = one_io(&rig.request(Op::Release, 0, 0)).0;
     assert_eq!(ios(&rig.done(stop)), []);
     let sync = ios(&rig.done(write))[0];
-    assert_eq!(sync.1, IoOp::HeadSync);
+    assert_eq!(sync.1, IoOp::SYNC);
     assert_eq!(one_sent(&rig.done(sync.0)).1, ToServer::Release);
     assert_eq!(completed(&rig.write(1, 1)), [(3, Err(RequestError::Released))]);
     rig.step(Input::Disconnected { conn: ConnId(1) });

@@ -124,7 +124,7 @@ fn a_flush_is_not_satisfied_by_a_sync_that_began_before_it() {
     let out = rig.done(first);
     assert_eq!(completed(&out), [(1, Ok(()))]);
     let (second, op) = one_io(&out);
-    assert_eq!(op, IoOp::HeadSync);
+    assert_eq!(op, IoOp::SYNC);
     assert_eq!(completed(&rig.done(second)), [(2, Ok(())), (3, Ok(()))]);
 }
 
@@ -146,7 +146,7 @@ fn a_failed_sync_ends_the_attachment_and_is_not_repeated() {
     let out = rig.step(Input::IoDone { io: sync, result: Err(IoFailure::Media("EIO".into())) });
     assert_eq!(completed(&out).len(), 3);
     assert!(completed(&out).iter().all(|(_, result)| matches!(result, Err(RequestError::Media(_)))));
-    assert_eq!(ios(&out).iter().filter(|(_, op)| *op == IoOp::HeadSync).count(), 0);
+    assert_eq!(ios(&out).iter().filter(|(_, op)| *op == IoOp::SYNC).count(), 0);
     assert!(matches!(completed(&rig.request(Op::Read, 1, 1))[0].1, Err(RequestError::Media(_))));
 }
 

@@ -55,9 +55,9 @@ impl Shared {
                 None,
                 IoOp::StoreRead { .. } | IoOp::LayerRead { .. } | IoOp::BaseRead { .. } | IoOp::Runs { .. },
             ) => first,
-            (None, IoOp::HeadSync) if self.is_multi => return self.sync_for_others(state, io),
+            (None, IoOp::HeadSync { .. }) if self.is_multi => return self.sync_for_others(state, io),
             // Nothing was written since the last drain.
-            (None, IoOp::HeadSync | IoOp::Writeback) => {
+            (None, IoOp::HeadSync { .. } | IoOp::Writeback) => {
                 let State { core, outputs, .. } = state;
                 return core.step(clock::now(), Input::IoDone { io, result: Ok(()) }, outputs);
             }
@@ -118,9 +118,9 @@ impl Shared {
                     let file = Arc::new(file);
                     shared.keep_open(layer, &file);
                     let synced = file.sync().map(|()| Brought::Nothing);
-                    shared.io_done(io, IoOp::HeadSync, shared.noted(&file, IoOp::HeadSync, synced));
+                    shared.io_done(io, IoOp::SYNC, shared.noted(&file, IoOp::SYNC, synced));
                 }
-                nothing => shared.io_done(io, IoOp::HeadSync, nothing.map(|_| Brought::Nothing)),
+                nothing => shared.io_done(io, IoOp::SYNC, nothing.map(|_| Brought::Nothing)),
             }
         });
     }
@@ -204,7 +204,7 @@ impl Shared {
                 })?;
             }
             // What the redo file names may be lost, and another sync would not say so.
-            (IoOp::HeadSync | IoOp::Writeback, Err(_)) => {
+            (IoOp::HeadSync { .. } | IoOp::Writeback, Err(_)) => {
                 self.redo.remove();
                 head.forget_unwritten();
             }

@@ -140,12 +140,12 @@ impl ExporterProc {
         }
         if let (Some(layer), None) = (attachment.layer, &attachment.head) {
             match op {
-                IoOp::HeadSync if attachment.is_multi => {
+                IoOp::HeadSync { .. } if attachment.is_multi => {
                     attachment.ios.insert(io, op);
                     return self.sync_for_others(number, io, layer);
                 }
                 // Nothing was written since the last drain.
-                IoOp::HeadSync | IoOp::Writeback => return self.step_io(sim, number, io, Ok(())),
+                IoOp::HeadSync { .. } | IoOp::Writeback => return self.step_io(sim, number, io, Ok(())),
                 IoOp::LayerRead { .. } | IoOp::BaseRead { .. } | IoOp::ReadZeros { .. } => {}
                 _ => {
                     attachment.held.push((io, op));
@@ -247,7 +247,7 @@ impl ExporterProc {
                 result.map(drop)
             }
             IoOp::Runs { .. } => result.map(drop),
-            IoOp::HeadSync | IoOp::Writeback => {
+            IoOp::HeadSync { .. } | IoOp::Writeback => {
                 // What the redo file names may be lost.
                 if let (Err(_), Some(geometry)) = (&result, &attachment.geometry) {
                     sim.hosts[self.host.0].redo.remove(&(self.instance, geometry.volume));
@@ -403,7 +403,7 @@ async fn perform(
         IoOp::HeadZero { offset, len, .. } => {
             storage.write(head, offset, Bytes::from(vec![0; index(len)])).await.map(|()| Bytes::new())
         }
-        IoOp::HeadSync => storage.sync(head).await.map(|()| Bytes::new()),
+        IoOp::HeadSync { .. } => storage.sync(head).await.map(|()| Bytes::new()),
         // Its success promises nothing.
         IoOp::Writeback | IoOp::StopFast => storage.stat_file(head).await.map(|_| Bytes::new()),
     }
