@@ -4,8 +4,8 @@
 //! So a head notes where it was written, and syncs that nobody's request waits for take that a piece at a time. Each piece is made
 //! durable before the next begins; one that is only sent (`sync_file_range`) stays in the disk's cache for a neighbour's flush to wait for.
 //!
-//! Invariants: nothing rests on what is noted here, a sync that somebody relies on ends with one of the whole file; who waits for
-//! such a sync waits for one piece at most.
+//! Invariants: nothing rests on what is noted here, a sync that somebody relies on ends with one of the whole file; no piece
+//! begins while a flush waits.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -55,6 +55,10 @@ impl Backlog {
         result
     }
 
+    pub(super) fn is_overtaken(&self) -> bool {
+        self.overtaking.load(Ordering::Relaxed) > 0
+    }
+
     /// Syncs what is noted now, piece by piece, until it is overtaken; `false` if that is one piece at most, or the file cannot be synced in pieces.
     ///
     /// # Errors
@@ -74,7 +78,7 @@ impl Backlog {
 
     /// `msync` is the one system call that syncs a range of a file; the mapping is never touched. `false` if there can be none.
     fn sync_pieces(&self, file: &File, pieces: &[Range<u64>]) -> io::Result<bool> {
-        for piece in pieces.iter().take_while(|_| self.overtaking.load(Ordering::Relaxed) == 0) {
+        for piece in pieces.iter().take_while(|_| !self.is_overtaken()) {
             let Ok(len) = usize::try_from(piece.end - piece.start) else { return Ok(false) };
             let Ok(mapped) = MmapOptions::new().offset(piece.start).len(len).map_raw_read_only(file) else {
                 return Ok(false);

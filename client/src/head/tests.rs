@@ -162,6 +162,21 @@ fn a_sync_in_pieces_also_has_what_was_not_noted() {
 }
 
 #[test]
+fn a_flush_overtakes_from_when_it_waits_until_it_is_done() {
+    let head = Pool::new().open(false).expect("opens");
+    std::thread::scope(|scope| {
+        let before_it = || {
+            scope.spawn(|| head.sync().expect("syncs"));
+            let mut looks = (0..10_000).inspect(|_| std::thread::sleep(std::time::Duration::from_millis(1)));
+            assert!(looks.any(|_| head.backlog.is_overtaken()));
+            Ok(())
+        };
+        head.as_sync(before_it).expect("does nothing");
+    });
+    assert!(!head.backlog.is_overtaken());
+}
+
+#[test]
 fn no_piece_begins_while_a_flush_waits() {
     let Some((head, _device, medium)) = with_backlog(&Pool::new()) else { return };
     medium.take_no_more();
