@@ -52,7 +52,11 @@ pub async fn serve<X: Exports, V: Exports>(
     // Every loop holds a receiver until it has ended.
     let _ = stop.send(Some(how));
     // What cannot be finished (nobody serves, say) is left behind; it was never promised.
-    let _ = timeout(SHUTDOWN_TIME_MAX, async { while loops.join_next().await.is_some() {} }).await;
+    if timeout(SHUTDOWN_TIME_MAX, async { while loops.join_next().await.is_some() {} }).await.is_err() {
+        warn!(
+            "connections are left after {SHUTDOWN_TIME_MAX:?}: their volumes may not be synced or given back"
+        );
+    }
 }
 
 /// Accepts at one listener until told to stop, then waits for its connections.
