@@ -1,6 +1,6 @@
 //! Sockets and tasks around the core.
 //!
-//! - [`listen`]: unix and TCP listeners with their options; `moderated`: fewer wake-ups under a deep queue;
+//! - [`listen`]: unix and TCP listeners with their options; `moderated`: fewer wake-ups under a deep queue, `vigil`: none for a while;
 //! - [`mod@serve`]: accepts, bounds the number of connections, ends them in order;
 //! - [`negotiate`]: one connection until it has its export; [`connection`]: from then on;
 //! - [`Guard`]: what a network is let in by;
@@ -16,6 +16,7 @@ pub mod negotiate;
 mod seats;
 mod secure;
 pub mod serve;
+mod vigil;
 pub mod work;
 
 pub use listen::Listener;

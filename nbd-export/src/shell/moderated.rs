@@ -3,13 +3,20 @@
 //! A client that reads with a deep queue is slower than its exporter, which then falls asleep after every request; and it is the
 //! client who pays for waking it. So when requests arrive while a backlog of replies lies unread, the socket is taken out of the
 //! reactor and looked at again after [`PAUSE`]: the client works off its backlog undisturbed, and the next requests come in a batch.
+//! Where that timer proves too late for the client, the looks follow each other awake for a while: see [`Vigil`].
 //!
-//! Invariant: nothing is delayed for a client that has read its replies, so one with a shallow queue never is. Nobody spins.
+//! Invariants: no pause begins for a client that has read its replies. Nobody is awake for one that was silent for [`SILENCE_MAX`], and
+//! who is keeps no other task from its thread.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the kernel's timer keeps real time, whatever the runtime's clock says"
+)]
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
@@ -17,12 +24,21 @@ use rustix::time::{
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::UnixStream;
+use tokio::task;
+
+use super::vigil::{Vigil, processors_suffice};
 
 /// Unread replies that keep a client busy for longer than [`PAUSE`], bytes: a dozen reads of 4 KiB.
 const BACKLOG_BYTES: usize = 48 << 10;
 
 /// Between two looks at the socket of such a client.
-const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 60_000 };
+const PAUSE: Duration = Duration::from_micros(60);
+
+/// The same in a vigil, where a look costs no waking.
+const PAUSE_AWAKE: Duration = Duration::from_micros(30);
+
+/// So long a client with a backlog is waited for awake: it may have to be woken itself.
+const SILENCE_MAX: Duration = Duration::from_micros(500);
 
 /// What arrives in one piece of this size is a batch already, or a payload that more follows, bytes.
 const BATCH_BYTES: usize = 1024;
@@ -34,26 +50,71 @@ pub(super) struct Moderated {
     mode: Option<Mode>,
     /// No more than this is unread, bytes; the kernel is asked only when it may be a backlog.
     unread_max: usize,
+    vigil: Vigil,
 }
 
 #[derive(Debug)]
 enum Mode {
     /// The client wakes us.
     Watched(UnixStream),
-    /// A timer does; the runtime's own count in milliseconds.
-    Timed(std::os::unix::net::UnixStream, AsyncFd<OwnedFd>),
+    /// We look by ourselves.
+    Paused(Paused),
+}
+
+/// A socket outside the reactor.
+#[derive(Debug)]
+struct Paused {
+    socket: std::os::unix::net::UnixStream,
+    /// The runtime's own count in milliseconds.
+    timer: AsyncFd<OwnedFd>,
+    /// Of the next look.
+    due: Instant,
+    wait: Wait,
+}
+
+#[derive(Debug)]
+enum Wait {
+    /// The timer is set; `since` when it is waited for, all other work being done.
+    Asleep { since: Option<Instant> },
+    /// In a vigil; the client was `heard` last then.
+    Awake { heard: Instant },
+}
+
+impl Paused {
+    /// By how much the timer was late, if that is worth speaking of.
+    fn overslept(&self, now: Instant) -> Option<Duration> {
+        let Wait::Asleep { since: Some(since) } = self.wait else { return None };
+        Some(now.saturating_duration_since(self.due.max(since))).filter(|late| *late > PAUSE)
+    }
+
+    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Wait::Asleep { since } = &mut self.wait {
+            since.get_or_insert_with(Instant::now);
+            return self.timer.poll_read_ready(cx).map_ok(|mut ready| ready.clear_ready());
+        }
+        while Instant::now() < self.due {
+            // Unlike a task that wakes itself, this lets the reactor have its turn, and alone it wakes no other thread.
+            ready!(pin!(task::yield_now()).poll(cx));
+        }
+        // Who is always due must not keep the thread either.
+        task::coop::poll_proceed(cx).map(|budget| {
+            budget.made_progress();
+            Ok(())
+        })
+    }
 }
 
 impl Moderated {
     /// Around a connected socket.
     pub(super) fn new(stream: UnixStream) -> Self {
-        Self { mode: Some(Mode::Watched(stream)), unread_max: 0 }
+        let vigil = Vigil::new(Instant::now(), processors_suffice);
+        Self { mode: Some(Mode::Watched(stream)), unread_max: 0, vigil }
     }
 
     /// The socket, back in the reactor.
     fn watched(&mut self) -> io::Result<Pin<&mut UnixStream>> {
-        if let Some(Mode::Timed(socket, _)) = self.mode.take_if(|mode| matches!(mode, Mode::Timed(..))) {
-            self.mode = Some(Mode::Watched(UnixStream::from_std(socket)?));
+        if let Some(Mode::Paused(paused)) = self.mode.take_if(|mode| matches!(mode, Mode::Paused(_))) {
+            self.mode = Some(Mode::Watched(UnixStream::from_std(paused.socket)?));
         }
         match &mut self.mode {
             Some(Mode::Watched(stream)) => Ok(Pin::new(stream)),
@@ -61,19 +122,29 @@ impl Moderated {
         }
     }
 
-    /// Looks at the socket next after the pause. Without a descriptor to spare for the timer it stays watched.
-    fn pause(&mut self) -> io::Result<()> {
-        self.mode = match self.mode.take() {
-            Some(Mode::Watched(stream)) => Some(match new_timer() {
-                Ok(timer) => Mode::Timed(stream.into_std()?, timer),
-                Err(_) => Mode::Watched(stream),
-            }),
-            other => other,
+    /// Looks at the socket next after a pause. Without a descriptor to spare for the timer it stays watched.
+    fn pause(&mut self, now: Instant) -> io::Result<()> {
+        let (pause, wait) = if self.vigil.is_kept(now) {
+            (PAUSE_AWAKE, Wait::Awake { heard: now })
+        } else {
+            (PAUSE, Wait::Asleep { since: None })
         };
-        if let Some(Mode::Timed(_, timer)) = &self.mode {
-            let once = Itimerspec { it_value: PAUSE, it_interval: Timespec::default() };
-            timerfd_settime(timer, TimerfdTimerFlags::empty(), &once)?;
+        let (socket, timer) = match self.mode.take().ok_or(io::ErrorKind::NotConnected)? {
+            Mode::Paused(Paused { socket, timer, .. }) => (socket, timer),
+            Mode::Watched(stream) => {
+                let Ok(timer) = new_timer() else {
+                    self.mode = Some(Mode::Watched(stream));
+                    return Ok(());
+                };
+                (stream.into_std()?, timer)
+            }
+        };
+        if matches!(wait, Wait::Asleep { .. }) {
+            let it_value = Timespec { tv_sec: 0, tv_nsec: pause.subsec_nanos().into() };
+            let once = Itimerspec { it_value, it_interval: Timespec::default() };
+            timerfd_settime(&timer, TimerfdTimerFlags::empty(), &once)?;
         }
+        self.mode = Some(Mode::Paused(Paused { socket, timer, due: now + pause, wait }));
         Ok(())
     }
 
@@ -81,7 +152,7 @@ impl Moderated {
         if self.unread_max >= BACKLOG_BYTES {
             self.unread_max = match &self.mode {
                 Some(Mode::Watched(stream)) => unread_bytes(stream),
-                Some(Mode::Timed(socket, _)) => unread_bytes(socket),
+                Some(Mode::Paused(paused)) => unread_bytes(&paused.socket),
                 None => 0,
             };
         }
@@ -89,19 +160,47 @@ impl Moderated {
     }
 
     fn poll_arrival(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Some(Mode::Timed(socket, timer)) = &mut self.mode {
-            ready!(timer.poll_read_ready(cx))?.clear_ready();
-            match socket.read(buf.initialize_unfilled()) {
+        while let Some(Mode::Paused(paused)) = &mut self.mode {
+            ready!(paused.poll_due(cx))?;
+            match paused.socket.read(buf.initialize_unfilled()) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 read => return Poll::Ready(read.map(|count| buf.advance(count))),
+            }
+            let now = Instant::now();
+            paused.due = now + PAUSE_AWAKE;
+            let is_expected = matches!(paused.wait, Wait::Awake { heard } if now < heard + SILENCE_MAX);
+            if !is_expected || !self.has_backlog() {
+                break;
             }
         }
         self.watched()?.poll_read(cx, buf)
     }
 
+    /// So many bytes have come: decides how the next ones are waited for.
+    fn on_arrival(&mut self, bytes: usize) -> io::Result<()> {
+        let trickles = (1..BATCH_BYTES).contains(&bytes);
+        if !trickles && matches!(self.mode, Some(Mode::Watched(_))) {
+            return Ok(());
+        }
+        if self.has_backlog() {
+            return if trickles { self.pause(Instant::now()) } else { self.watched().map(drop) };
+        }
+        let Some(Mode::Paused(paused)) = &mut self.mode else { return Ok(()) };
+        let now = Instant::now();
+        if let Some(late) = paused.overslept(now) {
+            self.vigil.on_overslept(now, late);
+        }
+        if !self.vigil.is_kept(now) {
+            return self.watched().map(drop);
+        }
+        // The replies to these may be a backlog again, and to fall asleep then would be to oversleep once more.
+        (paused.due, paused.wait) = (now, Wait::Awake { heard: now });
+        Ok(())
+    }
+
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        if let Some(Mode::Timed(socket, _)) = &mut self.mode {
-            match socket.write(data) {
+        if let Some(Mode::Paused(paused)) = &mut self.mode {
+            match paused.socket.write(data) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 written => return Poll::Ready(written),
             }
@@ -118,8 +217,7 @@ impl AsyncRead for Moderated {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(self.poll_arrival(cx, buf))?;
-        let trickles = (1..BATCH_BYTES).contains(&(buf.filled().len() - before));
-        Poll::Ready(if trickles && self.has_backlog() { self.pause() } else { self.watched().map(drop) })
+        Poll::Ready(self.on_arrival(buf.filled().len() - before))
     }
 }
 
@@ -156,31 +254,4 @@ fn unread_bytes(socket: &impl AsFd) -> usize {
 }
 
 #[cfg(test)]
-mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-    use super::*;
-
-    /// Whether a request that arrives now makes the exporter pause.
-    async fn pauses(client: &mut UnixStream, ours: &mut Moderated) -> bool {
-        client.write_u8(7).await.expect("sends");
-        assert_eq!(ours.read_u8().await.expect("arrives"), 7);
-        matches!(ours.mode, Some(Mode::Timed(..)))
-    }
-
-    #[tokio::test]
-    async fn only_a_client_with_a_backlog_is_paused_and_no_byte_is_lost() {
-        let (mut client, ours) = UnixStream::pair().expect("sockets");
-        let mut ours = Moderated::new(ours);
-        // More than a socket holds, so that sending must wait during a pause.
-        let (replies, mut read) = (vec![1; 16 << 20], vec![0; 16 << 20]);
-        assert!(!pauses(&mut client, &mut ours).await);
-        ours.write_all(&replies[..BACKLOG_BYTES]).await.expect("fits");
-        assert!(pauses(&mut client, &mut ours).await);
-        assert!(pauses(&mut client, &mut ours).await);
-        tokio::try_join!(ours.write_all(&replies[BACKLOG_BYTES..]), client.read_exact(&mut read))
-            .expect("all");
-        assert!(read == replies);
-        assert!(!pauses(&mut client, &mut ours).await);
-    }
-}
+mod tests;
