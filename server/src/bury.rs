@@ -8,26 +8,23 @@ use std::ops::Range;
 use csnap_proto::Layer;
 use csnap_storage::{Access, Storage, StorageError, give_back};
 
-use crate::core::GENTLE_PUNCH_BYTES;
+use crate::core::{GENTLE_PUNCH_BYTES, Piece};
 use crate::state::Burial;
 use crate::sums::remove;
 use crate::term::names;
-use crate::work::Pause;
+use crate::work::{Pause, Rest};
 
-/// Space of a dead layer that is freed at once, bytes; more than a GiB a second goes so.
+/// Space of a dead layer that is freed at once, bytes; in a hurry more than a GiB a second goes so.
 const FREED_AT_ONCE_BYTES: u64 = 4 << 20;
-
-/// Pauses after each such piece for the sake of guests. They are counted, for what a piece costs the disk comes later, with its discard.
-const GENTLE_PAUSES: u32 = 12;
 
 /// How much is left to guests.
 pub(crate) struct Pace {
     /// See [`Output::Bury`](crate::core::Output::Bury).
     pub(crate) gently_above: Option<u64>,
-    /// Between pieces of a layer that is removed.
+    /// Between pieces of a layer that is removed in a hurry.
     pub(crate) pause: Pause,
-    /// After holes were punched.
-    pub(crate) rest: Pause,
+    /// After each piece, when guests come first.
+    pub(crate) rest: Rest,
 }
 
 impl Pace {
@@ -40,15 +37,29 @@ impl Pace {
     /// Gives the space of a file that nobody reads back, piece by piece. Also if somebody has it open still: it would take space until he
     /// closes it.
     pub(crate) async fn empty<S: Storage>(&self, storage: &S, path: &str) -> Result<(), StorageError> {
+        let file = match storage.open(path, Access::ReadWrite).await {
+            Err(StorageError::NotFound { .. }) => return Ok(()),
+            file => file?,
+        };
+        let bytes = storage.stat_file(&file).await?.allocated_bytes.min(FREED_AT_ONCE_BYTES);
         let pause = async || {
-            for _ in 0..if self.is_gentle(storage).await { GENTLE_PAUSES } else { 1 } {
+            if !self.rest_if_gentle(storage, bytes).await {
                 (self.pause)().await;
             }
         };
-        match storage.open(path, Access::ReadWrite).await {
-            Err(StorageError::NotFound { .. }) => Ok(()),
-            file => give_back(storage, &file?, FREED_AT_ONCE_BYTES, pause).await,
+        give_back(storage, &file, FREED_AT_ONCE_BYTES, pause).await?;
+        // Thousands of snapshots leave as many layers that are one piece each.
+        self.rest_if_gentle(storage, bytes).await;
+        Ok(())
+    }
+
+    /// After so many bytes were freed; whether guests come first.
+    async fn rest_if_gentle<S: Storage>(&self, storage: &S, bytes: u64) -> bool {
+        let is_gentle = self.is_gentle(storage).await;
+        if is_gentle {
+            (self.rest)(Piece::Freed { bytes }).await;
         }
+        is_gentle
     }
 
     /// Punches holes, durably: what is not comes back as space that nobody knows to be dead.
@@ -73,7 +84,7 @@ impl Pace {
             }
             storage.sync(file).await?;
             if is_gentle {
-                (self.rest)().await;
+                (self.rest)(Piece::Freed { bytes: GENTLE_PUNCH_BYTES - left }).await;
             }
         }
         Ok(())
@@ -112,7 +123,7 @@ pub(crate) async fn remove_layer<S: Storage>(storage: &S, layer: Layer) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
+    use std::cell::RefCell;
     use std::rc::Rc;
 
     use csnap_proto::{Chunk, ChunkRange, Epoch, VolumeId};
@@ -123,9 +134,15 @@ mod tests {
 
     const LAYER: Layer = Layer { volume: VolumeId(7), epoch: Epoch(3) };
 
-    /// How often a burial in a layer of two pieces leaves the disk to others.
-    fn pauses(burial: &Burial, gently_above: Option<u64>) -> u32 {
-        pauses_on(&with_layer(8), burial, gently_above)
+    /// How the disk was left to others.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    enum Left {
+        Paused,
+        Rested(Piece),
+    }
+
+    fn rested(bytes: u64) -> Left {
+        Left::Rested(Piece::Freed { bytes })
     }
 
     fn with_layer(mib: usize) -> SimDisk {
@@ -134,25 +151,34 @@ mod tests {
         disk
     }
 
-    fn pauses_on(disk: &SimDisk, burial: &Burial, gently_above: Option<u64>) -> u32 {
-        let count = Rc::new(Cell::new(0));
-        let counted = count.clone();
+    fn pauses(disk: &SimDisk, burial: &Burial, gently_above: Option<u64>) -> Vec<Left> {
+        let seen = Rc::new(RefCell::new(Vec::new()));
+        let (pauses, rests) = (seen.clone(), seen.clone());
         let pause: Pause = Rc::new(move || {
-            counted.set(counted.get() + 1);
+            pauses.borrow_mut().push(Left::Paused);
             Box::pin(async {})
         });
-        let pace = Pace { gently_above, pause: pause.clone(), rest: pause };
+        let rest: Rest = Rc::new(move |piece| {
+            rests.borrow_mut().push(Left::Rested(piece));
+            Box::pin(async {})
+        });
+        let pace = Pace { gently_above, pause, rest };
         run(bury(&disk.storage(SimNode(1)), burial, &pace)).expect("the disk is well");
-        count.get()
+        seen.take()
     }
 
     #[test]
     fn guests_come_first_unless_there_are_none_or_space_runs_short() {
         let punch =
             Burial::Punch { layer: LAYER, ranges: vec![ChunkRange::one(Chunk(1))], chunk_bytes: 4096 };
-        let paces = [Some(0), Some(u64::MAX), None];
-        assert_eq!(paces.map(|above| pauses(&punch, above)), [1, 0, 0]);
-        assert_eq!(paces.map(|above| pauses(&Burial::Remove { layer: LAYER }, above)), [GENTLE_PAUSES, 1, 1]);
+        let remove = Burial::Remove { layer: LAYER };
+        assert_eq!(pauses(&with_layer(8), &punch, Some(0)), [rested(4096)]);
+        assert_eq!(pauses(&with_layer(8), &remove, Some(0)), [rested(4 << 20); 2]);
+        assert_eq!(pauses(&with_layer(1), &remove, Some(0)), [rested(1 << 20)]);
+        for hurry in [Some(u64::MAX), None] {
+            assert_eq!(pauses(&with_layer(8), &punch, hurry), []);
+            assert_eq!(pauses(&with_layer(8), &remove, hurry), [Left::Paused]);
+        }
     }
 
     #[test]
@@ -161,9 +187,10 @@ mod tests {
         let ranges =
             holes_mib.iter().map(|mib| ChunkRange { first: Chunk(mib.start), count: mib.end - mib.start });
         let punch = Burial::Punch { layer: LAYER, ranges: ranges.collect(), chunk_bytes: 1 << 20 };
-        for (gently_above, rests) in [(Some(0), 3), (None, 0)] {
+        let slices = [16, 16, 2].map(|mib| rested(mib << 20));
+        for (gently_above, rests) in [(Some(0), &slices[..]), (None, &[])] {
             let disk = with_layer(37);
-            assert_eq!(pauses_on(&disk, &punch, gently_above), rests);
+            assert_eq!(pauses(&disk, &punch, gently_above), rests);
             let content = disk.peek(&LAYER.path()).expect("the layer stays");
             for (nth, mib) in (0..).zip(content.chunks(1 << 20)) {
                 let byte = if holes_mib.iter().any(|hole| hole.contains(&nth)) { 0 } else { 9 };

@@ -4,6 +4,7 @@
 //! output asks for and says what came of it as the core's next input. Outputs may be carried out side by side; the
 //! journal keeps its appends in the order in which they were begun.
 
+use std::future::ready;
 use std::rc::Rc;
 
 use csnap_proto::limits::CHUNK_BYTES_MIN;
@@ -19,7 +20,7 @@ use crate::bury::{Pace, bury, remove_layer};
 use crate::check::lock_gate;
 use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
-use crate::core::{CopyError, Input, Output, Task, TaskDone};
+use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone};
 use crate::state::{LayerVersions, OpenPages, Origin, State};
 use crate::sums::{remove, sum_layer};
 use crate::term::checkpoint::Written;
@@ -53,20 +54,16 @@ pub struct Workbench<S: Storage> {
     ground: Rc<Turns>,
     /// Between pieces of what is deleted.
     pause: Pause,
-    /// Between pieces of what is summed or punched.
-    rest: Rest,
+    /// Between pieces of what is summed or freed.
+    rest: fn() -> Rest,
     broken: Broken,
 }
 
 /// Leaves the disk to others for a moment.
 pub type Pause = Rc<dyn Fn() -> LocalBoxFuture<'static, ()>>;
 
-/// Makes a pause for work that begins now: the longer each piece of that took, the longer it is.
-pub type Rest = fn() -> Pause;
-
-fn no_pause() -> Pause {
-    Rc::new(|| Box::pin(std::future::ready(())))
-}
+/// Leaves it to them for as long as the piece of work since the last rest calls for.
+pub type Rest = Rc<dyn Fn(Piece) -> LocalBoxFuture<'static, ()>>;
 
 impl<S: Storage> Workbench<S> {
     /// Nothing open yet but the journal.
@@ -78,8 +75,8 @@ impl<S: Storage> Workbench<S> {
             pool: pool.clone(),
             journal,
             ground: Rc::default(),
-            pause: no_pause(),
-            rest: no_pause,
+            pause: Rc::new(|| Box::pin(ready(()))),
+            rest: || Rc::new(|_| Box::pin(ready(()))),
             broken: Broken::default(),
         }
     }
@@ -90,9 +87,10 @@ impl<S: Storage> Workbench<S> {
         Self { files: self.files.keeping_open(most), ..self }
     }
 
-    /// The same, with a pause between pieces of what is deleted, and a rest between those of what is summed or punched.
+    /// The same, with a pause between pieces of what is deleted, and with rests, made as each job begins, between those of
+    /// what is summed or freed.
     #[must_use]
-    pub fn pausing(self, pause: Pause, rest: Rest) -> Self {
+    pub fn pausing(self, pause: Pause, rest: fn() -> Rest) -> Self {
         Self { pause, rest, ..self }
     }
 
@@ -165,7 +163,7 @@ impl<S: Storage> Workbench<S> {
             }
             Output::Sum { layer } => {
                 let (by, rest) = (self.journal.term(), (self.rest)());
-                let summed = sum_layer(&self.storage, layer, by, async || rest().await).await;
+                let summed = sum_layer(&self.storage, layer, by, async || rest(Piece::Summed).await).await;
                 Input::Summed { layer, failed: summed.err().map(|error| error.to_string()) }
             }
             Output::Bury { burial, gently_above } => {

@@ -30,17 +30,6 @@ const REMOVALS_AT_ONCE: usize = 1;
 /// An operator's session whose owner vanished is kept this long for a resend.
 const OPERATOR_PATIENCE: Duration = Duration::from_secs(600);
 
-/// Whoever does what nobody waits for rests so many times as long as each piece took: guests have six sevenths of any disk.
-const REST_TIMES: u32 = 6;
-
-/// But not longer.
-const REST_MAX: Duration = Duration::from_secs(1);
-
-/// The rest after a piece of such work that took so long.
-pub(crate) fn rest_after(took: Duration) -> Duration {
-    took.saturating_mul(REST_TIMES).min(REST_MAX)
-}
-
 /// What is under way.
 #[derive(Debug, Default)]
 pub(super) struct Background {

@@ -13,7 +13,7 @@
 //! *Architecture Invariant*: a chunk is granted only when the state says that no live snapshot shares its head; marks
 //! that overlap a chunk are broken in the step that makes it unique.
 
-pub(crate) mod background;
+mod background;
 pub mod canary;
 mod claims;
 mod closing;
@@ -40,6 +40,7 @@ mod rollback;
 mod session;
 mod show;
 mod sums;
+mod throttle;
 mod timing;
 
 use std::collections::BTreeMap;
@@ -57,6 +58,7 @@ pub use self::io::{
 };
 pub use self::operate::TASKS_AT_ONCE;
 pub(crate) use self::punch::GENTLE_PUNCH_BYTES;
+pub use self::throttle::Piece;
 
 use self::claims::Claims;
 use self::commit::Pipeline;

@@ -8,9 +8,8 @@ use std::time::Duration;
 use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::{StoreExtent, Time};
 
-use super::background::rest_after;
 use super::canary::Canary;
-use super::{Out, Output, ServerCore};
+use super::{Out, Output, Piece, ServerCore};
 use crate::state::{Attached, Record};
 
 /// Extents punched in one go: some 10 ms of a plain disk.
@@ -25,7 +24,7 @@ const GENTLE_SLICE_BLOCKS: u64 = GENTLE_PUNCH_BYTES / CHUNK_BYTES_MIN;
 /// Any other ends at 256 MiB: no arena grows during a slice, and a guest that attaches has to bear the rest of it.
 const HURRIED_SLICE_BLOCKS: u64 = 16 * GENTLE_SLICE_BLOCKS;
 
-/// The least rest after a gentle one, for what a slice costs the disk comes later, with its discard.
+/// The least rest after a gentle one: it is not synced, so it costs the disk more than it took.
 const REST_MIN: Duration = Duration::from_millis(50);
 
 /// Nobody needs dead space soon while so much is free above the low mark, bytes: some seconds of all that a quick disk takes.
@@ -73,7 +72,9 @@ impl ServerCore {
         let is_gentle = self.ample_bytes().is_some_and(|ample| self.watch.spare_bytes > ample);
         self.background.punching = match self.background.punching {
             Punching::Since(began) if is_gentle => {
-                let rest = rest_after(self.now.since(began)).max(REST_MIN);
+                let blocks: u64 = extents.iter().map(|extent| u64::from(extent.blocks)).sum();
+                let slice = Piece::Freed { bytes: blocks * CHUNK_BYTES_MIN };
+                let rest = slice.rest_after(self.now.since(began)).max(REST_MIN);
                 Punching::RestsUntil(self.now.after(rest))
             }
             _ => Punching::Hurries,

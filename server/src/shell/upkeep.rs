@@ -11,10 +11,9 @@ use tokio::time::{Duration, sleep};
 
 use super::answers::Answers;
 use super::now;
-use crate::core::background::rest_after;
 use crate::state::State;
 use crate::term::{Fatal, Journal, Position, Prepared, ballast};
-use crate::work::{Done, Pause, Workbench};
+use crate::work::{Done, Rest, Workbench};
 
 /// How long after a takeover the first checkpoint is written: out of the way of the clients that come back, and soon
 /// enough that servers which die again and again do not fill the pool with their journals.
@@ -38,14 +37,14 @@ pub(super) const PIECE_PAUSE: Duration = Duration::from_millis(2);
 /// checkpoint only if large maps have pages that go.
 const RECLAIM_AFTER: Duration = Duration::from_millis(200);
 
-/// A pause that is the longer the longer it took since the last one.
-pub(super) fn rest() -> Pause {
+/// The rests of work that begins now: each piece took from the end of the last one.
+pub(super) fn rest() -> Rest {
     let since = Rc::new(Cell::new(now()));
-    Rc::new(move || {
+    Rc::new(move |piece| {
         let since = Rc::clone(&since);
         Box::pin(async move {
             let took = now().since(since.get());
-            sleep(rest_after(took).max(PIECE_PAUSE)).await;
+            sleep(piece.rest_after(took).max(PIECE_PAUSE)).await;
             since.set(now());
         })
     })

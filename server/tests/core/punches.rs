@@ -46,7 +46,8 @@ fn ticks_until_empty(desk: &mut Desk) -> usize {
 
 #[test]
 fn beside_a_guest_a_slice_is_followed_by_a_rest() {
-    assert_eq!(ticks_until_empty(&mut with_snapshots(AMPLE_BYTES)), 7);
+    // Seven rests of 160 ms, which end at the fourth tick.
+    assert_eq!(ticks_until_empty(&mut with_snapshots(AMPLE_BYTES)), 28);
 }
 
 #[test]
