@@ -87,15 +87,21 @@ class Yardstick:
         self.thread.join()
 
     def measure(self):
-        file = os.open(self.path, os.O_CREAT | os.O_WRONLY)
-        block = os.urandom(4096)
-
-        def sync():
-            os.pwrite(file, block, 0)
-            os.fdatasync(file)
-
         while not self.took_ms or not self.over.wait(YARDSTICK_PAUSE_SECONDS):
-            self.took_ms.append(seconds_of(sync) * 1000)
+            self.took_ms.append(sync_ms(self.path))
+
+
+def sync_ms(path):
+    """What the disk takes now to make 4 KiB of that file durable."""
+    file, block = os.open(path, os.O_CREAT | os.O_WRONLY), os.urandom(4096)
+
+    def sync():
+        os.pwrite(file, block, 0)
+        os.fdatasync(file)
+
+    try:
+        return seconds_of(sync) * 1000
+    finally:
         os.close(file)
 
 
