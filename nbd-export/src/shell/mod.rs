@@ -1,6 +1,6 @@
 //! Sockets and tasks around the core.
 //!
-//! - [`listen`]: unix and TCP listeners with their options; `moderated`: fewer wake-ups under a deep queue, `vigil`: none for a while;
+//! - [`listen`]: unix and TCP listeners with their options; `moderated`: fewer wake-ups under a deep queue, `polling`: none for a while;
 //! - [`mod@serve`]: accepts, bounds the number of connections, ends them in order;
 //! - [`negotiate`]: one connection until it has its export; [`connection`]: from then on;
 //! - [`Guard`]: what a network is let in by;
@@ -13,10 +13,10 @@ pub mod connection;
 pub mod listen;
 mod moderated;
 pub mod negotiate;
+mod polling;
 mod seats;
 mod secure;
 pub mod serve;
-mod vigil;
 pub mod work;
 
 pub use listen::Listener;

@@ -3,7 +3,7 @@
 //! A client that reads with a deep queue is slower than its exporter, which then falls asleep after every request; and it is the
 //! client who pays for waking it. So when requests arrive while a backlog of replies lies unread, the socket is taken out of the
 //! reactor and looked at again after [`PAUSE`]: the client works off its backlog undisturbed, and the next requests come in a batch.
-//! Where that timer proves too late for the client, the looks follow each other awake for a while: see [`Vigil`].
+//! Where that timer proves too late for the client, the looks follow each other awake for a while: see [`PollingWindow`].
 //!
 //! Invariants: no pause begins for a client that has read its replies. Nobody is awake for one that was silent for [`SILENCE_MAX`], and
 //! who is keeps no other task from its thread.
@@ -26,7 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::UnixStream;
 use tokio::task;
 
-use super::vigil::{Vigil, processors_suffice};
+use super::polling::{PollingWindow, processors_suffice};
 
 /// Unread replies that keep a client busy for longer than [`PAUSE`], bytes: a dozen reads of 4 KiB.
 const BACKLOG_BYTES: usize = 48 << 10;
@@ -34,7 +34,7 @@ const BACKLOG_BYTES: usize = 48 << 10;
 /// Between two looks at the socket of such a client.
 const PAUSE: Duration = Duration::from_micros(60);
 
-/// The same in a vigil, where a look costs no waking.
+/// The same in a polling window, where a look costs no waking.
 const PAUSE_AWAKE: Duration = Duration::from_micros(30);
 
 /// So long a client with a backlog is waited for awake: it may have to be woken itself.
@@ -50,7 +50,7 @@ pub(super) struct Moderated {
     mode: Option<Mode>,
     /// No more than this is unread, bytes; the kernel is asked only when it may be a backlog.
     unread_max: usize,
-    vigil: Vigil,
+    window: PollingWindow,
 }
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ struct Paused {
 enum Wait {
     /// The timer is set; `since` when it is waited for, all other work being done.
     Asleep { since: Option<Instant> },
-    /// In a vigil; the client was `heard` last then.
+    /// In a polling window; the client was `heard` last then.
     Awake { heard: Instant },
 }
 
@@ -107,8 +107,8 @@ impl Paused {
 impl Moderated {
     /// Around a connected socket.
     pub(super) fn new(stream: UnixStream) -> Self {
-        let vigil = Vigil::new(Instant::now(), processors_suffice);
-        Self { mode: Some(Mode::Watched(stream)), unread_max: 0, vigil }
+        let window = PollingWindow::new(Instant::now(), processors_suffice);
+        Self { mode: Some(Mode::Watched(stream)), unread_max: 0, window }
     }
 
     /// The socket, back in the reactor.
@@ -124,7 +124,7 @@ impl Moderated {
 
     /// Looks at the socket next after a pause. Without a descriptor to spare for the timer it stays watched.
     fn pause(&mut self, now: Instant) -> io::Result<()> {
-        let (pause, wait) = if self.vigil.is_kept(now) {
+        let (pause, wait) = if self.window.is_open(now) {
             (PAUSE_AWAKE, Wait::Awake { heard: now })
         } else {
             (PAUSE, Wait::Asleep { since: None })
@@ -188,9 +188,9 @@ impl Moderated {
         let Some(Mode::Paused(paused)) = &mut self.mode else { return Ok(()) };
         let now = Instant::now();
         if let Some(late) = paused.overslept(now) {
-            self.vigil.on_overslept(now, late);
+            self.window.on_overslept(now, late);
         }
-        if !self.vigil.is_kept(now) {
+        if !self.window.is_open(now) {
             return self.watched().map(drop);
         }
         // The replies to these may be a backlog again, and to fall asleep then would be to oversleep once more.

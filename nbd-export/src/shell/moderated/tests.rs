@@ -26,14 +26,14 @@ struct Pair {
 impl Pair {
     fn new(processors_suffice: fn() -> bool) -> Self {
         let (client, ours) = UnixStream::pair().expect("sockets");
-        let vigil = Vigil::new(Instant::now(), processors_suffice);
-        Self { client, ours: Moderated { vigil, ..Moderated::new(ours) } }
+        let window = PollingWindow::new(Instant::now(), processors_suffice);
+        Self { client, ours: Moderated { window, ..Moderated::new(ours) } }
     }
 
-    /// With a backlog, in a vigil that outlasts the test.
+    /// With a backlog, in a polling window that outlasts the test.
     async fn awake() -> Self {
         let mut pair = Self::new(|| true);
-        pair.ours.vigil.on_overslept(Instant::now() + HOUR, Duration::ZERO);
+        pair.ours.window.on_overslept(Instant::now() + HOUR, Duration::ZERO);
         pair.leave_backlog().await;
         assert_eq!(pair.request().await, Next::Awake);
         pair
@@ -108,7 +108,7 @@ async fn no_byte_is_lost_when_sending_must_wait_in_a_pause() {
 }
 
 #[tokio::test]
-async fn a_late_timer_begins_a_vigil_only_if_the_backlog_is_gone() {
+async fn a_late_timer_opens_a_window_only_if_the_backlog_is_gone() {
     for bytes in [1, BATCH_BYTES] {
         let mut pair = Pair::new(|| true);
         pair.leave_backlog().await;
@@ -137,9 +137,9 @@ async fn time_spent_at_work_is_not_overslept() {
 }
 
 #[tokio::test]
-async fn who_waits_awake_looks_again_by_himself_and_sleeps_again_after_the_vigil() {
+async fn who_waits_awake_looks_again_by_himself_and_sleeps_again_after_the_window() {
     let mut pair = Pair::awake().await;
-    pair.ours.vigil = Vigil::new(Instant::now(), || true);
+    pair.ours.window = PollingWindow::new(Instant::now(), || true);
     pair.paused().due = Instant::now() + Duration::from_millis(20);
     // In a task of its own, which the timeout does not wake.
     let requests = tokio::spawn(async move { [pair.request().await, pair.request().await] });

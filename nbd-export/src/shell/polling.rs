@@ -1,45 +1,45 @@
 //! When a pause is waited for awake: adaptive polling, as QEMU's I/O threads and the kernel's haltpoll have it.
 //!
 //! A processor that fell asleep may take a millisecond to come back, most of all a virtual one, and a client with a deep queue has
-//! nothing to do after a quarter of that. So whoever overslept keeps a vigil, for a multiple of the time that was lost. Where timers are
+//! nothing to do after a quarter of that. So whoever overslept opens a polling window, for a multiple of the time that was lost. Where timers are
 //! punctual there is none.
 //!
-//! Invariant: none is kept if more threads could run than there are processors, by a count no older than [`COUNT_EVERY`].
+//! Invariant: none is open if more threads could run than there are processors, by a count no older than [`COUNT_EVERY`].
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// A vigil lasts so many times what was overslept: so the client loses one part in as many at most.
+/// A window lasts so many times what was overslept: so the client loses one part in as many at most.
 const TIMES_OVERSLEPT: u32 = 32;
 
 /// And never longer: a machine that stood still once says little about its timers.
-const VIGIL_MAX: Duration = Duration::from_millis(100);
+const WINDOW_MAX: Duration = Duration::from_millis(100);
 
 /// How often the threads that can run are counted, which takes some microseconds.
 const COUNT_EVERY: Duration = Duration::from_millis(2);
 
 /// Of one connection. See the module.
 #[derive(Debug)]
-pub(super) struct Vigil {
+pub(super) struct PollingWindow {
     until: Instant,
     /// What `count` said last, and until when that holds.
     has_processor: (bool, Instant),
     count: fn() -> bool,
 }
 
-impl Vigil {
-    /// None is kept yet. `count` tells whether there is a processor for every thread that can run.
+impl PollingWindow {
+    /// Closed at first. `count` tells whether there is a processor for every thread that can run.
     pub(super) fn new(now: Instant, count: fn() -> bool) -> Self {
         Self { until: now, has_processor: (false, now), count }
     }
 
     /// A pause ended so much too late, and the client had few replies left or none.
     pub(super) fn on_overslept(&mut self, now: Instant, by: Duration) {
-        self.until = self.until.max(now + by.saturating_mul(TIMES_OVERSLEPT).min(VIGIL_MAX));
+        self.until = self.until.max(now + by.saturating_mul(TIMES_OVERSLEPT).min(WINDOW_MAX));
     }
 
     /// Whether to wait awake now.
-    pub(super) fn is_kept(&mut self, now: Instant) -> bool {
+    pub(super) fn is_open(&mut self, now: Instant) -> bool {
         if now >= self.until {
             return false;
         }
@@ -74,31 +74,31 @@ mod tests {
     const LATE: Duration = Duration::from_micros(500);
 
     #[test]
-    fn a_vigil_is_kept_for_a_multiple_of_what_was_overslept_and_not_for_ever() {
+    fn a_window_is_open_for_a_multiple_of_what_was_overslept_and_not_for_ever() {
         let now = Instant::now();
-        let mut vigil = Vigil::new(now, || true);
-        assert!(!vigil.is_kept(now));
-        vigil.on_overslept(now, LATE);
-        vigil.on_overslept(now, Duration::ZERO);
-        assert!(vigil.is_kept(now + LATE * (TIMES_OVERSLEPT - 1)));
-        assert!(!vigil.is_kept(now + LATE * TIMES_OVERSLEPT));
-        vigil.on_overslept(now, Duration::from_secs(60));
-        assert!(vigil.is_kept(now + VIGIL_MAX / 2));
-        assert!(!vigil.is_kept(now + VIGIL_MAX));
+        let mut window = PollingWindow::new(now, || true);
+        assert!(!window.is_open(now));
+        window.on_overslept(now, LATE);
+        window.on_overslept(now, Duration::ZERO);
+        assert!(window.is_open(now + LATE * (TIMES_OVERSLEPT - 1)));
+        assert!(!window.is_open(now + LATE * TIMES_OVERSLEPT));
+        window.on_overslept(now, Duration::from_secs(60));
+        assert!(window.is_open(now + WINDOW_MAX / 2));
+        assert!(!window.is_open(now + WINDOW_MAX));
     }
 
     #[test]
-    fn no_vigil_is_kept_while_somebody_waits_for_a_processor() {
+    fn no_window_is_open_while_somebody_waits_for_a_processor() {
         thread_local!(static SUFFICE: Cell<bool> = const { Cell::new(true) });
         let now = Instant::now();
-        let mut vigil = Vigil::new(now, || SUFFICE.get());
-        vigil.on_overslept(now, LATE);
-        assert!(vigil.is_kept(now));
+        let mut window = PollingWindow::new(now, || SUFFICE.get());
+        window.on_overslept(now, LATE);
+        assert!(window.is_open(now));
         SUFFICE.set(false);
-        assert!(vigil.is_kept(now + COUNT_EVERY / 2), "they are not counted each time");
-        assert!(!vigil.is_kept(now + COUNT_EVERY));
+        assert!(window.is_open(now + COUNT_EVERY / 2), "they are not counted each time");
+        assert!(!window.is_open(now + COUNT_EVERY));
         SUFFICE.set(true);
-        assert!(vigil.is_kept(now + COUNT_EVERY * 2));
+        assert!(window.is_open(now + COUNT_EVERY * 2));
     }
 
     #[test]
