@@ -191,6 +191,19 @@ pub trait Storage: Clone + 'static {
     fn write(&self, file: &Self::File, offset: u64, data: Bytes) -> impl Future<Output = Result<()>>;
     /// Makes everything written to the file before durable. A failure is final.
     fn sync(&self, file: &Self::File) -> impl Future<Output = Result<()>>;
+    /// [`write`](Self::write), then [`sync`](Self::sync), without waking the caller in between: for what somebody waits for. A failure is
+    /// final.
+    fn write_and_sync(
+        &self,
+        file: &Self::File,
+        offset: u64,
+        data: Bytes,
+    ) -> impl Future<Output = Result<()>> {
+        async move {
+            self.write(file, offset, data).await?;
+            self.sync(file).await
+        }
+    }
     /// Sets the size; new bytes read as zeros and take no space.
     fn set_len(&self, file: &Self::File, len: u64) -> impl Future<Output = Result<()>>;
     /// Reserves space, so that writes there cannot run out of it; what was a hole goes on reading as zeros, and the size

@@ -38,6 +38,16 @@ async fn what_was_written_is_read(storage: impl Storage) -> Result<()> {
     storage.sync(&file).await
 }
 
+async fn a_write_with_its_sync_is_a_write(storage: impl Storage) -> Result<()> {
+    let file = storage.create("f").await?;
+    storage.write_and_sync(&file, BLOCK, blocks(2, 2)).await?;
+    storage.write_and_sync(&file, 8 * BLOCK, Bytes::new()).await?;
+    assert_eq!(storage.read(&file, 0, 9 * BLOCK_BYTES).await?, [blocks(0, 1), blocks(2, 2)].concat());
+    let read_only = storage.open("f", Access::Read).await?;
+    assert!(storage.write_and_sync(&read_only, 0, blocks(1, 1)).await.is_err());
+    Ok(())
+}
+
 async fn reads_need_no_alignment(storage: impl Storage) -> Result<()> {
     let file = storage.create("f").await?;
     let content: Bytes = (0..3 * BLOCK_BYTES).map(|at| at.to_le_bytes()[0] ^ at.to_le_bytes()[1]).collect();
@@ -278,7 +288,7 @@ macro_rules! conformance {
             reserving_does_not_grow_the_file links_are_exclusive_and_share_content rename_replaces
             directories_list_their_names_in_order an_unlinked_file_lives_while_it_is_open
             a_lock_belongs_to_the_open_file a_file_opened_for_reading_is_not_written free_space_is_known
-            large_transfers_are_whole
+            large_transfers_are_whole a_write_with_its_sync_is_a_write
         }
     };
 }

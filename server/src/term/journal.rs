@@ -389,10 +389,12 @@ impl<S: Storage> Journal<S> {
         let written = bytes.len() as u64;
         let whole = Whole { journal: self, done: false };
         self.reach(&file, &place, place.offset + written).await?;
-        storage.write(&file, place.offset, bytes).await.map_err(|error| self.fail(error.into()))?;
-        if !(canaries.breaks(Canary::AcknowledgeBeforeSync) && kind == Kind::Batch) {
-            storage.sync(&file).await.map_err(|error| self.fail(error.into()))?;
-        }
+        let durable = if canaries.breaks(Canary::AcknowledgeBeforeSync) && kind == Kind::Batch {
+            storage.write(&file, place.offset, bytes).await
+        } else {
+            storage.write_and_sync(&file, place.offset, bytes).await
+        };
+        durable.map_err(|error| self.fail(error.into()))?;
         whole.done();
         let state = &mut *self.inner.state.borrow_mut();
         state.segment.offset += written;

@@ -13,8 +13,9 @@ use super::uring::Ring;
 pub(super) enum Engine {
     /// Everything on threads.
     Threads(Pool),
-    /// What io_uring can do, there; the rest on threads, which are started when first needed.
-    Uring { ring: Ring, pool: Pool },
+    /// What io_uring can do, there; the rest on threads, which are started when first needed. Writes with their sync have
+    /// threads of their own: guests wait for them, and not for the listing of a directory.
+    Uring { ring: Ring, pool: Pool, commits: Pool },
 }
 
 impl Engine {
@@ -28,7 +29,7 @@ impl Engine {
             Backend::Auto | Backend::Uring => Ring::new(),
         };
         match ring {
-            Ok(ring) => Ok(Self::Uring { ring, pool: Pool::new() }),
+            Ok(ring) => Ok(Self::Uring { ring, pool: Pool::new(), commits: Pool::new() }),
             Err(errno) if backend == Backend::Auto => {
                 tracing::info!(%errno, "io_uring is not to be had; file operations go to threads");
                 Ok(Self::Threads(Pool::new()))
@@ -41,6 +42,9 @@ impl Engine {
     pub(super) async fn submit(&self, operation: Operation) -> Finished {
         match self {
             Self::Uring { ring, .. } if operation.fits_ring() => ring.submit(operation).await,
+            Self::Uring { commits, .. } if matches!(operation, Operation::WriteAndSync(_)) => {
+                commits.submit(operation).await
+            }
             Self::Threads(pool) | Self::Uring { pool, .. } => pool.submit(operation).await,
         }
     }
@@ -63,5 +67,29 @@ impl Engine {
 
     pub(super) fn is_uring(&self) -> bool {
         matches!(self, Self::Uring { .. })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::loop_device::{LoopDevice, Medium};
+    use super::super::{PosixOptions, PosixStorage};
+    use super::*;
+    use crate::{Access, BLOCK_BYTES, Storage};
+
+    #[tokio::test]
+    async fn a_write_with_its_sync_gets_past_the_cache() {
+        for backend in [Backend::Threads, Backend::Uring] {
+            let medium = Medium::new(1 << 20);
+            let Some(device) = LoopDevice::on(medium.path(), 512) else { return };
+            let options = PosixOptions { shared: false, backend };
+            let storage = PosixStorage::open(&std::env::temp_dir(), options).expect("opens");
+            let file = storage.open_absolute(device.path(), Access::ReadWrite).await.expect("opens");
+            let block = || vec![1; BLOCK_BYTES].into();
+            storage.write_and_sync(&file, 0, block()).await.expect("the medium is well");
+            medium.take_no_more();
+            storage.write(&file, 0, block()).await.expect("the cache takes it");
+            storage.write_and_sync(&file, 0, block()).await.expect_err("the medium does not");
+        }
     }
 }

@@ -57,6 +57,8 @@ pub(super) enum Operation {
     Sync {
         file: PosixFile,
     },
+    /// Both on one thread. The ring hands each to a worker of its own, which is two wake-ups more; and a FUSE daemon may ignore `RWF_DSYNC`.
+    WriteAndSync(WriteJob),
     /// `fsync` of a directory.
     SyncDir {
         dir: PosixFile,
@@ -115,7 +117,8 @@ impl Operation {
             | Self::Sync { .. }
             | Self::SyncDir { .. }
             | Self::Allocate { .. } => true,
-            Self::SetLen { .. }
+            Self::WriteAndSync(_)
+            | Self::SetLen { .. }
             | Self::NextData { .. }
             | Self::List { .. }
             | Self::Lock { .. }

@@ -46,6 +46,11 @@ pub(super) fn perform(operation: Operation) -> Finished {
         // An interrupted sync counts as failed: the kernel reports an error of writing back once, and the interrupted one may
         // have been told; the next would succeed over what is lost.
         Operation::Sync { file } => done(fs::fdatasync(file.fd())),
+        Operation::WriteAndSync(job) => {
+            let file = job.file.clone();
+            write(job)?;
+            done(fs::fdatasync(file.fd()))
+        }
         Operation::SyncDir { dir } => done(fs::fsync(dir.fd())),
         Operation::Allocate { file, mode, offset, len } => {
             done(retry_on_intr(|| fs::fallocate(file.fd(), mode, offset, len)))

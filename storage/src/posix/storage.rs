@@ -133,6 +133,18 @@ impl PosixStorage {
     }
 }
 
+/// None if there is nothing to write.
+fn write_job(file: &PosixFile, offset: u64, data: Bytes) -> Option<WriteJob> {
+    let data = if file.is_direct() {
+        assert!(offset.is_multiple_of(BLOCK), "direct write at {offset} is not aligned to a block");
+        assert!(data.len().is_multiple_of(BLOCK_BYTES), "direct write of {} bytes", data.len());
+        aligned(data)
+    } else {
+        data
+    };
+    (!data.is_empty()).then(|| WriteJob::new(file.clone(), offset, data))
+}
+
 impl Storage for PosixStorage {
     type File = PosixFile;
     type Dir = PosixDir;
@@ -237,18 +249,15 @@ impl Storage for PosixStorage {
     /// # Panics
     /// If the storage is shared and the range is not whole blocks.
     async fn write(&self, file: &PosixFile, offset: u64, data: Bytes) -> Result<()> {
-        let data = if file.is_direct() {
-            assert!(offset.is_multiple_of(BLOCK), "direct write at {offset} is not aligned to a block");
-            assert!(data.len().is_multiple_of(BLOCK_BYTES), "direct write of {} bytes", data.len());
-            aligned(data)
-        } else {
-            data
-        };
-        if data.is_empty() {
-            return Ok(());
-        }
-        let job = WriteJob::new(file.clone(), offset, data);
+        let Some(job) = write_job(file, offset, data) else { return Ok(()) };
         self.done(file.path(), "write", Operation::Write(job)).await
+    }
+
+    /// # Panics
+    /// As [`write`](Self::write).
+    async fn write_and_sync(&self, file: &PosixFile, offset: u64, data: Bytes) -> Result<()> {
+        let Some(job) = write_job(file, offset, data) else { return self.sync(file).await };
+        self.done(file.path(), "write and fdatasync", Operation::WriteAndSync(job)).await
     }
 
     async fn sync(&self, file: &PosixFile) -> Result<()> {

@@ -84,7 +84,8 @@ pub(super) fn entry(operation: &mut Operation, statx: Option<&mut StatxBox>) -> 
                 .mode(mode.bits().cast_signed())
                 .build()
         }
-        Operation::SetLen { .. }
+        Operation::WriteAndSync(_)
+        | Operation::SetLen { .. }
         | Operation::NextData { .. }
         | Operation::List { .. }
         | Operation::Lock { .. }
