@@ -3,9 +3,9 @@
 //! A snapshot equals its volume at one instant between the create call and its OK; snapshots that are made together are of
 //! one instant, and all of them are made or none. The instant is when every writer has drained: it has stopped issuing,
 //! everything that it issued is durable, and it holds nothing as writable. The records follow in the same step, in one
-//! batch, so no write can come between. Of a volume without a writing session the server itself makes the head durable. A
-//! writer that (re)appears meanwhile is advised anew, whatever it answered before: only a drain that this server asked for,
-//! on the connection that is open now, counts.
+//! batch, so no write can come between. Of a volume without a writing session the server itself makes the head durable,
+//! unless it is a layer in which nothing was raised. A writer that (re)appears meanwhile is advised anew, whatever it answered
+//! before: only a drain that this server asked for, on the connection that is open now, counts.
 //!
 //! A writer that is absent, or does not drain in time, fails the create, not the client: it is named, and all are resumed. One
 //! that has much to write out first is waited for ([`put_off`]).
@@ -31,6 +31,15 @@ use super::timing::CreateClock;
 use super::{ByVolume, ConnId, ServerCore, Task, TaskDone};
 use crate::state::{Record, Restoring};
 
+/// In which step a create begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Begun {
+    /// In that of its request. Nobody queues behind it, so it may end there too.
+    AsAsked,
+    /// In that of something else. It waits for a sync even of nothing: a whole queue in one step would be more than a batch holds.
+    Later,
+}
+
 impl ServerCore {
     /// Makes snapshots, and does with their volumes what is to be done in the same step.
     pub(super) fn create_snapshots(
@@ -54,7 +63,7 @@ impl ServerCore {
         let (phases, asked) = (ByVolume::new(), self.now);
         let create = Create { token, names, volumes, then, phases, asked, put_off_until: None, by, clock };
         self.creates.add(requester, create);
-        self.begin_create(requester);
+        self.begin_create(requester, Begun::AsAsked);
     }
 
     /// What is to be made; nothing, if this very request made it before.
@@ -104,7 +113,7 @@ impl ServerCore {
     }
 
     /// Asks everybody to drain, if nobody is ahead of the create.
-    fn begin_create(&mut self, key: RequestKey) {
+    fn begin_create(&mut self, key: RequestKey, begun: Begun) {
         if !self.creates.may_begin(key) {
             return;
         }
@@ -112,7 +121,7 @@ impl ServerCore {
         let Some(create) = self.creates.get_mut(key) else { return };
         create.by = by;
         for volume in create.volumes.clone() {
-            if let Err(refusal) = self.begin_drain(volume, key) {
+            if let Err(refusal) = self.begin_drain(volume, key, begun) {
                 return self.fail_create(key, refusal);
             }
         }
@@ -120,7 +129,7 @@ impl ServerCore {
     }
 
     /// Begins anew with one volume of a create.
-    fn begin_drain(&mut self, volume: VolumeId, key: RequestKey) -> Result<(), Refusal> {
+    fn begin_drain(&mut self, volume: VolumeId, key: RequestKey, begun: Begun) -> Result<(), Refusal> {
         let mut writers: Vec<SessionId> = self.state.writers_of(volume).map(|session| session.id).collect();
         if self.config.broken.breaks(Canary::DrainOneOfSeveral) {
             writers.truncate(1);
@@ -141,14 +150,18 @@ impl ServerCore {
             // Whoever filled it alone had it, and made it durable.
             Phase::Synced
         } else {
-            if self.state.volume(volume).is_none() {
+            let Some(of) = self.state.volume(volume) else {
                 return Err(Refusal::new(RefusalKind::NotFound, "the volume is gone"));
-            }
+            };
             if let Some(reason) = self.creates.failed_syncs.get(&volume) {
                 return Err(failed_sync(reason));
             }
-            self.sync_for_create(volume);
-            Phase::Syncing
+            if begun == Begun::AsAsked && of.has_blank_layer() {
+                Phase::Synced
+            } else {
+                self.sync_for_create(volume);
+                Phase::Syncing
+            }
         };
         self.set_phase(volume, key, phase);
         Ok(())
@@ -370,7 +383,7 @@ impl ServerCore {
         for (&volume, phase) in &create.phases {
             phase.stopped().for_each(|conn| self.resume(volume, conn, create.token));
         }
-        next.into_iter().for_each(|next| self.begin_create(next));
+        next.into_iter().for_each(|next| self.begin_create(next, Begun::Later));
         Some(create.clock)
     }
 
@@ -413,7 +426,7 @@ impl ServerCore {
     pub(super) fn writer_left(&mut self, volume: VolumeId) {
         let Some((key, create)) = self.creates.active(volume) else { return };
         if create.drains(volume).is_some() {
-            match self.begin_drain(volume, key) {
+            match self.begin_drain(volume, key, Begun::Later) {
                 Ok(()) => self.record_if_at_rest(key),
                 Err(refusal) => self.fail_create(key, refusal),
             }

@@ -127,6 +127,12 @@ impl Volume {
         self.layers.as_ref().map_or(head, |layers| layers.of(self.id, self.epoch))
     }
 
+    /// Whether the current layer of a thin volume has nothing that anybody reads.
+    #[must_use]
+    pub fn has_blank_layer(&self) -> bool {
+        self.is_layered() && !self.map.births().has(self.epoch)
+    }
+
     /// Every file that it may have beside its head.
     pub(super) fn own_layers(&self) -> Vec<Layer> {
         let Some(layers) = &self.layers else { return Vec::new() };

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind, Source};
 use csnap_proto::message::volume::{Attach, FromServer, ToServer};
-use csnap_proto::{FreeBatchId, RequestId};
+use csnap_proto::{Epoch, FreeBatchId, RequestId};
 use csnap_server::core::{ConnId, Input, Output, Task, TaskDone};
 use csnap_server::state::Record;
 
 use crate::desk::Desk;
-use crate::words::{create_snapshot, create_volume, name, refused, target, token};
+use crate::words::{create_snapshot, create_volume, name, range, refused, target, token, volume_from};
 
 /// An operator on connection 1, volumes `v` and `w` with their writers on connections 2 and 3.
 pub(crate) fn two_writers() -> Desk {
@@ -131,6 +131,44 @@ fn syncs(desk: &Desk) -> usize {
 fn end_task(desk: &mut Desk, done: TaskDone) {
     let Output::Start { task, .. } = desk.waiting.remove(0) else { panic!("a task") };
     desk.give(Input::TaskEnded { task, done });
+}
+
+/// An operator on connection 1, and a thin volume `t` that nobody has; syncs stay under way.
+fn with_thin() -> Desk {
+    let mut desk = Desk::new();
+    desk.connect(1, 1, Attach::Operator);
+    desk.operate(1, 1, volume_from(Source::Thin, "t", 64 * 4096));
+    desk.held.tasks = true;
+    desk
+}
+
+#[test]
+fn a_thin_volume_is_synced_unless_nothing_was_raised_in_its_layer() {
+    let mut desk = with_thin();
+    create(&mut desk, 2, &["t@a"]);
+    assert_eq!((syncs(&desk), made(&desk)), (1, 0), "of writes before the first snapshot nothing is said");
+    end_task(&mut desk, TaskDone::Done);
+    create(&mut desk, 3, &["t@b"]);
+    assert_eq!((syncs(&desk), made(&desk)), (0, 2));
+
+    desk.connect(2, 2, Attach::Writer(name("t")));
+    let commit = ToServer::Commit { epoch: Epoch(3), raised: vec![range(7, 1)] };
+    assert_eq!(desk.ask(ConnId(2), commit), FromServer::Committed);
+    desk.say(ConnId(2), ToServer::Release);
+    create(&mut desk, 4, &["t@c"]);
+    assert_eq!((syncs(&desk), made(&desk)), (1, 2));
+}
+
+#[test]
+fn a_queue_of_creates_that_have_nothing_to_sync_is_not_one_step() {
+    let mut desk = with_thin();
+    for number in 2..6 {
+        create(&mut desk, number, &[&format!("t@s{number}")]);
+    }
+    for ended in 1..=4 {
+        end_task(&mut desk, TaskDone::Done);
+        assert_eq!(made(&desk), ended);
+    }
 }
 
 #[test]
