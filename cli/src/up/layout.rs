@@ -89,7 +89,9 @@ impl Layout {
         let lock = take(&dir)?;
         make_pool(&dir.join("pool")).await?;
         let mut remembered = read_remembered(&dir.join("up.toml"))?;
-        let nbd = free_address(up.nbd).await?;
+        // Held meanwhile, so that no lockd gets the exporter's port.
+        let held = hold_address(up.nbd).await?;
+        let nbd = held.local_addr()?;
         let lockds = choose_lockds(&dir, up.nodes, &mut remembered)?;
         let mut layout = Self { dir, lockds, nodes: Vec::new(), remembered, _lock: lock };
         layout.write_lockds()?;
@@ -290,17 +292,16 @@ fn free_ports(last: &[u16], count: usize) -> anyhow::Result<Vec<u16>> {
     held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-/// The address with a port that is free, waiting for an exporter that is about to end.
-async fn free_address(wanted: SocketAddr) -> anyhow::Result<SocketAddr> {
+/// Holds the address, with a free port for 0; waits for an exporter that is about to end.
+async fn hold_address(wanted: SocketAddr) -> anyhow::Result<TcpListener> {
     if wanted.port() == 0 {
-        let free = free_port(wanted.ip())
-            .with_context(|| format!("choose another address than {wanted} with --nbd"))?;
-        return Ok(free.local_addr()?);
+        return free_port(wanted.ip())
+            .with_context(|| format!("choose another address than {wanted} with --nbd"));
     }
     let until = tokio::time::Instant::now() + PORT_WITHIN;
     loop {
         match TcpListener::bind(wanted) {
-            Ok(listener) => return Ok(listener.local_addr()?),
+            Ok(listener) => return Ok(listener),
             Err(error) if error.kind() == ErrorKind::AddrInUse && tokio::time::Instant::now() < until => {
                 tokio::time::sleep(PORT_AGAIN).await;
             }

@@ -104,6 +104,17 @@ fn a_killed_up_leaves_nothing_and_the_next_one_recovers() {
 }
 
 #[test]
+fn no_lockd_gets_the_port_of_the_exporter() {
+    let mut cluster = Cluster::start(1);
+    let address = cluster.lockd_address();
+    cluster.down();
+    cluster.set_nbd(&address);
+    cluster.up();
+    assert_eq!(cluster.tcp(), address);
+    assert_ne!(cluster.lockd_address(), address);
+}
+
+#[test]
 fn a_second_up_on_the_same_directory_is_refused() {
     let cluster = Cluster::start(1);
     let line = cluster.refused(1, &["up"]);
