@@ -242,7 +242,8 @@ fn outlive(cluster: &Cluster, frozen: &Frozen<'_>, trap: Strace, tried: &mut Tri
     let (port, _) = tcp_sockets(at.pid, LISTENING).remove(0);
     let mut asked = ask(port, snapshot);
     let log = trap.detach();
-    assert!(is_stopped(at.pid), "{}: it goes on: {log}", step.name);
+    // When strace lets go, the kernel wakes it to stop anew; until it has had a processor for that, it counts as running.
+    wait_until(&format!("it rests without strace: {}: {log}", step.name), || is_stopped(at.pid));
     let arguments = ["-e", "trace=pwrite64,pread64,linkat,flock,exit_group"];
     let watch = Strace::attach(cluster.scratch().join("thawed.log"), &[at.pid], TRACED_WITHIN, &arguments);
     let watch = watch.expect("it is only stopped");
