@@ -59,12 +59,10 @@ impl Places {
         self.open(&format!("term/{}/{name}", self.term))
     }
 
-    /// The segment that records go to: the lowest, for a checkpoint has removed those before, and the next one is ready.
+    /// The segment that records go to: the one before the next, which is ready.
     fn journal(&self) -> Vec<String> {
-        self.own(&format!(
-            "journal-{}",
-            journals(&self.pool, self.term).into_iter().min().expect("a journal")
-        ))
+        let next = numbered(&self.pool, self.term, "journal-").into_iter().max().expect("a journal");
+        self.own(&format!("journal-{}", next - 1))
     }
 
     /// Arenas of the store, also of earlier terms that are known dead.
@@ -139,10 +137,10 @@ const TAKEOVER: [Step; 15] = [
     Step { name: "it shows that it lives", call: "flock", files: |at| at.own("gate") },
 ];
 
-/// Numbers of a term's journal segments.
-fn journals(pool: &Path, term: u64) -> Vec<u64> {
+/// The numbers behind `prefix` in the names of a term's files.
+fn numbered(pool: &Path, term: u64, prefix: &str) -> Vec<u64> {
     let entries = std::fs::read_dir(pool.join(format!("term/{term}"))).into_iter().flatten().flatten();
-    let number = |name: &str| name.strip_prefix("journal-")?.parse().ok();
+    let number = |name: &str| name.strip_prefix(prefix)?.parse().ok();
     entries.filter_map(|entry| number(entry.file_name().to_str()?)).collect()
 }
 
@@ -161,12 +159,20 @@ fn start() -> Cluster {
 fn settle(cluster: &Cluster) -> Server {
     let pool = cluster.data().join("pool");
     let mut server = cluster.server();
+    let mut said = String::new();
     wait_until("all is quiet", || {
         server = cluster.server();
-        let first_checkpoint = pool.join(format!("term/{}/checkpoint-0", server.term)).exists();
-        let aside = (0..2).all(|i| pool.join(format!("term/{}/next-{i}", server.term)).exists());
-        let segments = journals(&pool, server.term).len() == 2;
-        first_checkpoint && aside && segments && cluster.node(other(&server.node))["standby_ready"] == true
+        let has = |name: &str| pool.join(format!("term/{}/{name}", server.term)).exists();
+        let aside = has("next-0") && has("next-1");
+        // The first checkpoint is named in segment 1, and takes the claims away. Segment 0 stays if a record came meanwhile.
+        let tidied = has("journal-2") && numbered(&pool, server.term, "claim-").is_empty();
+        let standby = cluster.node(other(&server.node))["standby_ready"] == true;
+        let now = format!("tidied {tidied}, aside {aside}, standby {standby}");
+        if now != said {
+            println!("term {}: {now}", server.term);
+            said = now;
+        }
+        tidied && aside && standby
     });
     server
 }
