@@ -61,19 +61,34 @@ impl Slow {
         self.disk.send(WRITE, offset, BLOCK, &[4; BLOCK as usize])
     }
 
+    /// Lets the kernel forget the far half of the head.
+    fn cool(&self) {
+        let (head, from) = (format!("of={}", self.head().display()), format!("seek={}", FAR[0]));
+        let dropped = ["oflag=nocache,seek_bytes", "conv=notrunc,fdatasync", "count=0", "if=/dev/null"];
+        assert!(Command::new("dd").args([head, from]).args(dropped).output().expect("dd").status.success());
+    }
+
     /// Reads cold data, then warm data, whose answer comes first. Returns the request that waits for the disk.
     fn read_cold(&mut self) -> u64 {
-        let waits = FAR.into_iter().find_map(|offset| {
-            let (cold, warm) = (self.read(offset), self.read(0));
-            let (first, error) = self.disk.reply();
-            assert_eq!((error, self.disk.data(BLOCK as usize).len()), (0, BLOCK as usize));
-            if first == cold {
-                // Asking whether it is there makes the kernel fetch it; a quick disk had done so before it answered.
-                self.answered_read(warm, "the read behind it");
-            }
-            (first == warm).then_some(cold)
+        let mut waits = None;
+        wait_until("a cold read lets another one pass", || {
+            self.cool();
+            waits = FAR.into_iter().find_map(|offset| self.read_and_overtake(offset));
+            waits.is_some()
         });
-        waits.expect("no cold read let another one pass")
+        waits.expect("it was waited for")
+    }
+
+    /// Reads there, then warm data. Returns the first request if it was overtaken.
+    fn read_and_overtake(&mut self, offset: u64) -> Option<u64> {
+        let (cold, warm) = (self.read(offset), self.read(0));
+        let (first, error) = self.disk.reply();
+        assert_eq!((error, self.disk.data(BLOCK as usize).len()), (0, BLOCK as usize));
+        if first == cold {
+            // Asking whether it is there makes the kernel fetch it; a quick disk had done so before it answered.
+            self.answered_read(warm, "the read behind it");
+        }
+        (first == warm).then_some(cold)
     }
 
     /// The next answer is to this request, and good.
@@ -90,11 +105,6 @@ impl Slow {
 #[test]
 fn a_read_that_waits_for_the_disk_holds_up_nothing_else() {
     let mut slow = Slow::new();
-    let head = format!("of={}", slow.head().display());
-    let dropped = ["oflag=nocache", "conv=notrunc,fdatasync", "count=0", "if=/dev/null"];
-    assert!(Command::new("dd").arg(head).args(dropped).output().expect("dd").status.success());
-    // Warm again where the other requests go.
-    slow.disk.read(0, BLOCK as usize).expect("a read");
     let trace = slow.delay("pread64", FOREVER);
     let cold = slow.read_cold();
     let (written, flushed) = (slow.write(BLOCK.into()), slow.disk.send(FLUSH, 0, 0, &[]));
