@@ -112,20 +112,18 @@ fn a_killed_server_is_a_pause_with_one_node() {
 #[test]
 fn servers_that_die_young_leave_no_pile_of_journals() {
     let cluster = Cluster::start(1);
-    // A server in no hurry writes its first checkpoint after 500 ms. A busy machine may hide the hurry: then there is a new pile.
-    wait_until("the ninth server without a checkpoint hurries", || {
-        for _ in 0..9 {
-            let pid = cluster.server().pid;
-            signal(pid, "KILL");
-            wait_until("another server serves", || cluster.server().pid != pid);
-        }
-        wait_until("the pile is gone", || terms_with_a_journal(&cluster) == 1);
-        let term = cluster.data().join(format!("pool/term/{}", cluster.server().term));
-        let written = |name| term.join(name).metadata().and_then(|file| file.modified()).expect(name);
-        let after = written("checkpoint-0").duration_since(written("gate")).expect("the gate comes first");
-        println!("its checkpoint came {after:?} after its gate");
-        after < Duration::from_millis(450)
-    });
+    let mut most = 0;
+    for _ in 0..25 {
+        let server = cluster.server();
+        // A server that is in no hurry begins its first checkpoint after 500 ms; one that is has time for it.
+        let hurries = terms_with_a_journal(&cluster) > 8;
+        std::thread::sleep(Duration::from_millis(if hurries { 400 } else { 150 }));
+        signal(server.pid, "KILL");
+        wait_until("another server serves", || cluster.server().pid != server.pid);
+        most = most.max(terms_with_a_journal(&cluster));
+    }
+    println!("25 servers killed young: the next one read {most} journals at most");
+    assert!(most <= 15, "{most} journals are read by the next server");
 }
 
 /// Terms whose journal nobody has made superfluous yet.
