@@ -92,7 +92,7 @@ pub(super) async fn write_checkpoint<S: Storage>(
 /// Deletes what a checkpoint made superfluous: soon, or at once where servers die too young for that.
 async fn reclaim<S: Storage>(journal: &Journal<S>, hurries: bool) -> Result<(), Fatal> {
     if hurries {
-        return journal.reclaim(async || {}).await;
+        return journal.reclaim_in_a_hurry().await;
     }
     if !journal.is_running_out() {
         sleep(RECLAIM_AFTER).await;

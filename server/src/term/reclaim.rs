@@ -19,6 +19,15 @@ use crate::pages::PageFile;
 /// What of a file is given back at once, bytes.
 const PIECE_BYTES: u64 = 256 << 10;
 
+/// The same in a hurry: each piece is a round trip to the disk, and a segment of a young term is one of these.
+const HURRIED_PIECE_BYTES: u64 = 4 << 20;
+
+/// How files are given back.
+struct Pace<P> {
+    piece_bytes: u64,
+    pause: P,
+}
+
 impl<S: Storage> Journal<S> {
     /// Looks at the gate and deletes what the newest checkpoint of this term made superfluous, with a `pause` after each piece.
     /// Interrupted anywhere it leaves superfluous files, which go with the next checkpoint. One at a time, like checkpoints.
@@ -26,19 +35,31 @@ impl<S: Storage> Journal<S> {
     /// # Errors
     /// When the medium fails, or a later term has begun.
     pub async fn reclaim(&self, pause: impl AsyncFn()) -> Result<(), Fatal> {
+        self.reclaim_at(Pace { piece_bytes: PIECE_BYTES, pause }).await
+    }
+
+    /// As [`Journal::reclaim`], in large pieces and without a pause: for a server that may not live long.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn reclaim_in_a_hurry(&self) -> Result<(), Fatal> {
+        self.reclaim_at(Pace { piece_bytes: HURRIED_PIECE_BYTES, pause: async || {} }).await
+    }
+
+    async fn reclaim_at(&self, pace: Pace<impl AsyncFn()>) -> Result<(), Fatal> {
         self.check()?;
         let newest = self.inner.state.borrow().checkpoint.filter(|name| name.term == self.term());
         let Some(newest) = newest else { return Ok(()) };
         if !self.gate_open().await? {
             return Err(self.fail(Fatal::Deposed(self.term())));
         }
-        let gone = own_files(self, newest.position, newest.number, &pause).await;
+        let gone = own_files(self, newest.position, newest.number, &pace).await;
         gone.map_err(|error| self.fail(error.into()))?;
         if !self.inner.state.borrow().earlier_reclaimed {
-            earlier_terms(self, &pause).await.map_err(|error| self.fail(error.into()))?;
+            earlier_terms(self, &pace).await.map_err(|error| self.fail(error.into()))?;
             self.inner.state.borrow_mut().earlier_reclaimed = true;
         }
-        earlier_pages(self, &pause).await.map_err(|error| self.fail(error.into()))
+        earlier_pages(self, &pace).await.map_err(|error| self.fail(error.into()))
     }
 }
 
@@ -46,7 +67,7 @@ async fn own_files<S: Storage>(
     journal: &Journal<S>,
     position: Position,
     newest: u64,
-    pause: &impl AsyncFn(),
+    pace: &Pace<impl AsyncFn()>,
 ) -> Result<(), StorageError> {
     let (storage, term) = (&journal.inner.pool.storage, journal.term());
     let directory = &journal.inner.directory;
@@ -63,16 +84,16 @@ async fn own_files<S: Storage>(
     };
     for segment in names::numbered(storage, term, "journal-").await? {
         if segment < first_kept {
-            remove(journal, directory, &names::journal(term, segment), pause).await?;
+            remove(journal, directory, &names::journal(term, segment), pace).await?;
         }
     }
     for number in names::numbered(storage, term, "checkpoint-").await? {
         if number < newest {
-            remove(journal, directory, &names::checkpoint(term, number), pause).await?;
+            remove(journal, directory, &names::checkpoint(term, number), pace).await?;
         }
     }
     for file in pages::unnamed(term, &names::numbered(storage, term, "pages-").await?, &named(journal)) {
-        remove(journal, directory, &names::pages(file), pause).await?;
+        remove(journal, directory, &names::pages(file), pace).await?;
     }
     for end in names::numbered(storage, term, "claim-").await? {
         unlink(storage, &names::claim(term, Term(end))).await?;
@@ -80,7 +101,10 @@ async fn own_files<S: Storage>(
     Ok(())
 }
 
-async fn earlier_terms<S: Storage>(journal: &Journal<S>, pause: &impl AsyncFn()) -> Result<(), StorageError> {
+async fn earlier_terms<S: Storage>(
+    journal: &Journal<S>,
+    pace: &Pace<impl AsyncFn()>,
+) -> Result<(), StorageError> {
     let storage = &journal.inner.pool.storage;
     room::clear_earlier(storage, journal.term()).await?;
     for term in names::terms(storage).await?.into_iter().take_while(|term| *term < journal.term()) {
@@ -89,7 +113,7 @@ async fn earlier_terms<S: Storage>(journal: &Journal<S>, pause: &impl AsyncFn())
         let pages = names::numbered(storage, term, "pages-").await?;
         for name in storage.list(&path).await? {
             if name != "successor" && name != "gate" && !name.starts_with("pages-") {
-                remove(journal, &directory, &format!("{path}/{name}"), pause).await?;
+                remove(journal, &directory, &format!("{path}/{name}"), pace).await?;
             }
         }
         let pages = pages.into_iter().map(|number| PageFile { term, number });
@@ -99,12 +123,15 @@ async fn earlier_terms<S: Storage>(journal: &Journal<S>, pause: &impl AsyncFn())
 }
 
 /// Deletes files with pages of earlier terms that the newest checkpoint does not name any more.
-async fn earlier_pages<S: Storage>(journal: &Journal<S>, pause: &impl AsyncFn()) -> Result<(), StorageError> {
+async fn earlier_pages<S: Storage>(
+    journal: &Journal<S>,
+    pace: &Pace<impl AsyncFn()>,
+) -> Result<(), StorageError> {
     let storage = &journal.inner.pool.storage;
     let (named, known) = (named(journal), journal.inner.state.borrow().earlier_pages.clone());
     for file in known.into_iter().filter(|file| !named.contains_key(file)) {
         let directory = storage.open_dir(&names::term_dir(file.term)).await?;
-        remove(journal, &directory, &names::pages(file), pause).await?;
+        remove(journal, &directory, &names::pages(file), pace).await?;
         journal.inner.state.borrow_mut().earlier_pages.remove(&file);
     }
     Ok(())
@@ -144,7 +171,7 @@ async fn remove<S: Storage>(
     journal: &Journal<S>,
     directory: &S::Dir,
     path: &str,
-    pause: &impl AsyncFn(),
+    pace: &Pace<impl AsyncFn()>,
 ) -> Result<(), StorageError> {
     let pool = &journal.inner.pool;
     let storage = &pool.storage;
@@ -158,7 +185,7 @@ async fn remove<S: Storage>(
     unlink(storage, path).await?;
     storage.sync_dir(directory).await?;
     // What does not go so, as in a pool too full for it, goes with the file when it closes.
-    let _ = give_back(storage, &file, PIECE_BYTES, pause).await;
+    let _ = give_back(storage, &file, pace.piece_bytes, &pace.pause).await;
     Ok(())
 }
 
