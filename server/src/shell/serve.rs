@@ -51,6 +51,7 @@ pub(super) async fn serve<S: Storage>(
 ) -> anyhow::Result<()> {
     let (journal, state) = (taken.journal, taken.replay.into_state());
     let term = journal.term();
+    journal.look_for_pile().await?;
     let core = ServerCore::new(term, config, state, now(), wall());
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);
     let kept_open = descriptors.kept_open(FILES_KEPT_OPEN_MAX);

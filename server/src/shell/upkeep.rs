@@ -19,10 +19,6 @@ use crate::work::{Done, Rest, Workbench};
 /// enough that servers which die again and again do not fill the pool with their journals.
 const FIRST_CHECKPOINT_AFTER: Duration = Duration::from_millis(500);
 
-/// Terms in a row without a checkpoint, after which the first one waits for nobody: where servers die faster than that, each
-/// takeover would read the journal of one term more.
-const TERMS_WITHOUT_CHECKPOINT_MAX: u64 = 8;
-
 /// How soon a full pool is asked again for a journal segment, or a checkpoint.
 const RETRY_SEGMENT: Duration = Duration::from_millis(500);
 
@@ -52,12 +48,7 @@ pub(super) fn rest() -> Rest {
 
 /// When the first checkpoint is due, after the takeover.
 pub(super) fn first_checkpoint_after<S: Storage>(journal: &Journal<S>) -> Duration {
-    if is_long_without_checkpoint(journal) { Duration::ZERO } else { FIRST_CHECKPOINT_AFTER }
-}
-
-/// Whether servers die so young that the first checkpoint waits for nobody.
-fn is_long_without_checkpoint<S: Storage>(journal: &Journal<S>) -> bool {
-    journal.terms_since_checkpoint() > TERMS_WITHOUT_CHECKPOINT_MAX
+    if journal.hurries() { Duration::ZERO } else { FIRST_CHECKPOINT_AFTER }
 }
 
 /// Writes a checkpoint; a failure of storage ends the process, a lack of space does not.
@@ -69,12 +60,11 @@ pub(super) async fn write_checkpoint<S: Storage>(
     due: Rc<Cell<Option<Time>>>,
     done: mpsc::UnboundedSender<Result<Done, Fatal>>,
 ) {
-    let hurries = is_long_without_checkpoint(bench.journal());
     match bench.checkpoint(position, &state).await {
         Ok(true) => {
             tracing::debug!(?position, "checkpoint written");
             drop(state);
-            if let Err(fatal) = reclaim(bench.journal(), hurries).await {
+            if let Err(fatal) = reclaim(bench.journal()).await {
                 drop(done.send(Err(fatal)));
             }
         }
@@ -90,11 +80,8 @@ pub(super) async fn write_checkpoint<S: Storage>(
 }
 
 /// Deletes what a checkpoint made superfluous: soon, or at once where servers die too young for that.
-async fn reclaim<S: Storage>(journal: &Journal<S>, hurries: bool) -> Result<(), Fatal> {
-    if hurries {
-        return journal.reclaim_in_a_hurry().await;
-    }
-    if !journal.is_running_out() {
+async fn reclaim<S: Storage>(journal: &Journal<S>) -> Result<(), Fatal> {
+    if !journal.hurries() && !journal.is_running_out() {
         sleep(RECLAIM_AFTER).await;
     }
     journal.reclaim(async || give_way(journal).await).await
@@ -115,7 +102,7 @@ pub(super) async fn keep_segments<S: Storage>(
     answers: Rc<RefCell<Answers>>,
 ) -> Result<(), Fatal> {
     let begin = now().after(NEXT_SEGMENT_AFTER);
-    let in_no_hurry = !is_long_without_checkpoint(&journal) && journal.has_successors_segment().await?;
+    let in_no_hurry = !journal.hurries() && journal.has_successors_segment().await?;
     while in_no_hurry && now() < begin && !journal.is_running_out() {
         sleep(PIECE_PAUSE).await;
     }

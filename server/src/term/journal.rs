@@ -16,6 +16,7 @@ use super::canary::Canary;
 use super::frame::{self, File, Hash, Kind, Place, padded};
 use super::gate::Gate;
 use super::home::Home;
+use super::pace::Pace;
 use super::pages::PageFiles;
 use super::pool::Pool;
 use super::reach::{self, Reach};
@@ -89,6 +90,8 @@ pub(super) struct State<S: Storage> {
     pub(super) checkpoint_bytes: u64,
     /// What earlier terms left is deleted; they write nothing more that anybody needs.
     pub(super) earlier_reclaimed: bool,
+    /// They left a pile of journals.
+    pub(super) behind_a_pile: bool,
     failed: Option<Fatal>,
     /// What the gate said before the append, where that rule is broken.
     looked_early: Option<bool>,
@@ -131,6 +134,7 @@ impl<S: Storage> Journal<S> {
             checkpointed_at_bytes: 0,
             checkpoint_bytes: 0,
             earlier_reclaimed: false,
+            behind_a_pile: false,
             failed: None,
             looked_early: None,
         };
@@ -160,14 +164,6 @@ impl<S: Storage> Journal<S> {
     #[must_use]
     pub fn position(&self) -> Position {
         self.inner.state.borrow().end
-    }
-
-    /// How many numbers of terms ago the newest checkpoint was written: whoever has no predecessor beside it reads the
-    /// journals of at most so many.
-    #[must_use]
-    pub fn terms_since_checkpoint(&self) -> u64 {
-        let newest = self.inner.state.borrow().checkpoint.map_or(0, |name| name.term.0);
-        self.inner.term.0 - newest
     }
 
     /// Whether so much was written since the last checkpoint that a new one should shorten what a new server has to read: a
@@ -238,7 +234,7 @@ impl<S: Storage> Journal<S> {
         };
         let _preparing = Preparing(&self.inner);
         let path = names::journal(self.inner.term, number);
-        let made = match self.make_segment(&path, &pause).await {
+        let made = match self.make_segment(&path, &self.pace(pause)).await {
             Err(StorageError::NoSpace { .. }) => return Ok(Prepared::NoSpace),
             made => made.map_err(|error| self.fail(error.into()))?,
         };
@@ -252,9 +248,13 @@ impl<S: Storage> Journal<S> {
     /// and disturbs the guests that come back little. In a full pool a small one, where earlier terms made some ready and never
     /// used them: a checkpoint can be named only in a next segment, and takes space itself; without one nothing is ever given
     /// back.
-    async fn make_segment(&self, path: &str, pause: &impl AsyncFn()) -> Result<(S::File, u64), StorageError> {
+    async fn make_segment(
+        &self,
+        path: &str,
+        pace: &Pace<impl AsyncFn()>,
+    ) -> Result<(S::File, u64), StorageError> {
         let (storage, pool) = (&self.inner.pool.storage, &self.inner.pool);
-        let make = async |bytes| match segment::write_zeros(storage, path, bytes, pause).await {
+        let make = async |bytes| match segment::write_zeros(storage, path, bytes, pace).await {
             Ok(file) => Ok((file, bytes)),
             Err(error) => {
                 // What it took goes back to whoever needs it more; the next attempt starts anew.

@@ -28,6 +28,7 @@ pub mod gate;
 mod home;
 pub mod journal;
 pub mod names;
+pub mod pace;
 pub mod pages;
 pub mod pool;
 pub mod reach;

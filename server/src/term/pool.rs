@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::canary::Canaries;
 use super::frame::{BATCH_BYTES_MAX, FRAME_BYTES_MAX, File, Place};
+use super::pace::Pace;
 use super::seal::Seal;
 use super::{names, segment};
 
@@ -262,7 +263,8 @@ async fn make_term_0<S: Storage>(storage: &S, maker: PoolId, toml: &PoolToml) ->
         let path = names::set_aside(term, index);
         if !segment::exists(storage, &path).await? {
             let private = private_name(&path, maker);
-            segment::write_zeros(storage, &private, toml.first_segment_bytes(), &async || {}).await?;
+            segment::write_zeros(storage, &private, toml.first_segment_bytes(), &Pace::Gentle(async || {}))
+                .await?;
             link_into_place(storage, &private, &path).await?;
         }
     }

@@ -5,28 +5,18 @@
 //! `gate` are never deleted: they are the chain, and the fence. In a full pool, what holds nothing goes before that
 //! ([`release_unused`]).
 //!
-//! Large files go piece by piece ([`give_back`]), so that nobody's sync waits for a whole segment to be discarded.
+//! Large files go piece by piece ([`give_back`]), so that nobody's sync waits for a whole segment to be discarded; but see
+//! [`pace`](super::pace).
 
 use csnap_proto::Term;
 use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError, give_back};
 
 use super::canary::Canary;
 use super::journal::Journal;
+use super::pace::{PIECE_BYTES, Pace};
 use super::pages::{self, PageFiles};
 use super::{Fatal, Position, names, room};
 use crate::pages::PageFile;
-
-/// What of a file is given back at once, bytes.
-const PIECE_BYTES: u64 = 256 << 10;
-
-/// The same in a hurry: each piece is a round trip to the disk, and a segment of a young term is one of these.
-const HURRIED_PIECE_BYTES: u64 = 4 << 20;
-
-/// How files are given back.
-struct Pace<P> {
-    piece_bytes: u64,
-    pause: P,
-}
 
 impl<S: Storage> Journal<S> {
     /// Looks at the gate and deletes what the newest checkpoint of this term made superfluous, with a `pause` after each piece.
@@ -35,18 +25,7 @@ impl<S: Storage> Journal<S> {
     /// # Errors
     /// When the medium fails, or a later term has begun.
     pub async fn reclaim(&self, pause: impl AsyncFn()) -> Result<(), Fatal> {
-        self.reclaim_at(Pace { piece_bytes: PIECE_BYTES, pause }).await
-    }
-
-    /// As [`Journal::reclaim`], in large pieces and without a pause: for a server that may not live long.
-    ///
-    /// # Errors
-    /// The same.
-    pub async fn reclaim_in_a_hurry(&self) -> Result<(), Fatal> {
-        self.reclaim_at(Pace { piece_bytes: HURRIED_PIECE_BYTES, pause: async || {} }).await
-    }
-
-    async fn reclaim_at(&self, pace: Pace<impl AsyncFn()>) -> Result<(), Fatal> {
+        let pace = self.pace(pause);
         self.check()?;
         let newest = self.inner.state.borrow().checkpoint.filter(|name| name.term == self.term());
         let Some(newest) = newest else { return Ok(()) };
@@ -166,7 +145,8 @@ pub(super) async fn release_unused<S: Storage>(storage: &S, term: Term) -> Resul
 }
 
 /// Deletes a file, and gives its space back piece by piece. First its name goes for good: nobody ever finds part of it. What may
-/// have another name, where it is whole and may be the journal of a later term, only loses this one.
+/// have another name, where it is whole and may be the journal of a later term, only loses this one; so does any
+/// file in a hurry.
 async fn remove<S: Storage>(
     journal: &Journal<S>,
     directory: &S::Dir,
@@ -175,9 +155,11 @@ async fn remove<S: Storage>(
 ) -> Result<(), StorageError> {
     let pool = &journal.inner.pool;
     let storage = &pool.storage;
-    if !names::is_the_only_one(path) && !pool.canaries.breaks(Canary::ShrinkWhatIsLinked) {
-        return unlink(storage, path).await;
-    }
+    let may_shrink = names::is_the_only_one(path) || pool.canaries.breaks(Canary::ShrinkWhatIsLinked);
+    let pause = match pace {
+        Pace::Gentle(pause) if may_shrink => pause,
+        _ => return unlink(storage, path).await,
+    };
     let file = match storage.open(path, Access::ReadWrite).await {
         Err(StorageError::NotFound { .. }) => return Ok(()),
         file => file?,
@@ -185,7 +167,7 @@ async fn remove<S: Storage>(
     unlink(storage, path).await?;
     storage.sync_dir(directory).await?;
     // What does not go so, as in a pool too full for it, goes with the file when it closes.
-    let _ = give_back(storage, &file, pace.piece_bytes, &pace.pause).await;
+    let _ = give_back(storage, &file, PIECE_BYTES as u64, pause).await;
     Ok(())
 }
 

@@ -10,23 +10,22 @@ use csnap_proto::Term;
 use csnap_storage::{Access, BLOCK_BYTES, Result, Storage, StorageError};
 
 use super::names;
+use super::pace::{PIECE_BYTES, Pace};
 
 /// Segments set aside for later terms: design of the pool, "space for the next two terms".
 pub const SET_ASIDE: u64 = 2;
 
-/// Zeros written and synced at once, bytes. Whatever else is synced meanwhile may have to wait for them, so they are few.
-const ZEROS_BYTES: usize = 256 << 10;
-static ZEROS: [u8; ZEROS_BYTES] = [0; ZEROS_BYTES];
+static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
 
-const _: () = assert!(ZEROS_BYTES.is_multiple_of(BLOCK_BYTES));
+const _: () = assert!(PIECE_BYTES.is_multiple_of(BLOCK_BYTES));
 
-/// Writes and syncs `bytes` of zeros as a new file at `path`, whose directory is not synced, with a `pause` after each piece.
+/// Writes and syncs `bytes` of zeros as a new file at `path`, whose directory is not synced.
 /// What a failed attempt of ours left at that path is removed first; the caller knows that nobody else writes there.
-pub async fn write_zeros<S: Storage>(
+pub(super) async fn write_zeros<S: Storage>(
     storage: &S,
     path: &str,
     bytes: u64,
-    pause: &impl AsyncFn(),
+    pace: &Pace<impl AsyncFn()>,
 ) -> Result<S::File> {
     let file = match storage.create(path).await {
         Err(StorageError::Exists { .. }) => {
@@ -37,11 +36,16 @@ pub async fn write_zeros<S: Storage>(
     };
     let mut offset = 0;
     while offset < bytes {
-        let step = usize::try_from(bytes - offset).unwrap_or(ZEROS_BYTES).min(ZEROS_BYTES);
+        let step = usize::try_from(bytes - offset).unwrap_or(PIECE_BYTES).min(PIECE_BYTES);
         storage.write(&file, offset, Bytes::from_static(&ZEROS[..step])).await?;
-        storage.sync(&file).await?;
         offset += step as u64;
-        pause().await;
+        if let Pace::Gentle(pause) = pace {
+            storage.sync(&file).await?;
+            pause().await;
+        }
+    }
+    if let Pace::Hurried = pace {
+        storage.sync(&file).await?;
     }
     Ok(file)
 }
@@ -55,7 +59,7 @@ pub async fn set_aside<S: Storage>(storage: &S, term: Term, directory: &S::Dir, 
             continue;
         }
         let unnamed = format!("{path}.tmp");
-        write_zeros(storage, &unnamed, bytes, &async || {}).await?;
+        write_zeros(storage, &unnamed, bytes, &Pace::Gentle(async || {})).await?;
         storage.link(&unnamed, &path).await?;
         // Whatever this says may be about other names that we made there: no failure of it is a mere lack of space.
         storage.sync_dir(directory).await.map_err(StorageError::of_sync)?;
@@ -88,7 +92,7 @@ pub async fn first_of<S: Storage>(storage: &S, line: &[Term], term: Term, bytes:
             Err(error) => return Err(error),
         }
     }
-    write_zeros(storage, &path, bytes, &async || {}).await
+    write_zeros(storage, &path, bytes, &Pace::Gentle(async || {})).await
 }
 
 /// Whether there is such a file.

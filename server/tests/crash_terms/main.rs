@@ -18,6 +18,7 @@ mod ledger;
 mod life;
 mod lost_link;
 mod lost_seal;
+mod pile;
 mod pools;
 #[path = "../seeds/mod.rs"]
 mod seeds;
