@@ -20,6 +20,11 @@ pub(super) fn has(volume: VolumeId, first: u64, sums: &[u32]) -> bool {
     slots(volume, first).zip(sums).all(|(slot, sum)| *sum != 0 && slot.load(Ordering::Relaxed) == *sum)
 }
 
+/// Has the processor fetch what [`has`] will look at, while the caller waits for other memory anyway.
+pub(super) fn prefetch(volume: VolumeId, first: u64) {
+    std::hint::black_box(slots(volume, first).next().map(|slot| slot.load(Ordering::Relaxed)));
+}
+
 /// They were.
 pub(super) fn keep(volume: VolumeId, first: u64, sums: &[u32]) {
     slots(volume, first).zip(sums).for_each(|(slot, sum)| slot.store(*sum, Ordering::Relaxed));

@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_proto::Layer;
 
+use super::blocks::BLOCK;
 use super::kept::Kept;
-use super::{ClosedLayer, DataConfig, HeadFile, failure};
+use super::{ClosedLayer, DataConfig, HeadFile, compared, failure};
 use crate::core::IoFailure;
 
 /// For each layer that is opened, so many are closed if they are gone: more than one, so that they do not pile up.
@@ -38,8 +39,17 @@ impl Layers {
     }
 
     /// A layer, if it is open: this does not wait.
-    pub(crate) fn known(&self, layer: Layer) -> Option<Arc<ClosedLayer>> {
+    pub(super) fn known(&self, layer: Layer) -> Option<Arc<ClosedLayer>> {
         self.open().get(layer)
+    }
+
+    /// As [`ClosedLayer::try_read`]; `false` also if the layer is not open.
+    pub(crate) fn try_read(&self, layer: Layer, offset: u64, buf: &mut [u8]) -> Result<bool, IoFailure> {
+        let mut open = self.open();
+        compared::prefetch(layer.volume, offset / BLOCK);
+        let file = open.get(layer);
+        drop(open);
+        file.map_or(Ok(false), |file| file.try_read(offset, buf))
     }
 
     /// Closes them: a file that is deleted takes space as long as it is open.

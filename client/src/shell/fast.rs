@@ -90,9 +90,7 @@ impl Shared {
             Place::Layer(layer) if state.written_layer() == Some(layer) => {
                 self.heads.live().map_or(Ok(false), |file| file.try_read(offset, out))
             }
-            Place::Layer(layer) => {
-                self.heads.layers.known(layer).map_or(Ok(false), |file| file.try_read(offset, out))
-            }
+            Place::Layer(layer) => self.heads.layers.try_read(layer, offset, out),
             Place::Store(location) => {
                 let skip = state.attached.as_ref().map_or(0, |of| offset % of.chunk.bytes());
                 Ok(self.heads.arenas.try_read(location, skip, out))

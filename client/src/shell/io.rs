@@ -96,9 +96,7 @@ pub(super) fn read_at_once(head: &HeadFile, heads: &Heads, op: IoOp) -> Option<B
     let mut content = vec![0; as_len(len)];
     let is_there = match op {
         IoOp::StoreRead { location, skip, .. } => heads.arenas.try_read(location, skip, &mut content),
-        IoOp::LayerRead { layer, offset, .. } => {
-            heads.layers.known(layer)?.try_read(offset, &mut content).ok()?
-        }
+        IoOp::LayerRead { layer, offset, .. } => heads.layers.try_read(layer, offset, &mut content).ok()?,
         IoOp::HeadRead { offset, .. } => head.try_read(offset, &mut content).ok()?,
         _ => false,
     };
@@ -161,9 +159,7 @@ fn carry(
 /// The same if it is in the page cache; `false`, and `rest` void, if not.
 fn try_carry(heads: &Heads, place: Place, offset: u64, rest: &mut [u8]) -> Result<bool, IoFailure> {
     match place {
-        Place::Layer(layer) if !rest.is_empty() => {
-            heads.layers.known(layer).map_or(Ok(false), |file| file.try_read(offset, rest))
-        }
+        Place::Layer(layer) if !rest.is_empty() => heads.layers.try_read(layer, offset, rest),
         _ => Ok(true),
     }
 }
