@@ -47,7 +47,7 @@ impl<S: Storage> Journal<S> {
         if self.hurries() { Pace::Hurried } else { Pace::Gentle(pause) }
     }
 
-    /// Journals go oldest first, so one of them tells for all later ones.
+    /// Journals go oldest first, so one look is enough. If it meets a term that died before it had one, the next term sees the pile.
     async fn is_behind_a_pile(&self) -> Result<bool, StorageError> {
         let storage = &self.inner.pool.storage;
         let earlier = names::terms(storage).await?.into_iter().filter(|term| *term < self.term());

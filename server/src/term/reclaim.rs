@@ -145,8 +145,8 @@ pub(super) async fn release_unused<S: Storage>(storage: &S, term: Term) -> Resul
 }
 
 /// Deletes a file, and gives its space back piece by piece. First its name goes for good: nobody ever finds part of it. What may
-/// have another name, where it is whole and may be the journal of a later term, only loses this one; so does any
-/// file in a hurry.
+/// have another name, where it is whole and may be the journal of a later term, only loses this one. So does any file
+/// in a hurry; its name may come back with a power cut, and goes with a later term then.
 async fn remove<S: Storage>(
     journal: &Journal<S>,
     directory: &S::Dir,
