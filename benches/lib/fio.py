@@ -13,6 +13,7 @@ TURN_SECONDS = 0.05  # thousands of requests
 WARM_SECONDS = 0.4  # for each of those that take turns: fio starts, and a guest that has just attached learns what it owns
 TRIES = 6  # of a round in turns, each with twice the time to start
 ENDED_STATUS = 128  # of a fio that a signal has ended
+END_SECONDS = 5  # after such a signal. Its handler allocates, so a fio may wait for itself forever
 
 
 @dataclass
@@ -62,14 +63,14 @@ def run_in_turns(job, uris, seconds, size_mib, when_warm=lambda: None):
 
     A virtual machine is half as quick in one second as in the next, so runs that follow each other cannot tell 5 % apart. Only for
     steady states: what a system does in the background falls into the turns of the others, too.
-    A round in which a fio was slow to start, and so missed turns, is void and begun anew.
+    A round in which a fio was slow to start, and so missed turns, or did not end, is void and begun anew.
     """
     for tried in range(TRIES):
         runs = take_turns(JOBS[job], uris, seconds, size_mib, WARM_SECONDS * len(uris) * 2 ** tried, when_warm)
         if None not in runs:
             return runs
-        report.progress("a fio was slow to start: the round is void")
-    raise SystemExit(f"a fio was slow to start {TRIES} times in a row: is the machine busy?")
+        report.progress("a fio was slow to start or to end: the round is void")
+    raise SystemExit(f"a fio was slow to start or to end {TRIES} times in a row: is the machine busy?")
 
 
 def take_turns(job, uris, seconds, size_mib, warm_seconds, when_warm):
@@ -104,11 +105,15 @@ def turn_of(run):
 
 
 def counted(job, run, turns):
-    """Ends a stopped run: what it did in its turns; None if it did not count all of them."""
+    """Ends a stopped run: what it did in its turns; None if it did not count all of them, or does not say."""
     run.terminate()
     run.send_signal(signal.SIGCONT)
     since_first = time.monotonic() - turns[0][0]
-    side = finish(run, was_ended=True)
+    try:
+        side = finish(run, was_ended=True)
+    except subprocess.TimeoutExpired:
+        report.progress(f"a fio has not ended {END_SECONDS} s after its signal")
+        return None
     if side["runtime"] / 1000 < since_first - TURN_SECONDS:
         return None
     amount = side["total_ios"] if job.unit == "IOPS" else side["io_bytes"] / (1 << 20)
@@ -131,10 +136,10 @@ def start(uri, rw, bs, depth, size_mib, *extra):
 
 
 def end(run):
-    """Ends a run whose figures nobody wants. A fio that is asked to end while it starts may wait for itself forever."""
+    """Ends a run whose figures nobody wants."""
     run.terminate()
     try:
-        run.communicate(timeout=5)
+        run.communicate(timeout=END_SECONDS)
     except subprocess.TimeoutExpired:
         run.kill()
         run.communicate()
@@ -142,7 +147,7 @@ def end(run):
 
 def finish(run, was_ended=False):
     """What fio says of its reads or writes, once it ended; by itself, unless it `was_ended` with a signal."""
-    out, error = run.communicate()
+    out, error = run.communicate(timeout=END_SECONDS if was_ended else None)
     if run.returncode not in (0, ENDED_STATUS * was_ended):
         raise SystemExit(f"fio failed: {' '.join(run.args)}: {error or out}")
     job = json.loads(out[out.index("{"):])["jobs"][0]
