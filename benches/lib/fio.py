@@ -110,7 +110,7 @@ def counted(job, run, turns):
     run.send_signal(signal.SIGCONT)
     since_first = time.monotonic() - turns[0][0]
     try:
-        side = finish(run, was_ended=True)
+        side = finish(run, was_ended=True, seconds=END_SECONDS)
     except subprocess.TimeoutExpired:
         report.progress(f"a fio has not ended {END_SECONDS} s after its signal")
         return None
@@ -145,9 +145,9 @@ def end(run):
         run.communicate()
 
 
-def finish(run, was_ended=False):
-    """What fio says of its reads or writes, once it ended; by itself, unless it `was_ended` with a signal."""
-    out, error = run.communicate(timeout=END_SECONDS if was_ended else None)
+def finish(run, was_ended=False, seconds=None):
+    """What fio says of its reads or writes, once it ended, within `seconds`; by itself, unless it `was_ended` with a signal."""
+    out, error = run.communicate(timeout=seconds)
     if run.returncode not in (0, ENDED_STATUS * was_ended):
         raise SystemExit(f"fio failed: {' '.join(run.args)}: {error or out}")
     job = json.loads(out[out.index("{"):])["jobs"][0]
