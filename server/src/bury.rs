@@ -8,6 +8,7 @@ use std::ops::Range;
 use csnap_proto::Layer;
 use csnap_storage::{Access, Storage, StorageError, give_back};
 
+use crate::core::canary::{Broken, Canary};
 use crate::core::{GENTLE_PUNCH_BYTES, Piece};
 use crate::state::Burial;
 use crate::sums::remove;
@@ -25,6 +26,8 @@ pub(crate) struct Pace {
     pub(crate) pause: Pause,
     /// After each piece, when guests come first.
     pub(crate) rest: Rest,
+    /// The rule that a test breaks.
+    pub(crate) broken: Broken,
 }
 
 impl Pace {
@@ -82,7 +85,9 @@ impl Pace {
                 left -= bytes;
                 holes.next_if(Range::is_empty);
             }
-            storage.sync(file).await?;
+            if !self.broken.breaks(Canary::LeavePunchUnsynced) {
+                storage.sync(file).await?;
+            }
             if is_gentle {
                 (self.rest)(Piece::Freed { bytes: GENTLE_PUNCH_BYTES - left }).await;
             }
@@ -162,7 +167,7 @@ mod tests {
             rests.borrow_mut().push(Left::Rested(piece));
             Box::pin(async {})
         });
-        let pace = Pace { gently_above, pause, rest };
+        let pace = Pace { gently_above, pause, rest, broken: Broken::default() };
         run(bury(&disk.storage(SimNode(1)), burial, &pace)).expect("the disk is well");
         seen.take()
     }

@@ -296,7 +296,7 @@ impl<S: Storage> Workbench<S> {
     }
 
     fn pace(&self, gently_above: Option<u64>) -> Pace {
-        Pace { gently_above, pause: self.pause.clone(), rest: (self.rest)() }
+        Pace { gently_above, pause: self.pause.clone(), rest: (self.rest)(), broken: self.broken }
     }
 
     async fn remove_head(&self, volume: VolumeId, layers: &[Layer]) -> Result<(), Fatal> {

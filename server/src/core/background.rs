@@ -80,7 +80,12 @@ impl ServerCore {
             && let Some(burial) = self.state.next_burial(PUNCH_SLICE_EXTENTS, &self.background.spared)
         {
             self.background.burying = true;
-            self.pipeline.then(Output::Bury { burial, gently_above: self.gently_above() });
+            let bury = Output::Bury { burial, gently_above: self.gently_above() };
+            if self.config.broken.breaks(Canary::BuryBeforeRecord) {
+                out.push(bury);
+            } else {
+                self.pipeline.then(bury);
+            }
         }
         self.sum_next_layer(out);
         self.search_holes();

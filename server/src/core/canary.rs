@@ -41,6 +41,10 @@ pub enum Canary {
     FreeBeforeRecord,
     /// Remove the head of a deleted volume before the record of the delete is durable.
     RemoveBeforeRecord,
+    /// Give dead places of a layer back before the record by which they died is durable.
+    BuryBeforeRecord,
+    /// Record places of a layer as given back whose holes are not durable.
+    LeavePunchUnsynced,
     /// Sum a layer before the record that closed it is durable.
     SumBeforeRecord,
     /// Record a volume whose head has no durable size.
@@ -61,7 +65,7 @@ pub enum Canary {
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 26] = [
+    pub const ALL: [(Self, &'static str); 28] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -80,6 +84,8 @@ impl Canary {
         (Self::ReuseHeldSpace, "reuse-held-space"),
         (Self::FreeBeforeRecord, "free-before-record"),
         (Self::RemoveBeforeRecord, "remove-before-record"),
+        (Self::BuryBeforeRecord, "bury-before-record"),
+        (Self::LeavePunchUnsynced, "leave-punch-unsynced"),
         (Self::SumBeforeRecord, "sum-before-record"),
         (Self::LeaveHeadUnsynced, "leave-head-unsynced"),
         (Self::LeaveHeadUnnamed, "leave-head-unnamed"),

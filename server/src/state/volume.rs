@@ -216,7 +216,7 @@ pub struct Volume {
     pub restoring: Option<Restoring>,
     pub(super) deleted: bool,
     /// It goes with its last snapshot: all of them are doomed.
-    pub(super) doomed: bool,
+    pub doomed: bool,
     pub(super) snapshots: Arc<Snapshots>,
     /// Deleted snapshots whose versions are not reaped yet.
     pub(super) dying: Arc<BTreeSet<Epoch>>,

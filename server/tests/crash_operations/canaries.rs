@@ -5,6 +5,7 @@ use csnap_server::term::canary::{Canaries, Canary as TermCanary};
 
 use crate::explore::{Options, Seen, explore};
 use crate::frozen::freeze_after;
+use crate::history::{Step, in_place, thin};
 use crate::server::Broken;
 
 /// Histories within which a broken rule must show.
@@ -22,9 +23,17 @@ const RULES: [Canary; 8] = [
     Canary::SkipHeadSync,
 ];
 
-fn first_violation(rule: Canary) -> Option<(u64, String)> {
+/// The same of layers.
+const THIN_RULES: [Canary; 4] = [
+    Canary::BuryBeforeRecord,
+    Canary::LeavePunchUnsynced,
+    Canary::RemoveBeforeRecord,
+    Canary::LeaveRemovalUnsynced,
+];
+
+fn first_violation(history: fn(u64) -> Vec<Step>, rule: Canary) -> Option<(u64, String)> {
     let broken = Broken { core: BrokenCore::rule(rule), ..Broken::default() };
-    let options = Options { broken, states: 8, interrupted: u64::MAX };
+    let options = Options { history, broken, states: 8, interrupted: u64::MAX };
     (0..SEEDS).find_map(|seed| {
         explore(seed, &options, &mut Seen::default()).err().map(|violation| (seed, violation))
     })
@@ -32,9 +41,18 @@ fn first_violation(rule: Canary) -> Option<(u64, String)> {
 
 #[test]
 fn every_broken_order_is_noticed() {
+    are_noticed(in_place, &RULES);
+}
+
+#[test]
+fn every_broken_order_of_layers_is_noticed() {
+    are_noticed(thin, &THIN_RULES);
+}
+
+fn are_noticed(history: fn(u64) -> Vec<Step>, rules: &[Canary]) {
     let mut missed = Vec::new();
-    for rule in RULES {
-        match first_violation(rule) {
+    for &rule in rules {
+        match first_violation(history, rule) {
             Some((seed, violation)) => println!("{rule:?}: seed {seed}: {violation}"),
             None => missed.push(rule),
         }
@@ -46,7 +64,7 @@ fn every_broken_order_is_noticed() {
 fn a_frozen_server_that_breaks_a_rule_is_noticed() {
     for rule in [TermCanary::ActWithoutGate, TermCanary::GateBeforeSync] {
         let broken = Broken { term: Canaries::breaking([rule]), ..Broken::default() };
-        let noticed = (0..).find_map(|operations| match freeze_after(operations, &broken) {
+        let noticed = (0..).find_map(|operations| match freeze_after(in_place(0), operations, &broken) {
             Ok(true) => None,
             Ok(false) => Some(None),
             Err(violation) => Some(Some((operations, violation))),

@@ -11,8 +11,10 @@ use csnap_server::term::{PoolToml, create_pool};
 use csnap_storage::sim::executor::{Task, run};
 use csnap_storage::sim::{Rng, SimDisk, SimNode};
 
-use crate::history::{history, live, put_origins, recover};
-use crate::model::{Change, Ledger, reachable_bytes};
+use crate::content::{leaked_chunk, reachable_bytes};
+use crate::history::{Step, put_origins};
+use crate::life::{live, recover};
+use crate::model::{Change, Ledger};
 use crate::server::{Broken, Gone, Server};
 
 /// Small segments, so that they end often.
@@ -24,6 +26,8 @@ const RECOVERER: Term = Term(100);
 /// How much of what could be looked at is looked at.
 #[derive(Clone)]
 pub(crate) struct Options {
+    /// What happens, by the seed.
+    pub(crate) history: fn(u64) -> Vec<Step>,
     pub(crate) broken: Broken,
     /// Disks left by a power loss that are looked at per operation.
     pub(crate) states: u64,
@@ -74,7 +78,8 @@ pub(crate) fn explore(seed: u64, options: &Options, seen: &mut Seen) -> Result<(
     let disk = new_pool(seed);
     disk.set_stepped(true);
     let ledger = Rc::new(RefCell::new(Ledger::default()));
-    let mut life = Task::new(live(disk.clone(), ledger.clone(), options.broken.clone(), history(seed)));
+    let mut life =
+        Task::new(live(disk.clone(), ledger.clone(), options.broken.clone(), (options.history)(seed)));
     while !life.poll() {
         let promised = ledger.borrow().clone();
         for left in disk.crash_states(options.states, rng.next_u64()) {
@@ -162,7 +167,8 @@ impl Crash<'_> {
         }
         let heads: Vec<_> =
             report.leftovers.iter().filter(|finding| finding.at.starts_with("head/")).collect();
-        let creates = usize::from(matches!(self.promised.in_hand, Some(Change::Create { .. })));
+        let creates =
+            usize::from(matches!(self.promised.in_hand, Some(Change::Create { .. } | Change::Clone { .. })));
         match heads.get(attempts * creates) {
             Some(leak) => Err(format!("a leak: {}: {}", leak.at, leak.what)),
             None => Ok(()),
@@ -195,16 +201,20 @@ impl Crash<'_> {
             }
             settled.found(&storage, server.state()).await?;
             self.check_space(server.state())?;
-            Ok((found, base))
+            match leaked_chunk(&storage, server.state(), self.promised.untold).await {
+                Ok(None) => Ok((found, base)),
+                Ok(Some((layer, chunk))) => Err(format!("a leak: {chunk:?} of {layer:?}")),
+                Err(error) => Err(error.to_string()),
+            }
         });
         if !task.poll() {
             return Err(format!("term {term} waits for something that nobody does"));
         }
         let ended = task.into_output().expect("it is done")?;
         drop(storage);
+        let wanted = Wanted { repair: true, data: Some(&|_, _| ()) };
         let report =
-            run(check(&disk.fork().storage(SimNode(0)), Wanted { repair: true, ..Wanted::default() }))
-                .map_err(|error| error.to_string())?;
+            run(check(&disk.fork().storage(SimNode(0)), wanted)).map_err(|error| error.to_string())?;
         self.judge(&report, usize::MAX)?;
         Ok(ended)
     }

@@ -9,19 +9,20 @@ use csnap_storage::sim::executor::{Task, run};
 use csnap_storage::sim::{Rng, SimDisk, SimNode};
 
 use crate::explore::new_pool;
-use crate::history::{history, live, send_again};
+use crate::history::{Step, in_place, thin};
+use crate::life::{live, send_again};
 use crate::model::{Change, Ledger};
 use crate::server::{Broken, Gone, Server};
 
 const SUCCESSOR: Term = Term(100);
 
-/// Freezes a server, which breaks these rules, after so many operations. `false` if the history is over by then.
-pub(crate) fn freeze_after(operations: u64, broken: &Broken) -> Result<bool, String> {
+/// Freezes a server, which breaks these rules, after so many operations of a history. `false` if that is over by then.
+pub(crate) fn freeze_after(history: Vec<Step>, operations: u64, broken: &Broken) -> Result<bool, String> {
     let rng = &mut Rng::new(operations);
     let disk = new_pool(operations);
     disk.set_stepped(true);
     let ledger = Rc::new(RefCell::new(Ledger::default()));
-    let mut frozen = Task::new(live(disk.clone(), ledger.clone(), broken.clone(), history(0)));
+    let mut frozen = Task::new(live(disk.clone(), ledger.clone(), broken.clone(), history));
     if frozen.run_operations(&disk, operations) {
         return Ok(false);
     }
@@ -52,8 +53,11 @@ fn succeed(disk: &SimDisk, promised: &Ledger) -> Result<Server, Gone> {
     let mut task = Task::new(async {
         let mut server = Server::begin(&storage, SUCCESSOR, &Broken::default()).await?;
         promised.found(&storage, server.state()).await.map_err(Gone::Failed)?;
-        // A snapshot needs the writer, which waits for nobody here.
-        if !matches!(promised.in_hand, Some(Change::Snapshot { .. })) {
+        // These need the writer, which waits for nobody here.
+        if !matches!(
+            promised.in_hand,
+            Some(Change::Snapshot { .. } | Change::RollBack { .. } | Change::Flatten { .. })
+        ) {
             send_again(&mut server, promised).await?;
         }
         server.rest().await?;
@@ -69,9 +73,18 @@ fn succeed(disk: &SimDisk, promised: &Ledger) -> Result<Server, Gone> {
 
 #[test]
 fn a_server_frozen_at_any_operation_changes_nothing_when_it_goes_on() {
+    freeze_everywhere(&in_place(0));
+}
+
+#[test]
+fn a_server_frozen_at_any_operation_on_thin_volumes_changes_nothing_when_it_goes_on() {
+    freeze_everywhere(&thin(0));
+}
+
+fn freeze_everywhere(history: &[Step]) {
     let mut frozen = 0;
     for operations in 0.. {
-        match freeze_after(operations, &Broken::default()) {
+        match freeze_after(history.to_vec(), operations, &Broken::default()) {
             Ok(true) => frozen += 1,
             Ok(false) => break,
             Err(violation) => panic!("after {operations} operations: {violation}"),

@@ -1,5 +1,6 @@
 //! Operations of the shipped server under power loss: creating, adopting, renaming and deleting volumes and snapshots,
-//! writing with copy-out, working off what deletes leave, checkpoints, takeovers, a full disk.
+//! writing with copy-out, working off what deletes leave, checkpoints, takeovers, a full disk; and of thin volumes commits,
+//! clones, rollbacks, flattening, sums, and the holes and removals of layers.
 //!
 //! One process of each sort (operator, writer, server) lives through a history on the simulated disk. After each of its
 //! operations the power is lost, with subsets of the sectors, sizes and names that were not synced; from each disk that
@@ -8,17 +9,20 @@
 //!   what the last servers promised (law 2);
 //! - the request that was in hand is done, or not at all; sent again, it is done once;
 //! - the offline verifier finds no damage, and no leftover but what was being made;
-//! - with everything settled, the store's space is what live snapshots reach;
+//! - with everything settled, the store's space is what live snapshots reach, layers have no chunk that nobody reaches, and
+//!   all sums are right;
 //! - recovery that is interrupted in its turn, anywhere, comes to the same.
 //!
 //! `CSNAP_CRASH_SEEDS=n` explores more histories; `CSNAP_CRASH_SEED=n` exactly one.
 
 #[cfg(feature = "canary")]
 mod canaries;
+mod content;
 mod explore;
 mod frozen;
 mod ground;
 mod history;
+mod life;
 mod model;
 #[path = "../seeds/mod.rs"]
 mod seeds;
@@ -27,6 +31,7 @@ mod server;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use explore::{Options, Seen, explore};
+use history::{Step, in_place, thin};
 use seeds::seeds;
 use server::Broken;
 
@@ -35,10 +40,19 @@ const CREATE_AND_DELETE_MIN: u64 = 2000;
 
 #[test]
 fn no_crash_of_an_operation_breaks_a_promise() {
+    explore_all(in_place);
+}
+
+#[test]
+fn no_crash_of_an_operation_on_thin_volumes_breaks_a_promise() {
+    explore_all(thin);
+}
+
+fn explore_all(history: fn(u64) -> Vec<Step>) {
     let seeds = seeds(3);
     let next = AtomicU64::new(seeds.start);
     let explored = || {
-        let options = Options { broken: Broken::default(), states: 6, interrupted: 60 };
+        let options = Options { history, broken: Broken::default(), states: 6, interrupted: 60 };
         let mut seen = Seen::default();
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -63,7 +77,7 @@ fn no_crash_of_an_operation_breaks_a_promise() {
 
 #[test]
 fn the_same_seed_is_the_same_history() {
-    let options = Options { broken: Broken::default(), states: 1, interrupted: u64::MAX };
+    let options = Options { history: in_place, broken: Broken::default(), states: 1, interrupted: u64::MAX };
     let states = |seed| {
         let mut seen = Seen::default();
         explore(seed, &options, &mut seen).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));

@@ -4,13 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use csnap_proto::message::operate::{OperatorRequest, Source};
-use csnap_proto::message::volume::Place;
-use csnap_proto::{Chunk, ChunkRange, ChunkSize, InstanceId, Name, RequestToken, Target, VolumeId};
-use csnap_server::arena::arena_path;
-use csnap_server::copy::head_path;
-use csnap_server::state::{Origin, State, Volume as ServersVolume};
+use csnap_proto::{Chunk, ChunkSize, Epoch, InstanceId, Layer, Name, RequestToken, Target, VolumeId};
+use csnap_server::state::{Origin, Snapshot, State, Volume as ServersVolume};
 use csnap_storage::sim::{SECTOR_BYTES, SimStorage};
-use csnap_storage::{Access, Storage, StorageError};
+
+use crate::content::{read_head, read_snapshot};
 
 /// Content of a sector: this number, over and over; 0 in one that was never written.
 pub(crate) type Stamp = u64;
@@ -48,6 +46,16 @@ impl Volume {
         (self.head.len() * SECTOR_BYTES) as u64
     }
 
+    fn take_snapshot(&mut self, snapshot: &'static str) {
+        self.flush();
+        self.snapshots.insert(snapshot, self.head.iter().map(Sector::latest).collect());
+    }
+
+    /// A head that holds what a snapshot does.
+    fn head_of(&self, snapshot: &str) -> Vec<Sector> {
+        self.snapshots[snapshot].iter().map(|&flushed| Sector { flushed, since: Vec::new() }).collect()
+    }
+
     fn flush(&mut self) {
         for sector in &mut self.head {
             sector.flushed = sector.latest();
@@ -66,6 +74,20 @@ pub(crate) enum Change {
         volume: &'static str,
         size_bytes: u64,
         chunk: ChunkSize,
+        thin: bool,
+    },
+    Clone {
+        volume: &'static str,
+        of: (&'static str, &'static str),
+    },
+    Flatten {
+        volume: VolumeId,
+    },
+    RollBack {
+        volume: &'static str,
+        snapshot: &'static str,
+        keep: &'static str,
+        identity: (VolumeId, Epoch),
     },
     Adopt {
         volume: &'static str,
@@ -106,9 +128,23 @@ pub(crate) fn origin_path(volume: &str) -> String {
 impl Change {
     pub(crate) fn request(self, token: RequestToken) -> OperatorRequest {
         match self {
-            Self::Create { volume, size_bytes, chunk } => {
-                OperatorRequest::VolumeCreate { name: name(volume), size_bytes, chunk, source: Source::Empty }
+            Self::Create { volume, size_bytes, chunk, thin } => {
+                let source = if thin { Source::Thin } else { Source::Empty };
+                OperatorRequest::VolumeCreate { name: name(volume), size_bytes, chunk, source }
             }
+            Self::Clone { volume, of } => OperatorRequest::VolumeCreate {
+                name: name(volume),
+                size_bytes: 0,
+                chunk: ChunkSize::MIN,
+                source: Source::Clone { of: target(of.0, of.1) },
+            },
+            Self::Flatten { volume } => OperatorRequest::VolumeFlatten { volume, is_copied: true },
+            Self::RollBack { volume, snapshot, keep, identity } => OperatorRequest::VolumeRollback {
+                target: target(volume, snapshot),
+                identity,
+                keep: name(keep),
+                token,
+            },
             Self::Adopt { volume, .. } => OperatorRequest::VolumeCreate {
                 name: name(volume),
                 size_bytes: 0,
@@ -137,8 +173,17 @@ impl Change {
     fn apply(self, volumes: &mut Volumes) {
         let known = "the history changes what is there";
         match self {
-            Self::Create { volume, size_bytes, chunk } => {
+            Self::Create { volume, size_bytes, chunk, .. } => {
                 volumes.insert(volume, Volume::new(size_bytes, chunk, false));
+            }
+            Self::Clone { volume, of: (parent, snapshot) } => {
+                let (chunk, head) = (volumes[parent].chunk, volumes[parent].head_of(snapshot));
+                volumes.insert(volume, Volume { chunk, adopted: false, head, snapshots: BTreeMap::new() });
+            }
+            Self::RollBack { volume, snapshot, keep, .. } => {
+                let volume = volumes.get_mut(volume).expect(known);
+                volume.take_snapshot(keep);
+                volume.head = volume.head_of(snapshot);
             }
             Self::Adopt { volume, size_bytes } => {
                 volumes.insert(volume, Volume::new(size_bytes, ChunkSize::MIN, true));
@@ -149,9 +194,7 @@ impl Change {
             }
             Self::Delete { volume } => drop(volumes.remove(volume).expect(known)),
             Self::Snapshot { volume, snapshot } => {
-                let volume = volumes.get_mut(volume).expect(known);
-                volume.flush();
-                volume.snapshots.insert(snapshot, volume.head.iter().map(Sector::latest).collect());
+                volumes.get_mut(volume).expect(known).take_snapshot(snapshot);
             }
             Self::RenameSnapshot { volume, snapshot, to } => {
                 let snapshots = &mut volumes.get_mut(volume).expect(known).snapshots;
@@ -161,7 +204,7 @@ impl Change {
             Self::DeleteSnapshot { volume, snapshot } => {
                 volumes.get_mut(volume).expect(known).snapshots.remove(snapshot).expect(known);
             }
-            Self::Reap { .. } => {}
+            Self::Flatten { .. } | Self::Reap { .. } => {}
         }
     }
 }
@@ -176,6 +219,8 @@ pub(crate) struct Ledger {
     pub(crate) sequence: u64,
     /// What is done at this moment, for the counts.
     pub(crate) doing: &'static str,
+    /// The layer that has chunks of which the server has not heard: a crash leaves them there, until the layer goes.
+    pub(crate) untold: Option<Layer>,
     stamps: Stamp,
 }
 
@@ -232,7 +277,7 @@ impl Ledger {
         }
         for (volume, model) in &mut found.volumes {
             let found = state.volume_by_name(&name(volume)).expect("it is of this shape");
-            let head = read_head(storage, found).await.map_err(|error| error.to_string())?;
+            let head = read_head(storage, state, found).await.map_err(|error| error.to_string())?;
             model.hold_against(volume, &head)?;
             for (snapshot, promised) in &model.snapshots {
                 let content = read_snapshot(storage, state, found, snapshot).await;
@@ -278,16 +323,18 @@ fn stamps_of(bytes: &[u8]) -> Result<Vec<Stamp>, String> {
     bytes.chunks_exact(SECTOR_BYTES).enumerate().map(stamp_of).collect()
 }
 
-/// Names, sizes and snapshots: what an operator sees.
+/// Names, sizes and snapshots: what an operator sees, without what he deleted and somebody still needs.
 type Shape = BTreeMap<String, (u64, u64, bool, BTreeSet<String>)>;
 
 fn shape_of(state: &State) -> Shape {
     let shape = |volume: &ServersVolume| {
-        let snapshots = state.snapshots(volume.id).map(|snapshot| snapshot.name.to_string()).collect();
+        let is_kept = |snapshot: &&Snapshot| !state.is_doomed(volume.id, snapshot.epoch);
+        let snapshots =
+            state.snapshots(volume.id).filter(is_kept).map(|snapshot| snapshot.name.to_string()).collect();
         let adopted = volume.origin != Origin::Pool;
         (volume.name.to_string(), (volume.size_bytes, volume.chunk.bytes(), adopted, snapshots))
     };
-    state.volumes().map(shape).collect()
+    state.volumes().filter(|volume| !volume.doomed).map(shape).collect()
 }
 
 fn shape_of_model(volumes: &Volumes) -> Shape {
@@ -297,72 +344,6 @@ fn shape_of_model(volumes: &Volumes) -> Shape {
         ((*name).to_owned(), sizes)
     };
     volumes.iter().map(shape).collect()
-}
-
-/// Opens the head of a volume as its writer does.
-pub(crate) async fn open_head(
-    storage: &SimStorage,
-    volume: &ServersVolume,
-    access: Access,
-) -> Result<<SimStorage as Storage>::File, StorageError> {
-    match &volume.origin {
-        Origin::Pool => storage.open(&head_path(volume.id), access).await,
-        Origin::Adopted { path, .. } => storage.open(path, access).await,
-    }
-}
-
-async fn read_head(storage: &SimStorage, volume: &ServersVolume) -> Result<Vec<u8>, StorageError> {
-    let file = open_head(storage, volume, Access::Read).await?;
-    Ok(storage.read(&file, 0, index(volume.size_bytes)).await?.to_vec())
-}
-
-/// The content of a snapshot, from wherever the state says that its chunks lie.
-async fn read_snapshot(
-    storage: &SimStorage,
-    state: &State,
-    volume: &ServersVolume,
-    snapshot: &str,
-) -> Result<Vec<u8>, StorageError> {
-    let epoch = state.snapshot_by_name(volume.id, &name(snapshot)).expect("it is of this shape").epoch;
-    let mut content = Vec::new();
-    for extent in state.locate(volume.id, epoch, all_chunks(volume)) {
-        let len = index(extent.range.count * volume.chunk.bytes());
-        match extent.place {
-            Place::Base(_) => unreachable!("these histories have no clones"),
-            Place::Zero => content.resize(content.len() + len, 0),
-            Place::Origin => {
-                let file = open_head(storage, volume, Access::Read).await?;
-                let offset = volume.chunk.offset_of(extent.range.first);
-                content.extend_from_slice(&storage.read(&file, offset, len).await?);
-            }
-            Place::Layer(layer) => unreachable!("no volume is thin here: {layer:?}"),
-            Place::Store(at) => {
-                let file = storage.open(&arena_path(at.term, at.arena), Access::Read).await?;
-                content.extend_from_slice(&storage.read(&file, at.offset(), len).await?);
-            }
-        }
-    }
-    Ok(content)
-}
-
-/// Bytes of the store that the live snapshots reach.
-pub(crate) fn reachable_bytes(state: &State) -> u64 {
-    let mut reached = BTreeSet::new();
-    for volume in state.volumes() {
-        for snapshot in state.snapshots(volume.id) {
-            for extent in state.locate(volume.id, snapshot.epoch, all_chunks(volume)) {
-                if let Place::Store(at) = extent.place {
-                    let blocks = u32::try_from(extent.range.count).expect("small") * volume.chunk.blocks();
-                    reached.extend((0..blocks).map(|block| at.plus(block)));
-                }
-            }
-        }
-    }
-    reached.len() as u64 * ChunkSize::MIN.bytes()
-}
-
-fn all_chunks(volume: &ServersVolume) -> ChunkRange {
-    ChunkRange { first: Chunk(0), count: volume.chunk.chunks_in(volume.size_bytes) }
 }
 
 pub(crate) fn name(text: &str) -> Name {

@@ -2,7 +2,7 @@
 //!
 //! Whatever it waits for is an operation of the disk, or time; time passes when nothing else is under way.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::Poll;
@@ -196,6 +196,9 @@ impl Server {
         self.inbox.is_empty()
             && self.running.is_empty()
             && state.next_reap(1).is_none()
+            && state.next_doomed().is_none()
+            && state.next_burial(1, &BTreeSet::new()).is_none()
+            && state.next_unsummed(&BTreeSet::new()).is_none()
             && state.confirmed_batches().next().is_none()
             && state.removable_heads().next().is_none()
             && state.older_terms().next().is_none()
