@@ -99,7 +99,12 @@ impl World {
         disk.power_loss(self.sim.rng.next_u64());
         let storage = disk.storage(SimNode(1));
         match executor::run(check::check(&storage, Wanted { data: Some(&|_, _| ()), ..Wanted::default() })) {
-            Ok(report) if report.damage.is_empty() => {}
+            Ok(report) if report.damage.is_empty() => {
+                // A create that was cut short leaves a head; nothing leaves a layer, or sums.
+                if let Some(leak) = report.leftovers.iter().find(|leftover| leftover.at.contains('.')) {
+                    return self.sim.violation(format!("the verifier: a leak: {leak:?}"));
+                }
+            }
             Ok(report) => return self.sim.violation(format!("the verifier: {:?}", report.damage)),
             Err(error) => return self.sim.violation(format!("the verifier: {error}")),
         }

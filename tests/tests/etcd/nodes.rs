@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use super::cluster::{Server, signal, wait_until};
+use super::cluster::{Server, assert_sound, signal, wait_until};
 
 /// A csnap with etcd.
 fn binary() -> PathBuf {
@@ -170,5 +170,13 @@ impl Drop for Nodes {
         }
         self.processes().into_iter().for_each(|pid| signal(pid, "KILL"));
         self.agents.iter_mut().flatten().for_each(|agent| drop(agent.wait()));
+        if !std::thread::panicking() {
+            wait_until("nothing of them runs", || {
+                let left = self.processes();
+                left.iter().for_each(|pid| signal(*pid, "KILL"));
+                left.is_empty()
+            });
+            assert_sound(&self.path("pool"), |arguments| self.csnap(arguments));
+        }
     }
 }

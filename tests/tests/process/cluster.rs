@@ -1,6 +1,7 @@
 //! A running `csnap up` in a temporary directory.
 
 use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -410,9 +411,22 @@ impl Drop for Cluster {
         let pool = self.data().join("pool");
         if !std::thread::panicking() && pool.join("pool.toml").exists() {
             wait_until("nothing of it runs", || self.processes().is_empty());
-            self.csnap(&["check", "--pool", pool.to_str().expect("temporary directories are text")]);
+            assert_sound(&pool, |arguments| self.csnap(arguments));
         }
         drop(self.disk.take());
+    }
+}
+
+/// `csnap check` finds no damage in a pool that nobody uses, and no leak: a create that was cut short leaves an empty head, and
+/// nothing else leaves a head, a layer or sums.
+pub(crate) fn assert_sound(pool: &Path, csnap: impl Fn(&[&str]) -> String) {
+    let report =
+        csnap(&["--json", "check", "--pool", pool.to_str().expect("temporary directories are text")]);
+    let report: Value = serde_json::from_str(&report).expect("JSON");
+    let leftovers = report["leftovers"].as_array().expect("a list").iter();
+    for at in leftovers.filter_map(|leftover| leftover["at"].as_str()).filter(|at| at.starts_with("head/")) {
+        let blocks = std::fs::metadata(pool.join(at)).expect("it was found").blocks();
+        assert!(blocks == 0 && !at.contains('.'), "a leak: {at}, with {blocks} blocks");
     }
 }
 
