@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::cluster::Cluster;
-use super::nbd::{Nbd, WRITE};
+use super::nbd::{FLUSH, Nbd, WRITE};
 use super::writer::stamped;
 
 /// Blocks that the guest writes: few, so that each is superseded by most snapshots.
@@ -161,6 +161,16 @@ impl<'a> Story<'a> {
                 error => panic!("a write failed with {error}"),
             }
         }
+    }
+
+    /// Sends a flush, and does not wait for it.
+    pub(crate) fn begin_flush(&mut self) -> u64 {
+        self.disk.send(FLUSH, 0, 0, &[])
+    }
+
+    /// Waits for that.
+    pub(crate) fn end_flush(&mut self, cookie: u64) {
+        assert_eq!(self.disk.reply(), (cookie, 0), "a flush failed");
     }
 
     /// The guest's disk and every snapshot hold what they must, byte for byte.

@@ -1,7 +1,7 @@
 //! Server and agent of one node stopped together at a named step, and thawed once another node serves.
 //!
 //! strace stops the server in the very system call that is the step: the call is done, nothing after it is. The steps are
-//! those of a first write after a snapshot, and those of a takeover; the simulated world does the same at every operation of
+//! those of a first write after a snapshot, of the flush after it on a thin volume, and those of a takeover; the simulated world does the same at every operation of
 //! the cores, here it is the shipped binary and the kernel's files.
 //!
 //! What must hold: thawed, the server goes on, looks at its gate and ends by itself, before its agent is thawed; nothing
@@ -50,6 +50,11 @@ struct Places {
 }
 
 impl Places {
+    /// Of the one that serves.
+    fn of(cluster: &Cluster, &Server { pid, term, .. }: &Server) -> Self {
+        Self { pool: cluster.data().join("pool"), head: written_file(cluster), pid, term, before: term }
+    }
+
     /// The path of an open file of the pool.
     fn open(&self, path: &str) -> Vec<String> {
         vec![self.pool.join(path).to_str().expect("temporary directories are text").to_owned()]
@@ -87,6 +92,15 @@ const WRITE_PATH: [Step; 8] = [
     Step { name: "the old content is read", call: "pread64", files: |at| vec![at.head.clone()] },
     Step { name: "the old content is written to the store", call: "pwrite64", files: Places::arenas },
     Step { name: "the store is synced", call: "fdatasync", files: Places::arenas },
+    Step { name: "the record is written", call: "pwrite64", files: Places::journal },
+    Step { name: "the record is synced", call: "fdatasync", files: Places::journal },
+    Step { name: "the gate was seen open", call: "pread64", files: |at| at.own("gate") },
+    Step { name: "an answer is sent", call: "sendto,writev,write", files: Places::clients },
+];
+
+/// The flush after first writes to a thin volume, from the Commit to the answer.
+const COMMIT_PATH: [Step; 5] = [
+    Step { name: "the commit is received", call: "recvfrom", files: Places::clients },
     Step { name: "the record is written", call: "pwrite64", files: Places::journal },
     Step { name: "the record is synced", call: "fdatasync", files: Places::journal },
     Step { name: "the gate was seen open", call: "pread64", files: |at| at.own("gate") },
@@ -146,7 +160,7 @@ fn numbered(pool: &Path, term: u64, prefix: &str) -> Vec<u64> {
 
 /// Three nodes; the guest is on the one that never serves, so that its agent is never frozen.
 fn start() -> Cluster {
-    let cluster = Cluster::start_configured(3, &[PLAIN_CALLS, PATIENT_PINGS]).in_place();
+    let cluster = Cluster::start_configured(3, &[PLAIN_CALLS, PATIENT_PINGS]);
     wait_until("n3 takes its priority", || cluster.run(&["node", "priority", "n3", "0"]).status.success());
     let server = cluster.server();
     if server.node == "n3" {
@@ -302,7 +316,7 @@ pub(crate) fn check_pool(mut cluster: Cluster) {
 
 #[test]
 fn a_server_frozen_at_each_step_of_the_write_path_changes_nothing_and_ends() {
-    let cluster = start();
+    let cluster = start().in_place();
     let mut story = Story::new(&cluster, 3);
     let mut tried = Tried::default();
     story.fill();
@@ -311,14 +325,7 @@ fn a_server_frozen_at_each_step_of_the_write_path_changes_nothing_and_ends() {
         story.snapshot();
         // Whatever the store has to reserve first is not the step.
         story.burst(false);
-        let pool = cluster.data().join("pool");
-        let at = Places {
-            pool,
-            head: written_file(&cluster),
-            pid: server.pid,
-            term: server.term,
-            before: server.term,
-        };
+        let at = Places::of(&cluster, &server);
         let trap = lay_trap(&cluster, step, &at);
         let flying = story.begin_burst();
         wait_until(&format!("the server is stopped: {}", step.name), || trap.has_stopped());
@@ -337,6 +344,38 @@ fn a_server_frozen_at_each_step_of_the_write_path_changes_nothing_and_ends() {
 }
 
 #[test]
+fn a_server_frozen_at_each_step_of_a_commit_changes_nothing_and_ends() {
+    let cluster = start();
+    cluster.csnap(&["volume", "delete", "demo"]);
+    cluster.csnap(&["volume", "create", "demo", "--layout", "thin", "--size", "1G"]);
+    let mut story = Story::new(&cluster, 3);
+    let mut tried = Tried::default();
+    story.fill();
+    for step in &COMMIT_PATH {
+        let server = settle(&cluster);
+        let sums = PathBuf::from(written_file(&cluster) + ".sums");
+        story.snapshot();
+        // Their record is not the step.
+        wait_until("the layer that was closed has its sums", || sums.exists());
+        story.burst(false);
+        let at = Places::of(&cluster, &server);
+        let trap = lay_trap(&cluster, step, &at);
+        let flush = story.begin_flush();
+        wait_until(&format!("the server is stopped: {}", step.name), || trap.has_stopped());
+        let frozen = Frozen { node: &server.node, step, at: &at, snapshot: story.newest() };
+        outlive(&cluster, &frozen, trap, &mut tried);
+        story.end_flush(flush);
+        story.verify();
+    }
+    drop(story);
+    println!("commit, thawed: {tried:#?}");
+    let all = u32::try_from(COMMIT_PATH.len()).expect("a few");
+    assert_eq!(tried.answers, all, "each was about to answer: {tried:#?}");
+    assert!(tried.appends > 0, "none appended: {tried:#?}");
+    check_pool(cluster);
+}
+
+#[test]
 fn a_server_frozen_at_each_step_of_its_takeover_changes_nothing_and_ends() {
     let cluster = start();
     let mut story = Story::new(&cluster, 3);
@@ -347,9 +386,7 @@ fn a_server_frozen_at_each_step_of_its_takeover_changes_nothing_and_ends() {
         story.provoke(false);
         let next = other(&server.node);
         let pid = cluster.pid(next, "server_pid");
-        let pool = cluster.data().join("pool");
-        let at =
-            Places { pool, head: written_file(&cluster), pid, term: server.term + 1, before: server.term };
+        let at = Places { pid, term: server.term + 1, ..Places::of(&cluster, &server) };
         let trap = lay_trap(&cluster, step, &at);
         signal(server.pid, "KILL");
         let flying = story.begin_burst();
