@@ -156,8 +156,9 @@ fn a_thin_volume_says_what_it_wrote_with_the_next_flush() {
     for chunk in 0..8 {
         assert_eq!(disk.write(chunk * 3 * CHUNK, &[2; 4096]), 0);
     }
+    count.costs("8 first writes after a snapshot", &[]);
     assert_eq!(disk.flush(), 0);
-    count.costs("8 first writes after a snapshot, and a flush", &told);
+    count.costs("the next flush", &told);
     assert_eq!(disk.write(0, &[3; 4096]), 0);
     assert_eq!(disk.flush(), 0);
     disk.read(0, 4096).expect("a read");

@@ -46,6 +46,10 @@ fn index(bytes: u64) -> usize {
     usize::try_from(bytes).expect("small volumes")
 }
 
+fn layout(thin: bool) -> &'static str {
+    if thin { "thin" } else { "in-place" }
+}
+
 impl Image {
     fn new(name: String, thin: bool, bytes: Vec<u8>) -> Self {
         let (disk, snapshots, is_clone, copy_of) = Default::default();
@@ -248,7 +252,7 @@ impl Random {
         });
         self.images.remove(volume);
         self.did("volumes deleted");
-        // What is received is in-place: without new ones there would soon be no thin volume, and no clone.
+        // Without new ones there might soon be no thin volume, and no clone.
         if self.images.iter().filter(|image| image.thin).count() < 2 {
             let name = self.name('t');
             self.create(name, true);
@@ -257,8 +261,7 @@ impl Random {
 
     /// An empty one of 3 MiB.
     fn create(&mut self, name: String, thin: bool) {
-        let layout = if thin { "thin" } else { "in-place" };
-        self.cluster.csnap(&["volume", "create", &name, "--layout", layout, "--size", "3M"]);
+        self.cluster.csnap(&["volume", "create", &name, "--layout", layout(thin), "--size", "3M"]);
         self.images.push(Image::new(name, thin, vec![0; 3 << 20]));
     }
 
@@ -320,12 +323,12 @@ impl Random {
         if self.images.len() == VOLUMES_MAX {
             return;
         }
-        let copy = self.name('r');
+        let (copy, thin) = (self.name('r'), self.rng.chance(0.5));
         let source = &self.images[volume];
         let stream = sent(&self.cluster, &format!("{}@{snapshot}", source.name));
-        receive(&self.cluster, &copy, &stream).expect("a new volume");
+        receive(&self.cluster, &format!("{copy} --layout {}", layout(thin)), &stream).expect("a new volume");
         let held = source.snapshots[snapshot].clone();
-        let mut image = Image::new(copy, false, held.to_vec());
+        let mut image = Image::new(copy, thin, held.to_vec());
         image.copy_of = Some((source.name.clone(), snapshot.to_owned()));
         image.snapshots.insert(snapshot.to_owned(), held);
         self.images.push(image);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
+use std::process::{Command, Stdio};
 
 use super::clients::{must, path};
 use super::cluster::{Cluster, signal, wait_until};
@@ -210,6 +211,61 @@ fn a_volume_is_rolled_back_under_its_guest() {
     holds(&mut disk, 20..300, 1);
     drop(disk);
     check_pool(cluster);
+}
+
+/// fio overwrites the first half all the time: each block of that is the snapshot's or fio's, and the other half is the snapshot's.
+#[test]
+fn a_volume_is_rolled_back_and_forth_while_fio_writes() {
+    const HALF: usize = 4 << 20;
+    const FIOS: [u8; BLOCK as usize] = [0x5a; BLOCK as usize];
+    let cluster = Cluster::start(1);
+    cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--size", "8M"]);
+    let mut disk = Nbd::must_open(&cluster.socket(1), "v");
+    let images = ["a", "b"].map(|name| {
+        let image = std::fs::read(filled(&cluster, name, 8)).expect("ours");
+        assert_eq!(disk.write(0, &image), 0);
+        cluster.csnap(&["snapshot", "create", &format!("v@{name}")]);
+        (format!("v@{name}"), image)
+    });
+    let mut fio = Command::new("fio")
+        .args([
+            "--name=guest",
+            "--thread",
+            "--ioengine=nbd",
+            "--rw=randwrite",
+            "--bs=4k",
+            "--iodepth=16",
+            "--size=4M",
+        ])
+        .args(["--buffer_pattern=0x5a", "--rate_iops=2000", "--time_based", "--runtime=600"])
+        .arg(format!("--uri={}", cluster.uri(1, "v")))
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("fio is installed by ./test");
+    for (snapshot, image) in images.iter().cycle().take(6) {
+        cluster.csnap(&["snapshot", "rollback", snapshot]);
+        wait_until("fio has written since", || {
+            let found = disk.read(0, 2 * HALF).expect("a read");
+            assert!(found[HALF..] == image[HALF..], "the second half is not that of {snapshot}");
+            let blocks = found.chunks(FIOS.len()).zip(image.chunks(FIOS.len()));
+            let others: Vec<_> = blocks.filter(|(found, held)| found != held).collect();
+            // A read beside a write of the same block may have some of each.
+            let is_either = |((found, held), fios): ((&u8, &u8), u8)| found == held || *found == fios;
+            assert!(
+                others.iter().all(|(found, held)| found.iter().zip(*held).zip(FIOS).all(is_either)),
+                "{snapshot}"
+            );
+            !others.is_empty()
+        });
+    }
+    assert!(fio.try_wait().expect("it is ours").is_none(), "fio ends at its first error");
+    fio.kill().and_then(|()| fio.wait()).expect("it is ours");
+    for (snapshot, image) in &images {
+        assert!(
+            Nbd::must_open(&cluster.socket(1), snapshot).read(0, 2 * HALF).as_ref() == Ok(image),
+            "{snapshot}"
+        );
+    }
 }
 
 /// What the guest was told is written is there after the exporter died, as it would be on a plain file.

@@ -156,7 +156,15 @@ fn a_volume_is_rolled_back_also_when_the_command_dies_half_way() {
         snapshots.split_whitespace().filter(|word| word.starts_with("v@before-rollback-")).collect();
     assert_eq!(kept.len(), 1, "what it held is kept once: {snapshots}");
     same(&cluster, kept[0], &second);
-    cluster.csnap(&["snapshot", "rollback", kept[0]]);
+    // On a terminal it shows how far it is.
+    let command = format!(
+        "TERM=xterm {} --dir {} snapshot rollback {}",
+        path(&binary()),
+        path(&cluster.data()),
+        kept[0]
+    );
+    let shown = must("script", &["--quiet", "--return", "--command", &command, "/dev/null"]);
+    assert!(shown.contains("MiB/192.00 MiB"), "{shown:?}");
     same(&cluster, "v", &second);
 }
 
@@ -349,7 +357,10 @@ fn changes_cost_what_changed_and_a_killed_receive_goes_on_to_the_same_hash() {
     let image = filled(&here, "image", (SIZE / MIB) as usize);
     here.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&image)]);
     here.csnap(&["snapshot", "create", "v@a"]);
-    receive(&there, "w", &sent(&here, "v@a")).expect("received");
+    let (layouts, whole) = (["in-place", "thin"], sent(&here, "v@a"));
+    for layout in layouts {
+        receive(&there, &format!("{layout} --layout {layout}"), &whole).expect("received");
+    }
     let (mut disk, mut rng) = (Nbd::must_open(&here.socket(1), "v"), Rng::new(1));
     for hundred in 0..SIZE / CHUNK / 100 {
         assert_eq!(disk.write((hundred * 100 + rng.below(100)) * CHUNK, &[9; BLOCK as usize]), 0);
@@ -364,27 +375,35 @@ fn changes_cost_what_changed_and_a_killed_receive_goes_on_to_the_same_hash() {
     assert!((SIZE / 100..=SIZE * 105 / 10_000).contains(&read));
 
     let stream = std::fs::read(&changes).expect("it is there");
-    for _ in 0..5 {
-        // It is refused until the one before is declared dead. More than a pipe holds, so that it is at work.
-        wait_until("a receive is killed half-way", || {
-            let mut command = Command::new(binary());
-            command
-                .args(["--dir", path(&there.data()), "receive", "w"])
-                .stdin(Stdio::piped())
-                .stderr(Stdio::null());
-            let mut child = command.spawn().expect("the binary starts");
-            let part = &stream[..stream.len() / 4 + rng.index(stream.len() * 3 / 4)];
-            let taken = child.stdin.as_mut().expect("piped").write_all(part);
-            child.kill().and_then(|()| child.wait()).expect("it is ours");
-            taken.is_ok()
-        });
-    }
-    wait_until("it is received", || receive(&there, "w", &changes).is_ok());
-    let hash = |cluster: &Cluster, of| {
+    let hash = |cluster: &Cluster, of: &str| {
         let said = cluster.csnap(&["snapshot", "verify", of]);
         said.split_whitespace().find(|word| word.len() == 64).expect("a hash").to_owned()
     };
-    assert_eq!(hash(&here, "v@b"), hash(&there, "w@b"));
+    let expected = hash(&here, "v@b");
+    for volume in layouts {
+        for _ in 0..5 {
+            // It is refused until the one before is declared dead. More than a pipe holds, so that it is at work.
+            wait_until("a receive is killed half-way", || {
+                let part = &stream[..stream.len() / 4 + rng.index(stream.len() * 3 / 4)];
+                receive_and_die(&there, volume, part).is_ok()
+            });
+        }
+        wait_until("it is received", || receive(&there, volume, &changes).is_ok());
+        assert_eq!(hash(&there, &format!("{volume}@b")), expected, "{volume}");
+    }
+}
+
+/// Kills a receive once it has taken this part of a stream; an error if it does not take it.
+fn receive_and_die(cluster: &Cluster, volume: &str, part: &[u8]) -> std::io::Result<()> {
+    let mut command = Command::new(binary());
+    command
+        .args(["--dir", path(&cluster.data()), "receive", volume])
+        .stdin(Stdio::piped())
+        .stderr(Stdio::null());
+    let mut child = command.spawn().expect("the binary starts");
+    let taken = child.stdin.as_mut().expect("piped").write_all(part);
+    child.kill().and_then(|()| child.wait()).expect("it is ours");
+    taken
 }
 
 #[test]
