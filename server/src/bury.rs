@@ -13,6 +13,7 @@ use crate::core::{GENTLE_PUNCH_BYTES, Piece};
 use crate::state::Burial;
 use crate::sums::remove;
 use crate::term::names;
+use crate::term::wait::Turns;
 use crate::work::{Pause, Rest};
 
 /// Space of a dead layer that is freed at once, bytes; in a hurry more than a GiB a second goes so.
@@ -100,12 +101,17 @@ impl Pace {
 ///
 /// # Errors
 /// When the medium fails.
-pub(crate) async fn bury<S: Storage>(storage: &S, burial: &Burial, pace: &Pace) -> Result<(), StorageError> {
+pub(crate) async fn bury<S: Storage>(
+    storage: &S,
+    burial: &Burial,
+    pace: &Pace,
+    naming: &Turns,
+) -> Result<(), StorageError> {
     match burial {
         Burial::Remove { layer } => {
             let heads = storage.open_dir(names::HEADS).await?;
             pace.empty(storage, &layer.path()).await?;
-            remove_layer(storage, *layer).await?;
+            remove_layer(storage, *layer, naming).await?;
             storage.sync_dir(&heads).await
         }
         Burial::Punch { layer, ranges, chunk_bytes } => {
@@ -120,8 +126,13 @@ pub(crate) async fn bury<S: Storage>(storage: &S, burial: &Burial, pace: &Pace) 
     }
 }
 
-/// With its sums: last, for whoever makes some looks whether it is there.
-pub(crate) async fn remove_layer<S: Storage>(storage: &S, layer: Layer) -> Result<(), StorageError> {
+/// With its sums: last, and in a turn of `naming`, for whoever makes some looks whether it is there.
+pub(crate) async fn remove_layer<S: Storage>(
+    storage: &S,
+    layer: Layer,
+    naming: &Turns,
+) -> Result<(), StorageError> {
+    let _turn = naming.take().await;
     remove(storage, &layer.path()).await?;
     remove(storage, &layer.sums_path()).await
 }
@@ -168,7 +179,7 @@ mod tests {
             Box::pin(async {})
         });
         let pace = Pace { gently_above, pause, rest, broken: Broken::default() };
-        run(bury(&disk.storage(SimNode(1)), burial, &pace)).expect("the disk is well");
+        run(bury(&disk.storage(SimNode(1)), burial, &pace, &Turns::default())).expect("the disk is well");
         seen.take()
     }
 

@@ -12,6 +12,7 @@ use csnap_proto::{Layer, Term};
 use csnap_storage::{Access, Storage, StorageError};
 
 use crate::term::names;
+use crate::term::wait::Turns;
 
 /// Blocks that are read at once: some 50 microseconds of work, for which others wait.
 const BLOCKS_AT_ONCE: u64 = 93;
@@ -26,6 +27,7 @@ const PART_OF_FREE: u64 = 16;
 const UNREAD_PAGES_MAX: usize = 16;
 
 /// Makes the sums of `layer`, which is closed, in the name of the server of term `by`, with a `pause` after each piece that was read.
+/// They get their name in a turn of `naming`, and only if the layer is still there.
 ///
 /// # Errors
 /// When the medium fails, or has little space.
@@ -33,6 +35,7 @@ pub(crate) async fn sum_layer<S: Storage>(
     storage: &S,
     layer: Layer,
     by: Term,
+    naming: &Turns,
     pause: impl AsyncFn(),
 ) -> Result<(), StorageError> {
     let (draft, sums_path) = (names::sums_draft(by), layer.sums_path());
@@ -56,9 +59,15 @@ pub(crate) async fn sum_layer<S: Storage>(
         remove(storage, &draft).await?;
         return written;
     }
+    let is_gone = async || matches!(storage.stat(&layer.path()).await, Err(StorageError::NotFound { .. }));
+    let turn = naming.take().await;
+    if is_gone().await {
+        return remove(storage, &draft).await;
+    }
     storage.rename(&draft, &sums_path).await?;
-    // Whoever removed the layer meanwhile did not find these.
-    if let Err(StorageError::NotFound { .. }) = storage.stat(&layer.path()).await {
+    drop(turn);
+    // A successor takes no turns with us: if it removed the layer meanwhile, it did not find these.
+    if is_gone().await {
         remove(storage, &sums_path).await?;
     }
     storage.sync_dir(&heads).await
@@ -192,7 +201,7 @@ mod tests {
                 remove(&storage, &LAYER.sums_path()).await.expect("the disk is well");
                 removed.set(true);
             };
-            sum_layer(&storage, LAYER, Term(1), remove_all).await?;
+            sum_layer(&storage, LAYER, Term(1), &Turns::default(), remove_all).await?;
             assert!(removed.get());
             assert_eq!(storage.list(names::HEADS).await?, ["other"]);
             Ok::<_, StorageError>(())

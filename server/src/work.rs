@@ -52,6 +52,8 @@ pub struct Workbench<S: Storage> {
     /// Space of arenas is reserved and punched one at a time, and reported in that order: both may be about the same blocks,
     /// and the state must end with what the disk ends with.
     ground: Rc<Turns>,
+    /// Sums get their name, and layers lose theirs, one at a time: sums that came after a removal would be left by a crash, for good.
+    naming: Rc<Turns>,
     /// Between pieces of what is deleted.
     pause: Pause,
     /// Between pieces of what is summed or freed.
@@ -75,6 +77,7 @@ impl<S: Storage> Workbench<S> {
             pool: pool.clone(),
             journal,
             ground: Rc::default(),
+            naming: Rc::default(),
             pause: Rc::new(|| Box::pin(ready(()))),
             rest: || Rc::new(|_| Box::pin(ready(()))),
             broken: Broken::default(),
@@ -163,13 +166,18 @@ impl<S: Storage> Workbench<S> {
             }
             Output::Sum { layer } => {
                 let (by, rest) = (self.journal.term(), (self.rest)());
-                let summed = sum_layer(&self.storage, layer, by, async || rest(Piece::Summed).await).await;
+                let summed =
+                    sum_layer(&self.storage, layer, by, &self.naming, async || rest(Piece::Summed).await)
+                        .await;
                 Input::Summed { layer, failed: summed.err().map(|error| error.to_string()) }
             }
             Output::Bury { burial, gently_above } => {
                 let pace = self.pace(gently_above);
                 // It stays where it is: not worth a server.
-                let failed = bury(&self.storage, &burial, &pace).await.err().map(|error| error.to_string());
+                let failed = bury(&self.storage, &burial, &pace, &self.naming)
+                    .await
+                    .err()
+                    .map(|error| error.to_string());
                 Input::Buried { burial, failed }
             }
             Output::Send { .. }
@@ -302,16 +310,13 @@ impl<S: Storage> Workbench<S> {
     async fn remove_head(&self, volume: VolumeId, layers: &[Layer]) -> Result<(), Fatal> {
         self.files.close_head(volume);
         let heads = self.storage.open_dir("head").await?;
-        for layer in layers {
-            remove_layer(&self.storage, *layer).await?;
+        for layer in layers.iter().chain([&Layer::head(volume)]) {
+            remove_layer(&self.storage, *layer, &self.naming).await?;
         }
-        let removed = self.storage.unlink(&head_path(volume)).await;
-        remove(&self.storage, &Layer::head(volume).sums_path()).await?;
-        match removed {
-            Ok(()) if self.broken.breaks(Canary::LeaveRemovalUnsynced) => Ok(()),
-            Ok(()) | Err(StorageError::NotFound { .. }) => Ok(self.storage.sync_dir(&heads).await?),
-            Err(error) => Err(error.into()),
+        if self.broken.breaks(Canary::LeaveRemovalUnsynced) {
+            return Ok(());
         }
+        Ok(self.storage.sync_dir(&heads).await?)
     }
 
     async fn perform(&self, task: Task) -> TaskDone {

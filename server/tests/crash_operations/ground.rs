@@ -99,3 +99,37 @@ fn a_layer_is_emptied_unless_somebody_may_read_it() {
         assert_eq!(run(storage.stat_file(&file)).expect("it is open").size_bytes, left);
     }
 }
+
+/// A removal that is over gets its record, and after that nobody looks for the sums again: they must not appear even for a moment.
+#[test]
+fn sums_never_appear_after_their_layer_was_removed() {
+    let volume = VolumeId::new(TERM, 0).expect("the first one");
+    let layer = Layer { volume, epoch: Epoch(2) };
+    let rng = &mut Rng::new(1);
+    for seed in 0..200 {
+        let disk = new_pool(seed);
+        disk.put_file(&layer.path(), &[7; 4096]).expect("the disk is well");
+        let bench = run(bench(&disk.storage(SimNode(1))));
+        let removal = if seed % 2 == 0 {
+            Output::Bury { burial: Burial::Remove { layer }, gently_above: None }
+        } else {
+            Output::RemoveHead { volume, layers: vec![layer], is_read: false, gently_above: None }
+        };
+        disk.set_stepped(true);
+        let mut summing = Task::new(bench.carry_out(Output::Sum { layer }));
+        summing.run_operations(&disk, rng.below(20));
+        let mut removing = Task::new(bench.carry_out(removal));
+        loop {
+            // Twice: each may wait for its turn, which the other one ends in this same round.
+            let [_, (is_summed, is_removed)] = [(); 2].map(|()| (summing.poll(), removing.poll()));
+            let now = disk.fork();
+            now.set_stepped(false);
+            let has_sums = run(now.storage(SimNode(2)).stat(&layer.sums_path())).is_ok();
+            assert!(!(is_removed && has_sums), "seed {seed}");
+            if is_summed && is_removed {
+                break;
+            }
+            disk.complete_next(rng).expect("somebody waits for the disk");
+        }
+    }
+}
