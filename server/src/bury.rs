@@ -5,15 +5,13 @@
 
 use std::ops::Range;
 
-use csnap_proto::Layer;
 use csnap_storage::{Access, Storage, StorageError, give_back};
 
 use crate::core::canary::{Broken, Canary};
 use crate::core::{GENTLE_PUNCH_BYTES, Piece};
 use crate::state::Burial;
-use crate::sums::remove;
+use crate::sums::Naming;
 use crate::term::names;
-use crate::term::wait::Turns;
 use crate::work::{Pause, Rest};
 
 /// Space of a dead layer that is freed at once, bytes; in a hurry more than a GiB a second goes so.
@@ -105,13 +103,13 @@ pub(crate) async fn bury<S: Storage>(
     storage: &S,
     burial: &Burial,
     pace: &Pace,
-    naming: &Turns,
+    naming: &Naming,
 ) -> Result<(), StorageError> {
     match burial {
         Burial::Remove { layer } => {
             let heads = storage.open_dir(names::HEADS).await?;
             pace.empty(storage, &layer.path()).await?;
-            remove_layer(storage, *layer, naming).await?;
+            naming.remove_layer(storage, *layer).await?;
             storage.sync_dir(&heads).await
         }
         Burial::Punch { layer, ranges, chunk_bytes } => {
@@ -126,23 +124,12 @@ pub(crate) async fn bury<S: Storage>(
     }
 }
 
-/// With its sums: last, and in a turn of `naming`, for whoever makes some looks whether it is there.
-pub(crate) async fn remove_layer<S: Storage>(
-    storage: &S,
-    layer: Layer,
-    naming: &Turns,
-) -> Result<(), StorageError> {
-    let _turn = naming.take().await;
-    remove(storage, &layer.path()).await?;
-    remove(storage, &layer.sums_path()).await
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
     use std::rc::Rc;
 
-    use csnap_proto::{Chunk, ChunkRange, Epoch, VolumeId};
+    use csnap_proto::{Chunk, ChunkRange, Epoch, Layer, Term, VolumeId};
     use csnap_storage::sim::executor::run;
     use csnap_storage::sim::{SimDisk, SimNode};
 
@@ -164,6 +151,7 @@ mod tests {
     fn with_layer(mib: usize) -> SimDisk {
         let disk = SimDisk::new(1);
         disk.put_file(&LAYER.path(), &vec![9; mib << 20]).expect("a fresh disk");
+        disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
         disk
     }
 
@@ -179,7 +167,7 @@ mod tests {
             Box::pin(async {})
         });
         let pace = Pace { gently_above, pause, rest, broken: Broken::default() };
-        run(bury(&disk.storage(SimNode(1)), burial, &pace, &Turns::default())).expect("the disk is well");
+        run(bury(&disk.storage(SimNode(1)), burial, &pace, &Naming::new(Term(1)))).expect("the disk is well");
         seen.take()
     }
 

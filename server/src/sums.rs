@@ -2,7 +2,7 @@
 //! beside it, whole or not at all.
 //!
 //! Whoever comes late, a deposed server even, does no harm: the content of a closed layer is what it is, and so are its sums. Only
-//! dead places may be punched meanwhile, which nobody reads.
+//! dead places may be punched meanwhile, which nobody reads. But sums must not outlive their layer: see [`Naming`].
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -26,19 +26,74 @@ const PART_OF_FREE: u64 = 16;
 /// Pages of sums that say nothing, because their content could not be read. A medium with more is asked again another time.
 const UNREAD_PAGES_MAX: usize = 16;
 
-/// Makes the sums of `layer`, which is closed, in the name of the server of term `by`, with a `pause` after each piece that was read.
-/// They get their name in a turn of `naming`, and only if the layer is still there.
+/// Why a layer has no sums.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SumError {
+    /// The medium failed, or has little space.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The gate is not open.
+    #[error("a later term has begun")]
+    Deposed,
+}
+
+/// How the server of one term names sums and removes layers, so that no sums get their name after their layer has gone: a crash
+/// would leave them for good.
 ///
-/// # Errors
-/// When the medium fails, or has little space.
+/// It does the two in turns. An earlier server takes no turns with it, but names only a draft that it had before it saw its gate open;
+/// that gate was closed since, and all such drafts go before the first layer does.
+pub(crate) struct Naming {
+    term: Term,
+    turns: Turns,
+    /// The drafts of earlier terms were removed.
+    is_alone: Cell<bool>,
+}
+
+impl Naming {
+    /// For a term that has closed the gates of those before it.
+    pub(crate) fn new(term: Term) -> Self {
+        Self { term, turns: Turns::default(), is_alone: Cell::new(false) }
+    }
+
+    /// Removes a layer and its sums, if they are there; not durably.
+    pub(crate) async fn remove_layer<S: Storage>(
+        &self,
+        storage: &S,
+        layer: Layer,
+    ) -> Result<(), StorageError> {
+        let _turn = self.turns.take().await;
+        if !self.is_alone.get() {
+            // Not durably: a power cut that brings one back ends its maker.
+            for earlier in names::terms(storage).await?.into_iter().take_while(|term| *term < self.term) {
+                remove(storage, &names::sums_draft(earlier)).await?;
+            }
+            self.is_alone.set(true);
+        }
+        remove(storage, &layer.path()).await?;
+        remove(storage, &layer.sums_path()).await
+    }
+
+    /// Makes the draft the sums of `layer`, or removes it if that is gone; not durably.
+    async fn name_draft<S: Storage>(&self, storage: &S, layer: Layer) -> Result<(), StorageError> {
+        let (draft, _turn) = (names::sums_draft(self.term), self.turns.take().await);
+        match storage.stat(&layer.path()).await {
+            Ok(_) => storage.rename(&draft, &layer.sums_path()).await,
+            Err(StorageError::NotFound { .. }) => remove(storage, &draft).await,
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Makes the sums of `layer`, which is closed, with a `pause` after each piece that was read. They get their name only if the layer
+/// is still there, and the gate of the term `is_open`.
 pub(crate) async fn sum_layer<S: Storage>(
     storage: &S,
     layer: Layer,
-    by: Term,
-    naming: &Turns,
+    naming: &Naming,
+    is_open: impl AsyncFnOnce() -> bool,
     pause: impl AsyncFn(),
-) -> Result<(), StorageError> {
-    let (draft, sums_path) = (names::sums_draft(by), layer.sums_path());
+) -> Result<(), SumError> {
+    let (draft, sums_path) = (names::sums_draft(naming.term), layer.sums_path());
     let content = match storage.open(&layer.path(), Access::Read).await {
         Err(StorageError::NotFound { .. }) => return Ok(()),
         content => content?,
@@ -46,31 +101,26 @@ pub(crate) async fn sum_layer<S: Storage>(
     match storage.stat(&sums_path).await {
         Err(StorageError::NotFound { .. }) => {}
         // A server made them that ended before it could say so.
-        found => return found.map(drop),
+        found => return Ok(found.map(drop)?),
     }
     let needed_bytes = storage.stat_file(&content).await?.allocated_bytes / SUMS_PER_PAGE;
     if storage.free_bytes().await? / PART_OF_FREE < needed_bytes {
-        return Err(StorageError::NoSpace { path: sums_path });
+        return Err(StorageError::NoSpace { path: sums_path }.into());
     }
     let heads = storage.open_dir(names::HEADS).await?;
     remove(storage, &draft).await?;
-    let written = write_sums(storage, layer, &content, &draft, &pause).await;
-    if written.is_err() {
+    let named = async {
+        write_sums(storage, layer, &content, &draft, &pause).await?;
+        if !is_open().await {
+            return Err(SumError::Deposed);
+        }
+        Ok(naming.name_draft(storage, layer).await?)
+    };
+    if let Err(error) = named.await {
         remove(storage, &draft).await?;
-        return written;
+        return Err(error);
     }
-    let is_gone = async || matches!(storage.stat(&layer.path()).await, Err(StorageError::NotFound { .. }));
-    let turn = naming.take().await;
-    if is_gone().await {
-        return remove(storage, &draft).await;
-    }
-    storage.rename(&draft, &sums_path).await?;
-    drop(turn);
-    // A successor takes no turns with us: if it removed the layer meanwhile, it did not find these.
-    if is_gone().await {
-        remove(storage, &sums_path).await?;
-    }
-    storage.sync_dir(&heads).await
+    Ok(storage.sync_dir(&heads).await?)
 }
 
 async fn write_sums<S: Storage>(
@@ -161,10 +211,11 @@ pub(crate) async fn remove<S: Storage>(storage: &S, path: &str) -> Result<(), St
 #[cfg(test)]
 mod tests {
     use csnap_proto::{Epoch, VolumeId};
-    use csnap_storage::sim::executor::run;
+    use csnap_storage::sim::executor::{Task, run};
     use csnap_storage::sim::{SimDisk, SimNode};
 
     use super::*;
+    use crate::term::gate;
 
     const LAYER: Layer = Layer { volume: VolumeId(7), epoch: Epoch(3) };
 
@@ -186,26 +237,60 @@ mod tests {
         assert_eq!(read.get(), 5 + 5 + 20 + 1);
     }
 
-    #[test]
-    fn a_layer_that_is_removed_meanwhile_leaves_no_sums() {
+    /// Lets a node do so many operations, and whether it is done then.
+    fn step(disk: &SimDisk, (node, task): &mut (SimNode, Task<()>), operations: u32) -> bool {
+        for _ in 0..operations {
+            task.poll();
+            let Some(next) = disk.pending().into_iter().find(|next| next.node == *node) else { break };
+            disk.complete(next.id);
+        }
+        task.poll()
+    }
+
+    /// The server of term 1 sums a layer that the one of term `remover` removes: so many operations of the first, of the second, and of
+    /// the first again, which dies then. Whether each was done by then, and the sums had their name on the way.
+    fn race(remover: Term, operations: [u32; 3]) -> [bool; 3] {
         let disk = SimDisk::new(1);
-        disk.put_file("head/other", &[]).expect("a fresh disk");
-        disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
-        let storage = disk.storage(SimNode(1));
-        let removed = Cell::new(false);
-        run(async {
-            let layer = storage.create(&LAYER.path()).await?;
-            storage.write(&layer, 0, vec![9; 400 * BLOCK_BYTES].into()).await?;
-            let remove_all = async || {
-                remove(&storage, &LAYER.path()).await.expect("the disk is well");
-                remove(&storage, &LAYER.sums_path()).await.expect("the disk is well");
-                removed.set(true);
-            };
-            sum_layer(&storage, LAYER, Term(1), &Turns::default(), remove_all).await?;
-            assert!(removed.get());
-            assert_eq!(storage.list(names::HEADS).await?, ["other"]);
-            Ok::<_, StorageError>(())
-        })
-        .expect("the disk is well");
+        disk.put_file(&LAYER.path(), &[9; BLOCK_BYTES]).expect("a fresh disk");
+        disk.put_file(&names::gate(Term(1)), &[0; BLOCK_BYTES]).expect("a fresh disk");
+        disk.set_stepped(true);
+        let (first, second) = (disk.storage(SimNode(1)), disk.storage(SimNode(2)));
+        let (own, later) = (Naming::new(Term(1)), Naming::new(remover));
+        let sum = async {
+            let is_open = async || gate::reads_open(&first, Term(1)).await.expect("the disk is well");
+            let summed = sum_layer(&first, LAYER, &own, is_open, async || ()).await;
+            assert!(summed.is_ok() || remover > Term(1), "{summed:?}");
+        };
+        let remove = async {
+            if remover > Term(1) {
+                gate::close(&second, Term(1)).await.expect("the disk is well");
+            }
+            let naming = if remover > Term(1) { &later } else { &own };
+            naming.remove_layer(&second, LAYER).await.expect("the disk is well");
+        };
+        let (mut sum, mut remove) = ((SimNode(1), Task::new(sum)), (SimNode(2), Task::new(remove)));
+        step(&disk, &mut sum, operations[0]);
+        let was_named = disk.peek(&LAYER.sums_path()).is_some();
+        let (is_removed, is_summed) =
+            (step(&disk, &mut remove, operations[1]), step(&disk, &mut sum, operations[2]));
+        drop(sum);
+        assert!(step(&disk, &mut remove, u32::MAX));
+        assert_eq!(
+            [LAYER.path(), LAYER.sums_path()].map(|path| disk.peek(&path)),
+            [None, None],
+            "{operations:?}"
+        );
+        [is_summed, is_removed, was_named]
+    }
+
+    #[test]
+    fn no_sums_outlive_their_layer_whoever_removes_it_and_whenever_their_maker_dies() {
+        const OPERATIONS: u32 = 24;
+        for remover in [Term(1), Term(3)] {
+            assert_eq!(race(remover, [OPERATIONS, OPERATIONS, 0]), [true; 3], "neither has more operations");
+            for nth in 0..OPERATIONS.pow(3) {
+                race(remover, [0, 1, 2].map(|digit| nth / OPERATIONS.pow(digit) % OPERATIONS));
+            }
+        }
     }
 }

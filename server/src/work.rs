@@ -16,13 +16,13 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::arena::arena_path;
-use crate::bury::{Pace, bury, remove_layer};
+use crate::bury::{Pace, bury};
 use crate::check::lock_gate;
 use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone};
 use crate::state::{LayerVersions, OpenPages, Origin, State};
-use crate::sums::{remove, sum_layer};
+use crate::sums::{Naming, remove, sum_layer};
 use crate::term::checkpoint::Written;
 use crate::term::wait::Turns;
 use crate::term::{Fatal, Journal, Pool, Position, names, pages};
@@ -52,8 +52,7 @@ pub struct Workbench<S: Storage> {
     /// Space of arenas is reserved and punched one at a time, and reported in that order: both may be about the same blocks,
     /// and the state must end with what the disk ends with.
     ground: Rc<Turns>,
-    /// Sums get their name, and layers lose theirs, one at a time: sums that came after a removal would be left by a crash, for good.
-    naming: Rc<Turns>,
+    naming: Rc<Naming>,
     /// Between pieces of what is deleted.
     pause: Pause,
     /// Between pieces of what is summed or freed.
@@ -75,9 +74,9 @@ impl<S: Storage> Workbench<S> {
             files: Files::new(storage.clone()),
             storage,
             pool: pool.clone(),
+            naming: Rc::new(Naming::new(journal.term())),
             journal,
             ground: Rc::default(),
-            naming: Rc::default(),
             pause: Rc::new(|| Box::pin(ready(()))),
             rest: || Rc::new(|_| Box::pin(ready(()))),
             broken: Broken::default(),
@@ -165,10 +164,11 @@ impl<S: Storage> Workbench<S> {
                 Input::HeadRemoved { volume }
             }
             Output::Sum { layer } => {
-                let (by, rest) = (self.journal.term(), (self.rest)());
-                let summed =
-                    sum_layer(&self.storage, layer, by, &self.naming, async || rest(Piece::Summed).await)
-                        .await;
+                let rest = (self.rest)();
+                // A gate that cannot be read has failed the journal: the next append ends the server.
+                let is_open = async || self.journal.gate_open().await.unwrap_or(false);
+                let pause = async || rest(Piece::Summed).await;
+                let summed = sum_layer(&self.storage, layer, &self.naming, is_open, pause).await;
                 Input::Summed { layer, failed: summed.err().map(|error| error.to_string()) }
             }
             Output::Bury { burial, gently_above } => {
@@ -311,7 +311,7 @@ impl<S: Storage> Workbench<S> {
         self.files.close_head(volume);
         let heads = self.storage.open_dir("head").await?;
         for layer in layers.iter().chain([&Layer::head(volume)]) {
-            remove_layer(&self.storage, *layer, &self.naming).await?;
+            self.naming.remove_layer(&self.storage, *layer).await?;
         }
         if self.broken.breaks(Canary::LeaveRemovalUnsynced) {
             return Ok(());

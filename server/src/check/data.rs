@@ -206,9 +206,8 @@ mod tests {
     use csnap_storage::sim::{SimDisk, SimNode, SimStorage};
 
     use super::*;
-    use crate::sums::sum_layer;
+    use crate::sums::{Naming, sum_layer};
     use crate::term::names;
-    use crate::term::wait::Turns;
 
     const LAYER: Layer = Layer { volume: VolumeId(7), epoch: Epoch(3) };
     const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -238,7 +237,9 @@ mod tests {
             for block in [0, 5, SUMS_PER_PAGE - 1, SUMS_PER_PAGE, far] {
                 storage.write(&layer, block * BLOCK, vec![9; BLOCK_BYTES].into()).await?;
             }
-            sum_layer(&storage, LAYER, Term(1), &Turns::default(), async || ()).await?;
+            sum_layer(&storage, LAYER, &Naming::new(Term(1)), async || true, async || ())
+                .await
+                .expect("the disk is well");
             assert_eq!(checked(&storage).await?, (vec![], 0));
             // Also where there was nothing, and where nobody reads. Where a whole page of sums is zeros it may as well be lost.
             for block in [5, 6, 7, 4 * SUMS_PER_PAGE, far] {
