@@ -22,6 +22,7 @@ mod server;
 mod snapshot;
 pub(crate) mod status;
 mod stream;
+mod tree;
 mod verify;
 pub(crate) mod volume;
 

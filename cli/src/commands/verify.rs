@@ -2,6 +2,8 @@
 //!
 //! The first time what is read is noted, as the blake3 of all of it: what `b3sum` says of an image of the snapshot. From then on
 //! anything else is damage of the medium, for a snapshot never changes.
+//!
+//! Of a snapshot that follows an older one of its volume only what changed is read: the rest lies where it has just been read.
 
 use std::path::Path;
 
@@ -10,11 +12,13 @@ use csnap_client::{ClientConfig, RequestError, Volume};
 use csnap_proto::Name;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{ContentHash, OperatorReply, OperatorRequest, RefusalKind, SnapshotInfo};
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 
 use super::content::{PIECES_AT_ONCE, client_config, pieces, progress};
+use super::diff;
 use super::snapshot::listed;
+use super::tree::HashTree;
 use crate::args::SnapshotName;
 use crate::operator::{Session, unexpected};
 use crate::{agents, output};
@@ -35,6 +39,14 @@ enum Verdict {
     Unreadable(anyhow::Error),
     /// Nothing had its name when its turn came, or something else.
     Gone,
+}
+
+/// The snapshot whose turn it is, and what is known of its content.
+struct Reading {
+    snapshot: SnapshotInfo,
+    tree: HashTree,
+    /// Of this snapshot.
+    read_bytes: u64,
 }
 
 pub(crate) async fn run(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> anyhow::Result<()> {
@@ -60,8 +72,15 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
     let config = client_config(&session).await?;
     let (count, mut bad) = (snapshots.len(), 0);
+    let mut before = None;
     for snapshot in snapshots {
-        let verdict = look(&mut session, &config, &snapshot).await?;
+        let carried = carry_over(&mut session, before.take(), &snapshot).await;
+        let tree = carried.unwrap_or_else(|| HashTree::new(snapshot.size_bytes));
+        let mut reading = Reading { snapshot, tree, read_bytes: 0 };
+        let verdict = look(&mut session, &config, &mut reading).await?;
+        let (target, read) = (reading.snapshot.target.to_string(), reading.read_bytes);
+        // What was read wrongly, maybe only this once, must not become the hash of a snapshot that has none yet.
+        before = (!matches!(verdict, Verdict::Damaged { .. })).then_some(reading);
         bad += usize::from(matches!(verdict, Verdict::Damaged { .. } | Verdict::Unreadable(_)));
         let (hash, text) = match verdict {
             Verdict::First(hash) => (Some(hash), "read for the first time".to_owned()),
@@ -70,9 +89,11 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
             Verdict::Unreadable(error) => (None, format!("cannot be read: {error:#}")),
             Verdict::Gone => (None, "deleted or renamed meanwhile".to_owned()),
         };
-        let (target, hash) = (snapshot.target.to_string(), hash.map(|hash| hash.to_string()));
+        let hash = hash.map(|hash| hash.to_string());
         if json {
-            output::json(&json!({ "snapshot": target, "blake3": hash, "verdict": text }))?;
+            output::json(
+                &json!({ "snapshot": target, "blake3": hash, "verdict": text, "read_bytes": read }),
+            )?;
         } else {
             output::print(&format!("{}  {target}  {text}\n", hash.as_deref().unwrap_or("-")))?;
         }
@@ -86,17 +107,34 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
     Ok(())
 }
 
+/// What was read of the snapshot `before` and holds for the `next` one as well; `None` where that cannot be told.
+async fn carry_over(session: &mut Session, before: Option<Reading>, next: &SnapshotInfo) -> Option<HashTree> {
+    let Reading { snapshot: before, mut tree, .. } = before?;
+    if (before.volume, before.size_bytes) != (next.volume, next.size_bytes) || before.epoch >= next.epoch {
+        return None;
+    }
+    let changed = diff::between(session, &before.target, &next.target).await.ok()?;
+    // Their names may have gone to others.
+    if (changed.of.volume, changed.of.from, changed.of.to) != (next.volume, before.epoch, Some(next.epoch)) {
+        return None;
+    }
+    for (offset, length) in changed.ranges {
+        tree.forget(offset, length);
+    }
+    Some(tree)
+}
+
 async fn look(
     session: &mut Session,
     config: &ClientConfig,
-    snapshot: &SnapshotInfo,
+    reading: &mut Reading,
 ) -> anyhow::Result<Verdict> {
-    let found = match session.during(read(config, snapshot)).await {
+    let found = match session.during(read(config, reading)).await {
         Ok(Some(found)) => found,
         Ok(None) => return Ok(Verdict::Gone),
         Err(error) => return Ok(Verdict::Unreadable(error)),
     };
-    let (volume, epoch) = (snapshot.volume, snapshot.epoch);
+    let (volume, epoch) = (reading.snapshot.volume, reading.snapshot.epoch);
     let mut ask =
         async |hash| match session.request(OperatorRequest::SnapshotHash { volume, epoch, hash }).await? {
             OperatorReply::Hash(known) => Ok(known),
@@ -112,7 +150,8 @@ async fn look(
 }
 
 /// The hash of all that a snapshot holds; `None` if its name means nothing, or another one, by now.
-async fn read(config: &ClientConfig, snapshot: &SnapshotInfo) -> anyhow::Result<Option<ContentHash>> {
+async fn read(config: &ClientConfig, reading: &mut Reading) -> anyhow::Result<Option<ContentHash>> {
+    let snapshot = &reading.snapshot;
     let open = |shared| Volume::open(ClientConfig { shared, ..config.clone() }, snapshot.target.clone());
     // Past this host's page cache, which remembers what the medium may have lost; where the file system can do that.
     let is_direct = snapshot.size_bytes.is_multiple_of(DIRECT_BYTES);
@@ -129,20 +168,28 @@ async fn read(config: &ClientConfig, snapshot: &SnapshotInfo) -> anyhow::Result<
         volume.release().await?;
         return Ok(None);
     }
-    let bar = progress(geometry.size_bytes);
+    let read = read_unknown(&volume, reading).await;
+    let released = volume.release().await;
+    read?;
+    released?;
+    Ok(Some(ContentHash(reading.tree.root().expect("all of it was read"))))
+}
+
+async fn read_unknown(volume: &Volume, reading: &mut Reading) -> anyhow::Result<()> {
+    let unknown = reading.tree.unknown();
+    let bar = progress(unknown.iter().map(|(_, length)| length).sum());
     let read = async |(offset, length): (u64, u64)| {
         let len = usize::try_from(length).expect("a piece is small");
-        volume.read(offset, len).await.with_context(|| format!("its {len} bytes at {offset}"))
+        let content = volume.read(offset, len).await;
+        anyhow::Ok((offset, content.with_context(|| format!("its {len} bytes at {offset}"))?))
     };
-    let mut hasher = blake3::Hasher::new();
-    let all = stream::iter(pieces(0, geometry.size_bytes)).map(read).buffered(PIECES_AT_ONCE);
-    let mut all = std::pin::pin!(all);
-    while let Some(content) = all.next().await {
-        let content = content?;
-        hasher.update(&content);
-        bar.inc(content.len() as u64);
+    let all = unknown.into_iter().flat_map(|(offset, length)| pieces(offset, length));
+    let mut all = std::pin::pin!(stream::iter(all).map(read).buffered(PIECES_AT_ONCE));
+    while let Some((offset, content)) = all.try_next().await? {
+        reading.tree.add(offset, &content);
+        reading.read_bytes += content.len() as u64;
+        bar.set_position(reading.read_bytes);
     }
     bar.finish_and_clear();
-    volume.release().await?;
-    Ok(Some(ContentHash(*hasher.finalize().as_bytes())))
+    Ok(())
 }

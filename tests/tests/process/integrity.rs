@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::clients::path;
+use super::clients::{must, path};
 use super::cluster::{Cluster, wait_until};
 use super::nbd::Nbd;
 use super::volumes::{filled, json};
@@ -19,6 +19,15 @@ fn verdicts(output: &str) -> Vec<(String, String)> {
         hash.zip(verdict).expect("three columns")
     };
     output.lines().map(line).collect()
+}
+
+/// What it prints with `--json`.
+fn rows(output: &[u8]) -> Vec<Value> {
+    serde_json::Deserializer::from_slice(output).into_iter().map(|row| row.expect("JSON")).collect()
+}
+
+fn read_bytes(rows: &[Value]) -> Vec<u64> {
+    rows.iter().filter_map(|row| row["read_bytes"].as_u64()).collect()
 }
 
 #[test]
@@ -47,9 +56,51 @@ fn a_snapshot_that_the_medium_changed_is_noticed_and_named() {
     assert_eq!(verdicts(&told).iter().filter(|(_, verdict)| verdict == "as before").count(), 1, "{told}");
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.code() == Some(1) && error.contains("of 3 snapshots 2 are damaged"), "{error}");
+    let read = read_bytes(&rows(&cluster.run(&["--json", "scrub", "a"]).stdout));
+    assert_eq!(read, [9 << 20; 2], "nothing that was read of a damaged one is believed");
 }
 
-fn id_of(cluster: &Cluster, volume: &str) -> String {
+#[test]
+fn a_scrub_reads_what_snapshots_share_once_and_finds_the_hashes_of_their_images() {
+    const CHUNK: u64 = 16 << 10;
+    const SIZE: u64 = 9 << 20;
+    let cluster = Cluster::start(1);
+    let (image, back) = (filled(&cluster, "image", 9), cluster.scratch().join("back"));
+    for v in ["in-place", "thin"] {
+        let snapshot = |name: &str| cluster.csnap(&["snapshot", "create", &format!("{v}@{name}")]);
+        let resize = |size| cluster.csnap(&["volume", "resize", v, "--size", size, "--force"]);
+        let guest = |command| {
+            must("qemu-io", &["-f", "raw", "-c", command, &cluster.uri(1, v)]);
+            wait_until("it is given back", || {
+                json(&cluster, &["volume", "show", v])["attached"][0].is_null()
+            });
+        };
+        cluster.csnap(&["volume", "create", v, "--layout", v, "--chunk", "16K", "--from", path(&image)]);
+        snapshot("first");
+        snapshot("same");
+        guest("write -P 7 12K 8K");
+        snapshot("written");
+        guest("write -z -u 1M 48K");
+        // A rollback keeps this in a snapshot.
+        cluster.csnap(&["snapshot", "rollback", &format!("{v}@first")]);
+        snapshot("back");
+        resize("8M");
+        resize("9M");
+        snapshot("cut");
+        resize("10M");
+        snapshot("larger");
+
+        let rows = rows(cluster.csnap(&["--json", "scrub", v]).as_bytes());
+        assert_eq!(read_bytes(&rows), [SIZE, 0, 2 * CHUNK, 3 * CHUNK, 5 * CHUNK, 1 << 20, 10 << 20], "{v}");
+        for row in rows {
+            must("nbdcopy", &[&cluster.uri(1, row["snapshot"].as_str().expect("a name")), path(&back)]);
+            let whole = blake3::hash(&std::fs::read(&back).expect("just made"));
+            assert_eq!(row["blake3"], whole.to_hex().as_str(), "{row}");
+        }
+    }
+}
+
+pub(crate) fn id_of(cluster: &Cluster, volume: &str) -> String {
     json(cluster, &["volume", "show", volume])["id"].as_str().expect("an id").to_owned()
 }
 
@@ -72,6 +123,7 @@ fn what_the_medium_damaged_is_an_io_error_and_the_rest_is_read() {
     cluster.csnap(&["volume", "create", "thin", "--layout", "thin", "--from", path(&image)]);
     cluster.csnap(&["volume", "create", "in-place", "--layout", "in-place", "--from", path(&image)]);
     cluster.csnap(&["snapshot", "create", "thin@s", "in-place@s"]);
+    cluster.csnap(&["snapshot", "create", "thin@shares"]);
     cluster.csnap(&["clone", "thin@s", "clone"]);
     // The old content moves to the store, and has its sums at once. A layer gets them in the background.
     assert_eq!(Nbd::must_open(&cluster.socket(1), "in-place").write(0, &[7; 4096]), 0);
@@ -99,6 +151,7 @@ fn what_the_medium_damaged_is_an_io_error_and_the_rest_is_read() {
         told.contains("thin@s  cannot be read: ") && told.contains("the 4096 bytes at 5242880"),
         "{told}"
     );
+    assert!(told.contains("thin@shares  cannot be read: "), "{told}");
 
     // A guest that writes there anew has what it wrote.
     let mut guest = Nbd::must_open(&cluster.socket(1), "clone");

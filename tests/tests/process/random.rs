@@ -173,7 +173,10 @@ impl Random {
         let snapshot = self.any_snapshot(volume);
         match (self.rng.below(24), snapshot) {
             (0..5, _) => self.snapshot(volume),
-            (5..7, Some(snapshot)) => self.read_snapshot(volume, &snapshot),
+            (5..7, Some(snapshot)) => {
+                self.read_snapshot(volume, &snapshot);
+                self.scrub(volume);
+            }
             (7..11, Some(snapshot)) => self.delete_snapshot(volume, &snapshot),
             (11..13, Some(snapshot)) => self.roll_back(volume, &snapshot),
             (13..15, Some(snapshot)) => self.clone_of(volume, &snapshot),
@@ -230,6 +233,17 @@ impl Random {
             check(&name, at as u64, &found, &expected[at..end]);
         }
         self.did("snapshots read");
+    }
+
+    /// Each snapshot has the hash of its image.
+    fn scrub(&mut self, volume: usize) {
+        let image = &self.images[volume];
+        let said = self.cluster.csnap(&["scrub", &image.name]);
+        for (snapshot, bytes) in &image.snapshots {
+            let line = format!("{}  {}@{snapshot}  ", blake3::hash(bytes), image.name);
+            assert!(said.contains(&line), "{line}is not in {said}");
+        }
+        self.did("scrubs");
     }
 
     fn delete_snapshot(&mut self, volume: usize, snapshot: &str) {
