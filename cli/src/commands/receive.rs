@@ -6,6 +6,7 @@
 //! Nothing is remembered of how far a stream came. One that is resumed has hashes in the place of what came before, and they are
 //! compared with what the volume holds. A new volume that is to be resumable goes on from a snapshot of its empty self.
 
+use std::fs::Metadata;
 use std::path::Path;
 
 use anyhow::{Context, bail};
@@ -15,10 +16,11 @@ use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo, Source};
 use csnap_proto::{Name, RequestToken, Target};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 
 use super::content::{
-    Before, PIECE_BYTES, PIECES_AT_ONCE, clear, client_config, copy, differs, put, without,
+    Before, PIECE_BYTES, PIECES_AT_ONCE, clear, client_config, copy, differs, progress, put, without,
 };
 use super::diff;
 use super::resize::{data_between, resize};
@@ -55,13 +57,17 @@ pub(crate) async fn run(dir: &Path, name: Name, layout: Layout, resumable: bool)
 }
 
 fn read(items: &mpsc::Sender<anyhow::Result<Item>>) {
+    // Whoever writes to a pipe knows how much is to come, and shows it.
+    let file = std::fs::metadata("/dev/stdin").ok().filter(Metadata::is_file);
+    let bar = file.map_or_else(ProgressBar::hidden, |file| progress(file.len()));
     let read = || {
-        let mut reader = Reader::new(std::io::stdin().lock())?;
+        let mut reader = Reader::new(bar.wrap_read(std::io::stdin().lock()))?;
         loop {
             let item = reader.next()?;
             let ended = item.what == What::End;
             if ended {
                 reader.check_over()?;
+                bar.finish_and_clear();
             }
             if items.blocking_send(Ok(item)).is_err() || ended {
                 return anyhow::Ok(());
@@ -69,6 +75,7 @@ fn read(items: &mpsc::Sender<anyhow::Result<Item>>) {
         }
     };
     if let Err(error) = read() {
+        bar.finish_and_clear();
         // Whoever does not listen any more failed before, and says so.
         let _ = items.blocking_send(Err(error.context("the stream")));
     }

@@ -3,14 +3,17 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use csnap_storage::sim::Rng;
 use serde_json::Value;
 
 use super::clients::{must, path};
 use super::cluster::{Cluster, binary, signal, wait_until};
+use super::integrity::id_of;
 use super::nbd::{ERR_POLICY, Nbd, READ};
 
 const BLOCK: u64 = 4096;
@@ -69,14 +72,23 @@ fn a_diff_names_what_was_written_and_nothing_else() {
     assert!(line.contains("one volume"), "{line}");
 }
 
-/// Kills a rollback of `v` that has begun to copy, and waits until the server knows.
+/// Kills a rollback of `v` that has put back the first block of `to`, and waits until the server knows.
 fn interrupt_rollback(cluster: &Cluster, to: &str) {
+    let wanted = Nbd::must_open(&cluster.socket(1), to).read(0, BLOCK as usize).expect("a read");
+    let head = File::open(cluster.data().join("pool/head").join(id_of(cluster, "v"))).expect("it has one");
+    let is_back = || {
+        let mut block = [0; BLOCK as usize];
+        head.read_exact_at(&mut block, 0).expect("a read");
+        wanted == block
+    };
+    assert!(!is_back(), "there is something to copy");
     let mut command = Command::new(binary());
     command.arg("--dir").arg(cluster.data()).args(["snapshot", "rollback", to]);
     let mut rollback = command.stderr(Stdio::null()).spawn().expect("the binary starts");
     let blocked =
         || json(cluster, &["volume", "show", "v"])["blocked"].as_str().unwrap_or_default().to_owned();
     wait_until("the volume is being rolled back", || blocked().contains("being rolled back"));
+    wait_until("something was copied", is_back);
     rollback.kill().expect("it is ours");
     rollback.wait().expect("it was killed");
     wait_until("its end is noticed", || blocked().contains("interrupted"));
@@ -388,9 +400,16 @@ fn changes_cost_what_changed_and_a_killed_receive_goes_on_to_the_same_hash() {
                 receive_and_die(&there, volume, part).is_ok()
             });
         }
+        wait_until("a send is killed half-way", || {
+            let part = 1 + rng.index(stream.len() / 2);
+            send_and_die(&here, "v@a..b", part, &there, volume).contains("cut off")
+        });
         wait_until("it is received", || receive(&there, volume, &changes).is_ok());
         assert_eq!(hash(&there, &format!("{volume}@b")), expected, "{volume}");
     }
+    wait_until("no killed send keeps its snapshot", || {
+        here.run(&["snapshot", "delete", "v@b"]).status.success()
+    });
 }
 
 /// Kills a receive once it has taken this part of a stream; an error if it does not take it.
@@ -404,6 +423,37 @@ fn receive_and_die(cluster: &Cluster, volume: &str, part: &[u8]) -> std::io::Res
     let taken = child.stdin.as_mut().expect("piped").write_all(part);
     child.kill().and_then(|()| child.wait()).expect("it is ours");
     taken
+}
+
+/// Kills a send once so many bytes of it were passed on to a receive; what that says.
+fn send_and_die(here: &Cluster, what: &str, bytes: usize, there: &Cluster, volume: &str) -> String {
+    let mut command = Command::new(binary());
+    command.args(["--dir", path(&here.data()), "send", what]).stdout(Stdio::piped());
+    let mut child = command.spawn().expect("the binary starts");
+    let (mut pipe, mut stream) = (child.stdout.take().expect("piped"), vec![0; bytes]);
+    pipe.read_exact(&mut stream).expect("it has more than that");
+    child.kill().and_then(|()| child.wait()).expect("it is ours");
+    pipe.read_to_end(&mut stream).expect("a pipe");
+    let file = there.scratch().join("part");
+    std::fs::write(&file, stream).expect("a file");
+    receive(there, volume, &file).expect_err("its end is missing")
+}
+
+#[test]
+fn a_send_keeps_to_its_rate_and_shows_how_far_it_is_as_a_receive_of_a_file_does() {
+    let cluster = Cluster::start(1);
+    let image = filled(&cluster, "image", 8);
+    cluster.csnap(&["volume", "create", "v", "--from", path(&image)]);
+    cluster.csnap(&["snapshot", "create", "v@a"]);
+    let csnap = format!("TERM=xterm {} --dir {}", path(&binary()), path(&cluster.data()));
+    let on_terminal =
+        |line: String| must("script", &["--quiet", "--return", "--command", &line, "/dev/null"]);
+    let began = Instant::now();
+    let shown = on_terminal(format!("{csnap} send v@a --rate 8M | {csnap} receive w"));
+    assert!(began.elapsed() >= Duration::from_secs(1) && shown.contains("MiB/8.00 MiB"), "{shown:?}");
+    let shown = on_terminal(format!("{csnap} receive x <{}", path(&sent(&cluster, "v@a"))));
+    assert!(shown.contains("B/8.00 MiB"), "{shown:?}");
+    same(&cluster, "x@a", &image);
 }
 
 #[test]
