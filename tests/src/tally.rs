@@ -36,6 +36,7 @@ pub const STATES: &[&str] = &[
     "power was lost during a takeover",
     "a clone was made, and written",
     "a thin volume was rolled back to a snapshot",
+    "a volume was deleted",
     "a volume got another size",
     "a clone was made flat",
     "a claim was recalled",

@@ -1,6 +1,6 @@
 //! `csnap send | csnap receive`, in the commands' steps: a snapshot becomes a new volume, which then follows its source by what
 //! changed. A receive of changes that breaks off is given the same stream again. In the end every snapshot that was received must be on
-//! the medium, and is judged as a read of its source.
+//! the medium, and is judged as a read of its source; so is one of a copy that is deleted on the way, before it goes.
 //!
 //! Left to tests of the commands: the stream's bytes, copies that change their size, and copies that somebody else writes.
 
@@ -17,7 +17,7 @@ use super::World;
 use super::content::snapshot_content;
 use crate::process::Process;
 use crate::process::exporter::{Attach, Stage};
-use crate::sim::{Ask, Event, HostId, ProcId, Spawn};
+use crate::sim::{Ask, Event, HostId, POOL, ProcId, Spawn};
 
 /// Copies that a world begins at most.
 const COPIES_MAX: usize = 4;
@@ -30,6 +30,9 @@ const PAUSE: u64 = 1_000_000;
 
 /// The commands are killed before a step with this probability, beside what the storm does to them.
 const KILLED: f64 = 0.01;
+
+/// A copy that follows its source no more is deleted with this probability.
+const DELETED: f64 = 0.5;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -118,7 +121,9 @@ impl World {
                 .since
                 .as_ref()
                 .map_or_else(|| to.clone(), |since| self.target_of(since.volume, since.token));
-            [Step::Attach(to.clone()), Step::Ask(Diff::new(from, to).request())].into()
+            let deletes = if stream.since.is_none() { self.steps_to_delete() } else { None };
+            let sends = [Step::Attach(to.clone()), Step::Ask(Diff::new(from, to).request())];
+            deletes.into_iter().flatten().chain(sends).collect()
         };
         let operator = self.sim.spawn(host, Spawn::Operator);
         self.settle();
@@ -144,6 +149,22 @@ impl World {
         Target { volume: of.name.clone(), snapshot: Some(of.snapshots[&token].name.clone()) }
     }
 
+    /// Those that delete the last copy with its snapshots, if it is to go.
+    fn steps_to_delete(&mut self) -> Option<Vec<Step>> {
+        let name = self.sender.received.last()?.snapshot.target.volume.clone();
+        let state = self.live_state()?.clone();
+        if !self.sim.rng.chance(DELETED) {
+            return None;
+        }
+        let verdict = self.check_copies(&self.sim.disks[POOL].clone(), &state);
+        self.sim.judge(verdict);
+        let its = self.sender.received.extract_if(.., |received| received.snapshot.target.volume == name);
+        let delete =
+            |its: Received| OperatorRequest::SnapshotDelete { target: its.snapshot.target, force: true };
+        let snapshots: Vec<_> = its.map(delete).collect();
+        Some(snapshots.into_iter().chain([OperatorRequest::VolumeDelete { name }]).map(Step::Ask).collect())
+    }
+
     fn steps_to_receive(&mut self, stream: &mut Stream) -> VecDeque<Step> {
         stream.attempts += 1;
         self.sender.follows = false;
@@ -159,10 +180,8 @@ impl World {
             None => {
                 let (name, size_bytes, chunk) = (self.new_name(), stream.size_bytes, ChunkSize::THIN);
                 self.sender.copies.push(name.clone());
-                (
-                    name.clone(),
-                    OperatorRequest::VolumeCreate { name, size_bytes, chunk, source: Source::Import },
-                )
+                let source = if self.sim.rng.chance(0.5) { Source::ImportThin } else { Source::Import };
+                (name.clone(), OperatorRequest::VolumeCreate { name, size_bytes, chunk, source })
             }
         };
         let mut steps =
@@ -263,6 +282,7 @@ impl World {
                 self.sender.received.push(Received { volume: stream.volume, token: stream.token, snapshot });
                 self.sender.follows = true;
             }
+            (OperatorRequest::VolumeDelete { .. }, Ok(_)) => self.sim.tally.reached("a volume was deleted"),
             (_, Ok(_)) => {}
             (_, Err(_)) => {
                 self.sender.follows = false;
