@@ -217,6 +217,12 @@ struct Tried {
 }
 
 impl Tried {
+    fn assert_all_were_about_to_answer(&self, steps: &[Step]) {
+        println!("thawed: {self:#?}");
+        assert_eq!(self.answers, u32::try_from(steps.len()).expect("a few"), "each was about to answer");
+        assert!(self.appends > 0, "none appended");
+    }
+
     /// What one did after it was thawed, as strace saw it, and what it answered to somebody who had asked.
     fn add(&mut self, step: &Step, at: &Places, seen: &str, answer: &[u8]) {
         let own = |name: &str| format!("/term/{}/{name}", at.term);
@@ -336,10 +342,7 @@ fn a_server_frozen_at_each_step_of_the_write_path_changes_nothing_and_ends() {
         story.verify();
     }
     drop(story);
-    println!("write path, thawed: {tried:#?}");
-    let all = u32::try_from(WRITE_PATH.len()).expect("a few");
-    assert_eq!(tried.answers, all, "each was about to answer: {tried:#?}");
-    assert!(tried.appends > 0, "none appended: {tried:#?}");
+    tried.assert_all_were_about_to_answer(&WRITE_PATH);
     check_pool(cluster);
 }
 
@@ -368,10 +371,7 @@ fn a_server_frozen_at_each_step_of_a_commit_changes_nothing_and_ends() {
         story.verify();
     }
     drop(story);
-    println!("commit, thawed: {tried:#?}");
-    let all = u32::try_from(COMMIT_PATH.len()).expect("a few");
-    assert_eq!(tried.answers, all, "each was about to answer: {tried:#?}");
-    assert!(tried.appends > 0, "none appended: {tried:#?}");
+    tried.assert_all_were_about_to_answer(&COMMIT_PATH);
     check_pool(cluster);
 }
 
