@@ -247,9 +247,10 @@ mod tests {
         task.poll()
     }
 
-    /// The server of term 1 sums a layer that the one of term `remover` removes: so many operations of the first, of the second, and of
-    /// the first again, which dies then. Whether each was done by then, and the sums had their name on the way.
-    fn race(remover: Term, operations: [u32; 3]) -> [bool; 3] {
+    /// The server of term 1 sums a layer that the one of term `remover` removes: so many operations of the first, of the second, of the
+    /// first, all that the second can, and so many of the first, which dies then. Whether the sums had their name, and the layer was
+    /// removed, after the first turn of each.
+    fn race(remover: Term, operations: [u32; 4]) -> (bool, bool) {
         let disk = SimDisk::new(1);
         disk.put_file(&LAYER.path(), &[9; BLOCK_BYTES]).expect("a fresh disk");
         disk.put_file(&names::gate(Term(1)), &[0; BLOCK_BYTES]).expect("a fresh disk");
@@ -271,8 +272,10 @@ mod tests {
         let (mut sum, mut remove) = ((SimNode(1), Task::new(sum)), (SimNode(2), Task::new(remove)));
         step(&disk, &mut sum, operations[0]);
         let was_named = disk.peek(&LAYER.sums_path()).is_some();
-        let (is_removed, is_summed) =
-            (step(&disk, &mut remove, operations[1]), step(&disk, &mut sum, operations[2]));
+        let was_removed = step(&disk, &mut remove, operations[1]);
+        step(&disk, &mut sum, operations[2]);
+        step(&disk, &mut remove, u32::MAX);
+        step(&disk, &mut sum, operations[3]);
         drop(sum);
         assert!(step(&disk, &mut remove, u32::MAX));
         assert_eq!(
@@ -280,16 +283,16 @@ mod tests {
             [None, None],
             "{operations:?}"
         );
-        [is_summed, is_removed, was_named]
+        (was_named, was_removed)
     }
 
     #[test]
     fn no_sums_outlive_their_layer_whoever_removes_it_and_whenever_their_maker_dies() {
-        const OPERATIONS: u32 = 24;
+        const TURN: u32 = 20;
         for remover in [Term(1), Term(3)] {
-            assert_eq!(race(remover, [OPERATIONS, OPERATIONS, 0]), [true; 3], "neither has more operations");
-            for nth in 0..OPERATIONS.pow(3) {
-                race(remover, [0, 1, 2].map(|digit| nth / OPERATIONS.pow(digit) % OPERATIONS));
+            assert_eq!(race(remover, [TURN - 1, TURN - 1, 0, 0]), (true, true), "a turn may be long enough");
+            for nth in 0..4 * TURN.pow(3) {
+                race(remover, [0, 1, 2, 3].map(|digit| nth / TURN.pow(digit) % TURN));
             }
         }
     }
