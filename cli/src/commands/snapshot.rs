@@ -14,6 +14,11 @@ use crate::args::{Snapshot, SnapshotName, Span};
 use crate::operator::{Session, draw, unexpected};
 use crate::{output, size};
 
+/// Deletes in one request. The server does nothing else meanwhile, and each costs it a step for every other snapshot of the volume: some
+/// milliseconds beside 10,000. With a hundred its agent takes it for stuck, and so every successor that is sent them again.
+const DELETES_AT_ONCE: usize = 8;
+const _: () = assert!(DELETES_AT_ONCE <= SNAPSHOTS_PER_DELETE_MAX);
+
 pub(crate) async fn run(dir: &Path, json: bool, command: Snapshot) -> anyhow::Result<()> {
     let request = match command {
         Snapshot::Create { targets } => return create(dir, json, targets).await,
@@ -73,7 +78,7 @@ async fn create(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> anyhow::R
 /// One after another; the first that is refused ends it, and those before it are gone.
 async fn delete(dir: &Path, spans: Vec<Span>, force: bool) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
-    for targets in all_of(&mut session, spans).await?.chunks(SNAPSHOTS_PER_DELETE_MAX) {
+    for targets in all_of(&mut session, spans).await?.chunks(DELETES_AT_ONCE) {
         let request = match targets {
             // A server that is still to be upgraded knows no other.
             [target] => OperatorRequest::SnapshotDelete { target: target.clone(), force },
