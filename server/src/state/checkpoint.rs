@@ -27,6 +27,7 @@ use super::lineage::{Fading, Rollback};
 use super::parts::Part;
 use super::record::{Attached, Kept, Origin, Restoring};
 use super::session::{Session, StoredResult};
+use super::stretches::End;
 use super::volume::{Fate, Reaping, Snapshot, Volume};
 
 /// Largest piece of a checkpoint, bytes.
@@ -150,6 +151,10 @@ pub(super) enum Row {
     },
     /// Follows them, too: of a flattened clone, where its inherited versions are yet to be counted.
     Inheriting(Chunk),
+    /// Follows the snapshots: under which epochs the stretches are filed that begin or end with some of them.
+    Aliases {
+        aliases: Vec<(End, Epoch, Epoch)>,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -194,9 +199,11 @@ impl Row {
     pub(super) fn form(&self) -> Option<Form> {
         match self {
             Self::Heads { .. } | Self::Versions { .. } => Some(Form::Entries),
-            Self::Leaves { .. } | Self::Taken { .. } | Self::Stored { .. } | Self::Pages { .. } => {
-                Some(Form::Leaves)
-            }
+            Self::Leaves { .. }
+            | Self::Taken { .. }
+            | Self::Stored { .. }
+            | Self::Pages { .. }
+            | Self::Aliases { .. } => Some(Form::Leaves),
             _ => None,
         }
     }
@@ -219,7 +226,7 @@ impl Row {
             | Self::Unsummed { .. } => (3, 1),
             Self::Dying { .. } => (3, 2),
             Self::Snapshots { .. } | Self::Fates { .. } | Self::Hashes { .. } => (3, 3),
-            Self::Heads { .. } => (3, 4),
+            Self::Heads { .. } | Self::Aliases { .. } => (3, 4),
             Self::Versions { .. } | Self::Stored { .. } => (3, 5),
             Self::Leaves { of, .. } | Self::Pages { of, .. } => (3, 6 + *of as u8),
             Self::Dead { .. } => (3, u8::MAX),
@@ -335,7 +342,7 @@ fn map_rows(volume: &Volume, whole_bytes_max: u64) -> impl Iterator<Item = Row> 
             Box::new(map.leaves().map(move |packed| Row::Leaves { of, packed }))
         }
     });
-    stored.into_iter().chain(rows)
+    in_rows(volume.stretches.aliases(), |aliases| Row::Aliases { aliases }).chain(stored).chain(rows)
 }
 
 fn volume_rows(volume: &Volume, form: Form, whole_bytes_max: u64) -> impl Iterator<Item = Row> + '_ {

@@ -137,6 +137,7 @@ impl Loader {
             | Row::RolledBackUnder(_)
             | Row::Fates { .. }
             | Row::Hashes { .. }
+            | Row::Aliases { .. }
             | Row::Thin { .. }
             | Row::Dead { .. }
             | Row::Dying { .. }
@@ -319,6 +320,7 @@ impl Loader {
                     volume.map.load_version(chunk, birth, kept)?;
                 }
             }
+            Row::Aliases { aliases } => return volume.load_aliases(&aliases),
             Row::Leaves { of, packed } => return volume.load_part(of, &packed, &mut self.tally),
             Row::Stored { chunks } if chunks <= STORED_MAX => volume.map.stored = chunks,
             Row::Stored { .. } => return Err(Corrupt::new("more versions than there can be")),

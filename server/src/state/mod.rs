@@ -405,6 +405,14 @@ impl State {
         chunks * volume.chunk.bytes()
     }
 
+    /// What deleting a live snapshot costs before its record is written: so many counts of shared space move, each in some
+    /// microseconds. No more than the volume has snapshots.
+    #[must_use]
+    pub fn cost_of_delete(&self, volume: VolumeId, epoch: Epoch) -> usize {
+        let cost = |volume: &Volume| Some(volume.stretches.moves(volume.snapshots.between(epoch)?));
+        self.volume(volume).and_then(cost).unwrap_or(0)
+    }
+
     /// How readily a live snapshot is given up when space runs out: the lower, the rather; one of 127 never.
     #[must_use]
     pub fn priority(&self, volume: VolumeId, epoch: Epoch) -> i8 {

@@ -18,6 +18,7 @@ use super::births::page_end;
 use super::leaves::Run;
 use super::pages::{Files, Paged};
 use super::record::{Kept, extent_fits_arena};
+use super::stretches::End;
 use super::volume::Volume;
 
 /// Which map. In a checkpoint they are in this order.
@@ -83,6 +84,15 @@ impl Volume {
             &mut stretches.chunks,
             &mut stretches.by_youngest,
         ]
+    }
+
+    /// Takes a row of aliases in: at which end of its stretches, of which snapshot.
+    pub(super) fn load_aliases(&mut self, aliases: &[(End, Epoch, Epoch)]) -> Result<(), Corrupt> {
+        let is_good = aliases.iter().all(|&(end, snapshot, alias)| {
+            let of = self.snapshots.between(snapshot).filter(|_| alias < self.epoch);
+            of.is_some_and(|of| self.stretches.load_alias(end, of, alias))
+        });
+        if is_good { Ok(()) } else { Err(Corrupt::new("an alias of a snapshot that cannot be")) }
     }
 
     /// Takes a row of pages in: where they lie.

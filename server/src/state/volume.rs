@@ -14,7 +14,7 @@ use super::layers::Layers;
 use super::lineage::{Lineage, ROLLBACKS_MAX, Rollback};
 use super::map::ChunkMap;
 use super::record::{Origin, Restoring};
-use super::stretches::Stretches;
+use super::stretches::{Between, Stretches};
 
 /// Epochs stay below this, so that the next one always exists: a snapshot every microsecond for nine years.
 pub(super) const EPOCH_MAX: Epoch = Epoch(1 << 48);
@@ -79,6 +79,12 @@ impl Snapshots {
 
     pub(super) fn youngest_before(&self, epoch: Epoch) -> Option<Epoch> {
         self.live.range(..epoch).next_back().map(|(epoch, _)| *epoch)
+    }
+
+    /// A live one with its neighbours.
+    pub(super) fn between(&self, snapshot: Epoch) -> Option<Between> {
+        self.get(snapshot)?;
+        Some(Between { before: self.youngest_before(snapshot), snapshot, after: self.oldest_after(snapshot) })
     }
 
     pub(super) fn oldest_after(&self, epoch: Epoch) -> Option<Epoch> {
@@ -369,9 +375,8 @@ impl Volume {
         }
         // Of a doomed volume whose head nobody will see again.
         self.lineage.forget(epoch);
-        let live = Arc::make_mut(&mut self.snapshots);
-        live.remove(epoch)?;
-        self.stretches.remove(epoch, live.youngest_before(epoch), live.oldest_after(epoch));
+        self.stretches.remove(self.snapshots.between(epoch).ok_or_else(no_snapshot)?);
+        Arc::make_mut(&mut self.snapshots).remove(epoch)?;
         Arc::make_mut(&mut self.dying).insert(epoch);
         Ok(())
     }

@@ -96,6 +96,39 @@ fn ten_thousand_snapshots_deleted_together_are_looked_at_once_each() {
     world.state.check().expect("good");
 }
 
+/// Each snapshot shares one chunk with all before it, and one with all after it: there are always as many stretches as
+/// snapshots that begin with the oldest, and as many that end with the youngest.
+#[test]
+fn deleting_all_snapshots_moves_few_counts_in_whatever_order() {
+    const COUNT: u64 = 256;
+    let orders: [fn(u64) -> u64; 4] =
+        [|nth| nth, |nth| COUNT - 1 - nth, |nth| nth * 101 % COUNT, |nth| nth.reverse_bits() >> 56];
+    for order in orders {
+        let mut world = World::with_volume(2 * COUNT, 4096);
+        world.write(0, range(0, COUNT), 1);
+        let mut epochs = Vec::new();
+        for nth in 0..COUNT {
+            world.write(0, range(COUNT + nth, 1), 1);
+            epochs.push(world.snapshot(0));
+            world.write(0, range(nth, 1), 2);
+        }
+        world.write(0, range(COUNT, COUNT), 2);
+        let mut moved = 0;
+        for nth in 0..COUNT {
+            let epoch = epochs[usize::try_from(order(nth)).expect("small")];
+            moved += world.state.cost_of_delete(world.models[0].id, epoch);
+            world.delete(0, epoch);
+            if nth % 100 == 50 {
+                world.reap(100);
+                world.check();
+                world.check_recovery();
+            }
+        }
+        assert!(moved as u64 <= 4 * COUNT, "{moved} moved");
+        world.wind_up();
+    }
+}
+
 #[test]
 fn what_a_snapshot_holds_alone_is_counted_and_not_walked() {
     let mut world = World::with_volume(12_000, 4096);
