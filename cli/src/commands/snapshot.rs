@@ -14,11 +14,6 @@ use crate::args::{Snapshot, SnapshotName, Span};
 use crate::operator::{Session, draw, unexpected};
 use crate::{output, size};
 
-/// Deletes in one request. The server does nothing else meanwhile, and each costs it a step for every other snapshot of the volume: some
-/// milliseconds beside 10,000. With a hundred its agent takes it for stuck, and so every successor that is sent them again.
-const DELETES_AT_ONCE: usize = 8;
-const _: () = assert!(DELETES_AT_ONCE <= SNAPSHOTS_PER_DELETE_MAX);
-
 pub(crate) async fn run(dir: &Path, json: bool, command: Snapshot) -> anyhow::Result<()> {
     let request = match command {
         Snapshot::Create { targets } => return create(dir, json, targets).await,
@@ -78,18 +73,25 @@ async fn create(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> anyhow::R
 /// One after another; the first that is refused ends it, and those before it are gone.
 async fn delete(dir: &Path, spans: Vec<Span>, force: bool) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
-    for targets in all_of(&mut session, spans).await?.chunks(DELETES_AT_ONCE) {
+    let all = all_of(&mut session, spans).await?;
+    let mut left = &all[..];
+    while !left.is_empty() {
+        let targets = &left[..left.len().min(SNAPSHOTS_PER_DELETE_MAX)];
         let request = match targets {
             // A server that is still to be upgraded knows no other.
             [target] => OperatorRequest::SnapshotDelete { target: target.clone(), force },
             _ => OperatorRequest::SnapshotsDelete { targets: targets.to_vec(), force },
         };
-        let renamed = match session.request(request).await? {
-            OperatorReply::Done => Vec::new(),
-            OperatorReply::Snapshot(doomed) => vec![(targets[0].clone(), doomed.target)],
-            OperatorReply::Renamed(renamed) => renamed,
+        let (done, renamed) = match session.request(request).await? {
+            OperatorReply::Done => (1, Vec::new()),
+            OperatorReply::Snapshot(doomed) => (1, vec![(targets[0].clone(), doomed.target)]),
+            OperatorReply::Renamed(renamed) => (targets.len(), renamed),
+            OperatorReply::Partly { done, renamed } if (1..targets.len()).contains(&(done as usize)) => {
+                (done as usize, renamed)
+            }
             other => return Err(unexpected(&other)),
         };
+        left = &left[done..];
         for (target, now) in renamed {
             volume::tell_doomed(&target, "has clones, or its volume was rolled back to it", &now);
         }

@@ -270,7 +270,7 @@ pub enum OperatorRequest {
         token: RequestToken,
     },
     /// As [`Self::SnapshotDelete`], one after another; the first that is refused ends it, those before it are gone.
-    /// → [`OperatorReply::Renamed`] with those that stay.
+    /// → [`OperatorReply::Renamed`] with those that stay, or [`OperatorReply::Partly`].
     SnapshotsDelete {
         /// Which, at most [`SNAPSHOTS_PER_DELETE_MAX`].
         targets: Vec<Target>,
@@ -514,6 +514,13 @@ pub enum OperatorReply {
     Asked,
     /// It has lent it, and waits. It takes it back unless the rollback begins within a second.
     Lent,
+    /// More at once would have kept others waiting: ask for the rest.
+    Partly {
+        /// So many of the first were dealt with, at least one.
+        done: u32,
+        /// As [`Self::Renamed`], of those.
+        renamed: Vec<(Target, Target)>,
+    },
 }
 
 impl OperatorReply {

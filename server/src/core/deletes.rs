@@ -16,6 +16,12 @@ use crate::state::{Origin, Record, Session, Volume};
 /// Clones that a refusal names.
 const CLONES_SHOWN: usize = 3;
 
+/// Of [`State::cost_of_delete`], what one request may take: some milliseconds, of the server and of everybody who follows its
+/// journal. Its first delete is done whatever that costs.
+///
+/// [`State::cost_of_delete`]: crate::state::State::cost_of_delete
+const COST_PER_REQUEST_MAX: usize = 2048;
+
 impl ServerCore {
     pub(super) fn delete_volume(&mut self, name: &Name) -> Result<OperatorReply, Refusal> {
         let id = self.volume_id(name)?;
@@ -95,14 +101,20 @@ impl ServerCore {
         Ok(OperatorReply::Snapshot(self.snapshot_info(volume, epoch)))
     }
 
-    /// One after another, in one batch of the journal.
+    /// One after another, in one batch of the journal; as many as nobody has to wait long for.
     pub(super) fn delete_snapshots(
         &mut self,
         targets: &[Target],
         force: bool,
     ) -> Result<OperatorReply, Refusal> {
         let mut renamed = Vec::new();
-        for target in targets {
+        let mut cost = 0;
+        for (done, target) in (0..).zip(targets) {
+            let (volume, epoch) = self.snapshot_id(target)?;
+            cost += self.state.cost_of_delete(volume, epoch);
+            if done > 0 && cost > COST_PER_REQUEST_MAX {
+                return Ok(OperatorReply::Partly { done, renamed });
+            }
             if let OperatorReply::Snapshot(doomed) = self.delete_snapshot(target, force)? {
                 renamed.push((target.clone(), doomed.target));
             }

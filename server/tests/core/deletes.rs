@@ -239,3 +239,27 @@ fn many_go_with_one_request_up_to_the_first_that_is_refused() {
     assert_eq!(desk.operate(1, 7, rest), FromServer::Operated(OperatorReply::Renamed(vec![])));
     assert!(names(&desk).is_empty());
 }
+
+#[test]
+fn a_request_whose_deletes_would_keep_others_waiting_is_done_in_parts() {
+    const COUNT: u64 = 80;
+    let mut desk = Desk::with_writer();
+    // Every two snapshots, with those between them, share a chunk that nobody else reads.
+    let chunk = |oldest: u64, youngest: u64| youngest * (youngest + 1) / 2 + oldest;
+    for nth in 0..COUNT {
+        (nth..COUNT).for_each(|youngest| drop(desk.write(chunk(nth, youngest), 1)));
+        desk.snapshot(2 + nth, &format!("s{nth}"));
+        desk.write(chunk(0, nth), nth + 1);
+    }
+    let all: Vec<_> = (0..COUNT).map(|nth| target(&format!("v@s{nth}"))).collect();
+    let delete =
+        |from: usize| OperatorRequest::SnapshotsDelete { targets: all[from..].to_vec(), force: false };
+    let answer = desk.operate(1, 100, delete(0));
+    let FromServer::Operated(OperatorReply::Partly { done, .. }) = answer else { panic!("{answer:?}") };
+    assert_eq!(desk.operate(1, 100, delete(0)), answer, "who asks again learns the same");
+    let (volume, done) = (desk.volume_named("v"), done as usize);
+    assert_eq!(desk.core.state().snapshot_count(volume), all.len() - done);
+    assert_eq!(desk.operate(1, 101, delete(done)), FromServer::Operated(OperatorReply::Renamed(vec![])));
+    assert_eq!(desk.core.state().snapshot_count(volume), 0);
+    desk.check();
+}
