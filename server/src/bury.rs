@@ -11,8 +11,9 @@ use crate::core::canary::{Broken, Canary};
 use crate::core::{GENTLE_PUNCH_BYTES, Piece};
 use crate::state::Burial;
 use crate::sums::Naming;
+use crate::term::Pause;
 use crate::term::names;
-use crate::work::{Pause, Rest};
+use crate::work::Rest;
 
 /// Space of a dead layer that is freed at once, bytes; in a hurry more than a GiB a second goes so.
 const FREED_AT_ONCE_BYTES: u64 = 4 << 20;

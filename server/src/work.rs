@@ -25,7 +25,7 @@ use crate::state::{LayerVersions, OpenPages, Origin, State};
 use crate::sums::{Naming, remove, sum_layer};
 use crate::term::checkpoint::Written;
 use crate::term::wait::Turns;
-use crate::term::{Fatal, Journal, Pool, Position, names, pages};
+use crate::term::{Fatal, Journal, Pause, Pool, Position, names, pages};
 
 /// Files whose size is asked for at once: a pool may have a hundred thousand.
 const STATS_AT_ONCE: usize = 32;
@@ -59,9 +59,6 @@ pub struct Workbench<S: Storage> {
     rest: fn() -> Rest,
     broken: Broken,
 }
-
-/// Leaves the disk to others for a moment.
-pub type Pause = Rc<dyn Fn() -> LocalBoxFuture<'static, ()>>;
 
 /// Leaves it to them for as long as the piece of work since the last rest calls for.
 pub type Rest = Rc<dyn Fn(Piece) -> LocalBoxFuture<'static, ()>>;

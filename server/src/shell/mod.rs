@@ -5,6 +5,7 @@
 //! fails it, or when it is told to; whatever the reason, what is durable is all that matters.
 
 mod answers;
+mod breath;
 mod closings;
 mod connection;
 mod link;

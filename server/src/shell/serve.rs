@@ -17,6 +17,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Duration, sleep};
 
 use super::answers::Answers;
+use super::breath::{BREATH_EVERY, Breath};
 use super::closings::Closings;
 use super::connection::Connection;
 use super::link::{Link, Order};
@@ -64,7 +65,9 @@ pub(super) async fn serve<S: Storage>(
     link.tell(ToAgent::ServerServing { term });
     tracing::info!(%term, "serving");
     server.turn(Input::Tick).await?;
+    let breath = Breath::new();
     loop {
+        breath.take().await;
         let deadline = Duration::from_micros(server.core.next_deadline().0.saturating_sub(now().0));
         let input = tokio::select! {
             biased;
@@ -184,19 +187,17 @@ impl<S: Storage> Server<S> {
         }
     }
 
-    /// Takes `first` and what else is at hand, then lets the core start what gathered.
+    /// Takes `first` and what else is at hand, for a moment at most, then lets the core start what gathered.
     async fn turn(&mut self, first: Input) -> anyhow::Result<Option<Exit>> {
         let mut out = Vec::new();
-        let mut next = Some(first);
-        for _ in 0..EVENTS_PER_TURN_MAX {
-            let Some(input) = next.take() else { break };
-            self.take_in(input, &mut out);
-            next = match self.done_in.try_recv() {
+        let until = now().after(BREATH_EVERY);
+        self.take_in(first, &mut out);
+        for _ in (0..EVENTS_PER_TURN_MAX).take_while(|_| now() < until) {
+            let next = match self.done_in.try_recv() {
                 Ok(done) => Some(self.digest(done?)),
                 Err(_) => self.events_in.try_recv().ok(),
             };
-        }
-        if let Some(input) = next {
+            let Some(input) = next else { break };
             self.take_in(input, &mut out);
         }
         self.wish_for_checkpoint(&mut out);

@@ -1,5 +1,6 @@
 //! A standby: follows the journal of whoever serves, so that taking over costs the tail and not the map.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use csnap_proto::Term;
@@ -8,6 +9,7 @@ use csnap_storage::{Storage, StorageError};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
+use super::breath::Breath;
 use super::link::{Link, Order};
 use crate::replay::StateReplay;
 use crate::term::ballast::BALLAST;
@@ -28,7 +30,11 @@ pub(super) async fn stand_by<S: Storage>(
     link: &mut Link,
     mut orders: mpsc::UnboundedReceiver<Order>,
 ) -> anyhow::Result<Option<(TakenOver<S, StateReplay>, mpsc::UnboundedReceiver<Order>)>> {
-    let mut follower = Follower::new(pool, replay);
+    let breath = Rc::new(Breath::new());
+    let mut follower = Follower::new(pool, replay).pausing(Rc::new(move || {
+        let breath = breath.clone();
+        Box::pin(async move { breath.take().await })
+    }));
     let mut ready = false;
     let mut failures = 0;
     loop {

@@ -14,7 +14,7 @@ use super::reader::{Cursor, Reader};
 use super::seal::{Base, Carried, CheckpointName, Seal};
 use super::state::{self, End, Plan, Span};
 use super::tail::evidence_behind;
-use super::{Corrupt, Position, Replay, TermError, checkpoint, names, pages};
+use super::{Corrupt, Pause, Position, Replay, TermError, checkpoint, names, pages};
 
 /// How often what is damaged is looked at anew before that is believed.
 const TRIES_MAX: u32 = 3;
@@ -41,6 +41,7 @@ pub struct Follower<S: Storage, R: Replay> {
     loaded: Option<CheckpointName>,
     /// It refers to files.
     has_pages: bool,
+    pause: Option<Pause>,
 }
 
 /// Where the loaded state stands.
@@ -58,7 +59,13 @@ struct Reached<S: Storage> {
 impl<S: Storage, R: Replay> Follower<S, R> {
     /// A follower that has loaded nothing yet.
     pub fn new(pool: &Pool<S>, replay: R) -> Self {
-        Self { pool: pool.clone(), replay, at: None, loads: 0, loaded: None, has_pages: false }
+        Self { pool: pool.clone(), replay, at: None, loads: 0, loaded: None, has_pages: false, pause: None }
+    }
+
+    /// The same, with a pause after each frame: hundreds are read at once, and then applied without waiting for anything.
+    #[must_use]
+    pub fn pausing(self, pause: Pause) -> Self {
+        Self { pause: Some(pause), ..self }
     }
 
     /// The state as far as it was read; not to be served.
@@ -288,6 +295,9 @@ impl<S: Storage, R: Replay> Follower<S, R> {
             }
             let Some(frame) = reader.next().await? else { return Ok(()) };
             self.apply(cursor, frame)?;
+            if let Some(pause) = &self.pause {
+                pause().await;
+            }
         }
     }
 

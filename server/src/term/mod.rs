@@ -55,6 +55,7 @@ pub use frame::BATCH_BYTES_MAX;
 pub use journal::{Journal, Prepared};
 pub use pool::{Pool, PoolError, PoolToml, create_pool, open_pool};
 pub use takeover::{Step, TakenOver, take_over};
+pub use wait::Pause;
 
 /// A place in a term's journal: the number of frames before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]

@@ -3,7 +3,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::task::{Poll, Waker};
+
+use futures_util::future::LocalBoxFuture;
+
+/// Leaves the disk, or the thread, to others for a moment.
+pub type Pause = Rc<dyn Fn() -> LocalBoxFuture<'static, ()>>;
 
 /// Wakes everybody who waits for a change of some state beside it.
 #[derive(Default)]
