@@ -1,9 +1,10 @@
 //! `csnap du`: how much space snapshots hold, and which of them.
 
+use std::cmp::Reverse;
 use std::path::Path;
 
-use csnap_proto::Name;
-use csnap_proto::message::operate::{HeldSpace, OperatorReply, OperatorRequest};
+use csnap_proto::message::operate::{HELD_ROWS_MAX, HeldPage, HeldSpace, OperatorReply, OperatorRequest};
+use csnap_proto::{Epoch, Name};
 use serde_json::json;
 
 use crate::operator::{Session, unexpected};
@@ -17,7 +18,7 @@ pub(crate) async fn run(dir: &Path, json: bool, only: Option<Name>, why: bool) -
     let volumes = session.volumes().await?.into_iter();
     let mut all = Vec::new();
     for volume in volumes.filter(|volume| only.as_ref().is_none_or(|only| volume.name == *only)) {
-        let held = if why { held(&mut session, &volume.name).await? } else { Vec::new() };
+        let held = if why { held(&mut session, &volume.name, None).await?.rows } else { Vec::new() };
         all.push((volume, held));
     }
     session.close().await;
@@ -49,11 +50,24 @@ pub(crate) async fn run(dir: &Path, json: bool, only: Option<Name>, why: bool) -
     output::print(&output::table(&["VOLUME", "HELD", "SNAPSHOTS"], &rows))
 }
 
-pub(super) async fn held(session: &mut Session, name: &Name) -> anyhow::Result<Vec<HeldSpace>> {
-    match session.request(OperatorRequest::SpaceHeld { name: name.clone() }).await? {
-        OperatorReply::Held(held) => Ok(held),
-        other => Err(unexpected(&other)),
+/// All pages as one.
+pub(super) async fn held(
+    session: &mut Session,
+    name: &Name,
+    with: Option<Epoch>,
+) -> anyhow::Result<HeldPage> {
+    let mut all = HeldPage { rows: Vec::new(), bytes: 0, next: Some(Epoch::FIRST) };
+    while let Some(from) = all.next {
+        let reply =
+            session.request(OperatorRequest::SpaceHeldFrom { name: name.clone(), from, with }).await?;
+        let OperatorReply::HeldPage(page) = reply else { return Err(unexpected(&reply)) };
+        all.rows.extend(page.rows);
+        all.rows.sort_by_key(|held| Reverse(held.bytes));
+        all.rows.truncate(HELD_ROWS_MAX);
+        all.bytes += page.bytes;
+        all.next = page.next;
     }
+    Ok(all)
 }
 
 /// As `snapshot delete` takes them.

@@ -191,7 +191,7 @@ async fn show(dir: &Path, json: bool, target: SnapshotName) -> anyhow::Result<()
     let request = OperatorRequest::SnapshotPriority { target: target.0, priority: None };
     let reply = session.request(request).await?;
     let OperatorReply::Priority(priority) = reply else { return Err(unexpected(&reply)) };
-    let shared = shared_bytes(&mut session, &snapshot).await?;
+    let shared = du::held(&mut session, &snapshot.target.volume, Some(snapshot.epoch)).await?.bytes;
     session.close().await;
     if json {
         let mut shown = as_json(&snapshot);
@@ -208,18 +208,6 @@ async fn show(dir: &Path, json: bool, target: SnapshotName) -> anyhow::Result<()
         ("readers", attached_to(&snapshot.readers)),
     ];
     output::print(&rows.map(|(key, value)| format!("{key:<10} {value}\n")).concat())
-}
-
-/// What it holds together with other snapshots, of the stretches that `du --why` lists.
-async fn shared_bytes(session: &mut Session, snapshot: &SnapshotInfo) -> anyhow::Result<u64> {
-    let volume = &snapshot.target.volume;
-    let all = listed(session, Some(volume)).await?;
-    let epoch = |name| all.iter().find(|s| s.target.snapshot.as_ref() == Some(name)).map(|s| s.epoch);
-    let held = du::held(session, volume).await?;
-    let together = held.iter().filter(|held| held.snapshots > 1);
-    let with_it =
-        together.filter(|held| (epoch(&held.oldest)..=epoch(&held.youngest)).contains(&Some(snapshot.epoch)));
-    Ok(with_it.map(|held| held.bytes).sum())
 }
 
 /// A snapshot as scripts see it.

@@ -243,7 +243,7 @@ pub enum OperatorRequest {
         /// Which, at most [`SNAPSHOTS_PER_CREATE_MAX`].
         targets: Vec<Target>,
     },
-    /// Which snapshots hold how much space of a volume. → [`OperatorReply::Held`].
+    /// As earlier commands ask for the first page of [`Self::SpaceHeldFrom`]. → [`OperatorReply::Held`].
     SpaceHeld {
         /// The volume.
         name: Name,
@@ -290,6 +290,15 @@ pub enum OperatorRequest {
         /// What it is to be rolled back to.
         target: Target,
     },
+    /// Which snapshots hold how much space of a volume, a page of it. → [`OperatorReply::HeldPage`].
+    SpaceHeldFrom {
+        /// The volume.
+        name: Name,
+        /// What those hold of which the oldest is of this epoch or later.
+        from: Epoch,
+        /// Only what this snapshot holds together with others.
+        with: Option<Epoch>,
+    },
 }
 
 /// The blake3 of a volume's or snapshot's content, from its first byte to its last.
@@ -321,8 +330,19 @@ pub struct HeldSpace {
     pub bytes: u64,
 }
 
-/// Rows of [`OperatorReply::Held`].
+/// Rows of a [`HeldPage`].
 pub const HELD_ROWS_MAX: usize = 256;
+
+/// As much of what snapshots hold as a server looks through at once.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldPage {
+    /// The largest first, at most [`HELD_ROWS_MAX`].
+    pub rows: Vec<HeldSpace>,
+    /// Of all of the page, also of what is not among the rows.
+    pub bytes: u64,
+    /// From where the next page is asked for.
+    pub next: Option<Epoch>,
+}
 
 /// A place in a volume's index of births: everything before it was looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -521,6 +541,8 @@ pub enum OperatorReply {
         /// As [`Self::Renamed`], of those.
         renamed: Vec<(Target, Target)>,
     },
+    /// What some of a volume's snapshots hold.
+    HeldPage(HeldPage),
 }
 
 impl OperatorReply {
@@ -612,6 +634,7 @@ impl OperatorRequest {
                 | Self::SnapshotPriority { priority: None, .. }
                 | Self::SnapshotsWeigh { .. }
                 | Self::SpaceHeld { .. }
+                | Self::SpaceHeldFrom { .. }
                 | Self::SnapshotHash { hash: None, .. }
                 | Self::Diff { .. }
                 | Self::VolumeBorrow { .. }

@@ -94,7 +94,7 @@ impl ServerCore {
             let sharing = youngest.filter(|epoch| asking == Some(volume) && epochs.contains(epoch));
             let chunk_bytes = self.state.volume(volume).map_or(0, |of| of.chunk.bytes());
             let perhaps_holes = in_doubt.get(&volume).map_or(0, |chunks| chunks * chunk_bytes);
-            let helps = sharing.is_some() || self.state.freed_by(volume, &epochs) > perhaps_holes;
+            let helps = sharing.is_some() || self.state.frees_more_than(volume, &epochs, perhaps_holes);
             let rank = move |snapshot: &Snapshot| {
                 let epoch = snapshot.epoch;
                 let is_read = self.state.readers_of(volume, epoch).next().is_some();

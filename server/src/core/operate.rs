@@ -198,7 +198,12 @@ impl ServerCore {
             R::VolumeGrow { volume, size_bytes } => self.grow_volume(volume, size_bytes),
             R::SnapshotPriority { target, priority } => self.snapshot_priority(&target, priority),
             R::SnapshotsWeigh { targets } => self.weigh(&targets),
-            R::SpaceHeld { name } => self.held_by_snapshots(&name),
+            R::SpaceHeld { name } => {
+                self.held_by_snapshots(&name, Epoch::FIRST, None).map(|page| OperatorReply::Held(page.rows))
+            }
+            R::SpaceHeldFrom { name, from, with } => {
+                self.held_by_snapshots(&name, from, with).map(OperatorReply::HeldPage)
+            }
             R::SnapshotHash { volume, epoch, hash } => self.snapshot_hash(volume, epoch, hash),
             R::VolumeRollback { target, identity, keep, token } => {
                 return self.on_volume_rollback(key, &target, identity, keep, token);

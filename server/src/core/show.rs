@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use csnap_proto::message::operate::{
-    Attachment, BirthCursor, Changes, HELD_REASONS_MAX, HELD_ROWS_MAX, HeldSpace, OperatorReply,
+    Attachment, BirthCursor, Changes, HELD_REASONS_MAX, HELD_ROWS_MAX, HeldPage, HeldSpace, OperatorReply,
     PAGE_ROWS_MAX, Refusal, RefusalKind, ServerStatus, SnapshotInfo, VolumeInfo,
 };
 use csnap_proto::message::volume::Head;
@@ -66,34 +66,33 @@ impl ServerCore {
         Some(Target { volume: self.state.volume(volume)?.name.clone(), snapshot: Some(snapshot) })
     }
 
-    /// What snapshots hold of a volume, alone or together, the most first.
-    pub(super) fn held_by_snapshots(&self, name: &Name) -> Result<OperatorReply, Refusal> {
+    /// A page of what snapshots hold of a volume, alone or together; or only of what one holds together `with` others.
+    pub(super) fn held_by_snapshots(
+        &self,
+        name: &Name,
+        from: Epoch,
+        with: Option<Epoch>,
+    ) -> Result<HeldPage, Refusal> {
         let volume = self.volume_id(name)?;
-        let mut held: Vec<(&Snapshot, &Snapshot, u64)> = Vec::new();
-        let sort = |held: &mut Vec<(&Snapshot, &Snapshot, u64)>| {
-            held.sort_unstable_by_key(|(oldest, youngest, bytes)| {
-                (Reverse(*bytes), oldest.epoch, youngest.epoch)
-            });
-            held.truncate(HELD_ROWS_MAX);
-        };
-        for stretch in self.state.held_by_snapshots(volume) {
-            held.push(stretch);
-            if held.len() == 4 * HELD_ROWS_MAX {
-                sort(&mut held);
-            }
+        let (mut held, mut next) = self.state.held_by_snapshots(volume, from);
+        if let Some(with) = with {
+            held.retain(|&(oldest, youngest, _)| oldest < youngest && (oldest..=youngest).contains(&with));
+            next = next.filter(|next| *next <= with);
         }
-        sort(&mut held);
-        let rows = held.into_iter().map(|(oldest, youngest, bytes)| {
-            let between = self.state.snapshots_from(volume, oldest.epoch);
-            let snapshots = between.take_while(|snapshot| snapshot.epoch <= youngest.epoch).count();
-            HeldSpace {
-                oldest: oldest.name.clone(),
-                youngest: youngest.name.clone(),
-                snapshots: u32::try_from(snapshots).unwrap_or(u32::MAX),
+        let bytes = held.iter().map(|(.., bytes)| bytes).sum();
+        held.sort_unstable_by_key(|&(oldest, youngest, bytes)| (Reverse(bytes), oldest, youngest));
+        let live: Vec<&Snapshot> = self.state.snapshots(volume).collect();
+        let rows = held.into_iter().take(HELD_ROWS_MAX).filter_map(|(oldest, youngest, bytes)| {
+            let nth = |epoch| live.binary_search_by_key(&epoch, |snapshot| snapshot.epoch).ok();
+            let stretch = live.get(nth(oldest)?..=nth(youngest)?)?;
+            Some(HeldSpace {
+                oldest: stretch.first()?.name.clone(),
+                youngest: stretch.last()?.name.clone(),
+                snapshots: u32::try_from(stretch.len()).unwrap_or(u32::MAX),
                 bytes,
-            }
+            })
         });
-        Ok(OperatorReply::Held(rows.collect()))
+        Ok(HeldPage { rows: rows.collect(), bytes, next })
     }
 
     /// One page of those that are not being imported, ordered by name.

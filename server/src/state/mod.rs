@@ -391,18 +391,35 @@ impl State {
     pub fn own_bytes(&self, volume: VolumeId, epoch: Epoch) -> u64 {
         self.volume(volume)
             .filter(|volume| !volume.goes_on_from(epoch))
-            .map_or(0, |volume| volume.held_within(epoch, epoch) * volume.chunk.bytes())
+            .map_or(0, |volume| volume.held_within(epoch, epoch).sum::<u64>() * volume.chunk.bytes())
     }
 
     /// What deleting these live snapshots would free together, bytes.
     #[must_use]
     pub fn freed_by(&self, volume: VolumeId, epochs: &BTreeSet<Epoch>) -> u64 {
-        let Some(volume) = self.volume(volume) else { return 0 };
-        let live: Vec<Epoch> = volume.snapshots.from(Epoch(0)).map(|snapshot| snapshot.epoch).collect();
+        self.freed_in_parts(volume, epochs).sum()
+    }
+
+    /// Whether that is more than so many bytes. Counts no further: thousands of snapshots may hold millions of parts.
+    #[must_use]
+    pub fn frees_more_than(&self, volume: VolumeId, epochs: &BTreeSet<Epoch>, bytes: u64) -> bool {
+        let mut freed = 0;
+        self.freed_in_parts(volume, epochs).any(|part| {
+            freed += part;
+            freed > bytes
+        })
+    }
+
+    fn freed_in_parts(&self, volume: VolumeId, epochs: &BTreeSet<Epoch>) -> impl Iterator<Item = u64> {
+        let live: Vec<Epoch> = self.snapshots(volume).map(|snapshot| snapshot.epoch).collect();
         let runs = live.chunk_by(|a, b| epochs.contains(a) == epochs.contains(b));
-        let gone = runs.filter(|run| epochs.contains(&run[0]));
-        let chunks: u64 = gone.map(|run| volume.held_within(run[0], run[run.len() - 1])).sum();
-        chunks * volume.chunk.bytes()
+        let gone: Vec<_> =
+            runs.filter(|run| epochs.contains(&run[0])).map(|run| (run[0], run[run.len() - 1])).collect();
+        let gone = self.volume(volume).map(|volume| {
+            let chunks = gone.into_iter().flat_map(|(oldest, youngest)| volume.held_within(oldest, youngest));
+            chunks.map(|chunks| chunks * volume.chunk.bytes())
+        });
+        gone.into_iter().flatten()
     }
 
     /// What deleting a live snapshot costs before its record is written: so many counts of shared space move, each in some
@@ -425,14 +442,18 @@ impl State {
         self.volume(volume)?.snapshots.hash(epoch)
     }
 
-    /// The stretches of live snapshots that hold space of a volume, each with its oldest and its youngest one, and bytes.
-    pub fn held_by_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = (&Snapshot, &Snapshot, u64)> {
-        self.volume(volume).into_iter().flat_map(|volume| {
-            volume.held().filter_map(|((oldest, youngest), chunks)| {
-                let (oldest, youngest) = (volume.snapshots.get(oldest)?, volume.snapshots.get(youngest)?);
-                Some((oldest, youngest, chunks * volume.chunk.bytes()))
-            })
-        })
+    /// A page of the stretches of live snapshots that hold space of a volume, each with its oldest and its youngest one, and bytes: of
+    /// those that begin in epoch `from` or later. And where the next page begins.
+    #[must_use]
+    pub fn held_by_snapshots(
+        &self,
+        volume: VolumeId,
+        from: Epoch,
+    ) -> (Vec<(Epoch, Epoch, u64)>, Option<Epoch>) {
+        let Some(volume) = self.volume(volume) else { return (Vec::new(), None) };
+        let (page, next) = volume.held(from);
+        let in_bytes = |((oldest, youngest), chunks)| (oldest, youngest, chunks * volume.chunk.bytes());
+        (page.into_iter().map(in_bytes).collect(), next)
     }
 
     /// Space that must wait before it can be used, and for whom.

@@ -1,7 +1,7 @@
 //! How many chunks of the store which live snapshots read.
 //!
 //! The live snapshots that read a version are neighbours: a *stretch*, from the oldest of them to the youngest. Chunks are
-//! counted by stretch. So what one snapshot alone holds is one look-up, however much changed; and when a snapshot is
+//! counted by stretch. So what one snapshot alone holds is a look-up or two, however much changed; and when a snapshot is
 //! deleted, the stretches that begin with it join those that begin with the next one, and likewise those that end with it.
 //! What it shared with one neighbour is then that neighbour's own, at once: nothing waits for reaping.
 //!
@@ -94,28 +94,32 @@ impl Stretches {
         self.by_youngest.keep_open(bytes / 2);
     }
 
-    /// All, by their oldest and their youngest reader.
-    pub(super) fn iter(&self) -> impl Iterator<Item = ((Epoch, Epoch), u64)> + '_ {
+    /// Those that begin in this epoch or later, by their oldest and their youngest reader.
+    pub(super) fn from(&self, oldest: Epoch) -> impl Iterator<Item = ((Epoch, Epoch), u64)> + '_ {
         let [of_oldest, of_youngest] = &self.aliases;
         let meant = |filed: Epoch, nearest: Option<(&Epoch, &Epoch)>| {
             nearest.filter(|(_, alias)| **alias == filed).map_or(filed, |(snapshot, _)| *snapshot)
         };
-        self.chunks.iter().map(move |((first, last), chunks)| {
+        self.chunks.from((self.filed(End::Oldest, oldest), Epoch(0))).map(move |((first, last), chunks)| {
             let oldest = meant(first, of_oldest.range(first..).next());
             ((oldest, meant(last, of_youngest.range(..=last).next_back())), chunks)
         })
     }
 
-    /// Chunks that nobody but this snapshot reads.
-    pub(super) fn own(&self, snapshot: Epoch) -> u64 {
-        self.chunks.get(self.key(snapshot, snapshot)).unwrap_or(0)
-    }
-
-    /// Chunks that nobody reads but the live snapshots from epoch `oldest` to epoch `youngest`.
-    pub(super) fn within(&self, oldest: Epoch, youngest: Epoch) -> u64 {
+    /// Chunks that nobody reads but the live snapshots from epoch `oldest` to epoch `youngest`, stretch by stretch. Of those
+    /// that end later it looks at one for each snapshot.
+    pub(super) fn within(&self, oldest: Epoch, youngest: Epoch) -> impl Iterator<Item = u64> + '_ {
         let (from, to) = self.key(oldest, youngest);
-        let begun = self.chunks.from((from, Epoch(0))).take_while(|((first, _), _)| *first <= youngest);
-        begun.filter(|((_, last), _)| *last <= to).map(|(_, chunks)| chunks).sum()
+        let mut rest = self.chunks.from((from, Epoch(0)));
+        std::iter::from_fn(move || {
+            loop {
+                let ((first, last), chunks) = rest.next().filter(|((first, _), _)| *first <= youngest)?;
+                if last <= to {
+                    return Some(chunks);
+                }
+                rest = self.chunks.from((first.next(), Epoch(0)));
+            }
+        })
     }
 
     /// A snapshot does not live any more.
@@ -210,7 +214,7 @@ impl Stretches {
     /// Whether both say the same, and this one says it in both orders.
     pub(super) fn agrees_with(&self, other: &Self) -> bool {
         let is_indexed = |(key, _)| self.by_youngest.get(End::Youngest.first(key)).is_some();
-        self.iter().eq(other.iter())
+        self.from(Epoch(0)).eq(other.from(Epoch(0)))
             && self.chunks.iter().all(is_indexed)
             && self.by_youngest.iter().count() == self.chunks.iter().count()
     }

@@ -19,6 +19,12 @@ use super::stretches::{Between, Stretches};
 /// Epochs stay below this, so that the next one always exists: a snapshot every microsecond for nine years.
 pub(super) const EPOCH_MAX: Epoch = Epoch(1 << 48);
 
+/// Stretches after which a page of them ends, with the last that begins in the same snapshot: some milliseconds of work.
+const STRETCHES_PER_PAGE: usize = if cfg!(test) { 8 } else { 16_384 };
+
+/// The oldest and the youngest of some live snapshots, and the chunks that go with all of them.
+type Stretch = ((Epoch, Epoch), u64);
+
 /// A snapshot: an epoch that ended, with a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
@@ -402,16 +408,25 @@ impl Volume {
         self.map.stored().max(self.left().map(|(_, chunks)| chunks).sum())
     }
 
-    /// Stretches of snapshots, and the chunks that go with each. None go with one that the volume goes on from.
-    pub(super) fn held(&self) -> impl Iterator<Item = ((Epoch, Epoch), u64)> + '_ {
-        let may_go = move |((oldest, youngest), _): &((Epoch, Epoch), u64)| {
+    /// A page of the stretches that begin in epoch `from` or later, and where the next one begins. No chunks go with a snapshot that
+    /// the volume goes on from.
+    pub(super) fn held(&self, from: Epoch) -> (Vec<Stretch>, Option<Epoch>) {
+        let mut stretches = self.stretches.from(from).peekable();
+        let mut page: Vec<Stretch> = stretches.by_ref().take(STRETCHES_PER_PAGE).collect();
+        let last = page.last().map(|((oldest, _), _)| *oldest);
+        page.extend(std::iter::from_fn(|| stretches.next_if(|((oldest, _), _)| Some(*oldest) == last)));
+        let next = stretches.peek().map(|((oldest, _), _)| *oldest);
+        page.extend(
+            self.left().filter(|((oldest, _), _)| from <= *oldest && next.is_none_or(|next| *oldest < next)),
+        );
+        page.retain(|((oldest, youngest), _)| {
             !self.lineage.rollbacks().any(|rollback| (*oldest..=*youngest).contains(&rollback.to))
-        };
-        self.stretches.iter().chain(self.left()).filter(may_go)
+        });
+        (page, next)
     }
 
     /// Of each rollback the snapshots of the time that it left, and what of that lies on the head.
-    fn left(&self) -> impl Iterator<Item = ((Epoch, Epoch), u64)> + '_ {
+    fn left(&self) -> impl Iterator<Item = Stretch> + '_ {
         let mut earlier = Epoch::BEFORE_ALL;
         self.lineage.rollbacks().filter_map(move |rollback| {
             // What an earlier one left is that one's.
@@ -423,13 +438,12 @@ impl Volume {
         })
     }
 
-    /// Chunks that go with the live snapshots from `oldest` to `youngest`, if all of them are deleted.
-    pub(super) fn held_within(&self, oldest: Epoch, youngest: Epoch) -> u64 {
+    /// Chunks that go with the live snapshots from `oldest` to `youngest`, if all of them are deleted; in parts.
+    pub(super) fn held_within(&self, oldest: Epoch, youngest: Epoch) -> impl Iterator<Item = u64> + '_ {
         let concerned =
-            self.lineage.rollbacks().filter(|rollback| rollback.to < youngest && oldest < rollback.at);
-        let left: u64 = concerned.map(|rollback| self.left_heads(rollback, oldest, youngest)).sum();
-        let is_one = oldest == youngest;
-        left + if is_one { self.stretches.own(oldest) } else { self.stretches.within(oldest, youngest) }
+            self.lineage.rollbacks().filter(move |rollback| rollback.to < youngest && oldest < rollback.at);
+        let left = concerned.map(move |rollback| self.left_heads(rollback, oldest, youngest));
+        self.stretches.within(oldest, youngest).chain(left)
     }
 
     /// Of those the ones that lie on the head: the volume was rolled back, and nothing was written in their place.
@@ -443,7 +457,7 @@ impl Volume {
         let first =
             self.snapshots.youngest_before(oldest.max(rollback.to.next())).map_or(Epoch::FIRST, Epoch::next);
         let born = self.map.births().count(first, Epoch(rollback.at.0 - 1));
-        born.saturating_sub(self.stretches.within(first, last))
+        born.saturating_sub(self.stretches.within(first, last).sum())
     }
 
     /// The store, or a layer, has what was written to some chunks in epoch `birth` and overwritten in epoch `end`.

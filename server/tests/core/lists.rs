@@ -92,6 +92,14 @@ fn space_is_told_by_the_snapshots_that_hold_it_together() {
         .map(|held| (held.oldest.as_str(), held.youngest.as_str(), held.snapshots, held.bytes >> 12))
         .collect();
     assert_eq!(rows, [("a", "b", 2, 2), ("c", "c", 1, 2), ("a", "c", 3, 1)]);
+    let shared = [1, 2, 3].map(|epoch| {
+        let with = Some(Epoch(epoch));
+        let reply =
+            desk.operate(1, 6, OperatorRequest::SpaceHeldFrom { name: name("v"), from: Epoch::FIRST, with });
+        let FromServer::Operated(OperatorReply::HeldPage(page)) = reply else { panic!("{reply:?}") };
+        (page.bytes >> 12, page.next)
+    });
+    assert_eq!(shared, [(3, None), (3, None), (1, None)]);
 }
 
 #[test]

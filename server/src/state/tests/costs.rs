@@ -1,5 +1,7 @@
 //! Costs stay flat, counted in work rather than time; `benches/map` has the times.
 
+use std::collections::BTreeSet;
+
 use csnap_proto::ids::Epoch;
 
 use super::world::{World, range};
@@ -96,6 +98,34 @@ fn ten_thousand_snapshots_deleted_together_are_looked_at_once_each() {
     world.state.check().expect("good");
 }
 
+/// What snapshots hold is told in several pages, and what some of them would free is what a walk over the map says.
+fn check_what_is_told(world: &World) {
+    let (state, id) = (&world.state, world.models[0].id);
+    let (mut told, mut next, mut pages) = (Vec::new(), Some(Epoch::FIRST), 0);
+    while let Some(from) = next {
+        let page = state.held_by_snapshots(id, from);
+        told.extend(page.0);
+        (next, pages) = (page.1, pages + 1);
+    }
+    let counted = state.volume(id).expect("lives").recount();
+    let counted =
+        counted.from(Epoch::FIRST).map(|((oldest, youngest), chunks)| (oldest, youngest, chunks * 4096));
+    assert_eq!(told, counted.collect::<Vec<_>>());
+    let live: Vec<Epoch> = state.snapshots(id).map(|snapshot| snapshot.epoch).collect();
+    assert!(pages > 1 || live.len() < 20, "one page of {} snapshots", live.len());
+    for some in (1..live.len()).flat_map(|at| [&live[..at], &live[at..]]) {
+        let some: BTreeSet<Epoch> = some.iter().copied().collect();
+        let theirs =
+            told.iter().filter(|(oldest, youngest, _)| some.contains(oldest) && some.contains(youngest));
+        let bytes: u64 = theirs.map(|(.., bytes)| bytes).sum();
+        assert_eq!(state.freed_by(id, &some), bytes);
+        assert!(
+            !state.frees_more_than(id, &some, bytes)
+                && (bytes == 0 || state.frees_more_than(id, &some, bytes - 1))
+        );
+    }
+}
+
 /// Each snapshot shares one chunk with all before it, and one with all after it: there are always as many stretches as
 /// snapshots that begin with the oldest, and as many that end with the youngest.
 #[test]
@@ -122,6 +152,7 @@ fn deleting_all_snapshots_moves_few_counts_in_whatever_order() {
                 world.reap(100);
                 world.check();
                 world.check_recovery();
+                check_what_is_told(&world);
             }
         }
         assert!(moved as u64 <= 4 * COUNT, "{moved} moved");
