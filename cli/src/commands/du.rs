@@ -50,7 +50,7 @@ pub(crate) async fn run(dir: &Path, json: bool, only: Option<Name>, why: bool) -
     output::print(&output::table(&["VOLUME", "HELD", "SNAPSHOTS"], &rows))
 }
 
-/// All pages as one.
+/// All pages as one. What a snapshot held that is deleted meanwhile may be in two.
 pub(super) async fn held(
     session: &mut Session,
     name: &Name,
@@ -65,7 +65,7 @@ pub(super) async fn held(
         all.rows.sort_by_key(|held| Reverse(held.bytes));
         all.rows.truncate(HELD_ROWS_MAX);
         all.bytes += page.bytes;
-        all.next = page.next;
+        all.next = page.next.filter(|next| *next > from);
     }
     Ok(all)
 }

@@ -23,6 +23,8 @@ impl Breath {
     /// Lets them in, if it is time to.
     pub(super) async fn take(&self) {
         if self.0.get().after(BREATH_EVERY) <= now() {
+            // The runtime looks at the sockets in the first, and whom that woke runs in the second.
+            tokio::task::yield_now().await;
             tokio::task::yield_now().await;
             self.0.set(now());
         }

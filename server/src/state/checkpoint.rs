@@ -7,7 +7,7 @@
 //! without what follows from them ([`Form::Entries`]): checkpoints of format 1 were of that form, and are read.
 //!
 //! Order of rows: the header; servers; arenas, each with what is taken of it; for each volume its row, whether it is thin, what it is
-//! being rolled back to, whether it is doomed, where it was rolled back, deleted snapshots, snapshots and their fates, its maps
+//! being rolled back to, whether it is doomed, where it was rolled back, deleted snapshots, snapshots with their fates and aliases, its maps
 //! (or head births and versions), dead places; sessions with their results; batches of frees, each followed by whom it waits for;
 //! the end, with the digest of everything before. `Loader` is the way back.
 

@@ -385,7 +385,7 @@ impl State {
         self.volumes.get(&volume).map_or(0, |volume| volume.held_chunks() * volume.chunk.bytes())
     }
 
-    /// What deleting a live snapshot would free, bytes: the versions that only it reads. One look-up: lists ask it of a
+    /// What deleting a live snapshot would free, bytes: the versions that only it reads. A look-up or two: lists ask it of a
     /// thousand snapshots in one step.
     #[must_use]
     pub fn own_bytes(&self, volume: VolumeId, epoch: Epoch) -> u64 {

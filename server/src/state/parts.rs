@@ -89,7 +89,7 @@ impl Volume {
     /// Takes a row of aliases in: at which end of its stretches, of which snapshot.
     pub(super) fn load_aliases(&mut self, aliases: &[(End, Epoch, Epoch)]) -> Result<(), Corrupt> {
         let is_good = aliases.iter().all(|&(end, snapshot, alias)| {
-            let of = self.snapshots.between(snapshot).filter(|_| alias < self.epoch);
+            let of = (snapshot.max(alias) < self.epoch).then(|| self.snapshots.between(snapshot)).flatten();
             of.is_some_and(|of| self.stretches.load_alias(end, of, alias))
         });
         if is_good { Ok(()) } else { Err(Corrupt::new("an alias of a snapshot that cannot be")) }

@@ -405,7 +405,7 @@ impl Volume {
 
     /// Chunks that snapshots hold. What a rollback left on the head counts as the version below it, unless that takes no space.
     pub(super) fn held_chunks(&self) -> u64 {
-        self.map.stored().max(self.left().map(|(_, chunks)| chunks).sum())
+        self.map.stored().max(self.left(Epoch::FIRST..self.epoch).map(|(_, chunks)| chunks).sum())
     }
 
     /// A page of the stretches that begin in epoch `from` or later, and where the next one begins. No chunks go with a snapshot that
@@ -416,22 +416,21 @@ impl Volume {
         let last = page.last().map(|((oldest, _), _)| *oldest);
         page.extend(std::iter::from_fn(|| stretches.next_if(|((oldest, _), _)| Some(*oldest) == last)));
         let next = stretches.peek().map(|((oldest, _), _)| *oldest);
-        page.extend(
-            self.left().filter(|((oldest, _), _)| from <= *oldest && next.is_none_or(|next| *oldest < next)),
-        );
+        page.extend(self.left(from..next.unwrap_or(self.epoch)));
         page.retain(|((oldest, youngest), _)| {
             !self.lineage.rollbacks().any(|rollback| (*oldest..=*youngest).contains(&rollback.to))
         });
         (page, next)
     }
 
-    /// Of each rollback the snapshots of the time that it left, and what of that lies on the head.
-    fn left(&self) -> impl Iterator<Item = Stretch> + '_ {
+    /// Of each rollback the snapshots of the time that it left, if the oldest is among `begun`, and what of that lies on the head.
+    fn left(&self, begun: Range<Epoch>) -> impl Iterator<Item = Stretch> + '_ {
         let mut earlier = Epoch::BEFORE_ALL;
         self.lineage.rollbacks().filter_map(move |rollback| {
             // What an earlier one left is that one's.
             let since = std::mem::replace(&mut earlier, rollback.at).max(rollback.to.next());
-            let oldest = self.snapshots.from(since).next()?.epoch;
+            let oldest =
+                Some(self.snapshots.from(since).next()?.epoch).filter(|oldest| begun.contains(oldest))?;
             let youngest = self.snapshots.youngest_before(rollback.at)?;
             let chunks = self.left_heads(rollback, oldest, youngest);
             (chunks > 0).then_some(((oldest, youngest), chunks))
