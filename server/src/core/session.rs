@@ -29,6 +29,10 @@ const EXTENTS_PER_FORGET_MAX: usize = 8192;
 
 impl ServerCore {
     pub(super) fn on_identify(&mut self, conn: ConnId, id: RequestId, identify: Identify, out: Out) {
+        if self.connections.is_overtaken(conn, identify.session) {
+            // It would open the session anew, and nobody would ever give that back.
+            return self.drop_connection(conn, CloseReason::Superseded, out);
+        }
         let attached = match self.admit(&identify) {
             Ok(attached) => attached,
             Err(refusal) => {
@@ -291,6 +295,7 @@ impl ServerCore {
     pub(super) fn on_release(&mut self, conn: ConnId, id: RequestId) {
         let Some(session) = self.connections.peer(conn).map(|peer| peer.session) else { return };
         self.end_session(session);
+        self.connections.release(session, conn);
         self.send(conn, id, FromServer::Released);
         self.part_with(conn, None);
     }

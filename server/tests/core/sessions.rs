@@ -152,3 +152,17 @@ fn file_operations_that_sessions_ask_for_are_so_many_at_once_and_all_are_done() 
     desk.release();
     assert!(asked.iter().all(|&id| matches!(desk.answer_to(id), Some(FromServer::Operated(_)))));
 }
+
+/// Found by the simulation's seed 12347: the volume was held for ever, by a session of a process that lived.
+#[test]
+fn an_identify_that_comes_after_its_session_was_given_back_opens_nothing() {
+    let mut desk = Desk::with_writer();
+    desk.ask(ConnId(2), ToServer::Release);
+    let writer = || Attach::Writer(name("v"));
+    desk.give(Input::Accepted { conn: ConnId(3) });
+    assert!(matches!(desk.connect(4, 3, writer()), FromServer::IdentifyOk(_)));
+    assert_eq!(desk.ask(ConnId(4), ToServer::Release), FromServer::Released);
+    desk.pass(Duration::from_millis(200));
+    desk.say(ConnId(3), ToServer::Identify(newcomer(3, writer())));
+    assert!(matches!(desk.connect(5, 5, writer()), FromServer::IdentifyOk(_)));
+}
