@@ -1,7 +1,7 @@
 //! Processes of this node that died: the server must hear of each, or what they held stays held.
 //!
 //! A declaration is repeated until some server took it in, also by a later life of the agent. A client is declared once
-//! more a while later: the last words of the dead may have reached the server after the first declaration, and opened a
+//! more a while later: the last words of the dead may have reached another server than the first declaration, and opened a
 //! session anew. That the last I/O of the dead is gone is checked by whoever carries the declaration out.
 
 use std::collections::{BTreeMap, BTreeSet};

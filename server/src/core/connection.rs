@@ -40,8 +40,6 @@ pub(super) struct Connection {
 pub(super) struct Connections {
     all: BTreeMap<ConnId, Connection>,
     by_session: BTreeMap<SessionId, ConnId>,
-    /// Sessions that were given back, and on which connection; as long as an older one has yet to say who it is.
-    released: BTreeMap<SessionId, ConnId>,
 }
 
 impl Connections {
@@ -69,27 +67,6 @@ impl Connections {
             connection.peer = Some(peer);
         }
         older
-    }
-
-    /// A session was given back on this connection.
-    pub(super) fn release(&mut self, session: SessionId, conn: ConnId) {
-        if self.oldest_unidentified().is_some_and(|oldest| oldest < conn) {
-            self.released.insert(session, conn);
-        }
-    }
-
-    /// Whether the session was given back on a younger connection: then its peer gave this one up before, and what comes on it is late.
-    pub(super) fn is_overtaken(&self, conn: ConnId, session: SessionId) -> bool {
-        self.released.get(&session).is_some_and(|younger| conn < *younger)
-    }
-
-    fn oldest_unidentified(&self) -> Option<ConnId> {
-        self.all.iter().find(|(_, connection)| connection.peer.is_none()).map(|(conn, _)| *conn)
-    }
-
-    fn forget_releases(&mut self) {
-        let oldest = self.oldest_unidentified();
-        self.released.retain(|_, younger| oldest.is_some_and(|oldest| oldest < *younger));
     }
 
     fn remove(&mut self, conn: ConnId) -> Option<Connection> {
@@ -171,7 +148,6 @@ impl ServerCore {
             let reason = if known { CloseReason::Silent } else { CloseReason::Unidentified };
             self.drop_connection(conn, reason, out);
         }
-        self.connections.forget_releases();
     }
 
     pub(super) fn on_frame(&mut self, conn: ConnId, frame: Frame<ToServer>, out: Out) {

@@ -16,7 +16,7 @@ macro_rules! number {
 }
 
 number! {
-    /// A connection, numbered by the shell in the order in which they were accepted; never reused.
+    /// A connection, numbered by the shell; never reused.
     ConnId
 }
 number! {

@@ -33,6 +33,7 @@ mod loans;
 mod locks;
 mod marks;
 mod operate;
+mod over;
 mod punch;
 mod read;
 mod restore;
@@ -70,6 +71,7 @@ use self::loans::Borrowed;
 use self::locks::Locks;
 use self::marks::Marks;
 use self::operate::Operations;
+use self::over::Over;
 use crate::state::{Record, State};
 
 /// Of free space there is little below this, unless somebody says otherwise, bytes.
@@ -123,6 +125,7 @@ pub struct ServerCore {
     state: State,
     pipeline: Pipeline,
     connections: Connections,
+    over: Over,
     in_turn: InTurn,
     borrowed: Borrowed,
     grants: Grants,
@@ -162,6 +165,7 @@ impl ServerCore {
             state,
             pipeline: Pipeline::default(),
             connections: Connections::default(),
+            over: Over::default(),
             in_turn: InTurn::default(),
             borrowed: Borrowed::default(),
             grants: Grants::default(),

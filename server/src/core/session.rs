@@ -14,6 +14,7 @@ use csnap_proto::{
 };
 
 use super::connection::Peer;
+use super::over::session_over;
 use super::{CloseReason, ConnId, Out, ServerCore};
 use crate::state::{Attached, Record, Session};
 
@@ -29,16 +30,15 @@ const EXTENTS_PER_FORGET_MAX: usize = 8192;
 
 impl ServerCore {
     pub(super) fn on_identify(&mut self, conn: ConnId, id: RequestId, identify: Identify, out: Out) {
-        if self.connections.is_overtaken(conn, identify.session) {
-            // It would open the session anew, and nobody would ever give that back.
-            return self.drop_connection(conn, CloseReason::Superseded, out);
-        }
         let attached = match self.admit(&identify) {
             Ok(attached) => attached,
             Err(refusal) => {
                 let asks_often = matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_));
                 let reason = (!asks_often).then_some(CloseReason::Refused);
                 self.ask_for(&identify);
+                if refusal.kind != RefusalKind::Denied {
+                    self.over.refused(identify.session, &refusal);
+                }
                 self.send(conn, id, FromServer::Refused(refusal));
                 return self.part_with(conn, reason);
             }
@@ -53,11 +53,6 @@ impl ServerCore {
             hands_over: matches!(identify.attach, Attach::InTurn(_)),
         };
         if attached != Attached::Operator && self.state.session(peer.session).is_none() {
-            if self.state.sessions().count() >= SESSIONS_MAX {
-                let reason = "too many sessions are open; see csnap status for who holds them";
-                self.refuse(conn, id, RefusalKind::Busy, reason);
-                return self.part_with(conn, Some(CloseReason::Refused));
-            }
             match attached {
                 Attached::Writer(volume) => self.in_turn.attach(volume, peer.hands_over),
                 Attached::Multi(_) => self.claims.open(peer.session),
@@ -87,8 +82,15 @@ impl ServerCore {
             }
         }
         if identify.cached_epoch.is_some() {
-            let reason = "the session is over: its node was fenced, or it was taken for dead";
-            return Err(Refusal::new(RefusalKind::NotFound, reason));
+            return Err(session_over());
+        }
+        // An operator's session holds nothing before its first change.
+        if identify.attach != Attach::Operator {
+            self.over.check(identify)?;
+            if self.state.sessions().count() >= SESSIONS_MAX {
+                let reason = "too many sessions are open; see csnap status for who holds them";
+                return Err(Refusal::new(RefusalKind::Busy, reason));
+            }
         }
         match &identify.attach {
             Attach::Operator => Ok(Attached::Operator),
@@ -295,7 +297,6 @@ impl ServerCore {
     pub(super) fn on_release(&mut self, conn: ConnId, id: RequestId) {
         let Some(session) = self.connections.peer(conn).map(|peer| peer.session) else { return };
         self.end_session(session);
-        self.connections.release(session, conn);
         self.send(conn, id, FromServer::Released);
         self.part_with(conn, None);
     }
@@ -320,6 +321,7 @@ impl ServerCore {
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         sessions.into_iter().for_each(|(session, _)| self.expel(session));
+        self.over.died(instance);
         Ok(OperatorReply::Done)
     }
 
@@ -346,6 +348,9 @@ impl ServerCore {
         // durable alone, whoever asks again finds the others.
         self.pipeline.part();
         self.record(Record::SessionEnd { session });
+        if attached != Attached::Operator {
+            self.over.ended(session);
+        }
         match attached {
             Attached::Operator => self.end_imports(session),
             Attached::Writer(volume) | Attached::Multi(volume) => {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use csnap_proto::message::operate::RefusalKind;
+use csnap_proto::message::operate::{OperatorRequest, RefusalKind};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
-use csnap_proto::{Frame, FreeBatchId, RequestId, Sequence, SessionId, Term};
+use csnap_proto::{Frame, FreeBatchId, InstanceId, RequestId, Sequence, SessionId, Term};
 use csnap_server::core::{CloseReason, ConnId, Exit, Input, Output, TASKS_AT_ONCE};
 
 use crate::desk::Desk;
@@ -165,4 +165,35 @@ fn an_identify_that_comes_after_its_session_was_given_back_opens_nothing() {
     desk.pass(Duration::from_millis(200));
     desk.say(ConnId(3), ToServer::Identify(newcomer(3, writer())));
     assert!(matches!(desk.connect(5, 5, writer()), FromServer::IdentifyOk(_)));
+}
+
+#[test]
+fn an_identify_is_late_also_on_a_connection_that_was_accepted_after_the_release() {
+    let mut desk = Desk::with_writer();
+    desk.ask(ConnId(2), ToServer::Release);
+    let writer = || Attach::Writer(name("v"));
+    assert_eq!(refused(&desk.connect(3, 2, writer())), Some(RefusalKind::NotFound));
+    assert!(matches!(desk.connect(4, 4, writer()), FromServer::IdentifyOk(_)));
+}
+
+#[test]
+fn a_session_that_was_refused_is_told_the_same_when_the_volume_is_free() {
+    let mut desk = Desk::with_writer();
+    let writer = || Attach::Writer(name("v"));
+    let refusal = desk.connect(3, 3, writer());
+    assert_eq!(refused(&refusal), Some(RefusalKind::Busy));
+    desk.ask(ConnId(2), ToServer::Release);
+    assert_eq!(desk.connect(4, 3, writer()), refusal);
+    assert!(matches!(desk.connect_of(3, 5, 5, writer()), FromServer::IdentifyOk(_)));
+}
+
+#[test]
+fn the_last_words_of_a_process_that_was_declared_dead_open_nothing() {
+    let mut desk = Desk::with_writer();
+    desk.ask(ConnId(2), ToServer::Release);
+    let writer = || Attach::Writer(name("v"));
+    let reaped = OperatorRequest::Reaped { instance: InstanceId([3; 16]), looked_at: Vec::new() };
+    assert_eq!(refused(&desk.operate(1, 2, reaped)), None);
+    assert_eq!(refused(&desk.connect(3, 3, writer())), Some(RefusalKind::NotFound));
+    assert!(matches!(desk.connect(4, 4, writer()), FromServer::IdentifyOk(_)));
 }
