@@ -32,12 +32,14 @@ impl Over {
         self.remember(Who::Session(session), refusal.clone());
     }
 
+    /// A session was given back, or ended for its client.
     pub(super) fn ended(&mut self, session: SessionId) {
-        self.remember(Who::Session(session), session_over());
+        self.remember(Who::Session(session), too_late());
     }
 
+    /// An agent saw a process dead.
     pub(super) fn died(&mut self, process: InstanceId) {
-        self.remember(Who::Process(process), session_over());
+        self.remember(Who::Process(process), too_late());
     }
 
     /// Refuses whoever is over.
@@ -58,9 +60,9 @@ impl Over {
     }
 }
 
-/// What a client is told that comes back to a session which has ended.
-pub(super) fn session_over() -> Refusal {
-    Refusal::new(RefusalKind::NotFound, "the session is over: its node was fenced, or it was taken for dead")
+/// Only a client that has heard no IdentifyOk gets this. It would take NotFound for a word on what it wants to attach.
+fn too_late() -> Refusal {
+    Refusal::new(RefusalKind::Busy, "the session was ended while it was being opened; try again")
 }
 
 #[cfg(test)]
@@ -73,7 +75,7 @@ mod tests {
         let mut over = Over::default();
         for n in 0..OVER_MAX + 10 {
             over.ended(session(n));
-            over.refused(session(n), &session_over());
+            over.refused(session(n), &too_late());
         }
         assert!(over.answers.keys().copied().eq((10..OVER_MAX + 10).map(|n| Who::Session(session(n)))));
     }

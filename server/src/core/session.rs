@@ -14,7 +14,6 @@ use csnap_proto::{
 };
 
 use super::connection::Peer;
-use super::over::session_over;
 use super::{CloseReason, ConnId, Out, ServerCore};
 use crate::state::{Attached, Record, Session};
 
@@ -35,8 +34,8 @@ impl ServerCore {
             Err(refusal) => {
                 let asks_often = matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_));
                 let reason = (!asks_often).then_some(CloseReason::Refused);
-                self.ask_for(&identify);
-                if refusal.kind != RefusalKind::Denied {
+                if refusal.kind != RefusalKind::Denied && self.over.check(&identify).is_ok() {
+                    self.ask_for(&identify);
                     self.over.refused(identify.session, &refusal);
                 }
                 self.send(conn, id, FromServer::Refused(refusal));
@@ -82,7 +81,8 @@ impl ServerCore {
             }
         }
         if identify.cached_epoch.is_some() {
-            return Err(session_over());
+            let reason = "the session is over: its node was fenced, or it was taken for dead";
+            return Err(Refusal::new(RefusalKind::NotFound, reason));
         }
         // An operator's session holds nothing before its first change.
         if identify.attach != Attach::Operator {

@@ -172,7 +172,7 @@ fn an_identify_is_late_also_on_a_connection_that_was_accepted_after_the_release(
     let mut desk = Desk::with_writer();
     desk.ask(ConnId(2), ToServer::Release);
     let writer = || Attach::Writer(name("v"));
-    assert_eq!(refused(&desk.connect(3, 2, writer())), Some(RefusalKind::NotFound));
+    assert_eq!(refused(&desk.connect(3, 2, writer())), Some(RefusalKind::Busy));
     assert!(matches!(desk.connect(4, 4, writer()), FromServer::IdentifyOk(_)));
 }
 
@@ -194,6 +194,18 @@ fn the_last_words_of_a_process_that_was_declared_dead_open_nothing() {
     let writer = || Attach::Writer(name("v"));
     let reaped = OperatorRequest::Reaped { instance: InstanceId([3; 16]), looked_at: Vec::new() };
     assert_eq!(refused(&desk.operate(1, 2, reaped)), None);
-    assert_eq!(refused(&desk.connect(3, 3, writer())), Some(RefusalKind::NotFound));
+    assert_eq!(refused(&desk.connect(3, 3, writer())), Some(RefusalKind::Busy));
     assert!(matches!(desk.connect(4, 4, writer()), FromServer::IdentifyOk(_)));
+}
+
+#[test]
+fn a_late_identify_asks_nobody_for_the_volume() {
+    let mut desk = Desk::with_writer();
+    desk.ask(ConnId(2), ToServer::Release);
+    let in_turn = || Attach::InTurn(name("v"));
+    assert!(matches!(desk.connect(3, 3, in_turn()), FromServer::IdentifyOk(_)));
+    desk.connect(4, 2, in_turn());
+    assert!(!desk.to(3).contains(&&FromServer::Wanted));
+    desk.connect(5, 5, in_turn());
+    assert!(desk.to(3).contains(&&FromServer::Wanted));
 }
