@@ -1,5 +1,6 @@
 //! A running `csnap up` in a temporary directory.
 
+use std::fs::TryLockError;
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -420,6 +421,8 @@ impl Drop for Cluster {
 /// `csnap check` finds no damage in a pool that nobody uses, and no leak: a create that was cut short leaves an empty head, and
 /// nothing else leaves a head, a layer or sums.
 pub(crate) fn assert_sound(pool: &Path, csnap: impl Fn(&[&str]) -> String) {
+    // A process that was killed loses its command line before its locks.
+    wait_until("no dying server has its gate", || !has_locked_gate(pool));
     let report =
         csnap(&["--json", "check", "--pool", pool.to_str().expect("temporary directories are text")]);
     let report: Value = serde_json::from_str(&report).expect("JSON");
@@ -428,6 +431,13 @@ pub(crate) fn assert_sound(pool: &Path, csnap: impl Fn(&[&str]) -> String) {
         let blocks = std::fs::metadata(pool.join(at)).expect("it was found").blocks();
         assert!(blocks == 0 && !at.contains('.'), "a leak: {at}, with {blocks} blocks");
     }
+}
+
+fn has_locked_gate(pool: &Path) -> bool {
+    let terms = std::fs::read_dir(pool.join("term")).into_iter().flatten().filter_map(Result::ok);
+    let mut gates = terms.filter_map(|term| std::fs::File::open(term.path().join("gate")).ok());
+    // Given back by hand: a child that another test forks meanwhile would keep it beyond the close.
+    gates.any(|gate| gate.try_lock().and_then(|()| gate.unlock().map_err(TryLockError::Error)).is_err())
 }
 
 impl Cluster {
