@@ -166,7 +166,7 @@ impl std::str::FromStr for ClusterId {
 
 /// A text that is no id of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the id of a cluster has 32 hexadecimal digits")]
+#[error("a cluster id must be 32 hexadecimal digits")]
 pub struct ClusterIdError;
 
 /// Why a text is not a name.
@@ -179,7 +179,7 @@ pub enum NameError {
     #[error("a name has at most {NAME_BYTES_MAX} characters, this one has {0}")]
     TooLong(usize),
     /// A character outside the allowed ones.
-    #[error("a name starts with a letter or digit and goes on with letters, digits, '.', '_' or '-'")]
+    #[error("a name starts with a letter or digit and contains only letters, digits, '.', '_' and '-'")]
     Character,
 }
 

@@ -27,10 +27,10 @@ pub enum Address {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// Neither form.
-    #[error("{0:?} is no address: give a numeric one with its port, as 10.0.0.1:7000, or unix:/path")]
+    #[error("{0:?} is not an address; use a numeric IP:PORT such as 10.0.0.1:7000, or unix:/PATH")]
     Form(String),
     /// A path that the kernel does not take, or that means something else in another directory.
-    #[error("{0:?}: the path of a unix socket is absolute and has at most {SOCKET_PATH_BYTES_MAX} bytes")]
+    #[error("{0:?}: a unix socket path must be absolute and at most {SOCKET_PATH_BYTES_MAX} bytes long")]
     Path(String),
 }
 

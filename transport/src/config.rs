@@ -47,8 +47,8 @@ pub fn check_listen(
     let mut addresses = addresses.into_iter().map(Into::into);
     match addresses.find(|address| !address.is_local()).filter(|_| tls.is_none()) {
         Some(address) => Err(format!(
-            "`{key}` has {address}, which other machines reach, and there is no [{table}]: make certificates with \
-             csnap cert, or use a loopback address"
+            "`{key}` has {address}, which is not a loopback address, and there is no [{table}]; create \
+             certificates with csnap cert, or use a loopback address"
         )),
         None => Ok(()),
     }

@@ -16,8 +16,8 @@ pub fn explain(error: &io::Error) -> String {
 fn explain_tls(error: &Error) -> String {
     let text = match error {
         Error::InvalidCertificate(why) => return explain_certificate(why),
-        Error::NoCertificatesPresented => "it shows no certificate",
-        Error::InvalidMessage(_) => "it does not speak TLS, or what it says was damaged on the way",
+        Error::NoCertificatesPresented => "the peer sent no certificate",
+        Error::InvalidMessage(_) => "the peer does not speak TLS, or its data was corrupted in transit",
         Error::PeerIncompatible(
             PeerIncompatible::SupportedVersionsExtensionRequired
             | PeerIncompatible::Tls13RequiredForQuic
@@ -26,16 +26,16 @@ fn explain_tls(error: &Error) -> String {
             | PeerIncompatible::ServerDoesNotSupportTls12Or13
             | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
         )
-        | Error::AlertReceived(AlertDescription::ProtocolVersion) => "it does not speak TLS 1.3",
+        | Error::AlertReceived(AlertDescription::ProtocolVersion) => "the peer does not speak TLS 1.3",
         // Two authorities of one name differ by their signatures.
         Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError) => {
-            "it does not believe the CA of our certificate"
+            "the peer does not trust the CA of our certificate"
         }
         Error::AlertReceived(AlertDescription::CertificateExpired) => {
-            "it says that our certificate has expired"
+            "the peer reports that our certificate has expired"
         }
         Error::AlertReceived(AlertDescription::CertificateRequired) => {
-            "it wants a certificate, and we have none"
+            "the peer requires a certificate, and none is configured"
         }
         Error::AlertReceived(
             AlertDescription::BadCertificate
@@ -43,7 +43,7 @@ fn explain_tls(error: &Error) -> String {
             | AlertDescription::CertificateRevoked
             | AlertDescription::CertificateUnknown
             | AlertDescription::AccessDenied,
-        ) => "it refuses our certificate",
+        ) => "the peer rejected our certificate",
         other => return format!("TLS: {other}"),
     };
     text.to_owned()
@@ -51,14 +51,16 @@ fn explain_tls(error: &Error) -> String {
 
 fn explain_certificate(error: &CertificateError) -> String {
     let text = match error {
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "its certificate has expired",
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "the peer's certificate has expired"
+        }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "its certificate is not valid yet: compare the clocks"
+            "the peer's certificate is not valid yet; check both clocks"
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "its certificate is not of a CA that we believe"
+            "the peer's certificate is not signed by a trusted CA"
         }
-        other => return format!("its certificate is of no use: {other}"),
+        other => return format!("the peer's certificate is invalid: {other}"),
     };
     text.to_owned()
 }

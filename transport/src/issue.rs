@@ -84,10 +84,10 @@ impl Authority {
         let wrong = |what: &str| format!("{}: {what}", cert.display());
         let found = pem::certificates(cert)?;
         let until = pem::stated(&found[0]).map_err(|error| wrong(&error))?.not_after;
-        let until = OffsetDateTime::from_unix_timestamp(until).map_err(|_| wrong("its end is no time"))?;
+        let until = OffsetDateTime::from_unix_timestamp(until).map_err(|_| wrong("invalid expiry date"))?;
         let issuer =
             Issuer::from_ca_cert_der(&found[0], key_pair(key)?).map_err(|error| wrong(&error.to_string()))?;
-        let cluster = cluster_of(&found[0]).ok_or_else(|| wrong("not a CA that csnap cert made"))?;
+        let cluster = cluster_of(&found[0]).ok_or_else(|| wrong("not a CA created by csnap cert"))?;
         Ok(Self { issuer, cluster, until })
     }
 
@@ -125,10 +125,10 @@ impl Authority {
     ) -> Result<String, String> {
         let wrong = |what: &str| format!("{}: {what}", cert.display());
         let stated = pem::stated(&pem::certificates(cert)?[0]).map_err(|error| wrong(&error))?;
-        let principal = stated.principal.ok_or_else(|| wrong("not a certificate that csnap cert made"))?;
+        let principal = stated.principal.ok_or_else(|| wrong("not a certificate created by csnap cert"))?;
         if principal.cluster != self.cluster {
             return Err(wrong(&format!(
-                "it is of cluster {}, the CA of {}",
+                "the certificate is for cluster {}, but the CA is for cluster {}",
                 principal.cluster, self.cluster
             )));
         }
@@ -166,7 +166,7 @@ impl Authority {
 fn params(common_name: &str, validity: Validity) -> Result<CertificateParams, String> {
     if common_name.len() > COMMON_NAME_BYTES_MAX {
         return Err(format!(
-            "{common_name:?} is too long for a certificate: it takes {COMMON_NAME_BYTES_MAX} bytes"
+            "{common_name:?} is too long for a certificate; the limit is {COMMON_NAME_BYTES_MAX} bytes"
         ));
     }
     let mut params = CertificateParams::default();
@@ -207,9 +207,9 @@ fn dns_name(text: &str) -> Result<String, String> {
     if text.len() <= 253 && rest.split('.').all(label) {
         return Ok(text.to_owned());
     }
-    Err(format!("{text:?} is neither the name of a host nor an address"))
+    Err(format!("{text:?} is neither a host name nor an IP address"))
 }
 
 fn failed(error: impl std::fmt::Display) -> String {
-    format!("cannot make a certificate: {error}")
+    format!("cannot create a certificate: {error}")
 }

@@ -36,7 +36,8 @@ impl AsyncRead for Metered {
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         let read = buffer.filled().len() - before;
         if let Some(left) = &mut self.left {
-            *left = left.checked_sub(read).ok_or_else(|| io::Error::other("its handshake is too long"))?;
+            *left =
+                left.checked_sub(read).ok_or_else(|| io::Error::other("the peer's handshake is too long"))?;
         }
         Poll::Ready(Ok(()))
     }

@@ -31,9 +31,11 @@ pub(crate) struct Stated {
 
 /// Reads what a certificate says. Of one that came from a peer only after its signatures were verified.
 pub(crate) fn stated(certificate: &CertificateDer<'_>) -> Result<Stated, String> {
-    let broken = |_| "it is no certificate that can be read".to_owned();
+    let broken = |_| "cannot parse the certificate".to_owned();
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(broken)?;
-    let names = parsed.subject_alternative_name().map_err(|_| "its names cannot be read".to_owned())?;
+    let names = parsed
+        .subject_alternative_name()
+        .map_err(|_| "cannot parse the certificate's subject alternative names".to_owned())?;
     let (mut principals, mut hosts) = (Vec::new(), Vec::new());
     for name in names.iter().flat_map(|names| &names.value.general_names) {
         match name {
@@ -44,7 +46,7 @@ pub(crate) fn stated(certificate: &CertificateDer<'_>) -> Result<Stated, String>
         }
     }
     if principals.len() > 1 {
-        return Err("it names several principals".to_owned());
+        return Err("the certificate has more than one csnap:// name".to_owned());
     }
     let not_after = parsed.validity().not_after.timestamp();
     Ok(Stated { principal: principals.pop(), not_after, hosts })
@@ -62,8 +64,8 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(format!("{at} has no certificate: it must be a PEM file")),
-        Err(error) => Err(format!("{at} is no PEM file: {error}")),
+        Ok(_) => Err(format!("{at} contains no PEM certificate")),
+        Err(error) => Err(format!("{at} is not a PEM file: {error}")),
     }
 }
 
@@ -72,9 +74,9 @@ pub(crate) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let at = path.display();
     let (bytes, mode) = read(path)?;
     if mode & OTHERS != 0 {
-        return Err(format!("{at} is a key that everybody may read or write: chmod o= {at}"));
+        return Err(format!("{at} is a private key that other users can read or write; run chmod o= {at}"));
     }
-    PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| format!("{at} has no key: {error}"))
+    PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| format!("{at} contains no private key: {error}"))
 }
 
 fn read(path: &Path) -> Result<(Vec<u8>, u32), String> {
@@ -82,7 +84,7 @@ fn read(path: &Path) -> Result<(Vec<u8>, u32), String> {
     let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
     if !metadata.is_file() || metadata.len() > PEM_BYTES_MAX {
-        return Err(format!("{} is no file of at most {PEM_BYTES_MAX} bytes", path.display()));
+        return Err(format!("{} must be a regular file of at most {PEM_BYTES_MAX} bytes", path.display()));
     }
     let mut bytes = Vec::new();
     file.take(PEM_BYTES_MAX).read_to_end(&mut bytes).map_err(failed)?;

@@ -28,7 +28,7 @@ pub fn free_port(ip: IpAddr) -> io::Result<TcpListener> {
     for _ in 0..ATTEMPTS {
         let mut bytes = [0; 2];
         getrandom::fill(&mut bytes)
-            .map_err(|error| io::Error::other(format!("no random numbers: {error}")))?;
+            .map_err(|error| io::Error::other(format!("cannot get random bytes: {error}")))?;
         let drawn = u16::from_le_bytes(bytes).checked_rem(below).map(|port| LEAST + port);
         let new = drawn.filter(|port| DRAWN.lock().unwrap_or_else(PoisonError::into_inner).insert(*port));
         if let Some(listener) = new.and_then(|port| TcpListener::bind((ip, port)).ok()) {

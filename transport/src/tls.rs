@@ -113,14 +113,16 @@ impl Tls {
         let mut first = [0];
         let seen = stream.peek(&mut first).await.map_err(|error| error.to_string())?;
         if seen == 0 {
-            return Err("it said nothing".to_owned());
+            return Err("the peer sent nothing".to_owned());
         }
         let mut stream = Metered::new(stream, HANDSHAKE_BYTES_MAX);
         if first[0] != HANDSHAKE_RECORD {
             // It may be gone.
             let _ = stream.write_all(&NOT_WITHOUT_TLS).await;
             part(stream).await;
-            return Err("it speaks without TLS, which is required here: give it a [tls]".to_owned());
+            return Err("the peer connected without TLS, which is required here; add a [tls] table to its \
+                 configuration"
+                .to_owned());
         }
         let loaded = self.current();
         match TlsAcceptor::from(loaded.server).accept(stream).into_fallible().await {
@@ -155,11 +157,11 @@ impl Tls {
                 kept.stamp = found;
                 match load(config) {
                     Ok(loaded) => {
-                        info!("certificates were read anew: {}", loaded.own);
+                        info!("reloaded certificates: {}", loaded.own);
                         kept.loaded = loaded;
                     }
                     Err(error) => {
-                        warn!("certificates changed and are of no use, the old ones go on: {error}")
+                        warn!("cannot load the changed certificates, keeping the old ones: {error}")
                     }
                 }
             }
@@ -183,7 +185,7 @@ async fn part(mut stream: Metered) {
 fn admit(mut stream: TlsStream<Metered>, own: &Principal) -> Result<(Stream, Caller), String> {
     let principal = principal(stream.get_ref().1)?;
     if principal.cluster != own.cluster {
-        return Err(format!("it is {principal}, and this cluster is {}", own.cluster));
+        return Err(format!("the peer is {principal}, but this cluster is {}", own.cluster));
     }
     stream.get_mut().0.lift();
     Ok((Stream::Tls(Box::new(Encrypted(stream))), principal.caller))
@@ -191,18 +193,18 @@ fn admit(mut stream: TlsStream<Metered>, own: &Principal) -> Result<(Stream, Cal
 
 fn principal(session: &CommonState) -> Result<Principal, String> {
     let certificate = session.peer_certificates().and_then(|chain| chain.first());
-    let certificate = certificate.ok_or("it shows no certificate")?;
+    let certificate = certificate.ok_or("the peer sent no certificate")?;
     let stated = pem::stated(certificate)?;
     stated
         .principal
-        .ok_or_else(|| "its certificate has no name of the form csnap://CLUSTER/ROLE/NAME".to_owned())
+        .ok_or_else(|| "the peer's certificate has no name of the form csnap://CLUSTER/ROLE/NAME".to_owned())
 }
 
 fn load(config: &TlsConfig) -> Result<Loaded, String> {
     let provider = Arc::new(ring::default_provider());
     let mut roots = RootCertStore::empty();
     for certificate in pem::certificates(&config.ca)? {
-        let bad = |error| format!("{}: not the certificate of a CA: {error}", config.ca.display());
+        let bad = |error| format!("{}: not a CA certificate: {error}", config.ca.display());
         roots.add(certificate).map_err(bad)?;
     }
     let roots = Arc::new(roots);
@@ -210,7 +212,7 @@ fn load(config: &TlsConfig) -> Result<Loaded, String> {
     let stated = pem::stated(&chain[0]).map_err(|error| format!("{}: {error}", config.cert.display()))?;
     let own = stated.principal.ok_or_else(|| {
         format!(
-            "{} does not say who it is for: it needs a URI csnap://CLUSTER/ROLE/NAME, as csnap cert writes",
+            "{} has no identity: it needs a URI csnap://CLUSTER/ROLE/NAME, which csnap cert adds",
             config.cert.display()
         )
     })?;
@@ -226,7 +228,10 @@ fn warn_of_end(config: &TlsConfig, not_after: i64) {
     let left = u64::try_from(not_after).unwrap_or(0).saturating_sub(now.as_secs());
     if left < EXPIRES_SOON.as_secs() {
         let (cert, days) = (config.cert.display(), left / (24 * 3600));
-        warn!("{cert} ends in {days} days: renew it with csnap cert, no restart is needed");
+        warn!(
+            "{cert} expires in {days} days; renew it with csnap cert ROLE NAME --renew (no restart is \
+             needed)"
+        );
     }
 }
 

@@ -42,16 +42,17 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     if !std::fs::symlink_metadata(path)?.file_type().is_socket() {
         return Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
-            "it is in the way and no socket; move it away",
+            "the path exists and is not a socket; move the file away",
         ));
     }
     match std::os::unix::net::UnixStream::connect(path) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
-        Ok(_) => {
-            Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there; stop it first"))
-        }
+        Ok(_) => Err(io::Error::new(
+            io::ErrorKind::AddrInUse,
+            "another process is listening on the socket; stop it first",
+        )),
     }
 }
 
@@ -85,7 +86,7 @@ impl Listener {
 
 /// Root, the user that we are, or the socket's group. The socket's mode says the same; it can be changed by mistake.
 fn admit(stream: &UnixStream, group: u32) -> Result<String, String> {
-    let peer = stream.peer_cred().map_err(|error| format!("no credentials: {error}"))?;
+    let peer = stream.peer_cred().map_err(|error| format!("cannot read the peer's credentials: {error}"))?;
     let own = rustix::process::geteuid().as_raw();
     let pid = peer.pid().unwrap_or(0);
     let who = format!("unix socket, user {}, process {pid}", peer.uid());

@@ -120,13 +120,13 @@ async fn another_ca_another_cluster_and_the_past_are_refused() {
     let lockd = ca.tls(Role::Lockd, "l1");
     let other = Ca::new("prod");
     let (seen, reached) = meet(&lockd, &other.tls(Role::Node, "n1")).await;
-    assert!(reached.expect_err("refused").contains("not of a CA that we believe"));
+    assert!(reached.expect_err("refused").contains("not signed by a trusted CA"));
     seen.expect_err("refused");
     // One that believes ours, with a certificate of another's: the server is the one to refuse.
     let mut mixed = other.config("n1");
     mixed.ca = ca.path("ca.pem");
     let (seen, reached) = meet(&lockd, &Tls::load(&mixed).expect("loads")).await;
-    assert!(seen.expect_err("refused").contains("not of a CA that we believe"));
+    assert!(seen.expect_err("refused").contains("not signed by a trusted CA"));
     assert!(reached.expect_err("refused").contains("CA of our certificate"));
     let over = Validity::over(SystemTime::now());
     let expired = Tls::load(&ca.issue("prod", Role::Node, "old", over)).expect("loads");
@@ -135,7 +135,7 @@ async fn another_ca_another_cluster_and_the_past_are_refused() {
     assert!(reached.expect_err("refused").contains("our certificate has expired"));
     let stray = Tls::load(&ca.issue("test", Role::Node, "stray", day())).expect("loads");
     let (seen, _) = meet(&lockd, &stray).await;
-    assert!(seen.expect_err("refused").contains("csnap://test/node/stray, and this cluster is prod"));
+    assert!(seen.expect_err("refused").contains("csnap://test/node/stray, but this cluster is prod"));
 }
 
 #[tokio::test]
@@ -165,16 +165,16 @@ fn what_is_wrong_with_a_file_is_one_line_that_names_it() {
     put(&ca.path("empty"), "");
     for (bad, says) in [
         (TlsConfig { ca: ca.path("none"), ..good.clone() }, "cannot read"),
-        (TlsConfig { ca: ca.path("empty"), ..good.clone() }, "no certificate"),
-        (TlsConfig { cert: ca.path("ca.pem"), ..good.clone() }, "does not say who it is for"),
+        (TlsConfig { ca: ca.path("empty"), ..good.clone() }, "no PEM certificate"),
+        (TlsConfig { cert: ca.path("ca.pem"), ..good.clone() }, "has no identity"),
         (TlsConfig { key: ca.path("n2.key"), ..good.clone() }, "not the key of"),
-        (TlsConfig { key: ca.path("n1.pem"), ..good.clone() }, "has no key"),
+        (TlsConfig { key: ca.path("n1.pem"), ..good.clone() }, "contains no private key"),
     ] {
         let error = Tls::load(&bad).expect_err(says);
         assert!(error.contains(says) && error.lines().count() == 1, "{error}");
     }
     std::fs::set_permissions(&good.key, PermissionsExt::from_mode(0o604)).expect("is ours");
-    assert!(Tls::load(&good).expect_err("refused").contains("everybody may read"));
+    assert!(Tls::load(&good).expect_err("refused").contains("other users can read"));
 }
 
 #[test]
@@ -191,9 +191,9 @@ fn a_renewed_certificate_is_for_the_same_key_and_hosts() {
     put(&config.cert, &again);
     let other = Ca::new("test");
     let error = other.authority.renew(&config.cert, &config.key, &[], day()).expect_err("another cluster's");
-    assert!(error.contains("it is of cluster prod"), "{error}");
+    assert!(error.contains("the certificate is for cluster prod"), "{error}");
     let error = ca.authority.issue(&principal("prod", Role::Node, "n1"), &["no host".into()], day());
-    assert!(error.expect_err("refused").contains("neither the name of a host"));
+    assert!(error.expect_err("refused").contains("neither a host name"));
     let error = ca.authority.issue(&principal("prod", Role::Node, &"n".repeat(65)), &[], day());
     assert!(error.expect_err("refused").contains("too long for a certificate"));
 }

@@ -28,7 +28,7 @@ impl core::str::FromStr for ReplicaNumber {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let digits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let number = digits.then(|| u64::from_str_radix(text, 16).ok()).flatten();
-        number.map(Self).ok_or("a replica's number has sixteen hexadecimal digits")
+        number.map(Self).ok_or("a replica number must be 16 hexadecimal digits")
     }
 }
 
