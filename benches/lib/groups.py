@@ -213,7 +213,7 @@ class LockdGroup(Group):
     def restart(self, n):
         """Starts a killed replica, and waits until the others reach it."""
         others = [other for other in range(REPLICAS) if other != n and self.alive(other)]
-        reached = f"replica at {self.peers[n]} is reached"
+        reached = f"connected to the replica at {self.peers[n]}"
         before = {other: self.log(other).count(reached) for other in others}
         self.start_one(n)
         wait_until(f"{self.name} is whole again",

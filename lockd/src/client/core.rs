@@ -23,7 +23,7 @@ const RECONNECT_MS_MAX: u64 = 200;
 const HINTS_MAX: u32 = 3;
 
 /// Why a client that is bound by its lease gave its session up by its own clock. Any other reason is lockd's.
-pub const GAVE_UP: &str = "lockd confirmed no renewal for as long as the lease";
+pub const GAVE_UP: &str = "lockd confirmed no renewal for a full lease period";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Link {

@@ -93,7 +93,7 @@ impl Lockds {
         let (mut errors, mut some_away) = (Vec::new(), false);
         for address in &self.in_order(attempt, hint) {
             let reached = tokio::time::timeout(REACH_WITHIN, self.reach(address)).await;
-            match reached.unwrap_or_else(|_| Err(Unreached::Away("it does not answer in time".to_owned()))) {
+            match reached.unwrap_or_else(|_| Err(Unreached::Away("timed out".to_owned()))) {
                 Ok(stream) => return Ok(stream),
                 Err(error) => {
                     some_away |= matches!(error, Unreached::Away(_));
@@ -104,7 +104,7 @@ impl Lockds {
         // The same for the same errors, whichever address was tried first.
         errors.sort_unstable();
         if errors.is_empty() {
-            return Err(Unreached::Refused("no address of a lockd is given".to_owned()));
+            return Err(Unreached::Refused("no lockd address is configured".to_owned()));
         }
         let errors = errors.join("; ");
         Err(if some_away { Unreached::Away(errors) } else { Unreached::Refused(errors) })
@@ -145,12 +145,17 @@ impl Lockds {
         let cluster = greet_lockd(&mut stream, self.cluster()).await?;
         // Another connection may have learned in the meantime.
         if *self.cluster.get_or_init(|| cluster) != cluster {
-            return Err(Unreached::Refused(format!("it belongs to cluster {cluster}, and we to another")));
+            return Err(Unreached::Refused(format!(
+                "it belongs to cluster {cluster}, but this client belongs to another"
+            )));
         }
         if let Some(path) = self.kept.as_ref().filter(|path| !path.exists()) {
             match write(path, cluster) {
-                Ok(()) => info!("from now on of cluster {cluster}, as {} says", path.display()),
-                Err(error) => warn!("{}: {error}; the cluster will be learned again", path.display()),
+                Ok(()) => info!("joined cluster {cluster}; the id is saved in {}", path.display()),
+                Err(error) => warn!(
+                    "cannot save the cluster id in {}: {error}; it will be learned again after a restart",
+                    path.display()
+                ),
             }
         }
         Ok(stream)
@@ -164,7 +169,7 @@ fn read(path: &Path) -> io::Result<Option<ClusterId>> {
         Err(error) => return Err(error),
     };
     if length > REMEMBERED_BYTES_MAX {
-        return Err(io::Error::other("too long for the id of a cluster"));
+        return Err(io::Error::other("too long for a cluster id"));
     }
     std::fs::read_to_string(path)?.trim().parse().map(Some).map_err(io::Error::other)
 }
@@ -202,7 +207,7 @@ mod tests {
     async fn other_machines_are_not_spoken_to_without_certificates() {
         let lockds = Lockds::from(vec![SocketAddr::from(([192, 0, 2, 1], 7))]);
         let error = lockds.connect_any(0, None).await.expect_err("refused");
-        let expected = "lockd at 192.0.2.1:7: other machines are reached only with a [tls]";
+        let expected = "lockd at 192.0.2.1:7: connecting to another host requires a [tls] table";
         assert_eq!(error, Unreached::Refused(expected.to_owned()));
     }
 }

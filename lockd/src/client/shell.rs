@@ -41,7 +41,7 @@ enum Request {
 
 /// The session is over; the events said why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the lockd session is over")]
+#[error("the lockd session has ended")]
 pub struct SessionOver;
 
 /// Asks on behalf of a session. Clones ask for the same one.

@@ -39,7 +39,7 @@ use attendance::Attendance;
 pub use requests::Verdict;
 
 /// Why a client is sent away, for the log.
-const NOBODY_LEADS: &str = "no lockd leads at present";
+const NOBODY_LEADS: &str = "lockd has no leader at present";
 
 /// Without a leader, those who ask wait this long for the next one before they are sent away: an election takes half of it.
 /// Sent away at once, they would come back again and again, and learn of it later.
@@ -296,9 +296,10 @@ impl Lockd {
     /// Says who leads, and closes.
     fn redirect(&mut self, id: ConnectionId, out: &mut Vec<Output>) {
         let leader = self.follows.clone().flatten();
-        let why = leader
-            .as_ref()
-            .map_or_else(|| NOBODY_LEADS.into(), |leader| format!("the lockd at {} leads", leader.name));
+        let why = leader.as_ref().map_or_else(
+            || NOBODY_LEADS.into(),
+            |leader| format!("the leader is the lockd at {}", leader.name),
+        );
         let clients = leader.map(|leader| leader.clients).unwrap_or_default();
         send(address(id, None), FromLockd::NotLeader { leader: clients }, out);
         self.close(id, &why, out);
@@ -321,7 +322,7 @@ impl Lockd {
 
     fn on_time(&mut self, now: Time, out: &mut Vec<Output>) {
         for id in self.connections.overdue(now) {
-            self.close(id, "did not say who it is in time", out);
+            self.close(id, "handshake timed out", out);
         }
         if self.awaiting_leader.take_if(|until| now >= *until).is_some() {
             self.send_held_away(out);

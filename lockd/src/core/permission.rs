@@ -157,7 +157,7 @@ impl fmt::Display for Request {
             Self::Keep => "renew or close a session",
             Self::Describe => "publish a description",
             Self::Lock => "lock",
-            Self::LockReserved => "lock what begins with csnap/",
+            Self::LockReserved => "take locks whose names begin with csnap/",
             Self::UseLock => "convert, unlock, cancel or adopt a lock",
             Self::Break => "break a lock",
             Self::Watch => "watch",
@@ -167,8 +167,8 @@ impl fmt::Display for Request {
             Self::WriteKeys => "write keys",
             Self::WriteReservedKeys => "write keys that begin with csnap/",
             Self::Enter => "enter a lockspace",
-            Self::Spaces => "see, make or move lockspaces",
-            Self::Bring => "bring a lockspace, activate or discard it",
+            Self::Spaces => "list, create or migrate lockspaces",
+            Self::Bring => "import, activate or discard a lockspace",
             Self::Replicate => "replicate",
         })
     }

@@ -90,7 +90,7 @@ impl<S: Storage> ReplicaLog<S> {
         while !items.is_empty() {
             let (batch, rest) = items.split_at(batch_count(items.iter().map(Bytes::len)));
             if !self.log.fits(batch) {
-                let what = "its log is full, and nothing made room in it";
+                let what = "the log is full and could not be compacted";
                 return Err(StoreError::Full(what));
             }
             self.log.append(batch).await?;

@@ -138,25 +138,25 @@ impl Change {
             Self::Add { id, address } => {
                 if let Some(member) = members.get_mut(id) {
                     if std::mem::replace(&mut member.address, address.clone()) == *address {
-                        return Err("the replica is a member already");
+                        return Err("the replica is already a member");
                     }
                     return Ok(members);
                 }
                 if members.len() >= MEMBERS_MAX {
-                    return Err("the group has as many replicas as it may have: remove one first");
+                    return Err("the group has the maximum number of replicas; remove one first");
                 }
                 members.insert(*id, Member { address: address.clone(), voter: false });
             }
             Self::Promote { id } => {
                 let member = members.get_mut(id).ok_or("no such replica: add it first")?;
                 if std::mem::replace(&mut member.voter, true) {
-                    return Err("the replica votes already");
+                    return Err("the replica is already a voter");
                 }
             }
             Self::Remove { id } => {
                 members.remove(id).ok_or("no such replica")?;
                 if !members.values().any(|member| member.voter) {
-                    return Err("it is the last replica that votes");
+                    return Err("the replica is the last voter");
                 }
             }
         }

@@ -381,8 +381,8 @@ impl Replica {
     fn on_transfer(&mut self, to: ReplicaId, out: &mut Vec<Output>) {
         let voter = self.members.get(&to).is_some_and(|member| member.voter);
         match (self.established, voter) {
-            (None, _) => out.push(Output::Refused("this replica does not lead")),
-            (Some(_), false) => out.push(Output::Refused("that replica does not vote")),
+            (None, _) => out.push(Output::Refused("this replica is not the leader")),
+            (Some(_), false) => out.push(Output::Refused("that replica is not a voter")),
             (Some(_), true) => self.raw.transfer_leader(to.0),
         }
     }
@@ -390,14 +390,14 @@ impl Replica {
     fn on_change(&mut self, change: &Change, out: &mut Vec<Output>) {
         let itself = *change == Change::Remove { id: self.id };
         let refused = match change.apply(&self.members) {
-            _ if self.established.is_none() => Some("this replica does not lead"),
+            _ if self.established.is_none() => Some("this replica is not the leader"),
             Err(reason) => Some(reason),
-            Ok(_) if itself => Some("the leader cannot remove itself: make another one the leader first"),
-            Ok(_) if self.raw.raft.has_pending_conf() => Some("another change of the group is under way"),
+            Ok(_) if itself => Some("the leader cannot remove itself; run csnap lockd move NODE first"),
+            Ok(_) if self.raw.raft.has_pending_conf() => Some("another membership change is in progress"),
             Ok(_) => {
                 let context = encode(change).to_vec();
                 let proposed = self.raw.propose_conf_change(context, conf_change(change));
-                proposed.err().map(|_| "the leader is about to step aside")
+                proposed.err().map(|_| "a leadership transfer is in progress")
             }
         };
         out.extend(refused.map(Output::Refused));
@@ -406,8 +406,8 @@ impl Replica {
     fn on_compact(&mut self, state: &Bytes, out: &mut Vec<Output>) {
         // No replica would read it again. The log has everything.
         if state.len() > STATE_BYTES_MAX {
-            let why = "lockd keeps more than a snapshot may have, and goes on with its log while that lasts: unlock or \
-                       delete something";
+            let why = "lockd's state is too large for a snapshot, so the log cannot be compacted and \
+                       will fill up; release locks or delete keys";
             return out.push(Output::Refused(why));
         }
         // A state on its way from another replica is younger than this one.

@@ -85,5 +85,5 @@ pub enum Output {
 /// A committed command, or another replica's state, that this version does not understand: it must not go on, since its
 /// table would be another one than the others'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the log has {0}: this lockd is older than the one that wrote it, start a newer one")]
+#[error("the log has {0}: a newer version of lockd wrote it; upgrade this lockd")]
 pub struct Unknown(pub(super) &'static str);

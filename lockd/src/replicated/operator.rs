@@ -94,7 +94,7 @@ impl Desk {
     /// Takes a request in; what it is answered with at once, if it is.
     pub(super) fn ask(&mut self, now: Time, by: Operator, request: GroupRequest) -> Option<GroupReply> {
         if self.asked.is_some() {
-            return Some(refused("another request of an operator is under way; try again in a moment"));
+            return Some(refused("another operator request is in progress; try again in a moment"));
         }
         let (goal, within) = match request {
             GroupRequest::Move { to } => (Goal::Lead(ReplicaId(to.0)), MOVE_WITHIN),
@@ -103,7 +103,7 @@ impl Desk {
                 (Goal::Member { id: ReplicaId(replica.0), contact }, LEARN_WITHIN)
             }
             GroupRequest::Remove { replica } => (Goal::NoMember(ReplicaId(replica.0)), CHANGE_WITHIN),
-            GroupRequest::Add { .. } | GroupRequest::Show => return Some(refused("that names no replica")),
+            GroupRequest::Add { .. } | GroupRequest::Show => return Some(refused("invalid replica number")),
         };
         let until = now.after(within);
         self.asked = Some(Asked { by, goal, name: None, begun: None, asked_at: now, reached_at: now, until });
@@ -171,10 +171,10 @@ impl Asked {
         let replica = situation.replica;
         match self.goal.clone() {
             Goal::Lead(to) if replica.leader() == Some(to) && replica.id() != to => {
-                Step::Done(format!("{} leads", situation.name(to)))
+                Step::Done(format!("{} is the leader", situation.name(to)))
             }
             Goal::Lead(to) if replica.id() == to && replica.is_established() => {
-                Step::Done(format!("{} leads", situation.name(to)))
+                Step::Done(format!("{} is the leader", situation.name(to)))
             }
             _ if !replica.is_established() => self.step_aside(situation),
             Goal::Lead(to) => situation.lead(to),
@@ -207,8 +207,8 @@ impl Asked {
                 }
                 if *now >= self.reached_at.after(REACH_WITHIN) {
                     return Step::Refuse(format!(
-                        "{contact} is not reached from {}: see that it runs, that the network lets them talk, and repeat \
-                         this; until then it only learns",
+                        "{contact} is unreachable from {} and remains a non-voting learner; check that it \
+                         is running and reachable, then run the command again",
                         situation.name(replica.id())
                     ));
                 }
@@ -220,16 +220,18 @@ impl Asked {
     fn too_late(&self, situation: &Situation<'_>) -> String {
         match &self.goal {
             Goal::Lead(to) => format!(
-                "{} did not take over in time; {} leads on",
+                "{} did not take over in time; {} is still the leader",
                 situation.name(*to),
                 situation.name(situation.replica.id())
             ),
             Goal::Member { id, .. } if situation.replica.members().contains_key(id) => format!(
-                "{} has not caught up yet; it goes on learning, repeat this to let it vote",
+                "{} has not caught up yet and remains a non-voting learner; run the command again to make \
+                 it a voter",
                 situation.name(*id)
             ),
             Goal::Member { .. } | Goal::NoMember(_) => {
-                "the change was not committed in time: too few replicas answer; see csnap lockd show".into()
+                "the change was not committed in time: too few replicas are responding; see csnap lockd show"
+                    .into()
             }
         }
     }
@@ -257,15 +259,15 @@ impl Situation<'_> {
     fn lead(&self, to: ReplicaId) -> Step {
         let name = self.name(to);
         match self.replica.members().get(&to) {
-            None => Step::Refuse(format!("{name} is no replica of the group; see csnap lockd show")),
+            None => Step::Refuse(format!("{name} is not a member of the group; see csnap lockd show")),
             Some(member) if !member.voter => {
-                Step::Refuse(format!("{name} only learns yet, so it cannot lead"))
+                Step::Refuse(format!("{name} cannot become the leader: it is a non-voting learner"))
             }
             Some(_) if self.reached.is_lost(to) => {
-                Step::Refuse(format!("{name} is not reached, so it cannot lead"))
+                Step::Refuse(format!("{name} cannot become the leader: it is unreachable"))
             }
             Some(_) if !self.replica.has_caught_up(to) => Step::Refuse(format!(
-                "{name} has not caught up yet, so it would lead late; try again in a moment"
+                "{name} cannot become the leader: it has not caught up yet; try again in a moment"
             )),
             Some(_) => Step::Begin(Begun::Transfer(to)),
         }
@@ -279,18 +281,18 @@ impl Situation<'_> {
         });
         match replaced {
             Some(other) => Step::Begin(Begun::Change(Change::Remove { id: other })),
-            None => Step::Done(format!("{contact} votes as replica {:016x}; {}", id.0, self.bears())),
+            None => Step::Done(format!("{contact} is a voter, replica {:016x}; {}", id.0, self.bears())),
         }
     }
 
     fn leave(&self, id: ReplicaId, name: &str, asked_at: Time) -> Step {
         let members = self.replica.members();
         let Some(member) = members.get(&id) else {
-            return Step::Done(format!("{name} is no replica of the group; {}", self.bears()));
+            return Step::Done(format!("{name} is not a member of the group; {}", self.bears()));
         };
         if id == self.replica.id() {
             return Step::Refuse(format!(
-                "{name} leads: let another one lead first (csnap lockd move NODE), then remove it"
+                "cannot remove {name}: it is the leader; run csnap lockd move NODE first"
             ));
         }
         let (voters, answering) = self.count_without(members, id, asked_at);
@@ -299,8 +301,8 @@ impl Situation<'_> {
                 return Step::Wait;
             }
             return Step::Refuse(format!(
-                "without {name} only {answering} of {voters} replicas would answer, which is no majority: start the \
-                 others or add one first"
+                "without {name} only {answering} of {voters} replicas would be up, which is not a majority; \
+                 start the others or add a replica first"
             ));
         }
         Step::Begin(Begun::Change(Change::Remove { id }))
@@ -323,7 +325,7 @@ impl Situation<'_> {
     fn bears(&self) -> String {
         let voters = self.replica.members().values().filter(|member| member.voter).count();
         let bears = voters.saturating_sub(1) / 2;
-        format!("{voters} vote, and the group bears the loss of {bears}")
+        format!("voters: {voters}, failures tolerated: {bears}")
     }
 }
 

@@ -79,7 +79,7 @@ impl Calls {
     /// It is gone by itself.
     pub(super) fn lost(&mut self, id: CallId, lost: &Lost) {
         let Some(Call { to, .. }) = self.open.remove(&id) else { return };
-        let error = format!("lockd at {to}, for a lockspace that moves: {lost}");
+        let error = format!("lockspace migration: lockd at {to}: {lost}");
         if error != self.last_error {
             warn!("{error}");
             self.last_error = error;
@@ -105,7 +105,7 @@ async fn converse(
     let stream = match tokio::time::timeout(REACH_WITHIN, reach(address, tls)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(unreached)) => return unreached,
-        Err(_) => return Unreached::Away("it does not answer in time".to_owned()),
+        Err(_) => return Unreached::Away("timed out".to_owned()),
     };
     let _ = events.send(Event::Called(Input::Called(id))).await;
     let (mut reader, mut writer) = stream.into_split();
@@ -136,6 +136,6 @@ async fn converse(
     };
     tokio::select! {
         ended = read => ended,
-        ended = write => ended.map_or_else(Unreached::from, |()| Unreached::Away("it is not called any more".to_owned())),
+        ended = write => ended.map_or_else(Unreached::from, |()| Unreached::Away("no longer needed".to_owned())),
     }
 }

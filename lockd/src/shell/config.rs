@@ -91,15 +91,15 @@ impl LockdConfig {
             return Ok(());
         }
         let Some(own) = self.peer_listen else {
-            return Err("`peers` needs `peer_listen`, the address among them that is this lockd's".into());
+            return Err("`peers` needs `peer_listen`, this lockd's own address among them".into());
         };
         if own.port() == 0 || own.ip().is_unspecified() {
             return Err(
-                "`peer_listen` must be an address and port at which the other replicas find this one".into(),
+                "`peer_listen` must be a specific address and port that the other replicas can reach".into(),
             );
         }
         if self.peers.len() > MEMBERS_MAX || !self.peers.contains(&own) {
-            return Err(format!("`peers` needs up to {MEMBERS_MAX} addresses, {own} among them"));
+            return Err(format!("`peers` must list at most {MEMBERS_MAX} addresses, with {own} among them"));
         }
         let mut sorted = self.peers.clone();
         sorted.sort_unstable();
@@ -132,7 +132,7 @@ mod tests {
             ("node = 'n1'\ndir = '/d'\nlisten = ['127.0.0.1:0']\npeers = ['10.0.0.1:1']\n", "peer_listen"),
             (
                 "node = 'n1'\ndir = '/d'\nlisten = ['127.0.0.1:0']\npeer_listen = '10.0.0.1:0'\n",
-                "find this one",
+                "the other replicas can reach",
             ),
             ("node = 'n1'\ndir = '/d'\nlisten = ['127.0.0.1:0']\npeer_listen = '10.0.0.1:1'\n", "among them"),
             ("node = 'n1'\ndir = '/d'\nlisten = ['10.0.0.1:0']\n", "`listen` has 10.0.0.1:0"),

@@ -166,13 +166,13 @@ async fn receive(
                 outgoing.drained.notified().await;
             }
             if outgoing.overflown.get() {
-                return Err("does not read its answers".into());
+                return Err("the client is not reading its replies".into());
             }
         }
         decoder.buffer().reserve(REQUEST_BYTES_MAX);
         match socket.read_buf(decoder.buffer()).await {
             Ok(0) if decoder.buffer().is_empty() => return Ok(()),
-            Ok(0) => return Err("ended within a frame".into()),
+            Ok(0) => return Err("the connection ended in the middle of a frame".into()),
             Ok(_) => {}
             Err(error) => return Err(error.to_string()),
         }
@@ -184,7 +184,7 @@ fn check_length(buffer: &[u8]) -> Result<(), String> {
     let Some(length) = buffer.get(8..12) else { return Ok(()) };
     let length = u32::from_le_bytes(length.try_into().expect("four bytes")) as usize;
     if length > REQUEST_BYTES_MAX - HEADER_BYTES {
-        return Err(format!("a request of {length} bytes; none is that long"));
+        return Err(format!("a request of {length} bytes exceeds the size limit"));
     }
     Ok(())
 }

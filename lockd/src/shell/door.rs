@@ -85,7 +85,7 @@ impl Door {
                     () = place.lost() => return,
                 };
                 drop(place);
-                match in_time.unwrap_or_else(|_| Err("it did not say who it is in time".to_owned())) {
+                match in_time.unwrap_or_else(|_| Err("handshake timed out".to_owned())) {
                     Ok((guest, said)) => take_in(guest, said).await,
                     Err(why) => door.complain(&from, &why),
                 }
@@ -96,7 +96,7 @@ impl Door {
     fn enter(&self, source: Source) -> Place {
         let (place, pushes) = self.hall.enter(source);
         if pushes {
-            self.complain("strangers", "too many at once, the oldest had to go");
+            self.complain("strangers", "too many handshakes in progress; dropped the oldest");
         }
         place
     }
@@ -124,7 +124,7 @@ impl Door {
     pub(super) fn complain(&self, from: &str, why: &str) {
         let (unsaid, says) = self.complaints.borrow_mut().next();
         if unsaid > 0 {
-            warn!("{unsaid} more were refused");
+            warn!("{unsaid} more connections were refused and not logged");
         }
         if says {
             warn!("{from}: {why}");

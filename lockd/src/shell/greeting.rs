@@ -37,10 +37,10 @@ fn decode(bytes: &[u8; GREETING_BYTES]) -> Result<Option<ClusterId>, String> {
     check_magic(bytes)?;
     let number = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
     if number(24) != crc32c::crc32c(&bytes[..24]) {
-        return Err("its greeting is damaged".into());
+        return Err("the peer's handshake is damaged".into());
     }
     if number(4) != u32::from(VERSION) {
-        return Err(format!("it speaks version {} and we speak {VERSION}", number(4)));
+        return Err(format!("the peer uses protocol version {}, but this side uses {VERSION}", number(4)));
     }
     let cluster = ClusterId(bytes[8..24].try_into().expect("sixteen bytes"));
     Ok(Some(cluster).filter(|cluster| cluster.0 != [0; 16]))
@@ -53,9 +53,9 @@ fn check_magic(bytes: &[u8]) -> Result<(), String> {
         return Ok(());
     }
     Err(if is_tls(bytes) || bytes == [0x16] {
-        "it speaks TLS, and there is none here: give both sides a [tls], or neither".into()
+        "the peer uses TLS, but this side does not; configure [tls] on both sides or on neither".into()
     } else {
-        "it does not speak as lockd and its clients do".into()
+        "the peer does not speak the lockd protocol".into()
     })
 }
 
@@ -63,9 +63,9 @@ fn check_magic(bytes: &[u8]) -> Result<(), String> {
 fn check_cluster(heard: Option<ClusterId>, known: Option<ClusterId>) -> Result<ClusterId, Unreached> {
     match (heard, known) {
         (None, _) => Err(Unreached::Away("it belongs to no cluster yet".into())),
-        (Some(theirs), Some(ours)) if theirs != ours => {
-            Err(Unreached::Refused(format!("it belongs to cluster {theirs}, and we to cluster {ours}")))
-        }
+        (Some(theirs), Some(ours)) if theirs != ours => Err(Unreached::Refused(format!(
+            "it belongs to cluster {theirs}, but this client belongs to cluster {ours}"
+        ))),
         (Some(theirs), _) => Ok(theirs),
     }
 }
@@ -74,7 +74,7 @@ fn check_cluster(heard: Option<ClusterId>, known: Option<ClusterId>) -> Result<C
 pub(super) async fn greet_client(stream: &mut Stream, own: Option<ClusterId>) -> Result<(), String> {
     match (exchange(stream, own).await?, own) {
         (Some(theirs), Some(ours)) if theirs != ours => {
-            Err(format!("it belongs to cluster {theirs}, and this lockd to cluster {ours}"))
+            Err(format!("it belongs to cluster {theirs}, but this lockd belongs to cluster {ours}"))
         }
         _ => Ok(()),
     }
@@ -101,7 +101,7 @@ async fn exchange(stream: &mut Stream, own: Option<ClusterId>) -> Result<Option<
     let mut filled = 0;
     while filled < GREETING_BYTES {
         match stream.read(&mut bytes[filled..]).await? {
-            0 => return Err(Unreached::Away("it closed the connection before it greeted".into())),
+            0 => return Err(Unreached::Away("the peer closed the connection before the handshake".into())),
             read => filled += read,
         }
         check_magic(&bytes[..filled]).map_err(Unreached::Refused)?;

@@ -49,24 +49,29 @@ impl Hello {
     pub(super) fn decode(bytes: &[u8; HELLO_BYTES], own: &Self) -> Result<Self, String> {
         let number = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
         if bytes[..4] != MAGIC {
-            return Err("it is no replica of lockd".into());
+            return Err("the peer is not a lockd replica".into());
         }
         if number(4) != VERSION {
-            return Err(format!("it speaks version {} and this lockd {VERSION}", number(4)));
+            return Err(format!(
+                "the peer uses protocol version {}, but this lockd uses {VERSION}",
+                number(4)
+            ));
         }
         if number(36) != crc32c::crc32c(&bytes[..36]) {
-            return Err("its greeting is damaged".into());
+            return Err("the peer's handshake is damaged".into());
         }
         let id = ReplicaId(u64::from_le_bytes(bytes[8..16].try_into().expect("eight bytes")));
         let cluster: [u8; 16] = bytes[16..32].try_into().expect("sixteen bytes");
         let cluster = Some(ClusterId(cluster)).filter(|cluster| cluster.0 != [0; 16]);
         let hello = Self { heard: Heard { id, cluster }, founders: number(32) };
         match (cluster, own.heard.cluster) {
-            (Some(theirs), Some(ours)) if theirs != ours => Err("it belongs to another group".into()),
+            (Some(theirs), Some(ours)) if theirs != ours => Err("the peer belongs to another group".into()),
             (None, None) if hello.founders != own.founders => {
-                Err("it was told of other founders: give both the same `peers`".into())
+                Err("the peer has a different list of founding replicas; set the same `peers` on both".into())
             }
-            _ if id == own.heard.id => Err("it is this replica itself, or has a copy of its disk".into()),
+            _ if id == own.heard.id => {
+                Err("the peer is this replica itself, or runs on a copy of its directory".into())
+            }
             _ => Ok(hello),
         }
     }
@@ -97,7 +102,7 @@ mod tests {
         for (bad, own, says) in [
             (hello(2, Some(8), 5), own, "another group"),
             (hello(1, Some(7), 5), own, "itself"),
-            (hello(2, None, 6), hello(1, None, 5), "founders"),
+            (hello(2, None, 6), hello(1, None, 5), "founding replicas"),
         ] {
             let refused = Hello::decode(&bad.encode(), &own).expect_err("refused");
             assert!(refused.contains(says), "{refused}");

@@ -32,7 +32,7 @@ pub(super) async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
     stream.flush().await?;
     let len = stream.read_u16_le().await?;
     if len > PRESENCE_BYTES_MAX {
-        bail!("it says more of itself than {PRESENCE_BYTES_MAX} bytes");
+        bail!("the peer's description exceeds {PRESENCE_BYTES_MAX} bytes");
     }
     let mut bytes = vec![0; usize::from(len)];
     stream.read_exact(&mut bytes).await?;
@@ -41,10 +41,10 @@ pub(super) async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
 
 fn decode(bytes: &[u8]) -> anyhow::Result<Presence> {
     let Ok((presence, [])) = postcard::take_from_bytes::<Presence>(bytes) else {
-        bail!("what it says of itself does not decode");
+        bail!("cannot decode the peer's description");
     };
     if presence.clients.len() > LOCKD_ADDRESSES_MAX {
-        bail!("it says that it listens on more than {LOCKD_ADDRESSES_MAX} addresses");
+        bail!("the peer reports more than {LOCKD_ADDRESSES_MAX} listen addresses");
     }
     Ok(presence)
 }

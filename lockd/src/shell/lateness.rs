@@ -33,8 +33,9 @@ impl Lateness {
         self.said_at = Some(now);
         let (longest, times) = (std::mem::take(&mut self.longest).as_millis(), self.times);
         Some(format!(
-            "looked at its leases up to {longest} ms late, so all {leases} begin anew ({times} times since it started): who is \
-             dead keeps his locks longer; give lockd a processor, or find out who stops it"
+            "lockd checked its leases up to {longest} ms late, so all {leases} were restarted ({times} \
+             times since startup) and dead clients keep their locks longer; give lockd more CPU time, or \
+             find out what pauses it"
         ))
     }
 }

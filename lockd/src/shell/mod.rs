@@ -132,7 +132,9 @@ impl Daemon {
     fn meet_peers(&mut self) -> anyhow::Result<()> {
         let address = self.config.peer_listen.expect("checked with the configuration");
         let listener = socket::listen(address).with_context(|| {
-            format!("cannot listen on {address}; set another `peer_listen`, or stop who has it")
+            format!(
+                "cannot listen on {address}; change `peer_listen`, or stop the process that uses the address"
+            )
         })?;
         info!("replica {:016x} listens on {address}", self.core.replica().id().0);
         let (own, tls, seats) = (Rc::clone(&self.own), self.tls.clone(), Rc::clone(&self.seats));
@@ -201,9 +203,9 @@ impl Daemon {
         let (_, saved) = self.forming.take().expect("it has a group");
         let named = self.named(members);
         let (log, (cluster, _)) = (self.log.as_mut().expect("looked at above"), random()?);
-        info!("founds a group of {} replicas", named.len());
+        info!("creating a group of {} replicas", named.len());
         let base = Base::founding(ClusterId(cluster), named, Replicated::first_state());
-        let saved = log.found(&saved, base).await.context("cannot found the group")?;
+        let saved = log.found(&saved, base).await.context("cannot create the group")?;
         let presence = self.core.presence().clone();
         self.core = Replicated::new(now(), self.replica_config, presence.node, presence.pid, saved)?;
         self.core.set_addresses(presence.clients, presence.peer);
@@ -282,10 +284,10 @@ impl Daemon {
     }
 
     fn committed(&mut self, (log, result): (Log, Result<Wrote, StoreError>)) -> anyhow::Result<()> {
-        let wrote = result.context("lockd cannot keep what it promises and stops")?;
+        let wrote = result.context("lockd is stopping because it cannot write its log")?;
         self.log = Some(log);
         if let Some(error) = wrote.no_space {
-            warn!("cannot begin a new log and goes on with the old one while it lasts: {error}");
+            warn!("cannot start a new log; using the old one until it is full: {error}");
         }
         wrote.number.map_or(Ok(()), |number| self.turn(Input::Durable { number }))
     }
@@ -307,7 +309,9 @@ impl Daemon {
         match event {
             Event::Accepted(guest) if self.sockets.count() >= self.connections_max => {
                 let from = &guest.from;
-                warn!("{from}: connection closed: there are too many for the open files that lockd may have");
+                warn!(
+                    "{from}: connection closed: there are too many connections for lockd's open file limit"
+                );
                 Ok(())
             }
             Event::Accepted(guest) => {

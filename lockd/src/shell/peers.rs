@@ -152,7 +152,7 @@ async fn stay_connected(
         let error = match reach(address, &own, tls.as_ref()).await {
             Ok((stream, peer)) => {
                 outgoing.bytes.borrow_mut().clear();
-                info!("replica at {address} is reached");
+                info!("connected to the replica at {address}");
                 if events.send(Event::Peer(address, Some(peer))).await.is_err() {
                     return;
                 }
@@ -178,8 +178,7 @@ async fn reach(address: SocketAddr, own: &Own, tls: Option<&Tls>) -> anyhow::Res
         let peer = greet(&mut stream, own).await?;
         Ok((stream, peer))
     };
-    let greeted: Result<_, String> =
-        tokio::time::timeout(HELLO_WITHIN, greet).await.context("it does not answer")?;
+    let greeted: Result<_, String> = tokio::time::timeout(HELLO_WITHIN, greet).await.context("timed out")?;
     greeted.map_err(anyhow::Error::msg)
 }
 
@@ -224,7 +223,7 @@ pub(super) async fn accept(listener: TcpListener, own: Own, tls: Option<Tls>, pl
         let seat = Seated::take(&places, peer.heard.id, &leave);
         let ended = tokio::select! {
             ended = receive(guest.stream, peer, &events, &large) => ended,
-            () = leave.notified() => Err(anyhow::anyhow!("another connection took its place")),
+            () = leave.notified() => Err(anyhow::anyhow!("replaced by a newer connection")),
         };
         drop(seat);
         if let Err(error) = ended {
@@ -288,7 +287,7 @@ async fn receive(
         while let Some(frame) = take_frame(&mut buffer)? {
             let message = PeerMessage::decode(&frame).map_err(anyhow::Error::msg)?;
             if message.from != peer.heard.id {
-                bail!("it speaks for another replica");
+                bail!("the peer sent a message in the name of another replica");
             }
             if events.send(Event::Said(message)).await.is_err() {
                 return Ok(());
@@ -301,7 +300,7 @@ async fn receive(
         buffer.reserve(PIECE_BYTES);
         let patience = if room.is_some() { STALLED_AFTER } else { Duration::MAX };
         let read = tokio::time::timeout(patience, stream.read_buf(&mut buffer)).await;
-        if read.context("its state stopped half-way")?? == 0 {
+        if read.context("the state transfer stalled")?? == 0 {
             return Ok(());
         }
     }
@@ -313,7 +312,7 @@ struct LargeFrame(Rc<Cell<bool>>);
 impl LargeFrame {
     fn begin(taken: &Rc<Cell<bool>>) -> anyhow::Result<Self> {
         if taken.replace(true) {
-            bail!("another replica's state is being taken in");
+            bail!("a state transfer from another replica is in progress");
         }
         Ok(Self(Rc::clone(taken)))
     }
@@ -333,7 +332,7 @@ fn announced(buffer: &BytesMut) -> Option<usize> {
 fn take_frame(buffer: &mut BytesMut) -> anyhow::Result<Option<BytesMut>> {
     let Some(len) = announced(buffer) else { return Ok(None) };
     if len > FRAME_BYTES_MAX {
-        bail!("a message of {len} bytes; none is that long");
+        bail!("a message of {len} bytes exceeds the size limit");
     }
     if buffer.len() < 4 + len {
         return Ok(None);

@@ -42,13 +42,13 @@ pub(crate) async fn dial(address: &Address, tls: Option<&Tls>) -> Result<Stream,
         (Address::Tcp(tcp), Some(tls)) => {
             let (stream, caller) = tls.connect(connect(*tcp).await?).await?;
             if caller.role != Role::Lockd {
-                return Err(Unreached::Refused(format!("it is {caller}, and no lockd")));
+                return Err(Unreached::Refused(format!("the peer is {caller}, not a lockd")));
             }
             Ok(stream)
         }
         (Address::Tcp(tcp), None) if address.is_local() => Ok(Stream::Tcp(connect(*tcp).await?)),
         (Address::Tcp(_), None) => {
-            Err(Unreached::Refused("other machines are reached only with a [tls]".to_owned()))
+            Err(Unreached::Refused("connecting to another host requires a [tls] table".to_owned()))
         }
     }
 }

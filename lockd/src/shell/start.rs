@@ -63,7 +63,10 @@ impl Daemon {
         }
         if let Some(path) = &config.listen_unix {
             let listener = unix::listen(path).with_context(|| {
-                format!("cannot listen on {}; set another `listen_unix`, or stop who has it", path.display())
+                format!(
+                    "cannot listen on {}; change `listen_unix`, or stop the process that uses the socket",
+                    path.display()
+                )
             })?;
             daemon.let_in(Listener::Unix(listener));
         }
@@ -88,7 +91,7 @@ impl Daemon {
         config.check_exposed().map_err(anyhow::Error::msg)?;
         let tls = config.tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
         let dir = config.dir.display();
-        fs::create_dir_all(&config.dir).with_context(|| format!("cannot make {dir}"))?;
+        fs::create_dir_all(&config.dir).with_context(|| format!("cannot create {dir}"))?;
         let storage = PosixStorage::open(&config.dir, PosixOptions::default())
             .with_context(|| format!("cannot open {dir}"))?;
         let ((fresh_id, seed), (cluster, _)) = (random()?, random()?);
@@ -141,7 +144,7 @@ impl Daemon {
 pub(super) fn random() -> anyhow::Result<([u8; 16], u64)> {
     let (mut id, mut seed) = ([0; 16], [0; 8]);
     let filled = getrandom::fill(&mut id).and_then(|()| getrandom::fill(&mut seed));
-    filled.map_err(|error| anyhow::anyhow!("no random numbers: {error}"))?;
+    filled.map_err(|error| anyhow::anyhow!("cannot get random bytes: {error}"))?;
     Ok((id, u64::from_le_bytes(seed)))
 }
 
@@ -157,7 +160,9 @@ fn listen(config: &LockdConfig) -> anyhow::Result<Vec<TcpListener>> {
         let listener = match again {
             Some(listener) => listener,
             None => socket::listen(*address).with_context(|| {
-                format!("cannot listen on {address}; set another `listen`, or stop who has it")
+                format!(
+                    "cannot listen on {address}; change `listen`, or stop the process that uses the address"
+                )
             })?,
         };
         listeners.push(listener);
@@ -174,7 +179,7 @@ fn publish(dir: &Path, addresses: &str) -> anyhow::Result<()> {
             if fs::read_to_string(&path).is_ok_and(|known| known == addresses) {
                 touch(&path)
             } else {
-                warn!("cannot write {}, and goes on without: {error}", path.display());
+                warn!("cannot write {}, continuing without it: {error}", path.display());
                 Ok(())
             }
         }

@@ -108,13 +108,13 @@ fn who_has_no_right_certificate_learns_nothing_and_disturbs_nobody() {
         good.operate(lock(Mode::Ex)).await.expect("open");
 
         let mut stranger = other.issue(Role::Operator, "eve");
-        assert!(refused(reach(&lockd, &stranger)).await.contains("not of a CA that we believe"));
+        assert!(refused(reach(&lockd, &stranger)).await.contains("not signed by a trusted CA"));
         stranger.ca = ca.dir.path().join("ca.pem");
         assert!(refused(reach(&lockd, &stranger)).await.contains("CA of our certificate"));
         let over = ca.issue_for(Role::Operator, "old", Validity::over(SystemTime::now()));
         assert!(refused(reach(&lockd, &over)).await.contains("certificate has expired"));
         let plain = refused(Lockds::from(vec![lockd.address])).await;
-        assert!(plain.contains("it speaks TLS"), "{plain}");
+        assert!(plain.contains("the peer uses TLS"), "{plain}");
         for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0x16; 70_000], &[0; 3], &[0xff; 64]] {
             let mut stream = TcpStream::connect(lockd.address).await.expect("it listens");
             let _ = stream.write_all(garbage).await;
@@ -145,7 +145,7 @@ fn a_role_has_its_rights_and_no_others() {
         assert_eq!(broken, denied("node n1 may not break a lock"));
         let (app, _events) = LockSession::spawn(client_of(2, "app"), ca.lockds(&lockd, Role::Client, "app"));
         let reply = app.operate(lock(Mode::Cr)).await.expect("open");
-        assert_eq!(reply, denied("client app may not lock what begins with csnap/"));
+        assert_eq!(reply, denied("client app may not take locks whose names begin with csnap/"));
         let reply = app.operate(LockOp::lock("app", Mode::Ex, Flags::NONE)).await.expect("lives on");
         assert!(matches!(reply, LockReply::Granted { .. }), "{reply:?}");
         // A node's certificate is for that node.
@@ -162,7 +162,7 @@ fn a_role_has_its_rights_and_no_others() {
             node.accept(stream).await.expect("of the same CA")
         };
         let (_, error) = tokio::join!(serve, refused(lockds));
-        assert!(error.contains("it is node n1, and no lockd"), "{error}");
+        assert!(error.contains("the peer is node n1, not a lockd"), "{error}");
         let operator = ca.lockds(&lockd, Role::Operator, "ann");
         assert_eq!(members(&operator).await, 2);
         lockd.stop();
@@ -252,7 +252,7 @@ fn a_lockspace_moves_between_groups_that_require_tls() {
         let discard = SpaceRequest::Discard { name: space, migration };
         let reply = ask(ca.lockds(&to, Role::Node, "n1"), &discard).await;
         let SpaceReply::Refused { reason } = reply else { panic!("{reply:?}") };
-        assert_eq!(reason, "denied: node n1 may not bring a lockspace, activate or discard it");
+        assert_eq!(reason, "denied: node n1 may not import, activate or discard a lockspace");
         let reply = node.operate(LockOp::write(LockId(1), Mode::Ex, b"moved".to_vec())).await;
         assert_eq!(granted_term(&reply.expect("lives")), Term(1), "the same lock");
         assert_eq!(members(&ca.lockds(&to, Role::Operator, "ann")).await, 1, "it is served there");
@@ -280,7 +280,7 @@ fn a_move_to_a_group_of_another_ca_is_given_up_at_once_with_the_reason() {
         assert!(began.elapsed() < crate::core::spaces::mover::FROZEN_MAX, "{:?}", began.elapsed());
         let SpaceReply::Spaces(all) = ask(operator, &SpaceRequest::List).await else { panic!("a list") };
         let why = all[0].trouble.as_deref().expect("it says why");
-        let expected = "its certificate is not of a CA that we believe";
+        let expected = "the peer's certificate is not signed by a trusted CA";
         assert_eq!(why, format!("lockd at {}: {expected}", to.address));
         from.stop();
         to.stop();

@@ -279,7 +279,7 @@ async fn replay<S: Storage>(
     };
     let content = Bytes::from(read_all(storage, &log, &name, LOG_BYTES_MAX).await?);
     if !content.len().is_multiple_of(BLOCK_BYTES) || content.is_empty() {
-        return Err(corrupt(content.len() as u64, "the file was cut"));
+        return Err(corrupt(content.len() as u64, "the file is truncated"));
     }
     let (mut items, mut last) = (Vec::new(), None);
     while let Some(batch) = record::decode_batch(&content, place) {
@@ -289,7 +289,7 @@ async fn replay<S: Storage>(
         place.sequence += batch.items.len() as u64;
     }
     if record::has_batch_after(&content, place) && !broken.breaks(Canary::AcceptTornMiddle) {
-        return Err(corrupt(place.offset, "batches after this one are whole, so it was whole once"));
+        return Err(corrupt(place.offset, "later batches are intact, so this is not a torn write"));
     }
     let log_bytes = content.len() as u64;
     // The last batch may be readable and not durable; nobody may learn of it before it is.

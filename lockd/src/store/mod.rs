@@ -58,10 +58,10 @@ pub enum StoreError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// Another lockd has the directory.
-    #[error("another lockd runs on this directory: stop it first, or give this one a directory of its own")]
+    #[error("another lockd is using this directory; stop it first, or give this one its own directory")]
     Busy,
     /// Content that no crash explains.
-    #[error("{file} is damaged at byte {at}: {what}; restore it from a copy, lockd does not guess")]
+    #[error("{file} is damaged at byte {at}: {what}; restore it from a backup")]
     Corrupt {
         /// Which file.
         file: String,
@@ -83,13 +83,13 @@ pub enum StoreError {
     },
     /// A sync of the directory. Final also where space is short: what it was about may be read, and no later sync makes it
     /// durable.
-    #[error("the names in lockd's directory may not be durable, a sync of it failed: {0}")]
+    #[error("cannot sync lockd's directory, so its file names may not be durable: {0}")]
     Names(StorageError),
     /// The log has no room, and a new one could not be begun.
-    #[error("lockd cannot keep what it promises: {0}; free space on its disk")]
+    #[error("lockd cannot write its log: {0}; free space on its disk")]
     Full(&'static str),
     /// An earlier write or sync failed.
-    #[error("the store failed before and is not used again")]
+    #[error("lockd's storage is disabled after an earlier write error; restart lockd")]
     Failed,
 }
 

@@ -203,17 +203,18 @@ pub fn encode_snapshot(place: LogPlace, content: &[u8]) -> Bytes {
 /// Reads a snapshot file.
 pub fn decode_snapshot(file: &[u8]) -> Result<Snapshot, StoreError> {
     let corrupt = |at, what| StoreError::Corrupt { file: "snapshot".into(), at, what };
-    let header: &[u8; HEADER_BYTES] = file.first_chunk().ok_or(corrupt(0, "it is cut"))?;
+    let header: &[u8; HEADER_BYTES] = file.first_chunk().ok_or(corrupt(0, "the file is truncated"))?;
     if header[..8] != SNAPSHOT_MAGIC {
-        return Err(corrupt(0, "it is no snapshot of a lockd"));
+        return Err(corrupt(0, "the file is not a lockd snapshot"));
     }
     let found = u32_at(header, 8);
     if found != VERSION {
         return Err(StoreError::Version { file: "snapshot".into(), found });
     }
     let len = usize::try_from(u64_at(header, 48)).ok().and_then(|len| HEADER_BYTES.checked_add(len));
-    let record =
-        len.and_then(|len| file.get(..len)).ok_or(corrupt(48, "its length is not that of the file"))?;
+    let record = len
+        .and_then(|len| file.get(..len))
+        .ok_or(corrupt(48, "the recorded length does not match the file size"))?;
     if checksum(&[], record, 12) != u32_at(header, 12) {
         return Err(corrupt(12, "its checksum does not match"));
     }

@@ -113,9 +113,9 @@ fn another_replica_leads_when_an_operator_says_so_and_saying_it_again_changes_no
     let (mut trio, leader) = acquainted();
     let to = (leader + 1) % 3;
     let request = GroupRequest::Move { to: number(to) };
-    assert!(done(ask(&mut trio, leader, request.clone())).contains("leads"));
+    assert!(done(ask(&mut trio, leader, request.clone())).contains("is the leader"));
     trio.until(|trio| trio.leader() == Some(to));
-    assert!(done(ask(&mut trio, to, request.clone())).contains("leads"));
+    assert!(done(ask(&mut trio, to, request.clone())).contains("is the leader"));
     assert_eq!(trio.leader(), Some(to));
     // Another one would have to be asked, and says so.
     let other = GroupRequest::Move { to: number(leader) };
@@ -128,12 +128,12 @@ fn what_an_operator_would_regret_is_refused() {
     let (mut trio, leader) = acquainted();
     let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let itself = GroupRequest::Remove { replica: number(leader) };
-    assert!(refusal(ask(&mut trio, leader, itself)).contains("leads"));
+    assert!(refusal(ask(&mut trio, leader, itself)).contains("is the leader"));
     let unknown = GroupRequest::Move { to: ReplicaNumber(99) };
-    assert!(refusal(ask(&mut trio, leader, unknown)).contains("no replica"));
+    assert!(refusal(ask(&mut trio, leader, unknown)).contains("not a member"));
     cut(&mut trio, away);
     let to_the_dead = GroupRequest::Move { to: number(away) };
-    assert!(refusal(ask(&mut trio, leader, to_the_dead)).contains("not reached"));
+    assert!(refusal(ask(&mut trio, leader, to_the_dead)).contains("is unreachable"));
     let majority = GroupRequest::Remove { replica: number(other) };
     assert!(refusal(ask(&mut trio, leader, majority)).contains("majority"));
     assert_eq!(shown(&mut trio, leader).replicas.len(), 3);
@@ -148,7 +148,7 @@ fn a_replica_that_says_nothing_counts_for_nothing_though_it_is_connected() {
     let majority = GroupRequest::Remove { replica: number(other) };
     assert!(refusal(ask(&mut trio, leader, majority)).contains("majority"));
     let request = GroupRequest::Remove { replica: number(frozen) };
-    assert!(done(ask(&mut trio, leader, request)).contains("2 vote"));
+    assert!(done(ask(&mut trio, leader, request)).contains("voters: 2,"));
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_dead_replica_is_removed_once_and_the_rest_goes_on() {
     cut(&mut trio, away);
     for _ in 0..2 {
         let request = GroupRequest::Remove { replica: number(away) };
-        assert!(done(ask(&mut trio, leader, request)).contains("2 vote"));
+        assert!(done(ask(&mut trio, leader, request)).contains("voters: 2,"));
         assert_eq!(shown(&mut trio, leader).replicas.len(), 2);
     }
 }
@@ -168,7 +168,7 @@ fn a_replica_that_is_not_there_is_added_only_as_one_that_learns() {
     let (mut trio, leader) = acquainted();
     let (node, address) = (Name::new("n9").expect("a name"), clients(9));
     let add = GroupRequest::Add { replica: ReplicaNumber(9), node, address };
-    assert!(refusal(ask(&mut trio, leader, add)).contains("n9@127.0.0.1:7009 is not reached"));
+    assert!(refusal(ask(&mut trio, leader, add)).contains("n9@127.0.0.1:7009 is unreachable"));
     let view = shown(&mut trio, leader);
     let new = view.replicas.iter().find(|one| one.replica == ReplicaNumber(9)).expect("it learns");
     assert!(!new.voter && !new.reached && new.node.is_some());
@@ -185,7 +185,7 @@ fn an_empty_replica_is_added_learns_everything_and_votes() {
     let (node, address) = (Name::new("n4").expect("a name"), clients(new));
     let add = GroupRequest::Add { replica: number(new), node, address };
     for _ in 0..2 {
-        assert!(done(ask(&mut trio, leader, add.clone())).contains("4 vote"));
+        assert!(done(ask(&mut trio, leader, add.clone())).contains("voters: 4,"));
     }
     assert!(trio.knows_session(new));
     let to = GroupRequest::Move { to: number(new) };
@@ -199,13 +199,13 @@ fn a_replica_at_the_address_of_a_lost_disk_takes_its_place() {
     // Its address is known only of those that were added.
     let (node, address) = (Name::new("n9").expect("a name"), clients(9));
     let add = GroupRequest::Add { replica: ReplicaNumber(9), node: node.clone(), address };
-    assert!(refusal(ask(&mut trio, leader, add)).contains("not reached"));
+    assert!(refusal(ask(&mut trio, leader, add)).contains("is unreachable"));
     let new = trio.start_empty();
     for n in [leader, lost, last] {
         trio.step(n, Input::Reached(id(new), presence(new)));
     }
     let add = GroupRequest::Add { replica: number(new), node, address };
-    assert!(done(ask(&mut trio, leader, add)).contains("4 vote"));
+    assert!(done(ask(&mut trio, leader, add)).contains("voters: 4,"));
     let view = shown(&mut trio, leader);
     let numbers: Vec<_> = view.replicas.iter().map(|one| one.replica).collect();
     assert_eq!(numbers, [number(0), number(1), number(2), number(new)]);
@@ -233,12 +233,12 @@ fn a_group_that_grew_from_one_replaces_the_first_one_s_lost_disk_too() {
     trio.until(|trio| trio.leader().is_some());
     add_at(&mut trio, 0, clients(101));
     let (_, said) = add_at(&mut trio, 0, clients(102));
-    assert!(said.contains("3 vote"), "{said}");
+    assert!(said.contains("voters: 3,"), "{said}");
     done(ask(&mut trio, 0, GroupRequest::Move { to: number(1) }));
     trio.until(|trio| trio.leader() == Some(1));
     cut(&mut trio, 0);
     let (new, said) = add_at(&mut trio, 1, clients(100));
-    assert!(said.contains("3 vote"), "{said}");
+    assert!(said.contains("voters: 3,"), "{said}");
     let numbers: Vec<_> = shown(&mut trio, 1).replicas.iter().map(|one| one.replica).collect();
     assert_eq!(numbers, [number(1), number(2), number(new)]);
 }
@@ -249,7 +249,7 @@ fn one_request_is_under_way_at_a_time() {
     let (node, address) = (Name::new("n9").expect("a name"), clients(9));
     trio.ask(leader, 76, ToLockd::Group(GroupRequest::Add { replica: ReplicaNumber(9), node, address }));
     let request = GroupRequest::Move { to: number((leader + 1) % 3) };
-    assert!(refusal(ask(&mut trio, leader, request)).contains("under way"));
+    assert!(refusal(ask(&mut trio, leader, request)).contains("in progress"));
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn an_operator_who_is_cut_off_while_it_waits_keeps_nobody_waiting() {
     trio.say(leader, 76, open());
     assert!(matches!(&trio.closed[..], [(n, Some(_))] if *n == leader), "{:?}", trio.closed);
     let request = GroupRequest::Move { to: number((leader + 1) % 3) };
-    assert!(done(ask(&mut trio, leader, request)).contains("leads"));
+    assert!(done(ask(&mut trio, leader, request)).contains("is the leader"));
 }
 
 #[test]

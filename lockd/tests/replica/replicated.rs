@@ -249,7 +249,7 @@ fn a_leader_without_its_majority_stops_leading() {
     trio.ask(leader, 11, open());
     let sent_away = |trio: &Trio| {
         let why = |(n, why): &(usize, Option<String>)| {
-            *n == leader && why.as_deref() == Some("no lockd leads at present")
+            *n == leader && why.as_deref() == Some("lockd has no leader at present")
         };
         trio.closed.iter().any(why)
     };

@@ -110,6 +110,8 @@ fn a_lockspace_that_is_too_large_stays() {
         .expect("lead");
     let way = Way { migration: MigrationId([1; 16]), to: world.addresses(1) };
     let answer = world.asked(0, SpaceRequest::Migrate { name: world.name.clone(), way }).expect("answers");
-    assert!(matches!(answer, SpaceReply::Refused { reason } if reason.contains("is the most that moves")));
+    assert!(
+        matches!(answer, SpaceReply::Refused { reason } if reason.contains("more than the migration limit"))
+    );
     assert_eq!(world.standing(0), Standing::Active, "nobody was kept from it");
 }

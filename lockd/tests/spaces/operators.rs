@@ -99,7 +99,7 @@ fn a_move_without_progress_is_given_up_by_itself() {
         world.until("given up", most, |world| world.standing(0) == Standing::Active)?;
         goes_on(&mut world, 2)?;
         let why = listed(&mut world, 0)?.trouble.unwrap_or_default();
-        require(why.contains("took nothing") && why.contains("nobody is there"), || why)
+        require(why.contains("accepted no data") && why.contains("nobody is there"), || why)
     });
 }
 
@@ -169,7 +169,7 @@ fn a_lockspace_goes_nowhere_where_another_of_its_name_is() {
         };
         world.until("given up", 5 * SECOND, served)?;
         let why = listed(&mut world, 0)?.trouble.unwrap_or_default();
-        require(why.contains("with something in it"), || why)?;
+        require(why.contains("that is not empty"), || why)?;
         goes_on(&mut world, 2)
     });
 }

@@ -81,7 +81,7 @@ impl Lockd {
         out: &mut Vec<Output>,
     ) {
         if let Some(older) = self.attendance.get(&session).and_then(Attendance::speaker) {
-            self.close(older, "the session went on through another connection", out);
+            self.close(older, "the session was resumed on another connection", out);
         }
         self.connections.set_role(origin.connection, Role::Owner(session));
         let attendance = self.attendance.get_mut(&session).expect("every session is attended to");

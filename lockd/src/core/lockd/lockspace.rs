@@ -54,7 +54,7 @@ impl Lockd {
             send(origin, FromLockd::Moved { to: to.to_vec() }, out);
             self.close(origin.connection, "the lockspace moved to another group", out);
         } else if state.table().is_none() {
-            self.close(origin.connection, "the lockspace is on its way here, come again", out);
+            self.close(origin.connection, "the lockspace is being migrated to this group; try again", out);
         } else {
             return false;
         }
@@ -78,7 +78,7 @@ impl Lockd {
             Err(reason) => return send(origin, FromLockd::Space(SpaceReply::Refused { reason }), out),
         };
         if self.space_requests >= SPACE_REQUESTS_MAX {
-            return self.close(origin.connection, "asks more about lockspaces than is answered", out);
+            return self.close(origin.connection, "too many lockspace requests are pending", out);
         }
         self.space_requests += 1;
         self.propose(command, Some(origin), out);
@@ -95,10 +95,10 @@ impl Lockd {
                 let space = find(&name)?;
                 match self.spaces.get(space).map(crate::core::spaces::Space::state) {
                     Some(State::Frozen { way, .. } | State::Forwarded { way, .. }) => {
-                        let why = "an operator gave it up".to_owned();
+                        let why = "an operator aborted the migration".to_owned();
                         Command::Thaw { space, migration: way.migration, why }
                     }
-                    _ => return Err(format!("lockspace {name} is not on its way from here")),
+                    _ => return Err(format!("lockspace {name} is not being migrated from this group")),
                 }
             }
             SpaceRequest::Import { name, migration, manifest, offset, bytes } => {
@@ -151,7 +151,7 @@ impl Lockd {
         if let Some(origin) = origin.filter(opening)
             && !self.send_on(origin, space, out)
         {
-            self.close(origin.connection, "the lockspace is being moved, come again", out);
+            self.close(origin.connection, "the lockspace is being migrated; try again", out);
         }
     }
 
@@ -179,7 +179,7 @@ impl Lockd {
         for attendee in self.attendees(space) {
             let attendance = self.attendance.remove(&attendee).expect("listed just now");
             if let Some(id) = attendance.speaker() {
-                self.close(id, "the lockspace goes on here, come again", out);
+                self.close(id, "the lockspace stays with this group; try again", out);
             }
         }
         self.attend_all(now, space);

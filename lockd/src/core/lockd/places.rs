@@ -39,11 +39,13 @@ impl Lockd {
             (all, own) = (all + 1, own + usize::from(name == node));
         }
         if own >= LOCKD_SESSIONS_PER_NAME_MAX {
-            Some(format!("{node} has {own} sessions with lockd, which is the limit of one name: end some"))
+            Some(format!("{node} has {own} sessions with lockd, the limit for one name; close some"))
         } else if all >= LOCKD_SESSIONS_MAX - kept {
-            Some(format!("lockd has {all} sessions and keeps its last {kept} places for {whom}: end some"))
+            Some(format!("lockd has {all} sessions and reserves the last {kept} for {whom}; close some"))
         } else if !self.spaces.has_room_for(kept + 1) {
-            Some(format!("the group of lockds is nearly full and keeps its last places for {whom}: end some"))
+            Some(format!(
+                "the lockd group is nearly full and reserves its remaining sessions for {whom}; close some"
+            ))
         } else {
             None
         }

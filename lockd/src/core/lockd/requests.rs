@@ -42,7 +42,7 @@ impl Lockd {
             (None, _) => {}
             (Some(_), ToLockd::Status) => send(origin, FromLockd::Status(self.status()), out),
             (Some(Role::Waiting), _) => {
-                self.close(id, "said something else while it was being answered", out)
+                self.close(id, "the client sent another request before the previous one was answered", out)
             }
             (Some(_), _) if self.follows.is_some() => self.turn_away(id, out),
             (Some(Role::Held), _) => unreachable!("who was held is sent away before this lockd leads"),
@@ -52,7 +52,7 @@ impl Lockd {
                 if self.send_on(origin, space, out) => {}
             (Some(Role::Stranger { space, .. }), ToLockd::Open { session, secret, node, lease_ms, info }) => {
                 if !self.spaces.is_active(space) {
-                    return self.close(id, "the lockspace is being moved, come again", out);
+                    return self.close(id, "the lockspace is being migrated; try again", out);
                 }
                 if let Some(why) = self.has_no_place(id, space, session, &node) {
                     return self.refuse(origin, &why, out);
@@ -82,8 +82,12 @@ impl Lockd {
                 let command = Command::Operate { session, sequence, lowest_unanswered, op };
                 self.on_operate(origin, attendee, sequence, lowest_unanswered, command, out);
             }
-            (Some(Role::Stranger { .. }), _) => self.close(id, "did not say who it is first", out),
-            (Some(Role::Opening | Role::Owner(_)), _) => self.close(id, "said who it is twice", out),
+            (Some(Role::Stranger { .. }), _) => {
+                self.close(id, "the client did not open or resume a session first", out)
+            }
+            (Some(Role::Opening | Role::Owner(_)), _) => {
+                self.close(id, "the client opened or resumed a session twice", out)
+            }
         }
     }
 
@@ -125,7 +129,7 @@ impl Lockd {
         let table = self.spaces.table(attendee.space);
         let reason = match table.and_then(|table| table.proves(attendee.session, secret)) {
             Some(true) => return self.attend(origin, attendee, last_event, out),
-            Some(false) => "the session belongs to somebody else",
+            Some(false) => "the session belongs to another client",
             None => "the session is unknown or has expired",
         };
         self.refuse(origin, reason, out);
@@ -153,7 +157,7 @@ impl Lockd {
         let attendance = self.attendance.get_mut(&attendee).expect("owners attend");
         let open = sequence.0.checked_sub(lowest_unanswered.0);
         if open.is_none_or(|open| open >= OPERATIONS_PER_SESSION_MAX as u64) {
-            return self.close(origin.connection, "leaves more operations unanswered than it may", out);
+            return self.close(origin.connection, "the client has too many operations outstanding", out);
         }
         // Compared without adding: the sequence is the peer's.
         if sequence > attendance.taken && sequence.0 - attendance.taken.0 == 1 {
@@ -161,7 +165,7 @@ impl Lockd {
             return self.propose(spaces::Command::In(space, command), Some(origin), out);
         }
         if sequence > attendance.taken {
-            return self.close(origin.connection, "left out an operation", out);
+            return self.close(origin.connection, "the client skipped an operation number", out);
         }
         // Sent again. One that is still on its way to the log is answered from there.
         let stored = self.spaces.table(space).and_then(|table| table.stored_answer(session, sequence));

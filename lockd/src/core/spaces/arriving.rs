@@ -51,8 +51,8 @@ impl Spaces {
                 space.came_by = Some(migration);
                 return Ok(());
             }
-            Ok(_) => format!("the destination has no room for lockspace {name} beside what it has"),
-            Err(what) => format!("lockspace {name} came damaged: {what}"),
+            Ok(_) => format!("the destination has no room for lockspace {name}"),
+            Err(what) => format!("lockspace {name} arrived damaged: {what}"),
         };
         self.give_back(id);
         Err(why)
@@ -74,14 +74,17 @@ impl Spaces {
             State::Active(table) if **table == Table::default() => Before::Empty,
             State::Forwarded { way, activated: true } => Before::Elsewhere(way.clone(), space.came_by),
             State::Forwarded { .. } => {
-                return Err(format!("lockspace {name} has not arrived where it moved from here"));
+                return Err(format!(
+                    "an earlier migration of lockspace {name} away from this group has not finished"
+                ));
             }
             State::Active(_) | State::Frozen { .. } => {
-                return Err(format!("the destination has a lockspace {name} with something in it"));
+                return Err(format!("the destination already has a lockspace {name} that is not empty"));
             }
             State::Importing(_) | State::Imported { .. } => {
                 return Err(format!(
-                    "the destination has lockspace {name} from a move that did not end; activate or discard it there"
+                    "the destination has lockspace {name} from an unfinished migration; activate or discard \
+                     it there"
                 ));
             }
         };
@@ -98,7 +101,7 @@ impl Spaces {
         if importing.count() < IMPORTS_MAX {
             return Ok(());
         }
-        Err(format!("the destination takes in {IMPORTS_MAX} lockspaces already; try again"))
+        Err(format!("the destination is already importing {IMPORTS_MAX} lockspaces; try again"))
     }
 
     pub(super) fn discard(&mut self, name: &Name, migration: MigrationId) -> Result<SpaceReply, String> {
@@ -113,7 +116,7 @@ impl Spaces {
         if coming {
             self.give_back(id);
         } else if came {
-            return Err(format!("lockspace {name} was activated here: it is this group's"));
+            return Err(format!("lockspace {name} is already active in this group"));
         }
         Ok(SpaceReply::Done)
     }
@@ -144,7 +147,7 @@ impl Spaces {
         migration: MigrationId,
         effects: &mut Vec<Effect>,
     ) -> Result<SpaceReply, String> {
-        let nothing = || format!("there is no lockspace {name} here that came by that move");
+        let nothing = || format!("this group has no lockspace {name} from that migration");
         let id = self.find(name).ok_or_else(nothing)?;
         let space = self.spaces.get_mut(&id).expect("found above");
         if space.came_by != Some(migration) {

@@ -60,7 +60,7 @@ impl Import {
     /// The table that all of the bytes make.
     pub(super) fn finish(&self) -> Result<Table, &'static str> {
         if *blake3::hash(&self.bytes).as_bytes() != self.manifest.hash {
-            return Err("its hash is another one than announced");
+            return Err("hash mismatch");
         }
         let (table, rest): (Table, _) =
             postcard::take_from_bytes(&self.bytes).map_err(|_| "it does not decode")?;

@@ -19,14 +19,14 @@ impl Spaces {
         let Space { name, state, given_up, trouble, .. } = space;
         match state {
             State::Active(_) if *given_up == Some(way.migration) => {
-                Err(format!("that move of lockspace {name} was given up"))
+                Err(format!("that migration of lockspace {name} was aborted"))
             }
             State::Active(table) => {
                 let bytes = serialized_size(table).expect("counting does not fail");
                 if bytes > LOCKSPACE_BYTES_MAX {
                     let most = LOCKSPACE_BYTES_MAX;
                     return Err(format!(
-                        "lockspace {name} has {bytes} bytes, and {most} is the most that moves"
+                        "lockspace {name} has {bytes} bytes, more than the migration limit of {most}"
                     ));
                 }
                 let table = std::mem::take(table);
@@ -39,10 +39,10 @@ impl Spaces {
             {
                 Ok(SpaceReply::Done)
             }
-            State::Frozen { .. } => Err(format!("lockspace {name} is being moved already")),
+            State::Frozen { .. } => Err(format!("lockspace {name} is already being migrated")),
             State::Forwarded { .. } => Err(format!("lockspace {name} moved to another group")),
             State::Importing(_) | State::Imported { .. } => {
-                Err(format!("lockspace {name} is on its way here and not served yet"))
+                Err(format!("lockspace {name} is being migrated to this group and is not active yet"))
             }
         }
     }
@@ -66,11 +66,11 @@ impl Spaces {
             State::Active(_) if space.given_up == Some(migration) => return Ok(SpaceReply::Done),
             State::Forwarded { .. } => {
                 return Err(format!(
-                    "lockspace {} is forwarded: it is the other group's, move it back from there",
+                    "lockspace {} is already forwarded to the other group; migrate it back from there",
                     space.name
                 ));
             }
-            _ => return Err(format!("lockspace {} is not being moved by that", space.name)),
+            _ => return Err(format!("lockspace {} is not part of that migration", space.name)),
         };
         space.state = State::Active(table);
         (space.given_up, space.trouble) = (Some(migration), Some(why));

@@ -282,7 +282,7 @@ impl Spaces {
             Some(State::Forwarded { .. }) => {
                 Err(format!("lockspace {name} moved to another group; choose another name"))
             }
-            Some(_) => Err(format!("there is a lockspace {name} already")),
+            Some(_) => Err(format!("lockspace {name} already exists")),
         }
     }
 

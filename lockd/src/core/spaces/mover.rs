@@ -287,7 +287,7 @@ impl Mover {
             }
             // It follows, or speaks of something else: another one of its group may know.
             _ => {
-                it.note("it does not lead its group");
+                it.note("it is not the leader of its group");
                 it.link = Link::Down { retry_at: now.after(AGAIN) };
                 out.push(Output::HangUp(call));
             }
@@ -383,7 +383,7 @@ impl Move {
     fn act(&mut self, now: Time, id: SpaceId, last_call: &mut u64, broken: Broken, out: &mut Vec<Output>) {
         if self.is_shipping() && now >= self.progress_at.after(FROZEN_MAX) {
             let why = self.trouble.as_ref().map_or(String::new(), |why| format!(": {why}"));
-            let why = format!("the destination took nothing for {} s{why}", FROZEN_MAX.as_secs());
+            let why = format!("the destination accepted no data for {} s{why}", FROZEN_MAX.as_secs());
             self.give_up(id, why, out);
         }
         let silent = self.unanswered > 0 && now >= self.answer_by;
@@ -403,7 +403,7 @@ impl Move {
     }
 
     fn hang_up(&mut self, now: Time, call: CallId, out: &mut Vec<Output>) {
-        self.note("it does not answer in time");
+        self.note("timed out");
         self.refused.remove(&self.called());
         (self.link, self.unanswered) = (Link::Down { retry_at: now.after(AGAIN) }, 0);
         out.push(Output::HangUp(call));

@@ -47,11 +47,14 @@ fn what_is_denied_takes_its_place_and_changes_nothing() {
     let answers = answers(&mut world, peer);
     assert_eq!(answers[0], denied("break a lock"));
     assert!(matches!(&answers[1], LockReply::Value { vacant: false, .. }), "the lock is held: {answers:?}");
-    assert_eq!(answers[2], denied("lock what begins with csnap/"));
+    assert_eq!(answers[2], denied("take locks whose names begin with csnap/"));
     assert!(matches!(&answers[3], LockReply::Granted { lock, .. } if lock.term == before.next()));
     assert_eq!(
         world.denied,
-        ["denied: client n1 may not break a lock", "denied: client n1 may not lock what begins with csnap/"]
+        [
+            "denied: client n1 may not break a lock",
+            "denied: client n1 may not take locks whose names begin with csnap/"
+        ]
     );
     assert_eq!(world.replayed(), Spaces::from(world.table().clone()), "the log says the same");
 }

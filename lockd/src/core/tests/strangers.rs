@@ -47,7 +47,7 @@ fn the_last_to_prove_the_secret_speaks() {
     let (id, out) = says(&mut world, vec![resume(identity(0))]);
     assert!(matches!(sent(&out)[..], [FromLockd::Opened { .. }]));
     assert!(!world.peers[0].client.is_open());
-    assert_eq!(world.closed, ["the session went on through another connection"]);
+    assert_eq!(world.closed, ["the session was resumed on another connection"]);
     let renew = ToLockd::Renew { last_event: EventNumber(u64::MAX) };
     let out = world.lockd_input(Input::Received(id, from_stranger(renew)));
     assert!(matches!(sent(&out)[..], [FromLockd::Renewed]));
