@@ -308,8 +308,8 @@ impl NodeConfig {
         for (key, path) in [("agent_sock", &self.agent_sock), ("nbd_unix", &self.nbd_unix)] {
             if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
                 return Err(format!(
-                    "{key} is longer than the {SOCKET_PATH_BYTES_MAX} bytes that the kernel takes for a unix socket; \
-                     use a shorter directory"
+                    "{key} is longer than the limit of {SOCKET_PATH_BYTES_MAX} bytes for a unix socket \
+                     path; use a shorter directory"
                 ));
             }
         }
@@ -321,10 +321,14 @@ impl NodeConfig {
             (None, false) => {}
             (Some(etcd), true) => etcd.check()?,
             (None, true) => {
-                return Err("lockd needs at least one address, or there must be an [etcd]".to_owned());
+                return Err(
+                    "no lock service is configured; set lockd to at least one address, or add an [etcd] \
+                     table"
+                        .to_owned(),
+                );
             }
             (Some(_), false) => {
-                return Err("lockd and [etcd] are both there; keep the one that elects the server".to_owned());
+                return Err("lockd and [etcd] are both set; remove one of them".to_owned());
             }
         }
         let (tls, nbd_tls) = ((self.tls.as_ref(), "tls"), (self.nbd_tls.as_ref(), "nbd_tls"));
@@ -334,16 +338,19 @@ impl NodeConfig {
         check_listen(tls, "lockd", self.lockd.iter().cloned())?;
         check_listen(nbd_tls, "nbd_tcp", self.nbd_tcp)?;
         if self.nbd_tls.is_none() && !self.nbd_access.is_empty() {
-            return Err("[nbd_access] needs [nbd_tls]: without it nobody says who they are".to_owned());
+            return Err("[nbd_access] needs [nbd_tls], because clients are identified by their certificates"
+                .to_owned());
         }
         if self.priority > PRIORITY_MAX {
-            return Err(format!("priority is at most {PRIORITY_MAX}"));
+            return Err(format!("priority must be at most {PRIORITY_MAX}"));
         }
         if (1..WRITEBACK_BYTES_MIN).contains(&self.writeback_bytes) {
-            return Err(format!("writeback_bytes is at least {WRITEBACK_BYTES_MIN}, or 0 for never"));
+            return Err(format!(
+                "writeback_bytes must be at least {WRITEBACK_BYTES_MIN}, or 0 to disable early writeback"
+            ));
         }
         if self.map_cache_bytes < MAP_CACHE_BYTES_MIN {
-            return Err(format!("map_cache_bytes is at least {MAP_CACHE_BYTES_MIN}"));
+            return Err(format!("map_cache_bytes must be at least {MAP_CACHE_BYTES_MIN}"));
         }
         let times = [
             ("lease_ms", self.lease_ms, 300, 60_000),
@@ -449,7 +456,7 @@ mod tests {
             assert!(error.contains(key) && error.lines().count() == 1, "{error}");
         }
         let both = format!("{GOOD}\n[etcd]\nendpoints = [\"10.0.0.1:2379\"]\nprefix = \"p\"");
-        assert!(parse(&both).expect_err("both").to_string().contains("both there"));
+        assert!(parse(&both).expect_err("both").to_string().contains("both set"));
         let name = GOOD.replace("\"n1\"", "\"a/b\"");
         assert!(parse(&name).expect_err("name").to_string().contains("a name starts with"));
         let relative = GOOD.replace("/srv/pool", "pool");

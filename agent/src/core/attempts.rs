@@ -86,12 +86,12 @@ impl Attempts {
         let (failed, took) = (self.failed, self.last_took().as_secs());
         let times = if failed == 1 { "once".to_owned() } else { format!("{failed} times in a row") };
         let now = if self.resting {
-            "rests before it may try again"
+            "the node is backing off before the next attempt"
         } else {
-            "serves again only if nobody else can, or by csnap server move"
+            "the node will serve only if no other node can, or after csnap server move"
         };
         Some(format!(
-            "its server failed {times} to take over (the last time after {took} s, see its log), and {now}"
+            "the server failed to take over {times} (last attempt: {took} s; see the node's log); {now}"
         ))
     }
 
@@ -184,9 +184,9 @@ mod tests {
         let mut attempts = failed(3, Duration::from_secs(1));
         let trouble = |attempts: &Attempts| attempts.trouble().expect("three in a row");
         attempts.tick(attempts.last_failed, false);
-        assert!(trouble(&attempts).contains("rests"));
+        assert!(trouble(&attempts).contains("backing off"));
         attempts.tick(attempts.last_failed.after(REST_MAX), false);
-        assert!(!trouble(&attempts).contains("rests"), "{}", trouble(&attempts));
+        assert!(!trouble(&attempts).contains("backing off"), "{}", trouble(&attempts));
     }
 
     #[test]

@@ -127,7 +127,7 @@ impl Child {
             up.forgive(now);
         }
         if let Some(why) = up.overdue(now, timing) {
-            out.push(Output::Note(format!("server {} is killed: {why}", up.process.pid)));
+            out.push(Output::Note(format!("killing server process {}: {why}", up.process.pid)));
             self.kill(out);
         } else if up.next_ping <= now {
             up.ping(now, timing, out);
@@ -346,14 +346,14 @@ impl Child {
     /// Why it cannot take over, for people.
     pub(super) fn why_not_ready(&self) -> &'static str {
         match &self.state {
-            State::Down { .. } | State::Spawning => "its server is being started",
-            State::Dying { .. } => "its server was killed and has not ended yet",
-            State::Stopped { .. } => "its agent is stopping",
-            State::Up(up) if up.said_hello.is_none() => "its server has not said hello",
+            State::Down { .. } | State::Spawning => "the server is starting",
+            State::Dying { .. } => "the server was killed and has not exited yet",
+            State::Stopped { .. } => "the agent is stopping",
+            State::Up(up) if up.said_hello.is_none() => "the server has not connected to its agent yet",
             State::Up(up) if !up.follows_journal => {
-                "its server does not follow the journal yet (see its log)"
+                "the server is not following the journal yet (see the node's log)"
             }
-            State::Up(_) => "its server waits to be anointed",
+            State::Up(_) => "the server is on standby, waiting to be elected",
         }
     }
 
@@ -401,17 +401,15 @@ impl Up {
     /// Why it must be killed now, if it must.
     fn overdue(&self, now: Time, timing: &Timing) -> Option<&'static str> {
         if self.silent_until(timing).is_some_and(|until| now >= until) {
-            return Some("it does not answer pings");
+            return Some("ping timed out");
         }
         if self.said_hello.is_none() && now >= self.since.after(HELLO_WITHIN) {
-            return Some("it never said hello");
+            return Some("the server never connected to the agent");
         }
         match self.duty {
-            Duty::Serve { serving: false, until, .. } if now >= until => Some("it did not take over in time"),
-            Duty::Drain { until, drained, .. } if now >= until && !drained => {
-                Some("it did not drain in time")
-            }
-            Duty::Drain { until, .. } if now >= until => Some("it has drained and did not end"),
+            Duty::Serve { serving: false, until, .. } if now >= until => Some("takeover timed out"),
+            Duty::Drain { until, drained, .. } if now >= until && !drained => Some("drain timed out"),
+            Duty::Drain { until, .. } if now >= until => Some("the server drained but did not exit"),
             _ => None,
         }
     }

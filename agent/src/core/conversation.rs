@@ -20,10 +20,10 @@ const REPORT_WITHIN: Duration = Duration::from_millis(40);
 const STATUSES_MAX: usize = 1024;
 
 /// Why an exporter has to wait for its first answer.
-const NAMELESS: &str = "the exporter has not introduced itself to its agent yet";
+const NAMELESS: &str = "the exporter has not registered with its agent yet";
 
 /// Why an exporter is refused.
-const ANOTHER_RUNS: &str = "another exporter of this node runs already; stop one of them";
+const ANOTHER_RUNS: &str = "another exporter is already running on this node; stop one of them";
 
 /// Most refused exporters that are known as such: far beyond any number that somebody starts by mistake.
 const REFUSED_MAX: usize = 1024;
@@ -51,7 +51,7 @@ impl AgentCore {
         let role = self.peers.remove(&conn).map(|peer| peer.role);
         match role {
             Some(Role::Server) if self.child.conn() == Some(conn) => {
-                out.push(Output::Note("our server's connection is gone".to_owned()));
+                out.push(Output::Note("lost the connection to this node's server".to_owned()));
                 self.child.on_gone(out);
             }
             Some(Role::Exporter) => self.exporter.on_gone(conn),
@@ -121,13 +121,17 @@ impl AgentCore {
                     FromAgent::Done
                 } else {
                     FromAgent::Failed {
-                        reason: "too many commands that write volumes run on this node".to_owned(),
+                        reason:
+                            "too many commands that write to volumes are running on this node; wait for one \
+                             to finish"
+                                .to_owned(),
                     }
                 };
                 out.push(Output::Send { conn, id, message });
             }
             (_, ToAgent::StopExporter) => self.exporter.stop((conn, id), out),
-            (_, _) => out.push(Output::Close { conn, reason: "it spoke out of its role" }),
+            (_, _) => out
+                .push(Output::Close { conn, reason: "the peer sent a message that its role does not allow" }),
         }
     }
 
@@ -136,7 +140,10 @@ impl AgentCore {
         if self.child.on_hello(conn, peer.process, tcp) {
             peer.role = Role::Server;
         } else {
-            out.push(Output::Close { conn, reason: "it says that it is our server, and is not our child" });
+            out.push(Output::Close {
+                conn,
+                reason: "the peer claims to be this node's server, but this agent did not start it",
+            });
         }
     }
 
@@ -183,7 +190,10 @@ impl AgentCore {
     fn on_wish(&mut self, now: Time, what: WishKind, conn: ConnId, id: RequestId, out: &mut Vec<Output>) {
         let refused = self.why_refused(&what).or_else(|| {
             let taken = self.wishes.ask(now, what, conn, id);
-            (!taken).then(|| "too many such requests wait on this node; try again in some seconds".to_owned())
+            (!taken).then(|| {
+                "too many move or priority requests are pending on this node; try again in a few seconds"
+                    .to_owned()
+            })
         });
         if let Some(reason) = refused {
             out.push(Output::Send { conn, id, message: FromAgent::Failed { reason } });
@@ -200,7 +210,7 @@ impl AgentCore {
             };
         }
         if !self.client.is_open() || !self.members.known {
-            return Some(format!("node {node} cannot be reached: lockd does not answer; see csnap status"));
+            return Some(format!("cannot reach node {node}: lockd is not responding; see csnap status"));
         }
         let Some(peer) = self.members.find(node) else {
             return Some(format!("node {node} is not up; csnap node list shows the nodes"));
@@ -217,17 +227,17 @@ impl AgentCore {
         };
         match what {
             WishKind::MoveServer { node } => {
-                format!("the server did not move to {node} in time; {server}; see that node's log")
+                format!("timed out moving the server to {node}; {server}; see that node's log")
             }
             WishKind::SetPriority { node, .. } => {
-                format!("node {node} did not take its new priority in time; see its agent's log")
+                format!("timed out setting the priority of node {node}; see its agent's log")
             }
         }
     }
 
     fn on_status(&mut self, now: Time, conn: ConnId, id: RequestId, out: &mut Vec<Output>) {
         if self.statuses.len() >= STATUSES_MAX {
-            out.push(Output::Close { conn, reason: "too many ask for a status" });
+            out.push(Output::Close { conn, reason: "too many status requests are pending; try again" });
             return;
         }
         match self.exporter.conn() {
@@ -274,7 +284,7 @@ impl AgentCore {
     fn vacancy(&self) -> Option<String> {
         let me: (&Name, NodeInfo) = (&self.config.node, self.node_info());
         Some(if !self.anointing.has_looked() {
-            "lockd does not answer, so no server can be chosen".to_owned()
+            "lockd is not responding, so no server can be elected".to_owned()
         } else if !self.anointing.is_vacant() {
             "a server is starting".to_owned()
         } else if self.priority == 0 && !self.members.any_ready() {
@@ -283,11 +293,11 @@ impl AgentCore {
             let why = me.1.trouble.as_deref().unwrap_or(self.child.why_not_ready());
             format!("no node is ready to serve; on {}: {why}", me.0)
         } else {
-            "the next server is being chosen".to_owned()
+            "the next server is being elected".to_owned()
         })
     }
 }
 
 fn never_serves(node: &Name) -> String {
-    format!("node {node} has priority 0 and never serves; csnap node priority {node} N lets it")
+    format!("node {node} has priority 0 and never serves; raise it with csnap node priority {node} N")
 }

@@ -144,20 +144,20 @@ impl Declaration {
                 }
                 if self.looked_at.len() > LOOKED_AT_MAX {
                     return Next::Failed(format!(
-                        "it wrote more than {LOOKED_AT_MAX} volumes, says the server"
+                        "the server reports that the process wrote to more than {LOOKED_AT_MAX} volumes"
                     ));
                 }
                 self.unlisted = rows.last().filter(|_| more).map(|last| last.name.clone());
                 self.go_on()
             }
-            (_, Ok(_)) => Next::Failed("the server's answer is to another question".to_owned()),
+            (_, Ok(_)) => Next::Failed("unexpected reply from the server".to_owned()),
         }
     }
 
     /// The file was looked at.
     pub fn on_sight(&mut self, sight: Sight) -> Next {
         let Some(file) = self.files.last() else {
-            return Next::Failed("nothing was to be looked at".to_owned());
+            return Next::Failed("received the result of a file check that was not requested".to_owned());
         };
         let why = match (sight, file) {
             (Sight::Locked, file) => return Next::LookAgain(file.clone()),
@@ -169,14 +169,17 @@ impl Declaration {
             (Sight::Unknown(why), _) => why,
             (Sight::Missing, Held::Origin { path, .. }) => {
                 format!(
-                    "{path} is missing, so I/O to it may still be on its way; put it back, or fence the session"
+                    "{path} is missing, so I/O to it may still be in flight; restore the file, or fence the \
+                     node (csnap node fence)"
                 )
             }
             (Sight::Replaced, Held::Origin { path, .. }) => format!(
-                "{path} is not the file that was adopted, so I/O to that may still be on its way; put the original back, \
-                 or fence the session"
+                "{path} is not the adopted origin, so I/O to the original may still be in flight; restore \
+                 the original, or fence the node (csnap node fence)"
             ),
-            (Sight::Replaced, file) => format!("{file:?} has no identity to differ from"),
+            (Sight::Replaced, _) => {
+                "internal error: a file in the pool was reported as a replaced origin".to_owned()
+            }
         };
         Next::Failed(why)
     }

@@ -208,7 +208,7 @@ impl Exporter {
             }
             _ => return None,
         };
-        out.push(Output::Note(format!("exporter {} ended", process.pid)));
+        out.push(Output::Note(format!("exporter process {} exited", process.pid)));
         self.clients.clear();
         self.nbd.clear();
         run

@@ -76,7 +76,7 @@ impl AgentCore {
     fn on_client(&mut self, now: Time, event: ClientEvent, out: &mut Vec<Output>) {
         match event {
             ClientEvent::Opened { locks, resumed, .. } => {
-                out.push(Output::Note(format!("lockd answers (resumed: {resumed})")));
+                out.push(Output::Note(format!("connected to lockd (resumed: {resumed})")));
                 if self.anointing.is_away() && self.stopping.is_none() {
                     self.begin(&locks);
                 }
@@ -85,10 +85,12 @@ impl AgentCore {
             }
             ClientEvent::Answer { op, reply, .. } => self.on_answer(now, &op, reply, out),
             ClientEvent::Event(event) => self.on_lock_event(now, event, out),
-            ClientEvent::Jeopardy => out.push(Output::Note("lockd does not answer renewals".to_owned())),
+            ClientEvent::Jeopardy => {
+                out.push(Output::Note("lockd is not answering lease renewals".to_owned()))
+            }
             ClientEvent::Disconnected => {
                 self.lockd = None;
-                out.push(Output::Note("lockd is gone, trying to reach it again".to_owned()));
+                out.push(Output::Note("lost the connection to lockd; reconnecting".to_owned()));
             }
             ClientEvent::SessionLost { reason } => self.on_session_lost(&reason, out),
             ClientEvent::Closed => {}
@@ -107,7 +109,7 @@ impl AgentCore {
 
     /// Everything that the session held is gone, and someone else may have it: our server must not go on under it.
     fn on_session_lost(&mut self, reason: &str, out: &mut Vec<Output>) {
-        out.push(Output::Note(format!("the lockd session is lost: {reason}")));
+        out.push(Output::Note(format!("lost the lockd session: {reason}")));
         self.lockd = None;
         if self.anointing.reign().is_some() {
             self.end_deposed(out);
@@ -140,7 +142,7 @@ impl AgentCore {
             (LockOp::SetInfo { .. }, _) => self.publishing = false,
             (op, LockReply::Invalid(why)) => {
                 // Only a lockd that we do not understand says so; starting over is the one thing left.
-                out.push(Output::Note(format!("lockd refuses {op:?}: {why}")));
+                out.push(Output::Note(format!("lockd rejected a request from this agent: {why}")));
                 let anointed = self.anointing.on_answer(now, &self.config.node, op, LockReply::Invalid(why));
                 assert!(anointed.is_none(), "a refusal grants nothing");
             }
@@ -163,7 +165,7 @@ impl AgentCore {
                 let reigned = self.anointing.reign().map(|reign| reign.term);
                 let anointed = self.anointing.on_event(now, &self.config.node, event);
                 if let Some(term) = reigned.filter(|_| self.anointing.reign().is_none()) {
-                    out.push(Output::Note(format!("the lock of our server was taken from us, term {term}")));
+                    out.push(Output::Note(format!("this node lost the server lock, term {term}")));
                     self.end_deposed(out);
                 }
                 self.on_anointed(now, anointed, out);
@@ -181,7 +183,7 @@ impl AgentCore {
             self.members.overrule_better(self.priority);
         }
         if self.child.is_ready_standby() {
-            out.push(Output::Note(format!("our server is anointed, term {term}")));
+            out.push(Output::Note(format!("this node's server is elected, term {term}")));
             let patience = self.attempts.patience(!self.members.any_ready_without_trouble());
             self.attempts.begin(now);
             self.child.anoint(now, term, patience, out);
@@ -193,7 +195,8 @@ impl AgentCore {
     fn pass_over(&self, term: Term, out: &mut Vec<Output>) {
         if term == Term(1) || term == self.floor {
             out.push(Output::Note(format!(
-                "lockd gives term {term}, and the pool has seen {}: terms are passed over up to that one",
+                "lockd issued term {term}, but the pool has already seen term {}: skipping terms up to that \
+                 one",
                 self.floor
             )));
         }

@@ -262,7 +262,9 @@ impl AgentCore {
             self.reaping.add(Dead::Server { term });
             if owed_takeover {
                 self.attempts.on_failed(now);
-                out.push(Output::Note(format!("our server of term {term} ended before it served")));
+                out.push(Output::Note(format!(
+                    "this node's server exited before it began serving term {term}"
+                )));
             }
         }
         if let Some(run) = self.exporter.on_exit(now, process, out) {

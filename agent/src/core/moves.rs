@@ -24,10 +24,11 @@ impl AgentCore {
             return;
         }
         if let Some(succession) = stopping.or(wished).or(better) {
-            out.push(Output::Note(format!(
-                "the server of term {} is handed over: {succession:?}",
-                reign.term
-            )));
+            let successor = match &succession {
+                Succession::Open => "any ready node",
+                Succession::To { node, .. } => node.as_str(),
+            };
+            out.push(Output::Note(format!("handing over the server of term {} to {successor}", reign.term)));
             reign.succession = Some(succession);
             self.child.drain(now, out);
         }
@@ -93,7 +94,7 @@ impl AgentCore {
                 && node == self.config.node
                 && self.wishes.take_on(session, &wish)
             {
-                out.push(Output::Note(format!("priority is {priority} from now on")));
+                out.push(Output::Note(format!("node priority is now {priority}")));
                 self.priority = priority;
             }
         }

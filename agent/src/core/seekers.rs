@@ -55,7 +55,7 @@ impl Seekers {
         out: &mut Vec<Output>,
     ) {
         if self.waiting.len() + self.connecting.len() >= SEEKERS_MAX {
-            let reason = format!("more than {SEEKERS_MAX} clients wait for a server on this node");
+            let reason = format!("more than {SEEKERS_MAX} clients are waiting for a server on this node");
             out.push(Output::Send { conn, id, message: FromAgent::Failed { reason } });
             return;
         }

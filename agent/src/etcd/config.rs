@@ -32,8 +32,8 @@ impl EtcdConfig {
             || !prefix.bytes().all(|byte| byte.is_ascii_graphic())
         {
             return Err(format!(
-                "etcd.prefix must be 1 to {PREFIX_BYTES_MAX} printable characters without spaces, \
-                 another for every pool"
+                "etcd.prefix must be 1 to {PREFIX_BYTES_MAX} printable characters without spaces, and \
+                 unique to the pool"
             ));
         }
         Ok(())

@@ -86,7 +86,7 @@ impl Standing {
                     write(writer, bytes, scene)
                 }
                 (None, ValueChange::Keep) if *flags == Flags::NOQUEUE => self.take(*lock, scene),
-                _ => beyond(op),
+                _ => beyond(),
             },
             LockOp::Unlock { lock, value, .. } => self.unlock(*lock, value, scene),
             LockOp::SetInfo { info } => describe(info, scene),
@@ -99,7 +99,7 @@ impl Standing {
                 self.watches_members = true;
                 Next::Answer(LockReply::Members(scene.mirror.members()))
             }
-            _ => beyond(op),
+            _ => beyond(),
         }
     }
 
@@ -215,7 +215,7 @@ fn value_write(writer: Writer, bytes: Vec<u8>, last: bool, scene: &Scene<'_>) ->
 }
 
 fn describe(info: &[u8], scene: &Scene<'_>) -> Next {
-    let Some(seen) = scene.mirror.member(scene.session) else { return Next::Over("its lease ended") };
+    let Some(seen) = scene.mirror.member(scene.session) else { return Next::Over("the etcd lease expired") };
     if seen.record.info == info {
         return Next::Answer(LockReply::Done);
     }
@@ -244,6 +244,8 @@ fn no_such(lock: LockId) -> Next {
     refuse(format!("no lock {lock} in this session"))
 }
 
-fn beyond(op: &LockOp) -> Next {
-    refuse(format!("etcd keeps only the server lock and the members, so it cannot do this: {op:?}"))
+fn beyond() -> Next {
+    refuse(
+        "etcd does not support this operation: it stores only the server lock and the member list".to_owned(),
+    )
 }

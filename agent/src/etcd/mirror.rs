@@ -19,7 +19,8 @@ pub(super) struct Seen<T> {
 
 /// Somebody else wrote there.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("etcd's key {} holds what this version of csnap does not write there; give csnap a prefix of its own", .0.name())]
+#[error("etcd key {} has a value that this version of csnap did not write; set etcd.prefix to a prefix that \
+     only csnap uses", .0.name())]
 pub(super) struct Foreign(Key);
 
 /// See the module. Bounded by the members that lockd would admit; further ones are passed over.

@@ -232,9 +232,9 @@ impl Session {
             }
             // Not answered, as by a lockd: the only one is entered already.
             ToLockd::Enter { space } if space.as_str() == csnap_lockd::core::spaces::DEFAULT => {}
-            ToLockd::Enter { .. } => out.push(Output::Drop("etcd has the lockspace default only")),
-            ToLockd::Space(_) => out.push(Output::Drop("there are no lockspaces here")),
-            ToLockd::Group(_) => out.push(Output::Drop("there is no group of lockds here")),
+            ToLockd::Enter { .. } => out.push(Output::Drop("etcd supports only the default lockspace")),
+            ToLockd::Space(_) => out.push(Output::Drop("etcd does not support lockspaces")),
+            ToLockd::Group(_) => out.push(Output::Drop("etcd does not support lockd group commands")),
             ToLockd::Operate { .. } | ToLockd::Status | ToLockd::Close => self.repeat_the_end(out),
         }
     }
@@ -244,7 +244,7 @@ impl Session {
             return self.repeat_the_end(out);
         };
         if self.renewals.len() >= RENEWALS_MAX {
-            return out.push(Output::Drop("renewals are not answered"));
+            return out.push(Output::Drop("etcd is not answering lease renewals"));
         }
         self.renewals.push_back((id, now));
         out.push(Output::Call(Call::KeepAlive(LeaseId::of(session))));
@@ -259,11 +259,11 @@ impl Session {
 
     fn on_answer(&mut self, now: Time, answer: Answer, out: &mut Vec<Output>) {
         let Some((purpose, asked_at)) = self.expected.pop_front() else {
-            return out.push(Output::Drop("an answer to nothing"));
+            return out.push(Output::Drop("unsolicited reply from etcd"));
         };
         match (purpose, answer) {
             (Purpose::Farewell, _) => {}
-            (_, Answer::LeaseGone) => self.end(now, "its lease ended".to_owned(), out),
+            (_, Answer::LeaseGone) => self.end(now, "the etcd lease expired".to_owned(), out),
             (Purpose::Lease, Answer::Leased(ttl_s)) => {
                 self.ttl_s = ttl_s.max(1);
                 self.doubt_after(asked_at);
@@ -285,7 +285,7 @@ impl Session {
                 }
             }
             (Purpose::Close, Answer::Revoked) => self.say(FromLockd::Closed, out),
-            _ => out.push(Output::Drop("an answer to something else")),
+            _ => out.push(Output::Drop("unexpected reply from etcd")),
         }
     }
 

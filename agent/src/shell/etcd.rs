@@ -106,7 +106,7 @@ impl Link {
                 }
                 Output::Call(call) => self.call(call),
                 Output::Drop(why) => {
-                    warn!("etcd: the connection is dropped: {why}");
+                    warn!("etcd: dropping the connection: {why}");
                     self.give_up();
                 }
                 Output::Doubt(term) => doubt(term),
@@ -125,7 +125,7 @@ impl Link {
     fn call(&mut self, call: Call) {
         let taken = self.current.as_ref().is_none_or(|current| current.calls.take(call));
         if !taken {
-            warn!("etcd: the connection is dropped: it does not take calls");
+            warn!("etcd: dropping the connection: requests are not being accepted");
             self.give_up();
         }
     }
@@ -153,9 +153,9 @@ impl Link {
 fn doubt(term: Option<Term>) {
     match term {
         Some(term) => warn!(
-            "etcd confirmed no renewal for a lease's length: another node may be given the server lock. \
-             The server of term {term} goes on, and ends when its gate is closed"
+            "etcd confirmed no renewal for a full lease period, so another node may get the server lock. \
+             The server of term {term} keeps running until a successor closes its gate"
         ),
-        None => warn!("etcd confirmed no renewal for a lease's length"),
+        None => warn!("etcd confirmed no renewal for a full lease period"),
     }
 }

@@ -82,7 +82,7 @@ fn now() -> Time {
 
 fn draw() -> anyhow::Result<[u8; 16]> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("no random numbers: {error}"))?;
+    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("cannot get random bytes: {error}"))?;
     Ok(bytes)
 }
 
@@ -262,7 +262,7 @@ impl Agent {
                 }
             }
             Output::Close { conn, reason } => {
-                warn!("connection {} is closed: {reason}", conn.0);
+                warn!("connection {} closed: {reason}", conn.0);
                 self.conns.remove(&conn);
                 return Ok(Some(Input::Gone { conn }));
             }
@@ -322,7 +322,7 @@ impl Agent {
         let Some(connection) = self.conns.get(&conn) else { return };
         if !connection.send(id, message, socket) {
             // Its reader ends with it and says that it is gone.
-            warn!("connection {} does not read what it asked for, and is closed", conn.0);
+            warn!("closing connection {}: the peer is not reading its replies", conn.0);
             connection.close();
         }
     }

@@ -95,7 +95,7 @@ impl Children {
             .stdin(Stdio::null())
             .spawn()
             .map_err(|error| format!("{}: {error}", name.display()))?;
-        let pid = child.id().ok_or("it ended at once")?;
+        let pid = child.id().ok_or("the process exited immediately")?;
         // Not reaped yet, so the number is still its own, also if it has ended.
         let process = Process { pid, started: start_of_child(pid).unwrap_or(0) };
         self.waited.lock().unwrap_or_else(PoisonError::into_inner).insert(process);
@@ -103,7 +103,7 @@ impl Children {
         tokio::spawn(async move {
             match child.wait().await {
                 Ok(status) => info!("process {pid} ended: {status}"),
-                Err(error) => warn!("process {pid} cannot be waited for: {error}"),
+                Err(error) => warn!("cannot wait for process {pid}: {error}"),
             }
             report(process, &events, &waited).await;
         });
@@ -124,7 +124,7 @@ impl Children {
             drop(ended);
         });
         if let Err(error) = watcher {
-            warn!("process {} is looked at again and again: {error}", process.pid);
+            warn!("cannot watch process {} for exit, polling instead: {error}", process.pid);
         }
         let (events, waited) = (self.events.clone(), self.waited.clone());
         tokio::spawn(async move {
@@ -142,7 +142,7 @@ impl Children {
         if let Some(fd) = open(process)
             && let Err(error) = pidfd_send_signal(&fd, signal)
         {
-            warn!("process {} cannot be signalled: {error}", process.pid);
+            warn!("cannot signal process {}: {error}", process.pid);
         }
         self.watch(process);
     }
@@ -175,7 +175,7 @@ fn wait_until_readable(fd: &OwnedFd) {
     loop {
         match poll(&mut [PollFd::new(fd, PollFlags::IN)], None) {
             Err(Errno::INTR) => {}
-            Err(error) => return warn!("a process is looked at again and again: {error}"),
+            Err(error) => return warn!("cannot watch a process for exit, polling instead: {error}"),
             Ok(_) => return,
         }
     }

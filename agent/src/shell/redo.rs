@@ -62,12 +62,8 @@ impl RedoFiles {
                 .or_else(|_| std::fs::remove_file(&path));
             forget_unwritten(&file);
             gone.with_context(|| format!("cannot remove {}", path.display()))?;
-            return Err(error).with_context(|| {
-                format!(
-                    "{} could not be made durable: writes that were not flushed are lost",
-                    written.display()
-                )
-            });
+            return Err(error)
+                .with_context(|| format!("cannot sync {}: unflushed writes are lost", written.display()));
         }
         Ok(Some((layer, messages(&runs))))
     }

@@ -106,7 +106,7 @@ impl Caller {
         match answer.message {
             FromServer::IdentifyOk(_) => Ok(call),
             FromServer::Refused(refusal) => bail!("the server refused the agent: {refusal}"),
-            _ => bail!("the server did not answer the agent's introduction"),
+            _ => bail!("the server did not answer the agent's handshake"),
         }
     }
 
@@ -122,7 +122,7 @@ impl Caller {
         match call.ask(ask).await?.message {
             FromServer::Operated(reply) => Ok(Ok(reply)),
             FromServer::Refused(refusal) => Ok(Err(refusal)),
-            _ => bail!("the server's answer is to another question"),
+            _ => bail!("unexpected reply from the server"),
         }
     }
 }

@@ -26,7 +26,8 @@ impl Service {
             Some(etcd) => Ok(Self::Etcd(Box::new(super::etcd::Link::new(etcd, &config.pool, events)))),
             #[cfg(not(feature = "etcd"))]
             Some(_) => anyhow::bail!(
-                "this csnap was built without etcd; build it with --features etcd, or give `lockd` addresses in place of [etcd]"
+                "this csnap was built without etcd; build it with --features etcd, or replace [etcd] with \
+                 `lockd` addresses"
             ),
         }
     }
@@ -109,7 +110,8 @@ fn lockds(config: &NodeConfig) -> anyhow::Result<Lockds> {
         let node = Caller { role: Role::Node, name: config.node.clone() };
         anyhow::ensure!(
             own.caller == node,
-            "the certificate in [tls] is for {}, and this is {node}",
+            "the certificate in [tls] is for {}, but this is {node}; create the right one with csnap cert \
+             node",
             own.caller
         );
     }

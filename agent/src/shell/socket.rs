@@ -51,7 +51,7 @@ pub(super) fn listen(path: &Path, events: Events) -> io::Result<()> {
                 }
                 Err(error) => {
                     // Out of descriptors, most likely: let some close.
-                    warn!("cannot accept: {error}");
+                    warn!("cannot accept a connection: {error}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
@@ -68,15 +68,15 @@ pub(super) fn connections_max() -> usize {
 /// Who connected, if they may: our own user or root, while there is room.
 pub(super) fn admit(stream: &UnixStream, conns: usize, most: usize) -> Result<Process, String> {
     if conns >= most {
-        return Err(format!("{most} connections are open already"));
+        return Err(format!("the limit of {most} connections is reached"));
     }
-    let peer = stream.peer_cred().map_err(|error| format!("no credentials: {error}"))?;
+    let peer = stream.peer_cred().map_err(|error| format!("cannot read the peer's credentials: {error}"))?;
     let own = rustix::process::geteuid().as_raw();
     if peer.uid() != own && peer.uid() != 0 {
         return Err(format!("user {} is neither root nor user {own}", peer.uid()));
     }
-    let pid = peer.pid().and_then(|pid| u32::try_from(pid).ok()).ok_or("no process id")?;
-    identify(pid).ok_or_else(|| format!("process {pid} is gone already"))
+    let pid = peer.pid().and_then(|pid| u32::try_from(pid).ok()).ok_or("the peer has no process id")?;
+    identify(pid).ok_or_else(|| format!("process {pid} has already exited"))
 }
 
 struct Outgoing {
@@ -107,12 +107,12 @@ impl Connection {
         tokio::spawn(async move {
             tokio::select! {
                 reason = read(conn, &stream, &events) => if let Some(reason) = reason {
-                    warn!("connection {} is closed: {reason}", conn.0);
+                    warn!("connection {} closed: {reason}", conn.0);
                 },
                 result = write(&stream, queue, &left) => if let Err(error) = result
                     && !has_left(&error)
                 {
-                    warn!("connection {} is closed: {error}", conn.0);
+                    warn!("connection {} closed: {error}", conn.0);
                 },
                 () = until_closed.notified() => {}
             }
@@ -157,7 +157,7 @@ async fn read(conn: ConnId, stream: &UnixStream, events: &Events) -> Option<Stri
         decoder.buffer().reserve(READ_BYTES);
         let patience = if introduced { Duration::MAX } else { Duration::from_millis(HANDSHAKE_MS_MAX) };
         match tokio::time::timeout(patience, read_some(stream, decoder.buffer())).await {
-            Err(_) => return Some("it said nothing".to_owned()),
+            Err(_) => return Some("the peer sent nothing".to_owned()),
             Ok(Ok(0)) => return None,
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return (!has_left(&error)).then(|| error.to_string()),

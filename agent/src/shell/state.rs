@@ -52,7 +52,7 @@ pub(super) struct Saver {
 impl Saver {
     /// Locks the directory and reads what an earlier life left; the flag says whether it is of this boot.
     pub(super) fn open(dir: &Path) -> anyhow::Result<(Self, Option<SavedState>, bool)> {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let lock = lock(&dir.join("agent.lock"))?;
         let boot = boot_id().unwrap_or_default();
         let path = dir.join("agent.state");
@@ -73,7 +73,7 @@ impl Saver {
                 let (path, boot) = (path.clone(), boot.clone());
                 let written = tokio::task::spawn_blocking(move || write(&path, boot, state)).await;
                 if let Ok(Err(error)) = written {
-                    warn!("the agent's state cannot be saved: {error}; a restart will start anew");
+                    warn!("cannot save the agent's state: {error}; the agent will restart without it");
                 }
                 report.send_replace(number);
             }
@@ -113,11 +113,11 @@ impl Saver {
 }
 
 fn lock(path: &Path) -> anyhow::Result<File> {
-    let file = File::create(path).with_context(|| format!("cannot make {}", path.display()))?;
+    let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => {
-            bail!("{} is held: an agent runs on this state already; stop it first", path.display())
+            bail!("{} is locked: another agent is using this state directory; stop it first", path.display())
         }
         Err(error) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
     }
@@ -139,7 +139,7 @@ fn encode(file: &StateFile) -> io::Result<Vec<u8>> {
 
 fn decode(bytes: &[u8]) -> io::Result<StateFile> {
     let Some((hash, body)) = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk) else {
-        return Err(io::Error::other("not an agent's state of this version"));
+        return Err(io::Error::other("not an agent state file of this version"));
     };
     if blake3::hash(body) != blake3::Hash::from_bytes(*hash) {
         return Err(io::Error::other("the agent's state is damaged"));

@@ -16,7 +16,7 @@ impl Session {
                 self.doubt_after(sent_at);
                 self.send(id, FromLockd::Renewed, out);
             }
-            News::Gone => self.end(now, "its lease ended".to_owned(), out),
+            News::Gone => self.end(now, "the etcd lease expired".to_owned(), out),
             News::Changes(entries) if self.link == Link::Open => self.on_changes(now, &entries, out),
             News::Compacted if self.link == Link::Open => {
                 self.rewatch = true;
@@ -82,9 +82,9 @@ impl Session {
         let is_unlock = |goal: &Goal| matches!(goal, Goal::Asked(_, LockOp::Unlock { .. }));
         let taken = self.standing.writer.is_some_and(|writer| !self.mirror.is_held(writer.created));
         if self.mirror.member(session).is_none() {
-            self.end(now, "its lease ended".to_owned(), out);
+            self.end(now, "the etcd lease expired".to_owned(), out);
         } else if taken && !self.goals.iter().any(is_unlock) {
-            self.end(now, "the server lock was taken from it".to_owned(), out);
+            self.end(now, "this session lost the server lock".to_owned(), out);
         }
     }
 

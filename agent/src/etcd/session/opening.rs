@@ -80,7 +80,7 @@ impl Session {
             Err(foreign) => return self.end(now, foreign.to_string(), out),
         };
         if self.session.is_none_or(|session| found.member(session).is_none()) {
-            return self.end(now, "its lease ended".to_owned(), out);
+            return self.end(now, "the etcd lease expired".to_owned(), out);
         }
         let before = std::mem::replace(&mut self.mirror, found);
         if first {

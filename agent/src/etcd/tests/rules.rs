@@ -269,10 +269,10 @@ fn a_session_whose_lease_ended_is_refused_and_stays_so() {
     let mut a = Played::open(1, NOW, &mut etcd);
     let later = NOW.after(LEASE);
     a.say(later, &mut etcd, ToLockd::Renew { last_event: EventNumber(0) });
-    assert_eq!(a.refusal(), Some("its lease ended"));
+    assert_eq!(a.refusal(), Some("the etcd lease expired"));
     a.heard.clear();
     a.resume(later, &mut etcd, EventNumber(0));
-    assert_eq!(a.refusal(), Some("its lease ended"));
+    assert_eq!(a.refusal(), Some("the etcd lease expired"));
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn an_operator_who_takes_the_lock_away_ends_the_session() {
     a.take(NOW, &mut etcd);
     etcd.remove(Key::Lock);
     a.hear(NOW, &mut etcd);
-    assert_eq!(a.refusal(), Some("the server lock was taken from it"));
+    assert_eq!(a.refusal(), Some("this session lost the server lock"));
     assert!(!etcd.has(Key::Member(a.id())), "its lease goes too");
 }
 

@@ -106,7 +106,7 @@ async fn reach_any(endpoints: &[SocketAddr], attempt: u64) -> anyhow::Result<Soc
             return Ok(*member);
         }
     }
-    bail!("no member takes a connection")
+    bail!("no etcd member accepts connections")
 }
 
 async fn request(
@@ -139,7 +139,7 @@ async fn perform(client: &mut Client, prefix: &str, call: Call) -> anyhow::Resul
         Call::Read => read(client, prefix).await,
         Call::Txn(lease, txn) => match client.txn(as_txn(prefix, lease, txn)).await {
             Ok(done) => {
-                let header = done.header().context("an answer has a header")?;
+                let header = done.header().context("etcd sent a reply without a header")?;
                 Ok(Answer::Txn(done.succeeded(), header.revision()))
             }
             Err(error) if says(&error, LEASE_NOT_FOUND) => Ok(Answer::LeaseGone),
@@ -153,9 +153,11 @@ async fn read(client: &mut Client, prefix: &str) -> anyhow::Result<Answer> {
     let options = GetOptions::new().with_prefix().with_limit(ENTRIES_MAX);
     let found = client.get(prefix, Some(options)).await?;
     if found.more() {
-        bail!("more than {ENTRIES_MAX} keys below {prefix}: give csnap a prefix of its own");
+        bail!(
+            "more than {ENTRIES_MAX} keys under {prefix}; set etcd.prefix to a prefix that only csnap uses"
+        );
     }
-    let revision = found.header().context("an answer has a header")?.revision();
+    let revision = found.header().context("etcd sent a reply without a header")?.revision();
     let entries = found.kvs().iter().filter_map(|kv| entry(prefix, kv)).collect();
     Ok(Answer::Entries(revision, entries))
 }
