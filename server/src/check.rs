@@ -192,16 +192,16 @@ async fn check_heads<S: Storage>(
         };
         let what = match (stat, &volume.origin) {
             (Err(StorageError::NotFound { .. }), _) => {
-                format!("the head of volume {} is missing", volume.name)
+                format!("the data file of volume {} is missing", volume.name)
             }
             // Whatever took the place of an origin: the rest of the pool is checked all the same.
             (Err(StorageError::Io { reason, .. }), Origin::Adopted { .. }) => {
-                format!("the origin that volume {} adopted cannot be opened: {reason}", volume.name)
+                format!("cannot open the adopted origin of volume {}: {reason}", volume.name)
             }
             (Err(error), _) => return Err(error.into()),
             (Ok(stat), _) if stat.size_bytes < volume.size_bytes => {
                 let (is, should) = (stat.size_bytes, volume.size_bytes);
-                format!("the head of volume {} has {is} bytes, not {should}", volume.name)
+                format!("the data file of volume {} has {is} bytes, not {should}", volume.name)
             }
             (Ok(stat), Origin::Adopted { device, inode, .. })
                 if !stat.identity.is_still(Identity { device: *device, inode: *inode }) =>
@@ -213,8 +213,12 @@ async fn check_heads<S: Storage>(
         report.damage.push(Finding { what, at: path });
     }
     for name in found.difference(&expected) {
-        let what =
-            if name.ends_with(".sums") { "sums of no layer" } else { "a head of no volume" }.to_owned();
+        let what = if name.ends_with(".sums") {
+            "checksum file that belongs to no layer"
+        } else {
+            "data file that belongs to no volume"
+        }
+        .to_owned();
         report.leftovers.push(Finding { what, at: format!("{}/{name}", names::HEADS) });
     }
     Ok(())
@@ -236,7 +240,7 @@ async fn check_arenas<S: Storage>(
         report.damage.push(Finding { what: "an arena of the store is missing".to_owned(), at: path.clone() });
     }
     for path in found.difference(&expected) {
-        report.leftovers.push(Finding { what: "an arena that holds nothing".to_owned(), at: path.clone() });
+        report.leftovers.push(Finding { what: "unused arena".to_owned(), at: path.clone() });
     }
     Ok(())
 }

@@ -4,42 +4,42 @@
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
     /// [`csnap_proto::limits::CONNECTIONS_MAX`], or what the process may have open.
-    #[error("there are too many")]
+    #[error("there are too many connections")]
     TooMany,
     /// No Identify within [`csnap_proto::limits::HANDSHAKE_MS_MAX`].
-    #[error("it did not say in time who it is")]
+    #[error("handshake timed out")]
     Unidentified,
     /// Nothing was heard for the lease. Its session stays.
-    #[error("it was silent for longer than its lease")]
+    #[error("the client's lease expired")]
     Silent,
     /// A request with id 0, which would not count against the limit of unanswered ones.
-    #[error("it sent a request without a number")]
+    #[error("the client sent a request without a request id")]
     Unnumbered,
     /// Something else came before Identify.
-    #[error("it did not begin with Identify")]
+    #[error("the client did not begin with Identify")]
     NotIdentified,
     /// A second Identify.
-    #[error("it said twice who it is")]
+    #[error("the client sent Identify twice")]
     IdentifiedTwice,
     /// It spoke of read locks that it cannot have.
-    #[error("it spoke of read locks that it cannot have")]
+    #[error("the client referred to read locks that it cannot hold")]
     Locks,
     /// It is not one of several writers, asked twice for a claim, or for more than [`csnap_proto::limits::CLAIMS_MAX`].
-    #[error("it spoke of claims that it cannot have")]
+    #[error("the client referred to claims that it cannot hold")]
     Claims,
     /// Its Identify was answered with a refusal.
-    #[error("its session was refused")]
+    #[error("the session was refused")]
     Refused,
     /// The session came on a newer connection.
-    #[error("its session came on another connection")]
+    #[error("the session was resumed on another connection")]
     Superseded,
     /// The session was ended: its process is dead, or an operator said so.
-    #[error("its session was ended")]
+    #[error("the session was ended")]
     SessionEnded,
     /// What it leaves unread grew beyond what is kept for it.
-    #[error("it does not read its answers")]
+    #[error("the client is not reading its replies")]
     Unread,
     /// It speaks something else.
-    #[error("it does not speak our protocol: {0}")]
+    #[error("protocol error: {0}")]
     Garbled(csnap_proto::FrameError),
 }

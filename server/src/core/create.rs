@@ -79,7 +79,7 @@ impl ServerCore {
             self.check_not_doomed(volume.id)?;
             let opens = then.opens(volume);
             if matches!(then, Then::Open { .. }) && !opens {
-                let reason = format!("this session does not fill {}", target.volume);
+                let reason = format!("this session is not importing {}", target.volume);
                 return Err(Refusal::new(RefusalKind::Invalid, reason));
             }
             if volume.importer.is_some() && !opens {
@@ -93,7 +93,7 @@ impl ServerCore {
                 return Err(Refusal::new(RefusalKind::Invalid, "a snapshot is named VOLUME@SNAPSHOT"));
             };
             if self.creates.has(volume.id, token) {
-                let refusal = Refusal::new(RefusalKind::Busy, format!("{target} is being created already"));
+                let refusal = Refusal::new(RefusalKind::Busy, format!("{target} is already being created"));
                 return Err(refusal);
             }
             match self.state.snapshot_by_name(volume.id, &name) {
@@ -151,7 +151,7 @@ impl ServerCore {
             Phase::Synced
         } else {
             let Some(of) = self.state.volume(volume) else {
-                return Err(Refusal::new(RefusalKind::NotFound, "the volume is gone"));
+                return Err(Refusal::new(RefusalKind::NotFound, "the volume no longer exists"));
             };
             if let Some(reason) = self.creates.failed_syncs.get(&volume) {
                 return Err(failed_sync(reason));
@@ -272,7 +272,8 @@ impl ServerCore {
             _ if sync == Some(Sync::Again) => self.sync_for_create(volume),
             TaskDone::Failed(refusal) => {
                 let reason = format!(
-                    "the server on {} cannot open the volume's head: {}; see to that, or move the server",
+                    "the server on {} cannot open the volume's data file: {}; fix that node's access, or \
+                     run csnap server move NODE",
                     self.config.node, refusal.reason
                 );
                 self.fail_create(key, Refusal::new(refusal.kind, reason));
@@ -337,7 +338,7 @@ impl ServerCore {
     /// Other creates were ahead in the queues, and somebody may have come or gone since.
     fn check_still_wanted(&self, create: &Create) -> Result<(), Refusal> {
         for (volume, name) in &create.names {
-            let gone = || Refusal::new(RefusalKind::NotFound, "the volume is gone");
+            let gone = || Refusal::new(RefusalKind::NotFound, "the volume no longer exists");
             let of = self.state.volume(*volume).ok_or_else(gone)?;
             if self.state.snapshot_by_name(*volume, name).is_some() {
                 return Err(exists(&Target { volume: of.name.clone(), snapshot: Some(name.clone()) }));
@@ -351,12 +352,13 @@ impl ServerCore {
             if let Then::RollBack { to } = create.then
                 && !self.check_rollback(of, to)?
             {
-                let reason = format!("{} cannot be rolled back at once any more; try again", of.name);
+                let reason =
+                    format!("{} changed and can no longer be rolled back instantly; try again", of.name);
                 return Err(Refusal::new(RefusalKind::Busy, reason));
             }
             let Some(by) = create.then.by() else { continue };
             if self.state.session(by).is_none() {
-                let reason = format!("whoever works on {} is gone", of.name);
+                let reason = format!("the session that was modifying {} has ended", of.name);
                 return Err(Refusal::new(RefusalKind::Denied, reason));
             }
             if let Some(writer) = self.state.writer_of(*volume) {
@@ -365,7 +367,7 @@ impl ServerCore {
             if let Then::Block { to, .. } = create.then
                 && self.state.snapshot(*volume, to).is_none()
             {
-                let reason = format!("the snapshot that {} was to be rolled back to is gone", of.name);
+                let reason = format!("cannot roll back {}: the snapshot no longer exists", of.name);
                 return Err(Refusal::new(RefusalKind::NotFound, reason));
             }
         }
@@ -401,23 +403,26 @@ impl ServerCore {
 
     fn why_late(&self, create: &Create) -> String {
         if create.phases.is_empty() {
-            return "another snapshot of one of the volumes is still being made; try again".to_owned();
+            return "another snapshot of one of the volumes is still in progress; try again".to_owned();
         }
         let silent = create.phases.values().find_map(Phase::silent);
         let Some(straggler) = silent.or_else(|| create.phases.values().find_map(Phase::presyncing)) else {
             let syncing = create.phases.iter().find(|(_, phase)| matches!(phase, Phase::Syncing));
             let syncing = syncing.and_then(|(volume, _)| self.state.volume(*volume));
             let name = syncing.map_or_else(|| "one of the volumes".to_owned(), |v| v.name.to_string());
-            return format!("the head of {name} was not synced in time; look at its disk, or leave it out");
+            return format!("timed out syncing {name}; check its storage, or omit it from the command");
         };
         let Some(writer) = self.state.session(straggler) else {
-            return "the writer left while it was asked to drain; try again".to_owned();
+            return "the writer disconnected during the drain; try again".to_owned();
         };
         let who = format!("the writer on node {} (pid {})", writer.node, writer.pid);
         if self.connections.of_session(writer.id).is_some() {
-            format!("{who} did not drain in time; try again, or look at that node's disk")
+            format!("{who} did not drain in time; try again, or check that node's storage")
         } else {
-            format!("{who} is not reachable; its volume can be snapshotted when it is back, reaped or fenced")
+            format!(
+                "{who} is not reachable; to snapshot its volume, start that node's agent, or power the node \
+                 off and run csnap node fence NODE --fenced"
+            )
         }
     }
 
@@ -463,7 +468,8 @@ fn exists(target: &Target) -> Refusal {
 
 fn failed_sync(reason: &str) -> Refusal {
     let reason = format!(
-        "a sync of the volume's head failed ({reason}): look at its disk, attach the volume and write it anew"
+        "syncing the volume failed ({reason}); check its storage, then attach the volume and write the data \
+         again"
     );
     Refusal::new(RefusalKind::Media, reason)
 }

@@ -37,7 +37,7 @@ impl ServerCore {
         let others = self.state.snapshot_count(id) - doomed;
         if others > 0 || self.creates.are_wanted(id) {
             let reason = match others {
-                0 => format!("a snapshot of {name} is being made; delete it first"),
+                0 => format!("a snapshot of {name} is being created; delete that snapshot first"),
                 1 => format!("{name} has a snapshot; delete it first"),
                 _ => format!("{name} has {others} snapshots; delete them first"),
             };
@@ -45,7 +45,7 @@ impl ServerCore {
         }
         if let Some(reader) = self.reader_of_adopted(id) {
             let reader = format!("node {} (pid {})", reader.node, reader.pid);
-            let reason = format!("a deleted snapshot of {name} is still read on {reader}; detach it");
+            let reason = format!("a deleted snapshot of {name} is still attached on {reader}; detach it");
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         if doomed == 0 {
@@ -81,7 +81,7 @@ impl ServerCore {
         // Clones may be among the readers, and nobody loses a snapshot that stays for them.
         let has_clones = self.state.clones_of(volume, epoch).next().is_some();
         if !readers.is_empty() && !force && !has_clones {
-            let reason = format!("{target} is read on {}; detach it, or use --force", readers.join(", "));
+            let reason = format!("{target} is attached on {}; detach it, or use --force", readers.join(", "));
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         if let Some(refusal) = self.refuse_restored_from(volume, epoch) {
@@ -170,18 +170,19 @@ impl ServerCore {
         // A clone that is deleted counts as long as somebody reads a snapshot of it.
         let named = clones.filter(|clone| self.state.volume(clone.id).is_some());
         let shown = |clone: &Volume| match clone.importer {
-            Some(_) => "a writable view of it, when that is closed".to_owned(),
+            Some(_) => "a writable view (close its connections)".to_owned(),
             None => clone.name.to_string(),
         };
         let names: Vec<String> = named.take(CLONES_SHOWN + 1).map(shown).collect();
         if names.is_empty() {
             let left = epochs.iter().flat_map(|epoch| self.state.left_after(volume, *epoch)).last();
             return left.map_or_else(
-                || "was deleted, and goes when nobody reads it any more".to_owned(),
+                || "is marked for deletion, and will be removed when its last reader detaches".to_owned(),
                 |last| {
-                    let reason = "was deleted, and its volume was rolled back to it";
+                    let reason = "is marked for deletion, but its volume was rolled back to it";
                     format!(
-                        "{reason}: it goes with the snapshots that were made before that, up to {}",
+                        "{reason}: it will be removed with the snapshots taken before that rollback, up to \
+                         {}",
                         last.name
                     )
                 },
@@ -189,7 +190,10 @@ impl ServerCore {
         }
         let more = if names.len() > CLONES_SHOWN { " and others" } else { "" };
         let shown = names[..names.len().min(CLONES_SHOWN)].join(", ");
-        format!("was deleted, and goes with its last clone: delete or flatten {shown}{more}")
+        format!(
+            "is marked for deletion, and will be removed with its last clone: delete or flatten \
+             {shown}{more}"
+        )
     }
 
     /// What deleting these snapshots would free. Those with clones would stay.

@@ -16,7 +16,7 @@ use crate::state::Volume;
 impl ServerCore {
     pub(super) fn on_volume_flatten(&mut self, key: RequestKey, volume: VolumeId, is_copied: bool) {
         let Some(of) = self.state.volume(volume) else {
-            return self.answer(key, Err(Refusal::new(RefusalKind::NotFound, "the volume is gone")));
+            return self.answer(key, Err(Refusal::new(RefusalKind::NotFound, "the volume no longer exists")));
         };
         match self.check_flatten(of) {
             Ok(()) if is_copied => {
@@ -33,7 +33,7 @@ impl ServerCore {
     pub(super) fn check_flatten(&self, of: &Volume) -> Result<(), Refusal> {
         let name = &of.name;
         if of.parent().is_none() {
-            let reason = format!("{name} is no clone: it needs no other volume");
+            let reason = format!("{name} is not a clone, so there is nothing to flatten");
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
         let Some((through, reader)) = self.state.reader_through(of.id) else { return Ok(()) };

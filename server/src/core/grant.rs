@@ -133,7 +133,7 @@ impl ServerCore {
             return self.refuse(conn, id, RefusalKind::Invalid, "a range beyond the end of the volume");
         }
         if self.state.volume(volume).is_some_and(|v| v.is_layered()) {
-            let reason = "what a snapshot of a thin volume shares is raised, not overwritten";
+            let reason = "shared chunks of a thin volume need a copy-up and cannot be overwritten";
             return self.refuse(conn, id, RefusalKind::Invalid, reason);
         }
         self.grants.last_query += 1;
@@ -169,7 +169,7 @@ impl ServerCore {
             let found = self.state.volume(volume).map(|v| (v.chunk, v.size_bytes, v.origin.clone()));
             let Some((chunk_size, size_bytes, origin)) = found else {
                 let chunks = self.grants.waiting.take(volume, usize::MAX, usize::MAX);
-                self.fail_for_media(volume, &chunks, "the volume is gone");
+                self.fail_for_media(volume, &chunks, "the volume no longer exists");
                 continue;
             };
             let Some((mut chunks, shared_by)) = self.take_shared(volume, chunk_size) else { continue };
@@ -271,7 +271,7 @@ impl ServerCore {
         if self.state.volume(job.volume).is_none() {
             job.moves.iter().for_each(|&(_, extent)| self.state.unreserve(extent));
             let chunks: Vec<Chunk> = job.moves.iter().flat_map(|(run, _)| run.chunks()).collect();
-            return self.fail_for_media(job.volume, &chunks, "the volume is gone");
+            return self.fail_for_media(job.volume, &chunks, "the volume no longer exists");
         }
         let stayed_shared = self.state.snapshot(job.volume, job.shared_by).is_some()
             || self.config.broken.breaks(Canary::BelieveOldCopy);

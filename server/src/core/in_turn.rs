@@ -93,7 +93,8 @@ impl ServerCore {
         }
         let name = self.state.volume(volume).map_or_else(|| volume.to_string(), |of| of.name.to_string());
         let reason = format!(
-            "{name} is had in turn by several nodes, or was until some seconds ago; close what has {name}{SHARED} open, and try again"
+            "{name} is in use as {name}{SHARED}, or was a few seconds ago; close those connections and try \
+             again"
         );
         Err(Refusal::new(RefusalKind::Busy, reason))
     }

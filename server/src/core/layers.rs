@@ -17,12 +17,7 @@ impl ServerCore {
     fn layered_writer(&mut self, conn: ConnId, id: RequestId) -> Option<VolumeId> {
         let volume = self.writes_to(conn).filter(|v| self.state.volume(*v).is_some_and(|v| v.is_layered()));
         if volume.is_none() {
-            self.refuse(
-                conn,
-                id,
-                RefusalKind::Invalid,
-                "this session writes no volume whose chunks lie in layers",
-            );
+            self.refuse(conn, id, RefusalKind::Invalid, "this session is not the writer of a thin volume");
         }
         volume
     }
@@ -39,7 +34,7 @@ impl ServerCore {
     pub(super) fn on_commit(&mut self, conn: ConnId, id: RequestId, epoch: Epoch, raised: Vec<ChunkRange>) {
         let Some(volume) = self.layered_writer(conn, id) else { return };
         if !self.may_raise(conn, &raised) {
-            return self.refuse(conn, id, RefusalKind::Invalid, "chunks raised without a claim");
+            return self.refuse(conn, id, RefusalKind::Invalid, "copy-up without a claim on the chunks");
         }
         match self.raise(volume, epoch, raised) {
             Ok(()) => self.send(conn, id, FromServer::Committed),
@@ -70,7 +65,7 @@ impl ServerCore {
 
     fn raise(&mut self, volume: VolumeId, epoch: Epoch, raised: Vec<ChunkRange>) -> Result<(), Refusal> {
         if self.state.volume(volume).is_none_or(|v| v.epoch != epoch) || !self.are_inside(volume, &raised) {
-            let reason = "chunks raised in another epoch, or beyond the end of the volume";
+            let reason = "copy-up in another epoch, or beyond the end of the volume";
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
         self.holes.on_raised(volume, epoch, &raised);
@@ -105,8 +100,10 @@ impl ServerCore {
         if let Some(reason) = failed {
             let (Burial::Punch { layer, .. } | Burial::Remove { layer }) = burial;
             self.background.spared.insert(layer);
-            self.background.why_spared =
-                Some(format!("dead space of {} layers: {reason}", self.background.spared.len()));
+            self.background.why_spared = Some(format!(
+                "space in {} layers could not be reclaimed: {reason}",
+                self.background.spared.len()
+            ));
             return;
         }
         self.record(match burial {

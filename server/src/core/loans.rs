@@ -69,7 +69,10 @@ impl ServerCore {
         {
             return Ok(Attached::Lender(volume));
         }
-        Err(Refusal::new(RefusalKind::Invalid, "a volume is lent by its one writer, and once at a time"))
+        Err(Refusal::new(
+            RefusalKind::Invalid,
+            "only a volume's single writer can suspend it for a rollback, and only once at a time",
+        ))
     }
 
     /// Refuses a writer who comes out of turn. During the rollback itself [`Self::check_restored`] does.
@@ -83,7 +86,8 @@ impl ServerCore {
                 Err(Refusal::new(RefusalKind::Busy, format!("{} is about to be rolled back", of.name)))
             }
             _ if takes_back => {
-                let reason = format!("{} was given to others meanwhile: this node was fenced", of.name);
+                let reason =
+                    format!("{} is no longer reserved for this node, because the node was fenced", of.name);
                 Err(Refusal::new(RefusalKind::Invalid, reason))
             }
             Some(lender) if of.restoring.is_none() => {
@@ -97,7 +101,7 @@ impl ServerCore {
 /// For people.
 pub(super) fn why_lent(of: &Volume, lender: &Session) -> String {
     format!(
-        "{} is lent for a rollback by node {} (pid {}), whose guest waits for it",
+        "{} is suspended for a rollback; the guest on node {} (pid {}) is waiting for it",
         of.name, lender.node, lender.pid
     )
 }

@@ -93,7 +93,7 @@ impl ServerCore {
         let Some((volume, session)) = self.locker(conn, id) else { return };
         let is_known = self.locks.uploads.get_mut(&session).map(|had| had.remove(&read));
         if is_known.is_none_or(|is_known| !is_known && self.locks.held.is_full(session)) {
-            let reason = "locks are uploaded once a connection, and not so many";
+            let reason = "read locks were uploaded twice on one connection, or exceed the limit";
             self.refuse(conn, id, RefusalKind::Invalid, reason);
             return self.part_with(conn, Some(CloseReason::Locks));
         }
@@ -147,7 +147,7 @@ impl ServerCore {
         let peer = self.connections.peer(conn)?;
         let locker = peer.attached.locks().map(|volume| (volume, peer.session));
         if locker.is_none() {
-            self.refuse(conn, id, RefusalKind::Invalid, "this session locks nothing");
+            self.refuse(conn, id, RefusalKind::Invalid, "this session holds no read locks");
             self.part_with(conn, Some(CloseReason::Locks));
         }
         locker
@@ -163,7 +163,9 @@ impl ServerCore {
             .map_or_else(|| "a deleted snapshot".to_owned(), |t| t.to_string());
         let state = if self.connections.of_session(reader.id).is_some() { "" } else { " and is lost" };
         Some(format!(
-            "writes wait for node {node} (pid {pid}), which reads {read} with snapshot_reads = \"three-message\"{state}; it must go on, be reaped or be fenced"
+            "writes are waiting for node {node} (pid {pid}), which reads {read} with snapshot_reads = \
+             \"three-message\"{state}; resume that reader, start its node's agent, or fence its node (csnap \
+             node fence)"
         ))
     }
 }

@@ -118,7 +118,7 @@ impl ServerCore {
     ) {
         let Some(peer) = self.connections.peer(conn).cloned() else { return };
         if peer.attached != Attached::Operator {
-            return self.refuse(conn, id, RefusalKind::Invalid, "only an operator's session may ask this");
+            return self.refuse(conn, id, RefusalKind::Invalid, "this request needs an operator session");
         }
         let key = RequestKey { session: peer.session, sequence };
         let mutating = request.is_mutating();
@@ -231,7 +231,7 @@ impl ServerCore {
     fn reply(&mut self, route: Route, result: Result<OperatorReply, Refusal>) {
         let message = match result {
             Ok(reply) if postcard::to_stdvec(&reply).map_or(true, |bytes| bytes.len() >= REPLY_BYTES_MAX) => {
-                let reason = "the answer does not fit a message: ask for one volume at a time";
+                let reason = "the reply is too large for one message; ask for one volume at a time";
                 FromServer::Refused(Refusal::new(RefusalKind::Invalid, reason))
             }
             Ok(reply) => FromServer::Operated(reply),
@@ -314,7 +314,8 @@ impl ServerCore {
             return self.answer(key, Err(Refusal::new(RefusalKind::Exists, reason)));
         }
         if size_bytes > VOLUME_BYTES_MAX || (size_bytes == 0 && !adopts) {
-            let reason = format!("a volume has between 1 and {VOLUME_BYTES_MAX} bytes, not {size_bytes}");
+            let reason =
+                format!("the volume size must be between 1 and {VOLUME_BYTES_MAX} bytes, not {size_bytes}");
             return self.answer(key, Err(Refusal::new(RefusalKind::Invalid, reason)));
         }
         let Some(id) = VolumeId::new(self.term, self.operations.volumes_made) else {
@@ -356,21 +357,20 @@ impl ServerCore {
             Origin::Pool => false,
         };
         if let Some(user) = self.state.volumes().find(|v| same(&v.origin)) {
-            let reason = format!("{path} is the origin of volume {} already", user.name);
+            let reason = format!("{path} is already the origin of volume {}", user.name);
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         if in_pool {
             return Err(Refusal::new(
                 RefusalKind::Invalid,
-                format!("{path} lies in the pool; give a path outside"),
+                format!("{path} is inside the pool; an origin must be outside it"),
             ));
         }
         if volume.size_bytes == 0 {
             volume.size_bytes = size_bytes;
         }
         if volume.size_bytes != size_bytes || size_bytes == 0 || size_bytes > VOLUME_BYTES_MAX {
-            let reason =
-                format!("{path} has {size_bytes} bytes, not {}; leave --size out", volume.size_bytes);
+            let reason = format!("{path} has {size_bytes} bytes, not {}; omit --size", volume.size_bytes);
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
         Ok(Origin::Adopted { path, device, inode })
@@ -414,12 +414,15 @@ impl ServerCore {
     /// Refuses if what a new volume was to be made of, or by whom, changed while its head was made.
     fn check_source(&self, volume: &NewVolume) -> Result<(), Refusal> {
         if volume.importer.is_some_and(|session| self.state.session(session).is_none()) {
-            return Err(Refusal::new(RefusalKind::Denied, format!("who imports {} is gone", volume.name)));
+            return Err(Refusal::new(
+                RefusalKind::Denied,
+                format!("the session that was importing {} has ended", volume.name),
+            ));
         }
         if let NewLayout::Clone(parent, epoch) = volume.layout
             && self.state.snapshot(parent, epoch).is_none()
         {
-            let reason = format!("the snapshot that {} was to be a clone of is gone", volume.name);
+            let reason = format!("cannot create clone {}: the snapshot no longer exists", volume.name);
             return Err(Refusal::new(RefusalKind::NotFound, reason));
         }
         Ok(())
@@ -448,7 +451,7 @@ impl ServerCore {
         }
         self.check_free(volume)?;
         if self.creates.change_who_has(volume) {
-            let reason = format!("somebody is about to work on {from}; try again");
+            let reason = format!("another operation on {from} is starting; try again");
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         self.record(Record::VolumeRename { volume, name: to });
@@ -487,7 +490,7 @@ impl ServerCore {
         read: Option<ContentHash>,
     ) -> Result<OperatorReply, Refusal> {
         if self.state.snapshot(volume, epoch).is_none() {
-            return Err(Refusal::new(RefusalKind::NotFound, "the snapshot is gone"));
+            return Err(Refusal::new(RefusalKind::NotFound, "the snapshot no longer exists"));
         }
         let known = self.state.hash_of(volume, epoch);
         if let Some(hash) = read.filter(|_| known.is_none()) {

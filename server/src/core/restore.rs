@@ -26,7 +26,7 @@ impl ServerCore {
             }
             Some(writer) => Err(self.held_by(name.as_str(), writer)),
             None => {
-                let reason = format!("{name} is resized by whoever has it attached");
+                let reason = format!("only the session that has {name} attached can resize it");
                 Err(Refusal::new(RefusalKind::Invalid, reason))
             }
         }
@@ -40,7 +40,8 @@ impl ServerCore {
     ) -> Result<OperatorReply, Refusal> {
         let volume = self.held_by_asker(key, name)?;
         if !(1..=VOLUME_BYTES_MAX).contains(&size_bytes) {
-            let reason = format!("a volume has between 1 and {VOLUME_BYTES_MAX} bytes, not {size_bytes}");
+            let reason =
+                format!("the volume size must be between 1 and {VOLUME_BYTES_MAX} bytes, not {size_bytes}");
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
         let writer = self.state.writer_of(volume).map(|writer| writer.id);
@@ -49,11 +50,11 @@ impl ServerCore {
             writer.is_some_and(|writer| of.is_some_and(|of| of.was_rolled_back_under(writer)));
         if was_rolled_back && !self.config.broken.breaks(Canary::ResizeOverRollback) {
             // What was zeroed to be cut off is there again.
-            let reason = format!("{name} was rolled back to a snapshot meanwhile; try again");
+            let reason = format!("{name} was rolled back during the command; try again");
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         if self.grants.concern(volume) {
-            let reason = format!("writes of {name} are still under way; try again");
+            let reason = format!("writes to {name} are still in flight; try again");
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         self.record(Record::VolumeResize { volume, size_bytes });
@@ -69,7 +70,7 @@ impl ServerCore {
         let of = self
             .state
             .volume(volume)
-            .ok_or_else(|| Refusal::new(RefusalKind::NotFound, "the volume is gone"))?;
+            .ok_or_else(|| Refusal::new(RefusalKind::NotFound, "the volume no longer exists"))?;
         self.check_not_doomed(volume)?;
         if of.restoring.is_some() {
             return Err(self.restoring(of));
@@ -84,8 +85,10 @@ impl ServerCore {
         let has_several =
             self.state.writer_of(volume).is_some_and(|writer| writer.attached == Attached::Multi(volume));
         if has_several && !size_bytes.is_multiple_of(MULTI_BLOCK_BYTES.into()) {
-            let reason =
-                format!("{} has several writers; give it a multiple of {MULTI_BLOCK_BYTES} bytes", of.name);
+            let reason = format!(
+                "{} has several writers, so its size must be a multiple of {MULTI_BLOCK_BYTES} bytes",
+                of.name
+            );
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
         self.record(Record::VolumeResize { volume, size_bytes });
@@ -134,7 +137,9 @@ impl ServerCore {
     ) -> Result<&Volume, Refusal> {
         let of = self.state.volume(identity.0).filter(|_| self.snapshot_id(target) == Ok(identity));
         of.ok_or_else(|| {
-            let reason = format!("{target} is another snapshot than it was a moment ago; look again");
+            let reason = format!(
+                "{target} was replaced by another snapshot during the command; check csnap snapshot list"
+            );
             self.snapshot_id(target).err().unwrap_or_else(|| Refusal::new(RefusalKind::NotFound, reason))
         })
     }
@@ -173,7 +178,7 @@ impl ServerCore {
         let volume = self.volume_id(name)?;
         let by = self.state.volume(volume).and_then(|v| v.restoring).map(|restoring| restoring.by);
         if by != Some(key.session) {
-            let reason = format!("this session does not set {name} back");
+            let reason = format!("this session is not rolling back {name}");
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
         self.open_restored(volume, forget);

@@ -36,7 +36,7 @@ impl ServerCore {
     pub(super) fn check_rollback(&self, of: &Volume, to: Epoch) -> Result<bool, Refusal> {
         let name = &of.name;
         if self.state.snapshot(of.id, to).is_none() {
-            let reason = format!("the snapshot that {name} was to be rolled back to is gone");
+            let reason = format!("cannot roll back {name}: the snapshot no longer exists");
             return Err(Refusal::new(RefusalKind::NotFound, reason));
         }
         // Whoever began to copy goes on.
@@ -44,8 +44,9 @@ impl ServerCore {
             return Ok(false);
         }
         if !of.may_roll_back() {
-            let reason =
-                format!("{name} was rolled back too often; delete snapshots that were made before it was");
+            let reason = format!(
+                "{name} has reached the limit on rollbacks; delete snapshots taken before earlier rollbacks"
+            );
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
         self.check_size_stays(of, to).map(|()| true)
@@ -58,7 +59,8 @@ impl ServerCore {
         let Some(writer) = self.state.holder_of(of.id).filter(|_| was != is) else { return Ok(()) };
         let who = format!("node {} (pid {})", writer.node, writer.pid);
         let reason = format!(
-            "{name} has {is} bytes and had {was} then, which whoever has it would not notice; detach it on {who}"
+            "cannot roll back {name} while it is attached: its size would change from {is} to {was} bytes; \
+             detach it on {who}"
         );
         Err(Refusal::new(RefusalKind::Busy, reason))
     }

@@ -81,14 +81,14 @@ impl ServerCore {
             }
         }
         if identify.cached_epoch.is_some() {
-            let reason = "the session is over: its node was fenced, or it was taken for dead";
+            let reason = "the session has ended: its node was fenced, or its process was declared dead";
             return Err(Refusal::new(RefusalKind::NotFound, reason));
         }
         // An operator's session holds nothing before its first change.
         if identify.attach != Attach::Operator {
             self.over.check(identify)?;
             if self.state.sessions().count() >= SESSIONS_MAX {
-                let reason = "too many sessions are open; see csnap status for who holds them";
+                let reason = "too many sessions are open; csnap status lists the attachments";
                 return Err(Refusal::new(RefusalKind::Busy, reason));
             }
         }
@@ -96,7 +96,7 @@ impl ServerCore {
             Attach::Operator => Ok(Attached::Operator),
             Attach::Base(base) => match self.state.snapshot(base.volume, base.epoch) {
                 Some(_) => Ok(Attached::Snapshot(base.volume, base.epoch)),
-                None => Err(Refusal::new(RefusalKind::NotFound, "the snapshot is gone")),
+                None => Err(Refusal::new(RefusalKind::NotFound, "the snapshot no longer exists")),
             },
             Attach::Snapshot(target) => self.snapshot_id(target).map(|(v, e)| Attached::Snapshot(v, e)),
             Attach::LockingSnapshot(target) => {
@@ -112,7 +112,7 @@ impl ServerCore {
 
     /// Whether a new session may write a volume.
     fn admit_writer(&self, volume: VolumeId, identify: &Identify) -> Result<Attached, Refusal> {
-        let gone = || Refusal::new(RefusalKind::NotFound, "the volume is gone");
+        let gone = || Refusal::new(RefusalKind::NotFound, "the volume no longer exists");
         let of = self.state.volume(volume).ok_or_else(gone)?;
         let name = &of.name;
         self.check_not_doomed(volume)?;
@@ -122,14 +122,15 @@ impl ServerCore {
         match (&identify.attach, self.state.writer_of(volume)) {
             (Attach::Multi(_), _) => self.admit_beside(volume, name, &identify.node),
             (_, None) if self.in_turn.is_for_another(volume, identify.instance, self.now) => {
-                let reason = format!("{name} was given back for somebody who asked for it before; try again");
+                let reason = format!("{name} is being handed over to a client that asked earlier; try again");
                 Err(Refusal::new(RefusalKind::Busy, reason))
             }
             (Attach::InTurn(_), None) => Ok(Attached::Writer(volume)),
             (_, None) => self.check_free(volume).map(|()| Attached::Writer(volume)),
             (Attach::InTurn(_), Some(holder)) if self.keeps(holder) => {
                 let held = self.held_by(name.as_str(), holder).reason;
-                let reason = format!("{held}, and not as {name}+shared, so it is not given to others");
+                let reason =
+                    format!("{held} (it is not attached as {name}+shared, so it cannot be handed over)");
                 Err(Refusal::new(RefusalKind::Invalid, reason))
             }
             (_, Some(holder)) => Err(self.held_by(name.as_str(), holder)),
@@ -147,13 +148,14 @@ impl ServerCore {
         self.check_free(volume)?;
         if self.state.writers_of(volume).count() >= WRITERS_MAX {
             let reason =
-                format!("{name} is written by {WRITERS_MAX} nodes, which is the most; detach it on one");
+                format!("{name} already has the maximum of {WRITERS_MAX} writers; detach it on one node");
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         if self.state.volume(volume).is_some_and(|of| !of.size_bytes.is_multiple_of(MULTI_BLOCK_BYTES.into()))
         {
             let reason = format!(
-                "several writers need whole blocks; resize {name} to a multiple of {MULTI_BLOCK_BYTES} bytes"
+                "multi-writer access needs whole blocks; resize {name} to a multiple of {MULTI_BLOCK_BYTES} \
+                 bytes"
             );
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
@@ -166,7 +168,7 @@ impl ServerCore {
         match importer {
             Some(importer) if importer.instance != identify.instance => Err(Refusal::new(
                 RefusalKind::Busy,
-                format!("it is being imported on node {}", importer.node),
+                format!("the volume is being imported on node {}", importer.node),
             )),
             _ => Ok(()),
         }
@@ -177,7 +179,10 @@ impl ServerCore {
         let (state, hint) = if present {
             ("attached", "; detach it first")
         } else {
-            ("attached, and lost: it must come back, be reaped or be fenced,", "")
+            (
+                "attached by a lost client",
+                "; start that node's agent, or power the node off and run csnap node fence NODE --fenced",
+            )
         };
         let how = if matches!(holder.attached, Attached::Multi(_)) { MULTI } else { "" };
         let reason = format!("{name}{how} is {state} on node {} (pid {}){hint}", holder.node, holder.pid);
@@ -202,7 +207,8 @@ impl ServerCore {
             return Ok(());
         }
         if self.state.operator_count() >= OPERATORS_MAX {
-            let reason = "too many operators' sessions are open; those whose owners are gone end within minutes, try again then";
+            let reason = "too many operator sessions are open; abandoned ones \
+                          expire within minutes, so try again later";
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         self.open_session(peer);
@@ -316,7 +322,8 @@ impl ServerCore {
         if let Some(volume) = unseen {
             let shown = self.state.volume(volume).map_or_else(|| volume.to_string(), |v| v.name.to_string());
             let reason = format!(
-                "the dead had {shown} open for writing too, and its head was not looked at; look again"
+                "the dead process also had {shown} open for writing, and that volume's data file was not \
+                 checked; try again"
             );
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
@@ -393,7 +400,8 @@ impl ServerCore {
             ),
         };
         if sessions.is_empty() && terms.is_empty() {
-            let reason = "nothing of it is attached and no server of it holds space, so there is nothing to end; see csnap status";
+            let reason = "nothing to fence: the node has no attachments, and none of its servers holds \
+                          space; see csnap status";
             return Err(Refusal::new(RefusalKind::NotFound, reason));
         }
         if let Fenced::Node(node) = whom {
@@ -410,15 +418,18 @@ impl ServerCore {
         let is_connected = |s: &&Session| s.node == *node && self.connections.of_session(s.id).is_some();
         if let Some(session) = self.state.sessions().find(is_connected) {
             let reason = format!(
-                "node {node} is connected (pid {}), so it is not fenced; check the name in csnap status, or cut it off",
+                "cannot fence node {node}: it is still connected (pid {}); check the name in csnap status, \
+                 or power the node off",
                 session.pid
             );
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         let known = self.began.after(self.config.client_lease);
         if self.now < known {
-            let reason =
-                format!("the server has just started, and node {node} may still come back; try again soon");
+            let reason = format!(
+                "the server has just started, and node {node} may still reconnect; try again after the \
+                 client lease (client_lease_ms, 15 s by default)"
+            );
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         Ok(())
@@ -437,5 +448,5 @@ impl ServerCore {
 }
 
 fn denied() -> Refusal {
-    Refusal::new(RefusalKind::Denied, "the session belongs to somebody else")
+    Refusal::new(RefusalKind::Denied, "the session belongs to another client")
 }

@@ -116,7 +116,8 @@ impl ServerCore {
         let lost = self.state.writers_of(id).find(|w| self.connections.of_session(w.id).is_none());
         let lost = lost.map(|w| {
             format!(
-                "its writer on node {} (pid {}) is lost; it must come back, be reaped or be fenced",
+                "the writer on node {} (pid {}) is lost; start that node's agent, or power the node off and \
+                 run csnap node fence NODE --fenced",
                 w.node, w.pid
             )
         });
@@ -194,7 +195,7 @@ impl ServerCore {
         let older = match &from.snapshot {
             Some(_) => Some(self.snapshot_id(from)?),
             None if from.volume != to.volume => {
-                let reason = format!("{from} is no snapshot; name one, or give {} itself", to.volume);
+                let reason = format!("{from} is not a snapshot; give a snapshot, or {} itself", to.volume);
                 return Err(Refusal::new(RefusalKind::Invalid, reason));
             }
             None => {
@@ -207,8 +208,10 @@ impl ServerCore {
             Some((parent, epoch)) if parent == volume => epoch,
             Some(parent) if of.parent() == Some(parent) => Epoch::BEFORE_ALL,
             _ => {
-                let reason =
-                    format!("{from} and {to} are not of one volume, nor is one a clone of the other");
+                let reason = format!(
+                    "{from} and {to} are unrelated: they must belong to one volume, or to a volume and its \
+                     clone"
+                );
                 return Err(Refusal::new(RefusalKind::Invalid, reason));
             }
         };
@@ -279,7 +282,7 @@ impl ServerCore {
         let result = match done {
             TaskDone::Measured { free_bytes, heads_bytes } => Ok(self.status(free_bytes, heads_bytes)),
             TaskDone::Failed(refusal) => Err(refusal),
-            _ => Err(Refusal::new(RefusalKind::Media, "the pool could not be measured")),
+            _ => Err(Refusal::new(RefusalKind::Media, "cannot read the pool's space usage")),
         };
         self.answer(key, result.map(|status| OperatorReply::Status(Box::new(status))));
     }

@@ -47,7 +47,7 @@ impl Link {
         let mut answers = self.answers.borrow_mut();
         if answers.are_news(now()) {
             tracing::error!(
-                "the pool does not answer; pings go unanswered, so that another server may take over"
+                "pool I/O is hung; no longer answering pings, so that another server can take over"
             );
         }
         if !answers.are_missing(now()) {
@@ -95,7 +95,7 @@ async fn listen(mut socket: OwnedReadHalf, link: Link, orders: mpsc::UnboundedSe
                 Ok(0) | Err(_) => return,
                 Ok(_) => continue,
             },
-            Err(error) => return tracing::error!(%error, "the agent does not speak our protocol"),
+            Err(error) => return tracing::error!(%error, "protocol error on the connection to the agent"),
         };
         let order = match message {
             FromAgent::Ping => {
@@ -105,7 +105,8 @@ async fn listen(mut socket: OwnedReadHalf, link: Link, orders: mpsc::UnboundedSe
             FromAgent::Serve { term } => Order::Serve(term),
             FromAgent::Drain => Order::Drain,
             other => {
-                tracing::warn!(?other, "not for a server");
+                tracing::warn!("ignoring an unexpected message from the agent");
+                tracing::debug!(?other, "the unexpected message");
                 continue;
             }
         };

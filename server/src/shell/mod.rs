@@ -68,7 +68,7 @@ pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> an
 
 async fn serve_node(config: &ServerConfig) -> anyhow::Result<()> {
     let listener = connection::listen(config.listen)
-        .with_context(|| format!("cannot listen on {}; set another server_listen", config.listen))?;
+        .with_context(|| format!("cannot listen on {}; change server_listen", config.listen))?;
     let address = listener.local_addr()?;
     let (mut link, orders) = link::connect(&config.agent_sock, address).await?;
     let pool = open_pool_at(&config.pool, config.backend).await;

@@ -74,7 +74,7 @@ pub(super) async fn serve<S: Storage>(
             order = orders.recv() => match order {
                 Some(Order::Drain) => Input::Drain,
                 Some(Order::Serve(_)) => continue,
-                None => anyhow::bail!("the agent is gone"),
+                None => anyhow::bail!("lost the connection to the agent"),
             },
             Some(done) = server.done_in.recv() => server.digest(done?),
             Some(input) = server.events_in.recv() => input,
@@ -84,7 +84,7 @@ pub(super) async fn serve<S: Storage>(
                     None => continue,
                 },
                 Err(error) => {
-                    tracing::warn!(%error, "accepting a connection");
+                    tracing::warn!(%error, "cannot accept a connection");
                     sleep(Duration::from_millis(10)).await;
                     continue;
                 }
@@ -181,7 +181,7 @@ impl<S: Storage> Server<S> {
                 Some(Input::Accepted { conn })
             }
             Err(error) => {
-                tracing::warn!(%error, "setting up a connection");
+                tracing::warn!(%error, "cannot set up a connection");
                 None
             }
         }
@@ -246,7 +246,9 @@ impl<S: Storage> Server<S> {
             match bench.find_dead(terms).await {
                 Ok(terms) if !terms.is_empty() => drop(events.send(Input::TermsDead { terms }).await),
                 Ok(_) => {}
-                Err(error) => tracing::warn!(%error, "looking for older servers"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot check whether the servers of older terms have exited")
+                }
             }
         });
     }
@@ -277,13 +279,10 @@ impl<S: Storage> Server<S> {
                     }
                 }
                 Output::Dropped { snapshot, priority } => {
-                    tracing::warn!(%snapshot, priority, "the pool is full: a snapshot was deleted for space");
+                    tracing::warn!(%snapshot, priority, "the pool is full: deleted a snapshot to free space");
                 }
                 Output::Space { free_bytes, is_low: true } => {
-                    tracing::warn!(
-                        free_bytes,
-                        "little space is left in the pool: enlarge it, or delete snapshots"
-                    );
+                    tracing::warn!(free_bytes, "the pool is low on space; enlarge it, or delete snapshots");
                 }
                 Output::Space { free_bytes, .. } => tracing::info!(free_bytes, "the pool has space again"),
                 Output::Exit { reason } => return Some(reason),
@@ -317,9 +316,13 @@ impl<S: Storage> Server<S> {
 fn warn_of(input: &Input) {
     match input {
         Input::Summed { layer, failed: Some(reason) } => {
-            tracing::warn!(?layer, reason, "its content is not verified yet when it is read");
+            tracing::warn!(
+                layer = layer.path(),
+                reason,
+                "cannot compute the checksums of a layer; reads from it are not verified yet"
+            );
         }
-        Input::Moved { failed: Some(reason) } => tracing::warn!(reason, "an arena cannot be compacted"),
+        Input::Moved { failed: Some(reason) } => tracing::warn!(reason, "cannot compact an arena"),
         _ => {}
     }
 }
@@ -333,5 +336,8 @@ async fn show_life<S: Storage>(bench: &Workbench<S>) -> anyhow::Result<S::File> 
         }
         sleep(Duration::from_millis(10)).await;
     }
-    anyhow::bail!("somebody else holds the lock of our term: csnap check must not run on a pool in use")
+    anyhow::bail!(
+        "another process holds the lock of this server's term; do not run csnap check on a pool that is in \
+         use"
+    )
 }

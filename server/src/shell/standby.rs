@@ -87,7 +87,8 @@ async fn anoint<S: Storage>(
         }
         Err(full @ TermError::Storage(StorageError::NoSpace { .. })) => {
             tracing::error!(
-                "no space to take over: add some, or stop all writers and delete {BALLAST} in the pool"
+                "cannot take over: the pool is full; add space, or stop all writers and delete {BALLAST} in \
+                 the pool"
             );
             Err(full)
         }

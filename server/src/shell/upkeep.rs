@@ -69,7 +69,7 @@ pub(super) async fn write_checkpoint<S: Storage>(
             }
         }
         Ok(false) => {
-            tracing::warn!("no space for a checkpoint; the journal goes on without");
+            tracing::warn!("no space for a checkpoint; continuing with the journal alone");
             // It would give back what earlier terms left, however short the journal is.
             sleep(RETRY_SEGMENT).await;
             due.set(Some(now()));
@@ -117,7 +117,7 @@ pub(super) async fn keep_segments<S: Storage>(
             continue;
         }
         if let Err(error) = ballast::keep(&storage).await {
-            tracing::warn!(%error, "no ballast for a full pool");
+            tracing::warn!(%error, "cannot create the emergency ballast file for a full pool");
         }
         journal.segment_taken().await;
     }

@@ -470,25 +470,25 @@ impl State {
         for (id, bytes) in by_session {
             let who =
                 self.session(id).map_or_else(String::new, |s| format!(" on node {} (pid {})", s.node, s.pid));
-            held.because.push(format!("{bytes} bytes until session {id}{who} confirms that it forgot them"));
+            held.because
+                .push(format!("{bytes} bytes until session {id}{who} confirms that it no longer uses them"));
         }
         for (term, bytes) in self.space.held_by_terms() {
             held.bytes += bytes;
             // Its own server may be dead and one after it not, which was given its arenas.
             if let Some((alive, node)) = self.older_servers().find(|(alive, _)| *alive >= term) {
-                let until = format!("until the server of term {alive} on node {node} is known dead");
+                let until = format!("until the server of term {alive} on node {node} is confirmed dead");
                 held.because.push(format!("{bytes} bytes {until}"));
             }
         }
         for (volume, reader) in self.held_layers() {
             let who = format!("session {} on node {} (pid {})", reader.id, reader.node, reader.pid);
-            held.because
-                .push(format!("what {} does not need any more until {who} lets go of it", volume.name));
+            held.because.push(format!("unused layers of {} until {who} releases them", volume.name));
         }
         let heads = self.removable_heads().count();
         if let Some((term, node)) = self.older_servers().next().filter(|_| heads > 0) {
-            let until = format!("until the server of term {term} on node {node} is known dead");
-            held.because.push(format!("the heads of {heads} deleted volumes {until}"));
+            let until = format!("until the server of term {term} on node {node} is confirmed dead");
+            held.because.push(format!("the data files of {heads} deleted volumes {until}"));
         }
         held
     }

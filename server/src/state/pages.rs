@@ -133,14 +133,15 @@ impl Place {
 
     fn read(&self) -> Result<Bytes, String> {
         let length = usize::try_from(self.bytes).expect("bounded");
-        let read = self.file.read.get().ok_or("it was not written yet")?;
+        let read = self.file.read.get().ok_or("the page was never written")?;
         let bytes = read(self.offset, length).map_err(|error| error.to_string())?;
-        if hash(&bytes) == self.hash { Ok(bytes) } else { Err("it is not what was written".to_owned()) }
+        if hash(&bytes) == self.hash { Ok(bytes) } else { Err("checksum mismatch".to_owned()) }
     }
 
     fn note(&self, what: &str) {
         let (PageFile { term, number }, offset) = (self.file.id, self.offset);
-        let what = format!("a page of the map, term/{term}/pages-{number} at byte {offset}: {what}");
+        let what =
+            format!("cannot read the chunk map page in term/{term}/pages-{number} at byte {offset}: {what}");
         self.file.paging.damage.borrow_mut().get_or_insert_with(|| Corrupt::new(what));
     }
 }
@@ -193,9 +194,9 @@ impl Page {
     /// noted.
     pub(super) fn read<T>(&self, unpack: impl FnOnce(&Bytes, bool) -> Option<T>) -> Option<T> {
         let place = self.0.now.borrow().clone()?;
-        let unpacked = place
-            .read()
-            .and_then(|bytes| unpack(&bytes, place.is_known.get()).ok_or_else(|| "it is no page".to_owned()));
+        let unpacked = place.read().and_then(|bytes| {
+            unpack(&bytes, place.is_known.get()).ok_or_else(|| "invalid page format".to_owned())
+        });
         let reads = &place.file.paging.reads;
         reads.set(reads.get() + 1);
         place.is_known.set(unpacked.is_ok());

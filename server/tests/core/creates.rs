@@ -74,7 +74,11 @@ fn a_head_that_cannot_be_opened_fails_one_create_in_its_own_words() {
     let Some(FromServer::Refused(refusal)) = desk.answer_to(id) else { panic!("refused") };
     assert_eq!(refusal.kind, kind);
     assert!(refusal.reason.contains("/mnt/origin: not found"), "{}", refusal.reason);
-    assert!(refusal.reason.contains("n1") && !refusal.reason.contains("anew"), "{}", refusal.reason);
+    assert!(
+        refusal.reason.contains("n1") && !refusal.reason.contains("write the data again"),
+        "{}",
+        refusal.reason
+    );
     desk.held.sync = None;
     let id = desk.say(ConnId(1), create_snapshot(3, "a"));
     assert!(matches!(desk.answer_to(id), Some(FromServer::Operated(_))), "it is mounted by now");

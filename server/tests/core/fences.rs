@@ -89,7 +89,7 @@ fn a_fenced_node_gives_up_what_its_older_servers_held() {
     let mut desk = Desk::over(Term(3), state);
     desk.connect_from("n3", 1, 9, Attach::Operator);
     let because = desk.core.state().held().because.join("; ");
-    assert!(because.contains("bytes until the server of term 1 on node n1 is known dead"), "{because}");
+    assert!(because.contains("bytes until the server of term 1 on node n1 is confirmed dead"), "{because}");
     let fence = |node| OperatorRequest::Fence { whom: Fenced::Node(name(node)) };
     desk.operate(1, 1, OperatorRequest::ServerReaped { term: Term(2) });
     assert_eq!(refused(&desk.operate(1, 2, fence("n1"))), Some(RefusalKind::Busy), "it may come back");

@@ -66,8 +66,7 @@ impl World {
                 match refusal.kind {
                     RefusalKind::TimedOut | RefusalKind::NotFound => {}
                     // It had another size then.
-                    RefusalKind::Busy if refusal.reason.contains("which whoever has it would not notice") => {
-                    }
+                    RefusalKind::Busy if refusal.reason.contains("its size would change") => {}
                     RefusalKind::Media | RefusalKind::NoSpace if self.may_fail() => {}
                     _ => self.refused("to roll a volume back", &refusal),
                 }

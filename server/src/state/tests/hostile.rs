@@ -199,7 +199,7 @@ fn a_page_is_read_when_somebody_looks_there_and_a_damaged_one_is_noted() {
     let damage = loaded.damage().expect("it was looked at");
     assert_eq!(
         damage.to_string(),
-        "corrupt state: a page of the map, term/2/pages-0 at byte 0: it is not what was written"
+        "corrupt state: cannot read the chunk map page in term/2/pages-0 at byte 0: checksum mismatch"
     );
 }
 
