@@ -11,7 +11,7 @@ const UNSORTED_MAX: usize = 1 << 17;
 
 /// A name went to something else between two looks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} was deleted or renamed meanwhile; try again")]
+#[error("{0} was deleted or renamed during the request; try again")]
 pub struct Moved(String);
 
 /// What was written between two epochs of a volume.

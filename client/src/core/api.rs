@@ -432,7 +432,7 @@ pub enum RequestError {
     #[error("no space left in the pool; delete snapshots or add space")]
     NoSpace,
     /// A snapshot cannot be written.
-    #[error("a snapshot cannot be written")]
+    #[error("snapshots are read-only")]
     ReadOnly,
     /// The request makes no sense.
     #[error("{0}")]
@@ -441,7 +441,7 @@ pub enum RequestError {
     #[error("{0}")]
     Media(String),
     /// The session was ended by the server or the operator.
-    #[error("the attachment is gone: {0}; attach anew")]
+    #[error("the attachment has ended: {0}; attach again")]
     Lost(String),
     /// The attachment was released.
     #[error("the volume was released by this client")]

@@ -76,11 +76,9 @@ impl Stop {
         match self {
             Self::NotAttached | Self::Open => None,
             Self::PreSync(_) | Self::Draining { .. } | Self::FinalSync { .. } | Self::Telling { .. } => {
-                Some("a snapshot is being made: writing out what was written before it")
+                Some("snapshot in progress: flushing earlier writes")
             }
-            Self::Stopped { .. } => {
-                Some("a snapshot is being made: waiting for the server to let writes go on")
-            }
+            Self::Stopped { .. } => Some("snapshot in progress: waiting for the server to resume writes"),
         }
     }
 }

@@ -335,17 +335,17 @@ impl ClientCore {
         }
         let end = request.offset.checked_add(request.len);
         if request.len == 0 || end.is_none_or(|end| end > attached.geometry.size_bytes) {
-            return Err(RequestError::Invalid("an empty range, or one beyond the end of the volume"));
+            return Err(RequestError::Invalid("the range is empty or extends beyond the end of the volume"));
         }
         if self.is_multi() && changes && !is_whole_blocks(request.offset, request.len) {
             return Err(RequestError::Invalid(
-                "a volume with several writers is changed in whole blocks of 4 KiB",
+                "writes to a multi-writer volume must be whole blocks of 4 KiB",
             ));
         }
         if self.is_multi()
             && self.is_beyond_claims(attached.geometry.chunk.covering(request.offset, request.len))
         {
-            return Err(RequestError::Invalid("too long a range for a volume with several writers"));
+            return Err(RequestError::Invalid("the range is too long for a multi-writer volume"));
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ const IDENTIFY_PATIENCE: Duration = Duration::from_millis(7_500);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// What readers of a snapshot are told.
-const SNAPSHOT_GONE: &str = "the snapshot was deleted by force";
+const SNAPSHOT_GONE: &str = "the snapshot was force-deleted";
 
 /// Bounds on the lease that a server may tell.
 const LEASE_MIN: Duration = Duration::from_millis(100);
@@ -82,7 +82,7 @@ impl Link {
     pub(super) fn waiting(self) -> Option<&'static str> {
         match self {
             Self::New | Self::Wanted | Self::Pause { .. } => {
-                Some("no server answers; waiting for one to serve")
+                Some("no server is responding; waiting for a server")
             }
             Self::Identifying { .. } => Some("connected, waiting for the server to accept the session"),
             Self::Ready { .. } | Self::Closed => None,
@@ -116,11 +116,14 @@ impl ClientCore {
             Link::New => self.want_server(Term(0), out),
             Link::Pause { suspect, .. } => self.want_server(suspect, out),
             Link::Identifying { conn, term, .. } => {
-                out.push(Output::Disconnect { conn, why: "the server does not answer an Identify" });
+                out.push(Output::Disconnect { conn, why: "the server did not answer the handshake" });
                 self.want_server(term, out);
             }
             Link::Ready { conn, term } if self.renewal.unanswered.is_some() => {
-                out.push(Output::Disconnect { conn, why: "a Renew is unanswered for half a lease" });
+                out.push(Output::Disconnect {
+                    conn,
+                    why: "the server did not answer a renewal within half the lease",
+                });
                 self.want_server(term, out);
                 self.on_broken(out);
             }
@@ -150,7 +153,7 @@ impl ClientCore {
                 out.push(Output::Disconnect { conn, why: "there is a connection already" });
                 return;
             }
-            out.push(Output::Disconnect { conn: old, why: "a newer server serves" });
+            out.push(Output::Disconnect { conn: old, why: "a newer server has taken over" });
             self.on_broken(out);
         }
         let identify = Identify {
@@ -182,7 +185,7 @@ impl ClientCore {
     /// A newer server than ours serves: it alone can answer.
     pub(super) fn on_server_serves(&mut self, term: Term, out: &mut Vec<Output>) {
         let Some((conn, mine)) = self.link.conn().filter(|(_, mine)| *mine < term) else { return };
-        out.push(Output::Disconnect { conn, why: "a newer server serves" });
+        out.push(Output::Disconnect { conn, why: "a newer server has taken over" });
         self.want_server(mine, out);
         self.on_broken(out);
     }
@@ -339,7 +342,7 @@ impl ClientCore {
     fn on_identify_refused(&mut self, now: Time, refusal: Refusal, out: &mut Vec<Output>) {
         let gone = matches!(refusal.kind, RefusalKind::NotFound | RefusalKind::Gone | RefusalKind::Denied);
         if self.attached.is_some() && !gone {
-            return self.break_off(now, "the server does not take the session back yet", out);
+            return self.break_off(now, "the server cannot resume the session yet", out);
         }
         if gone && self.is_all_said() && self.release.on_session_gone() {
             return self.close("released", out);

@@ -101,6 +101,6 @@ impl ClientCore {
 
 fn poison(failure: IoFailure) -> RequestError {
     RequestError::Media(format!(
-        "a sync of the head failed ({failure}): unflushed data may be lost; attach anew"
+        "syncing the volume failed ({failure}): unflushed data may be lost; attach again"
     ))
 }

@@ -92,5 +92,5 @@ impl BaseReader {
 }
 
 fn failure(error: RequestError) -> IoFailure {
-    IoFailure::Media(format!("cannot read the snapshot that this is a clone of: {error}"))
+    IoFailure::Media(format!("cannot read the clone's parent snapshot: {error}"))
 }

@@ -95,7 +95,7 @@ async fn serve(shared: &Arc<Shared>, connected: Connected) {
     let Connected { stream, node, term } = connected;
     let conn = shared.lock().add_conn();
     if shared.lock().attached.is_some() {
-        tracing::info!(target = %shared.target, %node, %term, "connected to the server again");
+        tracing::info!(target = %shared.target, %node, %term, "reconnected to the server");
     }
     shared.drive(Input::Connected { conn, node, term });
     let result = exchange(shared, conn, &stream).await;
@@ -104,7 +104,7 @@ async fn serve(shared: &Arc<Shared>, connected: Connected) {
     if let Err(error) = result
         && is_needed(&shared.lock())
     {
-        tracing::info!(target = %shared.target, %error, "the connection to the server broke");
+        tracing::info!(target = %shared.target, %error, "lost the connection to the server");
     }
     shared.lock().conn.take_if(|(mine, _)| *mine == conn);
     shared.drive(Input::Disconnected { conn });

@@ -51,10 +51,10 @@ pub enum LinkError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The agent does not speak the protocol.
-    #[error("the agent sent something that is no message: {0}")]
+    #[error("invalid message from the agent: {0}")]
     Frame(#[from] FrameError),
     /// The agent says why not.
-    #[error("the agent has no server for us: {0}")]
+    #[error("the agent cannot provide a server: {0}")]
     Failed(String),
     /// The message came, the socket did not.
     #[error("the agent sent no socket with its answer")]

@@ -227,7 +227,7 @@ async fn superseded(serves: &mut watch::Receiver<Term>, term: Term) -> io::Error
         // Nobody tells any more.
         std::future::pending::<()>().await;
     }
-    io::Error::other("a newer server serves")
+    io::Error::other("a newer server has taken over")
 }
 
 impl Line {

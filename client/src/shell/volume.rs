@@ -138,7 +138,7 @@ struct Unreleased(Option<Arc<Shared>>);
 impl Drop for Unreleased {
     fn drop(&mut self) {
         if let Some(shared) = self.0.take() {
-            shared.set_no_head(RequestError::Lost("the attach was given up".to_owned()));
+            shared.set_no_head(RequestError::Lost("the attach was cancelled".to_owned()));
             start_release(&shared);
         }
     }
@@ -196,7 +196,7 @@ impl Volume {
         open_head(&shared, data, geometry.clone(), config.instance).await?;
         if let Some(written) = shared.heads.written().filter(|_| was_lost) {
             written
-                .fail_syncs(&std::io::Error::other("the medium lost writes of the process before this one"));
+                .fail_syncs(&std::io::Error::other("the storage lost writes made by the previous process"));
         } else {
             shared.redo.forget_loss();
         }
@@ -460,7 +460,7 @@ impl Volume {
     fn check(&self, offset: u64, len: u64) -> Result<(), RequestError> {
         match offset.checked_add(len) {
             Some(end) if len > 0 && end <= self.size_bytes() => Ok(()),
-            _ => Err(RequestError::Invalid("an empty range, or one beyond the end of the volume")),
+            _ => Err(RequestError::Invalid("the range is empty or extends beyond the end of the volume")),
         }
     }
 }
@@ -505,7 +505,7 @@ fn core_config(config: &ClientConfig, attach: Attach) -> Result<CoreConfig, Requ
 pub(super) fn draw() -> Result<[u8; 16], RequestError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
-        .map_err(|error| RequestError::Media(format!("the kernel gives no random numbers: {error}")))?;
+        .map_err(|error| RequestError::Media(format!("cannot get random bytes: {error}")))?;
     Ok(bytes)
 }
 
@@ -551,7 +551,7 @@ async fn open_head(
         if let Some(error) = &shared.lock().ended {
             return Err(error.clone());
         }
-        tracing::info!(target = %shared.target, head = %head.path().display(), "another process still holds the head");
+        tracing::info!(target = %shared.target, head = %head.path().display(), "another process still has the volume's data file locked");
         tokio::time::sleep(LOCK_PAUSE).await;
     }
     let head = Arc::new(head);

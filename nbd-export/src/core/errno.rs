@@ -87,9 +87,9 @@ impl Problem {
             Self::TooLong => "request longer than 64 MiB",
             Self::EmptyStatus => "block status of an empty range",
             Self::NoContext => "no metadata context was negotiated",
-            Self::Contexts => "a payload that names no negotiated contexts, or one of them twice",
-            Self::FlushRange => "a flush has no range",
-            Self::Unaligned => "this export is changed in whole blocks of its minimum size",
+            Self::Contexts => "the payload names a context that was not negotiated, or names one twice",
+            Self::FlushRange => "a flush must have offset and length 0",
+            Self::Unaligned => "writes to this export must be whole blocks of its minimum block size",
             Self::ShuttingDown => "the exporter is shutting down; disconnect",
             Self::Export(_) => "the export failed",
         }

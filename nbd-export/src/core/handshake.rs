@@ -65,7 +65,7 @@ pub enum Close {
     #[error("the client aborted")]
     Aborted,
     /// EXPORT_NAME of an export that is not given: the protocol has no other answer.
-    #[error("export not given: {0}")]
+    #[error("export refused: {0}")]
     NotGiven(OpenError),
     /// The client broke the protocol or a limit.
     #[error("protocol violation in the handshake: {0}")]

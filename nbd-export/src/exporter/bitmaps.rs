@@ -147,7 +147,7 @@ impl Known {
         let from = Target { volume: to.volume.clone(), snapshot: older(&bitmap.name) };
         let changed = self.compare(geometry, from, to).await?;
         if changed.of.from.0 != bitmap.id {
-            return Err(failed(format!("{} is of another snapshot by now", bitmap.name)));
+            return Err(failed(format!("{} now refers to a different snapshot", bitmap.name)));
         }
         Ok(changed)
     }
@@ -182,5 +182,6 @@ fn failed(why: impl Into<String>) -> ExportError {
 }
 
 fn unexpected(reply: &OperatorReply) -> ExportError {
-    failed(format!("the server answered something else: {reply:?}"))
+    tracing::debug!(?reply, "unexpected reply");
+    failed("unexpected reply from the server; check that all nodes run the same version of csnap".to_owned())
 }

@@ -90,12 +90,12 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// # Errors
 /// When a socket cannot be had: another exporter runs, or the path or address is taken.
 pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> anyhow::Result<()> {
-    let lent = Listener::inherited().context("what LISTEN_FDS speaks of cannot be used")?;
+    let lent = Listener::inherited().context("cannot use the sockets passed in LISTEN_FDS")?;
     let (tls, has_tcp) = match config.nbd_tls.as_ref().map(Tls::load).transpose() {
         Ok(tls) => (tls, true),
         Err(error) => {
             // Guests of this machine need none.
-            tracing::error!("nothing is exported over TCP: {error}");
+            tracing::error!("NBD over TCP is disabled: {error}");
             (None, false)
         }
     };
@@ -104,7 +104,7 @@ pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> 
     let mut listeners = listen(&config, lent, has_tcp)?;
     if tls.is_none() && !listeners.iter().all(Listener::is_local) {
         tracing::error!(
-            "other machines reach a socket that LISTEN_FDS speaks of, and there is no [nbd_tls]: it is not served"
+            "not serving a socket passed in LISTEN_FDS: other hosts can reach it, and there is no [nbd_tls]"
         );
         listeners.retain(Listener::is_local);
     }
@@ -129,8 +129,8 @@ pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> 
 
 /// Held for as long as the process lives.
 fn lock(path: &Path) -> anyhow::Result<File> {
-    let file = File::create(path).with_context(|| format!("cannot make {}", path.display()))?;
-    file.try_lock().with_context(|| format!("another exporter runs: it has {}", path.display()))?;
+    let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
+    file.try_lock().with_context(|| format!("another exporter is running and holds {}", path.display()))?;
     Ok(file)
 }
 
@@ -146,8 +146,9 @@ fn listen(config: &ExportConfig, lent: Vec<Listener>, has_tcp: bool) -> anyhow::
         listeners.push(listener);
     }
     if let Some(address) = config.nbd_tcp.filter(|_| has_tcp && !is_tcp_lent) {
-        let listener = Listener::tcp(address)
-            .with_context(|| format!("cannot listen on {address}; set another nbd_tcp, or end who has it"))?;
+        let listener = Listener::tcp(address).with_context(|| {
+            format!("cannot listen on {address}; change nbd_tcp, or stop the process that uses the address")
+        })?;
         listeners.push(listener);
     }
     Ok(listeners)
@@ -166,7 +167,6 @@ fn volumes(config: &ExportConfig, instance: InstanceId) -> anyhow::Result<Volume
 
 fn draw_instance() -> anyhow::Result<InstanceId> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| anyhow::anyhow!("the kernel gives no random numbers: {error}"))?;
+    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("cannot get random bytes: {error}"))?;
     Ok(InstanceId(bytes))
 }

@@ -57,10 +57,12 @@ impl FromStr for ExportName {
             return Ok(Self::Default);
         }
         if let Some(of) = text.strip_suffix(SHARED) {
-            return Name::new(of).map(Self::InTurn).map_err(|_| format!("{SHARED} follows a volume"));
+            return Name::new(of)
+                .map(Self::InTurn)
+                .map_err(|_| format!("{SHARED} must follow a volume name"));
         }
         if let Some(of) = text.strip_suffix(MULTI) {
-            return Name::new(of).map(Self::Multi).map_err(|_| format!("{MULTI} follows a volume"));
+            return Name::new(of).map(Self::Multi).map_err(|_| format!("{MULTI} must follow a volume name"));
         }
         if let Some(of) = text.strip_suffix(SCRATCH) {
             return match of.parse()? {
@@ -68,7 +70,7 @@ impl FromStr for ExportName {
                 | Self::Default
                 | Self::Scratch(_)
                 | Self::InTurn(_)
-                | Self::Multi(_) => Err(format!("{SCRATCH} follows a snapshot")),
+                | Self::Multi(_) => Err(format!("{SCRATCH} must follow a snapshot name")),
                 snapshot => Ok(Self::Scratch(Box::new(snapshot))),
             };
         }
@@ -87,11 +89,13 @@ impl FromStr for Moment {
 
     fn from_str(text: &str) -> Result<Self, &'static str> {
         if let Some(ago) = text.strip_prefix('-') {
-            return duration(ago).map(Self::Ago).ok_or("-15m, -12h or -7d is how long ago");
+            return duration(ago).map(Self::Ago).ok_or("expected an age such as -15m, -12h or -7d");
         }
         let moment = OffsetDateTime::parse(text, &Iso8601::DEFAULT).ok();
         let millis = moment.and_then(|at| u64::try_from(at.unix_timestamp_nanos() / 1_000_000).ok());
-        millis.map(|at| Self::At(WallMillis(at))).ok_or("a time is written with its zone: 2026-11-20T10:00Z")
+        millis
+            .map(|at| Self::At(WallMillis(at)))
+            .ok_or("expected a time with a zone, such as 2026-11-20T10:00Z")
     }
 }
 

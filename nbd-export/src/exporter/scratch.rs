@@ -77,12 +77,12 @@ async fn keep(
     if made.send(created).is_ok() && is_there {
         tokio::select! {
             _ = &mut gone => {}
-            Err(error) = operator.stay() => tracing::warn!("a writable view of a snapshot is lost: {error}"),
+            Err(error) = operator.stay() => tracing::warn!("lost a writable view of a snapshot: {error}"),
         }
     }
     // Whichever server there is by now hears of this, which it may not of the end of the session.
     if is_there && let Err(error) = operator.request(OperatorRequest::VolumeDelete { name }).await {
-        tracing::warn!("a writable view of a snapshot goes later: {error}");
+        tracing::warn!("cannot delete a writable view of a snapshot now; it will be deleted later: {error}");
     }
     operator.close().await;
 }

@@ -148,7 +148,7 @@ impl Tenancy {
             Ok(Has::Volume(volume)) => volume.waiting(),
             Ok(Has::Failed(error)) => Some(error.to_string()),
             Ok(Has::Nothing) => None,
-            Err(_) => Some(format!("asked for it: {}", *self.refused.borrow())),
+            Err(_) => Some(format!("exclusive handover requested: {}", *self.refused.borrow())),
         }
     }
 
@@ -204,7 +204,7 @@ impl Tenancy {
         }
         volume.release().await?;
         let name = &self.geometry.target;
-        Err(RequestError::Lost(format!("{name} is another volume than before, or is smaller")))
+        Err(RequestError::Lost(format!("{name} was replaced by another volume, or has shrunk")))
     }
 
     /// It is ours until another one wants it.
@@ -234,7 +234,7 @@ impl Tenancy {
         }
         let (target, released) = (&self.geometry.target, volume.release().await);
         if let Some(error) = released.err().or_else(|| volume.ended()) {
-            tracing::warn!(%target, %error, "given away");
+            tracing::warn!(%target, %error, "the volume failed while it was being released to another client");
             *has = Has::Failed(error);
             return None;
         }
@@ -249,10 +249,10 @@ impl Tenancy {
         let target = &self.geometry.target;
         let mut loan = match Loan::open(&self.config, &volume).await {
             Ok(loan) => loan,
-            Err(error) => return tracing::warn!(%target, %error, "not lent for a rollback"),
+            Err(error) => return tracing::warn!(%target, %error, "cannot suspend the volume for a rollback"),
         };
         let Some(mut has) = self.give_back(&volume).await else { return loan.end().await };
-        tracing::info!(%target, "lent for a rollback");
+        tracing::info!(%target, "suspended for a rollback");
         let ask = || async {
             let opened = Volume::take_back(self.config.clone(), &self.geometry).await;
             self.judge(opened, volume.size_bytes()).await

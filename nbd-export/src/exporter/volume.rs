@@ -233,7 +233,7 @@ impl Export for VolumeExport {
         if how.fast_only && !(how.may_punch && self.zeroes_fast) {
             return Err(ExportError::new(
                 ErrorKind::NotSupported,
-                "zeroing this may take as long as writing",
+                "fast zeroing is not possible for this range",
             ));
         }
         self.told(self.volume().await?.write_zeroes(offset, len, false, how.may_punch).await)

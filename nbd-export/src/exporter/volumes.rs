@@ -213,8 +213,9 @@ impl Volumes {
 
     /// What an export name means, and how that is to be had.
     async fn resolve(&self, name: &str) -> Result<(Target, Mode), OpenError> {
-        let parsed =
-            name.parse().map_err(|why| OpenError::NotFound(format!("{name:?} is no export: {why}")))?;
+        let parsed = name
+            .parse()
+            .map_err(|why| OpenError::NotFound(format!("{name:?} is not a valid export name: {why}")))?;
         let (of, mode) = match parsed {
             ExportName::Scratch(of) => (*of, Mode::Scratch),
             ExportName::InTurn(volume) => {
@@ -277,7 +278,8 @@ impl Volumes {
         let clone = view.clone_of(of, &self.client).await.map_err(not_done)?.clone();
         let target = Target { volume: clone, snapshot: None };
         let opened = self.open_target(&target, Mode::Own, Some(view)).await?;
-        let (info, export) = opened.ok_or_else(|| OpenError::Refused("the view is gone".to_owned()))?;
+        let (info, export) =
+            opened.ok_or_else(|| OpenError::Refused("the writable view no longer exists".to_owned()))?;
         Ok((Mode::Scratch.shown(of, info), export))
     }
 
@@ -393,14 +395,15 @@ impl Volumes {
                 // What one of them was promised the other would break.
                 let name = format!("{target}{}", export.suffix());
                 let reason = format!(
-                    "{target} is attached here as {name}; call it so, too, or close those connections"
+                    "{target} is already attached on this node as {name}; use that export name, or close \
+                     those connections"
                 );
                 return Err(OpenError::Busy(reason));
             }
             Some(export) => match export.ended() {
                 None => Arc::clone(export),
                 Some(error) => {
-                    let reason = format!("{target} failed under the connections that it has: {error}");
+                    let reason = format!("{target} has failed and still has open connections: {error}");
                     return Err(OpenError::Refused(format!("{reason}, after closing them")));
                 }
             },
@@ -438,8 +441,8 @@ impl Volumes {
         if let Some(export) = slot.export.take() {
             let target = &export.geometry().target;
             match export.release().await {
-                Ok(()) => info!(%target, "given back"),
-                Err(error) => warn!(%target, "given back, but what was not flushed may be lost: {error}"),
+                Ok(()) => info!(%target, "volume released"),
+                Err(error) => warn!(%target, "volume released, but unflushed writes may be lost: {error}"),
             }
         }
         locked(&self.attached).remove(&identity);
@@ -503,7 +506,7 @@ impl Exports for Volumes {
                 return Ok((mode.shown(&target, info), export));
             }
         }
-        Err(OpenError::Busy(format!("{name} means something else again and again; try again")))
+        Err(OpenError::Busy(format!("the target of {name} keeps changing; try again")))
     }
 
     async fn release(&self, export: Arc<VolumeExport>) {
@@ -633,5 +636,8 @@ fn refused(refusal: &Refusal) -> OpenError {
 }
 
 fn unexpected(reply: &OperatorReply) -> OpenError {
-    OpenError::Refused(format!("the server answered something else: {reply:?}"))
+    tracing::debug!(?reply, "unexpected reply");
+    OpenError::Refused(
+        "unexpected reply from the server; check that all nodes run the same version of csnap".to_owned(),
+    )
 }

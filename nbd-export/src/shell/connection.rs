@@ -55,16 +55,16 @@ pub enum End {
     #[error("shut down")]
     ShutDown,
     /// The client went away; in this trade that is a normal way to leave.
-    #[error("the client went away: {0}")]
+    #[error("the client disconnected: {0}")]
     Gone(#[from] io::Error),
     /// The client broke the protocol.
     #[error("protocol violation: {0}")]
     Violation(&'static str),
     /// The client asked for large replies and does not take them.
-    #[error("the client took nothing of its large reads for {STALL_TIME_MAX:?}")]
+    #[error("the client did not read its pending large replies for {STALL_TIME_MAX:?}")]
     Stalled,
     /// A task panicked.
-    #[error("a request failed inside: {0}")]
+    #[error("internal error in a request: {0}")]
     Inside(#[from] tokio::task::JoinError),
 }
 

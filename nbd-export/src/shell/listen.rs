@@ -140,7 +140,7 @@ impl Drop for Listener {
 }
 
 fn unfit(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("{what} is no use here"))
+    io::Error::new(io::ErrorKind::InvalidInput, format!("cannot serve NBD on {what}"))
 }
 
 /// With `Accept=yes` systemd gives a connection in place of a listener.

@@ -30,7 +30,7 @@ pub enum NegotiateError {
     #[error("shut down during the handshake")]
     ShutDown,
     /// The client went away.
-    #[error("the client went away during the handshake: {0}")]
+    #[error("the client disconnected during the handshake: {0}")]
     Gone(#[from] io::Error),
 }
 

@@ -33,7 +33,7 @@ impl<Who: Ord + Clone> Seats<Who> {
             return Err("there are too many connections already");
         }
         if own >= self.most.div_ceil(2) {
-            return Err("it has too many connections already");
+            return Err("this client has too many connections already");
         }
         taken.insert(caller.clone(), own + 1);
         Ok(Seat { seats: Arc::clone(self), caller: caller.clone() })

@@ -35,7 +35,7 @@ impl<V> Guard<V> {
     pub(super) fn enter(&self, from: IpAddr) -> Place {
         let (place, pushes) = self.hall.enter(from.into());
         if pushes {
-            self.complain("strangers", "too many at once, the oldest had to go");
+            self.complain("strangers", "too many handshakes in progress; dropped the oldest");
         }
         place
     }
@@ -43,7 +43,7 @@ impl<V> Guard<V> {
     /// Goes on with `stream` encrypted, once its other end has shown a certificate of our cluster.
     pub(super) async fn admit(&self, stream: TcpStream) -> Result<(Stream, Caller, Arc<V>), String> {
         let accepted = timeout(HANDSHAKE_TIME_MAX, self.tls.accept(stream)).await;
-        let (stream, caller) = accepted.map_err(|_| "it took too long to prove who it is".to_owned())??;
+        let (stream, caller) = accepted.map_err(|_| "TLS handshake timed out".to_owned())??;
         let exports = (self.admit)(&caller);
         Ok((stream, caller, exports))
     }
@@ -52,7 +52,7 @@ impl<V> Guard<V> {
     pub(super) fn complain(&self, from: impl Display, why: impl Display) {
         let (unsaid, says) = self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next();
         if unsaid > 0 {
-            warn!("{unsaid} more were sent away in the second before");
+            warn!("{unsaid} more connections were refused in the previous second and not logged");
         }
         if says {
             warn!("{from}: connection closed: {why}");

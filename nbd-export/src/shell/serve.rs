@@ -54,7 +54,8 @@ pub async fn serve<X: Exports, V: Exports>(
     // What cannot be finished (nobody serves, say) is left behind; it was never promised.
     if timeout(SHUTDOWN_TIME_MAX, async { while loops.join_next().await.is_some() {} }).await.is_err() {
         warn!(
-            "connections are left after {SHUTDOWN_TIME_MAX:?}: their volumes may not be synced or given back"
+            "connections are still open after {SHUTDOWN_TIME_MAX:?}: their volumes may not be synced or \
+             released"
         );
     }
 }
@@ -165,7 +166,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
             Ok(seat) => seat,
             Err(why) => return warn!("{caller} is refused: {why}"),
         };
-        info!(%caller, %from, "a connection has TLS");
+        info!(%caller, %from, "TLS established");
         let begun = (machine.secured(), Vec::new());
         let negotiated = negotiate(&mut stream, &mut input, begun, &*exports, &mut stopped).await;
         attend(stream, negotiated, input, &*exports, stopped).await;

@@ -110,6 +110,8 @@ impl ClientCore {
     /// Why requests wait, if it is for another writer.
     pub(in crate::core) fn waiting_for_claims(&self) -> Option<&'static str> {
         let claims = self.layers.as_ref()?.claims.as_ref()?;
-        claims.are_awaited().then_some("waiting for chunks that another writer of the volume may be using")
+        claims
+            .are_awaited()
+            .then_some("waiting for another writer of the volume to release its claim on the chunks")
     }
 }

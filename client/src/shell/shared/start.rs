@@ -200,7 +200,7 @@ impl Shared {
                 let noted = self.redo.note(layer.epoch, range);
                 noted.map_err(|error| {
                     // Written, but if this process died nobody would find it.
-                    IoFailure::Media(format!("cannot note which chunks were raised: {error}"))
+                    IoFailure::Media(format!("cannot record copied-up chunks in the redo file: {error}"))
                 })?;
             }
             // What the redo file names may be lost, and another sync would not say so.
