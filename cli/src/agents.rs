@@ -32,7 +32,7 @@ pub(crate) struct AgentSocket {
 /// Every agent's socket under `dir`, in node order, up or not. `dir` may also be one node's own directory.
 pub(crate) fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
     let entries = std::fs::read_dir(dir)
-        .with_context(|| format!("cannot read {}: start csnap up there, or say --dir", dir.display()))?;
+        .with_context(|| format!("cannot read {}: run csnap up there, or pass --dir", dir.display()))?;
     let mut found = Vec::new();
     if dir.join("agent.sock").exists() {
         found.push(AgentSocket { path: dir.join("agent.sock"), node: None });
@@ -46,7 +46,7 @@ pub(crate) fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
         }
     }
     if found.is_empty() {
-        bail!("{} has no agents: start csnap up there, or say --dir", dir.display());
+        bail!("no agent found under {}: run csnap up there, or pass --dir", dir.display());
     }
     found.sort_by_key(|agent| {
         let name = agent.node.as_ref().map(Name::as_str).unwrap_or_default().to_owned();
@@ -87,7 +87,7 @@ pub(crate) async fn ask(socket: &Path, question: ToAgent, patience: Duration) ->
 pub(crate) async fn status(socket: &Path) -> anyhow::Result<AgentStatus> {
     match ask(socket, ToAgent::Status, ANSWER_WITHIN).await? {
         FromAgent::Status(status) => Ok(*status),
-        _ => bail!("agent at {} answered another question", socket.display()),
+        _ => bail!("unexpected reply from the agent at {}", socket.display()),
     }
 }
 
@@ -116,7 +116,10 @@ pub(crate) async fn any(dir: &Path) -> anyhow::Result<(PathBuf, AgentStatus)> {
         }
     }
     let last = last.context("no agent")?;
-    Err(last.context(format!("no agent under {} answers; is csnap up running there?", dir.display())))
+    Err(last.context(format!(
+        "no agent under {} is responding; start the agent or csnap up, or pass --dir",
+        dir.display()
+    )))
 }
 
 /// A request that is done or not.
@@ -124,6 +127,6 @@ pub(crate) async fn wish(socket: &Path, wish: ToAgent) -> anyhow::Result<()> {
     match ask(socket, wish, WISH_WITHIN).await? {
         FromAgent::Done => Ok(()),
         FromAgent::Failed { reason } => bail!("{reason}"),
-        _ => bail!("agent at {} answered another question", socket.display()),
+        _ => bail!("unexpected reply from the agent at {}", socket.display()),
     }
 }

@@ -361,7 +361,7 @@ impl std::str::FromStr for SnapshotName {
         if target.snapshot.is_some() {
             Ok(Self(target))
         } else {
-            Err("a snapshot is written VOL@SNAP".to_owned())
+            Err("expected a snapshot name, VOL@SNAP".to_owned())
         }
     }
 }
@@ -394,12 +394,13 @@ impl std::str::FromStr for Span {
 /// Of a volume.
 fn parse_size(text: &str) -> Result<u64, String> {
     let bytes = crate::size::parse(text)?;
-    if bytes == 0 { Err("a volume of size 0 holds nothing".to_owned()) } else { Ok(bytes) }
+    if bytes == 0 { Err("the size must be greater than 0".to_owned()) } else { Ok(bytes) }
 }
 
 fn parse_chunk(text: &str) -> Result<ChunkSize, String> {
     let bytes = crate::size::parse(text)?;
-    ChunkSize::from_bytes(bytes).ok_or_else(|| "a chunk is a power of two from 4K to 4M".to_owned())
+    ChunkSize::from_bytes(bytes)
+        .ok_or_else(|| "the chunk size must be a power of two from 4K to 4M".to_owned())
 }
 
 fn parse_priority(text: &str) -> Result<Priority, String> {
@@ -408,7 +409,9 @@ fn parse_priority(text: &str) -> Result<Priority, String> {
     }
     let max = csnap_agent::config::PRIORITY_MAX;
     let number = text.parse().ok().filter(|number| *number <= max);
-    number.map(Priority::Fixed).ok_or_else(|| format!("a priority is a number from 0 to {max}, or auto"))
+    number
+        .map(Priority::Fixed)
+        .ok_or_else(|| format!("the priority must be a number from 0 to {max}, or auto"))
 }
 
 /// Reads the command line. Help goes to stdout with status 0; anything wrong is one line on stderr with status 2.
@@ -454,7 +457,7 @@ fn one_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let words: Vec<_> =
         text.lines().take_while(|line| !line.is_empty()).flat_map(str::split_whitespace).collect();
-    format!("csnap: {}; csnap --help shows how", words.join(" ").trim_start_matches("error: "))
+    format!("csnap: {}; see csnap --help", words.join(" ").trim_start_matches("error: "))
 }
 
 #[cfg(test)]

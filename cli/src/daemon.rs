@@ -130,7 +130,7 @@ pub(crate) fn raise_descriptors() {
     if limit.current.is_some_and(|current| current < wanted) {
         let raised = Rlimit { current: Some(wanted), maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
-            tracing::warn!("cannot raise the limit of open descriptors to {wanted}: {error}");
+            tracing::warn!("cannot raise the open file limit to {wanted}: {error}");
         }
     }
 }

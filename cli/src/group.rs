@@ -173,7 +173,7 @@ async fn ask_to_show(lockds: &Lockds, address: &Address) -> Result<GroupView, Un
     match ask(lockds, address, ToLockd::Group(GroupRequest::Show), SHOW_WITHIN).await? {
         FromLockd::Group(GroupReply::Group(view)) => Ok(view),
         FromLockd::Refused { reason } => Err(Unreached::Refused(reason)),
-        _ => Err(Unreached::Away("it answered another question".to_owned())),
+        _ => Err(Unreached::Away("unexpected reply".to_owned())),
     }
 }
 
@@ -182,7 +182,7 @@ pub(crate) async fn request(lockds: &Lockds, request: GroupRequest) -> anyhow::R
     match lead(lockds, ToLockd::Group(request), DONE_WITHIN).await? {
         FromLockd::Group(GroupReply::Done { what }) => Ok(what),
         FromLockd::Group(GroupReply::Refused { reason }) | FromLockd::Refused { reason } => bail!("{reason}"),
-        _ => bail!("lockd answered another question"),
+        _ => bail!("unexpected reply from lockd; check that csnap and lockd are the same version"),
     }
 }
 
@@ -191,7 +191,7 @@ pub(crate) async fn request_space(lockds: &Lockds, request: SpaceRequest) -> any
     match lead(lockds, ToLockd::Space(request), SPACE_WITHIN).await? {
         FromLockd::Space(SpaceReply::Refused { reason }) | FromLockd::Refused { reason } => bail!("{reason}"),
         FromLockd::Space(reply) => Ok(reply),
-        _ => bail!("lockd answered another question"),
+        _ => bail!("unexpected reply from lockd; check that csnap and lockd are the same version"),
     }
 }
 
@@ -211,7 +211,9 @@ async fn lead(lockds: &Lockds, question: ToLockd, within: Duration) -> anyhow::R
             }
         };
         if tokio::time::Instant::now() >= until {
-            return Err(why.context("no lockd leads: a majority must run and be reached"));
+            return Err(
+                why.context("lockd has no leader: a majority of the replicas must be running and reachable")
+            );
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
@@ -233,7 +235,7 @@ async fn ask_leader(lockds: &Lockds, question: &ToLockd, within: Duration) -> Re
     }
     let leads = |one: &ReplicaView| gathered.leader().is_some_and(|leader| leader.replica == one.replica);
     let Some(mut address) = gathered.find(leads).first().map(|(address, _)| (*address).clone()) else {
-        let why = anyhow::anyhow!("{} lockds answer, none leads", gathered.views.len());
+        let why = anyhow::anyhow!("{} lockds responded, but none is the leader", gathered.views.len());
         return Err(NoAnswer::NoLeader(why));
     };
     for _ in 0..HINTS_MAX {
@@ -278,5 +280,5 @@ async fn ask(
         }
     };
     let answer = tokio::time::timeout(within, conversation).await;
-    answer.unwrap_or_else(|_| Err(Unreached::Away("it does not answer in time".to_owned())))
+    answer.unwrap_or_else(|_| Err(Unreached::Away("timed out".to_owned())))
 }

@@ -63,9 +63,9 @@ fn addresses(dir: &Path, given: &At) -> anyhow::Result<Vec<Address>> {
     let mut seen = BTreeSet::new();
     let found: Vec<_> = found.into_iter().filter(|address| seen.insert(address.clone())).collect();
     match found.len() {
-        0 => bail!("{} names no lockd: start csnap up there, or say --dir or --lockd", dir.display()),
+        0 => bail!("no lockd found under {}: run csnap up there, or pass --dir or --lockd", dir.display()),
         1..=LOCKDS_MAX => Ok(found),
-        count => bail!("{count} lockds are more than the {LOCKDS_MAX} that a command tries: say --lockd"),
+        count => bail!("found {count} lockds, more than the limit of {LOCKDS_MAX}; select some with --lockd"),
     }
 }
 
@@ -100,11 +100,11 @@ pub(crate) fn shown(addresses: &[Address]) -> String {
 /// None of them is reached, for the reason that names each.
 pub(crate) fn nobody(lockds: &Lockds, why: &Unreached) -> anyhow::Error {
     match why {
-        Unreached::Away(why) => anyhow::anyhow!("no lockd answers: {why}; see that they run"),
+        Unreached::Away(why) => anyhow::anyhow!("no lockd answers: {why}; check that lockd is running"),
         // A daemon has it in its configuration; where a command has it, only the environment says.
         Unreached::Refused(why) if lockds.caller().is_none() && why.contains("[tls]") => {
             anyhow::anyhow!(
-                "{why}; {TLS_VARIABLE} names the file with the [tls] of a command (csnap cert operator)"
+                "{why}; set {TLS_VARIABLE} to a file with the [tls] table that csnap cert operator prints"
             )
         }
         Unreached::Refused(why) => anyhow::anyhow!("{why}"),
@@ -114,7 +114,7 @@ pub(crate) fn nobody(lockds: &Lockds, why: &Unreached) -> anyhow::Error {
 /// The lockds below, then what the agents below were told.
 fn found_under(dir: &Path) -> anyhow::Result<Vec<Address>> {
     let entries = std::fs::read_dir(dir)
-        .with_context(|| format!("cannot read {}: start csnap up there, or say --lockd", dir.display()))?;
+        .with_context(|| format!("cannot read {}: run csnap up there, or pass --lockd", dir.display()))?;
     let mut dirs: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     dirs.sort_by_key(|path| (path.as_os_str().len(), path.clone()));
     dirs.insert(0, dir.to_path_buf());

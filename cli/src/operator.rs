@@ -35,7 +35,7 @@ pub(crate) struct Session {
 /// Sixteen random bytes.
 pub(crate) fn draw() -> anyhow::Result<[u8; 16]> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("no random numbers: {error}"))?;
+    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("cannot get random bytes: {error}"))?;
     Ok(bytes)
 }
 
@@ -122,8 +122,8 @@ impl Session {
 }
 
 /// The server answered another question than the one that was asked.
-pub(crate) fn unexpected(reply: &OperatorReply) -> anyhow::Error {
-    anyhow::anyhow!("the server answered another question: {reply:?}")
+pub(crate) fn unexpected(_reply: &OperatorReply) -> anyhow::Error {
+    anyhow::anyhow!("unexpected reply from the server; check that all nodes run the same version of csnap")
 }
 
 /// What needs a server, for as long as a failover may take; a person is told what `agent` knows of why there is none.
@@ -149,14 +149,14 @@ async fn patiently<T>(
         Ok(Err(OperatorError::Refused(refusal))) => bail!("{}", refusal.reason),
         Ok(Err(error)) => Err(error.into()),
         Err(_) => {
-            let why = vacancy(agent).await.unwrap_or_else(|| "it does not answer".to_owned());
-            bail!("no server in {} s: {why}; see csnap status and the logs", PATIENCE.as_secs())
+            let why = vacancy(agent).await.unwrap_or_else(|| "the server is not responding".to_owned());
+            bail!("no server available after {} s: {why}; see csnap status and the logs", PATIENCE.as_secs())
         }
     }
 }
 
 async fn vacancy(agent: &Path) -> Option<String> {
-    match agents::status(agent).await.context("the agent is gone too") {
+    match agents::status(agent).await.context("the agent is not responding either") {
         Ok(status) => status.vacancy,
         Err(error) => Some(format!("{error:#}")),
     }

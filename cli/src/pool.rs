@@ -26,7 +26,7 @@ pub(crate) async fn open(path: &Path) -> anyhow::Result<Pool<PosixStorage>> {
 pub(crate) async fn path_of(agent: &Path) -> anyhow::Result<PathBuf> {
     match agents::ask(agent, ToAgent::Pool, agents::ANSWER_WITHIN).await? {
         FromAgent::Pool { path } => Ok(path.into()),
-        _ => bail!("the agent did not say where the pool is"),
+        _ => bail!("the agent did not report the pool's path"),
     }
 }
 
@@ -50,7 +50,10 @@ pub(crate) async fn chunk_for(
 pub(crate) fn check_size(shared: bool, size_bytes: u64) -> anyhow::Result<()> {
     if shared && !size_bytes.is_multiple_of(SECTOR_BYTES) {
         let next = size_bytes.next_multiple_of(SECTOR_BYTES);
-        bail!("a volume of a shared pool is a multiple of {SECTOR_BYTES} bytes; {next} is the next");
+        bail!(
+            "in a shared pool the volume size must be a multiple of {SECTOR_BYTES} bytes; the next valid \
+             size is {next}"
+        );
     }
     Ok(())
 }

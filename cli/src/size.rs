@@ -11,13 +11,14 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
         "T" | "t" => 40,
         other => {
             return Err(format!(
-                "unit {other:?} is not known; use K, M, G or T (1024 each), or no unit for bytes"
+                "unknown unit {other:?}; use K, M, G or T (powers of 1024), or no unit for bytes"
             ));
         }
     };
-    let number: u64 =
-        digits.parse().map_err(|_| format!("{text:?} is not a size; write bytes, or 64K, 10G"))?;
-    number.checked_mul(1 << shift).ok_or_else(|| format!("{text} is beyond 64 bits"))
+    let number: u64 = digits.parse().map_err(|_| {
+        format!("{text:?} is not a size; give bytes, or a number with a unit such as 64K or 10G")
+    })?;
+    number.checked_mul(1 << shift).ok_or_else(|| format!("{text} does not fit in 64 bits"))
 }
 
 /// Shows bytes in the largest unit that loses nothing a person would miss.

@@ -15,7 +15,7 @@ const ORPHANED: i32 = 3;
 pub(crate) fn tie_to(supervisor: u32) -> anyhow::Result<()> {
     let supervisor = i32::try_from(supervisor).ok().and_then(Pid::from_raw).context("no such process id")?;
     if getppid() == Some(supervisor) {
-        set_parent_process_death_signal(Some(Signal::KILL)).context("cannot ask for the parent's death")?;
+        set_parent_process_death_signal(Some(Signal::KILL)).context("cannot set the parent-death signal")?;
         if getppid() == Some(supervisor) {
             return Ok(());
         }

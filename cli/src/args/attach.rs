@@ -66,7 +66,7 @@ impl FromStr for What {
 fn parse_block(text: &str) -> Result<u32, String> {
     let bytes =
         text.parse().ok().filter(|bytes: &u32| bytes.is_power_of_two() && (512..=4096).contains(bytes));
-    bytes.ok_or_else(|| "a sector has 512, 1024, 2048 or 4096 bytes".to_owned())
+    bytes.ok_or_else(|| "the block size must be 512, 1024, 2048 or 4096".to_owned())
 }
 
 /// What is meant by `csnap attach`.
@@ -89,7 +89,7 @@ impl Attach {
         match (&self.what, &self.device, &self.uri) {
             (None, ..) => Ok(AttachUse::List),
             (Some(What::Export(target)), ..) if self.multi && target.snapshot.is_some() => {
-                Err("--multi is for volumes; a snapshot is open to everybody anyway")
+                Err("--multi applies only to volumes; any number of nodes can attach a snapshot without it")
             }
             (Some(What::Export(target)), None, None) => Ok(AttachUse::Locate(target)),
             (Some(What::Export(target)), Some(device), None) => Ok(AttachUse::Connect(target, device)),

@@ -186,11 +186,11 @@ pub(crate) struct Guard {
 pub(crate) fn parse_mode(text: &str) -> Result<Mode, String> {
     let all = [Mode::Nl, Mode::Cr, Mode::Cw, Mode::Pr, Mode::Pw, Mode::Ex];
     let found = all.into_iter().find(|mode| format!("{mode:?}").eq_ignore_ascii_case(text));
-    found.ok_or_else(|| "a mode is NL, CR, CW, PR, PW or EX".to_owned())
+    found.ok_or_else(|| "the mode must be NL, CR, CW, PR, PW or EX".to_owned())
 }
 
 fn parse_lock_name(text: &str) -> Result<String, String> {
-    bounded(text, 1, LOCK_NAME_BYTES_MAX, "the name of a lock")
+    bounded(text, 1, LOCK_NAME_BYTES_MAX, "a lock name")
 }
 
 pub(crate) fn parse_key(text: &str) -> Result<String, String> {
@@ -198,20 +198,20 @@ pub(crate) fn parse_key(text: &str) -> Result<String, String> {
 }
 
 pub(crate) fn parse_prefix(text: &str) -> Result<String, String> {
-    bounded(text, 0, KEY_BYTES_MAX, "a prefix of keys")
+    bounded(text, 0, KEY_BYTES_MAX, "a key prefix")
 }
 
 fn bounded(text: &str, least: usize, most: usize, what: &str) -> Result<String, String> {
     if (least..=most).contains(&text.len()) {
         return Ok(text.to_owned());
     }
-    Err(format!("{what} has {least} to {most} bytes, this one has {}", text.len()))
+    Err(format!("{what} must be {least} to {most} bytes long, not {}", text.len()))
 }
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds: Option<f64> = text.parse().ok();
     let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    duration.ok_or_else(|| "a number of seconds, such as 10 or 0.5".to_owned())
+    duration.ok_or_else(|| "expected a number of seconds, such as 10 or 0.5".to_owned())
 }
 
 fn parse_lease(text: &str) -> Result<Duration, String> {
@@ -220,7 +220,7 @@ fn parse_lease(text: &str) -> Result<Duration, String> {
     if allowed.contains(&lease) {
         return Ok(lease);
     }
-    Err(format!("a lease has 0.5 to {} seconds", LEASE_MS_MAX / 1000))
+    Err(format!("the lease must be 0.5 to {} seconds", LEASE_MS_MAX / 1000))
 }
 
 #[cfg(test)]

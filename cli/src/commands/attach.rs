@@ -37,7 +37,7 @@ pub(crate) async fn run(dir: &Path, json: bool, attach: &Attach) -> anyhow::Resu
         }
         AttachUse::ConnectTo(remote, device) => connect(remote.clone(), device, attach.shape).await,
         AttachUse::List => device::list(json),
-        AttachUse::Keep(..) => bail!("it has a way of its own"),
+        AttachUse::Keep(..) => bail!("internal error: this command was dispatched to the wrong handler"),
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) async fn locate(dir: &Path, target: &Target, suffix: &str) -> anyhow:
     let bases = own.map(|node| node.info.nbd).unwrap_or_default();
     let uris: Vec<_> = bases.iter().map(|base| uri(base, &format!("{target}{suffix}"))).collect();
     if uris.is_empty() {
-        bail!("node {} has no exporter up; see csnap status and its log", status.node);
+        bail!("no exporter is running on node {}; see csnap status and the node's log", status.node);
     }
     Ok(uris)
 }

@@ -87,7 +87,7 @@ pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
     let ca = Files::new(dir, "ca");
     if !ca.cert.exists() {
         bail!(
-            "{} has no ca.pem: make it with csnap cert ca DIR, or say its directory with --dir",
+            "{} has no ca.pem: create it with csnap cert ca DIR, or pass the CA's directory with --dir",
             dir.display()
         );
     }
@@ -108,7 +108,7 @@ pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
 }
 
 fn authority(dir: &Path, json: bool, cluster: &Name, days: u32) -> anyhow::Result<()> {
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let files = Files::new(dir, "ca");
     files.check_absent("use another directory")?;
     files.write(&make_authority(cluster, validity(days)).map_err(anyhow::Error::msg)?)?;
@@ -145,7 +145,7 @@ impl Files {
 
     fn check_absent(&self, instead: &str) -> anyhow::Result<()> {
         match [&self.cert, &self.key].into_iter().find(|path| path.exists()) {
-            Some(path) => bail!("{} is there and stays as it is: {instead}", path.display()),
+            Some(path) => bail!("{} already exists: {instead}", path.display()),
             None => Ok(()),
         }
     }
@@ -206,7 +206,7 @@ mod tests {
         let error = run(dir, true, Cert::Node(wanted("n1", false))).expect_err("no authority");
         assert!(error.to_string().contains("has no ca.pem"), "{error}");
         make_ca(dir).expect("makes it");
-        assert!(make_ca(dir).expect_err("once").to_string().contains("stays as it is"));
+        assert!(make_ca(dir).expect_err("once").to_string().contains("already exists"));
         run(dir, true, Cert::Node(wanted("n1", false))).expect("makes it");
         let read = |file: &str| std::fs::read_to_string(dir.join(file)).expect("is there");
         let (cert, key) = (read("node-n1.pem"), read("node-n1.key"));

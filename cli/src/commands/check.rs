@@ -37,7 +37,7 @@ pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> an
         0 => Ok(()),
         damaged => {
             let places = counted(damaged as u64, "place");
-            bail!("pool {} is damaged in {places}; restore it from a copy", path.display())
+            bail!("pool {} is damaged in {places}; restore it from a backup", path.display())
         }
     }
 }

@@ -17,7 +17,8 @@ pub(crate) async fn run(dir: &Path, json: bool, from: Target, to: Target) -> any
     let changed = over_clones(&mut session, &from, &to).await?;
     if to.snapshot.is_none() && may_have_unflushed(&session.volume(&to.volume).await?) {
         eprintln!(
-            "csnap: {to} is attached: what its guest has not flushed may be missing; a snapshot has it all"
+            "csnap: {to} is attached, so unflushed writes may be missing from this list; compare with a \
+             snapshot for an exact result"
         );
     }
     session.close().await;
@@ -59,12 +60,15 @@ async fn over_clones(session: &mut Session, from: &Target, to: &Target) -> anyho
     let start = between(session, from, from).await?;
     let fork = &way[0];
     let is_older = between(session, fork, fork).await?.of.from < start.of.from;
-    ensure!(!is_older, "{to} comes from {fork}, which is older than {from}");
+    ensure!(!is_older, "{to} was cloned from {fork}, which is older than {from}");
     let (mut older, mut parts) = (from, Vec::new());
     for younger in &way {
         let part = between(session, older, younger).await?;
         let before = parts.last().unwrap_or(&start);
-        ensure!(before.of.to_token == Some(part.of.from_token), "{older} was renamed meanwhile; try again");
+        ensure!(
+            before.of.to_token == Some(part.of.from_token),
+            "{older} was renamed during the command; try again"
+        );
         parts.push(part);
         older = younger;
     }

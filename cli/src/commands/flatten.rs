@@ -33,7 +33,7 @@ async fn flatten(session: &mut Session, config: &ClientConfig, name: &Name) -> a
     let clone = session.volume(name).await?;
     session.done(request(&clone, false)).await?;
     let Head::Thin { clone_of: Some(parent), .. } = &clone.head else {
-        bail!("{name} is no clone any more");
+        bail!("{name} is no longer a clone");
     };
     let head = SpareHead::open(config, &clone).await?;
     let parent = Volume::open(config.clone(), parent.clone()).await?;
@@ -73,7 +73,7 @@ async fn written(session: &mut Session, parent: &Volume, clone: &VolumeInfo) -> 
         let written = diff::between(session, parent.target(), &to).await?;
         let after = session.volume(name).await?;
         if [before.id, written.of.volume, after.id] != [clone.id; 3] || written.of.to != epoch {
-            bail!("{to} was renamed meanwhile; try again");
+            bail!("{to} was renamed during the command; try again");
         }
         // A snapshot from before some of those writes would need what they replaced.
         if epoch.is_some() || (after.snapshots, after.epoch) == (0, before.epoch) {
@@ -84,7 +84,7 @@ async fn written(session: &mut Session, parent: &Volume, clone: &VolumeInfo) -> 
     let open = diff::between(session, parent.target(), parent.target()).await?;
     open.check_from(parent.geometry())?;
     if open.of.from_token != written.of.from_token {
-        bail!("{} was renamed meanwhile; try again", parent.target());
+        bail!("{} was renamed during the command; try again", parent.target());
     }
     Ok(written)
 }
@@ -108,7 +108,7 @@ async fn check_space(session: &mut Session, head: &SpareHead, shared: &[(u64, u6
     let free = rollback::free_bytes(session).await?;
     if needed > free {
         bail!(
-            "{} are to be copied, and the pool has {} free; add space",
+            "flattening needs {}, but the pool has only {} free; add space",
             size::show(needed),
             size::show(free)
         );

@@ -59,7 +59,7 @@ impl GuestDisk {
 pub(crate) async fn qemu(dir: &Path, json: bool, QemuDisk { disk, grown }: &QemuDisk) -> anyhow::Result<()> {
     let socket = socket(dir, &disk.target).await?;
     if *grown {
-        ensure!(disk.target.snapshot.is_none(), "a snapshot does not grow; name its volume");
+        ensure!(disk.target.snapshot.is_none(), "--grown applies only to volumes; a snapshot cannot grow");
         let mut session = Session::open(dir).await?;
         let size_bytes = session.volume(&disk.target.volume).await?.size_bytes;
         session.close().await;

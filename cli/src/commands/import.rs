@@ -70,7 +70,9 @@ pub(crate) async fn run(dir: &Path, create: &VolumeCreate, from: &Path) -> anyho
     let size_bytes = create.size.unwrap_or(length);
     if size_bytes < length {
         let from = from.display();
-        bail!("{from} has {length} bytes and --size is {size_bytes}; give at least as much");
+        bail!(
+            "{from} has {length} bytes, but --size is {size_bytes}; set --size to at least the source's size"
+        );
     }
     let name = create.name.clone();
     let chunk = pool::chunk_for(&session.agent, create.chunk, create.layout, size_bytes).await?;
@@ -80,7 +82,7 @@ pub(crate) async fn run(dir: &Path, create: &VolumeCreate, from: &Path) -> anyho
     let filled = session.during(fill(config, name.clone(), content, length)).await;
     if let Err(error) = filled {
         session.close().await;
-        return Err(error.context(format!("volume {name} was not made")));
+        return Err(error.context(format!("volume {name} was not created")));
     }
     session.done(OperatorRequest::VolumePublish { name: name.clone() }).await?;
     let reply = session.request(OperatorRequest::VolumeShow { name }).await?;
@@ -112,7 +114,7 @@ fn look(from: &Path, format: Option<ImageFormat>) -> anyhow::Result<Named> {
 fn open_image(path: &Path) -> anyhow::Result<File> {
     let kind = std::fs::metadata(path)?.file_type();
     if !kind.is_file() && !kind.is_block_device() {
-        bail!("it is neither a regular file nor a block device; give an image");
+        bail!("the source is neither a regular file nor a block device");
     }
     Ok(File::open(path)?)
 }
@@ -173,7 +175,7 @@ async fn copy_image(volume: &Arc<Volume>, source: File, length: u64) -> anyhow::
     reader.await?.context("reading the image")?;
     if offset != length {
         bail!(
-            "the image changed its size while it was read: {} of {}",
+            "the image changed size while it was being read: {} of {}",
             size::show(offset),
             size::show(length)
         );

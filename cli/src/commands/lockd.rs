@@ -45,12 +45,18 @@ async fn add(lockds: &Lockds, new: &Whom) -> anyhow::Result<String> {
         Whom::Address(address) => address.clone(),
         Whom::Replica(_) | Whom::Node(_) => find_new(&group::gather(lockds).await, new)?,
     };
-    let view = group::show(lockds, &address).await.with_context(|| format!("{new} must run to be added"))?;
+    let view = group::show(lockds, &address)
+        .await
+        .with_context(|| format!("cannot add {new}: that lockd must be running"))?;
     let own = view.replicas.iter().find(|one| one.replica == view.own);
-    let own = own.with_context(|| format!("lockd at {address} does not say who it is"))?;
-    let node = own.node.clone().with_context(|| format!("lockd at {address} does not say its node"))?;
+    let own = own.with_context(|| format!("lockd at {address} did not report its replica number"))?;
+    let node =
+        own.node.clone().with_context(|| format!("lockd at {address} did not report its node name"))?;
     let peer = own.peer.with_context(|| {
-        format!("lockd of {node} has no `peer_listen`, so the others cannot reach it: set it, and `peers`, and start it again")
+        format!(
+            "lockd on {node} has no `peer_listen`, so the other replicas cannot reach it; set `peer_listen` \
+             and `peers`, then restart it"
+        )
     })?;
     let others: Vec<_> = lockds.addresses().iter().filter(|known| **known != address).cloned().collect();
     let others = if others.is_empty() { lockds.clone() } else { lockds::over(others)? };
@@ -63,9 +69,7 @@ fn find_new(gathered: &Gathered, new: &Whom) -> anyhow::Result<Address> {
     let apart = found.iter().find(|(_, view)| !gathered.is_member(view.own));
     let found = apart.or(found.first()).map(|(address, _)| (*address).clone());
     found.with_context(|| {
-        format!(
-            "no lockd of {new} answers: start it, or say where it listens for clients (IP:PORT or unix:/PATH)"
-        )
+        format!("lockd {new} is not responding; start it, or give its client address (IP:PORT or unix:/PATH)")
     })
 }
 
@@ -81,14 +85,14 @@ async fn find(lockds: &Lockds, whom: &Whom, what: &str) -> anyhow::Result<Replic
         [] => {
             let names: Vec<_> = members().map(name).collect();
             match names.is_empty() {
-                true => bail!("the lockds that answer belong to no group yet; see csnap lockd show"),
+                true => bail!("the lockds that responded do not belong to a group yet; see csnap lockd show"),
                 false => bail!("the group has no replica {whom}; it has {}", names.join(", ")),
             }
         }
         _ => {
             let numbers: Vec<_> = found.iter().map(|one| one.replica.to_string()).collect();
             bail!(
-                "{whom} has several replicas: say which one to {what} by its number, {}",
+                "{whom} has several replicas; give the number of the one to {what}: {}",
                 numbers.join(" or ")
             )
         }
@@ -120,14 +124,15 @@ fn state(gathered: &Gathered, one: &ReplicaView) -> &'static str {
     }
 }
 
-/// In a line: who leads, and which of the others does not follow.
+/// One line: the leader, how many voters are up, and each replica that is not following.
 pub(crate) fn summary(gathered: &Gathered) -> String {
     let replicas = gathered.replicas();
     let voters = replicas.iter().filter(|one| one.voter && gathered.is_member(one.replica));
-    let leader = gathered.leader().map_or("nobody leads".into(), |leader| format!("{} leads", name(&leader)));
+    let leader = gathered.leader().map_or("no leader".into(), |leader| format!("leader {}", name(&leader)));
     let others = replicas.iter().filter(|one| !matches!(state(gathered, one), "leads" | "follows"));
     let others: String = others.map(|one| format!(", {} {}", name(one), state(gathered, one))).collect();
-    format!("{leader} {}{others}", voters.count())
+    let up = voters.clone().filter(|one| one.reached).count();
+    format!("{leader}, {up} of {} voters up{others}", voters.count())
 }
 
 pub(crate) fn as_json(gathered: &Gathered) -> Value {

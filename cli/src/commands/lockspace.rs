@@ -82,7 +82,9 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Lockspaces) -> anyhow::
         Action::Activate { name, source_is_lost } => {
             if !source_is_lost {
                 bail!(
-                    "lockspace {name} stays as it is: if its source still runs, two groups would serve it; make sure that it is gone for good, then add --source-is-lost"
+                    "lockspace {name} was not activated: if the source group is still running, two groups \
+                     would serve it; make sure that the source is permanently down, then add \
+                     --source-is-lost"
                 );
             }
             let migration = came_by(lockds, &name).await?;
@@ -92,7 +94,9 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Lockspaces) -> anyhow::
         Action::Discard { name, source_serves } => {
             if !source_serves {
                 bail!(
-                    "lockspace {name} stays as it is: if its source forwarded it, this is the only copy; see that its source serves it (csnap lockspace list --lockd SOURCE), then add --source-serves"
+                    "lockspace {name} was not discarded: if the source group has forwarded it, this is the \
+                     only copy; check that the source serves it (csnap lockspace list --lockd SOURCE), then \
+                     add --source-serves"
                 );
             }
             let migration = came_by(lockds, &name).await?;
@@ -113,7 +117,8 @@ async fn migrate(lockds: &Lockds, json: bool, name: Name, to: Vec<SocketAddr>) -
     let there = list(&destination).await.context("the destination")?;
     if let Some(known) = there.iter().find(|space| space.name == name).filter(|space| !may_come(space)) {
         bail!(
-            "the destination has a lockspace {name} ({}); move or discard that first, or use another group",
+            "the destination already has a lockspace {name} ({}); migrate or discard it first, or use \
+             another group",
             state(known)
         );
     }
@@ -123,14 +128,16 @@ async fn migrate(lockds: &Lockds, json: bool, name: Name, to: Vec<SocketAddr>) -
     loop {
         let all = list(lockds)
             .await
-            .with_context(|| format!("lockspace {name} is on its way; see csnap lockspace list"))?;
+            .with_context(|| format!("lockspace {name} is still migrating; see csnap lockspace list"))?;
         let space = all.into_iter().find(|space| space.name == name);
         match space.as_ref().map(|space| &space.state) {
             Some(SpaceState::Forwarded { way: known, activated: true }) if *known == way => break,
             Some(SpaceState::Frozen(known) | SpaceState::Forwarded { way: known, .. }) if *known == way => {}
             _ => {
-                let why = space.and_then(|space| space.trouble).unwrap_or_else(|| "it is gone".into());
-                bail!("lockspace {name} did not move and goes on where it was: {why}");
+                let why = space
+                    .and_then(|space| space.trouble)
+                    .unwrap_or_else(|| "the lockspace no longer exists".into());
+                bail!("lockspace {name} was not migrated and stays with the source group: {why}");
             }
         }
         tokio::time::sleep(AGAIN).await;
@@ -154,22 +161,22 @@ async fn came_by(lockds: &Lockds, name: &Name) -> anyhow::Result<MigrationId> {
     let all = list(lockds).await?;
     match all.iter().find(|space| space.name == *name).map(|space| &space.state) {
         Some(SpaceState::Imported { migration } | SpaceState::Importing { migration, .. }) => Ok(*migration),
-        Some(_) => bail!("lockspace {name} is not on its way here; see csnap lockspace list"),
-        None => bail!("there is no lockspace {name} here; see csnap lockspace list"),
+        Some(_) => bail!("lockspace {name} is not being migrated to this group; see csnap lockspace list"),
+        None => bail!("this group has no lockspace {name}; see csnap lockspace list"),
     }
 }
 
 async fn list(lockds: &Lockds) -> anyhow::Result<Vec<SpaceView>> {
     match group::request_space(lockds, SpaceRequest::List).await? {
         SpaceReply::Spaces(all) => Ok(all),
-        other => bail!("lockd answered another question: {other:?}"),
+        _ => bail!("unexpected reply from lockd; check that csnap and lockd are the same version"),
     }
 }
 
 async fn ask_done(lockds: &Lockds, request: SpaceRequest) -> anyhow::Result<()> {
     match group::request_space(lockds, request).await? {
         SpaceReply::Done => Ok(()),
-        other => bail!("lockd answered another question: {other:?}"),
+        _ => bail!("unexpected reply from lockd; check that csnap and lockd are the same version"),
     }
 }
 
@@ -180,9 +187,9 @@ fn addresses(to: &[SocketAddr]) -> String {
 fn state(space: &SpaceView) -> String {
     match &space.state {
         SpaceState::Active => "active".into(),
-        SpaceState::Frozen(way) => format!("frozen, goes to {}", addresses(&way.to)),
+        SpaceState::Frozen(way) => format!("frozen, migrating to {}", addresses(&way.to)),
         SpaceState::Importing { have, bytes, .. } => format!("importing, {have} of {bytes} bytes"),
-        SpaceState::Imported { .. } => "imported, waits for its source".into(),
+        SpaceState::Imported { .. } => "imported, waiting for the source".into(),
         SpaceState::Forwarded { way, activated: true } => format!("moved to {}", addresses(&way.to)),
         SpaceState::Forwarded { way, .. } => format!("forwarded to {}", addresses(&way.to)),
     }

@@ -43,7 +43,7 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<()
     let result = runtime.block_on(async {
         tokio::select! {
             result = dispatch(dir, json, command) => result,
-            _ = tokio::signal::ctrl_c() => bail!("interrupted; what was asked for may still be done"),
+            _ = tokio::signal::ctrl_c() => bail!("interrupted; the request may still complete"),
         }
     });
     // Tasks that wait for nobody's answer must not hold the command up.
@@ -79,7 +79,9 @@ async fn dispatch(dir: &Path, json: bool, command: Command) -> anyhow::Result<()
         Command::Receive { name, layout, resumable } => receive::run(dir, name, layout, resumable).await,
         Command::Diff { from, to } => diff::run(dir, json, from.0, to).await,
         Command::Detach { device } => tokio::task::spawn_blocking(move || device::detach(&device)).await?,
-        Command::Lock(_) | Command::Kv(_) => bail!("it has a way of its own"),
+        Command::Lock(_) | Command::Kv(_) => {
+            bail!("internal error: this command was dispatched to the wrong handler")
+        }
         Command::Up(_) | Command::Agent(_) | Command::Export(_) => {
             bail!("a daemon is not a command")
         }
@@ -88,5 +90,5 @@ async fn dispatch(dir: &Path, json: bool, command: Command) -> anyhow::Result<()
 
 /// A command whose name is taken and whose work is not built.
 fn not_yet<T>(what: &str) -> anyhow::Result<T> {
-    bail!("{what}: not yet; this version cannot do it")
+    bail!("{what}: not implemented in this version")
 }

@@ -19,7 +19,8 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Node) -> anyhow::Result
             if json { output::json(&gathered.nodes_json()) } else { output::print(&gathered.nodes_table()) }
         }
         Node::Fence { node, fenced: false } => bail!(
-            "node {node} keeps what it has attached: a lost node may still write; make sure that it cannot (power, storage), then add --fenced"
+            "node {node} was not fenced: a lost node may still write to the pool; power it off or revoke \
+             its storage access, then add --fenced"
         ),
         Node::Fence { node, fenced: true } => fence(dir, node).await,
         Node::Priority { priority: Priority::Auto, .. } => not_yet("node priority auto"),

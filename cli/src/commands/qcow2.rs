@@ -27,13 +27,14 @@ pub(crate) fn is_one(file: &File) -> std::io::Result<bool> {
 pub(crate) async fn length_of(path: &Path) -> anyhow::Result<u64> {
     let mut command = qemu_img();
     let told = run(command.args(["info", "--output=json", "-f", "qcow2"]).arg(path), path).await?;
-    let told: Value = serde_json::from_slice(&told.stdout).context("qemu-img info does not speak JSON")?;
+    let told: Value =
+        serde_json::from_slice(&told.stdout).context("qemu-img info did not print valid JSON")?;
     // Whoever made the image could have it bring in any file that we may read.
     if let Some(other) = refers_to(&told) {
         let path = path.display();
-        bail!("{path} refers to another file, {other}; make one image of both with qemu-img convert first");
+        bail!("{path} refers to another file, {other}; merge them with qemu-img convert first");
     }
-    told["virtual-size"].as_u64().filter(|size| *size > 0).context("qemu-img info tells no size")
+    told["virtual-size"].as_u64().filter(|size| *size > 0).context("qemu-img info did not report a size")
 }
 
 /// The file that an image needs beside itself: what it was made from, or where its content is.
@@ -45,10 +46,10 @@ fn refers_to(told: &Value) -> Option<&str> {
 pub(crate) async fn convert(path: &Path, pool: &Path, volume: &Volume) -> anyhow::Result<()> {
     let head = pool.join("head").join(volume.geometry().volume.file_name());
     // Open all the while, so that it is told of a write that failed.
-    let written = File::open(&head).context("the volume's head")?;
+    let written = File::open(&head).context("cannot open the volume's data file")?;
     let mut command = qemu_img();
     // The volume keeps its length, and reads as zeros already. It is locked by us, which over NFS would keep qemu-img out.
-    let head = head.to_str().context("the pool's path is no text")?.replace(',', ",,");
+    let head = head.to_str().context("the pool's path is not valid UTF-8")?.replace(',', ",,");
     let target = format!("driver=raw,file.driver=file,file.locking=off,file.filename={head}");
     command.args(["convert", "-n", "--target-is-zero", "-f", "qcow2"]).arg(path);
     command.args(["--target-image-opts", &target]);
@@ -66,7 +67,7 @@ async fn run(command: &mut Command, path: &Path) -> anyhow::Result<Output> {
     let path = path.display();
     let output = match command.output().await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            bail!("{path} is in qcow2, and there is no qemu-img to read it; install it (qemu-utils)")
+            bail!("{path} is a qcow2 image, which needs qemu-img; install it (package qemu-utils)")
         }
         output => output.context("qemu-img")?,
     };

@@ -37,7 +37,7 @@ pub(crate) async fn run(dir: &Path, name: Name, layout: Layout, resumable: bool)
     let (items, mut queue) = mpsc::channel(PIECES_AT_ONCE);
     tokio::task::spawn_blocking(move || read(&items));
     let Some(What::Header(header)) = queue.recv().await.transpose()?.map(|item| item.what) else {
-        bail!("the stream is damaged: it does not begin with what it is");
+        bail!("the stream is damaged: the header is missing");
     };
     let mut session = Session::open(dir).await?;
     // Before anything exists that our death would leave behind.
@@ -45,7 +45,7 @@ pub(crate) async fn run(dir: &Path, name: Name, layout: Layout, resumable: bool)
     let config = client_config(&session).await?;
     pool::check_size(config.shared, header.size_bytes)?;
     if !(1..=VOLUME_BYTES_MAX).contains(&header.size_bytes) {
-        bail!("the stream is damaged: a volume of {} bytes", header.size_bytes);
+        bail!("the stream is damaged: invalid volume size of {} bytes", header.size_bytes);
     }
     let received = match &header.since {
         None if resumable => receive_resumably(&mut session, &config, &name, &header, layout, queue).await,
@@ -107,7 +107,7 @@ async fn receive_new(
     session
         .during(writing(config, name, fill))
         .await
-        .with_context(|| format!("volume {name} was not made"))?;
+        .with_context(|| format!("volume {name} was not created"))?;
     finish(session, name, &header.snapshot).await
 }
 
@@ -127,7 +127,7 @@ async fn receive_resumably(
         finish(session, name, &empty).await?;
     }
     if !has(session, name, &empty).await? {
-        bail!("volume {name} exists, and does not wait for this stream");
+        bail!("volume {name} already exists and has no interrupted receive to resume; choose another name");
     }
     receive_next(session, config, name, header, &empty, items).await?;
     let target = Target { volume: name.clone(), snapshot: Some(empty.name) };
@@ -153,7 +153,10 @@ async fn receive_next(
     let known = diff::between(session, &target, &target).await?;
     known.check_from(base.geometry())?;
     if known.of.from_token != since.token {
-        bail!("{target} is not the snapshot that the stream goes on from, though it has its name");
+        bail!(
+            "{target} is not the snapshot that this incremental stream is based on, although the name \
+             matches"
+        );
     }
     let Blocked { kept, resumed } = block(session, &base, false).await?;
     if let Some(kept) = &kept
@@ -161,20 +164,21 @@ async fn receive_next(
     {
         if resumed {
             bail!(
-                "what {name} held before is in {}; finish csnap snapshot rollback {target} first",
+                "a rollback of {name} is unfinished (the previous contents are in {}); run csnap snapshot \
+                 rollback {target} first",
                 kept.target
             );
         }
         // Nothing was changed yet.
         session.done(OperatorRequest::VolumeRestored { name: name.clone(), forget: true }).await?;
-        bail!("{name} was written since {target}; roll it back first: csnap snapshot rollback {target}");
+        bail!("{name} was modified since {target}; roll it back first: csnap snapshot rollback {target}");
     }
     let mut brought = Vec::new();
     let received = go_on_from(session, config, &base, header, items, &mut brought).await;
     base.release().await?;
     received.with_context(|| {
-        let again = format!("give the stream again, or the rest of it (send --resume {})", end_of(&brought));
-        format!("{name} is half changed; {again}, or undo it with csnap snapshot rollback {target}")
+        let again = format!("send the stream again, or resume it (csnap send --resume {})", end_of(&brought));
+        format!("{name} is partially received; {again}, or undo it with csnap snapshot rollback {target}")
     })
 }
 
@@ -221,7 +225,10 @@ async fn has(session: &mut Session, name: &Name, wanted: &Identity) -> anyhow::R
             if known.of.from_token == wanted.token {
                 return Ok(true);
             }
-            bail!("{} is another snapshot than the one that is sent; rename it first", row.target);
+            bail!(
+                "{} already exists and differs from the snapshot in the stream; rename it first",
+                row.target
+            );
         }
         after = rows.last().filter(|_| more).map(|row| (name.clone(), row.epoch));
         if after.is_none() {
@@ -267,7 +274,7 @@ async fn apply(
     brought: &mut Vec<(u64, u64)>,
 ) -> anyhow::Result<()> {
     let next = |mut items: Items| async {
-        let item = items.recv().await.transpose()?.context("the stream was cut off")?;
+        let item = items.recv().await.transpose()?.context("the stream is truncated")?;
         anyhow::Ok((item.what != What::End).then_some((item, items)))
     };
     let applied = stream::try_unfold(items, next).map(async |item| apply_one(volume, item?, before).await);
@@ -275,7 +282,7 @@ async fn apply(
     while let Some((offset, length)) = applied.try_next().await? {
         let end = end_of(brought);
         match brought.last_mut() {
-            _ if offset < end => bail!("the stream is damaged: its pieces are not in order"),
+            _ if offset < end => bail!("the stream is damaged: records are out of order"),
             Some((_, last)) if offset == end => *last += length,
             _ => brought.push((offset, length)),
         }
@@ -287,15 +294,15 @@ async fn apply_one(volume: &Volume, item: Item, before: Before) -> anyhow::Resul
     let (offset, length) = match item.what {
         What::Data { offset } => (offset, item.content.len() as u64),
         What::Zeros { offset, length } | What::Known { offset, length, .. } => (offset, length),
-        What::Header(_) | What::End => bail!("the stream is damaged: it begins twice"),
+        What::Header(_) | What::End => bail!("the stream is damaged: it has a second header"),
     };
     if length > PIECE_BYTES || offset.saturating_add(length) > volume.size_bytes() {
-        bail!("the stream is damaged: a piece of {length} bytes at {offset}");
+        bail!("the stream is damaged: invalid record of {length} bytes at offset {offset}");
     }
     match item.what {
         What::Known { hash, .. } => {
             if blake3::hash(&volume.read(offset, usize::try_from(length)?).await?) != hash {
-                bail!("the stream leaves out what lies at {offset}, which has not arrived");
+                bail!("the resumed stream skips data at offset {offset} that was never received");
             }
         }
         What::Zeros { .. } => volume.write_zeroes(offset, length, false, true).await?,

@@ -47,13 +47,17 @@ async fn grow(
     let writer = volume.attached.iter().find(|attachment| attachment.snapshot.is_none());
     // Its writer's direct I/O may be in whole blocks.
     if writer.is_some() && config.shared && !size_bytes.is_multiple_of(CHUNK_BYTES_MIN) {
-        bail!("{name} is attached, and its pool is shared; choose a multiple of 4K, or detach it first");
+        bail!(
+            "{name} is attached and in a shared pool, so its size must be a multiple of 4K; choose such a \
+             size, or detach it first"
+        );
     }
     SpareHead::open(config, volume).await?.extend(size_bytes).await?;
     session.done(OperatorRequest::VolumeGrow { volume: volume.id, size_bytes }).await?;
     if let Some(writer) = writer {
         eprintln!(
-            "csnap: {name} is attached on node {}: a device of csnap attach follows by itself; for a QEMU there, see csnap qemu {name} --grown",
+            "csnap: {name} is attached on node {}: devices from csnap attach pick up the new size \
+             automatically; for QEMU, see csnap qemu {name} --grown",
             writer.node
         );
     }
@@ -90,7 +94,11 @@ async fn cut(volume: &Arc<Volume>, size_bytes: u64, force: bool) -> anyhow::Resu
     let bytes: u64 = data.iter().map(|(_, length)| length).sum();
     if !force && !are_zeros(volume, &data).await? {
         let name = &volume.target().volume;
-        bail!("{} of data in {name} would be cut off; make a snapshot, and use --force", size::show(bytes));
+        bail!(
+            "shrinking would discard {} of data in {name}; take a snapshot if you need the data, then use \
+             --force",
+            size::show(bytes)
+        );
     }
     for (offset, length) in data {
         for skip in (0..length).step_by(usize::try_from(CUT_BYTES)?) {

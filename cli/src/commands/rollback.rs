@@ -47,7 +47,8 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
     let (Blocked { kept, .. }, is_lent) = borrow(&mut session, &from).await?;
     if is_lent && std::io::stderr().is_terminal() {
         eprintln!(
-            "csnap: the guest of {} waits until this is done; if it is interrupted, give it again",
+            "csnap: guest I/O to {} is suspended until the rollback finishes; if this command is \
+             interrupted, run it again",
             target.volume
         );
     }
@@ -64,7 +65,10 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
     restored.with_context(|| {
         let undo = kept.map(|kept| format!(", or undo it with csnap snapshot rollback {}", kept.target));
         let name = &target.volume;
-        format!("{name} is half rolled back; go on with the same command{}", undo.unwrap_or_default())
+        format!(
+            "{name} is partially rolled back; run the same command again to finish{}",
+            undo.unwrap_or_default()
+        )
     })
 }
 
@@ -98,7 +102,8 @@ async fn roll_back_at_once(session: &mut Session, target: &Target) -> anyhow::Re
 fn warn_of_guest(place: &str, kept: &Target) {
     let name = &kept.volume;
     eprintln!(
-        "csnap: {name} is attached{place}: a guest that has it mounted must not go on with what it remembers; reset it, or undo this with csnap snapshot rollback {kept}"
+        "csnap: {name} is attached{place}: a guest that has it mounted now has stale caches; reset the \
+         guest, or undo the rollback with csnap snapshot rollback {kept}"
     );
 }
 
@@ -113,7 +118,8 @@ async fn borrow(session: &mut Session, to: &Volume) -> anyhow::Result<(Blocked, 
                 sleep(BORROW_PAUSE).await;
             }
             OperatorReply::Asked => bail!(
-                "whoever has {} does not lend it: it hangs, or is no exporter; see csnap status, or detach it",
+                "cannot roll back {}: the attached client did not release it (the client is hung, or is not \
+                 an exporter); check csnap status, or detach the volume",
                 target.volume
             ),
             reply @ (OperatorReply::Lent | OperatorReply::Done) => {
@@ -161,7 +167,8 @@ async fn check_space(session: &mut Session, changed: &Changed) -> anyhow::Result
     if needed > free {
         let (needed, free) = (size::show(needed), size::show(free));
         bail!(
-            "up to {needed} changed and would have to be kept, and the pool has {free} free; delete snapshots, or add space"
+            "the rollback needs up to {needed} to preserve the current contents, but the pool has only \
+             {free} free; delete snapshots, or add space"
         );
     }
     Ok(())
@@ -190,7 +197,7 @@ async fn roll_back(session: &mut Session, config: &ClientConfig, from: &Volume) 
     let name = target.volume.clone();
     let volume = session.volume(&name).await?;
     if volume.id != from.geometry().volume {
-        bail!("{name} is another volume than it was a moment ago; look again");
+        bail!("{name} was replaced by another volume during the command; check csnap volume list");
     }
     let size_bytes = from.geometry().size_bytes;
     if volume.size_bytes != size_bytes {

@@ -27,7 +27,7 @@ pub(crate) async fn run(
     resume: Option<u64>,
 ) -> anyhow::Result<()> {
     if std::io::stdout().is_terminal() {
-        bail!("a snapshot is nothing for a terminal; send it to a file, or to csnap receive");
+        bail!("refusing to write a stream to a terminal; redirect it to a file, or pipe it to csnap receive");
     }
     let mut session = Session::open(dir).await?;
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
@@ -84,7 +84,7 @@ async fn send(
 ) -> anyhow::Result<()> {
     let is_whole = header.since.is_none();
     let bar = progress(ranges.iter().map(|(_, length)| length).sum());
-    items.send(What::Header(header).into()).await.context("nobody takes it")?;
+    items.send(What::Header(header).into()).await.context("the stream's output is closed")?;
     let read = async |(offset, length): (u64, u64)| {
         let content = snapshot.read(offset, usize::try_from(length).expect("a piece is small")).await;
         (offset, length, content)
@@ -104,7 +104,7 @@ async fn send(
         };
         if let Some(item) = item {
             sent += item.content.len() as u64;
-            items.send(item).await.context("nobody takes it any more")?;
+            items.send(item).await.context("the stream's output is closed")?;
         }
         if let Some(rate) = rate {
             #[allow(clippy::cast_precision_loss, reason = "a pause need not be exact")]
@@ -113,7 +113,7 @@ async fn send(
         }
         bar.inc(length);
     }
-    items.send(What::End.into()).await.context("nobody takes it any more")?;
+    items.send(What::End.into()).await.context("the stream's output is closed")?;
     bar.finish_and_clear();
     Ok(())
 }

@@ -40,7 +40,7 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Snapshot) -> anyhow::Re
 /// A delete that is repeated would take a name with two dots for all snapshots from one to another.
 fn check_new_name(name: &Name) -> anyhow::Result<()> {
     if name.as_str().contains("..") {
-        bail!("{name} is no name for a snapshot: OLDER..SNAP means all from one to another");
+        bail!("{name} is not a valid snapshot name: two dots denote a range, as in OLDER..SNAP");
     }
     Ok(())
 }
@@ -50,7 +50,7 @@ async fn create(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> anyhow::R
     let targets: Vec<_> = targets.into_iter().map(|SnapshotName(target)| target).collect();
     targets.iter().filter_map(|target| target.snapshot.as_ref()).try_for_each(check_new_name)?;
     if targets.len() > SNAPSHOTS_PER_CREATE_MAX {
-        bail!("at most {SNAPSHOTS_PER_CREATE_MAX} snapshots are made together, not {}", targets.len());
+        bail!("one command can create at most {SNAPSHOTS_PER_CREATE_MAX} snapshots, not {}", targets.len());
     }
     let mut session = Session::open(dir).await?;
     let token = RequestToken(draw()?);
@@ -105,7 +105,7 @@ async fn weigh(dir: &Path, json: bool, spans: Vec<Span>) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
     let targets = all_of(&mut session, spans).await?;
     if targets.len() > SNAPSHOTS_PER_CREATE_MAX {
-        bail!("at most {SNAPSHOTS_PER_CREATE_MAX} snapshots are weighed together, not {}", targets.len());
+        bail!("--dry-run takes at most {SNAPSHOTS_PER_CREATE_MAX} snapshots, not {}", targets.len());
     }
     let reply = session.request(OperatorRequest::SnapshotsWeigh { targets }).await?;
     session.close().await;
@@ -143,7 +143,7 @@ async fn all_of(session: &mut Session, spans: Vec<Span>) -> anyhow::Result<Vec<T
         };
         let (first, last) = (place(&oldest)?, place(&snapshot)?);
         if last < first {
-            bail!("{oldest} is younger than {snapshot}; write the older one first");
+            bail!("{oldest} is newer than {snapshot}; give the older one first");
         }
         all.extend(of_volume[first..=last].iter().map(|s| s.target.clone()));
     }

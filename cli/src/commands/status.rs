@@ -93,10 +93,9 @@ pub(crate) async fn gather(dir: &Path) -> anyhow::Result<Gathered> {
         lockds: None,
         nodes,
         server: newest_server(&statuses),
-        vacancy: statuses
-            .iter()
-            .find_map(|status| status.vacancy.clone())
-            .or_else(|| statuses.is_empty().then(|| "no agent answers; is csnap up running?".to_owned())),
+        vacancy: statuses.iter().find_map(|status| status.vacancy.clone()).or_else(|| {
+            statuses.is_empty().then(|| "no agent is responding; start the agent or csnap up".to_owned())
+        }),
         clients: statuses
             .into_iter()
             .flat_map(|status| status.clients.into_iter().map(move |client| (status.node.clone(), client)))
@@ -175,8 +174,8 @@ impl Gathered {
     fn lockd_line(&self) -> String {
         match (&self.lockds, &self.lockd) {
             (Some(lockds), _) => format!("lockd   {}\n", lockd::summary(lockds)),
-            (None, Some(lockd)) => format!("lockd   {} leads\n", lockd.leader),
-            (None, None) => "lockd   does not answer\n".to_owned(),
+            (None, Some(lockd)) => format!("lockd   leader {}\n", lockd.leader),
+            (None, None) => "lockd   not responding\n".to_owned(),
         }
     }
 
@@ -253,7 +252,7 @@ impl Gathered {
             (Some(server), None) => {
                 format!("{} {} term {} at {}\n", server.node, self.server_state(), server.term, server.tcp)
             }
-            (_, why) => format!("{}: {}\n", self.server_state(), why.unwrap_or("no agent says why")),
+            (_, why) => format!("{}: {}\n", self.server_state(), why.unwrap_or("no agent reports a reason")),
         }
     }
 
@@ -296,7 +295,7 @@ impl Gathered {
                     held.concat()
                 )
             }
-            None => "pool    not known without a server\n".to_owned(),
+            None => "pool    unknown (no server is responding)\n".to_owned(),
         };
         let server = format!("server  {}", self.server_line());
         format!(
@@ -337,7 +336,7 @@ impl Gathered {
     fn waiting(&self) -> String {
         let line = |(node, client): &(Name, ClientReport)| {
             let why = client.waiting.as_ref()?;
-            Some(format!("{} on {node} waits: {why}\n", client.target))
+            Some(format!("{} on {node} is waiting: {why}\n", client.target))
         };
         self.clients.iter().filter_map(line).collect()
     }

@@ -106,14 +106,14 @@ pub(crate) struct Reader<R> {
 impl<R: Read> Reader<R> {
     pub(crate) fn new(mut from: R) -> anyhow::Result<Self> {
         let (mut magic, mut version) = ([0; 8], [0; 4]);
-        from.read_exact(&mut magic).context("it is empty, or too short")?;
+        from.read_exact(&mut magic).context("the input is empty or too short")?;
         if magic != MAGIC {
-            bail!("it is not what csnap send writes");
+            bail!("the input is not a csnap send stream");
         }
-        from.read_exact(&mut version).context("it is too short")?;
+        from.read_exact(&mut version).context("the input is too short")?;
         let version = u32::from_le_bytes(version);
         if version != VERSION {
-            bail!("it is of version {version}, and this csnap reads {VERSION}");
+            bail!("the format version is {version}, but this csnap reads version {VERSION}");
         }
         Ok(Self { from, hash: [0; 32] })
     }
@@ -121,20 +121,20 @@ impl<R: Read> Reader<R> {
     /// The next item. A stream without an end was cut off: its last items are good, and it is not whole.
     pub(crate) fn next(&mut self) -> anyhow::Result<Item> {
         let (mut length, mut hash) = ([0; 4], [0; 32]);
-        self.from.read_exact(&mut length).context("it was cut off")?;
+        self.from.read_exact(&mut length).context("the input is truncated")?;
         let length = usize::try_from(u32::from_le_bytes(length))?;
         if length > ITEM_BYTES_MAX {
-            bail!("it is damaged: an item of {length} bytes");
+            bail!("the input is damaged: invalid record of {length} bytes");
         }
         let mut body = vec![0; length];
-        self.from.read_exact(&mut body).context("it was cut off")?;
-        self.from.read_exact(&mut hash).context("it was cut off")?;
+        self.from.read_exact(&mut body).context("the input is truncated")?;
+        self.from.read_exact(&mut hash).context("the input is truncated")?;
         self.hash = next_hash(self.hash, &body);
         if self.hash != hash {
-            bail!("it is damaged: a hash does not match");
+            bail!("the input is damaged: hash mismatch");
         }
         let body = Bytes::from(body);
-        let (what, content) = postcard::take_from_bytes(&body).context("it is damaged")?;
+        let (what, content) = postcard::take_from_bytes(&body).context("the input is damaged")?;
         Ok(Item { what, content: body.slice_ref(content) })
     }
 
@@ -142,7 +142,7 @@ impl<R: Read> Reader<R> {
     pub(crate) fn check_over(&mut self) -> anyhow::Result<()> {
         match self.from.read(&mut [0])? {
             0 => Ok(()),
-            _ => bail!("something follows its end: give one stream at a time"),
+            _ => bail!("extra data follows the end marker; receive one stream at a time"),
         }
     }
 }

@@ -101,7 +101,8 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
     session.close().await;
     if bad > 0 {
         bail!(
-            "of {count} snapshots {bad} are damaged or cannot be read; restore what you need of them from a copy"
+            "{bad} of {count} snapshots are damaged or cannot be read; restore the ones that you need from \
+             a backup"
         );
     }
     Ok(())
@@ -181,7 +182,7 @@ async fn read_unknown(volume: &Volume, reading: &mut Reading) -> anyhow::Result<
     let read = async |(offset, length): (u64, u64)| {
         let len = usize::try_from(length).expect("a piece is small");
         let content = volume.read(offset, len).await;
-        anyhow::Ok((offset, content.with_context(|| format!("its {len} bytes at {offset}"))?))
+        anyhow::Ok((offset, content.with_context(|| format!("{len} bytes at offset {offset}"))?))
     };
     let all = unknown.into_iter().flat_map(|(offset, length)| pieces(offset, length));
     let mut all = std::pin::pin!(stream::iter(all).map(read).buffered(PIECES_AT_ONCE));

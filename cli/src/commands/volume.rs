@@ -44,13 +44,15 @@ async fn delete(dir: &Path, name: Name) -> anyhow::Result<()> {
 
 /// What was deleted is still there, for those that need it.
 pub(super) fn tell_doomed(name: &impl Display, why: &str, now: &impl Display) {
-    eprintln!("csnap: {name} {why}: it is called {now} now, and goes when nothing needs it any more");
+    eprintln!(
+        "csnap: {name} {why}: deletion is deferred until nothing depends on it; it is renamed to {now}"
+    );
 }
 
 async fn create(dir: &Path, json: bool, create: VolumeCreate) -> anyhow::Result<()> {
     let volume = match (&create.origin, &create.from) {
         (Some(_), _) if create.layout == Layout::Thin => {
-            bail!("a volume that stays at its origin is in-place; make a thin one with --from")
+            bail!("--origin requires the in-place layout; use --from to copy the image into a thin volume")
         }
         (Some(origin), _) => {
             let path = absolute(origin)?;

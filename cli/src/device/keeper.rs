@@ -52,7 +52,7 @@ pub(crate) fn keep(remote: &Remote, path: &Path, shape: DeviceShape) -> anyhow::
     let mut driver = Driver::open()?;
     if device.is_connected() {
         let by = device.keeper().map(|kept| format!(" to {}", kept.uri)).unwrap_or_default();
-        bail!("{} is connected already{by}", path.display());
+        bail!("{} is already connected{by}", path.display());
     }
     let kept = Kept { pid: std::process::id(), uri: remote.uri().to_owned() };
     let (sockets, export) = connect_all(remote, shape.connections)?;
@@ -78,9 +78,9 @@ fn connect_all(remote: &Remote, connections: u8) -> anyhow::Result<(Vec<OwnedFd>
     let (first, export) = negotiate::connect(remote)?;
     let mut sockets = vec![first];
     for _ in 1..connections {
-        ensure!(export.takes_several(), "{remote} takes one connection only; leave --connections out");
+        ensure!(export.takes_several(), "{remote} supports only one connection; omit --connections");
         let (socket, again) = negotiate::connect(remote)?;
-        ensure!(again.replaces(&export), "{remote} changed meanwhile; try again");
+        ensure!(again.replaces(&export), "{remote} changed while connecting; try again");
         sockets.push(socket);
     }
     Ok((sockets, export))

@@ -40,7 +40,8 @@ impl Device {
     pub(crate) fn at(path: &Path) -> anyhow::Result<Self> {
         let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let number = real.to_str().and_then(|path| path.strip_prefix("/dev/nbd")?.parse().ok());
-        let number = number.with_context(|| format!("{} is no /dev/nbdN", path.display()))?;
+        let number =
+            number.with_context(|| format!("{} is not an NBD device (/dev/nbdN)", path.display()))?;
         Ok(Self(number))
     }
 
@@ -102,7 +103,7 @@ pub(crate) fn attach(remote: &Remote, path: &Path, shape: DeviceShape) -> anyhow
     let device = Device::at(path)?;
     if !may_configure_devices() {
         bail!(
-            "only root connects devices; use sudo, or have this run: {}",
+            "connecting a device requires root; use sudo, or have root run: {}",
             remote.nbd_client(&device.path(), shape)
         );
     }
@@ -145,7 +146,7 @@ pub(crate) fn detach(path: &Path) -> anyhow::Result<()> {
         bail!("{} is in use: unmount it first", path.display());
     }
     if let Some(pid) = device.user() {
-        bail!("{} is open in process {pid}: end that first", path.display());
+        bail!("{} is open in process {pid}: stop that process first", path.display());
     }
     let keeper = device.keeper();
     Driver::open()?.disconnect(device.0).with_context(|| format!("cannot disconnect {}", path.display()))?;
@@ -160,7 +161,7 @@ pub(crate) fn detach(path: &Path) -> anyhow::Result<()> {
     let began = Instant::now();
     while is_left() {
         if began.elapsed() > GONE_WITHIN {
-            bail!("{} was disconnected, but somebody still has it open", path.display());
+            bail!("{} was disconnected, but a process still has it open", path.display());
         }
         std::thread::sleep(Duration::from_millis(20));
     }

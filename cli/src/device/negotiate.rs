@@ -79,9 +79,12 @@ fn open(remote: &Remote, option: u32, patience: Duration) -> anyhow::Result<(Own
 
 fn ask(stream: &mut (impl Read + Write), option: u32, name: &str) -> anyhow::Result<Export> {
     let (magic, options) = (u64::from_be_bytes(take(stream)?), u64::from_be_bytes(take(stream)?));
-    ensure!(magic == GREETING_MAGIC && options == OPTION_MAGIC, "it does not speak NBD");
+    ensure!(magic == GREETING_MAGIC && options == OPTION_MAGIC, "the server does not speak NBD");
     let flags = u16::from_be_bytes(take(stream)?);
-    ensure!(flags & handshake_flag::FIXED_NEWSTYLE != 0, "it speaks an NBD of before 2012");
+    ensure!(
+        flags & handshake_flag::FIXED_NEWSTYLE != 0,
+        "the server does not support the fixed newstyle NBD handshake"
+    );
 
     let mut hello =
         u32::from(handshake_flag::FIXED_NEWSTYLE | flags & handshake_flag::NO_ZEROES).to_be_bytes().to_vec();
@@ -94,14 +97,14 @@ fn ask(stream: &mut (impl Read + Write), option: u32, name: &str) -> anyhow::Res
 
     let mut export = Export { block_bytes_min: 1, ..Export::default() };
     loop {
-        ensure!(u64::from_be_bytes(take(stream)?) == OPTION_REPLY_MAGIC, "it answered out of order");
+        ensure!(u64::from_be_bytes(take(stream)?) == OPTION_REPLY_MAGIC, "the server replied out of order");
         let [_, kind, length] = [take(stream)?, take(stream)?, take(stream)?].map(u32::from_be_bytes);
-        ensure!(length <= REPLY_BYTES_MAX, "its answer is too long");
+        ensure!(length <= REPLY_BYTES_MAX, "the server's reply is too long");
         let mut payload = vec![0; usize::try_from(length)?];
         stream.read_exact(&mut payload)?;
         match kind {
             option_reply::ACK if export.size_bytes > 0 => return Ok(export),
-            option_reply::ACK => bail!("it has no size"),
+            option_reply::ACK => bail!("the server did not report the export's size"),
             option_reply::INFO => export.learn(&payload),
             _ if kind & option_reply::ERROR != 0 && payload.is_empty() => bail!("refused ({kind:#x})"),
             _ if kind & option_reply::ERROR != 0 => bail!("{}", String::from_utf8_lossy(&payload)),

@@ -77,11 +77,11 @@ impl Driver {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 bail!("this kernel has no NBD driver loaded; try modprobe nbd")
             }
-            told => told.context("cannot ask the kernel for its NBD driver")?,
+            told => told.context("cannot query the kernel's NBD driver")?,
         };
         let id = find(&told, CONTROL_FAMILY_ID).and_then(|id| id.try_into().ok());
         driver.family =
-            u16::from_ne_bytes(id.context("the kernel does not say how to reach its NBD driver")?);
+            u16::from_ne_bytes(id.context("the kernel did not report the netlink family of its NBD driver")?);
         Ok(driver)
     }
 

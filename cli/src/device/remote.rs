@@ -62,9 +62,12 @@ impl FromStr for Remote {
     type Err = String;
 
     fn from_str(uri: &str) -> Result<Self, String> {
-        let wrong = || "a URI is nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH".to_owned();
+        let wrong = || "expected nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH".to_owned();
         if uri.starts_with("nbds") {
-            return Err("the kernel speaks no TLS: attach at an exporter of this machine".to_owned());
+            return Err(
+                "the kernel's NBD client does not support TLS; attach through an exporter on this host"
+                    .to_owned(),
+            );
         }
         let (address, export) = if let Some(rest) = uri.strip_prefix("nbd+unix:///") {
             let (export, query) = rest.split_once('?').ok_or_else(wrong)?;

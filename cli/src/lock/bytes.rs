@@ -69,7 +69,7 @@ pub(super) fn read(path: &Path, most: usize, what: &str) -> anyhow::Result<Vec<u
     };
     taken.with_context(|| shown.clone())?;
     if bytes.len() > most {
-        bail!("{shown} has more than the {most} bytes that {what} may have");
+        bail!("{shown} exceeds the limit of {most} bytes for {what}");
     }
     Ok(bytes)
 }
@@ -78,7 +78,7 @@ pub(super) fn read(path: &Path, most: usize, what: &str) -> anyhow::Result<Vec<u
 pub(super) fn given(value: &OsStr, most: usize, what: &str) -> anyhow::Result<Vec<u8>> {
     let bytes = value.as_bytes();
     if bytes.len() > most {
-        bail!("the value has {} bytes; {what} may have {most}", bytes.len());
+        bail!("the value has {} bytes; the limit for {what} is {most}", bytes.len());
     }
     Ok(bytes.to_vec())
 }

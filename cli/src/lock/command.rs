@@ -53,12 +53,12 @@ impl Command {
         }
         guard.arg("--").args(words).envs(environment.iter().map(|(name, value)| (name, value)));
         guard.stdin(Stdio::from(OwnedFd::from(theirs))).process_group(0);
-        let guard = guard.spawn().context("cannot start the command's guard")?;
+        let guard = guard.spawn().context("cannot start the guard process for the command")?;
         let pid = i32::try_from(guard.id()).ok().and_then(Pid::from_raw).context("a process id")?;
         let ended = watched(pidfd_open(pid, PidfdFlags::NONBLOCK)?)?;
         let mut command = Self { guard, pid, ended, control, wants_terminal };
         command.give_terminal();
-        command.hand_over(confirmed_at).context("the command's guard ended")?;
+        command.hand_over(confirmed_at).context("the command's guard process exited")?;
         Ok(command)
     }
 
@@ -120,7 +120,7 @@ impl Command {
     /// The status of a command that has ended. None: its guard was killed, and the rest of the group is now.
     pub(super) fn reap(mut self) -> anyhow::Result<Option<u8>> {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        let status = waitid(WaitId::Pid(self.pid), options)?.context("it has ended")?;
+        let status = waitid(WaitId::Pid(self.pid), options)?.context("the guard process has exited")?;
         let code = status.exit_status().map(exit_code);
         if code.is_none() {
             self.signal(Signal::KILL);

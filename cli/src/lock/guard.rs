@@ -100,7 +100,7 @@ fn first_word(control: &OwnedFd) -> anyhow::Result<(Time, OwnedFd)> {
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut slices = [IoSliceMut::new(&mut word)];
     let received = rustix::net::recvmsg(control, &mut slices, &mut ancillary, RecvFlags::CMSG_CLOEXEC);
-    let received = received.context("csnap lock run starts this, nobody else does")?;
+    let received = received.context("this internal command can only be started by csnap lock run")?;
     let mut sent = ancillary.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(fds) => Some(fds),
         _ => None,
@@ -108,7 +108,7 @@ fn first_word(control: &OwnedFd) -> anyhow::Result<(Time, OwnedFd)> {
     let stdin = sent.next().and_then(|mut fds| fds.next());
     match (received.bytes, stdin) {
         (WORD_BYTES, Some(stdin)) => Ok((Time(u64::from_le_bytes(word)), stdin)),
-        _ => bail!("the keeper ended before it said what to do"),
+        _ => bail!("the parent csnap process exited before it sent instructions"),
     }
 }
 
@@ -131,7 +131,7 @@ fn look(child: Pid, has_terminal: bool) -> anyhow::Result<Option<u8>> {
             return Ok(Some(signalled(signal)));
         }
         if has_terminal && status.stopping_signal() == Some(Signal::TSTP.as_raw()) {
-            eprintln!("csnap: the command goes on: it holds a lock");
+            eprintln!("csnap: the command cannot be suspended while it holds a lock");
             let _ = kill_current_process_group(Signal::CONT);
         }
     }

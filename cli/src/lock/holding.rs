@@ -90,7 +90,7 @@ impl Holding {
             // The guard, which has the same clock, asks the command to end.
             Duty::End if !self.told => {
                 self.told = true;
-                out.push(Output::Tell("lockd does not answer: the command is told to end".to_owned()));
+                out.push(Output::Tell("lockd is not responding; terminating the command".to_owned()));
             }
             Duty::End => {}
             Duty::Stop => self.lose("lockd did not answer in time".to_owned(), out),

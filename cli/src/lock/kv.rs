@@ -19,7 +19,7 @@ pub(super) async fn get(place: &Place, json: bool, key: String) -> anyhow::Resul
     match once(place, "get", KeyOp::Get { key: key.clone() }).await? {
         KeyReply::Found(Some(view)) if json => output::json(&key_json(&view)),
         KeyReply::Found(Some(view)) => output::bytes(&view.value),
-        KeyReply::Found(None) => bail!("{} is not there", shown(&key)),
+        KeyReply::Found(None) => bail!("{} does not exist", shown(&key)),
         reply => Err(unexpected(&LockReply::Key(reply))),
     }
 }
@@ -60,7 +60,7 @@ pub(super) async fn delete(
     match once(place, "delete", KeyOp::Delete { key: key.clone(), expect }).await? {
         KeyReply::Done { version } if json => output::json(&json!({ "key": key, "revision": version.0 })),
         KeyReply::Done { .. } => Ok(()),
-        KeyReply::Found(_) => bail!("{} is not there", shown(&key)),
+        KeyReply::Found(_) => bail!("{} does not exist", shown(&key)),
         KeyReply::Conflict { version } => bail!(conflict(&key, expect, version)),
         reply => Err(unexpected(&LockReply::Key(reply))),
     }
@@ -130,9 +130,9 @@ async fn once(place: &Place, verb: &str, op: KeyOp) -> anyhow::Result<KeyReply> 
 pub(super) fn conflict(key: &str, expect: Expect, version: Option<Revision>) -> String {
     let key = shown(key);
     match (version, expect) {
-        (None, _) => format!("{key} is not there"),
+        (None, _) => format!("{key} does not exist"),
         (Some(version), Expect::Version(expected)) => format!("{key} has version {version}, not {expected}"),
-        (Some(version), _) => format!("{key} is there already, with version {version}"),
+        (Some(version), _) => format!("{key} already exists, with version {version}"),
     }
 }
 

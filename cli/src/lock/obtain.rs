@@ -71,8 +71,8 @@ pub(super) async fn obtain(
             };
         }
         LockReply::WouldBlock => return Ok(Obtained::NotFree),
-        LockReply::Deadlock => bail!("it would wait for ever: whoever is in the way waits for this session"),
-        LockReply::Busy => bail!("the lock waits for another mode already"),
+        LockReply::Deadlock => bail!("deadlock: the conflicting holder is waiting for this session"),
+        LockReply::Busy => bail!("the lock already has a pending conversion"),
         LockReply::Queued { lock, .. } => lock,
         reply => return Err(unexpected(&reply)),
     };
@@ -102,7 +102,7 @@ async fn ask(
         reply = &mut asking => Ok((reply?, None)),
         signal = interrupts.next() => match tokio::time::timeout(LAST_ANSWER_WITHIN, asking).await {
             Ok(reply) => Ok((reply?, Some(signal))),
-            Err(_) => bail!("interrupted before lockd answered; what was asked for may still be done"),
+            Err(_) => bail!("interrupted before lockd answered; the request may still complete"),
         },
     }
 }
@@ -115,12 +115,12 @@ async fn granted(session: &mut Session, id: LockId) -> anyhow::Result<Obtained> 
                 return Ok(Obtained::Granted(lock, value));
             }
             News::Event(LockEvent::Cancelled { lock }) if lock == id => {
-                bail!("the request was taken back by the lock's owner, in another command")
+                bail!("the lock's owner cancelled the request from another command")
             }
             News::Event(LockEvent::Lost { lock, .. }) if lock.lock == id => {
-                bail!("the lock was broken, or taken over, while it waited")
+                bail!("the lock was broken or taken over while the request was waiting")
             }
-            News::Over(reason) => bail!("the session with lockd ended while it waited: {reason}"),
+            News::Over(reason) => bail!("the lockd session ended while the request was waiting: {reason}"),
             News::Event(_) | News::Jeopardy => {}
         }
     }

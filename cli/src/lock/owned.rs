@@ -74,7 +74,8 @@ impl Request<'_> {
                     if let Some(wanted) = mode.filter(|wanted| *wanted != had) {
                         let (had, wanted) = (mode_name(had), mode_name(wanted));
                         bail!(
-                            "the owner has {} in {had}; csnap lock convert --mode {wanted} changes that",
+                            "the owner already holds {} in mode {had}; change the mode with csnap lock \
+                             convert --mode {wanted}",
                             self.name
                         );
                     }
@@ -137,7 +138,10 @@ impl Request<'_> {
         let releasing = async {
             let (had, _) = self.adopt(&session, &file).await?;
             if change != ValueChange::Keep && had.mode < Mode::Pw {
-                bail!("a lock in {} writes no value", mode_name(had.mode));
+                bail!(
+                    "a lock in mode {} cannot write the value block; PW or EX is required",
+                    mode_name(had.mode)
+                );
             }
             match session.ask(LockOp::unlock(had.lock, change)).await? {
                 LockReply::Done => Ok(()),

@@ -45,7 +45,7 @@ impl OwnerFile {
     /// The owner in the file at `path`.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         Self::try_open(path)?
-            .with_context(|| format!("{} is not there; csnap lock acquire makes it", path.display()))
+            .with_context(|| format!("{} does not exist; csnap lock acquire creates it", path.display()))
     }
 
     /// The owner in the file at `path`; a new one, if there is no such file.
@@ -53,7 +53,7 @@ impl OwnerFile {
         if let Some(there) = Self::try_open(path)? {
             return Ok(there);
         }
-        make(path).with_context(|| format!("cannot make {}", path.display()))?;
+        make(path).with_context(|| format!("cannot create {}", path.display()))?;
         Self::open(path)
     }
 
@@ -72,10 +72,10 @@ impl OwnerFile {
         };
         let metadata = file.metadata()?;
         if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
-            bail!("{shown} is no owner file");
+            bail!("{shown} is not an owner file");
         }
         if metadata.permissions().mode() & 0o077 != 0 {
-            bail!("{shown} can be read or written by others, who would have its locks: chmod 600 it");
+            bail!("{shown} is accessible to other users, who could take over its locks: chmod 600 it");
         }
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
@@ -84,7 +84,7 @@ impl OwnerFile {
         }
         let mut text = String::new();
         (&mut file).take(FILE_BYTES_MAX).read_to_string(&mut text).with_context(|| shown.to_string())?;
-        let owner = parse(&text).with_context(|| format!("{shown} is no owner file"))?;
+        let owner = parse(&text).with_context(|| format!("{shown} is not an owner file"))?;
         Ok(Some(Self { owner, path: path.to_owned(), _held: file }))
     }
 }
@@ -143,12 +143,12 @@ mod tests {
             let line = format!("{error:#}");
             assert!(line.contains(says) && line.lines().count() == 1, "{line}");
         };
-        refused("not there");
+        refused("does not exist");
         let long = format!("{ABOUT}id = '{}'", "0".repeat(5000));
         for bad in ["", "id = '00'\nsecret = '00'\n", "nonsense", "id = 'zz'", &long] {
             std::fs::write(&path, bad).expect("writes");
             std::fs::set_permissions(&path, Permissions::from_mode(MODE)).expect("ours");
-            refused("no owner file");
+            refused("not an owner file");
         }
         std::fs::remove_file(&path).expect("there");
         let held = OwnerFile::open_or_make(&path).expect("made");

@@ -164,15 +164,15 @@ async fn hold(
     };
     let lost = match (ending, give_up(session, &held, value).await) {
         (Ending::Lost(reason), _) => reason,
-        (Ending::Unguarded, _) => bail!("the guard of the command was killed, and so was the command"),
+        (Ending::Unguarded, _) => bail!("the command was killed because its guard process was killed"),
         (Ending::Status(status), Ok(true)) => return Ok(status),
         // It was gone when it was to be given up: so it may have been while the command ran.
         (Ending::Status(status), Ok(false)) => {
-            format!("it was taken away before the command ended, with status {status}")
+            format!("the loss was detected when the command exited with status {status}")
         }
         // Held to the command's end, by the clock; lockd will notice by itself.
         (Ending::Status(status), Err(error)) => {
-            eprintln!("csnap: {name} could not be given up and goes with its lease: {error:#}");
+            eprintln!("csnap: cannot release {name}; it will be released when the lease expires: {error:#}");
             return Ok(status);
         }
     };
@@ -221,7 +221,7 @@ async fn keep(
             signal = interrupts.next() => {
                 match signal {
                     Signal::CONT => {}
-                    Signal::TSTP => eprintln!("csnap: it goes on: it holds a lock"),
+                    Signal::TSTP => eprintln!("csnap: the command cannot be suspended while it holds a lock"),
                     signal => command.pass(signal),
                 }
                 Input::Tick
@@ -250,7 +250,7 @@ async fn keep(
 /// Why what is held is gone, if this news says so.
 fn loss(news: News, held: &Held) -> Option<String> {
     match (news, held) {
-        (News::Over(reason), _) => Some(format!("the session with lockd is over: {reason}")),
+        (News::Over(reason), _) => Some(format!("the lockd session ended: {reason}")),
         (News::Event(LockEvent::Lost { lock, how }), Held::Lock(id)) if lock.lock == *id => Some(match how {
             Loss::Broken(fenced) => format!("an operator broke it; its term {} is fenced", fenced.lock.term),
             Loss::Adopted(term) => format!("its owner took it over, in term {term}"),
@@ -260,7 +260,7 @@ fn loss(news: News, held: &Held) -> Option<String> {
             if key == *ours && revision > *version =>
         {
             let what = if entry.is_some() { "wrote" } else { "deleted" };
-            Some(format!("somebody else {what} it"))
+            Some(format!("another client {what} the key"))
         }
         _ => None,
     }

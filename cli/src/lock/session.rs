@@ -103,9 +103,9 @@ impl Session {
             Ok(Ok(LockReply::Invalid(why))) => bail!("{why}"),
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) => {
-                bail!("the session with lockd ended before it answered; what was asked for may be done")
+                bail!("the lockd session ended before lockd answered; the request may have completed")
             }
-            Err(_) => Err(no_answer(&self.addresses).context("what was asked for may still be done")),
+            Err(_) => Err(no_answer(&self.addresses).context("the request may still complete")),
         }
     }
 
@@ -156,12 +156,15 @@ impl Session {
 
 fn no_answer(addresses: &str) -> anyhow::Error {
     let seconds = ANSWER_WITHIN.as_secs();
-    anyhow::anyhow!("no lockd at {addresses} serves in {seconds} s; is a majority of them running?")
+    anyhow::anyhow!(
+        "no lockd at {addresses} answered within {seconds} s; check that a majority of the replicas is \
+         running"
+    )
 }
 
 /// lockd answered another question than the one that was asked.
-pub(super) fn unexpected(reply: &LockReply) -> anyhow::Error {
-    anyhow::anyhow!("lockd answered another question: {reply:?}")
+pub(super) fn unexpected(_reply: &LockReply) -> anyhow::Error {
+    anyhow::anyhow!("unexpected reply from lockd; check that csnap and lockd are the same version")
 }
 
 /// This machine, as its session is listed.

@@ -133,7 +133,7 @@ pub(super) async fn break_lock(place: &Place, json: bool, lock: u64) -> anyhow::
             Ok(LockReply::Broken(fenced)) => Ok((fenced, who)),
             Ok(reply) => Err(unexpected(&reply)),
             Err(why) if why.to_string().starts_with("denied: ") => Err(why),
-            Err(why) => bail!("lock {lock}: {why:#}; csnap lock list has the numbers"),
+            Err(why) => bail!("lock {lock}: {why:#}; see csnap lock list for lock numbers"),
         }
     };
     let broken = breaking.await;
@@ -157,9 +157,9 @@ fn fenced_text(fenced: &Fenced, who: &Who) -> String {
     let (lock, name, mode) = (fenced.lock.lock, shown(&fenced.lock.resource), mode_name(fenced.lock.mode));
     let id = |label: &str, id: Option<String>| id.map_or(String::new(), |id| format!("{label:<9} {id}\n"));
     let term = if fenced.lock.mode < Mode::Pw {
-        "none: it wrote nothing that a term fences".to_owned()
+        "none (modes below PW have no fencing term)".to_owned()
     } else {
-        format!("{}; whoever refuses terms below {} refuses it", fenced.lock.term, fenced.by)
+        format!("{}; to fence the old holder, reject terms below {}", fenced.lock.term, fenced.by)
     };
     format!(
         "broke     lock {lock} on {name} in {mode}\nholder    {}\n{}{}term      {term}\n",

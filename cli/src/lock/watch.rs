@@ -215,7 +215,7 @@ impl Line {
 
     /// What is now follows once more, for this reason.
     fn again(event: &str, reason: &str) -> Self {
-        let text = format!("{event}: {reason}; what is now follows");
+        let text = format!("{event}: {reason}; the current state follows");
         Self::new(text, json!({ "event": event, "reason": reason }))
     }
 

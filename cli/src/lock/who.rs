@@ -89,11 +89,11 @@ pub(super) async fn in_the_way(session: &Session, name: &str) -> anyhow::Result<
             let mode = row.mode.map(mode_name).unwrap_or_default();
             let others = match granted.len() - 1 + waiting {
                 0 => String::new(),
-                count => format!(", and {count} more hold or want it"),
+                count => format!(", and {count} more holding or waiting"),
             };
-            format!("lock {} has it in {mode}: {}{others}", row.lock, who.name(&row.holder))
+            format!("lock {} holds it in mode {mode}: {}{others}", row.lock, who.name(&row.holder))
         }
-        (None, 0) => "whoever had it is gone by now".to_owned(),
-        (None, waiting) => format!("{waiting} wait for it"),
+        (None, 0) => "the holder has since released it".to_owned(),
+        (None, waiting) => format!("{waiting} waiting"),
     })
 }

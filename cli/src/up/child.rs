@@ -96,7 +96,7 @@ async fn keep(program: Program, mut stopping: watch::Receiver<bool>) {
         let healthy = started.elapsed() >= HEALTHY_AFTER;
         backoff = if healthy { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
         eprintln!(
-            "csnap: {} ended ({ended}), starting it again; its log is {}",
+            "csnap: {} exited ({ended}) and is being restarted; its log is {}",
             program.name,
             program.log.display()
         );

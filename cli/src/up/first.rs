@@ -26,7 +26,7 @@ const EXPORTERS_WITHIN: Duration = Duration::from_secs(10);
 pub(super) async fn wait_for_server(layout: &Layout) -> anyhow::Result<()> {
     let mut tell_at = tokio::time::Instant::now() + TELL_EVERY;
     loop {
-        let mut why = "the agents do not answer yet".to_owned();
+        let mut why = "the agents are not responding yet".to_owned();
         for node in &layout.nodes {
             let Ok(status) = agents::status(&node.config.agent_sock).await else { continue };
             if status.server.is_some_and(|server| server.state == ServerState::Ready) {

@@ -31,7 +31,7 @@ pub(super) async fn grow(layout: &Layout) {
         if let Some(add) = first_apart(&gathered) {
             match group::request(&lockds, add).await {
                 Ok(done) => eprintln!("csnap: {done}"),
-                Err(error) => eprintln!("csnap: a lockd cannot join the others yet: {error:#}"),
+                Err(error) => eprintln!("csnap: cannot add a lockd to the group yet: {error:#}"),
             }
         }
         tokio::time::sleep(LOOK_AGAIN).await;

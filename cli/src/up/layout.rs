@@ -84,7 +84,7 @@ pub(super) struct Layout {
 impl Layout {
     /// Takes the directory and makes what is missing in it.
     pub(super) async fn prepare(dir: &Path, up: &args::Up) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
         let lock = take(&dir)?;
         make_pool(&dir.join("pool")).await?;
@@ -252,7 +252,7 @@ async fn make_pool(path: &Path) -> anyhow::Result<()> {
 }
 
 fn make_dir(path: &Path) -> anyhow::Result<()> {
-    std::fs::create_dir_all(path).with_context(|| format!("cannot make {}", path.display()))
+    std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// Replaces a file as a whole, unless it says that already.
@@ -268,7 +268,7 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
 fn read_remembered(path: &Path) -> anyhow::Result<Remembered> {
     match std::fs::read_to_string(path) {
         Ok(text) => toml::from_str(&text).map_err(|error| {
-            anyhow::anyhow!("{}: {}; delete it to start anew", path.display(), error.message())
+            anyhow::anyhow!("{}: {}; delete the file to have it recreated", path.display(), error.message())
         }),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Remembered::default()),
         Err(error) => Err(error).with_context(|| path.display().to_string()),
@@ -286,7 +286,7 @@ fn free_ports(last: &[u16], count: usize) -> anyhow::Result<Vec<u16>> {
             .and_then(|port| TcpListener::bind(("127.0.0.1", *port)).ok());
         held.push(match last {
             Some(listener) => listener,
-            None => free_port(Ipv4Addr::LOCALHOST.into()).context("no free port of the loopback")?,
+            None => free_port(Ipv4Addr::LOCALHOST.into()).context("no free loopback port")?,
         });
     }
     held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
@@ -296,7 +296,7 @@ fn free_ports(last: &[u16], count: usize) -> anyhow::Result<Vec<u16>> {
 async fn hold_address(wanted: SocketAddr) -> anyhow::Result<TcpListener> {
     if wanted.port() == 0 {
         return free_port(wanted.ip())
-            .with_context(|| format!("choose another address than {wanted} with --nbd"));
+            .with_context(|| format!("use --nbd to choose an address other than {wanted}"));
     }
     let until = tokio::time::Instant::now() + PORT_WITHIN;
     loop {
