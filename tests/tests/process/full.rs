@@ -230,7 +230,7 @@ fn a_full_file_system_gives_up_snapshots_where_the_operator_wants_that() {
         cluster.csnap(&["snapshot", "priority", &format!("{layout}@0"), "0"]);
     }
     let log = std::fs::read_to_string(cluster.data().join("n1/log")).expect("a log");
-    assert!(log.contains("a snapshot was deleted for space"));
+    assert!(log.contains("deleted a snapshot to free space"));
     cluster.down();
     let pool = cluster.data().join("pool");
     println!("{}", cluster.csnap(&["check", "--pool", pool.to_str().expect("text")]));

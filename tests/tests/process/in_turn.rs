@@ -120,7 +120,8 @@ fn whoever_has_a_volume_alone_keeps_it() {
     let alone = Nbd::must_open(&cluster.socket(1), "demo");
     let refused = Nbd::open(&cluster.socket(2), "demo+shared").map(drop).expect_err("it is had alone");
     assert!(
-        refused.message.contains("attached on node n1") && refused.message.contains("not as demo+shared"),
+        refused.message.contains("attached on node n1")
+            && refused.message.contains("not attached as demo+shared"),
         "{refused:?}"
     );
     drop(alone);

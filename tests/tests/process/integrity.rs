@@ -55,7 +55,7 @@ fn a_snapshot_that_the_medium_changed_is_noticed_and_named() {
     assert!(told.contains(&format!("a@one  damaged: it was {}", first[0].0)), "{told}");
     assert_eq!(verdicts(&told).iter().filter(|(_, verdict)| verdict == "as before").count(), 1, "{told}");
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(1) && error.contains("of 3 snapshots 2 are damaged"), "{error}");
+    assert!(output.status.code() == Some(1) && error.contains("2 of 3 snapshots are damaged"), "{error}");
     let read = read_bytes(&rows(&cluster.run(&["--json", "scrub", "a"]).stdout));
     assert_eq!(read, [9 << 20; 2], "nothing that was read of a damaged one is believed");
 }
@@ -191,10 +191,10 @@ fn a_span_of_snapshots_goes_at_once_and_du_says_what_they_hold() {
 
     for command in [&["snapshot", "create", "demo@b..d"][..], &["snapshot", "rename", "demo@a", "b..d"]] {
         let line = cluster.refused(1, command);
-        assert!(line.contains("b..d is no name for a snapshot"), "{line}");
+        assert!(line.contains("b..d is not a valid snapshot name"), "{line}");
     }
     let line = cluster.refused(1, &["snapshot", "delete", "demo@c..b"]);
-    assert!(line.contains("younger than"), "{line}");
+    assert!(line.contains("newer than"), "{line}");
     let line = cluster.refused(1, &["snapshot", "delete", "demo@none..b"]);
     assert!(line.contains("demo@none does not exist"), "{line}");
     assert_eq!(cluster.csnap(&["snapshot", "delete", "--dry-run", "demo@b..d"]).trim(), "3M");

@@ -93,7 +93,8 @@ fn three_nodes_have_three_lockds_and_status_tells_of_them_also_without_a_majorit
     let nodes: Vec<_> = members(&lockd).iter().map(|one| one["node"].clone()).collect();
     assert_eq!(nodes, ["n1", "n2", "n3"]);
     assert!(lockd["leader"].is_string() && members(&lockd).iter().all(|one| one["pid"].is_u64()), "{lockd}");
-    assert!(cluster.csnap(&["status"]).contains(" leads 3\n"));
+    let status = cluster.csnap(&["status"]);
+    assert!(status.contains("lockd   leader ") && status.contains(", 3 of 3 voters up\n"), "{status}");
     let pids: Vec<_> = ["n1", "n2"].map(|node| pid(&cluster, node)).to_vec();
     pids.iter().for_each(|pid| signal(*pid, "STOP"));
     wait_until("status says that nobody leads", || {
@@ -102,7 +103,7 @@ fn three_nodes_have_three_lockds_and_status_tells_of_them_also_without_a_majorit
         lockd["leader"].is_null() && members(&lockd).len() == 3 && away == 2
     });
     let line = cluster.refused(1, &["lockd", "move", "n3"]);
-    assert!(line.contains("no lockd leads"), "{line}");
+    assert!(line.contains("lockd has no leader: a majority"), "{line}");
     pids.iter().for_each(|pid| signal(*pid, "CONT"));
     wait_whole(&cluster);
 }
@@ -146,7 +147,7 @@ fn a_pool_goes_on_with_a_new_lockd_whose_terms_begin_anew() {
     cluster.up();
     assert!(cluster.server().term > last);
     let log = std::fs::read_to_string(cluster.data().join("n1/log")).expect("a log");
-    assert!(log.contains("terms are passed over"), "no server failed for them");
+    assert!(log.contains("skipping terms"), "no server failed for them");
 }
 
 /// What a client that holds a lock was told, and when.
@@ -369,7 +370,10 @@ fn the_lead_is_moved_under_load_and_nothing_is_lost_or_granted_twice() {
         with.push(load.take_stall());
         assert_eq!(leader(&cluster), to);
         if turn == 0 {
-            assert!(cluster.csnap(&["lockd", "move", to]).contains("leads"), "again, and nothing happens");
+            assert!(
+                cluster.csnap(&["lockd", "move", to]).contains("is the leader"),
+                "again, and nothing happens"
+            );
         }
     }
     assert_eq!(cluster.server(), server, "the same server under the same term");
@@ -387,8 +391,8 @@ fn what_is_not_there_or_must_not_go_is_refused_in_a_line() {
     let leader = leader(&cluster);
     assert!(cluster.refused(1, &["lockd", "remove", "n9"]).contains("it has n1, n2, n3"));
     assert!(cluster.refused(1, &["lockd", "move", "n9"]).contains("no replica n9"));
-    assert!(cluster.refused(1, &["lockd", "remove", &leader]).contains("leads"));
-    assert!(cluster.refused(1, &["lockd", "add", "127.0.0.1:1"]).contains("must run"));
+    assert!(cluster.refused(1, &["lockd", "remove", &leader]).contains("is the leader"));
+    assert!(cluster.refused(1, &["lockd", "add", "127.0.0.1:1"]).contains("must be running"));
     let line = cluster.refused(1, &["lockd", "show", "--lockd", "127.0.0.1:1"]);
     assert!(line.contains("no lockd answers: lockd at 127.0.0.1:1"), "{line}");
     cluster.refused(2, &["lockd"]);
@@ -423,10 +427,10 @@ fn a_lockd_that_lost_its_disk_votes_again_only_as_a_new_replica() {
             && both.iter().any(|one| one["replica"] != old && one["state"] == "no member")
     });
     let said = cluster.csnap(&["lockd", "add", "n2"]);
-    assert!(said.contains("3 vote"), "{said}");
+    assert!(said.contains("voters: 3,"), "{said}");
     wait_whole(&cluster);
     assert_ne!(member(&cluster, "n2")["replica"], old);
-    assert!(cluster.csnap(&["lockd", "add", "n2"]).contains("3 vote"), "again, and nothing happens");
+    assert!(cluster.csnap(&["lockd", "add", "n2"]).contains("voters: 3,"), "again, and nothing happens");
     // It counts: without another one, it and the third are a majority.
     load.wait_for(50);
     let other = if leader(&cluster) == "n1" { "n1" } else { "n3" };
@@ -444,14 +448,14 @@ fn a_replica_is_removed_and_added_again_under_load() {
     load.wait_for(50);
     let gone = if leader(&cluster) == "n3" { "n1" } else { "n3" };
     let said = cluster.csnap(&["lockd", "remove", gone]);
-    assert!(said.contains("2 vote"), "{said}");
+    assert!(said.contains("voters: 2,"), "{said}");
     wait_until("it is no member", || {
         let group = group(&cluster);
         members(&group).iter().filter(|one| one["votes"] == true && one["state"] != "no member").count() == 2
     });
     load.wait_for(50);
     let said = cluster.csnap(&["lockd", "add", gone]);
-    assert!(said.contains("3 vote"), "{said}");
+    assert!(said.contains("voters: 3,"), "{said}");
     wait_whole(&cluster);
     load.wait_for(50);
     load.stop();

@@ -146,7 +146,7 @@ fn a_move_that_cannot_be_is_told_in_one_line_before_anybody_is_kept_waiting() {
     for (arguments, says) in [
         (vec!["migrate", "nothing", "--to", &to], "no lockspace nothing"),
         (vec!["migrate", "default", "--to", "127.0.0.1:1"], "destination"),
-        (vec!["abort", "default"], "not on its way"),
+        (vec!["abort", "default"], "is not being migrated"),
         (vec!["activate", "default"], "--source-is-lost"),
         (vec!["discard", "default"], "--source-serves"),
         (vec!["create", "default"], "already"),

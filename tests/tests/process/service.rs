@@ -27,8 +27,8 @@ const ETCD: &str = "[etcd]\nendpoints = [\"127.0.0.1:2379\"]\nprefix = \"/csnap/
 
 #[test]
 fn both_services_none_and_one_that_is_not_built_in_get_a_line_each() {
-    assert!(refused(LOCKD, ETCD).contains("lockd and [etcd] are both there"));
-    assert!(refused("", "").contains("lockd needs at least one address, or there must be an [etcd]"));
+    assert!(refused(LOCKD, ETCD).contains("lockd and [etcd] are both set"));
+    assert!(refused("", "").contains("set lockd to at least one address, or add an [etcd] table"));
     assert!(refused("", ETCD).contains("built without etcd; build it with --features etcd"));
 }
 

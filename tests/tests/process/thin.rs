@@ -48,7 +48,10 @@ fn snapshots_and_clones_keep_what_they_held() {
     // What clones need is deleted all the same: it goes with the last of them.
     let told = cluster.run(&["snapshot", "delete", "v@a"]);
     let told = String::from_utf8_lossy(&told.stderr).into_owned();
-    assert!(told.contains("v@a has clones, or") && told.contains("it is called v@a.deleted-1 now"), "{told}");
+    assert!(
+        told.contains("v@a has clones, or") && told.contains("it is renamed to v@a.deleted-1\n"),
+        "{told}"
+    );
     let names = |volume: &str| {
         let rows = json(&cluster, &["snapshot", "list", volume]);
         let names = rows.as_array().expect("rows").iter().map(|row| row["name"].to_string());
@@ -105,12 +108,12 @@ fn a_diff_goes_through_clones_of_clones() {
     assert_eq!(all, [at(2, 2), at(8, 2), cut_off, at(100, 1)]);
     assert_eq!(diff(&cluster, "image@v1", "child").0, [at(2, 2), at(8, 1), at(30, 1)]);
     let line = cluster.refused(1, &["diff", "image@v3", "grandchild"]);
-    assert!(line.contains("grandchild comes from image@v2, which is older than image@v3"), "{line}");
+    assert!(line.contains("grandchild was cloned from image@v2, which is older than image@v3"), "{line}");
     let line = cluster.refused(1, &["diff", "grandchild@s", "image"]);
-    assert!(line.contains("not of one volume"), "{line}");
+    assert!(line.contains("are unrelated"), "{line}");
     let _guest = Nbd::must_open(&cluster.socket(1), "child");
     let told = cluster.run(&["diff", "image@v1", "child"]).stderr;
-    assert!(String::from_utf8_lossy(&told).contains("has not flushed may be missing"));
+    assert!(String::from_utf8_lossy(&told).contains("unflushed writes may be missing"));
 }
 
 #[test]
@@ -153,7 +156,7 @@ fn an_image_in_place_has_clones_which_can_do_without_it() {
     };
     done(&["volume", "flatten", "c"]);
     let line = cluster.refused(1, &["volume", "flatten", "c"]);
-    assert!(line.contains("c is no clone"), "{line}");
+    assert!(line.contains("c is not a clone"), "{line}");
     for snapshot in ["golden@old", "golden@v1"] {
         done(&["snapshot", "delete", snapshot]);
     }

@@ -112,14 +112,14 @@ fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_o
     signal(cluster.server().pid, "KILL");
     assert!(Nbd::open(&cluster.socket(1), "v").is_err());
     let line = cluster.refused(1, &["snapshot", "rollback", "v@small"]);
-    assert!(line.contains("would not notice"), "{line}");
+    assert!(line.contains("its size would change"), "{line}");
     assert!(!guest.has_answer(), "half of it is of no use");
     let exporter = cluster.pid("n2", "export_pid");
     signal(exporter, "STOP");
     cluster.csnap(&["snapshot", "rollback", "v@good"]);
     signal(cluster.server().pid, "KILL");
     let refused = Nbd::open(&cluster.socket(1), "v").map(drop).expect_err("it is still the guest's");
-    assert!(refused.message.contains("lent"), "{}", refused.message);
+    assert!(refused.message.contains("suspended for a rollback"), "{}", refused.message);
     signal(exporter, "CONT");
     assert_eq!((guest.reply().1, guest.data(4096)), (0, last_block(&first)));
 
@@ -206,7 +206,7 @@ fn images_and_snapshots_become_volumes() {
     let line = cluster.refused(1, &["volume", "create", "none", "--from", "q@none"]);
     assert!(line.contains("does not exist"), "{line}");
     let line = cluster.refused(1, &["volume", "create", "small", "--from", "q@golden", "--size", "1M"]);
-    assert!(line.contains("at least as much"), "{line}");
+    assert!(line.contains("at least the source's size"), "{line}");
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn a_volume_is_sent_to_another_pool_and_then_what_changed() {
     let stream = std::fs::read(&whole).expect("it is there");
     std::fs::write(&cut, &stream[..stream.len() / 2]).expect("a file");
     let refused = receive(&there, "w", &cut).expect_err("half of it");
-    assert!(refused.contains("cut off") && refused.contains("was not made"), "{refused}");
+    assert!(refused.contains("truncated") && refused.contains("was not created"), "{refused}");
     receive(&there, "w", &whole).expect("received");
     same(&there, "w@a", &image);
 
@@ -402,7 +402,7 @@ fn changes_cost_what_changed_and_a_killed_receive_goes_on_to_the_same_hash() {
         }
         wait_until("a send is killed half-way", || {
             let part = 1 + rng.index(stream.len() / 2);
-            send_and_die(&here, "v@a..b", part, &there, volume).contains("cut off")
+            send_and_die(&here, "v@a..b", part, &there, volume).contains("truncated")
         });
         wait_until("it is received", || receive(&there, volume, &changes).is_ok());
         assert_eq!(hash(&there, &format!("{volume}@b")), expected, "{volume}");
@@ -475,7 +475,7 @@ fn a_stream_that_broke_off_is_resumed_without_what_has_arrived() {
             receive(&cluster, &format!("{layout} --resumable --layout {layout}"), &file)
         };
         let break_off = |what| {
-            for (resume, why) in [("0", "cut off"), ("16M", "has not arrived")] {
+            for (resume, why) in [("0", "truncated"), ("16M", "was never received")] {
                 let said = give(what, resume).expect_err("half of it is missing");
                 assert!(said.contains(why) && said.contains("--resume 8388608"), "{said}");
             }

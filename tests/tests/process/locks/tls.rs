@@ -84,7 +84,7 @@ fn commands_may_do_what_their_certificate_says_and_nothing_without_one() {
     let lock = line.split_whitespace().nth(1).expect("its number").to_owned();
     for (arguments, denied) in [
         (vec!["lock", "break", &lock], "denied: client ann may not break a lock"),
-        (vec!["lockspace", "list"], "denied: client ann may not see, make or move lockspaces"),
+        (vec!["lockspace", "list"], "denied: client ann may not list, create or migrate lockspaces"),
         (vec!["lockd", "move", "n1"], "denied: client ann may not change the group"),
     ] {
         let (status, said) = as_whom(&lockd, &client, &arguments);
@@ -95,9 +95,9 @@ fn commands_may_do_what_their_certificate_says_and_nothing_without_one() {
         [vec!["lock", "list"], vec!["kv", "get", "k"], vec!["lockd", "show"], vec!["lockspace", "list"]]
     {
         let (status, said) = outcome(&mut lockd.command(&arguments));
-        assert!(status == Some(1) && said.contains("CSNAP_TLS names the file"), "{arguments:?}: {said}");
+        assert!(status == Some(1) && said.contains("set CSNAP_TLS to a file"), "{arguments:?}: {said}");
         let (status, said) = as_whom(&lockd, &stranger, &arguments);
-        assert!(status == Some(1) && said.contains("not of a CA that we believe"), "{arguments:?}: {said}");
+        assert!(status == Some(1) && said.contains("not signed by a trusted CA"), "{arguments:?}: {said}");
         let (status, said) = as_whom(&lockd, Path::new("/nowhere"), &arguments);
         assert!(status == Some(1) && said.contains("/nowhere (CSNAP_TLS)"), "{arguments:?}: {said}");
     }
@@ -134,8 +134,8 @@ fn a_lockspace_stays_where_it_is_if_the_source_does_not_believe_the_destination(
     let to = Lockd::start_with(&other.tls("lockd", "n2", &[&ca]));
     let operator = ca.file("operator", "ann", &[&other]);
     let (status, said) = moved(&from, &to, &operator);
-    let why = "its certificate is not of a CA that we believe";
-    let expected = format!("goes on where it was: lockd at {}: {why}", to.address);
+    let why = "the peer's certificate is not signed by a trusted CA";
+    let expected = format!("stays with the source group: lockd at {}: {why}", to.address);
     assert!(status == Some(1) && said.contains(&expected), "not after a wait, and with the reason: {said}");
     let said = done(&from, &operator, &["lock", "show", "n", "--space", "work"]);
     assert!(said.contains("EX term 1"), "{said}");
@@ -165,12 +165,15 @@ fn commands_reach_lockds_on_other_hosts_with_a_certificate_only() {
         assert_eq!(status, Some(0), "csnap {arguments:?}: {said}");
         said
     };
-    wait_until("one leads, and three vote", || csnap(&["lockd", "show"]).contains(" leads 3"));
+    wait_until("one leads, and three vote", || {
+        let shown = csnap(&["lockd", "show"]);
+        shown.starts_with("leader ") && shown.contains(" of 3 voters up")
+    });
     assert_eq!(csnap(&["lock", "run", "n", "--", "echo", "held"]), "held\n");
     assert!(csnap(&["lockspace", "list"]).contains("default"));
     for arguments in [["lock", "list"], ["lockd", "show"], ["lockspace", "list"]] {
         let (status, said) = outcome(&mut command(&arguments));
-        let expected = "other machines are reached only with a [tls]";
+        let expected = "connecting to another host requires a [tls] table";
         assert!(status == Some(1) && said.contains(expected) && said.contains("CSNAP_TLS"), "{said}");
     }
 }
