@@ -23,14 +23,15 @@ const NODES_MAX: i64 = 16;
 /// Where `csnap up` listens for NBD if nothing else is said: the port that is registered for it.
 const NBD_DEFAULT: &str = "127.0.0.1:10809";
 
-/// Block volumes over NBD with instant snapshots, on storage that nodes share.
+/// Serve block volumes over NBD, with instant snapshots, from storage that several nodes share.
 #[derive(Debug, Parser)]
 #[command(name = "csnap", version, propagate_version = true, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// Directory of `csnap up`, with the agents' sockets.
+    /// Directory with the agents' sockets, such as the data directory of `csnap up`. For `csnap cert`, the
+    /// directory of the certificate authority.
     #[arg(long, global = true, env = "CSNAP_DIR", default_value = "./csnap-data")]
     pub(crate) dir: PathBuf,
-    /// Print JSON.
+    /// Print JSON instead of text.
     #[arg(long, global = true)]
     pub(crate) json: bool,
     #[command(subcommand)]
@@ -39,109 +40,144 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run everything on this machine, in the foreground until ^C.
+    /// Run a complete cluster on this machine, in the foreground until Ctrl-C.
+    ///
+    /// Creates the directory given by --dir if needed, with a pool and a 1 GiB volume named `demo`.
     Up(Up),
-    /// Show or change the group of lockds; with --config, be one of them.
+    /// Manage the group of lock daemons, or run one with --config.
+    ///
+    /// lockd is the replicated lock service that elects the server. The subcommands need no agent, and can be
+    /// repeated after an interruption.
     Lockd(Lockd),
-    /// Run a node's agent.
+    /// Run a node's agent, which starts and supervises the node's server and exporter.
     Agent(Daemon),
-    /// Show or move the server; with --config, be a node's server (agents do that).
+    /// Show or move the active server.
+    ///
+    /// With --config, run a node's server. The agent normally does this.
     Server(Server),
-    /// Run a node's NBD exporter; agents do.
+    /// Run a node's NBD exporter (normally started by the agent).
     Export(Daemon),
-    /// Volumes.
+    /// Create, list, resize, rename, flatten and delete volumes.
     #[command(subcommand)]
     Volume(Volume),
-    /// Snapshots.
+    /// Create, list, verify, roll back and delete snapshots.
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Make a volume from a snapshot.
+    /// Create a writable clone of a snapshot.
+    ///
+    /// The clone is a thin volume and is ready at once. The snapshot is kept as long as the clone depends on
+    /// it. Clones can be snapshotted and cloned to any depth.
     Clone {
-        /// The snapshot.
+        /// Snapshot to clone, as VOL@SNAP.
         source: SnapshotName,
-        /// The new volume.
+        /// Name of the new volume.
         name: Name,
     },
-    /// Show how much space snapshots hold.
+    /// Show how much space snapshots use.
     Du {
-        /// Only of this volume.
+        /// Show only this volume.
         volume: Option<Name>,
-        /// Also which snapshots hold it, alone or together: it comes back when all of them are deleted.
+        /// Break the space down by snapshot, or by range of adjacent snapshots that share it. Deleting all
+        /// snapshots of a row frees that row's space.
         #[arg(long)]
         why: bool,
     },
-    /// Read every snapshot, of one volume or of all, and compare it with what was read of it before.
-    Scrub { volume: Option<Name> },
-    /// Show what changed between two snapshots, or since one.
+    /// Verify all snapshots, as `csnap snapshot verify` does.
+    Scrub {
+        /// Verify only the snapshots of this volume.
+        volume: Option<Name>,
+    },
+    /// List the ranges written between two snapshots, or since a snapshot.
+    ///
+    /// Prints offsets and lengths in bytes, rounded to whole chunks. The cost is proportional to the amount
+    /// of change. For an attached thin volume the list may lack unflushed writes, and the command warns of
+    /// this.
     Diff {
-        /// The older snapshot.
+        /// The older snapshot, as VOL@SNAP.
         from: SnapshotName,
-        /// The younger snapshot, or the volume.
+        /// A newer snapshot, the volume itself, or a clone that descends from the older snapshot through any
+        /// number of clones.
         to: Target,
     },
-    /// Write a snapshot to standard output, for csnap receive: all of it, or what changed since an older one.
+    /// Write a full or incremental snapshot stream to standard output, for `csnap receive`.
     Send {
-        /// VOL@SNAP, or VOL@OLDER..SNAP.
+        /// VOL@SNAP for a full stream, or VOL@OLDER..SNAP for the changes since OLDER.
         what: Span,
-        /// Most bytes a second.
+        /// Rate limit in bytes per second, such as 100M.
         #[arg(long, value_parser = crate::size::parse)]
         rate: Option<u64>,
-        /// The receiver has what lies before this offset: of that, send only hashes. If it has less, it says how much.
+        /// Resume an interrupted stream at this offset. Data before the offset is sent as hashes only. If the
+        /// receiver lacks some of that data, it reports the correct offset.
         #[arg(long, value_name = "OFFSET", value_parser = crate::size::parse)]
         resume: Option<u64>,
     },
-    /// Read from standard input what csnap send wrote: a new volume, or the next snapshot of one.
+    /// Read a stream from `csnap send` on standard input.
+    ///
+    /// A full stream creates a new volume, completely or not at all. An incremental stream adds a snapshot to
+    /// a volume that has the older snapshot and has not been written since. If an incremental stream is
+    /// truncated or damaged, the volume stays blocked: send the stream again, or undo it with `csnap snapshot
+    /// rollback`.
     Receive {
-        /// The volume.
+        /// Volume to create or update.
         name: Name,
-        /// Of a new volume.
+        /// Layout of a newly created volume.
         #[arg(long, value_enum, default_value_t = Layout::InPlace)]
         layout: Layout,
-        /// Keep what there is of a new volume if its stream breaks off, for csnap send --resume.
+        /// Keep a partially received new volume, so that `csnap send --resume` can complete it. Give this
+        /// option again when resuming.
         #[arg(long)]
         resumable: bool,
     },
-    /// Print the URI of a volume or snapshot, or connect a device to it.
+    /// Print the NBD URI of a volume or snapshot, or connect a kernel NBD device to it.
+    ///
+    /// The URI points to the exporter of the node whose agent answers. Connecting a device needs root, the
+    /// `nbd` module and Linux 5.14 or later. A background process reconnects the device when the exporter
+    /// restarts.
     Attach(Attach),
-    /// Disconnect a device.
+    /// Disconnect a kernel NBD device.
     Detach {
-        /// Kernel device.
+        /// The device, such as /dev/nbd0.
         device: PathBuf,
     },
-    /// Print the options with which QEMU has a volume or snapshot as a disk.
+    /// Print the QEMU options that give a guest a volume or snapshot as a disk.
     Qemu(crate::commands::guest::QemuDisk),
-    /// Print the element with which a domain of libvirt has a volume or snapshot as a disk.
+    /// Print the libvirt disk element that gives a guest a volume or snapshot.
     Libvirt(crate::commands::guest::GuestDisk),
-    /// Nodes.
+    /// List nodes, set their priority, and fence them.
     #[command(subcommand)]
     Node(Node),
-    /// Lockspaces of lockd: list, make, and move them between groups of lockds.
+    /// List and create lockspaces, and migrate them between lockd groups.
     Lockspace(crate::commands::lockspace::Lockspaces),
-    /// Pools.
+    /// Manage pools, the directories that hold volumes and snapshots.
     #[command(subcommand)]
     Pool(Pool),
-    /// Make certificates, for daemons that speak to other machines.
+    /// Create a certificate authority and TLS certificates.
+    ///
+    /// Certificates are written to the authority's directory, given by --dir, and the matching `[tls]` table
+    /// is printed. No file is overwritten, except a certificate by --renew.
     #[command(subcommand)]
     Cert(crate::commands::cert::Cert),
-    /// Locks of lockd, for people and scripts.
+    /// Use lockd's distributed locks from the shell.
     Lock(lock::Lock),
-    /// Keys of lockd, for people and scripts.
+    /// Use lockd's key-value store from the shell.
     Kv(kv::Kv),
-    /// Show what is there and how it does.
+    /// Show the state of lockd, the server, the pool, the nodes and the volumes.
     Status {
-        /// Again every second, until ^C.
+        /// Refresh every second until Ctrl-C.
         #[arg(long)]
         watch: bool,
     },
-    /// Verify a pool that nobody uses.
+    /// Check the consistency of a pool that is not in use.
+    ///
+    /// Stop the agents on all nodes first. Exits with status 1 if the pool is damaged.
     Check {
         /// The pool's directory.
         #[arg(long)]
         pool: PathBuf,
-        /// Repair what can be repaired.
+        /// Remove files that nothing refers to. Nothing is removed if the pool is damaged.
         #[arg(long)]
         repair: bool,
-        /// Read all content that nobody writes any more, and compare it with its sums.
+        /// Also read all data that has checksums, and report corrupt blocks.
         #[arg(long)]
         data: bool,
     },
@@ -149,76 +185,113 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Up {
-    /// Nodes, each with its agent, server and exporter.
+    /// Number of nodes, 1 to 16. Each node has an agent, a server and an exporter.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=NODES_MAX))]
     pub(crate) nodes: u32,
-    /// TCP address of the first node's exporter; port 0 takes a free one.
+    /// TCP address of the first node's exporter, as IP:PORT. Port 0 picks a free port.
     #[arg(long, default_value = NBD_DEFAULT)]
     pub(crate) nbd: SocketAddr,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Daemon {
-    /// Configuration file.
+    /// Path of the node's configuration file, agent.toml.
     #[arg(long)]
     pub(crate) config: PathBuf,
-    /// End at once when this process does.
+    /// Exit as soon as the process with this pid exits.
     #[arg(long, hide = true)]
     pub(crate) supervisor_pid: Option<u32>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Volume {
-    /// Make a volume.
+    /// Create a volume: empty, copied from an image or snapshot, or on an existing device.
     Create(VolumeCreate),
     /// List volumes.
     List,
-    /// Show one volume.
-    Show { name: Name },
-    /// Change the size of a volume. It may grow while it is attached.
-    Resize {
+    /// Show the properties of a volume.
+    Show {
+        /// Volume to show.
         name: Name,
+    },
+    /// Grow or shrink a volume.
+    ///
+    /// A volume can grow while it is attached, but must be detached to shrink. csnap never resizes an adopted
+    /// origin (--origin). Grow the origin before the volume. Truncate the origin, or write past the volume's
+    /// end, only after the volume has shrunk and no snapshot of the larger size remains.
+    Resize {
+        /// Volume to resize.
+        name: Name,
+        /// New size: bytes, or a number with K, M, G or T.
         #[arg(long, value_parser = parse_size)]
         size: u64,
-        /// Also if data is cut off.
+        /// Shrink even if data is discarded.
         #[arg(long)]
         force: bool,
     },
-    /// Give a volume another name.
-    Rename { from: Name, to: Name },
-    /// Delete a volume that has no snapshots and is not attached.
-    Delete { name: Name },
-    /// Make a clone independent of its parent, also while it is attached.
-    Flatten { name: Name },
+    /// Rename a volume.
+    ///
+    /// Existing attachments are unaffected. New connections, including reconnections, must use the new name.
+    Rename {
+        /// Current name.
+        from: Name,
+        /// New name.
+        to: Name,
+    },
+    /// Delete a volume that is detached and has no snapshots.
+    ///
+    /// If the only snapshots left are deleted ones that clones still depend on, the volume is removed with
+    /// the last of those clones. An adopted origin (--origin) is left untouched.
+    Delete {
+        /// Volume to delete.
+        name: Name,
+    },
+    /// Make a clone independent of its parent by copying the data that they share.
+    ///
+    /// The clone can stay attached, and keeps its snapshots. If the command is interrupted, the volume
+    /// remains a clone with the same contents.
+    Flatten {
+        /// Clone to flatten.
+        name: Name,
+    },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct VolumeCreate {
-    /// Name of the volume.
+    /// Name of the new volume.
     pub(crate) name: Name,
-    /// Size: bytes, or with K, M, G or T.
+    /// Size: bytes, or a number with K, M, G or T. Required unless --origin or --from is given.
     #[arg(long, value_parser = parse_size, required_unless_present_any = ["origin", "from"])]
     pub(crate) size: Option<u64>,
-    /// Where snapshots' content goes: old content aside (in-place), or new content to new places (thin).
+    /// How the volume preserves data for its snapshots.
     #[arg(long, value_enum, default_value_t = Layout::InPlace)]
     pub(crate) layout: Layout,
-    /// Unit of sharing: a power of two from 4K to 4M; unless given, the pool's (4K), or 16K where the volume is thin.
+    /// Chunk size, the unit of copy-on-write: a power of two from 4K to 4M. The default is 16K for a thin
+    /// volume, and otherwise `chunk_bytes` in the pool's pool.toml (4K).
     #[arg(long, value_parser = parse_chunk)]
     pub(crate) chunk: Option<ChunkSize>,
-    /// Use this existing device or raw image where it lies; in-place only.
+    /// Adopt this existing block device or raw image without copying it (in-place layout only). The path must
+    /// be outside the pool and the same on every node. csnap identifies a file by its inode and a device by
+    /// its WWID or logical volume, so it never mistakes another disk for the origin.
     #[arg(long, conflicts_with = "from")]
     pub(crate) origin: Option<PathBuf>,
-    /// Fill it with the content of this image, raw or qcow2, or of this snapshot (VOL@SNAP).
+    /// Copy the contents from this raw or qcow2 image, or from this snapshot (VOL@SNAP). The copy is
+    /// independent of its source. The volume appears when the copy is complete, and is removed if the command
+    /// dies. qcow2 needs qemu-img.
     #[arg(long)]
     pub(crate) from: Option<PathBuf>,
-    /// Format of the image; unless given, its first bytes say it.
+    /// Format of the --from image. By default it is detected from the first bytes.
     #[arg(long, value_enum, requires = "from")]
     pub(crate) format: Option<ImageFormat>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Layout {
+    /// The volume stays a raw image. The first write to a chunk after a snapshot waits until the old data is
+    /// copied out.
     InPlace,
+    /// Writes after a snapshot go to a new layer and wait for no copy-out. A small write copies the rest of
+    /// its chunk, a flush waits for the server, and the volume is no longer a single raw image.
     Thin,
 }
 
@@ -230,40 +303,79 @@ pub(crate) enum ImageFormat {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
-    /// Make snapshots, VOL@SNAP each: all of one instant, or none.
+    /// Create snapshots atomically.
+    ///
+    /// All snapshots capture the same instant, even across volumes. If one cannot be created, none is. With
+    /// --json, prints one line per snapshot; `took_us` is the time that the server took, including the drain
+    /// of guest writes.
     Create {
+        /// Snapshots to create, as VOL@SNAP; at most 1024. A snapshot name must not contain `..`.
         #[arg(required = true)]
         targets: Vec<SnapshotName>,
     },
-    /// List snapshots, of one volume or of all.
-    List { volume: Option<Name> },
-    /// Show one snapshot.
-    Show { target: SnapshotName },
-    /// Delete snapshots; their space comes back in the background.
+    /// List snapshots.
+    List {
+        /// List only the snapshots of this volume.
+        volume: Option<Name>,
+    },
+    /// Show the properties of a snapshot, including its priority.
+    Show {
+        /// Snapshot to show, as VOL@SNAP.
+        target: SnapshotName,
+    },
+    /// Delete snapshots.
+    ///
+    /// Snapshots are deleted in order. The command stops at the first one that is refused; the earlier ones
+    /// stay deleted. Space is reclaimed in the background. A snapshot that has clones is renamed to
+    /// SNAP.deleted-N, which frees its name, and is removed with its last clone.
     Delete {
-        /// VOL@SNAP, or VOL@OLDER..SNAP for both and all between them.
+        /// VOL@SNAP, or VOL@OLDER..SNAP for both snapshots and all between them.
         #[arg(required = true, value_name = "VOL@SNAP")]
         targets: Vec<Span>,
-        /// Also while it is read: its readers get I/O errors.
+        /// Delete a snapshot even if it is attached. Its readers get I/O errors.
         #[arg(long)]
         force: bool,
-        /// Only say what that would free.
+        /// Delete nothing; print how much space deleting all the given snapshots would free.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Read snapshots, and compare each with what was read of it before; prints the blake3 of its content.
+    /// Read snapshots and compare each with its recorded BLAKE3 hash.
+    ///
+    /// Reads bypass the host's page cache. The printed hash equals `b3sum` of a raw image of the snapshot, in
+    /// any pool and layout. The first run records the hash. If a later run differs, the storage has corrupted
+    /// the snapshot: the command names it and exits with status 1.
+    ///
+    /// When a snapshot follows an older one of the same volume and size, only the changed ranges are read.
+    /// They are read in units of 16 KiB, or for volumes over 16 GiB in units of up to two millionths of the
+    /// size. --json reports the total as `read_bytes`.
     Verify {
+        /// Snapshots to verify, as VOL@SNAP.
         #[arg(required = true)]
         targets: Vec<SnapshotName>,
     },
-    /// Roll a volume back to a snapshot.
-    Rollback { target: SnapshotName },
-    /// Give a snapshot another name.
-    Rename { target: SnapshotName, to: Name },
-    /// Say which snapshots go first when space runs out, if `on_full` wants that.
-    Priority {
+    /// Restore a volume to the contents and size of a snapshot.
+    ///
+    /// No snapshot is deleted. The previous contents are kept in a new snapshot named before-rollback-TIME;
+    /// roll back to that snapshot to undo. Stop a guest that has the volume mounted first, and reset it
+    /// afterwards.
+    Rollback {
+        /// Snapshot to roll back to, as VOL@SNAP.
         target: SnapshotName,
-        /// -128 to 127: the lowest go first, one of 127 never does. 0 unless said.
+    },
+    /// Rename a snapshot.
+    Rename {
+        /// Snapshot to rename, as VOL@SNAP.
+        target: SnapshotName,
+        /// New name, without the VOL@ prefix.
+        to: Name,
+    },
+    /// Set the order in which snapshots are dropped when the pool is full.
+    ///
+    /// Applies only with `on_full = "drop-snapshots"`.
+    Priority {
+        /// The snapshot, as VOL@SNAP.
+        target: SnapshotName,
+        /// -128 to 127; a new snapshot has 0. The lowest priority is dropped first, and 127 is never dropped.
         #[arg(allow_negative_numbers = true)]
         priority: i8,
     },
@@ -271,11 +383,13 @@ pub(crate) enum Snapshot {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Pool {
-    /// Make a pool in an empty directory; csnap up does it by itself.
+    /// Create a pool in an empty directory.
+    ///
+    /// `csnap up` creates its own pool.
     Create {
-        /// The directory, which every node of the pool will see.
+        /// The directory. Every node that uses the pool must mount it.
         path: PathBuf,
-        /// Several hosts will use it: all I/O goes past their page caches.
+        /// Allow several hosts to use the pool. All I/O then bypasses the page cache.
         #[arg(long)]
         shared: bool,
     },
@@ -285,17 +399,27 @@ pub(crate) enum Pool {
 pub(crate) enum Node {
     /// List nodes.
     List,
-    /// Set how readily a node's server is chosen: the higher, the rather; 0 never.
+    /// Set a node's priority in the election of the server.
+    ///
+    /// Overrides `priority` in agent.toml, and persists across restarts of the node's agent.
     Priority {
+        /// Name of the node.
         node: Name,
-        /// A number, or auto.
+        /// 0 to 1000000. The highest priority is preferred, and a node with 0 never serves. `auto` is not
+        /// implemented yet.
         #[arg(value_parser = parse_priority)]
         priority: Priority,
     },
-    /// Take from a lost node what it has attached, once it can neither write nor read the pool any more.
+    /// Declare a lost node fenced, and release its attachments.
+    ///
+    /// First make sure that the node can neither read nor write the pool: csnap does not check this, and a
+    /// node that still writes corrupts volumes. The command also releases the space held for the node's
+    /// earlier servers (unused parts of their arenas, and files of deleted volumes). It is refused while any
+    /// process of the node is connected, and for one client lease after a server takeover.
     Fence {
+        /// Name of the lost node.
         node: Name,
-        /// You made sure: it is without power, or its storage refuses it.
+        /// Confirm that the node is powered off or cut off from the storage. Required.
         #[arg(long)]
         fenced: bool,
     },
@@ -304,10 +428,10 @@ pub(crate) enum Node {
 /// Two things under one name: a daemon with `--config`, an operator's command without.
 #[derive(Debug, Args)]
 pub(crate) struct Server {
-    /// Configuration file.
+    /// Run a server with this configuration file, agent.toml.
     #[arg(long)]
     config: Option<PathBuf>,
-    /// End at once when this process does.
+    /// Exit as soon as the process with this pid exits.
     #[arg(long, hide = true, requires = "config")]
     supervisor_pid: Option<u32>,
     #[command(subcommand)]
@@ -338,10 +462,13 @@ impl Server {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ServerAction {
-    /// Show which node's server serves.
+    /// Show which node runs the active server.
     Show,
-    /// Move the server to another node.
-    Move { node: Name },
+    /// Move the active server to another node.
+    Move {
+        /// Node that takes over.
+        node: Name,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -29,7 +29,7 @@ const TLS_VARIABLE: &str = "CSNAP_TLS";
 /// The option of every command that talks to lockd.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct At {
-    /// Where the lockds listen, IP:PORT or unix:/PATH each; unless given, what --dir says.
+    /// Addresses of the lockds, each IP:PORT or unix:/PATH. By default they are found under --dir.
     #[arg(long = "lockd", env = "CSNAP_LOCKD", value_name = "ADDRESS,…", value_delimiter = ',')]
     pub(crate) lockd: Option<Vec<Address>>,
 }
@@ -45,7 +45,7 @@ impl At {
 /// The option of commands about what is in a lockspace.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct In {
-    /// Lockspace; unless given, the one that every group has, which csnap itself uses.
+    /// Lockspace to use. The default is `default`, which csnap itself uses.
     #[arg(long = "space", env = "CSNAP_LOCKSPACE", value_name = "NAME")]
     pub(crate) space: Option<Name>,
 }

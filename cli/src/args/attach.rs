@@ -13,23 +13,25 @@ const BLOCK_BYTES: u32 = 512;
 
 #[derive(Debug, Args)]
 pub(crate) struct Attach {
-    /// The volume or snapshot; with --uri, the device.
+    /// The volume (VOL) or snapshot (VOL@SNAP). With --uri, give the device here instead.
     #[arg(value_name = "VOL", required_unless_present = "list")]
     what: Option<What>,
-    /// Kernel device, such as /dev/nbd0.
+    /// Kernel device to connect, such as /dev/nbd0. Without it, the URI is printed.
     device: Option<PathBuf>,
-    /// Connect the device to this export, csnap's or not: `nbd://HOST:PORT/EXPORT`, or `nbd+unix:///EXPORT?socket=PATH`.
+    /// Connect the device to this export of any NBD server, without TLS: `nbd://HOST:PORT/EXPORT` or
+    /// `nbd+unix:///EXPORT?socket=PATH`. Needs no agent.
     #[arg(long)]
     uri: Option<Remote>,
-    /// List devices that are connected.
+    /// List the connected devices.
     #[arg(long, conflicts_with_all = ["what", "uri"])]
     list: bool,
-    /// Other hosts write the volume at the same time, and say this too: for cluster file systems. Sectors have 4096 bytes.
+    /// Attach in multi-writer mode, for a cluster file system. Every host must use this option. The block
+    /// size is 4096 bytes.
     #[arg(long, conflicts_with_all = ["list", "uri"])]
     pub(crate) multi: bool,
     #[command(flatten)]
     pub(crate) shape: DeviceShape,
-    /// Be what stays behind a device.
+    /// Run as the background process that reconnects a device.
     #[arg(long, hide = true, requires = "uri")]
     keep: bool,
 }
@@ -37,11 +39,12 @@ pub(crate) struct Attach {
 /// How a kernel device is set up.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct DeviceShape {
-    /// Sector of the device, bytes: 512, or a power of two up to 4096. The same every time, or partitions are not found.
+    /// Logical block size of the device in bytes: 512, 1024, 2048 or 4096. Always use the same value for a
+    /// volume, or its partitions will not be found.
     #[arg(long, default_value_t = BLOCK_BYTES, value_parser = parse_block)]
     pub(crate) block_size: u32,
-    /// Connections of the device. With several, the kernel sends a request again that takes over 30 s, and the
-    /// first one may still be carried out afterwards.
+    /// Number of NBD connections, 1 to 16. With more than one, the kernel resends a request that takes over
+    /// 30 s, and the original may still complete later, over newer data.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub(crate) connections: u8,
 }

@@ -20,49 +20,52 @@ pub(crate) struct Kv {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvAction {
-    /// Print a key's value, byte for byte.
+    /// Print a key's value exactly as stored.
     Get {
+        /// Key to read.
         #[arg(value_parser = parse_key)]
         key: String,
     },
-    /// Write a key.
+    /// Set a key's value, and print its new version.
     Put(KvPut),
     /// Delete a key.
     Delete {
+        /// Key to delete.
         #[arg(value_parser = parse_key)]
         key: String,
-        /// Only if it has this version.
+        /// Delete only if the key has this version.
         #[arg(long, value_name = "VERSION")]
         if_version: Option<u64>,
     },
-    /// List keys.
+    /// List keys in order.
     List {
-        /// Those that begin so; unless given, all.
+        /// List only the keys with this prefix.
         #[arg(default_value = "", value_parser = parse_prefix)]
         prefix: String,
     },
-    /// Print what changes, until ^C: a line, or with --json an object, for each event.
+    /// Print the current state of keys, then one line per change, until Ctrl-C.
     Watch(KvWatch),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct KvPut {
+    /// Key to write, at most 256 bytes.
     #[arg(value_parser = parse_key)]
     pub(crate) key: String,
-    /// Content; unless given, what stdin has.
+    /// Value, at most 4096 bytes. By default it is read from standard input.
     pub(crate) value: Option<OsString>,
-    /// Only if it has this version.
+    /// Write only if the key has this version.
     #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
     pub(crate) if_version: Option<u64>,
-    /// Only if there is no such key.
+    /// Write only if the key does not exist.
     #[arg(long)]
     pub(crate) if_absent: bool,
-    /// Keep it while a command runs, and no longer; end the command when the key is lost.
+    /// Keep the key only while COMMAND runs. The command is terminated if the key is lost.
     #[arg(long, requires_all = ["value", "command"])]
     pub(crate) ephemeral: bool,
     #[command(flatten)]
     pub(crate) lease: Lease,
-    /// What to run while an ephemeral key is there.
+    /// Command to run while the ephemeral key exists.
     #[arg(last = true, requires = "ephemeral")]
     pub(crate) command: Vec<OsString>,
 }
@@ -70,10 +73,10 @@ pub(crate) struct KvPut {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("watched").required(true)))]
 pub(crate) struct KvWatch {
-    /// A key.
+    /// Key to watch.
     #[arg(group = "watched", value_parser = parse_key)]
     pub(crate) key: Option<String>,
-    /// Every key that begins so.
+    /// Watch all keys with this prefix.
     #[arg(long, group = "watched", value_parser = parse_prefix)]
     pub(crate) prefix: Option<String>,
 }

@@ -26,13 +26,21 @@ pub(crate) struct Lock {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LockAction {
-    /// Run a command while holding a lock; kill it when the lock is lost.
+    /// Run a command while holding a lock.
+    ///
+    /// The command is terminated if the lock is lost. HUP, INT, QUIT, TERM, USR1 and USR2 are forwarded to
+    /// its process group. It cannot be suspended with Ctrl-Z.
     Run(LockRun),
-    /// Take a lock that stays after this command, for the owner in a file; or take it over anew for that owner.
+    /// Acquire a persistent lock, which outlives this command.
+    ///
+    /// The lock belongs to the owner in the --owner file. If that owner already holds the lock, it is taken
+    /// over under a new term. Prints `lock N term T`.
     Acquire {
+        /// Name of the lock, at most 64 bytes.
         #[arg(value_parser = parse_lock_name)]
         name: String,
-        /// NL, CR, CW, PR, PW or EX; unless given EX, or the one that the owner has.
+        /// Lock mode: NL, CR, CW, PR, PW or EX. The default is the mode that the owner already holds, or else
+        /// EX.
         #[arg(long, value_parser = parse_mode)]
         mode: Option<Mode>,
         #[command(flatten)]
@@ -40,11 +48,15 @@ pub(crate) enum LockAction {
         #[command(flatten)]
         patience: Patience,
     },
-    /// Change the mode or the value block of an owner's lock.
+    /// Change the mode or the value block of a persistent lock.
+    ///
+    /// The value block can be written when converting from PW or EX to the same or a lower mode. Prints `lock
+    /// N term T`.
     Convert {
+        /// Name of the lock.
         #[arg(value_parser = parse_lock_name)]
         name: String,
-        /// NL, CR, CW, PR, PW or EX; unless given the one that it has.
+        /// New mode: NL, CR, CW, PR, PW or EX. By default the mode is unchanged.
         #[arg(long, value_parser = parse_mode)]
         mode: Option<Mode>,
         #[command(flatten)]
@@ -54,8 +66,9 @@ pub(crate) enum LockAction {
         #[command(flatten)]
         patience: Patience,
     },
-    /// Give an owner's lock up.
+    /// Release a persistent lock.
     Release {
+        /// Name of the lock.
         #[arg(value_parser = parse_lock_name)]
         name: String,
         #[command(flatten)]
@@ -65,29 +78,30 @@ pub(crate) enum LockAction {
     },
     /// List locks.
     List {
-        /// Only those whose session is gone: an owner's, between its commands or abandoned.
+        /// List only orphans: persistent locks with no session, whether idle or abandoned.
         #[arg(long)]
         orphans: bool,
     },
-    /// Show a lock's holders, its queues and its value block.
+    /// Show a lock's holders, its waiters in order, and its value block.
     Show {
+        /// Name of the lock.
         #[arg(value_parser = parse_lock_name)]
         name: String,
     },
-    /// Print what changes, until ^C: a line, or with --json an object, for each event.
+    /// Print the current state, then one line per change, until Ctrl-C.
     Watch(LockWatch),
-    /// Take a granted lock from its holder, whoever that is.
+    /// Forcibly release a granted lock, and print its holder and the fenced term.
     Break {
-        /// The lock's number, as show and list give it.
+        /// The lock's number, from `csnap lock show` or `csnap lock list`.
         lock: u64,
     },
-    /// Between csnap lock run and its command.
+    /// Supervise the command of `csnap lock run` (internal).
     #[command(hide = true)]
     Guard(Guard),
-    /// Becomes the command of csnap lock run.
+    /// Execute the command of `csnap lock run` (internal).
     #[command(hide = true)]
     Exec {
-        /// End at once when this process does.
+        /// Exit as soon as the process with this pid exits.
         #[arg(long)]
         guard: u32,
         #[arg(last = true, required = true)]
@@ -97,16 +111,18 @@ pub(crate) enum LockAction {
 
 #[derive(Debug, Args)]
 pub(crate) struct LockRun {
+    /// Name of the lock, at most 64 bytes.
     #[arg(value_parser = parse_lock_name)]
     pub(crate) name: String,
-    /// NL, CR, CW, PR, PW or EX.
+    /// Lock mode: NL (null), CR (concurrent read), CW (concurrent write), PR (protected read), PW (protected
+    /// write) or EX (exclusive).
     #[arg(long, default_value = "EX", value_parser = parse_mode)]
     pub(crate) mode: Mode,
     #[command(flatten)]
     pub(crate) patience: Patience,
     #[command(flatten)]
     pub(crate) lease: Lease,
-    /// What to run.
+    /// Command to run, with its arguments.
     #[arg(last = true, required = true)]
     pub(crate) command: Vec<OsString>,
 }
@@ -114,7 +130,8 @@ pub(crate) struct LockRun {
 /// How long a session outlives its last renewal.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Lease {
-    /// Seconds after which others get what a command held that died with its machine; its own time is up a little sooner.
+    /// Session lease in seconds. If this host dies, the lock or key is released after this time. The command
+    /// is told to terminate when renewals have failed for three quarters of the lease.
     #[arg(long = "lease", value_name = "SECONDS", default_value = "10", value_parser = parse_lease)]
     pub(crate) length: Duration,
 }
@@ -122,10 +139,10 @@ pub(crate) struct Lease {
 /// For how long to wait for a lock.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Patience {
-    /// Give up after so many seconds; unless given, wait for ever.
+    /// Give up after this many seconds. By default, wait indefinitely.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, conflicts_with = "no_wait")]
     pub(crate) wait: Option<Duration>,
-    /// Give up at once if somebody is in the way.
+    /// Fail immediately if the lock is not available.
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
@@ -133,7 +150,7 @@ pub(crate) struct Patience {
 /// Whose lock.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Owned {
-    /// File with the owner's id and secret; acquire makes it if it is not there.
+    /// File with the owner's id and secret. `csnap lock acquire` creates it if needed.
     #[arg(long, value_name = "FILE")]
     pub(crate) owner: PathBuf,
 }
@@ -142,13 +159,13 @@ pub(crate) struct Owned {
 #[derive(Clone, Debug, Args)]
 #[group(multiple = false)]
 pub(crate) struct NewValue {
-    /// Write it.
+    /// Set the lock's value block, at most 256 bytes.
     #[arg(long, allow_hyphen_values = true)]
     pub(crate) value: Option<OsString>,
-    /// Write it with what this file has; - is stdin.
+    /// Set the value block from this file; `-` is standard input.
     #[arg(long, value_name = "FILE")]
     pub(crate) value_file: Option<PathBuf>,
-    /// Say that it is not true any more.
+    /// Mark the value block as invalid.
     #[arg(long)]
     pub(crate) invalidate: bool,
 }
@@ -156,26 +173,26 @@ pub(crate) struct NewValue {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("watched").required(true)))]
 pub(crate) struct LockWatch {
-    /// A lock: its holders and its value block.
+    /// Watch this lock's holders and value block.
     #[arg(group = "watched", value_parser = parse_lock_name)]
     pub(crate) name: Option<String>,
-    /// A key.
+    /// Watch this key.
     #[arg(long, group = "watched", value_parser = parse_key)]
     pub(crate) key: Option<String>,
-    /// Every key that begins so.
+    /// Watch all keys with this prefix.
     #[arg(long, group = "watched", value_parser = parse_prefix)]
     pub(crate) prefix: Option<String>,
-    /// Who has a session with lockd.
+    /// Watch the list of lockd sessions.
     #[arg(long, group = "watched")]
     pub(crate) members: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Guard {
-    /// Lease of the session, milliseconds.
+    /// Session lease in milliseconds.
     #[arg(long)]
     pub(crate) lease_ms: u64,
-    /// Process group that gets the terminal back in the end.
+    /// Process group that gets the terminal back on exit.
     #[arg(long)]
     pub(crate) terminal_of: Option<i32>,
     #[arg(last = true, required = true)]

@@ -13,10 +13,10 @@ use crate::lockds::At;
 /// Two things under one name.
 #[derive(Debug, Args)]
 pub(crate) struct Lockd {
-    /// Configuration file.
+    /// Run a lockd with this configuration file, lockd.toml.
     #[arg(long)]
     config: Option<PathBuf>,
-    /// End at once when this process does.
+    /// Exit as soon as the process with this pid exits.
     #[arg(long, hide = true, requires = "config")]
     supervisor_pid: Option<u32>,
     #[command(subcommand)]
@@ -47,28 +47,33 @@ impl Lockd {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum LockdAction {
-    /// Show the group: who leads, who votes, who is reached.
+    /// Show the replicas: the leader, the voters, and which are reachable.
     Show {
         #[command(flatten)]
         at: At,
     },
-    /// Let a lockd that runs and belongs to no group vote in this one; also one that lost its disk, in its own place.
+    /// Add a running lockd to the group as a voter.
+    ///
+    /// The new lockd must not belong to a group. A lockd that lost its directory is added the same way, and
+    /// replaces its old replica.
     Add {
-        /// The new lockd: where it listens for clients, or its node.
+        /// The new lockd: its client address (IP:PORT or unix:/PATH), or its node name.
         new: Whom,
         #[command(flatten)]
         at: At,
     },
-    /// Take a replica out of the group.
+    /// Remove a replica from the group.
     Remove {
-        /// Its node, or its number as `show` prints it.
+        /// Node name, or replica number from `csnap lockd show`.
         replica: Whom,
         #[command(flatten)]
         at: At,
     },
-    /// Let another replica lead.
+    /// Transfer the leadership to another replica.
+    ///
+    /// Sessions and locks are preserved, and clients follow the new leader.
     Move {
-        /// Its node, or its number.
+        /// Node name, or replica number from `csnap lockd show`.
         replica: Whom,
         #[command(flatten)]
         at: At,

@@ -39,38 +39,38 @@ const CERTIFICATE_MODE: u32 = 0o644;
 /// What is made.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cert {
-    /// Make a certificate authority in a directory; its key signs all certificates of the cluster.
+    /// Create the certificate authority (CA) that signs the cluster's certificates.
     Ca {
-        /// The directory; made if it is not there.
+        /// Directory for ca.pem and ca.key; created if needed.
         path: PathBuf,
-        /// Name of the cluster: certificates of another are refused.
+        /// Name of the cluster. Certificates for another cluster are refused.
         #[arg(long, default_value = "csnap")]
         cluster: Name,
-        /// How long it is valid.
+        /// Validity in days.
         #[arg(long, default_value_t = AUTHORITY_DAYS, value_parser = clap::value_parser!(u32).range(1..=DAYS_MAX))]
         days: u32,
     },
-    /// For a node: its agent, server and exporter.
+    /// Create a certificate for a node's agent, server and exporter.
     Node(Wanted),
-    /// For a lockd.
+    /// Create a certificate for a lockd.
     Lockd(Wanted),
-    /// For somebody who runs the cluster, or a tool of theirs.
+    /// Create a certificate for an administrator, with full access.
     Operator(Wanted),
-    /// For a program that uses locks and keys.
+    /// Create a certificate for a program that uses locks, keys or NBD exports.
     Client(Wanted),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Wanted {
-    /// Who: a node's certificate must have the node's name.
+    /// Name in the certificate. For a node, this must be the node's name.
     name: Name,
-    /// How long it is valid, at most as long as the authority.
+    /// Validity in days, limited to that of the CA.
     #[arg(long, default_value_t = CERTIFICATE_DAYS, value_parser = clap::value_parser!(u32).range(1..=DAYS_MAX))]
     days: u32,
-    /// Name or address of a host that it is for; again for more. csnap's daemons do not look at it, NBD clients do.
+    /// Host name or IP address to include; can be repeated. NBD clients check it, csnap's daemons do not.
     #[arg(long)]
     host: Vec<String>,
-    /// Make the certificate anew for the key that is there.
+    /// Replace the existing certificate, keeping its key.
     #[arg(long)]
     renew: bool,
 }

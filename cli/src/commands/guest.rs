@@ -22,12 +22,14 @@ const NODE_NAME_BYTES_MAX: usize = 31;
 /// Which disk.
 #[derive(Debug, clap::Args)]
 pub(crate) struct GuestDisk {
+    /// The volume (VOL) or snapshot (VOL@SNAP).
     #[arg(value_name = "VOL")]
     target: Target,
-    /// For a guest that may move to another host while it runs.
+    /// Allow live migration of the guest to another host (export VOL+shared).
     #[arg(long)]
     movable: bool,
-    /// For guests on several hosts that have a cluster file system on it. They may move, too.
+    /// Let guests on several hosts write at once, for a cluster file system (export VOL+multi). Also allows
+    /// live migration.
     #[arg(long, conflicts_with = "movable")]
     multi: bool,
 }
@@ -37,7 +39,7 @@ pub(crate) struct GuestDisk {
 pub(crate) struct QemuDisk {
     #[command(flatten)]
     disk: GuestDisk,
-    /// Print the QMP commands that tell a running QEMU of the volume's larger size.
+    /// Print the QMP commands that make a running QEMU see the volume's new, larger size.
     #[arg(long)]
     grown: bool,
 }

@@ -35,28 +35,37 @@ pub(crate) struct Lockspaces {
 enum Action {
     /// List the group's lockspaces.
     List,
-    /// Make a lockspace.
-    Create { name: Name },
-    /// Move a lockspace to another group; its sessions, locks and keys go with it.
-    Migrate {
+    /// Create a lockspace.
+    Create {
+        /// Name of the new lockspace.
         name: Name,
-        /// Addresses of the other group's lockds.
+    },
+    /// Migrate a lockspace, with its sessions, locks and keys, to another lockd group.
+    Migrate {
+        /// Lockspace to migrate.
+        name: Name,
+        /// Client addresses of the destination group's lockds.
         #[arg(long, required = true, value_delimiter = ',', value_name = "ADDR[,ADDR…]")]
         to: Vec<SocketAddr>,
     },
-    /// Give a move up, unless the lockspace is forwarded already.
-    Abort { name: Name },
-    /// Serve a lockspace that came whole and whose source is gone for good.
-    Activate {
+    /// Abort a migration, unless the lockspace is already forwarded.
+    Abort {
+        /// Lockspace that is being migrated.
         name: Name,
-        /// You made sure that no lockd of the source will ever run again.
+    },
+    /// Activate a fully imported lockspace whose source group is permanently lost.
+    Activate {
+        /// Lockspace to activate.
+        name: Name,
+        /// Confirm that no lockd of the source group will ever run again. Required.
         #[arg(long)]
         source_is_lost: bool,
     },
-    /// Forget a lockspace that came and is served by its source.
+    /// Discard the imported copy of a lockspace that its source group still serves.
     Discard {
+        /// Lockspace to discard.
         name: Name,
-        /// You saw that its source serves it.
+        /// Confirm that the source group serves the lockspace. Required.
         #[arg(long)]
         source_serves: bool,
     },
