@@ -17,91 +17,112 @@ use crate::etcd::EtcdConfig;
 /// Highest priority: room for any scheme, short in a table.
 pub const PRIORITY_MAX: u32 = 1_000_000;
 
-/// Everything that the daemons of one node are told. Times are milliseconds.
+/// A node's configuration. The agent, the server and the exporter of the node read the same file. Leases do
+/// not affect data safety: a longer lease only delays a takeover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Name of the node, unique in the cluster.
+    /// Name of the node, unique in the cluster. Keep it for the life of the pool.
     pub node: Name,
-    /// Directory that all nodes share; absolute.
+    /// Absolute path of the pool's directory on this node.
     pub pool: PathBuf,
-    /// Where the lockds are: numeric addresses, or unix sockets of this machine.
+    /// List of lockd addresses, each a numeric `IP:PORT` or `unix:/PATH`. At least one is required, unless
+    /// `[etcd]` is set. Without `[tls]`, only loopback addresses and unix sockets are allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lockd: Vec<Address>,
-    /// Id of the lockds' cluster, 32 hexadecimal digits. Unless given, it is that of the first one met, and remembered.
+    /// Id of the lockd cluster, 32 hexadecimal digits. A lockd with another id is refused. If unset, the
+    /// agent takes the id of the first lockd that it reaches and saves it in the file `cluster` under
+    /// `state`. Remove that file after deliberately recreating the lockds.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "hexadecimal")]
     pub cluster: Option<ClusterId>,
-    /// An etcd in place of lockd.
+    /// Elect the server with etcd instead of lockd. Needs a build with `--features etcd`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdConfig>,
-    /// The agent's unix socket; absolute.
+    /// Absolute path of the agent's unix socket, at most 107 bytes.
     pub agent_sock: PathBuf,
-    /// Directory for what the agent remembers over a restart; absolute, local to the node.
+    /// Absolute path of the directory for the agent's persistent state. It must be local to the node and
+    /// survive reboots.
     pub state: PathBuf,
-    /// How the server reads and writes the pool.
+    /// How the server does I/O on the pool. The journal is always written and synced by a thread, which is
+    /// faster. The exporter ignores this key: it serves page cache hits directly and uses threads for the
+    /// rest.
     #[serde(default)]
     pub io: Io,
-    /// Address that the server of this node listens on; every node must reach it. Port 0 takes a free one.
+    /// `IP:PORT` that this node's server listens on. Every node must be able to reach it, so `0.0.0.0` is not
+    /// allowed. Port 0 picks a free port.
     #[serde(default = "default_server_listen")]
     pub server_listen: SocketAddr,
-    /// Unix socket of the exporter; absolute.
+    /// Absolute path of the exporter's unix socket, at most 107 bytes. The socket has mode 0660.
     pub nbd_unix: PathBuf,
-    /// TCP address of the exporter, if it has one.
+    /// `IP:PORT` that the exporter listens on. Without `[nbd_tls]`, only a loopback address is allowed.
     #[serde(default)]
     pub nbd_tcp: Option<SocketAddr>,
-    /// Certificate with which that address has TLS; other machines reach it only so. They prove who they are by one of the same
-    /// authority.
+    /// Certificate for TLS on `nbd_tcp`, with the same keys as `[tls]`. Clients on other hosts must use TLS
+    /// and present a certificate from the same CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nbd_tls: Option<TlsConfig>,
-    /// What clients may attach over TLS, by the name in their certificate. An operator's may attach everything.
+    /// Exports that each TLS client may attach, by the name in its certificate, such as `backup = ["*@*"]`.
+    /// `VOL` grants a volume and its snapshots, `VOL@*` only its snapshots, and `*` stands for every volume.
+    /// An operator certificate may attach everything. Needs `[nbd_tls]`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nbd_access: BTreeMap<Name, Vec<Grant>>,
-    /// The higher, the rather this node's server serves; 0 for never.
+    /// Priority of this node in the election of the server, 0 to 1000000. The highest priority is preferred,
+    /// and a node with 0 never serves. `csnap node priority` overrides this key.
     #[serde(default = "default_priority")]
     pub priority: u32,
-    /// Whether a better node gets the server back by itself.
+    /// Whether the server moves back to a node with a higher priority.
     #[serde(default = "default_failback")]
     pub failback: Failback,
-    /// How long a better node must have been ready for that.
+    /// How long that node must have been ready before an automatic failback, 1 to 86400000 ms.
     #[serde(default = "default_failback_after_ms")]
     pub failback_after_ms: u64,
-    /// Lease of the session with lockd: a dead node's server is replaced after it.
+    /// Lease of the agent's lockd session, 300 to 60000 ms. The server of a lost node is replaced after this
+    /// time. With etcd it is rounded up to whole seconds, and is at least 2 s.
     #[serde(default = "default_lease_ms")]
     pub lease_ms: u64,
-    /// Between renewals of it.
+    /// Interval between lease renewals, from 10 ms to a third of `lease_ms`.
     #[serde(default = "default_renew_ms")]
     pub renew_ms: u64,
-    /// Between pings of the server child.
+    /// Interval at which the agent pings its server, 10 to 10000 ms.
     #[serde(default = "default_ping_ms")]
     pub ping_ms: u64,
-    /// A child that leaves a ping unanswered this long is killed.
+    /// The agent kills a server that does not answer a ping within this time, from `ping_ms` to 60000 ms.
+    /// While the server loads its state, the timeout is 120 s.
     #[serde(default = "default_ping_timeout_ms")]
     pub ping_timeout_ms: u64,
-    /// At a vacancy a node waits this long for each one that ranks before it.
+    /// When there is no server, a node waits this long for each node that ranks above it before it tries to
+    /// take over, 1 to 10000 ms.
     #[serde(default = "default_place_step_ms")]
     pub place_step_ms: u64,
-    /// Lease of client sessions with the server.
+    /// Lease of client sessions with the server, 1000 to 600000 ms.
     #[serde(default = "default_client_lease_ms")]
     pub client_lease_ms: u64,
-    /// What this node's server does where there is no space.
+    /// What this node's server does when the pool is full. Use the same value on every node.
     #[serde(default)]
     pub on_full: OnFull,
-    /// When less than this is free in the pool the server's log says so; with `drop-snapshots` they go then.
+    /// Low-space threshold in bytes. With less free space in the pool, the server logs a warning and, with
+    /// `on_full = "drop-snapshots"`, starts deleting snapshots.
     #[serde(default = "default_full_below_bytes")]
     pub full_below_bytes: u64,
-    /// Bounds what this node's server has of the pool's maps in memory, bytes.
+    /// Approximate size in bytes of the server's cache of chunk maps, at least 4 MiB. The rest is read from
+    /// the pool on demand. The server's total memory is about 64 MiB more than this.
     #[serde(default = "default_map_cache_bytes")]
     pub map_cache_bytes: u64,
-    /// Bounds a client's memory of which chunks are its own, bytes a volume.
+    /// Limit in bytes, per volume, of a client's cache of which chunks are not shared with a snapshot, or of
+    /// where a snapshot's chunks are stored.
     #[serde(default = "default_unique_cache_bytes")]
     pub unique_cache_bytes: u64,
-    /// Fewest written bytes of a volume after which this node's exporter starts writeback; 0 leaves that to the kernel.
+    /// Lower bound of the exporter's early writeback threshold, in bytes per volume, at least 1 MiB.
+    /// Writeback starts when a guest's unflushed data equals what the disk writes in 3 s, clamped between
+    /// this value and 16 times this value. 0 leaves writeback to the kernel, which makes snapshots of busy
+    /// guests slower.
     #[serde(default = "default_writeback_bytes")]
     pub writeback_bytes: u64,
-    /// How this node's exporter reads what snapshots still share with their volume.
+    /// How this node's exporter reads snapshot data that is still shared with an in-place volume.
     #[serde(default)]
     pub snapshot_reads: SnapshotReads,
-    /// Certificate of the node. With it the lockds are spoken to by TLS; without, only those of this machine.
+    /// The node's certificate, for TLS connections to lockd. Without it, only lockds on this host can be
+    /// used. As with any TOML table, put it after the plain keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
 }
@@ -110,34 +131,34 @@ pub struct NodeConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Io {
-    /// io_uring where the kernel has it, else threads.
+    /// io_uring if the kernel supports it, otherwise threads.
     #[default]
     Auto,
-    /// io_uring, or an error at start.
+    /// io_uring; startup fails if it is unavailable.
     Uring,
-    /// A few threads that make plain system calls, which tracers and sandboxes see.
+    /// Plain system calls in a few threads, visible to tracers and sandboxes.
     Threads,
 }
 
-/// What happens where there is no space.
+/// What the server does when the pool is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFull {
-    /// Writes that need some are refused.
+    /// Writes that need new space fail with ENOSPC.
     #[default]
     Enospc,
-    /// Snapshots are deleted, the least important first.
+    /// Snapshots are deleted to make room; see `csnap snapshot priority`.
     DropSnapshots,
 }
 
-/// How the content of a snapshot is read that still lies on its volume's head.
+/// How to read snapshot data that is still shared with an in-place volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SnapshotReads {
-    /// Confirmed by the server afterwards: a reader holds nobody up.
+    /// The server validates each read afterwards, so readers never block writers.
     #[default]
     FourMessage,
-    /// Locked by the server before, which saves a round trip: writers wait for readers.
+    /// The server locks the chunks first. This saves one round trip, but writers wait for readers.
     ThreeMessage,
 }
 

@@ -6,16 +6,21 @@ use serde::{Deserialize, Serialize};
 
 use super::Address;
 
-/// With what a daemon proves who it is, and whom it believes. PEM files; changed ones are noticed within a second and are
-/// used for new connections.
+/// A certificate, its key, and the trusted certificate authorities (CAs), as PEM files.
+///
+/// The files are checked for changes when a connection is made, at most once a second. Changes apply to new
+/// connections; existing ones stay open. If the files do not match each other, the error is logged and the
+/// last good set stays in use. A certificate that expires within 30 days is logged whenever it is loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
-    /// Certificates of the authorities that are believed; more than one while they are being exchanged.
+    /// Absolute path of the CA certificate. While the CA is being replaced, the file can hold several,
+    /// concatenated.
     pub ca: PathBuf,
-    /// Our certificate, with those between it and the authority, if there are any.
+    /// Absolute path of this side's certificate, followed by any intermediate certificates. It must have a
+    /// URI `csnap://CLUSTER/ROLE/NAME`.
     pub cert: PathBuf,
-    /// Its key. Nobody but its owner and group may read it.
+    /// Absolute path of the private key. It is refused if anyone but its owner and group can read it.
     pub key: PathBuf,
 }
 

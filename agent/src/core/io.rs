@@ -22,11 +22,11 @@ pub struct Process {
     pub started: u64,
 }
 
-/// Whether a better node gets the server back by itself.
+/// Whether the server moves back to a node with a higher priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Failback {
-    /// Once it has been a ready standby for a while.
+    /// Automatically after `failback_after_ms`, unless that node's last takeovers failed.
     Auto,
     /// Only by `csnap server move`.
     Manual,

@@ -10,13 +10,14 @@ use super::session::LEASE_S_MIN;
 /// Longest prefix, bytes.
 const PREFIX_BYTES_MAX: usize = 128;
 
-/// An etcd in lockd's place.
+/// The etcd cluster that elects the server instead of lockd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EtcdConfig {
-    /// Client addresses of its members, numeric.
+    /// List of the etcd members' client addresses, each a numeric `IP:PORT`.
     pub endpoints: Vec<SocketAddr>,
-    /// Below which csnap keeps its keys: the same for every node of a pool, another for every pool.
+    /// Prefix of csnap's keys in etcd, 1 to 128 printable characters without spaces. It must be the same on
+    /// every node of a pool, and different for each pool.
     pub prefix: String,
 }
 

@@ -12,30 +12,37 @@ use crate::replica::MEMBERS_MAX;
 /// Most addresses to listen on.
 const LISTEN_MAX: usize = csnap_proto::limits::LOCKD_ADDRESSES_MAX;
 
-/// Everything that a lockd is told. Unknown keys are refused.
+/// The configuration of one lockd replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockdConfig {
-    /// Name of the node that it runs on.
+    /// Name of the node that this lockd runs on.
     pub node: Name,
-    /// Its own directory, local to the node; made if it is not there.
+    /// Directory for lockd's state, local to the node; created if needed. lockd accesses it with io_uring if
+    /// the kernel supports it, otherwise with threads.
     pub dir: PathBuf,
-    /// Numeric addresses to listen on. Port 0 takes a free one; `DIR/address` says which.
+    /// List of 1 to 16 numeric `IP:PORT` addresses to listen on for clients. Port 0 picks a free port, which
+    /// is written to the file `address` under `dir`. Without `[tls]`, only loopback addresses are allowed.
     pub listen: Vec<SocketAddr>,
-    /// Numeric address to listen on for other replicas, under which they know this one.
+    /// Numeric `IP:PORT` to listen on for the other replicas. It must appear in `peers`, and the port must
+    /// not be 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_listen: Option<SocketAddr>,
-    /// Where the replicas of the group are found: of a new group all its founders, this one among them, the same for each;
-    /// of a group that is there, any of its replicas. Empty for a lockd alone.
+    /// List of the replicas' `peer_listen` addresses, including this one's. For a new group, list all
+    /// founding replicas, identically on each. To join an existing group, list this replica and any of the
+    /// group's. Leave it unset for a single lockd.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<SocketAddr>,
-    /// Gives a silent leader up after 50 to 100 ms rather than 150 to 300: for quiet machines with fast disks.
+    /// Start an election after 50 to 100 ms without a leader, instead of 150 to 300 ms. For lightly loaded
+    /// hosts with fast disks. Use the same value on every replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fast_elections: bool,
-    /// A unix socket to listen on too; absolute.
+    /// Absolute path of an additional unix socket, with mode 0660. Its owner, its group and root connect as
+    /// operators.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_unix: Option<PathBuf>,
-    /// Certificates. With them every TCP address speaks TLS; without, none may be reached from other machines.
+    /// This lockd's certificate. With it, every TCP address uses TLS. Without it, only loopback addresses are
+    /// allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
 }
