@@ -13,6 +13,8 @@ mod lockds;
 mod operator;
 mod output;
 mod pool;
+#[cfg(test)]
+mod reference;
 mod size;
 mod supervisor;
 mod up;
