@@ -9,6 +9,7 @@
 //!   [`Storage::sync_dir`] of its directory, which was opened before the name was made;
 //! - unsynced writes survive a crash in any subset of sectors, in any order;
 //! - [`Storage::create`] and [`Storage::link`] are exclusive: of two racing, on any nodes, one gets `Exists`;
+//! - a lookup, a listing, a read and [`Storage::stat_file`] see every change that any node completed before;
 //! - after a failed sync nothing is known of what was written since the last good one; it is never retried. A failed
 //!   sync of a directory may be anybody's: who has it open is told by the next sync of his own.
 
@@ -16,12 +17,17 @@ use std::future::Future;
 
 use bytes::Bytes;
 
+mod capabilities;
+#[cfg(any(feature = "shell", feature = "sim"))]
+mod fresh;
 mod give_back;
 #[cfg(feature = "shell")]
 pub mod posix;
 #[cfg(feature = "sim")]
 pub mod sim;
+pub mod written;
 
+pub use capabilities::{Capabilities, FREE_BYTES_UNKNOWN};
 pub use give_back::give_back;
 
 /// The unit of journal, gate and store I/O: every offset and length that is written is a multiple of it, so that direct
@@ -135,6 +141,11 @@ pub trait Storage: Clone + 'static {
     /// An open directory.
     type Dir: Clone + 'static;
 
+    /// The optional properties that this storage has.
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::ALL
+    }
+
     /// Opens an existing file.
     fn open(&self, path: &str, access: Access) -> impl Future<Output = Result<Self::File>>;
     /// Opens an adopted origin for reading, by absolute path. What is neither a file nor a block device is refused with
@@ -146,7 +157,7 @@ pub trait Storage: Clone + 'static {
     fn create_dir(&self, path: &str) -> impl Future<Output = Result<()>>;
     /// Names in a directory, sorted.
     fn list(&self, path: &str) -> impl Future<Output = Result<Vec<String>>>;
-    /// What is known of a path.
+    /// What is known of a path. Sizes may lag behind another host's changes: [`Self::stat_file`] gives the current ones.
     fn stat(&self, path: &str) -> impl Future<Output = Result<Stat>>;
     /// What is known of an open file.
     fn stat_file(&self, file: &Self::File) -> impl Future<Output = Result<Stat>>;
@@ -207,9 +218,9 @@ pub trait Storage: Clone + 'static {
     /// Sets the size; new bytes read as zeros and take no space.
     fn set_len(&self, file: &Self::File, len: u64) -> impl Future<Output = Result<()>>;
     /// Reserves space, so that writes there cannot run out of it; what was a hole goes on reading as zeros, and the size
-    /// stays.
+    /// stays. The range lies within the file. Does nothing without [`Capabilities::reserve`].
     fn reserve(&self, file: &Self::File, offset: u64, len: u64) -> impl Future<Output = Result<()>>;
-    /// Gives space back; the range reads as zeros. A no-op where the medium cannot.
+    /// Gives space back; the range reads as zeros. Does nothing without [`Capabilities::punch`].
     fn punch(&self, file: &Self::File, offset: u64, len: u64) -> impl Future<Output = Result<()>>;
     /// Tries to take the exclusive advisory lock of the open file; `false` if someone has it. It goes with the last
     /// handle, and not before the last I/O through it returned. The file is open for writing: Linux's NFS refuses others.
@@ -221,6 +232,11 @@ pub trait Storage: Clone + 'static {
     fn keep_open(&self, _file: &Self::File) -> Result<()> {
         Ok(())
     }
-    /// Bytes that the file system would still take.
+    /// Asks that files created in `dir` from now on are overwritten in place, so that an overwrite needs no free space. Only a
+    /// copy-on-write file system has anything to do.
+    fn overwrite_in_place(&self, _dir: &Self::Dir) -> impl Future<Output = ()> {
+        async {}
+    }
+    /// Bytes that the file system would still take, or [`FREE_BYTES_UNKNOWN`].
     fn free_bytes(&self) -> impl Future<Output = Result<u64>>;
 }

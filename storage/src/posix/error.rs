@@ -9,6 +9,10 @@ pub(super) fn storage_error(path: &str, what: &'static str, errno: Errno) -> Sto
     let path = path.to_owned();
     match errno {
         Errno::NOENT => StorageError::NotFound { path },
+        // The name was cached for a file that another host has removed.
+        Errno::STALE if matches!(what, "open" | "unlink" | "link" | "rename") => {
+            StorageError::NotFound { path }
+        }
         Errno::EXIST => StorageError::Exists { path },
         Errno::NOSPC | Errno::DQUOT => StorageError::NoSpace { path },
         _ => {

@@ -24,8 +24,10 @@ pub mod loop_device;
 mod lost;
 mod operation;
 mod perform;
+pub mod probe;
 mod storage;
 mod threads;
+pub mod uncached;
 #[allow(unsafe_code, reason = "the kernel is given pointers; each use says why they hold")]
 mod uring;
 pub mod writers;

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 
 use super::buffer::AlignedBuffer;
 use super::file::PosixFile;
-use crate::{BLOCK_BYTES, Identity, Stat};
+use crate::{BLOCK_BYTES, Capabilities, Identity, Stat};
 
 /// The directory that relative paths start at.
 pub(super) type Root = Arc<OwnedFd>;
@@ -73,6 +73,25 @@ pub(super) enum Operation {
         file: PosixFile,
         len: u64,
     },
+    Reserve {
+        file: PosixFile,
+        offset: u64,
+        len: u64,
+    },
+    RefreshDir {
+        root: Root,
+        path: CString,
+    },
+    RefreshSize {
+        file: PosixFile,
+    },
+    OverwriteInPlace {
+        dir: PosixFile,
+    },
+    Probe {
+        root: Root,
+        direct: bool,
+    },
     /// The next bytes that take space, from each offset on.
     NextData {
         file: PosixFile,
@@ -81,6 +100,8 @@ pub(super) enum Operation {
     List {
         root: Root,
         path: CString,
+        /// Past this host's cache.
+        fresh: bool,
     },
     Lock {
         file: PosixFile,
@@ -119,6 +140,11 @@ impl Operation {
             | Self::Allocate { .. } => true,
             Self::WriteAndSync(_)
             | Self::SetLen { .. }
+            | Self::Reserve { .. }
+            | Self::RefreshDir { .. }
+            | Self::RefreshSize { .. }
+            | Self::OverwriteInPlace { .. }
+            | Self::Probe { .. }
             | Self::NextData { .. }
             | Self::List { .. }
             | Self::Lock { .. }
@@ -138,6 +164,7 @@ pub(super) enum Outcome {
     Names(Vec<String>),
     Bytes(u64),
     Offsets(Vec<Option<u64>>),
+    Capabilities(Capabilities),
     Device { size_bytes: u64, identity: Identity },
 }
 

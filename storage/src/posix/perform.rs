@@ -2,12 +2,14 @@
 
 use std::os::fd::{AsFd, BorrowedFd};
 
-use rustix::fs::{AtFlags, Mode, OFlags, SeekFrom, StatxFlags};
+use rustix::fs::{Advice, AtFlags, FallocateFlags, IFlags, Mode, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::{fs, io};
 
 use super::identity::identity_of;
 use super::operation::{FileStat, Finished, Operation, Outcome, ReadJob, WriteJob};
+use super::{probe, uncached};
+use crate::FREE_BYTES_UNKNOWN;
 
 /// Mode of new files: a pool belongs to the one user that the daemons run as.
 pub(super) const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
@@ -56,25 +58,57 @@ pub(super) fn perform(operation: Operation) -> Finished {
             done(retry_on_intr(|| fs::fallocate(file.fd(), mode, offset, len)))
         }
         Operation::SetLen { file, len } => done(retry_on_intr(|| fs::ftruncate(file.fd(), len))),
+        Operation::Reserve { file, offset, len } => done(reserve(file.fd(), offset, len)),
+        Operation::RefreshDir { root, path } => done(uncached::refresh_dir(&*root, &path)),
+        Operation::RefreshSize { file } => uncached::size(file.fd()).map(Outcome::Bytes),
+        // btrfs passes this flag on to new files. Other file systems refuse or ignore it.
+        Operation::OverwriteInPlace { dir } => {
+            let flags = fs::ioctl_getflags(dir.fd())?;
+            done(if flags.contains(IFlags::NOCOW) {
+                Ok(())
+            } else {
+                fs::ioctl_setflags(dir.fd(), flags | IFlags::NOCOW)
+            })
+        }
+        Operation::Probe { root, direct } => probe::capabilities(&*root, direct)
+            .map(Outcome::Capabilities)
+            .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO)),
         Operation::NextData { file, offsets } => {
             let found = offsets.into_iter().map(|offset| next_data(file.fd(), offset));
             found.collect::<Result<_, _>>().map(Outcome::Offsets)
         }
-        Operation::List { root, path } => {
+        Operation::List { root, path, fresh } => {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
             let dir = retry_on_intr(|| fs::openat(&*root, &path, flags, Mode::empty()))?;
+            if fresh {
+                // NFS keeps a listing for as long as the directory's times are unchanged, and two changes can have the same time.
+                let _ = fs::fadvise(&dir, 0, None, Advice::DontNeed);
+            }
             names(dir.as_fd()).map(Outcome::Names)
         }
         Operation::Lock { file, how } => done(retry_on_intr(|| fs::flock(file.fd(), how))),
         Operation::Space { root } => {
             let space = fs::fstatvfs(&*root)?;
-            Ok(Outcome::Bytes(space.f_bavail.saturating_mul(space.f_frsize)))
+            // CephFS reports 0 of 0 bytes while no manager daemon runs.
+            let free = (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize));
+            Ok(Outcome::Bytes(free.unwrap_or(FREE_BYTES_UNKNOWN)))
         }
         Operation::DeviceAt { root, path } => {
             let flags = OFlags::RDONLY | OFlags::CLOEXEC;
             device(retry_on_intr(|| fs::openat(&*root, &path, flags, Mode::empty()))?.as_fd())
         }
         Operation::Device { file } => device(file.fd()),
+    }
+}
+
+/// Allocates a range and keeps the size. NFS 4.2 only has the mode that may extend the file, so it gets the part within the file.
+pub(super) fn reserve(file: BorrowedFd<'_>, offset: u64, len: u64) -> Result<(), Errno> {
+    match retry_on_intr(|| fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, len)) {
+        Err(Errno::OPNOTSUPP) => match len.min(uncached::size(file)?.saturating_sub(offset)) {
+            0 => Ok(()),
+            len => retry_on_intr(|| fs::fallocate(file, FallocateFlags::empty(), offset, len)),
+        },
+        reserved => reserved,
     }
 }
 
@@ -111,6 +145,8 @@ fn names(dir: BorrowedFd<'_>) -> Result<Vec<String>, Errno> {
         let entry = entry?;
         match entry.file_name().to_str() {
             Ok("." | "..") => {}
+            // NFS and FUSE give these names to unlinked files that are still open.
+            Ok(name) if name.starts_with(".nfs") || name.starts_with(".fuse_hidden") => {}
             Ok(name) => names.push(name.to_owned()),
             // Nothing of ours: every name that we make is ASCII.
             Err(_) => {}

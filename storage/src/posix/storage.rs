@@ -3,7 +3,7 @@
 use std::ffi::CString;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
@@ -15,8 +15,9 @@ use super::error::storage_error;
 use super::file::{PosixDir, PosixFile};
 use super::operation::{FileStat, Operation, Outcome, ReadJob, Root, WriteJob};
 use super::perform::perform;
-use super::{Backend, PosixOptions};
-use crate::{Access, BLOCK_BYTES, Result, Stat, Storage, StorageError};
+use super::{Backend, PosixOptions, uncached};
+use crate::fresh::{self, HostCache};
+use crate::{Access, BLOCK_BYTES, Capabilities, Result, Stat, Storage, StorageError};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -26,6 +27,7 @@ pub struct PosixStorage {
     root: Root,
     engine: Arc<Engine>,
     shared: bool,
+    capabilities: Arc<Mutex<Capabilities>>,
 }
 
 impl PosixStorage {
@@ -41,7 +43,35 @@ impl PosixStorage {
             .map_err(|errno| storage_error(&name, "open", errno))?;
         let engine = Engine::new(options.backend)
             .map_err(|errno| storage_error(&name, "opening of an io_uring", errno))?;
-        Ok(Self { root: Arc::new(directory), engine: Arc::new(engine), shared: options.shared })
+        let capabilities = Arc::new(Mutex::new(Capabilities::ALL));
+        Ok(Self { root: Arc::new(directory), engine: Arc::new(engine), shared: options.shared, capabilities })
+    }
+
+    /// Tests the file system on a temporary file, and from then on uses only the [`Capabilities`] that it has. A storage that was
+    /// never probed attempts everything.
+    ///
+    /// # Errors
+    /// If the test could not run, as in a full pool. [`Capabilities::UNVERIFIED`] then applies until a later call succeeds.
+    pub async fn probe(&self) -> Result<()> {
+        let probe = Operation::Probe { root: self.root.clone(), direct: self.shared };
+        let probed = self.submit("", "probe", probe).await;
+        let mut known = self.known();
+        *known = match &probed {
+            Ok(Outcome::Capabilities(found)) => *found,
+            _ => Capabilities { punch: known.punch, ..Capabilities::UNVERIFIED },
+        };
+        probed.map(drop)
+    }
+
+    fn known(&self) -> MutexGuard<'_, Capabilities> {
+        self.capabilities.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A path below the root, ready to be looked up.
+    async fn locate(&self, path: &str) -> Result<CString> {
+        let checked = relative(path)?;
+        fresh::before_lookup(self, path).await;
+        Ok(checked)
     }
 
     /// Opens an existing file or block device by absolute path: an adopted origin. Anything else, which might wait for a
@@ -131,6 +161,15 @@ impl PosixStorage {
         let job = ReadJob::new(file.clone(), offset, len);
         Ok(bytes_read(self.submit(file.path(), "read", Operation::Read(job)).await?))
     }
+
+    /// Reads up to the end of the file as this host knows it.
+    async fn read_cached(&self, file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
+        if !file.is_direct() {
+            return self.read_whole(file, offset, len).await;
+        }
+        let around = Around::new(offset, len);
+        Ok(around.cut(self.read_whole(file, around.offset, around.len).await?))
+    }
 }
 
 /// None if there is nothing to write.
@@ -145,13 +184,31 @@ fn write_job(file: &PosixFile, offset: u64, data: Bytes) -> Option<WriteJob> {
     (!data.is_empty()).then(|| WriteJob::new(file.clone(), offset, data))
 }
 
+impl HostCache for PosixStorage {
+    fn may_be_stale(&self) -> bool {
+        self.shared
+    }
+
+    async fn refresh_dir(&self, dir: &str) -> Result<()> {
+        self.done(dir, "stat", Operation::RefreshDir { root: self.root.clone(), path: relative(dir)? }).await
+    }
+
+    async fn refresh_size(&self, file: &PosixFile) -> Result<u64> {
+        self.bytes(file.path(), "stat", Operation::RefreshSize { file: file.clone() }).await
+    }
+}
+
 impl Storage for PosixStorage {
     type File = PosixFile;
     type Dir = PosixDir;
 
+    fn capabilities(&self) -> Capabilities {
+        *self.known()
+    }
+
     async fn open(&self, path: &str, access: Access) -> Result<PosixFile> {
         let direct = self.shared && access != Access::ReadFinal;
-        let file = self.open_with(path, relative(path)?, access_flags(access), direct).await?;
+        let file = self.open_with(path, self.locate(path).await?, access_flags(access), direct).await?;
         file.expect_access(access);
         Ok(file)
     }
@@ -162,16 +219,17 @@ impl Storage for PosixStorage {
 
     async fn create(&self, path: &str) -> Result<PosixFile> {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
-        self.open_with(path, relative(path)?, flags, self.shared).await
+        self.open_with(path, self.locate(path).await?, flags, self.shared).await
     }
 
     async fn create_dir(&self, path: &str) -> Result<()> {
-        let make = Operation::MakeDir { root: self.root.clone(), path: relative(path)? };
+        let make = Operation::MakeDir { root: self.root.clone(), path: self.locate(path).await? };
         self.done(path, "mkdir", make).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<String>> {
-        let list = Operation::List { root: self.root.clone(), path: relative(path)? };
+        let list =
+            Operation::List { root: self.root.clone(), path: self.locate(path).await?, fresh: self.shared };
         match self.submit(path, "read directory", list).await? {
             Outcome::Names(names) => Ok(names),
             _ => unreachable!("listing gives names"),
@@ -179,38 +237,50 @@ impl Storage for PosixStorage {
     }
 
     async fn stat(&self, path: &str) -> Result<Stat> {
-        let stat = Operation::StatPath { root: self.root.clone(), path: relative(path)? };
+        let stat = Operation::StatPath { root: self.root.clone(), path: self.locate(path).await? };
         let device = Operation::DeviceAt { root: self.root.clone(), path: relative(path)? };
         self.stat_with(path, stat, device).await
     }
 
     async fn stat_file(&self, file: &PosixFile) -> Result<Stat> {
+        if self.shared {
+            self.refresh_size(file).await?;
+        }
         let stat = Operation::StatFile { file: file.clone() };
         self.stat_with(file.path(), stat, Operation::Device { file: file.clone() }).await
     }
 
     async fn unlink(&self, path: &str) -> Result<()> {
-        let remove = Operation::Remove { root: self.root.clone(), path: relative(path)?, dir: false };
+        let remove =
+            Operation::Remove { root: self.root.clone(), path: self.locate(path).await?, dir: false };
         self.done(path, "unlink", remove).await
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
-        let remove = Operation::Remove { root: self.root.clone(), path: relative(path)?, dir: true };
+        let remove = Operation::Remove { root: self.root.clone(), path: self.locate(path).await?, dir: true };
         self.done(path, "rmdir", remove).await
     }
 
     async fn link(&self, from: &str, to: &str) -> Result<()> {
-        let link = Operation::Link { root: self.root.clone(), from: relative(from)?, to: relative(to)? };
+        let link = Operation::Link {
+            root: self.root.clone(),
+            from: self.locate(from).await?,
+            to: self.locate(to).await?,
+        };
         self.done(to, "link", link).await
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
-        let rename = Operation::Rename { root: self.root.clone(), from: relative(from)?, to: relative(to)? };
+        let rename = Operation::Rename {
+            root: self.root.clone(),
+            from: self.locate(from).await?,
+            to: self.locate(to).await?,
+        };
         self.done(to, "rename", rename).await
     }
 
     async fn open_dir(&self, path: &str) -> Result<PosixDir> {
-        let fd = self.open_fd(path, relative(path)?, OFlags::RDONLY | OFlags::DIRECTORY).await?;
+        let fd = self.open_fd(path, self.locate(path).await?, OFlags::RDONLY | OFlags::DIRECTORY).await?;
         Ok(PosixDir(PosixFile::new(fd, path, false, Arc::clone(&self.engine))))
     }
 
@@ -219,19 +289,20 @@ impl Storage for PosixStorage {
     }
 
     async fn read(&self, file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
-        if !file.is_direct() {
-            return self.read_whole(file, offset, len).await;
-        }
-        let around = Around::new(offset, len);
-        Ok(around.cut(self.read_whole(file, around.offset, around.len).await?))
+        fresh::read(self, file, (offset, len), || self.read_cached(file, offset, len)).await
     }
 
     fn read_now(&self, file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
         let around = Around::new(offset, len);
-        let job = ReadJob::new(file.clone(), around.offset, around.len);
-        let read = perform(Operation::Read(job));
-        let bytes = read.map(bytes_read).map_err(|errno| storage_error(file.path(), "read", errno))?;
-        Ok(around.cut(bytes))
+        let read = || {
+            let job = ReadJob::new(file.clone(), around.offset, around.len);
+            perform(Operation::Read(job)).map(|read| around.cut(bytes_read(read)))
+        };
+        match read() {
+            Ok(short) if short.len() < len && self.shared => uncached::size(file.fd()).and_then(|_| read()),
+            read => read,
+        }
+        .map_err(|errno| storage_error(file.path(), "read", errno))
     }
 
     async fn next_data(&self, file: &PosixFile, offset: u64) -> Result<Option<u64>> {
@@ -239,6 +310,10 @@ impl Storage for PosixStorage {
     }
 
     async fn next_data_each(&self, file: &PosixFile, offsets: Vec<u64>) -> Result<Vec<Option<u64>>> {
+        if !self.capabilities().holes {
+            let size_bytes = self.stat_file(file).await?.size_bytes;
+            return Ok(offsets.into_iter().map(|offset| (offset < size_bytes).then_some(offset)).collect());
+        }
         let next = Operation::NextData { file: file.clone(), offsets };
         match self.submit(file.path(), "search for data", next).await? {
             Outcome::Offsets(next) => Ok(next),
@@ -269,25 +344,28 @@ impl Storage for PosixStorage {
     }
 
     async fn reserve(&self, file: &PosixFile, offset: u64, len: u64) -> Result<()> {
-        if len == 0 {
+        if len == 0 || !self.capabilities().reserve {
             return Ok(());
         }
-        let mode = FallocateFlags::KEEP_SIZE;
-        let reserve = Operation::Allocate { file: file.clone(), mode, offset, len };
-        self.done(file.path(), "reserve space", reserve).await
+        match self.engine.submit(Operation::Reserve { file: file.clone(), offset, len }).await {
+            Ok(_) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
+            Err(errno) => Err(storage_error(file.path(), "reserve space", errno)),
+        }
     }
 
     async fn punch(&self, file: &PosixFile, offset: u64, len: u64) -> Result<()> {
-        if len == 0 {
+        if len == 0 || !self.capabilities().punch {
             return Ok(());
         }
         let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let punch = Operation::Allocate { file: file.clone(), mode, offset, len };
         match self.engine.submit(punch).await {
-            // A file system without holes, as the trait allows.
-            Ok(_) | Err(Errno::OPNOTSUPP) => Ok(()),
-            Err(errno) => Err(storage_error(file.path(), "punch hole", errno)),
+            Ok(_) => {}
+            // In a pool that was too full to be probed.
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.known().punch = false,
+            Err(errno) => return Err(storage_error(file.path(), "punch hole", errno)),
         }
+        Ok(())
     }
 
     async fn try_lock(&self, file: &PosixFile) -> Result<bool> {
@@ -309,6 +387,10 @@ impl Storage for PosixStorage {
 
     fn keep_open(&self, file: &PosixFile) -> Result<()> {
         self.engine.keep_open(file.fd()).map_err(|errno| storage_error(file.path(), "keep open", errno))
+    }
+
+    async fn overwrite_in_place(&self, dir: &PosixDir) {
+        let _ = self.engine.submit(Operation::OverwriteInPlace { dir: dir.0.clone() }).await;
     }
 
     async fn free_bytes(&self) -> Result<u64> {

@@ -14,6 +14,8 @@ pub enum FaultError {
     Io,
     /// ENOSPC: the file system, or a quota behind it, is full.
     NoSpace,
+    /// ENOENT: a cached lookup that even a refresh did not drop.
+    NotFound,
 }
 
 /// A failure in wait.
@@ -78,6 +80,7 @@ impl Faults {
         let error = match error? {
             FaultError::Io => failed(path, "simulated operation", EIO, "Input/output error"),
             FaultError::NoSpace => StorageError::NoSpace { path: path.to_owned() },
+            FaultError::NotFound => StorageError::NotFound { path: path.to_owned() },
         };
         self.struck += 1;
         Some(error)

@@ -40,6 +40,11 @@
 //!
 //! **Capacity** ([`SimDisk::set_capacity`]): what would not fit is refused with `NoSpace` and changes nothing.
 //!
+//! **Missing capabilities** ([`SimDisk::set_capabilities`]): the operation succeeds and does nothing, or answers as vaguely as
+//! [`Capabilities`] allows.
+//!
+//! **Stale caches** ([`SimDisk::set_caching`]): a node remembers missing names, listings and sizes until its storage refreshes them.
+//!
 //! **Time** is the harness's. In immediate mode an operation is done when it is first polled. In stepped mode it is
 //! in flight until the harness completes it, in any order: [`SimDisk::pending`], [`SimDisk::complete`],
 //! [`SimDisk::complete_next`].
@@ -47,6 +52,7 @@
 //! Never: content that was not written, a lost or changed durable byte ([`SimDisk::poke`] does that on purpose), a
 //! sync that lies without an error before it, two holders of a lock, two winners of an exclusive create.
 
+mod cache;
 mod crash;
 mod dir;
 pub mod executor;
@@ -67,6 +73,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+pub use self::cache::Caching;
 pub use self::crash::ENUMERATE_MAX;
 use self::crash::{Outcomes, PowerLoss};
 use self::dir::DirData;
@@ -77,7 +84,7 @@ pub use self::rng::Rng;
 use self::state::{Node, State};
 pub use self::storage::{SimDir, SimFile, SimStorage};
 use self::world::World;
-use crate::{Result, StorageError};
+use crate::{Capabilities, Result, StorageError};
 
 /// The unit that a power loss keeps or loses whole, bytes: what a medium promises to write at once.
 pub const SECTOR_BYTES: usize = 512;
@@ -135,6 +142,16 @@ impl SimDisk {
     /// Limits the space of all files, bytes; `None` for no limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.0.borrow_mut().state.capacity_bytes = bytes;
+    }
+
+    /// Takes optional properties away, or gives them back.
+    pub fn set_capabilities(&self, capabilities: Capabilities) {
+        self.0.borrow_mut().state.capabilities = capabilities;
+    }
+
+    /// Sets whether nodes cache names and sizes.
+    pub fn set_caching(&self, caching: Caching) {
+        self.0.borrow_mut().state.caching = caching;
     }
 
     /// Puts a failure in wait.

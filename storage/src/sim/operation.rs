@@ -132,7 +132,9 @@ impl Operation {
             Self::Write { file, offset, data } => {
                 state.file(file.inode()).missing_blocks(*offset, data.len() as u64)
             }
-            Self::Reserve { file, offset, len } => state.file(file.inode()).missing_blocks(*offset, *len),
+            Self::Reserve { file, offset, len } if state.capabilities.reserve => {
+                state.file(file.inode()).missing_blocks(*offset, *len)
+            }
             _ => 0,
         }
     }
@@ -173,11 +175,11 @@ impl Operation {
                 state.file_mut(file.inode()).set_len(seq, *len);
                 Ok(())
             }
-            Self::Reserve { file, offset, len } => {
+            Self::Reserve { file, offset, len } if state.capabilities.reserve => {
                 state.file_mut(file.inode()).reserve(*offset, *len);
                 Ok(())
             }
-            Self::Punch { file, offset, len } => {
+            Self::Punch { file, offset, len } if state.capabilities.punch => {
                 let seq = state.next_seq();
                 state.file_mut(file.inode()).punch(seq, *offset, *len);
                 Ok(())

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use super::cache::Caching;
 use super::dir::{DirData, Inode};
 use super::file::FileData;
 use super::rng::Digest;
-use crate::{BLOCK_BYTES, Identity, Result, Stat, StorageError};
+use crate::{BLOCK_BYTES, Capabilities, Identity, Result, Stat, StorageError};
 
 /// The directory that every path starts at.
 pub(super) const ROOT: Inode = 1;
@@ -38,12 +39,21 @@ pub(super) struct State {
     next_inode: Inode,
     seq: u64,
     pub(super) capacity_bytes: Option<u64>,
+    pub(super) capabilities: Capabilities,
+    pub(super) caching: Caching,
 }
 
 impl State {
     pub(super) fn new() -> Self {
         let root = Rc::new(Node::Dir(DirData::default()));
-        Self { nodes: BTreeMap::from([(ROOT, root)]), next_inode: ROOT + 1, seq: 0, capacity_bytes: None }
+        Self {
+            nodes: BTreeMap::from([(ROOT, root)]),
+            next_inode: ROOT + 1,
+            seq: 0,
+            capacity_bytes: None,
+            capabilities: Capabilities::ALL,
+            caching: Caching::Coherent,
+        }
     }
 
     /// The position of the newest change.
@@ -59,6 +69,10 @@ impl State {
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = (Inode, &Node)> {
         self.nodes.iter().map(|(inode, node)| (*inode, node.as_ref()))
+    }
+
+    pub(super) fn has_file(&self, inode: Inode) -> bool {
+        self.nodes.contains_key(&inode)
     }
 
     /// The file of an open handle. Handles keep their files.
@@ -137,7 +151,8 @@ impl State {
             Some(Node::File(file)) => (file.size(), file.allocated_blocks(), false),
             _ => (BLOCK_BYTES as u64, 1, true),
         };
-        let allocated_bytes = allocated_blocks * BLOCK_BYTES as u64;
+        let allocated_bytes =
+            if self.capabilities.allocation { allocated_blocks * BLOCK_BYTES as u64 } else { size_bytes };
         Stat { size_bytes, allocated_bytes, identity: Identity { device: DEVICE, inode }, is_dir }
     }
 

@@ -8,11 +8,12 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use super::SimNode;
 use super::dir::Inode;
 use super::operation::{Answer, Operation};
 use super::world::{HandleId, Incarnation, Slot, World};
-use crate::{Access, Result, Stat, Storage};
+use super::{Caching, SimNode};
+use crate::fresh::{self, HostCache};
+use crate::{Access, Capabilities, Result, Stat, Storage, StorageError};
 
 /// One node's storage, in one life of that node. After the node was killed, or the power was lost, its operations
 /// never complete: whoever waits for them is dead.
@@ -107,6 +108,11 @@ impl SimStorage {
         format!("{}{path}", self.root)
     }
 
+    async fn locate(&self, path: &str) -> String {
+        fresh::before_lookup(self, path).await;
+        self.path(path)
+    }
+
     fn submit(&self, operation: Operation) -> Submission<'_> {
         Submission { storage: self, step: Step::New(operation) }
     }
@@ -177,12 +183,37 @@ impl Future for Submission<'_> {
     }
 }
 
+impl HostCache for SimStorage {
+    fn may_be_stale(&self) -> bool {
+        self.world.borrow().state.caching == Caching::Stale
+    }
+
+    async fn refresh_dir(&self, dir: &str) -> Result<()> {
+        let path = self.path(dir);
+        let is_known = self.world.borrow_mut().caches.entry(self.node).or_default().refresh_dir(&path);
+        if is_known { Ok(()) } else { Err(StorageError::NotFound { path }) }
+    }
+
+    async fn refresh_size(&self, file: &SimFile) -> Result<u64> {
+        let World { caches, state, .. } = &mut *self.world.borrow_mut();
+        if !state.has_file(file.inode()) {
+            return Ok(0); // The node is dead, and its next operation never completes.
+        }
+        caches.entry(self.node).or_default().refresh_size(state, file.inode());
+        Ok(state.file(file.inode()).size())
+    }
+}
+
 impl Storage for SimStorage {
     type File = SimFile;
     type Dir = SimDir;
 
+    fn capabilities(&self) -> Capabilities {
+        self.world.borrow().state.capabilities
+    }
+
     async fn open(&self, path: &str, access: Access) -> Result<SimFile> {
-        self.file(Operation::Open { path: self.path(path), access }).await
+        self.file(Operation::Open { path: self.locate(path).await, access }).await
     }
 
     /// Absolute paths lie in the same tree as all others, from the disk's root.
@@ -191,46 +222,53 @@ impl Storage for SimStorage {
     }
 
     async fn create(&self, path: &str) -> Result<SimFile> {
-        self.file(Operation::Create { path: self.path(path) }).await
+        self.file(Operation::Create { path: self.locate(path).await }).await
     }
 
     async fn create_dir(&self, path: &str) -> Result<()> {
-        self.unit(Operation::CreateDir { path: self.path(path) }).await
+        self.unit(Operation::CreateDir { path: self.locate(path).await }).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<String>> {
-        match self.submit(Operation::List { path: self.path(path) }).await? {
+        let list = Operation::List { path: self.locate(path).await };
+        if self.may_be_stale() {
+            self.refresh_dir(path).await?;
+        }
+        match self.submit(list).await? {
             Answer::Names(names) => Ok(names),
             _ => unreachable!("list answers names"),
         }
     }
 
     async fn stat(&self, path: &str) -> Result<Stat> {
-        self.stat_of(Operation::Stat { path: self.path(path) }).await
+        self.stat_of(Operation::Stat { path: self.locate(path).await }).await
     }
 
     async fn stat_file(&self, file: &SimFile) -> Result<Stat> {
+        if self.may_be_stale() {
+            self.refresh_size(file).await?;
+        }
         self.stat_of(Operation::StatFile { file: file.clone() }).await
     }
 
     async fn unlink(&self, path: &str) -> Result<()> {
-        self.unit(Operation::Unlink { path: self.path(path) }).await
+        self.unit(Operation::Unlink { path: self.locate(path).await }).await
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
-        self.unit(Operation::RemoveDir { path: self.path(path) }).await
+        self.unit(Operation::RemoveDir { path: self.locate(path).await }).await
     }
 
     async fn link(&self, from: &str, to: &str) -> Result<()> {
-        self.unit(Operation::Link { from: self.path(from), to: self.path(to) }).await
+        self.unit(Operation::Link { from: self.locate(from).await, to: self.locate(to).await }).await
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
-        self.unit(Operation::Rename { from: self.path(from), to: self.path(to) }).await
+        self.unit(Operation::Rename { from: self.locate(from).await, to: self.locate(to).await }).await
     }
 
     async fn open_dir(&self, path: &str) -> Result<SimDir> {
-        match self.submit(Operation::OpenDir { path: self.path(path) }).await? {
+        match self.submit(Operation::OpenDir { path: self.locate(path).await }).await? {
             Answer::Dir(dir) => Ok(dir),
             _ => unreachable!("opening a directory answers a directory"),
         }
@@ -241,10 +279,13 @@ impl Storage for SimStorage {
     }
 
     async fn read(&self, file: &SimFile, offset: u64, len: usize) -> Result<Bytes> {
-        match self.submit(Operation::Read { file: file.clone(), offset, len }).await? {
-            Answer::Bytes(bytes) => Ok(bytes),
-            _ => unreachable!("read answers bytes"),
-        }
+        let read = || async {
+            match self.submit(Operation::Read { file: file.clone(), offset, len }).await? {
+                Answer::Bytes(bytes) => Ok(bytes),
+                _ => unreachable!("read answers bytes"),
+            }
+        };
+        fresh::read(self, file, (offset, len), read).await
     }
 
     fn read_now(&self, file: &SimFile, offset: u64, len: usize) -> Result<Bytes> {

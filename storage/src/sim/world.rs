@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::task::Waker;
 
+use super::cache::{Cache, Caching};
 use super::dir::{DirData, Inode};
 use super::faults::{EIO, Faults};
 use super::operation::{Answer, Operation};
@@ -13,7 +14,7 @@ use super::rng::Rng;
 use super::state::{State, failed};
 use super::storage::{SimDir, SimFile};
 use super::{OperationId, SimNode};
-use crate::{Access, Result, StorageError};
+use crate::{Access, FREE_BYTES_UNKNOWN, Result, StorageError};
 
 /// Which life of a node: a killed node's handles and operations belong to an earlier one.
 pub(super) type Incarnation = u64;
@@ -64,6 +65,7 @@ pub(super) struct World {
     /// Operations submitted since the disk was made.
     pub(super) submitted: u64,
     pub(super) rng: Rng,
+    pub(super) caches: BTreeMap<SimNode, Cache>,
     nodes: BTreeMap<SimNode, Incarnation>,
     handles: BTreeMap<HandleId, Handle>,
     locks: BTreeMap<Inode, HandleId>,
@@ -81,6 +83,7 @@ impl World {
                 in_flight: BTreeMap::new(),
                 submitted: 0,
                 rng,
+                caches: BTreeMap::new(),
                 nodes: BTreeMap::new(),
                 handles: BTreeMap::new(),
                 locks: BTreeMap::new(),
@@ -139,6 +142,7 @@ impl World {
     /// loss.
     pub(super) fn kill_all(&mut self) -> Vec<InFlight> {
         self.handles.clear();
+        self.caches.clear();
         self.locks.clear();
         self.nodes.values_mut().for_each(|incarnation| *incarnation += 1);
         std::mem::take(&mut self.in_flight).into_values().collect()
@@ -172,6 +176,18 @@ impl World {
     }
 
     fn perform(&mut self, node: SimNode, operation: &Operation, submitted_at: u64) -> Result<Answer> {
+        if self.state.caching == Caching::Coherent {
+            return self.ask_disk(node, operation, submitted_at);
+        }
+        if let Some(cached) = self.caches.entry(node).or_default().answer(operation) {
+            return cached;
+        }
+        let mut answer = self.ask_disk(node, operation, submitted_at);
+        self.caches.entry(node).or_default().pass(&self.state, operation, &mut answer);
+        answer
+    }
+
+    fn ask_disk(&mut self, node: SimNode, operation: &Operation, submitted_at: u64) -> Result<Answer> {
         operation.check(&self.state).or_else(|error| self.retry_with_space(operation, error))?;
         if let Some(error) = self.faults.strike(node, operation) {
             self.fail(node, operation, submitted_at, &error);
@@ -209,6 +225,9 @@ impl World {
             Operation::Read { file, offset, len } => {
                 Ok(Answer::Bytes(self.state.file(file.inode()).read(*offset, *len)))
             }
+            Operation::NextData { file, offset } if !self.state.capabilities.holes => {
+                Ok(Answer::Offset((*offset < self.state.file(file.inode()).size()).then_some(*offset)))
+            }
             Operation::NextData { file, offset } => {
                 Ok(Answer::Offset(self.state.file(file.inode()).next_data(*offset)))
             }
@@ -232,6 +251,9 @@ impl World {
                     self.locks.remove(&file.inode());
                 }
                 Ok(Answer::Unit)
+            }
+            Operation::FreeBytes if !self.state.capabilities.free_space => {
+                Ok(Answer::Count(FREE_BYTES_UNKNOWN))
             }
             Operation::FreeBytes => Ok(Answer::Count(self.state.free_bytes())),
             _ => operation.change(&mut self.state, || true).map(|()| Answer::Unit),

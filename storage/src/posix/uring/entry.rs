@@ -86,6 +86,11 @@ pub(super) fn entry(operation: &mut Operation, statx: Option<&mut StatxBox>) -> 
         }
         Operation::WriteAndSync(_)
         | Operation::SetLen { .. }
+        | Operation::Reserve { .. }
+        | Operation::RefreshDir { .. }
+        | Operation::RefreshSize { .. }
+        | Operation::OverwriteInPlace { .. }
+        | Operation::Probe { .. }
         | Operation::NextData { .. }
         | Operation::List { .. }
         | Operation::Lock { .. }
