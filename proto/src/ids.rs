@@ -109,6 +109,20 @@ impl VolumeId {
     pub fn file_name(self) -> String {
         format!("{:08x}-{:08x}", self.0 >> 32, self.0 & 0xffff_ffff)
     }
+
+    /// The volume whose head has this [file name](Self::file_name).
+    #[must_use]
+    pub fn from_file_name(name: &str) -> Option<Self> {
+        let (term, number) = name.split_once('-')?;
+        let half = |digits| u32::from_str_radix(digits, 16).ok().map(u64::from);
+        Some(Self(half(term)? << 32 | half(number)?))
+    }
+
+    /// Path in the pool of the map of its head's written regions. Only pools of format 3 have such maps.
+    #[must_use]
+    pub fn written_map_path(self) -> String {
+        format!("head/{}.written", self.file_name())
+    }
 }
 
 impl Epoch {

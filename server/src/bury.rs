@@ -1,6 +1,6 @@
 //! Dead places of layers, the procedure: they go back to the file system, at a pace that guests do not notice.
 //!
-//! At full speed a busy guest on the same disk loses a quarter to a third of its writes (docs/measured.md). So it is full speed only
+//! At full speed a busy guest on the same disk loses a quarter to a third of its writes (docs/internals/design-choices.md). So it is full speed only
 //! when there is no guest, or space runs short.
 
 use std::ops::Range;
@@ -44,6 +44,10 @@ impl Pace {
             Err(StorageError::NotFound { .. }) => return Ok(()),
             file => file?,
         };
+        if !storage.capabilities().allocation {
+            // Pieces would be cut from its size, which may be terabytes of holes.
+            return storage.set_len(&file, 0).await;
+        }
         let bytes = storage.stat_file(&file).await?.allocated_bytes.min(FREED_AT_ONCE_BYTES);
         let pause = async || {
             if !self.rest_if_gentle(storage, bytes).await {

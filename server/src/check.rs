@@ -166,7 +166,10 @@ async fn check_heads<S: Storage>(
 ) -> Result<(), CheckError> {
     let found: BTreeSet<String> = storage.list(names::HEADS).await?.into_iter().collect();
     let name_of = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
-    let heads = state.heads().map(Layer::head).flat_map(|head| [head.path(), head.sums_path()]);
+    let heads = state
+        .heads()
+        .map(Layer::head)
+        .flat_map(|head| [head.path(), head.sums_path(), head.volume.written_map_path()]);
     let mut expected: BTreeSet<String> = heads.map(|path| name_of(&path)).collect();
     for (layer, needed) in state.layers() {
         let path = layer.path();
@@ -183,13 +186,11 @@ async fn check_heads<S: Storage>(
             Origin::Pool => head_path(volume.id),
             Origin::Adopted { path, .. } => path.clone(),
         };
-        let stat = match &volume.origin {
-            Origin::Pool => storage.stat(&path).await,
-            Origin::Adopted { .. } => match storage.open_origin(&path).await {
-                Ok(file) => storage.stat_file(&file).await,
-                Err(error) => Err(error),
-            },
+        let file = match &volume.origin {
+            Origin::Pool => storage.open(&path, Access::Read).await,
+            Origin::Adopted { .. } => storage.open_origin(&path).await,
         };
+        let stat = async { storage.stat_file(&file?).await }.await;
         let what = match (stat, &volume.origin) {
             (Err(StorageError::NotFound { .. }), _) => {
                 format!("the data file of volume {} is missing", volume.name)

@@ -11,6 +11,7 @@ use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, SUMS_PER_PAGE, S
 use csnap_proto::{Layer, Term};
 use csnap_storage::{Access, Storage, StorageError};
 
+use crate::extents::Extents;
 use crate::term::names;
 use crate::term::wait::Turns;
 
@@ -84,11 +85,12 @@ impl Naming {
     }
 }
 
-/// Makes the sums of `layer`, which is closed, with a `pause` after each piece that was read. They get their name only if the layer
+/// Makes the sums of `layer`, which is closed and is read nowhere but in `extents`, with a `pause` after each piece that was read. They get their name only if the layer
 /// is still there, and the gate of the term `is_open`.
 pub(crate) async fn sum_layer<S: Storage>(
     storage: &S,
     layer: Layer,
+    extents: &Extents,
     naming: &Naming,
     is_open: impl AsyncFnOnce() -> bool,
     pause: impl AsyncFn(),
@@ -103,14 +105,15 @@ pub(crate) async fn sum_layer<S: Storage>(
         // A server made them that ended before it could say so.
         found => return Ok(found.map(drop)?),
     }
-    let needed_bytes = storage.stat_file(&content).await?.allocated_bytes / SUMS_PER_PAGE;
+    let stat = storage.stat_file(&content).await?;
+    let needed_bytes = stat.allocated_bytes.min(extents.bytes(stat.size_bytes)) / SUMS_PER_PAGE;
     if storage.free_bytes().await? / PART_OF_FREE < needed_bytes {
         return Err(StorageError::NoSpace { path: sums_path }.into());
     }
     let heads = storage.open_dir(names::HEADS).await?;
     remove(storage, &draft).await?;
     let named = async {
-        write_sums(storage, layer, &content, &draft, &pause).await?;
+        write_sums(storage, layer, &content, extents, &draft, &pause).await?;
         if !is_open().await {
             return Err(SumError::Deposed);
         }
@@ -127,6 +130,7 @@ async fn write_sums<S: Storage>(
     storage: &S,
     layer: Layer,
     content: &S::File,
+    extents: &Extents,
     draft: &str,
     pause: &impl AsyncFn(),
 ) -> Result<(), StorageError> {
@@ -141,10 +145,12 @@ async fn write_sums<S: Storage>(
             pause().await;
         }
     };
-    while let Some(data) = storage.next_data(content, at).await? {
+    while let Some(from) = extents.next(at)
+        && let Some(data) = storage.next_data(content, from).await?
+    {
         let page = data / COVERED_BYTES;
         let blocks = page * SUMS_PER_PAGE..(page + 1) * SUMS_PER_PAGE;
-        let bytes = match sums_of(storage, content, summer, blocks, &on_read).await {
+        let bytes = match sums_within(storage, content, summer, blocks, extents, &on_read).await {
             Ok(found) => summer.page(page, &found),
             Err(StorageError::Io { .. }) if unread < UNREAD_PAGES_MAX => {
                 unread += 1;
@@ -158,9 +164,29 @@ async fn write_sums<S: Storage>(
     storage.sync(&sums).await
 }
 
+/// The sums of these blocks of a file. Blocks outside `extents` are not read, and have the sum 0.
+pub(crate) async fn sums_within<S: Storage>(
+    storage: &S,
+    content: &S::File,
+    summer: Summer,
+    blocks: Range<u64>,
+    extents: &Extents,
+    on_read: &impl AsyncFn(u64),
+) -> Result<Vec<u32>, StorageError> {
+    const BLOCK: u64 = BLOCK_BYTES as u64;
+    let index = |block: u64| usize::try_from(block - blocks.start).expect("a page of them");
+    let mut sums = vec![0; index(blocks.end)];
+    for range in extents.within(blocks.start * BLOCK..blocks.end * BLOCK) {
+        let first = range.start / BLOCK;
+        let found = sums_of(storage, content, summer, first..range.end.div_ceil(BLOCK), on_read).await?;
+        sums[index(first)..][..found.len()].copy_from_slice(&found);
+    }
+    Ok(sums)
+}
+
 /// The sums of these blocks of a file, as far as that goes. Holes of a layer are not read: most layers have little else.
 /// `on_read` hears how many blocks were, each time.
-pub(crate) async fn sums_of<S: Storage>(
+async fn sums_of<S: Storage>(
     storage: &S,
     content: &S::File,
     summer: Summer,
@@ -170,7 +196,7 @@ pub(crate) async fn sums_of<S: Storage>(
     let mut sums = Vec::new();
     let (mut at, mut at_once) = (blocks.start, BLOCKS_AFTER_HOLE);
     while at < blocks.end {
-        if summer.has_holes() && sums.last().is_none_or(|sum| *sum == 0) {
+        if summer.has_holes() && storage.capabilities().holes && sums.last().is_none_or(|sum| *sum == 0) {
             let data = storage.next_data(content, at * BLOCK_BYTES as u64).await?;
             let data = data.map(|offset| offset / BLOCK_BYTES as u64);
             let Some(data) = data.filter(|data| *data < blocks.end) else { break };
@@ -237,6 +263,30 @@ mod tests {
         assert_eq!(read.get(), 5 + 5 + 20 + 1);
     }
 
+    #[test]
+    fn where_no_holes_are_reported_only_the_extents_are_read() {
+        let disk = SimDisk::new(1);
+        disk.set_capabilities(csnap_storage::Capabilities::NONE);
+        disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
+        disk.put_file(&LAYER.path(), &[]).expect("a fresh disk");
+        let (storage, block, data) = (disk.storage(SimNode(1)), 5 << 20, [9; BLOCK_BYTES]);
+        let at = block * BLOCK_BYTES as u64;
+        run(async {
+            let layer = storage.open(&LAYER.path(), Access::ReadWrite).await?;
+            storage.set_len(&layer, 64 << 30).await?;
+            storage.write(&layer, at, data.to_vec().into()).await?;
+            let extents = std::iter::once(at..at + 16384).collect();
+            sum_layer(&storage, LAYER, &extents, &Naming::new(Term(1)), async || true, async || ()).await
+        })
+        .expect("the disk is well");
+        assert!(disk.operations() < 30, "{} operations", disk.operations());
+        let (page, within) = csnap_proto::sums::place_of(block);
+        let sum = disk
+            .peek_at(&LAYER.sums_path(), page * PAGE_BYTES as u64 + within as u64, 4)
+            .expect("it has sums");
+        assert_eq!(sum[..], Summer::of_layer(LAYER).sum(block, &data).to_le_bytes());
+    }
+
     /// Lets a node do so many operations, and whether it is done then.
     fn step(disk: &SimDisk, (node, task): &mut (SimNode, Task<()>), operations: u32) -> bool {
         for _ in 0..operations {
@@ -259,7 +309,7 @@ mod tests {
         let (own, later) = (Naming::new(Term(1)), Naming::new(remover));
         let sum = async {
             let is_open = async || gate::reads_open(&first, Term(1)).await.expect("the disk is well");
-            let summed = sum_layer(&first, LAYER, &own, is_open, async || ()).await;
+            let summed = sum_layer(&first, LAYER, &Extents::all(), &own, is_open, async || ()).await;
             assert!(summed.is_ok() || remover > Term(1), "{summed:?}");
         };
         let remove = async {

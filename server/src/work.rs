@@ -11,9 +11,8 @@ use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::sums::SUMMED_ARENA_BYTES;
 use csnap_proto::{Layer, StoreExtent, Term, VolumeId};
-use csnap_storage::{Access, Identity, Storage, StorageError};
+use csnap_storage::{Access, Capabilities, Identity, Storage, StorageError};
 use futures_util::future::LocalBoxFuture;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::arena::arena_path;
 use crate::bury::{Pace, bury};
@@ -21,14 +20,13 @@ use crate::check::lock_gate;
 use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone};
+use crate::extents::Extents;
 use crate::state::{LayerVersions, OpenPages, Origin, State};
 use crate::sums::{Naming, remove, sum_layer};
 use crate::term::checkpoint::Written;
 use crate::term::wait::Turns;
-use crate::term::{Fatal, Journal, Pause, Pool, Position, names, pages};
-
-/// Files whose size is asked for at once: a pool may have a hundred thousand.
-const STATS_AT_ONCE: usize = 32;
+use crate::term::{Fatal, Journal, Pause, Pool, Position, pages};
+use crate::{coherence, measure};
 
 /// What Linux says of a length beyond what the file system takes.
 const EFBIG: i32 = 27;
@@ -104,6 +102,11 @@ impl<S: Storage> Workbench<S> {
         &self.journal
     }
 
+    /// What the pool's storage can do, for [`ServerCore::set_capabilities`](crate::core::ServerCore::set_capabilities).
+    pub fn capabilities(&self) -> Capabilities {
+        self.storage.capabilities()
+    }
+
     /// Does what `output` asks for. `None` for outputs of which the core hears nothing.
     ///
     /// # Errors
@@ -147,8 +150,10 @@ impl<S: Storage> Workbench<S> {
             Output::Start { task, what } => Input::TaskEnded { task, done: self.perform(what).await },
             Output::Punch { extents } => {
                 let _turn = self.ground.take().await;
-                self.punch(&extents).await?;
-                Input::Punched { extents }
+                match self.punch(&extents).await {
+                    Ok(()) => Input::Punched { extents },
+                    Err(error) => Input::NotPunched { extents, reason: error.to_string() },
+                }
             }
             Output::RemoveHead { volume, layers, is_read, gently_above } => {
                 if !is_read {
@@ -157,17 +162,13 @@ impl<S: Storage> Workbench<S> {
                         let _ = pace.empty(&self.storage, &layer.path()).await; // What is left goes with its name.
                     }
                 }
-                self.remove_head(volume, &layers).await?;
-                Input::HeadRemoved { volume }
+                match self.remove_head(volume, &layers).await {
+                    Ok(()) => Input::HeadRemoved { volume },
+                    Err(error) => Input::HeadNotRemoved { volume, reason: error.to_string() },
+                }
             }
-            Output::Sum { layer } => {
-                let rest = (self.rest)();
-                // A gate that cannot be read has failed the journal: the next append ends the server.
-                let is_open = async || self.journal.gate_open().await.unwrap_or(false);
-                let pause = async || rest(Piece::Summed).await;
-                let summed = sum_layer(&self.storage, layer, &self.naming, is_open, pause).await;
-                Input::Summed { layer, failed: summed.err().map(|error| error.to_string()) }
-            }
+            Output::Sum { layer } => self.sum(layer, None).await,
+            Output::SumWithin { layer, extents } => self.sum(layer, Some(extents)).await,
             Output::Bury { burial, gently_above } => {
                 let pace = self.pace(gently_above);
                 // It stays where it is: not worth a server.
@@ -252,8 +253,11 @@ impl<S: Storage> Workbench<S> {
                 self.create_arena(term, arena).await?;
             }
             let file = self.files.arena(term, arena).await?.file;
-            self.storage.reserve(&file, extent.at.offset(), bytes_of(extent)).await?;
-            Ok(file)
+            match self.storage.reserve(&file, extent.at.offset(), bytes_of(extent)).await {
+                // Reserving is optional. If the storage is really broken, the writes that follow say so.
+                Ok(()) | Err(StorageError::Io { .. }) => Ok(file),
+                Err(error) => Err(error),
+            }
         };
         let file = match reserved.await {
             Ok(file) => file,
@@ -289,7 +293,7 @@ impl<S: Storage> Workbench<S> {
         self.storage.sync_dir(&directory).await
     }
 
-    async fn punch(&self, extents: &[StoreExtent]) -> Result<(), Fatal> {
+    async fn punch(&self, extents: &[StoreExtent]) -> Result<(), StorageError> {
         for extent in extents {
             let arena = self.files.arena(extent.at.term, extent.at.arena).await?;
             self.storage.punch(&arena.file, extent.at.offset(), bytes_of(*extent)).await?;
@@ -304,16 +308,44 @@ impl<S: Storage> Workbench<S> {
         Pace { gently_above, pause: self.pause.clone(), rest: (self.rest)(), broken: self.broken }
     }
 
-    async fn remove_head(&self, volume: VolumeId, layers: &[Layer]) -> Result<(), Fatal> {
+    async fn remove_head(&self, volume: VolumeId, layers: &[Layer]) -> Result<(), StorageError> {
         self.files.close_head(volume);
         let heads = self.storage.open_dir("head").await?;
         for layer in layers.iter().chain([&Layer::head(volume)]) {
             self.naming.remove_layer(&self.storage, *layer).await?;
         }
+        if self.pool.toml.maps_written_regions() {
+            remove(&self.storage, &volume.written_map_path()).await?;
+        }
         if self.broken.breaks(Canary::LeaveRemovalUnsynced) {
             return Ok(());
         }
-        Ok(self.storage.sync_dir(&heads).await?)
+        self.storage.sync_dir(&heads).await
+    }
+
+    async fn sum(&self, layer: Layer, extents: Option<Extents>) -> Input {
+        let rest = (self.rest)();
+        // A gate that cannot be read has failed the journal: the next append ends the server.
+        let is_open = async || self.journal.gate_open().await.unwrap_or(false);
+        let pause = async || rest(Piece::Summed).await;
+        let summed = async {
+            let extents = match extents {
+                None if layer == Layer::head(layer.volume) && self.pool.toml.maps_written_regions() => {
+                    Extents::of_head(&self.storage, layer.volume).await?
+                }
+                extents => extents,
+            };
+            sum_layer(
+                &self.storage,
+                layer,
+                &extents.unwrap_or_else(Extents::all),
+                &self.naming,
+                is_open,
+                pause,
+            )
+            .await
+        };
+        Input::Summed { layer, failed: summed.await.err().map(|error| error.to_string()) }
     }
 
     async fn perform(&self, task: Task) -> TaskDone {
@@ -321,7 +353,8 @@ impl<S: Storage> Workbench<S> {
             Task::CreateHead { volume, size_bytes } => self.create_head(volume, size_bytes).await,
             Task::InspectOrigin { path } => self.inspect_origin(path).await,
             Task::SyncHead { volume, origin, layer } => self.sync_head(volume, &origin, layer).await,
-            Task::Measure => self.measure().await,
+            Task::Measure => measure::measure(&self.storage).await,
+            Task::Probe { id, step } => coherence::perform(&self.storage, id, step).await,
             Task::MeasureFree => self.storage.free_bytes().await.map(|bytes| TaskDone::Free { bytes }),
             Task::FindHoles { among } => self.find_holes(among).await.map(TaskDone::Holes),
         };
@@ -332,15 +365,7 @@ impl<S: Storage> Workbench<S> {
         (self.pause)().await;
         let mut holes = Vec::new();
         for versions in among {
-            let file = match self.storage.open(&versions.layer.path(), Access::Read).await {
-                Err(StorageError::NotFound { .. }) => continue,
-                file => file?,
-            };
-            let size = versions.chunk;
-            let starts = versions.chunks.iter().map(|chunk| size.offset_of(*chunk)).collect();
-            let found = versions.chunks.into_iter().zip(self.storage.next_data_each(&file, starts).await?);
-            let empty = found.filter(|(chunk, data)| data.is_none_or(|data| size.chunk_at(data) > *chunk));
-            holes.push(LayerVersions { chunks: empty.map(|(chunk, _)| chunk).collect(), ..versions });
+            holes.extend(measure::find_holes(&self.storage, versions).await?);
         }
         Ok(holes)
     }
@@ -350,6 +375,9 @@ impl<S: Storage> Workbench<S> {
         let file = self.storage.create(&path).await?;
         let made = async {
             self.storage.set_len(&file, size_bytes).await?;
+            if self.pool.toml.maps_written_regions() {
+                self.storage.sync(&self.storage.create(&volume.written_map_path()).await?).await?;
+            }
             if !self.broken.breaks(Canary::LeaveHeadUnsynced) {
                 self.storage.sync(&file).await?;
             }
@@ -361,6 +389,9 @@ impl<S: Storage> Workbench<S> {
         if let Err(error) = made.await {
             // Nobody refers to it; a failure to tidy up leaves an empty file that `csnap check` names.
             let _ = self.storage.unlink(&path).await;
+            if self.pool.toml.maps_written_regions() {
+                let _ = self.storage.unlink(&volume.written_map_path()).await;
+            }
             return too_large(&error, size_bytes).map_or(Err(error), |refusal| Ok(TaskDone::Failed(refusal)));
         }
         Ok(TaskDone::Done)
@@ -415,19 +446,6 @@ impl<S: Storage> Workbench<S> {
             }
         }
         Ok(false)
-    }
-
-    async fn measure(&self) -> Result<TaskDone, StorageError> {
-        let names = self.storage.list(names::HEADS).await?;
-        let stat = |name: String| async move {
-            match self.storage.stat(&format!("{}/{name}", names::HEADS)).await {
-                Err(StorageError::NotFound { .. }) => Ok(0),
-                stat => stat.map(|stat| stat.allocated_bytes),
-            }
-        };
-        let stats = stream::iter(names).map(stat).buffer_unordered(STATS_AT_ONCE);
-        let heads_bytes = stats.try_fold(0, async |sum, bytes| Ok(sum + bytes)).await?;
-        Ok(TaskDone::Measured { free_bytes: self.storage.free_bytes().await?, heads_bytes })
     }
 }
 

@@ -87,7 +87,8 @@ pub struct NodeInfo {
     /// Its standby follows the journal and could take over now. False while its server serves: a vacancy then is
     /// its own, and nobody waits for it.
     pub standby_ready: bool,
-    /// How its last takeovers failed, until it has served; for people. While it is set the other nodes go before it.
+    /// For people: why its storage is refused, why its server exited recently, or how its last takeovers failed. While it is set the
+    /// other nodes go before it.
     pub trouble: Option<String>,
     /// URIs of the exporter.
     pub nbd: Vec<String>,
@@ -199,7 +200,15 @@ pub enum ToAgent {
     },
     /// End the node's exporter in an orderly way and do not start another. → [`FromAgent::Done`] once it is gone.
     StopExporter,
+    /// The server child exits because of an error.
+    ServerFailed {
+        /// One line, at most [`FAILURE_BYTES_MAX`].
+        reason: String,
+    },
 }
+
+/// Longest reason for a server's exit, in bytes. It must fit into [`NodeInfo`] beside everything else.
+pub const FAILURE_BYTES_MAX: usize = 512;
 
 /// One node in an [`AgentStatus`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -291,6 +300,7 @@ impl Message for ToAgent {
     fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::ServerHello { tcp } if tcp.len() > SERVER_ADDRESS_BYTES_MAX => Err("length of an address"),
+            Self::ServerFailed { reason } if reason.len() > FAILURE_BYTES_MAX => Err("length of a reason"),
             Self::ExporterHello { nbd, .. } if nbd.len() > ADDRESSES_MAX => Err("number of addresses"),
             Self::ExporterHello { nbd, .. } if nbd.iter().any(|uri| uri.len() > ADDRESS_BYTES_MAX) => {
                 Err("length of an address")

@@ -1,4 +1,4 @@
-//! What is said, family by family. One file a conversation; docs/protocol.md has a row for every message.
+//! What is said, family by family. One file a conversation; docs/internals/protocol.md has a row for every message.
 
 pub mod local;
 pub mod lock;

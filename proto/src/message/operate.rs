@@ -299,6 +299,46 @@ pub enum OperatorRequest {
         /// Only what this snapshot holds together with others.
         with: Option<Epoch>,
     },
+    /// How much of a volume's old data stays allocated when all its snapshots are deleted, because the storage cannot punch holes.
+    /// The figure is closest after a [`Self::Status`], which measures the files. → [`OperatorReply::Bytes`].
+    SpaceUnreclaimable {
+        /// The volume.
+        name: Name,
+    },
+    /// One step of the coherence test of a node that joins a shared pool. → [`OperatorReply::Probed`].
+    Probe {
+        /// Names the test file, which the asking node removes.
+        id: u64,
+        /// What the server does to the file.
+        step: ProbeStep,
+    },
+}
+
+/// What a server does to the test file of an [`OperatorRequest::Probe`], in blocks of 4 KiB.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProbeStep {
+    /// Creates it.
+    Create,
+    /// Fills a block with one value.
+    Write {
+        /// Number of the block.
+        block: u8,
+        /// The value.
+        byte: u8,
+    },
+    /// Reads a block.
+    Read {
+        /// Number of the block.
+        block: u8,
+    },
+}
+
+impl ProbeStep {
+    /// Path in the pool of the test file of `id`.
+    #[must_use]
+    pub fn path(id: u64) -> String {
+        format!(".csnap-coherence-{id:016x}")
+    }
 }
 
 /// The blake3 of a volume's or snapshot's content, from its first byte to its last.
@@ -463,9 +503,10 @@ pub struct ServerStatus {
     /// Store space in use by live versions, and heads of the pool as allocated, bytes.
     pub used_bytes: u64,
     /// Space that the file system has free for the pool, bytes. What is set aside (segments of journals to come, reserved
-    /// parts of arenas) takes room on it already, so it is not in here.
+    /// parts of arenas) takes room on it already, so it is not in here. `u64::MAX` if the storage does not report it.
     pub free_bytes: u64,
-    /// Freed or reserved, and not reusable until lost clients or older servers are known gone, bytes.
+    /// Freed or reserved, and not reusable until lost clients or older servers are known gone; or freed where the storage cannot
+    /// punch holes. Bytes.
     pub held_bytes: u64,
     /// Why space is held, a line a reason; [`HELD_REASONS_MAX`] and how many more.
     pub held_because: Vec<String>,
@@ -543,6 +584,8 @@ pub enum OperatorReply {
     },
     /// What some of a volume's snapshots hold.
     HeldPage(HeldPage),
+    /// The first byte of the block that a [`ProbeStep::Read`] found, if any.
+    Probed(Option<u8>),
 }
 
 impl OperatorReply {
@@ -635,6 +678,8 @@ impl OperatorRequest {
                 | Self::SnapshotsWeigh { .. }
                 | Self::SpaceHeld { .. }
                 | Self::SpaceHeldFrom { .. }
+                | Self::SpaceUnreclaimable { .. }
+                | Self::Probe { .. }
                 | Self::SnapshotHash { hash: None, .. }
                 | Self::Diff { .. }
                 | Self::VolumeBorrow { .. }

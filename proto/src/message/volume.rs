@@ -465,7 +465,7 @@ impl Message for FromServer {
 
 /// Names of the messages as `status` counts them: one a frame sent by a client or answered to it.
 impl ToServer {
-    /// The message's name in docs/protocol.md.
+    /// The message's name in docs/internals/protocol.md.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -508,7 +508,7 @@ impl ToServer {
 }
 
 impl FromServer {
-    /// The message's name in docs/protocol.md.
+    /// The message's name in docs/internals/protocol.md.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {

@@ -7,13 +7,14 @@ use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::sums::{
     ARENA_SUMS_AT, BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, sums_in,
 };
-use csnap_proto::{BLOCKS_PER_ARENA, Layer, Location, Term};
+use csnap_proto::{BLOCKS_PER_ARENA, Epoch, Layer, Location, Term};
 use csnap_storage::{Access, Storage, StorageError};
 
 use super::{CheckReport, Finding};
 use crate::arena::arena_path;
+use crate::extents::Extents;
 use crate::state::State;
-use crate::sums::sums_of;
+use crate::sums::sums_within;
 
 /// Everything that anybody reads still is what it was. Says of how many bytes how many are done.
 pub(super) async fn check_data<S: Storage>(
@@ -30,7 +31,9 @@ pub(super) async fn check_data<S: Storage>(
         match storage.stat(&content.path()).await {
             Err(StorageError::NotFound { .. }) => {} // It was reported, if anybody needs it.
             stat => {
-                all_bytes += stat?.allocated_bytes;
+                let stat = stat?;
+                all_bytes +=
+                    stat.allocated_bytes.min(content.extents(storage, state).await?.bytes(stat.size_bytes));
                 all.push(content);
             }
         }
@@ -42,7 +45,8 @@ pub(super) async fn check_data<S: Storage>(
     };
     for content in all {
         if let Some(at_rest) = AtRest::open(storage, content).await? {
-            at_rest.check(storage, |block| content.is_needed(state, block), count, report).await?;
+            let extents = content.extents(storage, state).await?;
+            at_rest.check(storage, &extents, |block| content.is_needed(state, block), count, report).await?;
         }
     }
     Ok(())
@@ -61,6 +65,26 @@ impl Content {
             Self::Layer(layer) => layer.path(),
             Self::Arena(term, arena) => arena_path(term, arena),
         }
+    }
+
+    /// The parts of it that anybody may read.
+    async fn extents<S: Storage>(self, storage: &S, state: &State) -> Result<Extents, StorageError> {
+        const BLOCK: u64 = BLOCK_BYTES as u64;
+        Ok(match self {
+            Self::Layer(head) if head.epoch == Epoch::BEFORE_ALL => {
+                Extents::of_head(storage, head.volume).await?.unwrap_or_else(Extents::all)
+            }
+            Self::Layer(layer) => {
+                let (mut extents, mut next) = (Extents::default(), Some(0));
+                while let Some(page) = next {
+                    next = state.list_layer(layer, page, &mut extents);
+                }
+                extents
+            }
+            Self::Arena(term, arena) => {
+                state.taken_in(term, arena).map(|blocks| blocks.start * BLOCK..blocks.end * BLOCK).collect()
+            }
+        })
     }
 
     /// Whether anybody reads its block of this number.
@@ -114,20 +138,28 @@ impl<F: Clone> AtRest<F> {
     async fn check<S: Storage<File = F>>(
         &self,
         storage: &S,
+        extents: &Extents,
         is_needed: impl Fn(u64) -> bool,
         on_read: impl Fn(u64),
         report: &mut CheckReport,
     ) -> Result<(), StorageError> {
         let (mut page, mut silent_pages) = (0, 0);
         let mut damaged = 0..0;
-        while let Some(next) = self.next_page(storage, page).await? {
+        while let Some(next) = self.next_page(storage, extents, page).await? {
             page = next + 1;
             let first = next * SUMS_PER_PAGE;
             let blocks = first..self.blocks.min(first + SUMS_PER_PAGE);
             let known = self.known(storage, next).await?;
-            let read = sums_of(storage, &self.content, self.summer, blocks.clone(), &async |_| ()).await;
-            on_read(COVERED_BYTES);
-            let mut found = match read {
+            let read =
+                sums_within(storage, &self.content, self.summer, blocks.clone(), extents, &async |_| ())
+                    .await;
+            on_read(
+                extents
+                    .within(next * COVERED_BYTES..page * COVERED_BYTES)
+                    .map(|range| range.end - range.start)
+                    .sum(),
+            );
+            let found = match read {
                 Err(error @ StorageError::Io { .. }) => {
                     let what = format!("{COVERED_BYTES} bytes at {}: {error}", next * COVERED_BYTES);
                     report.damage.push(Finding { what, at: self.path.clone() });
@@ -135,8 +167,6 @@ impl<F: Clone> AtRest<F> {
                 }
                 found => found?,
             };
-            // What lies beyond the end reads as zeros.
-            found.resize(usize::try_from(blocks.end - first).expect("a page of them"), 0);
             let differs = |known, found| known != found && !self.summer.is_silent(known);
             let pairs = blocks.zip(sums_in(&known).zip(found));
             let mut unlike = pairs.filter(|(_, (known, found))| differs(*known, *found)).peekable();
@@ -185,12 +215,16 @@ impl<F: Clone> AtRest<F> {
         self.sums_at + page * PAGE_BYTES as u64
     }
 
-    /// The first page from `page` on where there are sums, or content.
+    /// The first page from `page` on where there are sums, or content, and no earlier than the next of the `extents`.
     async fn next_page<S: Storage<File = F>>(
         &self,
         storage: &S,
+        extents: &Extents,
         page: u64,
     ) -> Result<Option<u64>, StorageError> {
+        let Some(page) = extents.next(page * COVERED_BYTES).map(|at| at / COVERED_BYTES) else {
+            return Ok(None);
+        };
         let sums = storage.next_data(&self.sums, self.sums_offset(page)).await?;
         let content = storage.next_data(&self.content, page * COVERED_BYTES).await?;
         let sums = sums.map(|at| (at - self.sums_at) / PAGE_BYTES as u64);
@@ -216,7 +250,7 @@ mod tests {
     async fn checked(storage: &SimStorage) -> Result<(Vec<String>, usize), StorageError> {
         let mut report = CheckReport::default();
         let layer = AtRest::open(storage, Content::Layer(LAYER)).await?.expect("it has sums");
-        layer.check(storage, |block| block != 7, |_| (), &mut report).await?;
+        layer.check(storage, &Extents::all(), |block| block != 7, |_| (), &mut report).await?;
         Ok((report.damage.into_iter().map(|finding| finding.what).collect(), report.notes.len()))
     }
 
@@ -237,7 +271,7 @@ mod tests {
             for block in [0, 5, SUMS_PER_PAGE - 1, SUMS_PER_PAGE, far] {
                 storage.write(&layer, block * BLOCK, vec![9; BLOCK_BYTES].into()).await?;
             }
-            sum_layer(&storage, LAYER, &Naming::new(Term(1)), async || true, async || ())
+            sum_layer(&storage, LAYER, &Extents::all(), &Naming::new(Term(1)), async || true, async || ())
                 .await
                 .expect("the disk is well");
             assert_eq!(checked(&storage).await?, (vec![], 0));

@@ -9,7 +9,7 @@ use csnap_proto::{Epoch, FreeBatchId, Layer, SessionId, Time, VolumeId};
 use super::canary::Canary;
 use super::punch::{PUNCH_SLICE_EXTENTS, Punching};
 use super::{BatchId, Out, Output, ServerCore};
-use crate::state::{Attached, Origin, Record, cost_of};
+use crate::state::{Attached, Burial, Origin, Record, cost_of};
 
 /// How often the core looks around when nothing happens: a fraction of what anyone would call soon.
 pub(super) const TICK: Duration = Duration::from_millis(50);
@@ -30,6 +30,19 @@ const REMOVALS_AT_ONCE: usize = 1;
 /// An operator's session whose owner vanished is kept this long for a resend.
 const OPERATOR_PATIENCE: Duration = Duration::from_secs(600);
 
+/// Space that could not be freed is tried again after this. Such a failure harms no guest, so it must not end the server.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// Space that could not be freed, and is left alone for now.
+#[derive(Debug, Default)]
+pub(super) struct Failure {
+    /// Of the last failure, for people.
+    pub(super) reason: String,
+    pub(super) in_store: bool,
+    volumes: BTreeSet<VolumeId>,
+    retry_at: Time,
+}
+
 /// What is under way.
 #[derive(Debug, Default)]
 pub(super) struct Background {
@@ -38,6 +51,9 @@ pub(super) struct Background {
     /// Layers whose dead space this server could not give back, and why the last one.
     pub(super) spared: BTreeSet<Layer>,
     pub(super) why_spared: Option<String>,
+    pub(super) failure: Option<Failure>,
+    /// Where holes cannot be punched, dead chunks pile up in many layers: those are searched once a tick, not once a turn.
+    next_search: Time,
     /// A tick passed since the last slice: one is due even under load.
     due: bool,
     removing: BTreeSet<VolumeId>,
@@ -57,6 +73,7 @@ impl ServerCore {
         self.drop_silent(out);
         self.expire_creates();
         self.watch_space();
+        self.background.failure.take_if(|failure| failure.retry_at <= self.now);
         self.background.due = true;
         self.background.next_tick = self.now.after(TICK);
         if self.now >= self.background.next_sweep {
@@ -77,7 +94,7 @@ impl ServerCore {
         self.free_confirmed();
         self.punch_slice(out);
         if !self.background.burying
-            && let Some(burial) = self.state.next_burial(PUNCH_SLICE_EXTENTS, &self.background.spared)
+            && let Some(burial) = self.search_burial()
         {
             self.background.burying = true;
             let bury = Output::Bury { burial, gently_above: self.gently_above() };
@@ -89,6 +106,7 @@ impl ServerCore {
         }
         self.sum_next_layer(out);
         self.search_holes();
+        self.count_layers();
         let room = REMOVALS_AT_ONCE - self.background.removing.len();
         let removable: Vec<VolumeId> = self.waiting_for_removal().take(room).collect();
         for volume in removable {
@@ -106,12 +124,46 @@ impl ServerCore {
         }
     }
 
+    fn search_burial(&mut self) -> Option<Burial> {
+        if self.now < self.background.next_search {
+            return None;
+        }
+        let found = self.next_burial(PUNCH_SLICE_EXTENTS);
+        if found.is_none() && !self.capabilities.punch {
+            self.background.next_search = self.now.after(TICK);
+        }
+        found
+    }
+
+    fn next_burial(&self, runs: usize) -> Option<Burial> {
+        match self.capabilities.punch {
+            true => self.state.next_burial(runs, &self.background.spared),
+            false => self.state.next_removal(&self.background.spared),
+        }
+    }
+
+    pub(super) fn note_failure(&mut self, reason: String) -> &mut Failure {
+        let failure = self.background.failure.get_or_insert_default();
+        (failure.reason, failure.retry_at) = (reason, self.now.after(RETRY_AFTER));
+        failure
+    }
+
+    pub(super) fn on_head_not_removed(&mut self, volume: VolumeId, reason: &str) {
+        self.background.removing.remove(&volume);
+        self.note_failure(format!("cannot remove the files of a deleted volume: {reason}"))
+            .volumes
+            .insert(volume);
+    }
+
     /// Deleted volumes whose files may go, and are not being removed yet.
     fn waiting_for_removal(&self) -> impl Iterator<Item = VolumeId> {
         let all_dead = self.state.older_terms().next().is_none();
-        self.state
-            .removable_heads()
-            .filter(move |volume| all_dead && !self.background.removing.contains(volume))
+        let has_failed = |volume: &VolumeId| {
+            self.background.failure.as_ref().is_some_and(|failure| failure.volumes.contains(volume))
+        };
+        self.state.removable_heads().filter(move |volume| {
+            all_dead && !self.background.removing.contains(volume) && !has_failed(volume)
+        })
     }
 
     /// What removes the files of a volume that was deleted, or never came to be.
@@ -181,7 +233,7 @@ impl ServerCore {
             || self.state.awaited().any(|sessions| sessions.iter().all(will_confirm))
             || self.state.next_doomed().is_some()
             || self.state.next_reap(1).is_some()
-            || self.state.next_burial(1, &self.background.spared).is_some()
+            || self.next_burial(1).is_some()
     }
 
     /// Confirms in the name of sessions that did not: never, but for the tests of the tests.

@@ -205,7 +205,7 @@ impl ServerCore {
                 wanted.entry(volume).or_default().insert(epoch);
             }
         }
-        let freed = wanted.iter().map(|(volume, epochs)| self.state.freed_by(*volume, epochs));
+        let freed = wanted.iter().map(|(volume, epochs)| self.freed_by(*volume, epochs));
         Ok(OperatorReply::Bytes(freed.sum()))
     }
 }

@@ -9,7 +9,7 @@ use csnap_proto::{Epoch, Time, VolumeId};
 
 use super::operate::Purpose;
 use super::{Output, ServerCore, Task, TaskDone};
-use crate::state::Snapshot;
+use crate::state::{Snapshot, Volume};
 
 /// What happens where there is no space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,8 +87,14 @@ impl ServerCore {
         let in_doubt = self.holes.in_doubt();
         let all = volumes.flat_map(|volume| {
             let may_go = self.state.snapshots(volume).filter(|snapshot| self.may_go(volume, snapshot.epoch));
-            let may_go: Vec<&Snapshot> = may_go.collect();
+            let mut may_go: Vec<&Snapshot> = may_go.collect();
             let epochs: BTreeSet<Epoch> = may_go.iter().map(|snapshot| snapshot.epoch).collect();
+            // Without holes, free blocks of the store serve later copy-outs only, and all other space comes back in whole files.
+            let is_layered = self.state.volume(volume).is_some_and(Volume::is_layered);
+            if !self.capabilities.punch && (is_layered || asking.is_none()) {
+                let (_, useful) = self.state.freed_as_files(volume, &epochs);
+                may_go.retain(|snapshot| useful.contains(&snapshot.epoch));
+            }
             // Without a snapshot that shares them, chunks need no copy: that one helps though it holds nothing yet.
             let youngest = self.state.youngest_live_snapshot(volume);
             let sharing = youngest.filter(|epoch| asking == Some(volume) && epochs.contains(epoch));

@@ -278,6 +278,7 @@ impl ServerCore {
         match result {
             _ if !stayed_shared => self.copy_again(&job),
             Ok(zeros) => self.supersede(&job, &zeros),
+            Err(CopyError::NoSpace) if !self.capabilities.reserve => self.on_reservation_void(&job),
             Err(error) => {
                 let chunks: Vec<Chunk> = job.moves.iter().flat_map(|(run, _)| run.chunks()).collect();
                 job.moves.iter().for_each(|&(_, extent)| self.state.unreserve(extent));
@@ -287,6 +288,18 @@ impl ServerCore {
                 }
             }
         }
+    }
+
+    /// The storage reserves nothing, so only the write showed that the pool is full. From here it goes as if the growth had failed:
+    /// blocks that were written before are used again, snapshots may be dropped, and otherwise the guest is refused.
+    fn on_reservation_void(&mut self, job: &Job) {
+        self.record(Record::Punched { extents: job.moves.iter().map(|(_, extent)| *extent).collect() });
+        let extents = self.state.reserved_ahead();
+        if !extents.is_empty() {
+            self.record(Record::Punched { extents });
+        }
+        self.copy_again(job);
+        self.grants.full = true;
     }
 
     /// What was copied is not believed: nothing refers to it. Who still waits is served anew.

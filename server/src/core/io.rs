@@ -1,10 +1,13 @@
 //! What goes into a [`ServerCore`](super::ServerCore), and what comes out, in the order in which it must be done.
 
-use csnap_proto::message::operate::Refusal;
+use std::collections::BTreeMap;
+
+use csnap_proto::message::operate::{ProbeStep, Refusal};
 use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_proto::{ChunkRange, Frame, Layer, StoreExtent, Target, Term, VolumeId};
 
 use super::closing::CloseReason;
+use crate::extents::Extents;
 use crate::state::{Burial, LayerVersions, Move, Origin, State};
 
 macro_rules! number {
@@ -89,6 +92,13 @@ pub enum Task {
         /// Of these.
         among: Vec<LayerVersions>,
     },
+    /// Do one step of a joining node's coherence test.
+    Probe {
+        /// Names the test file.
+        id: u64,
+        /// What to do.
+        step: ProbeStep,
+    },
 }
 
 /// What came of a [`Task`].
@@ -130,6 +140,17 @@ pub enum TaskDone {
     },
     /// It failed, and changed nothing.
     Failed(Refusal),
+    /// As [`Self::Measured`], with each head on its own.
+    FilesMeasured {
+        /// Free in the file system, bytes.
+        free_bytes: u64,
+        /// Bytes that each head takes.
+        heads: BTreeMap<VolumeId, u64>,
+        /// Bytes that layers and checksums take; 0 where the storage does not report allocation.
+        others_bytes: u64,
+    },
+    /// The byte that a [`Task::Probe`] read, if any.
+    Probed(Option<u8>),
 }
 
 /// What happened.
@@ -225,6 +246,20 @@ pub enum Input {
     Drain,
     /// Time passed.
     Tick,
+    /// An [`Output::Punch`] failed. The space stays allocated.
+    NotPunched {
+        /// What was to be punched.
+        extents: Vec<StoreExtent>,
+        /// For people.
+        reason: String,
+    },
+    /// An [`Output::RemoveHead`] failed. Some of the files may be left.
+    HeadNotRemoved {
+        /// Of which volume.
+        volume: VolumeId,
+        /// For people.
+        reason: String,
+    },
 }
 
 /// What is to be done, in the order given.
@@ -339,6 +374,13 @@ pub enum Output {
     Exit {
         /// Why.
         reason: Exit,
+    },
+    /// As [`Output::Sum`], of a layer whose data the map knows.
+    SumWithin {
+        /// Which.
+        layer: Layer,
+        /// Nobody reads anything else of it.
+        extents: Extents,
     },
 }
 

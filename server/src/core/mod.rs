@@ -43,6 +43,7 @@ mod show;
 mod sums;
 mod throttle;
 mod timing;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,6 +51,7 @@ use std::time::Duration;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Frame, Name, RequestId, Term, Time, VolumeId, WallMillis};
+use csnap_storage::Capabilities;
 
 pub use self::closing::CloseReason;
 pub use self::full::OnFull;
@@ -119,6 +121,7 @@ impl Config {
 pub struct ServerCore {
     term: Term,
     config: Config,
+    capabilities: Capabilities,
     began: Time,
     now: Time,
     wall: WallMillis,
@@ -139,6 +142,7 @@ pub struct ServerCore {
     holes: holes::HoleSearch,
     compaction: compact::Compaction,
     watch: full::Watch,
+    usage: usage::Usage,
     checkpoint_due: bool,
     draining: bool,
     exiting: bool,
@@ -159,6 +163,7 @@ impl ServerCore {
         let mut core = Self {
             term,
             config,
+            capabilities: Capabilities::ALL,
             began: now,
             now,
             wall,
@@ -179,6 +184,7 @@ impl ServerCore {
             holes: holes::HoleSearch::default(),
             compaction: compact::Compaction::default(),
             watch: full::Watch::default(),
+            usage: usage::Usage::default(),
             checkpoint_due: false,
             draining: false,
             exiting: false,
@@ -187,6 +193,11 @@ impl ServerCore {
         let node = core.config.node.clone();
         core.record(Record::TermBegin { term, node });
         core
+    }
+
+    /// Tells the core what the pool's storage can do. Until then it assumes everything.
+    pub fn set_capabilities(&mut self, capabilities: Capabilities) {
+        self.capabilities = capabilities;
     }
 
     /// Takes one event. `wall` is shown to people, and decides nothing.
@@ -213,6 +224,8 @@ impl ServerCore {
             Input::TaskEnded { task, done } => self.on_task_ended(task, done),
             Input::Punched { extents } => self.on_punched(extents),
             Input::HeadRemoved { volume } => self.on_head_removed(volume),
+            Input::NotPunched { extents, reason } => self.on_not_punched(&extents, &reason),
+            Input::HeadNotRemoved { volume, reason } => self.on_head_not_removed(volume, &reason),
             Input::Buried { burial, failed } => self.on_buried(burial, failed),
             Input::Summed { layer, failed } => self.on_summed(layer, failed),
             Input::TermsDead { terms } => {

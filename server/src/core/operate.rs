@@ -51,6 +51,7 @@ pub(super) enum Purpose {
     CreateVolume { key: RequestKey, volume: NewVolume },
     AdoptVolume { key: RequestKey, volume: NewVolume },
     Status { key: RequestKey },
+    Probe { key: RequestKey },
     WatchSpace,
     FindHoles,
 }
@@ -165,6 +166,10 @@ impl ServerCore {
             R::Status => {
                 return self.start_task(Purpose::Status { key }, Task::Measure);
             }
+            R::Probe { id, step } => {
+                return self.start_task(Purpose::Probe { key }, Task::Probe { id, step });
+            }
+            R::SpaceUnreclaimable { name } => self.unreclaimable_of(&name),
             R::VolumePublish { name } => self.publish_volume(&name),
             R::VolumeList { after } => Ok(self.list_volumes(after.as_ref())),
             R::VolumeShow { name } => {
@@ -269,6 +274,11 @@ impl ServerCore {
                 self.on_synced_for_create(volume, done);
             }
             Some(Purpose::Status { key }) => self.answer_status(key, done),
+            Some(Purpose::Probe { key }) => match done {
+                TaskDone::Failed(refusal) => self.answer(key, Err(refusal)),
+                TaskDone::Probed(found) => self.answer(key, Ok(OperatorReply::Probed(found))),
+                other => unreachable!("a probe does not end with {other:?}"),
+            },
             Some(Purpose::WatchSpace) => self.on_space_seen(&done),
             Some(Purpose::FindHoles) => self.on_holes_found(done),
             Some(Purpose::CreateVolume { key, volume }) => {

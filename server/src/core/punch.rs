@@ -56,7 +56,13 @@ impl ServerCore {
             Punching::RestsUntil(_) | Punching::Idle => GENTLE_SLICE_BLOCKS,
             Punching::Hurries => HURRIED_SLICE_BLOCKS,
         };
-        let Some(extents) = self.state.next_punch(PUNCH_SLICE_EXTENTS, blocks) else {
+        let extents = match self.capabilities.punch {
+            _ if self.background.failure.as_ref().is_some_and(|failure| failure.in_store) => None,
+            true => self.state.next_punch(PUNCH_SLICE_EXTENTS, blocks),
+            // Free blocks stay on record as allocated, unless their whole file is about to go.
+            false => self.state.next_punch_of_emptied(PUNCH_SLICE_EXTENTS, blocks),
+        };
+        let Some(extents) = extents else {
             self.background.punching = Punching::Idle;
             return;
         };
@@ -80,6 +86,13 @@ impl ServerCore {
             _ => Punching::Hurries,
         };
         self.record(Record::Punched { extents });
+        self.grants.space_came_back();
+    }
+
+    pub(super) fn on_not_punched(&mut self, extents: &[StoreExtent], reason: &str) {
+        extents.iter().for_each(|extent| self.state.unreserve(*extent));
+        self.background.punching = Punching::Idle;
+        self.note_failure(format!("cannot free space in the store: {reason}")).in_store = true;
         self.grants.space_came_back();
     }
 

@@ -281,6 +281,12 @@ impl ServerCore {
     pub(super) fn answer_status(&mut self, key: RequestKey, done: TaskDone) {
         let result = match done {
             TaskDone::Measured { free_bytes, heads_bytes } => Ok(self.status(free_bytes, heads_bytes)),
+            TaskDone::FilesMeasured { free_bytes, heads, others_bytes } => {
+                self.usage.heads = heads;
+                let heads_bytes =
+                    self.usage.heads.values().sum::<u64>() + others_bytes + self.unmeasured_bytes();
+                Ok(self.status(free_bytes, heads_bytes))
+            }
             TaskDone::Failed(refusal) => Err(refusal),
             _ => Err(Refusal::new(RefusalKind::Media, "cannot read the pool's space usage")),
         };
@@ -290,6 +296,14 @@ impl ServerCore {
     fn status(&self, free_bytes: u64, heads_bytes: u64) -> ServerStatus {
         let mut held = self.state.held();
         held.because.extend(self.background.why_spared.clone());
+        held.because.extend(self.background.failure.as_ref().map(|failure| failure.reason.clone()));
+        let unreclaimable = self.unreclaimable_bytes();
+        if unreclaimable > 0 {
+            held.bytes = held.bytes.saturating_add(unreclaimable);
+            held.because.push(format!(
+                "up to {unreclaimable} bytes of deleted snapshots are not reclaimable: the storage cannot punch holes"
+            ));
+        }
         let untold = held.because.len().saturating_sub(HELD_REASONS_MAX);
         if untold > 0 {
             held.because.truncate(HELD_REASONS_MAX);

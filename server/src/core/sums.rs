@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use csnap_proto::{Layer, Time};
+use csnap_proto::{Epoch, Layer, Time};
 
 use super::canary::Canary;
 use super::{Out, Output, ServerCore};
+use crate::extents::Extents;
 use crate::state::Record;
 
 /// What could not be summed is tried again after this: there may be space by then, or another medium.
@@ -19,6 +20,8 @@ const NEXT_AFTER_FAILURE: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Summing {
     is_busy: bool,
+    /// The layer whose chunks are being listed, the next map page, and what was found so far.
+    listing: Option<(Layer, u64, Extents)>,
     failed: BTreeSet<Layer>,
     again: Time,
     next: Time,
@@ -32,14 +35,29 @@ impl ServerCore {
         if self.now >= self.summing.again {
             self.summing.failed.clear();
         }
-        if let Some(layer) = self.state.next_unsummed(&self.summing.failed) {
-            self.summing.is_busy = true;
-            if self.config.broken.breaks(Canary::SumBeforeRecord) {
-                return out.push(Output::Sum { layer });
-            }
-            // That it is closed must be durable: otherwise a successor lets it be written.
-            self.pipeline.then(Output::Sum { layer });
+        let Some(sum) = self.next_sum() else { return };
+        self.summing.is_busy = true;
+        if self.config.broken.breaks(Canary::SumBeforeRecord) {
+            return out.push(sum);
         }
+        // That it is closed must be durable: otherwise a successor lets it be written.
+        self.pipeline.then(sum);
+    }
+
+    /// Lists one more slice of a layer's chunks. A closed layer only loses chunks, so slices of different moments cover all of them.
+    fn next_sum(&mut self) -> Option<Output> {
+        let (layer, page, mut extents) = match self.summing.listing.take() {
+            Some(listing) => listing,
+            None => (self.state.next_unsummed(&self.summing.failed)?, 0, Extents::default()),
+        };
+        if layer.epoch == Epoch::BEFORE_ALL {
+            return Some(Output::Sum { layer });
+        }
+        let Some(next) = self.state.list_layer(layer, page, &mut extents) else {
+            return Some(Output::SumWithin { layer, extents });
+        };
+        self.summing.listing = Some((layer, next, extents));
+        None
     }
 
     pub(super) fn on_summed(&mut self, layer: Layer, failed: Option<String>) {

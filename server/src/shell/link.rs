@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -17,6 +18,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 
 use super::answers::Answers;
+use super::failure::Reporter;
 use super::now;
 
 /// What the agent wants.
@@ -61,10 +63,11 @@ impl Link {
 pub(super) async fn connect(
     socket: &Path,
     address: SocketAddr,
-) -> anyhow::Result<(Link, mpsc::UnboundedReceiver<Order>)> {
+) -> anyhow::Result<(Link, mpsc::UnboundedReceiver<Order>, Reporter)> {
     let stream = UnixStream::connect(socket).await.with_context(|| {
         format!("cannot reach the agent at {}; servers are started by agents", socket.display())
     })?;
+    let reporter = Reporter::new(stream.as_fd().try_clone_to_owned()?.into());
     let (read, write) = stream.into_split();
     let (news, news_out) = mpsc::unbounded_channel();
     let (orders, orders_in) = mpsc::unbounded_channel();
@@ -72,7 +75,7 @@ pub(super) async fn connect(
     link.tell(ToAgent::ServerHello { tcp: address.to_string() });
     tokio::task::spawn_local(speak(write, news_out));
     tokio::task::spawn_local(listen(read, link.clone(), orders));
-    Ok((link, orders_in))
+    Ok((link, orders_in, reporter))
 }
 
 async fn speak(mut socket: OwnedWriteHalf, mut news: mpsc::UnboundedReceiver<ToAgent>) {

@@ -8,6 +8,7 @@ mod answers;
 mod breath;
 mod closings;
 mod connection;
+mod failure;
 mod link;
 mod serve;
 mod standby;
@@ -20,11 +21,17 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap_proto::{Name, Time, WallMillis};
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 
+use self::link::{Link, Order};
 use crate::core::{Config as CoreConfig, OnFull};
 use crate::replay::StateReplay;
 use crate::state::MapMemory;
 use crate::term::{Pool, PoolError, open_pool};
+
+/// Between attempts to probe a pool that is too full for it.
+const PROBE_AGAIN: Duration = Duration::from_secs(2);
 
 /// What a server is started with.
 #[derive(Clone, Debug)]
@@ -70,9 +77,27 @@ async fn serve_node(config: &ServerConfig) -> anyhow::Result<()> {
     let listener = connection::listen(config.listen)
         .with_context(|| format!("cannot listen on {}; change server_listen", config.listen))?;
     let address = listener.local_addr()?;
-    let (mut link, orders) = link::connect(&config.agent_sock, address).await?;
+    let (link, orders, reporter) = link::connect(&config.agent_sock, address).await?;
+    Box::pin(serve_pool(config, listener, link, orders)).await.inspect_err(|error| reporter.report(error))
+}
+
+async fn serve_pool(
+    config: &ServerConfig,
+    listener: TcpListener,
+    mut link: Link,
+    orders: mpsc::UnboundedReceiver<Order>,
+) -> anyhow::Result<()> {
     let pool = open_pool_at(&config.pool, config.backend).await;
     let pool = pool.with_context(|| format!("cannot open the pool {}", config.pool.display()))?;
+    if let Err(error) = pool.storage.probe().await {
+        tracing::warn!(%error, "cannot probe the pool's file system yet");
+        let storage = pool.storage.clone();
+        tokio::task::spawn_local(async move {
+            while storage.probe().await.is_err() {
+                tokio::time::sleep(PROBE_AGAIN).await;
+            }
+        });
+    }
     let memory = MapMemory { cache_bytes: config.map_cache_bytes, ..MapMemory::default() };
     let replay = StateReplay::within(memory, pool.id());
     let anointed = Box::pin(standby::stand_by(&pool, replay, &listener, &mut link, orders)).await?;

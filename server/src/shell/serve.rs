@@ -191,6 +191,7 @@ impl<S: Storage> Server<S> {
     async fn turn(&mut self, first: Input) -> anyhow::Result<Option<Exit>> {
         let mut out = Vec::new();
         let until = now().after(BREATH_EVERY);
+        self.core.set_capabilities(self.bench.capabilities());
         self.take_in(first, &mut out);
         for _ in (0..EVENTS_PER_TURN_MAX).take_while(|_| now() < until) {
             let next = match self.done_in.try_recv() {
@@ -321,6 +322,9 @@ fn warn_of(input: &Input) {
                 reason,
                 "cannot compute the checksums of a layer; reads from it are not verified yet"
             );
+        }
+        Input::NotPunched { reason, .. } | Input::HeadNotRemoved { reason, .. } => {
+            tracing::warn!(reason, "cannot free space; will try again");
         }
         Input::Moved { failed: Some(reason) } => tracing::warn!(reason, "cannot compact an arena"),
         _ => {}

@@ -18,6 +18,11 @@ use crate::term::{Follower, Pool, TakenOver, TermError, take_over};
 /// How often a standby looks for news. What it has not seen yet is read at takeover, so this bounds only that.
 const FOLLOW_EVERY: Duration = Duration::from_millis(50);
 
+/// Even a look that finds nothing takes some twenty round trips on a network file system. Where those are slow, the standby rests this
+/// many times as long as its quickest look took, up to [`FOLLOW_AT_LEAST_EVERY`].
+const REST_PER_LOOK: u32 = 10;
+const FOLLOW_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
+
 /// A look that fails (files vanish under a reader when a checkpoint supersedes them) is repeated; so many failures in a
 /// row are not that.
 const FAILURES_MAX: u32 = 100;
@@ -37,8 +42,12 @@ pub(super) async fn stand_by<S: Storage>(
     }));
     let mut ready = false;
     let mut failures = 0;
+    let mut rest = FOLLOW_AT_LEAST_EVERY;
     loop {
-        match follower.advance().await {
+        let began = super::now();
+        let looked = follower.advance().await;
+        rest = rest.min(super::now().since(began) * REST_PER_LOOK).max(FOLLOW_EVERY);
+        match looked {
             Ok(_) => failures = 0,
             Err(TermError::Corrupt(corrupt)) => return Err(corrupt.into()),
             Err(error) if failures == FAILURES_MAX => return Err(error.into()),
@@ -54,7 +63,7 @@ pub(super) async fn stand_by<S: Storage>(
         let order = tokio::select! {
             order = orders.recv() => order,
             _ = listener.accept() => continue, // Not serving: the client asks its agent again.
-            () = tokio::time::sleep(FOLLOW_EVERY) => continue,
+            () = tokio::time::sleep(rest) => continue,
         };
         match order {
             Some(Order::Serve(term)) => {

@@ -242,6 +242,22 @@ impl Arena {
         self.ahead
     }
 
+    /// Runs of them that are not promised: first block and length.
+    pub(super) fn free_ahead(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.runs_where(|group, word| group.available_word(word) & !group.left_over_word(word))
+    }
+
+    /// Runs of the blocks of versions and of batches: first block and length.
+    pub(super) fn taken_runs(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.runs_where(|group, word| group.taken.as_raw_slice()[word as usize])
+    }
+
+    fn runs_where(&self, bits: fn(&Group, u32) -> u64) -> impl Iterator<Item = (u32, u32)> {
+        self.groups.iter().zip((0..).step_by(GROUP_BLOCKS as usize)).flat_map(move |(group, first)| {
+            runs(move |word| bits(group, word)).map(move |(start, len)| (first + start, len))
+        })
+    }
+
     /// Clears a mark everywhere.
     pub(super) fn clear(&mut self, mark: Mark) {
         for group in 0..GROUPS {

@@ -58,6 +58,16 @@ impl Dead {
         self.chunks
     }
 
+    /// How many there are in one layer.
+    pub(super) fn chunks_of(&self, layer: Epoch) -> u64 {
+        self.layers.get(&layer).map_or(0, |(_, count)| *count)
+    }
+
+    /// Those of one layer, under its epoch.
+    pub(super) fn births_of(&self, layer: Epoch) -> Option<&Births> {
+        self.layers.get(&layer).map(|(of_layer, _)| of_layer)
+    }
+
     /// Layers that have any, oldest first.
     pub(super) fn layers(&self) -> impl Iterator<Item = Epoch> {
         self.layers.keys().copied()

@@ -194,12 +194,23 @@ impl Volume {
         }
     }
 
+    /// Whether a layer that has dead chunks has no others.
+    fn is_all_dead(&self, layer: Epoch) -> bool {
+        layer > Epoch::BEFORE_ALL && !self.map.births().has(layer)
+    }
+
+    fn next_removal(&self, spared: &BTreeSet<Layer>) -> Option<Burial> {
+        let mut layers = self.layers.as_ref()?.dead.layers().map(|epoch| Layer { volume: self.id, epoch });
+        let layer = layers.find(|layer| self.is_all_dead(layer.epoch) && !spared.contains(layer))?;
+        Some(Burial::Remove { layer })
+    }
+
     fn next_burial(&self, runs: usize, spared: &BTreeSet<Layer>) -> Option<Burial> {
         let dead = &self.layers.as_ref()?.dead;
         let mut layers = dead.layers().map(|epoch| Layer { volume: self.id, epoch });
         let layer = layers.find(|layer| !spared.contains(layer))?;
         let epoch = layer.epoch;
-        if epoch > Epoch::BEFORE_ALL && !self.map.births().has(epoch) {
+        if self.is_all_dead(epoch) {
             return Some(Burial::Remove { layer });
         }
         let mut ranges: Vec<ChunkRange> = Vec::new();
@@ -268,9 +279,16 @@ impl State {
     /// time.
     #[must_use]
     pub fn next_burial(&self, runs: usize, spared: &BTreeSet<Layer>) -> Option<Burial> {
-        self.pending(Chore::Bury)
-            .filter(|volume| !volume.deleted && self.late_reader(volume).is_none())
-            .find_map(|volume| volume.next_burial(runs, spared))
+        self.reclaimable().find_map(|volume| volume.next_burial(runs, spared))
+    }
+
+    /// The same where holes cannot be punched: only layers that are dead as a whole. The other dead chunks stay on record.
+    pub(crate) fn next_removal(&self, spared: &BTreeSet<Layer>) -> Option<Burial> {
+        self.reclaimable().find_map(|volume| volume.next_removal(spared))
+    }
+
+    fn reclaimable(&self) -> impl Iterator<Item = &Volume> {
+        self.pending(Chore::Bury).filter(|volume| !volume.deleted && self.late_reader(volume).is_none())
     }
 
     pub(super) fn apply_thin(

@@ -13,6 +13,7 @@
 //! and marked taken; a chunk's births ascend; the indexes match what they index; epochs of snapshots lie below their
 //! volume's epoch.
 
+mod allocated;
 mod apply;
 mod arena;
 mod births;
@@ -54,6 +55,7 @@ use csnap_proto::message::operate::ContentHash;
 use csnap_proto::message::volume::UniquePage;
 use csnap_proto::units::{Chunk, ChunkRange, Layer, Location, StoreExtent};
 
+pub(crate) use allocated::LayerCount;
 pub use checkpoint::PIECE_BYTES_MAX;
 pub(crate) use compact::BLOCKS_PER_SLICE;
 pub use compact::{MapCursor, Remnants};
@@ -346,7 +348,22 @@ impl State {
     /// punched once the gate was seen open, then recorded as punched. Promised until then. An arena that nothing is kept or
     /// promised in gives back what was reserved ahead, too: whoever has space reserved promises it at once.
     pub fn next_punch(&mut self, extents: usize, blocks: u64) -> Option<Vec<StoreExtent>> {
-        self.space.next_punch(extents, blocks)
+        self.space.next_punch(extents, blocks, false)
+    }
+
+    /// The same, only in arenas that are about to be removed.
+    pub(crate) fn next_punch_of_emptied(&mut self, extents: usize, blocks: u64) -> Option<Vec<StoreExtent>> {
+        self.space.next_punch(extents, blocks, true)
+    }
+
+    /// Free space of the store that was never written, as far as one record takes it.
+    pub(crate) fn reserved_ahead(&self) -> Vec<StoreExtent> {
+        let runs = self.space.usable().filter(|(_, arena)| arena.ahead() > 0).flat_map(|(at, arena)| {
+            arena
+                .free_ahead()
+                .map(move |(block, blocks)| StoreExtent { at: Location { block, ..at }, blocks })
+        });
+        runs.take(RUNS_PER_RECORD_MAX).collect()
     }
 
     /// Free space of the store that takes room on disk, bytes.

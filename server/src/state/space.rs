@@ -240,12 +240,17 @@ impl Space {
     }
 
     /// See [`State::next_punch`](super::State::next_punch).
-    pub(super) fn next_punch(&mut self, extents: usize, mut blocks_left: u64) -> Option<Vec<StoreExtent>> {
+    pub(super) fn next_punch(
+        &mut self,
+        extents: usize,
+        mut blocks_left: u64,
+        only_emptied: bool,
+    ) -> Option<Vec<StoreExtent>> {
         let extents = extents.clamp(1, RUNS_PER_RECORD_MAX);
         let (mut found, mut goes_on) = (Vec::new(), true);
         // Arenas that are being emptied first: their space is of use to nobody, and compaction waits for it.
         let emptied = self.usable_with_room().filter(|(at, _)| self.is_emptied(*at));
-        let others = self.usable_with_room().filter(|(at, _)| !self.is_emptied(*at));
+        let others = self.usable_with_room().filter(|(at, _)| !only_emptied && !self.is_emptied(*at));
         for (at, arena) in emptied.chain(others) {
             arena.punchable(&mut |block, blocks| {
                 push_extent(&mut found, StoreExtent { at: Location { block, ..at }, blocks });

@@ -6,6 +6,8 @@
 
 use csnap_storage::{Access, Result, Storage, StorageError};
 
+use super::pace::PIECE_BYTES;
+
 /// Its name in the pool.
 pub const BALLAST: &str = "emergency-ballast";
 
@@ -20,7 +22,7 @@ const FREE_TIMES: u64 = 8;
 /// # Errors
 /// When the medium fails.
 pub async fn keep<S: Storage>(storage: &S) -> Result<()> {
-    let is_there = storage.stat(BALLAST).await.is_ok_and(|found| found.size_bytes >= BALLAST_BYTES);
+    let is_there = storage.stat(BALLAST).await.is_ok_and(|found| found.allocated_bytes >= BALLAST_BYTES);
     if is_there || storage.free_bytes().await? < FREE_TIMES * BALLAST_BYTES {
         return Ok(());
     }
@@ -28,6 +30,16 @@ pub async fn keep<S: Storage>(storage: &S) -> Result<()> {
         Err(StorageError::Exists { .. }) => storage.open(BALLAST, Access::ReadWrite).await?,
         file => file?,
     };
-    storage.reserve(&file, 0, BALLAST_BYTES).await?;
-    storage.set_len(&file, BALLAST_BYTES).await
+    if storage.capabilities().reserve {
+        storage.set_len(&file, BALLAST_BYTES).await?;
+        return storage.reserve(&file, 0, BALLAST_BYTES).await;
+    }
+    // Bytes that no file system can compress or deduplicate.
+    let mut noise = blake3::Hasher::new().finalize_xof();
+    for offset in (0..BALLAST_BYTES).step_by(PIECE_BYTES) {
+        let mut piece = vec![0; PIECE_BYTES];
+        noise.fill(&mut piece);
+        storage.write(&file, offset, piece.into()).await?;
+    }
+    storage.sync(&file).await
 }

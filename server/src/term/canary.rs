@@ -32,11 +32,13 @@ pub enum Canary {
     ShrinkWhatIsLinked,
     /// Go on with pages of a checkpoint that is not the newest.
     KeepOldPages,
+    /// Take a successor that exists, but is not found, for one's own.
+    TrustTheLookup,
 }
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 14] = [
+    pub const ALL: [(Self, &'static str); 15] = [
         (Self::AcknowledgeBeforeSync, "acknowledge-before-sync"),
         (Self::ActWithoutGate, "act-without-gate"),
         (Self::GateBeforeSync, "gate-before-sync"),
@@ -51,6 +53,7 @@ impl Canary {
         (Self::PassTheReach, "pass-the-reach"),
         (Self::ShrinkWhatIsLinked, "shrink-what-is-linked"),
         (Self::KeepOldPages, "keep-old-pages"),
+        (Self::TrustTheLookup, "trust-the-lookup"),
     ];
 
     /// The rule of that name.

@@ -21,6 +21,8 @@ impl<S: Storage> Home<S> {
     /// pool the directory and the gate are those of a room.
     pub(super) async fn make(storage: &S, term: Term) -> Result<Self, TermError> {
         let (path, terms) = (names::term_dir(term), storage.open_dir(names::TERMS).await?);
+        // Journals, gates and rooms are overwritten in a full pool. An older release may have created this directory.
+        storage.overwrite_in_place(&terms).await;
         match storage.create_dir(&path).await {
             Err(StorageError::Exists { .. }) => return Err(TermError::Used(term)),
             Err(full @ StorageError::NoSpace { .. }) => return room::move_in(storage, term, full).await,

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use csnap_proto::limits::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
 use csnap_proto::{ChunkSize, PoolId, Term};
-use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError};
+use csnap_storage::{Access, BLOCK_BYTES, Capabilities, Storage, StorageError};
 use serde::{Deserialize, Serialize};
 
 use super::canary::Canaries;
@@ -17,8 +17,12 @@ use super::pace::Pace;
 use super::seal::Seal;
 use super::{names, segment};
 
-/// The version of everything below the pool's root that this program reads and writes. Version 1: the first.
+/// The version of everything below the pool's root, unless the pool needs [`FORMAT_WITH_WRITTEN_MAPS`].
 pub const FORMAT: u32 = 2;
+
+/// The same, and every head has a [map of its written regions](csnap_storage::written). For storage that reports no holes. The number
+/// keeps out older releases, which would write to a head without updating its map.
+pub const FORMAT_WITH_WRITTEN_MAPS: u32 = 3;
 
 /// Size of a journal segment unless the pool says otherwise, bytes: tens of thousands of grants, and written as zeros
 /// in a fraction of a second.
@@ -58,7 +62,7 @@ pub enum PoolError {
     Storage(#[from] StorageError),
     /// Made by another version of csnap.
     #[error(
-        "the pool has format {found}, this csnap reads format {FORMAT}: use the csnap that made it, or upgrade"
+        "the pool has format {found}, this csnap reads formats {FORMAT} and {FORMAT_WITH_WRITTEN_MAPS}: use the csnap that made it, or upgrade"
     )]
     Format {
         /// What `pool.toml` says.
@@ -105,6 +109,19 @@ impl PoolToml {
         Self { format: FORMAT, id, shared, chunk_bytes: CHUNK_BYTES_MIN, segment_bytes: SEGMENT_BYTES }
     }
 
+    /// The same, in the format that suits storage with these `capabilities`.
+    #[must_use]
+    pub fn for_storage(id: PoolId, shared: bool, capabilities: Capabilities) -> Self {
+        let format = if capabilities.holes { FORMAT } else { FORMAT_WITH_WRITTEN_MAPS };
+        Self { format, ..Self::new(id, shared) }
+    }
+
+    /// Whether every head has a map of its written regions.
+    #[must_use]
+    pub fn maps_written_regions(&self) -> bool {
+        self.format == FORMAT_WITH_WRITTEN_MAPS
+    }
+
     /// The text of the file, padded with empty lines to whole blocks.
     #[must_use]
     pub fn to_text(&self) -> String {
@@ -124,7 +141,7 @@ impl PoolToml {
         let text = std::str::from_utf8(text).map_err(|error| damaged(&error))?;
         let table: toml::Table = text.parse().map_err(|error| damaged(&error))?;
         match table.get("format").and_then(toml::Value::as_integer) {
-            Some(found) if found == i64::from(FORMAT) => {}
+            Some(found) if [FORMAT, FORMAT_WITH_WRITTEN_MAPS].map(i64::from).contains(&found) => {}
             Some(found) => return Err(PoolError::Format { found }),
             None => return Err(damaged(&"it has no `format`")),
         }
@@ -228,6 +245,7 @@ async fn make<S: Storage>(storage: &S, wanted: &PoolToml) -> Result<Pool<S>, Poo
         create_dir_if_missing(storage, directory).await?;
     }
     let terms = storage.open_dir(names::TERMS).await?;
+    storage.overwrite_in_place(&terms).await;
     create_dir_if_missing(storage, &names::term_dir(Term(0))).await?;
     make_term_0(storage, maker, &toml).await?;
     storage.sync_dir(&terms).await?;
@@ -374,7 +392,7 @@ mod tests {
         let text = toml.to_text();
         assert!(text.len().is_multiple_of(BLOCK_BYTES));
         assert_eq!(PoolToml::from_text(text.as_bytes()), Ok(toml));
-        for found in [i64::from(FORMAT) - 1, i64::from(FORMAT) + 1] {
+        for found in [i64::from(FORMAT) - 1, i64::from(FORMAT_WITH_WRITTEN_MAPS) + 1] {
             let other = text.replace("format = 2", &format!("format = {found}\nunheard_of = true"));
             assert_eq!(PoolToml::from_text(other.as_bytes()), Err(PoolError::Format { found }));
         }

@@ -46,8 +46,8 @@ pub async fn claim<S: Storage>(pool: &Pool<S>, end: Term, term: Term) -> Result<
     match storage.link(&ours, &names::successor(end)).await {
         Ok(()) => {}
         // A network file system may have made the link and lost the answer: who is named decides, not who was told.
-        Err(StorageError::Exists { .. }) => match read(pool, end).await? {
-            Some(named) if named != term => return Ok(Claim::Theirs(named)),
+        Err(StorageError::Exists { .. }) => match read_existing(pool, end, term).await? {
+            named if named != term => return Ok(Claim::Theirs(named)),
             _ => {}
         },
         // A later term tidied our directory: it is served already, and we are beside the chain.
@@ -56,6 +56,18 @@ pub async fn claim<S: Storage>(pool: &Pool<S>, end: Term, term: Term) -> Result<
     }
     storage.sync_dir(&directory).await?;
     Ok(Claim::Ours)
+}
+
+/// Reads the successor of `end`, after `term` was told that it exists. A lookup that does not find it proves nothing: it may be cached.
+async fn read_existing<S: Storage>(pool: &Pool<S>, end: Term, term: Term) -> Result<Term, TermError> {
+    match read(pool, end).await? {
+        Some(named) => return Ok(named),
+        None if pool.canaries.breaks(Canary::TrustTheLookup) => return Ok(term),
+        None => {}
+    }
+    // A listing replaces the lookups that NFS has cached in the directory.
+    pool.storage.list(&names::term_dir(end)).await?;
+    read(pool, end).await?.ok_or_else(|| StorageError::NotFound { path: names::successor(end) }.into())
 }
 
 /// Writes and syncs what is to be linked in: a new file, or in a full pool the block of the room that `term` moved into,

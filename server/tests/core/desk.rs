@@ -24,6 +24,7 @@ pub(crate) struct Held {
     pub(crate) growth: bool,
     pub(crate) growth_fails: bool,
     pub(crate) tasks: bool,
+    pub(crate) sums: bool,
     pub(crate) removals: bool,
     /// What is free, if not plenty.
     pub(crate) free_bytes: Option<u64>,
@@ -98,6 +99,7 @@ impl Desk {
             Output::ReadGate { .. } if self.held.gates => self.waiting.push(output),
             Output::CopyOut { .. } if self.held.copies => self.waiting.push(output),
             Output::GrowArena { .. } if self.held.growth => self.waiting.push(output),
+            Output::SumWithin { .. } if self.held.sums => self.waiting.push(output),
             Output::Start { .. } if self.held.tasks => self.waiting.push(output),
             Output::RemoveHead { .. } if self.held.removals => self.waiting.push(output),
             Output::Append { batch, body, .. } => {
@@ -122,6 +124,7 @@ impl Desk {
                     }
                     Task::SyncHead { .. } => self.held.sync.clone().unwrap_or(TaskDone::Done),
                     Task::CreateHead { .. } => TaskDone::Done,
+                    Task::Probe { .. } => TaskDone::Probed(None),
                     Task::FindHoles { .. } => TaskDone::Holes(Vec::new()),
                 };
                 return Some(Input::TaskEnded { task, done });
@@ -136,7 +139,9 @@ impl Desk {
             }
             Output::Move { .. } => return Some(Input::Moved { failed: None }),
             Output::RemoveArena { .. } => {}
-            Output::Sum { layer } => return Some(Input::Summed { layer, failed: None }),
+            Output::Sum { layer } | Output::SumWithin { layer, .. } => {
+                return Some(Input::Summed { layer, failed: None });
+            }
             Output::Bury { burial, .. } => return Some(Input::Buried { burial, failed: None }),
             Output::Dropped { snapshot, .. } => self.dropped.push(snapshot.to_string()),
             Output::Space { is_low, .. } => self.told_low.push(is_low),

@@ -9,6 +9,7 @@ mod fences;
 mod full;
 mod grants;
 mod imports;
+mod limited;
 mod lists;
 mod locks;
 mod many;

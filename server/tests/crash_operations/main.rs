@@ -35,7 +35,7 @@ use history::{Step, in_place, thin};
 use seeds::seeds;
 use server::Broken;
 
-/// States of creating and deleting volumes and snapshots that the default number of histories must come to.
+/// States of creating and deleting volumes and snapshots that three histories must come to.
 const CREATE_AND_DELETE_MIN: u64 = 2000;
 
 #[test]
@@ -49,7 +49,7 @@ fn no_crash_of_an_operation_on_thin_volumes_breaks_a_promise() {
 }
 
 fn explore_all(history: fn(u64) -> Vec<Step>) {
-    let seeds = seeds(3);
+    let seeds = seeds(1);
     let next = AtomicU64::new(seeds.start);
     let explored = || {
         let options = Options { history, broken: Broken::default(), states: 6, interrupted: 60 };

@@ -5,6 +5,7 @@ use csnap_server::term::canary::{Canaries, Canary};
 use crate::damage::refuses_what_is_rotten;
 use crate::directories::names_what_is_durable;
 use crate::full::begins_where_nothing_is_free;
+use crate::stale::has_one_successor;
 use crate::world::{Options, explore};
 
 /// Worlds within which a broken rule must show.
@@ -16,6 +17,7 @@ fn first_violation(canary: Canary) -> Option<(u64, String)> {
         Canary::CorruptAsTorn | Canary::PassTheReach => refuses_what_is_rotten(&canaries),
         Canary::OpenDirectoryLate => names_what_is_durable(&canaries),
         Canary::LeaveNoRoom => begins_where_nothing_is_free(&canaries),
+        Canary::TrustTheLookup => has_one_successor(&canaries),
         _ => Ok(()),
     };
     if let Err(violation) = told {

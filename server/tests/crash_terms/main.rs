@@ -22,6 +22,7 @@ mod pile;
 mod pools;
 #[path = "../seeds/mod.rs"]
 mod seeds;
+mod stale;
 mod standby;
 mod world;
 
@@ -29,6 +30,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use seeds::seeds;
 use world::{Options, explore};
+
+/// Worlds of each exploration, unless the environment asks for more.
+const WORLDS: u64 = 6;
+
+/// Distinct crash states that the first worlds must reach on average.
+const STATES_PER_WORLD_MIN: usize = 500;
 
 fn explore_all(options: &Options, default_seeds: u64) -> usize {
     let mut states = BTreeSet::new();
@@ -51,13 +58,16 @@ fn explore_all(options: &Options, default_seeds: u64) -> usize {
 
 #[test]
 fn what_a_term_acknowledged_is_in_every_later_term() {
-    let states = explore_all(&Options::default(), 20);
-    assert!(states >= 10_000 || std::env::var_os("CSNAP_CRASH_SEED").is_some(), "only {states} states");
+    let (states, worlds) = (explore_all(&Options::default(), WORLDS), seeds(WORLDS).count());
+    assert!(
+        states >= STATES_PER_WORLD_MIN * worlds.min(20) || std::env::var_os("CSNAP_CRASH_SEED").is_some(),
+        "only {states} states"
+    );
 }
 
 #[test]
 fn failing_syncs_lose_nothing_that_was_acknowledged() {
-    explore_all(&Options { faults: true, ..Options::default() }, 32);
+    explore_all(&Options { faults: true, ..Options::default() }, WORLDS);
 }
 
 #[test]

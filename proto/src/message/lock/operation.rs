@@ -28,7 +28,7 @@ pub enum LockOp {
         owner: Option<Owner>,
     },
     /// Change the mode of a granted lock. Same answers, or [`LockReply::Busy`]. A conversion from PW or EX to the same or
-    /// a lower mode may change the value block (see the direction table in docs/lockd.md) and is granted at once; any
+    /// a lower mode may change the value block (see the direction table in docs/internals/lockd.md) and is granted at once; any
     /// other must not.
     Convert {
         /// Which.
