@@ -26,6 +26,7 @@ use csnap_proto::message::volume::{Attach, FromServer, Geometry, NO_TERM, Place,
 use csnap_proto::{ChunkRange, Epoch, Frame, RequestId, RequestToken, Term, Time};
 
 mod api;
+mod backoff;
 mod brake;
 mod canary;
 mod drain;
@@ -49,13 +50,14 @@ pub use api::*;
 pub use canary::{Canaries, Canary};
 pub use unique::UniqueCache;
 
+pub(crate) use backoff::Backoff;
 use drain::{Advice, Stop};
 use forget::Forgets;
 use layers::{Layers, Located};
 use presync::PreSync;
 use reads::{PieceIo, Reads};
 use release::Releasing;
-use session::{Link, Renewal};
+use session::{FirstRequest, Link, Renewal};
 use syncs::{SyncFor, Syncs};
 use writeback::Writeback;
 use writes::{Grant, Write, Writes};
@@ -73,6 +75,8 @@ pub struct ClientCore {
     config: CoreConfig,
     link: Link,
     renewal: Renewal,
+    first_request: FirstRequest,
+    backoff: Backoff,
     /// Newest term that this client identified with; frames of older ones are dropped.
     term: Term,
     attached: Option<Attached>,
@@ -166,6 +170,8 @@ impl ClientCore {
             config,
             link: Link::New,
             renewal: Renewal::default(),
+            first_request: FirstRequest::Unsent,
+            backoff: Backoff::default(),
             term: Term(0),
             attached: None,
             end: None,
@@ -259,6 +265,11 @@ impl ClientCore {
     pub fn waiting(&self) -> Option<String> {
         if let Some(end) = &self.end {
             return Some(end.to_string());
+        }
+        if matches!(self.link, Link::Pause { .. }) && self.backoff.is_waiting() {
+            return Some(
+                "several servers exited before they answered a request of this volume; retrying".to_owned(),
+            );
         }
         if let Some(why) = self.link.waiting() {
             return Some(why.to_owned());
@@ -480,6 +491,7 @@ impl ClientCore {
         let (conn, _) = self.link.ready()?;
         let frame = self.frame(message);
         let id = frame.id;
+        self.first_request.on_sent(&frame);
         out.push(Output::Send { conn, frame });
         Some(id)
     }

@@ -12,7 +12,7 @@ use csnap_proto::message::volume::{Forget, FromServer, Head, Identify, IdentifyO
 use csnap_proto::{Epoch, Frame, RequestId, Term, Time};
 
 use super::layers::Layers;
-use super::{Attached, Canary, ClientCore, ConnId, Fast, Output, RequestError};
+use super::{Attached, Backoff, Canary, ClientCore, ConnId, Fast, Output, RequestError};
 
 /// Before a lease is known, an Identify that is not answered for this long is taken for a dead server: half of the
 /// default lease.
@@ -58,6 +58,24 @@ pub(super) struct Renewal {
     next: Time,
     /// The one that is not answered, and since when.
     unanswered: Option<(RequestId, Time)>,
+}
+
+/// The first request on the identified connection. Requests are resent oldest first, so one that kills servers ends up here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FirstRequest {
+    Unsent,
+    Unanswered(RequestId),
+    Answered,
+}
+
+impl FirstRequest {
+    pub(super) fn on_sent(&mut self, frame: &Frame<ToServer>) {
+        let is_work = frame.message.is_answered()
+            && !matches!(frame.message, ToServer::Renew { .. } | ToServer::SnapshotAdviceOk { .. });
+        if *self == Self::Unsent && is_work {
+            *self = Self::Unanswered(frame.id);
+        }
+    }
 }
 
 impl Link {
@@ -174,7 +192,11 @@ impl ClientCore {
     pub(super) fn on_disconnected(&mut self, now: Time, conn: ConnId, out: &mut Vec<Output>) {
         match self.link {
             Link::Ready { conn: mine, term } if mine == conn => {
-                self.want_server(term, out);
+                let is_unanswered = matches!(self.first_request, FirstRequest::Unanswered(_));
+                match is_unanswered.then(|| self.backoff.on_lost(term, self.config.session)).flatten() {
+                    Some(wait) => self.link = Link::Pause { until: now.after(wait), suspect: term },
+                    None => self.want_server(term, out),
+                }
                 self.on_broken(out);
             }
             Link::Identifying { conn: mine, term, .. } if mine == conn => self.pause(now, term),
@@ -227,6 +249,9 @@ impl ClientCore {
                     return;
                 }
                 *self.messages.entry(frame.message.name()).or_default() += 1;
+                if self.first_request == FirstRequest::Unanswered(frame.id) {
+                    (self.first_request, self.backoff) = (FirstRequest::Answered, Backoff::default());
+                }
                 self.on_message(now, frame, out);
             }
             Link::Identifying { conn: mine, id, .. } if mine == conn => {
@@ -301,6 +326,7 @@ impl ClientCore {
     fn be_ready(&mut self, now: Time, conn: ConnId, term: Term, lease: Duration, out: &mut Vec<Output>) {
         self.term = term;
         self.link = Link::Ready { conn, term };
+        self.first_request = FirstRequest::Unsent;
         self.renewal = Renewal { next: now.after(lease / 5), unanswered: None };
         self.upload_locks(out);
         self.reclaim(out);

@@ -15,7 +15,7 @@ use rustix::io::ReadWriteFlags;
 
 use super::blocks::{BLOCK, around, damaged, fill};
 use super::direct::Direct;
-use super::{DataConfig, failure, open_data};
+use super::{DataConfig, failure, open_data, size_of_file};
 use crate::core::IoFailure;
 
 /// Arenas that one attachment holds open: 64 GiB of the store; another costs an open.
@@ -104,7 +104,7 @@ impl Arenas {
         let path = self.path(location);
         let opened = || -> io::Result<Arena> {
             let file = open_data(&path, false, self.direct.is_some())?;
-            let has_sums = file.metadata()?.len() >= SUMMED_ARENA_BYTES;
+            let has_sums = size_of_file(&file, self.direct.is_some())? >= SUMMED_ARENA_BYTES;
             Ok(Arena { file, has_sums })
         };
         let arena = opened().map_err(|error| failure("open", &path, &error))?;

@@ -17,7 +17,7 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::blocks::{BLOCK, around, damaged, fill};
-use super::{BlockRun, DataConfig, HeadFile, compared};
+use super::{BlockRun, DataConfig, HeadFile, compared, look_up};
 use crate::core::IoFailure;
 
 /// Sums that were not there are looked for at the latest after so many reads more.
@@ -34,7 +34,15 @@ impl ClosedLayer {
     pub(super) fn open(config: &DataConfig, layer: Layer) -> Result<Self, IoFailure> {
         let (file, reads, are_due) = Default::default();
         let path = config.pool.join(layer.sums_path());
-        let sums = Sums { volume: layer.volume, summer: Summer::of_layer(layer), path, file, reads, are_due };
+        let sums = Sums {
+            volume: layer.volume,
+            summer: Summer::of_layer(layer),
+            path,
+            shared: config.shared,
+            file,
+            reads,
+            are_due,
+        };
         Ok(Self { file: HeadFile::open_layer(config, layer, 0, false)?, sums })
     }
 
@@ -70,7 +78,8 @@ impl ClosedLayer {
     /// must read it, and learn of the damage.
     pub(crate) fn runs(&self, offset: u64, len: u64, most: usize) -> Result<Vec<BlockRun>, IoFailure> {
         let mut runs = self.file.runs(offset, len, most)?;
-        let Some(sums) = self.sums.find() else { return Ok(runs) };
+        // Where no holes are reported, the file of sums has none either: all of it would be read.
+        let Some(sums) = self.sums.find().filter(|_| self.file.capabilities().holes) else { return Ok(runs) };
         let mut at = offset;
         for run in &mut runs {
             if run.hole && were_zeros(sums, at.div_ceil(BLOCK)..(at + run.len).div_ceil(BLOCK)) != Ok(true) {
@@ -107,6 +116,7 @@ struct Sums {
     volume: VolumeId,
     summer: Summer,
     path: PathBuf,
+    shared: bool,
     file: OnceLock<File>,
     /// Of the layer, without sums.
     reads: AtomicU64,
@@ -128,7 +138,7 @@ impl Sums {
     fn find(&self) -> Option<&File> {
         if self.file.get().is_none() && self.are_due() {
             self.are_due.store(false, Ordering::Relaxed);
-            let found = File::open(&self.path).ok()?;
+            let found = look_up(&self.path, self.shared, || File::open(&self.path)).ok()?;
             return Some(self.file.get_or_init(|| found));
         }
         self.file.get()

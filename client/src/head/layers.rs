@@ -10,7 +10,7 @@ use csnap_proto::Layer;
 
 use super::blocks::BLOCK;
 use super::kept::Kept;
-use super::{ClosedLayer, DataConfig, HeadFile, compared, failure};
+use super::{ClosedLayer, DataConfig, HeadFile, compared, failure, look_up, size_of_file};
 use crate::core::IoFailure;
 
 /// For each layer that is opened, so many are closed if they are gone: more than one, so that they do not pile up.
@@ -89,7 +89,7 @@ impl Layers {
             // Unlike a look-up, this is never answered from what a host remembers of a shared directory.
             match create() {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-                Err(_) if is_made(&path)? => return Ok(()),
+                Err(_) if is_made(&path, self.config.shared)? => return Ok(()),
                 Err(_) => drop(std::fs::remove_file(&path).and_then(|()| create())?),
                 Ok(_) => {}
             }
@@ -107,16 +107,17 @@ impl Layers {
     /// The same, if somebody has made it.
     pub(crate) fn find(&self, layer: Layer, size_bytes: u64) -> Result<Option<HeadFile>, IoFailure> {
         let path = self.config.pool.join(layer.path());
-        let is_made = is_made(&path).map_err(|error| failure("look for", &path, &error))?;
+        let is_made =
+            is_made(&path, self.config.shared).map_err(|error| failure("look for", &path, &error))?;
         is_made.then(|| HeadFile::open_layer(&self.config, layer, size_bytes, true)).transpose()
     }
 }
 
 /// A layer gets its length when its name is durable. One without was never written, and is made anew: a second sync of the
 /// directory would not say that the first one failed.
-fn is_made(path: &Path) -> io::Result<bool> {
-    match File::open(path) {
-        Ok(file) => Ok(file.metadata()?.len() > 0),
+fn is_made(path: &Path, shared: bool) -> io::Result<bool> {
+    match look_up(path, shared, || size_of_file(&File::open(path)?, shared)) {
+        Ok(size_bytes) => Ok(size_bytes > 0),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }

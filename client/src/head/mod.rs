@@ -10,8 +10,10 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -19,9 +21,9 @@ use rustix::fs::{FallocateFlags, OFlags, SeekFrom, Timespec, Timestamps, UTIME_N
 use rustix::io::{Errno, ReadWriteFlags};
 
 use csnap_proto::message::volume::{Geometry, Head};
-use csnap_proto::{InstanceId, Layer};
-use csnap_storage::Identity;
-use csnap_storage::posix::{forget_unwritten, identity_of, writers};
+use csnap_proto::{InstanceId, Layer, Name, VolumeId};
+use csnap_storage::posix::{forget_unwritten, identity_of, uncached, writers};
+use csnap_storage::{Capabilities, Identity};
 
 use crate::core::{IoFailure, RequestError};
 
@@ -35,7 +37,10 @@ mod direct;
 mod kept;
 mod layers;
 mod pace;
+mod runs;
+mod space;
 mod syncing;
+mod written;
 
 use ahead::ReadAhead;
 pub(crate) use arenas::Arenas;
@@ -45,7 +50,10 @@ use direct::Direct;
 pub(crate) use layers::Layers;
 pub use pace::INLINE_WRITES_MAX;
 use pace::{INLINE_WRITES, Pace};
+pub use runs::BlockRun;
+use runs::Seen;
 use syncing::Syncing;
+use written::WrittenMap;
 
 /// Layers are written in whole blocks where hosts share them, whatever the volume's size.
 const LAYER_ALIGN: u64 = 4096;
@@ -55,20 +63,6 @@ const PAGE_BYTES: u64 = 4096;
 
 /// A buffered write is cut into pieces of this size, so that the kernel keeps it in folios no larger: see [`ahead`].
 const PIECE_BYTES: usize = 128 << 10;
-
-/// Written in pieces of this size where the medium cannot zero: large enough to stream.
-static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
-
-/// A run of bytes of one allocation state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlockRun {
-    /// Length, bytes; not zero.
-    pub len: u64,
-    /// Takes no space; a write there may find the medium full.
-    pub hole: bool,
-    /// Reads as zeros.
-    pub zero: bool,
-}
 
 /// An open head.
 #[derive(Debug)]
@@ -86,6 +80,14 @@ pub(crate) struct HeadFile {
     backlog: Backlog,
     /// What lies beyond its end reads as zeros: it is a layer, made before the volume grew.
     pads: bool,
+    /// Where its file system is probed, and the result.
+    pool: PathBuf,
+    capabilities: OnceLock<Capabilities>,
+    /// Of a head in a pool that keeps such maps.
+    written: Option<WrittenMap>,
+    seen: Seen,
+    /// In a shared pool: the description that holds the writer's lock.
+    lock: OnceLock<File>,
 }
 
 /// Where the data of a pool is, and how to get at it.
@@ -109,7 +111,17 @@ impl HeadFile {
             check_identity(&file, &path, Identity { device, inode })?;
         }
         let direct = config.shared.then(|| Direct::new(geometry.size_bytes)).transpose()?;
-        Self::of(file, path.clone(), direct).map_err(|error| cannot("examine", &path, &error))
+        let opened = || {
+            let head = Self::of(config, file, path.clone(), direct)?;
+            let is_ours = geometry.head.adopted_path().is_none();
+            if is_ours { head.with_written_map(config, geometry.volume, writes) } else { Ok(head) }
+        };
+        opened().map_err(|error| cannot("examine", &path, &error))
+    }
+
+    fn with_written_map(self, config: &DataConfig, volume: VolumeId, writes: bool) -> io::Result<Self> {
+        let written = WrittenMap::open(&config.pool.join(volume.written_map_path()), writes, config.shared)?;
+        Ok(Self { written, ..self })
     }
 
     /// Opens a layer that is there; whoever writes makes a new one `size_bytes` long.
@@ -124,11 +136,15 @@ impl HeadFile {
             let file = open_data(&path, writes, config.shared)?;
             let direct =
                 config.shared.then(|| Direct::new(LAYER_ALIGN)).transpose().map_err(io::Error::other)?;
-            let layer = Self { pads: true, ..Self::of(file, path.clone(), direct)? };
+            let opened = Self { pads: true, ..Self::of(config, file, path.clone(), direct)? };
             if writes {
-                layer.secure_length(size_bytes)?;
+                opened.secure_length(size_bytes)?;
             }
-            Ok(layer)
+            if layer == Layer::head(layer.volume) {
+                opened.with_written_map(config, layer.volume, writes)
+            } else {
+                Ok(opened)
+            }
         };
         opened().map_err(|error: io::Error| failure("open", &path, &error))
     }
@@ -136,7 +152,7 @@ impl HeadFile {
     /// Makes the length of a layer durable; a new one gets `size_bytes`. Also of one that has a length: the sync of whoever gave it may
     /// have failed, and then no later one writes the inode unless it is changed again.
     fn secure_length(&self, size_bytes: u64) -> io::Result<()> {
-        if self.file.metadata()?.len() == 0 {
+        if size_of_file(&self.file, self.direct.is_some())? == 0 {
             self.file.set_len(size_bytes)?;
             return self.file.sync_all();
         }
@@ -156,11 +172,29 @@ impl HeadFile {
         let _ = self.syncing.run(|| Err(self.failure("sync", error)));
     }
 
-    fn of(file: File, path: PathBuf, direct: Option<Direct>) -> io::Result<Self> {
+    fn of(config: &DataConfig, file: File, path: PathBuf, direct: Option<Direct>) -> io::Result<Self> {
         let block_bytes = block_bytes(&file)?;
         let (ahead, nowait) = (ReadAhead::of(&file), AtomicBool::new(true));
         let (pace, syncing, backlog) = (Pace::default(), Syncing::default(), Backlog::default());
-        Ok(Self { file, path, block_bytes, direct, ahead, nowait, pace, syncing, backlog, pads: false })
+        let (pool, pads) = (config.pool.clone(), false);
+        let (capabilities, written, seen, lock) = Default::default();
+        Ok(Self {
+            file,
+            path,
+            block_bytes,
+            direct,
+            ahead,
+            nowait,
+            pace,
+            syncing,
+            backlog,
+            pads,
+            pool,
+            capabilities,
+            written,
+            seen,
+            lock,
+        })
     }
 
     /// Tries to take a writer's lock, for this run of a process if it is `one_of_several`; `false` if another process is in the way,
@@ -173,6 +207,32 @@ impl HeadFile {
         locked.map_err(|error| cannot("lock", &self.path, &error))
     }
 
+    /// The same in a shared pool, where only processes of this `node` are waited for.
+    ///
+    /// The lock is on a description of its own. After an NFS 4 client has lost its lease, it fails all I/O through a description
+    /// that held a lock, but recovers the others.
+    pub(crate) fn try_lock_on_node(&self, run: InstanceId, node: &Name) -> Result<bool, RequestError> {
+        let locked = || {
+            let file = File::options()
+                .read(true)
+                .write(true)
+                .open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
+            Ok(writers::try_lock_on_node(&file, run.0, node.as_str())? && self.lock.set(file).is_ok())
+        };
+        locked().map_err(|error: io::Error| cannot("lock", &self.path, &error))
+    }
+
+    /// Whether writes must be announced with [`Self::mark_written`].
+    pub(crate) fn has_written_map(&self) -> bool {
+        self.written.is_some()
+    }
+
+    /// Records that these byte ranges are about to be written. [`Self::write`] does that by itself.
+    pub(crate) fn mark_written(&self, ranges: &[Range<u64>]) -> Result<(), IoFailure> {
+        let marked = self.written.as_ref().map_or(Ok(()), |map| map.mark(ranges));
+        marked.map_err(|error| self.failure("update the written-region map of", &error))
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -180,10 +240,6 @@ impl HeadFile {
     /// Its name is gone.
     fn is_removed(&self) -> bool {
         !self.file.metadata().is_ok_and(|found| found.nlink() > 0)
-    }
-
-    pub(crate) fn allocated_bytes(&self) -> Result<u64, RequestError> {
-        Ok(self.file.metadata().map_err(|error| cannot("examine", &self.path, &error))?.blocks() * 512)
     }
 
     /// Has reads come from the medium: what a failed sync lost may still be in the page cache.
@@ -196,7 +252,7 @@ impl HeadFile {
     /// Makes it at least `size_bytes` long, durably. What was adopted keeps the size that its owner gives it.
     pub(crate) fn extend(&self, size_bytes: u64, adopted: bool) -> Result<(), RequestError> {
         let cannot = |error: &io::Error| cannot("extend", &self.path, error);
-        let length = rustix::fs::seek(&self.file, SeekFrom::End(0)).map_err(|error| cannot(&error.into()))?;
+        let length = size_of_file(&self.file, self.direct.is_some()).map_err(|error| cannot(&error))?;
         if adopted && length < size_bytes {
             let reason = format!("{} has {length} bytes, not {size_bytes}", self.path.display());
             return Err(RequestError::Media(reason));
@@ -254,6 +310,7 @@ impl HeadFile {
     ) -> Result<bool, IoFailure> {
         if self.direct.is_some()
             || !self.pace.is_quick()
+            || self.written.as_ref().is_some_and(|map| !map.is_marked(&(offset..offset + data.len() as u64)))
             || !self.edges_are_cached(offset, data.len() as u64)?
         {
             return Ok(false);
@@ -293,7 +350,7 @@ impl HeadFile {
                 self.ahead.on_miss(&self.file, self.pads, offset, len as u64);
                 let mut buf = vec![0; len];
                 let read = match self.pads {
-                    true => direct::read_up_to(&self.file, offset, &mut buf).map(drop),
+                    true => direct::read_up_to(&self.file, offset, &mut buf, false).map(drop),
                     false => self.file.read_exact_at(&mut buf, offset),
                 };
                 read.map(|()| Bytes::from(buf))
@@ -306,6 +363,7 @@ impl HeadFile {
     }
 
     pub(crate) fn write(&self, offset: u64, data: &[u8]) -> Result<(), IoFailure> {
+        self.mark_written(std::slice::from_ref(&(offset..offset + data.len() as u64)))?;
         let began = self.pace.begin_on_thread();
         let written = match &self.direct {
             Some(direct) => direct.write(&self.file, offset, data),
@@ -322,69 +380,6 @@ impl HeadFile {
             offset += piece.len() as u64;
         }
         Ok(())
-    }
-
-    /// Gives space back: whole blocks read as zeros, or as before where the medium cannot punch; the rest stays.
-    pub(crate) fn punch(&self, offset: u64, len: u64) -> Result<(), IoFailure> {
-        let _locked = self.direct.as_ref().map(|direct| direct.lock(offset, len));
-        let blocks = self.whole_blocks(offset, len);
-        if blocks.is_empty() {
-            return Ok(());
-        }
-        match self.allocate(FallocateFlags::PUNCH_HOLE, &blocks) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            result => result.map_err(|error| self.failure("punch", &error.into())),
-        }
-    }
-
-    /// Zeroes the range, giving its space back if `may_punch` and the medium can.
-    pub(crate) fn zero(&self, offset: u64, len: u64, may_punch: bool) -> Result<(), IoFailure> {
-        let blocks = self.whole_blocks(offset, len);
-        if blocks.is_empty() || !self.zero_blocks(&blocks, may_punch)? {
-            return self.write_zeros(offset, len);
-        }
-        self.write_zeros(offset, blocks.start - offset)?;
-        self.write_zeros(blocks.end, offset + len - blocks.end)
-    }
-
-    /// `false` if the medium cannot zero.
-    fn zero_blocks(&self, blocks: &Range<u64>, may_punch: bool) -> Result<bool, IoFailure> {
-        let _locked = self.direct.as_ref().map(|direct| direct.lock(blocks.start, blocks.end - blocks.start));
-        let flags: &[FallocateFlags] = match may_punch {
-            true => &[FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE],
-            false => &[FallocateFlags::ZERO_RANGE],
-        };
-        for &flag in flags {
-            match self.allocate(flag, blocks) {
-                Ok(()) => return Ok(true),
-                Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
-                Err(error) => return Err(self.failure("zero", &error.into())),
-            }
-        }
-        Ok(false)
-    }
-
-    fn write_zeros(&self, offset: u64, len: u64) -> Result<(), IoFailure> {
-        let mut done = 0;
-        while done < len {
-            let count = usize::try_from(len - done).map_or(ZEROS.len(), |left| left.min(ZEROS.len()));
-            self.write(offset + done, &ZEROS[..count])?;
-            done += count as u64;
-        }
-        Ok(())
-    }
-
-    /// The blocks that lie in the range as a whole; perhaps none.
-    fn whole_blocks(&self, offset: u64, len: u64) -> Range<u64> {
-        let end = offset + len;
-        offset.next_multiple_of(self.block_bytes)..end - end % self.block_bytes
-    }
-
-    fn allocate(&self, flag: FallocateFlags, blocks: &Range<u64>) -> Result<(), Errno> {
-        let (offset, len) = (blocks.start, blocks.end - blocks.start);
-        rustix::io::retry_on_intr(|| {
-            rustix::fs::fallocate(&self.file, flag | FallocateFlags::KEEP_SIZE, offset, len)
-        })
     }
 
     /// Makes everything written before durable. A failure is final, for this and every later sync: the kernel may have
@@ -419,35 +414,6 @@ impl HeadFile {
         forget_unwritten(&self.file);
     }
 
-    /// What of the range takes space: at most `most` runs from its start on. One run of data where the medium does not say.
-    pub(crate) fn runs(&self, offset: u64, len: u64, most: usize) -> Result<Vec<BlockRun>, IoFailure> {
-        let end = offset + len;
-        let mut runs = Vec::new();
-        let mut at = offset;
-        while at < end && runs.len() < most {
-            let data = match rustix::fs::seek(&self.file, SeekFrom::Data(at)) {
-                Ok(data) => data.min(end),
-                Err(Errno::NXIO) => end,
-                Err(Errno::INVAL | Errno::OPNOTSUPP) => at,
-                Err(error) => return Err(self.failure("search for data", &error.into())),
-            };
-            if data > at {
-                runs.push(BlockRun { len: data - at, hole: true, zero: true });
-            }
-            if data < end {
-                let hole =
-                    rustix::fs::seek(&self.file, SeekFrom::Hole(data)).map_or(end, |hole| hole.min(end));
-                let hole = if hole > data { hole } else { end };
-                runs.push(BlockRun { len: hole - data, hole: false, zero: false });
-                at = hole;
-            } else {
-                at = end;
-            }
-        }
-        runs.truncate(most);
-        Ok(runs)
-    }
-
     fn failure(&self, what: &str, error: &io::Error) -> IoFailure {
         failure(what, &self.path, error)
     }
@@ -462,7 +428,8 @@ impl HeadFile {
 fn open_data(path: &Path, writes: bool, shared: bool) -> io::Result<File> {
     let kept = if shared { OFlags::DIRECT } else { OFlags::empty() };
     let flags = i32::try_from((kept | OFlags::NONBLOCK).bits()).expect("flags of open are positive");
-    let file = std::fs::OpenOptions::new().read(true).write(writes).custom_flags(flags).open(path)?;
+    let file =
+        look_up(path, shared, || File::options().read(true).write(writes).custom_flags(flags).open(path))?;
     let kind = file.metadata()?.file_type();
     if !kind.is_file() && !kind.is_block_device() {
         return Err(io::Error::other("it is neither a regular file nor a block device"));
@@ -471,6 +438,16 @@ fn open_data(path: &Path, writes: bool, shared: bool) -> io::Result<File> {
     rustix::fs::fcntl_setfl(&file, kept | OFlags::NOATIME)
         .or_else(|_| rustix::fs::fcntl_setfl(&file, kept))?;
     Ok(file)
+}
+
+/// Runs `open`, which looks up `path`. In a shared pool it sees what other hosts have created, whatever this host has cached.
+fn look_up<T>(path: &Path, shared: bool, open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    if shared { uncached::open(path, open) } else { open() }
+}
+
+/// The size of a file or block device, likewise.
+fn size_of_file(file: &File, shared: bool) -> io::Result<u64> {
+    Ok(if shared { uncached::size(file)? } else { rustix::fs::seek(file, SeekFrom::End(0))? })
 }
 
 /// What `fallocate` takes multiples of: a file system zeroes parts of its blocks itself, a block device refuses them.

@@ -67,6 +67,32 @@ impl Pool {
 }
 
 #[test]
+fn a_written_region_is_marked_first_and_stays_marked() {
+    use csnap_storage::written::REGION_BYTES;
+    for shared in [false, true] {
+        let pool = Pool::new();
+        let map = pool.dir.path().join(VolumeId(7).written_map_path());
+        File::create(&map).expect("fresh");
+        File::create(pool.head()).expect("ours").set_len(9 * REGION_BYTES).expect("sparse");
+        let head = pool.open(shared).expect("opens");
+        head.capabilities.set(Capabilities::NONE).expect("it was not probed yet");
+        assert_eq!(head.try_write(0, &[1; 4096]), Ok(false), "a mark needs a sync");
+        head.write(3 * REGION_BYTES - 4096, &[1; 8192]).expect("writes");
+        head.zero(0, 9 * REGION_BYTES, true).expect("zeroes");
+        assert_eq!(head.read(3 * REGION_BYTES - 4096, 8192), Ok(vec![0; 8192].into()));
+        let runs = head.runs(0, 9 * REGION_BYTES, 9).expect("the map is there");
+        let regions: Vec<_> = runs.iter().map(|run| (run.len / REGION_BYTES, run.zero)).collect();
+        assert_eq!(regions, [(2, true), (2, false), (5, true)]);
+        assert_eq!(std::fs::read(&map).expect("it is there"), [0, 0, 0xff, 0xff]);
+        // A map that takes no mark keeps the data out.
+        let written = WrittenMap::open(&map, false, shared).expect("opens");
+        let head = HeadFile { written, ..head };
+        assert!(head.write(7 * REGION_BYTES, &[1; 4096]).is_err());
+        assert_eq!(head.read(7 * REGION_BYTES, 4096), Ok(vec![0; 4096].into()));
+    }
+}
+
+#[test]
 fn what_is_written_is_read_at_once_and_by_waiting() {
     let pool = Pool::new();
     let head = pool.open(false).expect("opens");

@@ -46,7 +46,7 @@ pub(super) fn perform(
         }
         IoOp::Runs { place, offset, len, .. } => match place {
             Place::Layer(layer) => heads.layers.get(layer)?.runs(offset, len, RUNS_MAX),
-            Place::Origin => head.runs(offset, len, RUNS_MAX),
+            Place::Origin => head.runs_of_unchanged(offset, len, RUNS_MAX),
             Place::Zero | Place::Store(_) | Place::Base(_) => unreachable!("done without a thread"),
         }
         .map(Brought::Runs),
@@ -84,9 +84,12 @@ pub(super) fn perform(
     }
 }
 
-/// What a read brings, if it is short and in the page cache: that takes less than waking a thread. Whatever is in its way is for
+/// What a read brings, if it is short and in the page cache, or a block status that is known: that takes less than waking a thread. Whatever is in its way is for
 /// [`perform`] to find out.
-pub(super) fn read_at_once(head: &HeadFile, heads: &Heads, op: IoOp) -> Option<Bytes> {
+pub(super) fn read_at_once(head: &HeadFile, heads: &Heads, op: IoOp) -> Option<Brought> {
+    if let IoOp::Runs { place: Place::Origin, offset, len, .. } = op {
+        return head.known_runs(offset, len, RUNS_MAX).map(Brought::Runs);
+    }
     let (IoOp::HeadRead { len, .. } | IoOp::StoreRead { len, .. } | IoOp::LayerRead { len, .. }) = op else {
         return None;
     };
@@ -100,7 +103,7 @@ pub(super) fn read_at_once(head: &HeadFile, heads: &Heads, op: IoOp) -> Option<B
         IoOp::HeadRead { offset, .. } => head.try_read(offset, &mut content).ok()?,
         _ => false,
     };
-    is_there.then(|| Bytes::from(content))
+    is_there.then(|| Brought::Data(content.into()))
 }
 
 /// Raises chunks, and then notes that, if nothing of it has to wait for the disk; `false` if not, and then nothing was changed.

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::link::{Connected, ServerSource};
 use super::volume::draw;
-use crate::core::RequestError;
+use crate::core::{Backoff, RequestError};
 
 /// Pause before a server is asked for again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -132,11 +132,15 @@ impl Operator {
         self.sequence = self.sequence.next();
         let sequence = self.sequence;
         let message = ToServer::Operate { sequence, lowest_unanswered: sequence, request };
+        let mut backoff = Backoff::default();
         loop {
             match self.ask(&message).await? {
                 Some(FromServer::Operated(reply)) => return Ok(reply),
                 Some(FromServer::Refused(refusal)) => return Err(refusal.into()),
                 Some(_) | None => self.line = None,
+            }
+            if let Some(wait) = backoff.on_lost(self.term, self.identity.session) {
+                tokio::time::sleep(wait).await;
             }
         }
     }

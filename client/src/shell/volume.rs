@@ -1,6 +1,7 @@
 //! A volume or a snapshot, attached.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,7 +11,8 @@ use bytes::{Bytes, BytesMut};
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE};
 use csnap_proto::message::volume::{Attach, Geometry};
 use csnap_proto::{InstanceId, Name, Secret, SessionId, Target, Term, VolumeId, redo};
-use csnap_storage::posix::boot_id;
+use csnap_storage::Capabilities;
+use csnap_storage::posix::{boot_id, probe};
 use tokio::sync::{oneshot, watch};
 
 use super::driver;
@@ -99,6 +101,14 @@ impl ClientConfig {
             writeback_bytes: WRITEBACK_BYTES,
             canaries: Canaries::default(),
         }
+    }
+
+    /// What the pool's file system can do. The first call in a process blocks for a probe.
+    ///
+    /// # Errors
+    /// The probe could not run, as in a full pool.
+    pub fn capabilities(&self) -> std::io::Result<Capabilities> {
+        probe::capabilities(std::fs::File::open(&self.pool)?, self.shared)
     }
 
     pub(super) fn data(&self) -> DataConfig {
@@ -193,7 +203,7 @@ impl Volume {
             Some((dir, instance)) => open_redo(&shared, &dir, instance, geometry.volume)?,
             None => false,
         };
-        open_head(&shared, data, geometry.clone(), config.instance).await?;
+        open_head(&shared, data, geometry.clone(), (config.instance, config.node)).await?;
         if let Some(written) = shared.heads.written().filter(|_| was_lost) {
             written
                 .fail_syncs(&std::io::Error::other("the storage lost writes made by the previous process"));
@@ -316,11 +326,16 @@ impl Volume {
         self.shared.request(Op::Write { fua }, offset, len, data).await.map(drop)
     }
 
-    /// The content of the range is not needed any more.
+    /// The content of the range is not needed any more. Where the storage cannot punch holes, nothing changes.
     ///
     /// # Errors
     /// As [`Self::write`].
     pub async fn trim(&self, offset: u64, len: u64, fua: bool) -> Result<(), RequestError> {
+        // Otherwise a trim would take space: for copy-outs, or for zeros in a layer.
+        if !self.is_read_only() && self.shared.heads.live_first().is_some_and(|head| head.ignores_trims()) {
+            self.check(offset, len)?;
+            return if fua { self.flush().await } else { Ok(()) };
+        }
         self.shared.request(Op::Trim { fua }, offset, len, Bytes::new()).await.map(drop)
     }
 
@@ -415,6 +430,20 @@ impl Volume {
     pub async fn extend(&self, size_bytes: u64) -> Result<(), RequestError> {
         let adopted = self.geometry.head.adopted_path().is_some();
         self.with_head(move |head| head.extend(size_bytes, adopted)).await
+    }
+
+    /// Whether a program that writes to the head file directly must call [`Self::mark_written`] first.
+    #[must_use]
+    pub fn has_written_map(&self) -> bool {
+        self.shared.heads.first().is_some_and(|head| head.has_written_map())
+    }
+
+    /// Durably records that these byte ranges of the head file are about to be written by another program.
+    ///
+    /// # Errors
+    /// A snapshot; the storage failed; or the attachment is over.
+    pub async fn mark_written(&self, ranges: Vec<Range<u64>>) -> Result<(), RequestError> {
+        self.with_head(move |head| Ok(head.mark_written(&ranges)?)).await
     }
 
     /// From now on reads tell what the medium has: what a failed sync lost may still be in this host's cache.
@@ -541,20 +570,32 @@ async fn open_head(
     shared: &Arc<Shared>,
     data: DataConfig,
     geometry: Geometry,
-    instance: InstanceId,
+    (instance, node): (InstanceId, Name),
 ) -> Result<(), RequestError> {
     let writes = shared.target.snapshot.is_none();
     let size_bytes = geometry.size_bytes;
+    let (is_shared, is_multi) = (data.shared, shared.is_multi);
     let open = move || HeadFile::open(&data, &geometry, writes);
-    let head = tokio::task::spawn_blocking(open).await.expect("opening does not panic")?;
-    while writes && !head.try_lock(shared.is_multi.then_some(instance))? {
+    let head = Arc::new(tokio::task::spawn_blocking(open).await.expect("opening does not panic")?);
+    let try_lock = || {
+        let (head, node) = (head.clone(), node.clone());
+        tokio::task::spawn_blocking(move || {
+            // Trims ask for them where they cannot wait.
+            head.capabilities();
+            if is_shared {
+                head.try_lock_on_node(instance, &node)
+            } else {
+                head.try_lock(is_multi.then_some(instance))
+            }
+        })
+    };
+    while writes && !try_lock().await.expect("locking does not panic")? {
         if let Some(error) = &shared.lock().ended {
             return Err(error.clone());
         }
         tracing::info!(target = %shared.target, head = %head.path().display(), "another process still has the volume's data file locked");
         tokio::time::sleep(LOCK_PAUSE).await;
     }
-    let head = Arc::new(head);
     loop {
         let layer = shared.layer();
         let (of, found) = (shared.clone(), move |of: &Shared| match layer {

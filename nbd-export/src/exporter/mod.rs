@@ -117,6 +117,8 @@ pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> 
 
     let instance = draw_instance()?;
     let volumes = Arc::new(volumes(&config, instance)?);
+    let probed = Arc::clone(&volumes);
+    tokio::spawn(async move { probed.punches().await });
     let (behind, access) = (Arc::clone(&volumes), config.nbd_access);
     let guard = tls.map(|tls| {
         Guard::new(tls, move |caller| Arc::new(Visitor::new(Arc::clone(&behind), caller, &access)))

@@ -13,7 +13,6 @@
 //! somebody has it: a flush on any connection covers what was acknowledged on all, and that may be lost.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -26,7 +25,6 @@ use csnap_proto::message::operate::{
 use csnap_proto::message::volume::{Geometry, Head};
 use csnap_proto::units::WallMillis;
 use csnap_proto::{ChunkSize, Epoch, MULTI, Name, SHARED, Target, Term, VolumeId};
-use rustix::fs::{FallocateFlags, Mode as FileMode, OFlags, fallocate};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
@@ -88,7 +86,7 @@ pub struct Volumes {
     attached: Mutex<BTreeMap<Identity, Reported>>,
     scratches: scratch::Views,
     changed: Notify,
-    /// See [`punches`]; tried when it is first of interest, for a pool may hang.
+    /// Whether the pool's file system punches holes, once that could be probed.
     punches: OnceCell<bool>,
 }
 
@@ -305,9 +303,14 @@ impl Volumes {
         if !matches!(head, Head::Thin { .. }) || chunk.bytes() > CARRIED_BYTES_MAX {
             return false;
         }
-        let pool = self.client.pool.clone();
-        let tried = async || spawn_blocking(move || punches(&pool)).await.unwrap_or(false);
-        *self.punches.get_or_init(tried).await
+        self.punches().await
+    }
+
+    /// Probes the pool, unless that was done. The process remembers the result, also for the day when the pool is too full for it.
+    pub(super) async fn punches(&self) -> bool {
+        let client = self.client.clone();
+        let probe = async || spawn_blocking(move || client.capabilities()).await?.map(|found| found.punch);
+        self.punches.get_or_try_init(probe).await.is_ok_and(|punches| *punches)
     }
 
     /// What the server knows by this name.
@@ -557,13 +560,6 @@ fn is_default(name: &Name) -> bool {
 
 fn description(target: &Target) -> String {
     if target.snapshot.is_some() { format!("snapshot of {}", target.volume) } else { "volume".to_owned() }
-}
-
-/// Whether the file system of a pool can punch holes, tried on a file without a name.
-fn punches(pool: &Path) -> bool {
-    let (flags, mode) = (OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, FileMode::RUSR | FileMode::WUSR);
-    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    rustix::fs::open(pool, flags, mode).is_ok_and(|file| fallocate(&file, punch, 0, 4096).is_ok())
 }
 
 /// What the server says of a name.

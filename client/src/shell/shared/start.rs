@@ -43,8 +43,8 @@ impl Shared {
         };
         // Readers of a head have tried that before.
         let reads_snapshot = self.target.snapshot.is_some();
-        if let Some(content) = reads_snapshot.then(|| read_at_once(&first, &self.heads, op)).flatten() {
-            state.take_in(op, Brought::Data(content));
+        if let Some(brought) = reads_snapshot.then(|| read_at_once(&first, &self.heads, op)).flatten() {
+            state.take_in(op, brought);
             let State { core, outputs, .. } = state;
             return core.step(clock::now(), Input::IoDone { io, result: Ok(()) }, outputs);
         }
