@@ -5,7 +5,7 @@
 //! it rests, longer with each failure in a row: a node that rests is not ready, and everybody else goes before it. Its
 //! trouble lasts until it has served: till then the others go before it at a vacancy, and no server is drained for it
 //! unless an operator says so. Whether a trouble has passed is not found out at the guests' expense.
-//! What it is not: a judge of why. That is in the server's log.
+//! A server that exits with an error, at any time, puts its node in trouble for a few minutes too, so that `csnap status` shows the error.
 
 use std::time::Duration;
 
@@ -27,6 +27,9 @@ const TAKEOVER_WITHIN: Duration = Duration::from_secs(30);
 /// Doublings that count: beyond, rest and patience (while nobody else is there to try) grow no more.
 const DOUBLINGS_MAX: u32 = 10;
 
+/// How long the error with which a server exited is shown, and counts against its node.
+const FAILURE_SHOWN: Duration = Duration::from_secs(300);
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
@@ -35,6 +38,8 @@ pub(super) struct Attempts {
     last_began: Time,
     last_failed: Time,
     resting: bool,
+    /// The error with which a server last exited, and until when it is shown.
+    failure: Option<(String, Time)>,
 }
 
 impl Attempts {
@@ -51,16 +56,22 @@ impl Attempts {
 
     /// It serves.
     pub(super) fn on_served(&mut self) {
-        *self = Self::default();
+        *self = Self { failure: self.failure.take(), ..Self::default() };
+    }
+
+    pub(super) fn on_server_failed(&mut self, now: Time, reason: String) {
+        self.failure = Some((reason, now.after(FAILURE_SHOWN)));
     }
 
     /// Looks at the clock. `alone`: nobody serves, and nobody else could.
     pub(super) fn tick(&mut self, now: Time, alone: bool) {
+        self.failure.take_if(|(_, until)| *until <= now);
         self.resting = self.rests_until(alone).is_some_and(|until| now < until);
     }
 
     pub(super) fn next_deadline(&self, alone: bool) -> Option<Time> {
-        self.rests_until(alone).filter(|_| self.resting)
+        let shown_until = self.failure.as_ref().map(|(_, until)| *until);
+        self.rests_until(alone).filter(|_| self.resting).into_iter().chain(shown_until).min()
     }
 
     pub(super) fn is_resting(&self) -> bool {
@@ -73,14 +84,28 @@ impl Attempts {
         if only_hope { TAKEOVER_WITHIN * (1 << self.failed.min(DOUBLINGS_MAX)) } else { TAKEOVER_WITHIN }
     }
 
-    /// Once may be chance, but for a takeover that hung.
     pub(super) fn is_in_trouble(&self) -> bool {
+        self.failure.is_some() || self.fails_takeovers()
+    }
+
+    /// Once may be chance, but for a takeover that hung.
+    fn fails_takeovers(&self) -> bool {
         self.failed > 1 || (self.failed == 1 && self.last_took() >= TAKEOVER_WITHIN)
     }
 
-    /// For people and for the other nodes, until it has served.
+    /// For people and for the other nodes.
     pub(super) fn trouble(&self) -> Option<String> {
-        if !self.is_in_trouble() {
+        let failure =
+            self.failure.as_ref().map(|(reason, _)| format!("a server exited with an error: {reason}"));
+        self.takeover_trouble()
+            .into_iter()
+            .chain(failure)
+            .reduce(|first, second| format!("{first}; {second}"))
+    }
+
+    /// Until it has served.
+    fn takeover_trouble(&self) -> Option<String> {
+        if !self.fails_takeovers() {
             return None;
         }
         let (failed, took) = (self.failed, self.last_took().as_secs());
@@ -187,6 +212,16 @@ mod tests {
         assert!(trouble(&attempts).contains("backing off"));
         attempts.tick(attempts.last_failed.after(REST_MAX), false);
         assert!(!trouble(&attempts).contains("backing off"), "{}", trouble(&attempts));
+    }
+
+    #[test]
+    fn the_error_of_a_server_is_shown_for_a_while_although_the_next_one_serves() {
+        let mut attempts = Attempts::default();
+        attempts.on_server_failed(Time(0), "store/1/0: write failed".to_owned());
+        attempts.on_served();
+        assert!(attempts.trouble().is_some_and(|trouble| trouble.contains("store/1/0: write failed")));
+        attempts.tick(attempts.next_deadline(false).expect("it expires"), false);
+        assert_eq!(attempts.trouble(), None);
     }
 
     #[test]

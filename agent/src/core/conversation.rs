@@ -71,7 +71,17 @@ impl AgentCore {
         out: &mut Vec<Output>,
     ) {
         let Some(peer) = self.peers.get(&conn) else { return };
+        let is_exporter = self.exporter.process() == Some(peer.process);
         match (peer.role, message) {
+            // Also of a child whose exit was heard of first.
+            (Role::Server, ToAgent::ServerFailed { reason }) => self.attempts.on_server_failed(now, reason),
+            // Commands that only talk to the server keep working: the operator needs them.
+            (_, message @ (ToAgent::Pool | ToAgent::NeedServer { .. }))
+                if (message == ToAgent::Pool || is_exporter)
+                    && let Some(reason) = self.admission.refusal() =>
+            {
+                out.push(Output::Send { conn, id, message: FromAgent::Failed { reason } });
+            }
             (Role::Guest, ToAgent::ServerHello { tcp }) => self.on_server_hello(conn, tcp, out),
             // Last words of an earlier child.
             (Role::Server, _) if self.child.conn() != Some(conn) => {}

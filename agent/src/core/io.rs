@@ -7,7 +7,7 @@ use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{Name, RequestId, Term};
 use serde::{Deserialize, Serialize};
 
-use super::{Dead, SavedState, Ticket};
+use super::{Coherence, Dead, PoolProbe, SavedState, Ticket};
 
 /// A connection on the agent's socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,6 +123,10 @@ pub enum Input {
     Floor(Term),
     /// End in an orderly way.
     Stop,
+    /// The probe of the pool's file system began or ended.
+    PoolProbed(PoolProbe),
+    /// Answer to [`Output::TestCoherence`].
+    CoherenceTested(Coherence),
 }
 
 /// What is to be done, in order.
@@ -201,6 +205,13 @@ pub enum Output {
     Stopped,
     /// For the log.
     Note(String),
+    /// Test that this node and the serving node see each other's writes to the pool.
+    TestCoherence {
+        /// The serving node.
+        node: Name,
+        /// Numeric address of its server.
+        tcp: String,
+    },
 }
 
 impl Output {

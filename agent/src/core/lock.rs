@@ -210,7 +210,7 @@ impl AgentCore {
             export_pid: self.exporter.process().map(|process| process.pid),
             priority: self.priority,
             standby_ready: self.could_serve(),
-            trouble: self.attempts.trouble(),
+            trouble: self.admission.refusal().or_else(|| self.attempts.trouble()),
             nbd: self.exporter.nbd.clone(),
             wishes: self.wishes.published(),
         }

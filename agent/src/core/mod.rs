@@ -4,6 +4,7 @@
 //! lockd's [`LockClient`]; time and identities are arguments. The parent here holds the control flow, the parts are
 //! leaves that do not know each other:
 //!
+//! - `admission`: whether the node may use the pool;
 //! - `anointing`: the loop on the server lock; `members`: the live nodes and their order;
 //! - `child`: the server child; `attempts`: its takeovers that failed; `exporter`: the node's exporter;
 //! - `reaping`: the dead, to be declared to the server; `declaration`: how one is declared;
@@ -18,6 +19,7 @@
 //! *Architecture Invariant*: a child that is gone or does not answer costs one step: it is killed, and the server lock
 //! with its value block given up, before anything else is waited for. The gate of its term makes that safe.
 
+mod admission;
 mod anointing;
 mod attempts;
 mod child;
@@ -41,6 +43,7 @@ use csnap_lockd::client::{ClientInput, LockClient};
 use csnap_proto::message::local::{FromAgent, LockdInfo, NodeInfo, ServerAddress, ServerState};
 use csnap_proto::{RequestId, Term, Time};
 
+pub use self::admission::{Coherence, PoolProbe};
 pub use self::anointing::SERVER_LOCK;
 pub use self::declaration::{DECLARE_WITHIN, Declaration, Held, LOOK_AGAIN, Next, Redo, Sight, ThinHead};
 pub use self::exporter::ClientRun;
@@ -49,6 +52,7 @@ pub use self::reaping::Dead;
 pub use self::saved::SavedState;
 pub use self::seekers::Ticket;
 
+use self::admission::Admission;
 use self::anointing::{Anointing, Situation};
 use self::attempts::Attempts;
 use self::child::Child;
@@ -71,6 +75,7 @@ pub struct AgentCore {
     config: CoreConfig,
     client: LockClient,
     priority: u32,
+    admission: Admission,
     anointing: Anointing,
     members: Members,
     child: Child,
@@ -121,6 +126,8 @@ impl AgentCore {
             Input::ServerConnect { ticket, made } => self.seekers.on_connect(now, ticket, made, out),
             Input::Probed { term, alive } => self.seekers.on_probe(now, term, alive),
             Input::Declared { dead, done } => self.reaping.on_declared(now, dead, done),
+            Input::PoolProbed(probe) => self.admission.on_probed(now, probe),
+            Input::CoherenceTested(result) => self.admission.on_tested(now, result),
             Input::Floor(term) => self.floor = term,
             Input::Stop => self.stopping = self.stopping.or(Some(now.after(STOP_WITHIN))),
         }
@@ -137,7 +144,8 @@ impl AgentCore {
         let times = [
             self.client.next_deadline(),
             self.child.next_deadline(timing, self.held_until()),
-            self.exporter.next_deadline().filter(|_| self.stopping.is_none()),
+            self.exporter.next_deadline().filter(|_| self.may_export()),
+            self.admission.next_deadline(&self.config.node, self.known.as_ref()),
             self.anointing.next_deadline(&self.situation()).filter(|_| self.client.has_room()),
             self.attempts.next_deadline(self.is_alone()),
             self.seekers.next_deadline(self.known.as_ref()),
@@ -169,7 +177,7 @@ impl AgentCore {
             self.attempts.on_served();
         }
         self.attempts.tick(now, self.is_alone());
-        if self.stopping.is_none() {
+        if self.may_export() {
             self.exporter.tick(now, out);
         }
         self.feed_client(now, |client, out| client.step(now, ClientInput::Tick, out), out);
@@ -178,6 +186,7 @@ impl AgentCore {
         self.list_members(now, out);
         self.publish_node(now, out);
         self.learn_server(now, out);
+        self.admission.tick(now, &self.config.node, self.known.as_ref(), out);
         self.seekers.tick(now, self.known.as_ref(), out);
         self.settle_wishes(now, out);
         self.reaping.tick(now, self.known.as_ref(), out);
@@ -210,7 +219,15 @@ impl AgentCore {
 
     /// Our standby would take over if it were asked to now.
     fn could_serve(&self) -> bool {
-        self.child.is_ready_standby() && !self.attempts.is_resting() && self.stopping.is_none()
+        self.child.is_ready_standby()
+            && self.admission.may_serve(self.known.as_ref())
+            && !self.attempts.is_resting()
+            && self.stopping.is_none()
+    }
+
+    /// An exporter may be started.
+    fn may_export(&self) -> bool {
+        self.admission.is_admitted() && self.stopping.is_none()
     }
 
     /// Nobody serves, and no other node is ready to.

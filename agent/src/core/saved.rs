@@ -9,6 +9,7 @@ use csnap_lockd::client::{ClientConfig, Identity, LockClient};
 use csnap_proto::{EventNumber, Secret, SessionId, Term, Time};
 use serde::{Deserialize, Serialize};
 
+use super::admission::Admission;
 use super::anointing::Anointing;
 use super::attempts::Attempts;
 use super::child::Child;
@@ -87,6 +88,7 @@ impl AgentCore {
             priority: saved.as_ref().and_then(|saved| saved.priority).unwrap_or(config.priority),
             config,
             client,
+            admission: Admission::default(),
             anointing: Anointing::new(),
             members: Members::default(),
             child: Child::new(now),

@@ -4,7 +4,7 @@
 //! connection, so the agent's core and its lockd client know nothing of etcd; towards etcd it asks for [`Call`]s and takes
 //! in [`Answer`]s and [`News`]. `shell/etcd.rs` (feature `etcd`) carries them out. What it is not: a lock manager. It
 //! does the one lock that agents elect their server with, and says of everything else that etcd cannot do it
-//! (docs/etcd.md has the table).
+//! (docs/internals/etcd.md has the table).
 //!
 //! | key, after the prefix | written by | lease | content |
 //! |---|---|---|---|

@@ -9,7 +9,7 @@ use csnap_proto::InstanceId;
 use csnap_proto::message::operate::OperatorRequest;
 use csnap_storage::Identity;
 use csnap_storage::posix::{identity_of, writers};
-use rustix::fs::{Mode, OFlags, open};
+use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, futimens, open};
 use rustix::io::Errno;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -162,10 +162,20 @@ fn look(pool: &Path, file: &Held, writer: Option<InstanceId>) -> Sight {
         || writers::is_had_alone(&opened),
         |writer| writers::may_be_written_by(&opened, writer.0),
     ) {
-        Ok(false) => Sight::Free,
+        Ok(false) => {
+            await_direct_writes(&opened);
+            Sight::Free
+        }
         Ok(true) => Sight::Locked,
         Err(error) => Sight::Unknown(format!("cannot lock {shown}: {error}")),
     }
+}
+
+/// A killed process on NFS does not wait for its direct writes. Linux's client does wait for them before it changes the file's times.
+fn await_direct_writes(file: &File) {
+    let [last_access, last_modification] =
+        [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
+    let _ = futimens(file, &Timestamps { last_access, last_modification });
 }
 
 /// For writing too: Linux's NFS emulates `flock` by locks of byte ranges, and refuses an exclusive one to readers.

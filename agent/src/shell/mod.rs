@@ -4,11 +4,13 @@
 //! that the socket answers whatever else goes on. Nothing here opens a configuration or resolves a name: addresses
 //! are numeric, and were read at start.
 
+mod coherence;
 mod declare;
 #[cfg(feature = "etcd")]
 mod etcd;
 mod floor;
 mod lockd;
+mod probe;
 mod process;
 mod redo;
 mod server;
@@ -34,7 +36,7 @@ use tracing::{info, warn};
 use self::process::Sockets;
 use self::redo::RedoFiles;
 use crate::config::NodeConfig;
-use crate::core::{AgentCore, ConnId, CoreConfig, Input, Output, Process, Ticket, Timing};
+use crate::core::{AgentCore, ConnId, CoreConfig, Input, Output, PoolProbe, Process, Ticket, Timing};
 
 /// Events of tasks that wait for the main loop; a task that finds it full waits.
 const EVENTS_MAX: usize = 1024;
@@ -99,7 +101,7 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let (events, mut inbox) = mpsc::channel(EVENTS_MAX);
     let mut agent = Agent::start(&config, programs, events)?;
-    agent.turn(Input::Tick)?;
+    agent.turn(Input::PoolProbed(PoolProbe::Begun))?;
     let mut shutdown = pin!(shutdown);
     let mut asked_to_stop = false;
     while !agent.stopped {
@@ -136,6 +138,7 @@ struct Agent {
     next_conn: u64,
     sockets: BTreeMap<Ticket, TcpStream>,
     server: server::Prober,
+    coherence: coherence::Tester,
     declarer: declare::Declarer,
     saver: state::Saver,
     stopped: bool,
@@ -170,6 +173,7 @@ impl Agent {
         let core = AgentCore::new(now(), core, client, draw_identity()?, saved, is_alive);
         let instance = InstanceId(draw()?);
         tokio::spawn(tell_floor(config.pool.clone(), events.clone()));
+        tokio::spawn(probe::run(config.pool.clone(), events.clone()));
         let caller = |identity| server::Caller::new(config.node.clone(), instance, identity);
         Ok(Self {
             core,
@@ -181,6 +185,7 @@ impl Agent {
             next_conn: 0,
             sockets: BTreeMap::new(),
             server: server::Prober::new(caller(draw_identity()?), events.clone()),
+            coherence: coherence::Tester::new(caller(draw_identity()?), config.pool.clone(), events.clone()),
             declarer: declare::Declarer::start(
                 caller(draw_identity()?),
                 RedoFiles::open(&config.agent_sock),
@@ -282,6 +287,7 @@ impl Agent {
             Output::ConnectServer { ticket, tcp } => server::connect_for(ticket, tcp, self.events.clone()),
             Output::DropSocket { ticket } => drop(self.sockets.remove(&ticket)),
             Output::Probe { tcp, term } => self.server.probe(tcp, term),
+            Output::TestCoherence { node, tcp } => self.coherence.start(node, tcp),
             Output::Declare { dead, tcp } => self.declarer.declare(dead, tcp),
             Output::Save(state) => self.saver.save(state),
             Output::Stopped => self.stopped = true,

@@ -74,6 +74,7 @@ impl World {
                 self.agent(n, LOCAL, Input::Ended(process));
             }
             Output::Watch(_) | Output::DropSocket { .. } | Output::Note(_) => {}
+            Output::TestCoherence { .. } => unreachable!("no pool is probed here"),
             Output::ConnectServer { ticket, tcp } => {
                 let made = self.server_at(&tcp).is_some();
                 self.agent(n, NET, Input::ServerConnect { ticket, made });

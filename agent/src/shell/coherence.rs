@@ -1,0 +1,150 @@
+//! The joining node's half of the coherence test.
+//!
+//! This node and the server of another node take turns on one test file. Each step first fills the reader's cache with the old state,
+//! so that a client which answers from its cache fails at once. A stale read of a gate would let a deposed server act (law 2).
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use csnap_proto::Name;
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, ProbeStep, RefusalKind};
+use csnap_storage::posix::probe::Mount;
+use csnap_storage::posix::{Backend, PosixFile, PosixOptions, PosixStorage};
+use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError};
+use tokio::sync::Mutex;
+use tracing::{error, info, warn};
+
+use super::server::{Call, Caller};
+use super::{Event, Events, draw};
+use crate::core::{Coherence, Input};
+
+/// Rounds of each step. A cache entry may expire by chance in one round, but not in all.
+const ROUNDS: u8 = 8;
+
+/// A test that takes longer is given up and run again: the server or the mount hangs.
+const TEST_WITHIN: Duration = Duration::from_secs(30);
+
+/// Runs tests, one at a time.
+pub(super) struct Tester {
+    /// With the last result, so that a failure that repeats is logged once.
+    caller: Arc<Mutex<(Caller, Coherence)>>,
+    pool: PathBuf,
+    events: Events,
+}
+
+impl Tester {
+    pub(super) fn new(caller: Caller, pool: PathBuf, events: Events) -> Self {
+        Self { caller: Arc::new(Mutex::new((caller, Coherence::Interrupted))), pool, events }
+    }
+
+    /// Tests with the server of `node`, which listens on `tcp`.
+    pub(super) fn start(&self, node: Name, tcp: String) {
+        let (caller, pool, events) = (self.caller.clone(), self.pool.clone(), self.events.clone());
+        tokio::spawn(async move {
+            let (caller, last) = &mut *caller.lock().await;
+            let result = match tokio::time::timeout(TEST_WITHIN, test(caller, &pool, &tcp)).await {
+                Ok(Ok(())) => Coherence::Passed,
+                Ok(Err(Stop::Stale(what))) => Coherence::Failed(explain(pool, &node, what).await),
+                Ok(Err(Stop::Skipped(why))) => Coherence::Skipped(why),
+                Ok(Err(Stop::Interrupted)) | Err(_) => Coherence::Interrupted,
+            };
+            match &result {
+                same if same == last => {}
+                Coherence::Passed => info!("this node and node {node} see each other's writes"),
+                Coherence::Failed(why) => error!("the pool's storage is refused: {why}"),
+                Coherence::Skipped(why) => warn!("cannot test coherence with node {node} yet: {why}"),
+                Coherence::Interrupted => {}
+            }
+            *last = result.clone();
+            let _ = events.send(Event::Input(Input::CoherenceTested(result))).await;
+        });
+    }
+}
+
+async fn explain(pool: PathBuf, peer: &Name, what: &str) -> String {
+    let mount = tokio::task::spawn_blocking(move || Mount::of(&pool)).await.ok().and_then(Result::ok);
+    let cure = mount.map_or("check the mount", |mount| mount.coherence_cure());
+    format!("it is not coherent with node {peer} ({what}); {cure}")
+}
+
+/// Why a test did not pass.
+enum Stop {
+    Stale(&'static str),
+    Skipped(String),
+    Interrupted,
+}
+
+impl From<StorageError> for Stop {
+    fn from(error: StorageError) -> Self {
+        match error {
+            StorageError::NotFound { .. } => Self::Stale("a file created there is not found here"),
+            error => Self::Skipped(error.to_string()),
+        }
+    }
+}
+
+async fn test(caller: &mut Caller, pool: &Path, tcp: &str) -> Result<(), Stop> {
+    let (dir, options) = (pool.to_owned(), PosixOptions { shared: true, backend: Backend::Threads });
+    let opened = tokio::task::spawn_blocking(move || PosixStorage::open(&dir, options)).await;
+    let storage = opened.map_err(|_| Stop::Interrupted)??;
+    let id = u64::from_le_bytes(*draw().map_err(|_| Stop::Interrupted)?.first_chunk().expect("16 bytes"));
+    let call = caller.call(tcp).await.map_err(|_| Stop::Interrupted)?;
+    let mut peer = Peer { caller, call, tcp, id };
+    let result = take_turns(&storage, &mut peer).await;
+    let _ = storage.unlink(&ProbeStep::path(id)).await;
+    result
+}
+
+async fn take_turns(storage: &PosixStorage, peer: &mut Peer<'_>) -> Result<(), Stop> {
+    let path = ProbeStep::path(peer.id);
+    let _ = storage.stat(&path).await; // Caches that the name does not exist.
+    peer.ask(ProbeStep::Create).await?;
+    peer.ask(ProbeStep::Write { block: 0, byte: 0 }).await?;
+    let file = storage.open(&path, Access::ReadWrite).await?;
+    let expect = |found, byte, what| if found == Some(byte) { Ok(()) } else { Err(Stop::Stale(what)) };
+    for round in 1..=ROUNDS {
+        read(storage, &file, 0).await?;
+        peer.ask(ProbeStep::Write { block: 0, byte: round }).await?;
+        expect(read(storage, &file, 0).await?, round, "a read here misses a write there")?;
+
+        peer.ask(ProbeStep::Read { block: 0 }).await?;
+        storage.write(&file, 0, vec![!round; BLOCK_BYTES].into()).await?;
+        expect(peer.ask(ProbeStep::Read { block: 0 }).await?, !round, "a read there misses a write here")?;
+
+        read(storage, &file, round).await?;
+        peer.ask(ProbeStep::Write { block: round, byte: round }).await?;
+        expect(read(storage, &file, round).await?, round, "a file extended there keeps its size here")?;
+    }
+    Ok(())
+}
+
+async fn read(storage: &PosixStorage, file: &PosixFile, block: u8) -> Result<Option<u8>, StorageError> {
+    Ok(storage.read(file, u64::from(block) * BLOCK_BYTES as u64, BLOCK_BYTES).await?.first().copied())
+}
+
+/// The server on the other node.
+struct Peer<'a> {
+    caller: &'a mut Caller,
+    call: Call,
+    tcp: &'a str,
+    id: u64,
+}
+
+impl Peer<'_> {
+    async fn ask(&mut self, step: ProbeStep) -> Result<Option<u8>, Stop> {
+        match self.caller.operate(&mut self.call, OperatorRequest::Probe { id: self.id, step }).await {
+            Ok(Ok(OperatorReply::Probed(found))) => Ok(found),
+            Ok(Err(refusal)) if refusal.kind != RefusalKind::Busy => Err(Stop::Skipped(refusal.reason)),
+            // An older server hangs up at a request that it does not know, and lives on.
+            Err(_) if step == ProbeStep::Create && self.lives().await => {
+                Err(Stop::Skipped("its server is of an older release".to_owned()))
+            }
+            _ => Err(Stop::Interrupted),
+        }
+    }
+
+    async fn lives(&self) -> bool {
+        self.caller.call(self.tcp).await.is_ok_and(|call| call.term == self.call.term)
+    }
+}

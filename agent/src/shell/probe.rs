@@ -1,0 +1,56 @@
+//! Probes the pool's file system when the agent starts, and again for as long as it is refused.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use csnap_storage::posix::probe::{Verdict, probe};
+use tracing::{error, info, warn};
+
+use super::{Event, Events};
+use crate::core::{Input, PoolProbe};
+
+/// Wait before a pool that is not mounted yet is looked for again.
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
+
+/// Wait before a file system that was refused is probed again: it may have been mounted anew.
+const PROBE_AGAIN: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(pool: PathBuf, events: Events) {
+    let mut last = PoolProbe::Begun;
+    while !matches!(last, PoolProbe::Accepted { .. }) {
+        let dir = pool.clone();
+        let Ok(Some(result)) = tokio::task::spawn_blocking(move || probe_once(&dir)).await else {
+            tokio::time::sleep(LOOK_AGAIN).await;
+            continue;
+        };
+        let _ = events.send(Event::Input(Input::PoolProbed(result.clone()))).await;
+        if let PoolProbe::Refused(why) = &result {
+            if result != last {
+                error!("the pool's storage is refused: {why}");
+            }
+            tokio::time::sleep(PROBE_AGAIN).await;
+        }
+        last = result;
+    }
+}
+
+/// `None` while `pool.toml` cannot be read. The server reports why.
+fn probe_once(pool: &Path) -> Option<PoolProbe> {
+    let settings: toml::Table = std::fs::read_to_string(pool.join("pool.toml")).ok()?.parse().ok()?;
+    let shared = settings.get("shared")?.as_bool()?;
+    match probe(pool, shared) {
+        Ok(report) => {
+            if let Some(why) = report.refusal() {
+                return Some(PoolProbe::Refused(why));
+            }
+            for row in &report.rows {
+                if let Verdict::Missing(instead) = &row.verdict {
+                    info!("the pool's file system lacks \"{}\": {instead}", row.property);
+                }
+            }
+        }
+        // A full pool must start (law 7).
+        Err(error) => warn!("cannot probe the pool's file system: {error}"),
+    }
+    Some(PoolProbe::Accepted { shared })
+}
