@@ -393,6 +393,14 @@ pub(crate) enum Pool {
         #[arg(long)]
         shared: bool,
     },
+    /// Test whether a directory's file system can hold a pool.
+    ///
+    /// Prints one row for each property that csnap uses: works; missing, and what csnap does instead; or fatal, and the cure.
+    /// Exits with status 1 if a row is fatal. The tests use temporary files, and may run on a pool that is in use.
+    Probe {
+        /// An existing directory, or a pool.
+        path: PathBuf,
+    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -24,6 +24,14 @@ use std::process::ExitCode;
 use args::{AttachUse, Command, LockdUse, ServerUse};
 
 fn main() -> ExitCode {
+    // The test build unwinds, and would go on without a task that panicked. It must end as the release build does.
+    if cfg!(panic = "unwind") {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            print(panic);
+            std::process::abort();
+        }));
+    }
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,

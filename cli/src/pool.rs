@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use csnap_proto::ChunkSize;
 use csnap_proto::message::local::{FromAgent, ToAgent};
-use csnap_server::term::Pool;
+use csnap_proto::{ChunkSize, PoolId};
+use csnap_server::term::{Pool, PoolToml};
+use csnap_storage::posix::probe::{self, Report};
 use csnap_storage::posix::{Backend, PosixStorage};
 
 use crate::agents;
 use crate::args::Layout;
+use crate::operator::draw;
 
 /// Smallest unit of I/O past the page cache, bytes.
 const SECTOR_BYTES: u64 = 512;
@@ -22,10 +24,25 @@ pub(crate) async fn open(path: &Path) -> anyhow::Result<Pool<PosixStorage>> {
     opened.with_context(|| format!("pool {}", path.display()))
 }
 
+/// Tests the file system of the directory `path`.
+pub(crate) fn probe(path: &Path, shared: bool) -> anyhow::Result<Report> {
+    probe::probe(path, shared).with_context(|| format!("cannot probe {}", path.display()))
+}
+
+/// The settings of a new pool in the directory `path`, and what its file system can do. Fails if it cannot hold the pool.
+pub(crate) fn plan(path: &Path, shared: bool) -> anyhow::Result<(PoolToml, Report)> {
+    let report = probe(path, shared)?;
+    if let Some(why) = report.refusal() {
+        bail!("{why}");
+    }
+    Ok((PoolToml::for_storage(PoolId(draw()?), shared, report.capabilities), report))
+}
+
 /// Where the pool of the node is whose agent listens here.
 pub(crate) async fn path_of(agent: &Path) -> anyhow::Result<PathBuf> {
     match agents::ask(agent, ToAgent::Pool, agents::ANSWER_WITHIN).await? {
         FromAgent::Pool { path } => Ok(path.into()),
+        FromAgent::Failed { reason } => bail!("{reason}"),
         _ => bail!("the agent did not report the pool's path"),
     }
 }

@@ -7,6 +7,7 @@ use csnap_proto::message::operate::{HELD_ROWS_MAX, HeldPage, HeldSpace, Operator
 use csnap_proto::{Epoch, Name};
 use serde_json::json;
 
+use super::content::client_config;
 use crate::operator::{Session, unexpected};
 use crate::{output, size};
 
@@ -16,10 +17,17 @@ pub(crate) async fn run(dir: &Path, json: bool, only: Option<Name>, why: bool) -
         session.request(OperatorRequest::VolumeShow { name: name.clone() }).await?;
     }
     let volumes = session.volumes().await?.into_iter();
+    // Only then is the server asked: it may be of a release that does not know the request.
+    let lacks_punch =
+        client_config(&session).await.is_ok_and(|config| config.capabilities().is_ok_and(|can| !can.punch));
+    if lacks_punch {
+        session.request(OperatorRequest::Status).await?;
+    }
     let mut all = Vec::new();
     for volume in volumes.filter(|volume| only.as_ref().is_none_or(|only| volume.name == *only)) {
         let held = if why { held(&mut session, &volume.name, None).await?.rows } else { Vec::new() };
-        all.push((volume, held));
+        let stays = if lacks_punch { unreclaimable(&mut session, &volume.name).await? } else { 0 };
+        all.push((volume, held, stays));
     }
     session.close().await;
     if json {
@@ -27,11 +35,12 @@ pub(crate) async fn run(dir: &Path, json: bool, only: Option<Name>, why: bool) -
             let HeldSpace { oldest, youngest, snapshots, bytes } = held;
             json!({ "oldest": oldest, "youngest": youngest, "snapshots": snapshots, "bytes": bytes })
         };
-        let rows = all.iter().map(|(volume, held)| {
+        let rows = all.iter().map(|(volume, held, stays)| {
             let mut row = json!({
                 "volume": volume.name,
                 "snapshots": volume.snapshots,
                 "held_bytes": volume.store_bytes,
+                "unreclaimable_bytes": stays,
             });
             if why {
                 row["held_by"] = held.iter().map(of).collect();
@@ -41,13 +50,22 @@ pub(crate) async fn run(dir: &Path, json: bool, only: Option<Name>, why: bool) -
         return output::json(&rows.collect());
     }
     let mut rows = Vec::new();
-    for (volume, held) in &all {
+    for (volume, held, stays) in &all {
         let count = volume.snapshots.to_string();
-        rows.push(vec![volume.name.to_string(), size::show(volume.store_bytes), count]);
-        let by = |held: &HeldSpace| vec![String::new(), size::show(held.bytes), who(held)];
+        rows.push(vec![volume.name.to_string(), size::show(volume.store_bytes), count, size::show(*stays)]);
+        let by = |held: &HeldSpace| vec![String::new(), size::show(held.bytes), who(held), String::new()];
         rows.extend(held.iter().map(by));
     }
-    output::print(&output::table(&["VOLUME", "HELD", "SNAPSHOTS"], &rows))
+    let headings = ["VOLUME", "HELD", "SNAPSHOTS", "NOT RECLAIMABLE"];
+    output::print(&output::table(&headings[..3 + usize::from(lacks_punch)], &rows))
+}
+
+/// Bytes that stay allocated when all snapshots of the volume are deleted.
+async fn unreclaimable(session: &mut Session, name: &Name) -> anyhow::Result<u64> {
+    match session.request(OperatorRequest::SpaceUnreclaimable { name: name.clone() }).await? {
+        OperatorReply::Bytes(bytes) => Ok(bytes),
+        other => Err(unexpected(&other)),
+    }
 }
 
 /// All pages as one. What a snapshot held that is deleted meanwhile may be in two.

@@ -1,28 +1,83 @@
-//! `csnap pool create`: the one thing that is done to a pool before any daemon runs on it.
+//! `csnap pool create` and `csnap pool probe`: what is done to a directory before any daemon runs on it.
 
 use std::path::Path;
 
-use anyhow::Context;
-use csnap_proto::PoolId;
-use csnap_server::term::{PoolToml, create_pool};
+use anyhow::{Context, bail};
+use csnap_server::term::create_pool;
+use csnap_storage::posix::probe::{Mount, Report, Row, Verdict};
 use csnap_storage::posix::{PosixOptions, PosixStorage};
 use serde_json::json;
 
 use crate::args::Pool;
-use crate::operator::draw;
-use crate::output;
+use crate::{output, pool};
 
 pub(crate) async fn run(json: bool, command: Pool) -> anyhow::Result<()> {
-    let Pool::Create { path, shared } = command;
-    let id = create(&path, shared).await.with_context(|| format!("pool {}", path.display()))?;
-    if json { output::json(&json!({ "id": id.to_string(), "shared": shared })) } else { Ok(()) }
+    match command {
+        Pool::Create { path, shared } => {
+            create(&path, shared, json).await.with_context(|| format!("pool {}", path.display()))
+        }
+        Pool::Probe { path } => probe(&path, json).await,
+    }
 }
 
-async fn create(path: &Path, shared: bool) -> anyhow::Result<PoolId> {
+async fn create(path: &Path, shared: bool, json: bool) -> anyhow::Result<()> {
     std::fs::create_dir_all(path)?;
+    let (wanted, report) = pool::plan(path, shared)?;
     let storage = PosixStorage::open(path, PosixOptions { shared, ..PosixOptions::default() })?;
-    let wanted = PoolToml::new(PoolId(draw()?), shared);
     // The storage's futures are of one thread.
     let made = tokio::task::LocalSet::new().run_until(create_pool(&storage, &wanted)).await?;
-    Ok(made.id())
+    for row in &report.rows {
+        if let Verdict::Missing(instead) = &row.verdict {
+            eprintln!("csnap: this file system lacks \"{}\": {instead}", row.property);
+        }
+    }
+    if !shared && report.mount.is_networked() {
+        eprintln!("csnap: only one host may use this pool; for several hosts, create it with --shared");
+    }
+    if json { output::json(&json!({ "id": made.id().to_string(), "shared": shared })) } else { Ok(()) }
+}
+
+async fn probe(path: &Path, json: bool) -> anyhow::Result<()> {
+    let shared = match pool::open(path).await {
+        Ok(pool) => pool.toml.shared,
+        Err(_) => Mount::of(path).is_ok_and(|mount| mount.is_networked()),
+    };
+    let report = pool::probe(path, shared)?;
+    if json {
+        output::json(&as_json(&report))?
+    } else {
+        output::print(&as_text(&report))?
+    }
+    match report.refusal() {
+        Some(why) => bail!("{} cannot hold a pool: {why}", path.display()),
+        None => Ok(()),
+    }
+}
+
+/// The result in one word, and what follows from it.
+fn words(row: &Row) -> (&'static str, Option<&str>) {
+    match &row.verdict {
+        Verdict::Works => ("works", None),
+        Verdict::Missing(instead) => ("missing", Some(instead)),
+        Verdict::Fatal(cure) => ("fatal", Some(cure)),
+        Verdict::Untested(why) => ("untested", Some(why)),
+    }
+}
+
+fn as_text(report: &Report) -> String {
+    let cells = |row: &Row| {
+        let (result, note) = words(row);
+        [row.property, result, note.unwrap_or_default()].map(str::to_owned).to_vec()
+    };
+    let table =
+        output::table(&["PROPERTY", "RESULT", "NOTE"], &report.rows.iter().map(cells).collect::<Vec<_>>());
+    format!("file system: {}\n{table}", report.mount.kind)
+}
+
+fn as_json(report: &Report) -> serde_json::Value {
+    let object = |row: &Row| {
+        let (result, note) = words(row);
+        json!({ "property": row.property, "result": result, "note": note })
+    };
+    json!({ "file_system": report.mount.kind, "properties": report.rows.iter().map(object).collect::<Vec<_>>() })
 }

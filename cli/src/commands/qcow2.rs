@@ -1,12 +1,14 @@
 //! Images in qcow2, read by qemu-img. It writes them straight into the head of the volume, which is a raw image itself.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Output, Stdio};
 
 use anyhow::{Context, bail};
 use csnap_client::Volume;
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -47,6 +49,9 @@ pub(crate) async fn convert(path: &Path, pool: &Path, volume: &Volume) -> anyhow
     let head = pool.join("head").join(volume.geometry().volume.file_name());
     // Open all the while, so that it is told of a write that failed.
     let written = File::open(&head).context("cannot open the volume's data file")?;
+    if volume.has_written_map() {
+        volume.mark_written(data_of(path).await?).await?;
+    }
     let mut command = qemu_img();
     // The volume keeps its length, and reads as zeros already. It is locked by us, which over NFS would keep qemu-img out.
     let head = head.to_str().context("the pool's path is not valid UTF-8")?.replace(',', ",,");
@@ -55,6 +60,24 @@ pub(crate) async fn convert(path: &Path, pool: &Path, volume: &Volume) -> anyhow
     command.args(["--target-image-opts", &target]);
     run(&mut command, path).await?;
     tokio::task::spawn_blocking(move || written.sync_all()).await?.context("writing the volume")
+}
+
+/// The byte ranges of the disk in the image that are not known to be zeros.
+async fn data_of(path: &Path) -> anyhow::Result<Vec<Range<u64>>> {
+    #[derive(Deserialize)]
+    struct Extent {
+        start: u64,
+        length: u64,
+        zero: bool,
+    }
+    let map = run(qemu_img().args(["map", "--output=json", "-f", "qcow2"]).arg(path), path).await?;
+    let extents: Vec<Extent> =
+        serde_json::from_slice(&map.stdout).context("qemu-img map did not print a valid map")?;
+    Ok(extents
+        .iter()
+        .filter(|extent| !extent.zero)
+        .map(|data| data.start..data.start + data.length)
+        .collect())
 }
 
 fn qemu_img() -> Command {

@@ -10,6 +10,7 @@ use csnap_proto::message::local::{
     AgentStatus, ClientReport, LockdInfo, NodeInfo, ServerAddress, ServerState,
 };
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, ServerStatus, VolumeInfo};
+use csnap_storage::FREE_BYTES_UNKNOWN;
 use serde_json::{Value, json};
 
 use super::{lockd, volume};
@@ -142,7 +143,7 @@ impl Gathered {
             json!({
                 "id": pool.pool.to_string(),
                 "used_bytes": pool.used_bytes,
-                "free_bytes": pool.free_bytes,
+                "free_bytes": free_bytes(pool),
                 "held_bytes": pool.held_bytes,
                 "held_because": pool.held_because,
             })
@@ -288,9 +289,12 @@ impl Gathered {
             Some(pool) => {
                 let held: Vec<_> = pool.held_because.iter().map(|why| format!("        {why}\n")).collect();
                 format!(
-                    "pool    {} used, {} free, {} held\n{}",
+                    "pool    {} used, {}, {} held\n{}",
                     size::show(pool.used_bytes),
-                    size::show(pool.free_bytes),
+                    free_bytes(pool).map_or("free space unknown".to_owned(), |bytes| format!(
+                        "{} free",
+                        size::show(bytes)
+                    )),
                     size::show(pool.held_bytes),
                     held.concat()
                 )
@@ -340,6 +344,10 @@ impl Gathered {
         };
         self.clients.iter().filter_map(line).collect()
     }
+}
+
+fn free_bytes(pool: &ServerStatus) -> Option<u64> {
+    Some(pool.free_bytes).filter(|bytes| *bytes != FREE_BYTES_UNKNOWN)
 }
 
 fn client_json((node, client): &(Name, ClientReport)) -> Value {

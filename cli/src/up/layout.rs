@@ -21,8 +21,8 @@ use anyhow::{Context, bail};
 use csnap_agent::NodeConfig;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::listen::percent_encoded;
-use csnap_proto::{Name, PoolId, Target};
-use csnap_server::term::{PoolError, PoolToml, create_pool, open_pool};
+use csnap_proto::{Name, Target};
+use csnap_server::term::{PoolError, create_pool, open_pool};
 use csnap_storage::posix::{PosixOptions, PosixStorage};
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, free_port};
 use rustix::fs::{FlockOperation, flock};
@@ -30,7 +30,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::args;
 use crate::commands::attach_uri;
-use crate::operator::draw;
 
 /// Lockds of a group: the fewest that bear the loss of one.
 const GROUP: u32 = 3;
@@ -244,11 +243,16 @@ fn take(dir: &Path) -> anyhow::Result<File> {
 async fn make_pool(path: &Path) -> anyhow::Result<()> {
     make_dir(path)?;
     let storage = PosixStorage::open(path, PosixOptions::default())?;
-    let made = match create_pool(&storage, &PoolToml::new(PoolId(draw()?), false)).await {
-        Err(PoolError::Exists) => open_pool(&storage).await,
-        made => made,
+    let made = async {
+        if matches!(open_pool(&storage).await, Err(PoolError::NotAPool | PoolError::HalfMade)) {
+            match create_pool(&storage, &crate::pool::plan(path, false)?.0).await {
+                Ok(_) | Err(PoolError::Exists) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        anyhow::Ok(open_pool(&storage).await?)
     };
-    made.map(drop).with_context(|| format!("pool {}", path.display()))
+    made.await.map(drop).with_context(|| format!("pool {}", path.display()))
 }
 
 fn make_dir(path: &Path) -> anyhow::Result<()> {
