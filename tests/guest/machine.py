@@ -102,7 +102,7 @@ def qemu():
 class Guest:
     """Says what it finds out on its first serial port, and what it wants and its verdict on the second. `options` name a netdev n0."""
 
-    def __init__(self, work, number, kernel, image, arguments, options, descriptors=()):
+    def __init__(self, work, number, kernel, image, arguments, options, descriptors=(), tsc="unstable"):
         self.console, self.verdict = work / f"console{number}", work / f"verdict{number}"
         self.verdict.touch()
         command, environment = qemu()
@@ -111,7 +111,7 @@ class Guest:
         self.process = subprocess.Popen(
             command + processor + options
             + ["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-kernel", kernel, "-initrd", image]
-            + ["-append", f"console=ttyS0 loglevel=4 panic=-1 tsc=unstable mitigations=off {arguments}"]
+            + ["-append", f"console=ttyS0 loglevel=4 panic=-1 tsc={tsc} mitigations=off {arguments}"]
             + ["-serial", f"file:{self.console}", "-serial", f"file:{self.verdict}"]
             + ["-device", f"virtio-net-pci,netdev=n0,romfile=,mac=52:54:00:00:00:{number:02x}"],
             stderr=subprocess.DEVNULL, env=environment, pass_fds=descriptors,

@@ -5,7 +5,8 @@ use std::time::Duration;
 use csnap_lockd::replica::Timing;
 use csnap_proto::PoolId;
 use csnap_server::term::PoolToml;
-use csnap_storage::sim::{OperationKind, Rng};
+use csnap_storage::Capabilities;
+use csnap_storage::sim::{Caching, OperationKind, Rng};
 
 use crate::net::Weather;
 use crate::sim::HostId;
@@ -282,6 +283,10 @@ pub struct Plan {
     pub drain_patience: Duration,
     /// The pool.
     pub pool: PoolToml,
+    /// What the pool's disk can do.
+    pub capabilities: Capabilities,
+    /// Whether its users cache names and sizes.
+    pub caching: Caching,
     /// Bound of each client's cache.
     pub unique_cache_bytes: usize,
     /// When clients start writeback.
@@ -358,8 +363,11 @@ impl Plan {
         }
         let hosts = lockds.iter().map(|host| host.0 + 1).max().unwrap_or(0).max(nodes);
         let elections = if group.chance(0.1) { Timing::FAST } else { Timing::DEFAULT };
+        let (capabilities, caching) = Self::draw_storage(&mut Rng::new(seed ^ 0x7374_6f72_6167));
         Self {
             seed,
+            capabilities,
+            caching,
             nodes,
             lockds,
             elections,
@@ -428,7 +436,8 @@ impl Plan {
     /// A quiet world of three nodes and one volume of 64 chunks, for a test to make trouble in.
     #[must_use]
     pub fn calm(seed: u64) -> Self {
-        let mut plan = Self { faults: Vec::new(), nodes: 3, ..Self::of(seed) }.with_one_lockd();
+        let mut plan =
+            Self { faults: Vec::new(), nodes: 3, ..Self::of(seed) }.with_one_lockd().on_local_disk();
         plan.pool.shared = false;
         plan.priorities = vec![100; 3];
         plan.weather = Weather { delay: 100, jitter: 50, loss: 0.0 };
@@ -477,6 +486,31 @@ impl Plan {
         let count = [1, 1, 3, 3, 5][rng.index(5)];
         let first = if count > 1 && rng.chance(0.5) { 0 } else { nodes };
         (first..first + count).map(HostId).collect()
+    }
+
+    /// Half of the worlds have a local disk. In the others each optional property may be missing, and most have stale caches.
+    fn draw_storage(rng: &mut Rng) -> (Capabilities, Caching) {
+        let mut can = Capabilities::ALL;
+        if rng.chance(0.5) {
+            return (can, Caching::Coherent);
+        }
+        for has in [
+            &mut can.reserve,
+            &mut can.punch,
+            &mut can.zero,
+            &mut can.holes,
+            &mut can.allocation,
+            &mut can.free_space,
+        ] {
+            *has = rng.chance(0.5);
+        }
+        (can, if rng.chance(0.8) { Caching::Stale } else { Caching::Coherent })
+    }
+
+    /// The same world on a local disk.
+    #[must_use]
+    pub fn on_local_disk(self) -> Self {
+        Self { capabilities: Capabilities::ALL, caching: Caching::Coherent, ..self }
     }
 
     /// Each world is about a few kinds of faults, so that some worlds see much of what others see little.

@@ -245,9 +245,13 @@ impl Sim {
             disk.set_stepped(true);
             disk
         };
+        let net = Net::new(plan.weather.clone(), rng.fork());
+        let disks: Vec<SimDisk> = (0..=plan.lockds.len()).map(|_| disk(&mut rng)).collect();
+        disks[POOL].set_capabilities(plan.capabilities);
+        disks[POOL].set_caching(plan.caching);
         Self {
-            net: Net::new(plan.weather.clone(), rng.fork()),
-            disks: (0..=plan.lockds.len()).map(|_| disk(&mut rng)).collect(),
+            net,
+            disks,
             group: Group::default(),
             history: Recorder::default(),
             mutex: Mutex::default(),

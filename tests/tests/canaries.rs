@@ -9,7 +9,7 @@ use std::time::Duration;
 use csnap_client::core::{Canaries as ClientCanaries, Canary as ClientCanary};
 use csnap_server::core::canary::{Broken, Canary as CoreCanary};
 use csnap_server::term::canary::{Canaries as TermCanaries, Canary as TermCanary};
-use csnap_storage::sim::OperationKind;
+use csnap_storage::sim::{Caching, OperationKind};
 use csnap_tests::campaign;
 use csnap_tests::plan::{Canaries, Fault, Plan, Slow, Spot};
 
@@ -30,7 +30,7 @@ fn client(canary: ClientCanary) -> Canaries {
 
 /// Small, busy worlds with these faults, about so many microseconds apart.
 fn busy(plan: Plan, faults: &[Fault], every: u64) -> Plan {
-    let plan = plan.with_one_lockd();
+    let plan = plan.with_one_lockd().on_local_disk();
     let mut plan = Plan { faults: faults.to_vec(), fault_every: every, storm: 20_000_000, ..plan };
     plan.work.volumes.truncate(2);
     plan.work.volumes.iter_mut().for_each(|(chunk, blocks)| (*chunk, *blocks) = (4096, 64));
@@ -255,6 +255,16 @@ fn canary_two_successors() {
     is_caught("two successors", &term(TermCanary::TwoSuccessors), |plan| {
         busy(plan, &[Fault::FreezeTakeover, Fault::HitTakeover], 2_000_000)
     });
+}
+
+#[test]
+fn canary_trust_cached_lookups_and_sizes() {
+    let shape = |caching| move |plan| Plan { caching, ..busy(plan, &[Fault::KillServer], 1_000_000) };
+    let report = campaign::run(1..1 + WORLDS, 1, shape(Caching::StaleAndTrusted));
+    let first = report.failures.first().expect("it is caught");
+    println!("trust cached lookups and sizes: caught by seed {}: {}", first.seed, first.what);
+    let refreshed = campaign::run(first.seed..first.seed + 1, 1, shape(Caching::Stale));
+    assert!(refreshed.failures.is_empty(), "a false alarm: {:?}", refreshed.failures);
 }
 
 #[test]

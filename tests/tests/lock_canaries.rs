@@ -15,7 +15,8 @@ const WORLDS: u64 = 200;
 
 /// Three lockds, busy clients, and nobody else.
 fn contended(seed_plan: Plan, canaries: Canaries, faults: &[Fault]) -> Plan {
-    let mut plan = Plan { canaries, faults: faults.to_vec(), fault_every: 400_000, ..seed_plan };
+    let mut plan =
+        Plan { canaries, faults: faults.to_vec(), fault_every: 400_000, ..seed_plan.on_local_disk() };
     plan.lockds = (0..3).map(|seat| HostId(plan.nodes + seat)).collect();
     plan.hosts = plan.nodes + 3;
     plan.contenders = (3, 20_000);

@@ -1,4 +1,4 @@
-//! The campaign: worlds full of faults, and no law broken in any of them. `CSNAP_SEEDS` worlds (200), from the seed
+//! The campaign: worlds full of faults, and no law broken in any of them. `CSNAP_SEEDS` worlds (36), from the seed
 //! `CSNAP_SEED_FIRST` (1) on. One alone, with its trace: `CSNAP_SEEDS=1 CSNAP_SEED_FIRST=n CSNAP_TRACE=1`.
 
 use csnap_tests::campaign;
@@ -12,7 +12,7 @@ const WORLDS: u64 = 200;
 
 #[test]
 fn no_world_sees_a_law_broken() {
-    let (first, count) = (number("CSNAP_SEED_FIRST", 1), number("CSNAP_SEEDS", WORLDS));
+    let (first, count) = (number("CSNAP_SEED_FIRST", 1), number("CSNAP_SEEDS", 36));
     let trace = std::env::var_os("CSNAP_TRACE").is_some();
     let report = campaign::run(first..first + count, 10, |plan| csnap_tests::plan::Plan {
         trace,

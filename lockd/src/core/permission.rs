@@ -377,7 +377,7 @@ mod tests {
         }
     }
 
-    /// The table once more, as docs/lockd.md has it: lockd, node, operator, client.
+    /// The table once more, as docs/internals/lockd.md has it: lockd, node, operator, client.
     const DOCUMENTED: [(Request, &str); 20] = [
         (Request::Status, "-yyy"),
         (Request::Open, "-yyy"),

@@ -1,4 +1,4 @@
-//! The proof of the lock table: the real one against a naive model written from the tables of docs/lockd.md, over random
+//! The proof of the lock table: the real one against a naive model written from the tables of docs/internals/lockd.md, over random
 //! histories; every state of a small world; and breaks of the rules that both must notice.
 //!
 //! | variable | default | meaning |

@@ -1,4 +1,4 @@
-//! The tables that the model goes by, as they stand in docs/lockd.md.
+//! The tables that the model goes by, as they stand in docs/internals/lockd.md.
 
 use csnap_proto::message::lock::Mode;
 

@@ -280,6 +280,7 @@ impl AgentProc {
                 let (host, proc, at) = (self.host, self.id, sim.now() + sim.rng.below(SAVE_WITHIN));
                 sim.queue.push(at, Happening::Saved { host, proc, state: Box::new(state) });
             }
+            Output::TestCoherence { .. } => unreachable!("the simulated pool is not probed"),
             Output::Stopped => sim.exit(self.id, "stopped"),
             Output::Note(note) => sim.note(|| format!("agent {}: {note}", self.host.0 + 1)),
         }

@@ -32,6 +32,11 @@ fn are_thin() -> bool {
     std::env::var("CSNAP_LAYOUT").is_ok_and(|layout| layout == "thin")
 }
 
+/// With `CSNAP_POOL=shared`, the pool is made as for several hosts, and all I/O is direct.
+fn is_shared() -> bool {
+    std::env::var("CSNAP_POOL").is_ok_and(|pool| pool == "shared")
+}
+
 /// The binary under test.
 pub(crate) fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("CSNAP_BIN") {
@@ -155,6 +160,15 @@ impl Cluster {
     /// Starts `csnap up` on the directory, again or for the first time.
     pub(crate) fn up(&mut self) {
         assert!(self.up.is_none(), "it runs already");
+        let pool = self.data().join("pool");
+        if is_shared() && !pool.exists() {
+            self.csnap(&[
+                "pool",
+                "create",
+                "--shared",
+                pool.to_str().expect("temporary directories are text"),
+            ]);
+        }
         let log = std::fs::File::create(self.dir.path().join("up.log")).expect("a log");
         let mut words = self.wrapper.iter().map(Into::into).chain([binary().into_os_string()]);
         let mut command = Command::new(words.next().expect("the binary at least"));
@@ -435,7 +449,9 @@ pub(crate) fn assert_sound(pool: &Path, csnap: impl Fn(&[&str]) -> String) {
 
 fn has_locked_gate(pool: &Path) -> bool {
     let terms = std::fs::read_dir(pool.join("term")).into_iter().flatten().filter_map(Result::ok);
-    let mut gates = terms.filter_map(|term| std::fs::File::open(term.path().join("gate")).ok());
+    // For writing, or NFS 4 refuses the lock.
+    let mut gates =
+        terms.filter_map(|term| std::fs::File::options().write(true).open(term.path().join("gate")).ok());
     // Given back by hand: a child that another test forks meanwhile would keep it beyond the close.
     gates.any(|gate| gate.try_lock().and_then(|()| gate.unlock().map_err(TryLockError::Error)).is_err())
 }

@@ -131,7 +131,7 @@ fn lockds_restarted_one_at_a_time_under_load_lose_no_session_and_no_lock() {
     fio.verified();
 }
 
-/// As docs/operating.md says under "The only lockd lost its `dir`".
+/// As docs/troubleshooting.md says under "The only lockd lost its directory".
 #[test]
 fn a_pool_goes_on_with_a_new_lockd_whose_terms_begin_anew() {
     let mut cluster = Cluster::start(1);

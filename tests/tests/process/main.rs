@@ -43,6 +43,7 @@ mod mutex;
 mod namespaces;
 mod nbd;
 mod placement;
+mod poison;
 mod quiet;
 mod random;
 mod readers;

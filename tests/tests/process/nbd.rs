@@ -27,6 +27,10 @@ pub(crate) const FLUSH: u16 = 3;
 pub(crate) const TRIM: u16 = 4;
 pub(crate) const WRITE_ZEROES: u16 = 6;
 
+/// A flag of [`WRITE_ZEROES`]: the range must stay allocated.
+#[allow(dead_code, reason = "for the tests on shared storage")]
+pub(crate) const NO_HOLE: u16 = 2;
+
 /// A connection in transmission.
 pub(crate) struct Nbd {
     stream: UnixStream,
@@ -95,6 +99,12 @@ impl Nbd {
         self.try_send(command, offset, length, payload).expect("the connection holds")
     }
 
+    /// The same with command flags, and no payload.
+    #[allow(dead_code, reason = "for the tests on shared storage")]
+    pub(crate) fn send_with_flags(&mut self, flags: u16, command: u16, offset: u64, length: u32) -> u64 {
+        self.request(flags, command, offset, length, &[]).expect("the connection holds")
+    }
+
     /// Waits for the next simple reply without payload: cookie and error.
     pub(crate) fn reply(&mut self) -> (u64, u32) {
         self.try_reply().expect("the connection holds")
@@ -144,10 +154,21 @@ impl Nbd {
         length: u32,
         payload: &[u8],
     ) -> std::io::Result<u64> {
+        self.request(0, command, offset, length, payload)
+    }
+
+    fn request(
+        &mut self,
+        flags: u16,
+        command: u16,
+        offset: u64,
+        length: u32,
+        payload: &[u8],
+    ) -> std::io::Result<u64> {
         self.last += 1;
         let mut request = Vec::with_capacity(28 + payload.len());
         request.extend_from_slice(&REQUEST.to_be_bytes());
-        request.extend_from_slice(&0u16.to_be_bytes());
+        request.extend_from_slice(&flags.to_be_bytes());
         request.extend_from_slice(&command.to_be_bytes());
         request.extend_from_slice(&self.last.to_be_bytes());
         request.extend_from_slice(&offset.to_be_bytes());

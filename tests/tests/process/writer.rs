@@ -26,11 +26,16 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn start(socket: &Path, export: &str, blocks: u64) -> Self {
+        Self::start_paced(socket, export, blocks, Duration::ZERO)
+    }
+
+    /// The same with a pause after each completion, for a slow machine.
+    pub(crate) fn start_paced(socket: &Path, export: &str, blocks: u64, pause: Duration) -> Self {
         let mut nbd = Nbd::must_open(socket, export);
         let (stop, stall_us, completed) = (Arc::<AtomicBool>::default(), Arc::default(), Arc::default());
         let shared = (stop.clone(), Arc::<AtomicU64>::clone(&stall_us), Arc::<AtomicU64>::clone(&completed));
         let thread =
-            std::thread::spawn(move || write_until(&mut nbd, blocks, &shared.0, &shared.1, &shared.2));
+            std::thread::spawn(move || write_until(&mut nbd, blocks, pause, &shared.0, &shared.1, &shared.2));
         Self { stop, stall_us, completed, thread, socket: socket.to_owned(), export: export.to_owned() }
     }
 
@@ -70,6 +75,7 @@ impl Writer {
 fn write_until(
     nbd: &mut Nbd,
     blocks: u64,
+    pause: Duration,
     stop: &AtomicBool,
     stall_us: &AtomicU64,
     completed: &AtomicU64,
@@ -98,6 +104,7 @@ fn write_until(
         written.insert(block, stamp);
         let gap = last.elapsed();
         stall_us.fetch_max(u64::try_from(gap.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        std::thread::sleep(pause);
         last = Instant::now();
         completed.fetch_add(1, Ordering::Relaxed);
     }

@@ -1,6 +1,6 @@
 //! One resource and its three queues: who holds it, who converts, who waits; and the rules of who is next.
 //!
-//! The rules are those of Linux's `_can_be_granted`, in its order; docs/lockd.md has them as a list.
+//! The rules are those of Linux's `_can_be_granted`, in its order; docs/internals/lockd.md has them as a list.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

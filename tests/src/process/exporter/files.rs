@@ -397,10 +397,13 @@ async fn perform(
         }
         IoOp::Runs { .. } => Ok(Bytes::new()),
         IoOp::HeadWrite { offset, .. } => storage.write(head, offset, data).await.map(|()| Bytes::new()),
-        IoOp::HeadPunch { offset, len, .. } | IoOp::HeadZero { offset, len, may_punch: true, .. } => {
+        IoOp::HeadPunch { offset, len, .. } | IoOp::HeadZero { offset, len, may_punch: true, .. }
+            if storage.capabilities().punch =>
+        {
             storage.punch(head, offset, len).await.map(|()| Bytes::new())
         }
-        IoOp::HeadZero { offset, len, .. } => {
+        // The model expects zeros after a trim.
+        IoOp::HeadPunch { offset, len, .. } | IoOp::HeadZero { offset, len, .. } => {
             storage.write(head, offset, Bytes::from(vec![0; index(len)])).await.map(|()| Bytes::new())
         }
         IoOp::HeadSync { .. } => storage.sync(head).await.map(|()| Bytes::new()),

@@ -25,6 +25,7 @@ impl ServerProc {
         let Phase::Serving(serving) = &mut self.phase else { return };
         serving.turn_is_due = false;
         let mut out = Vec::new();
+        serving.core.set_capabilities(serving.bench.capabilities());
         while let Some(input) = serving.inbox.pop_front() {
             if let Input::Gate { batch, open } = input {
                 let verdict = serving.on_gate(batch, open);

@@ -1,0 +1,73 @@
+//! GlusterFS and CephFS, mounted through FUSE.
+
+use super::anywhere::{data_bytes, filled};
+use super::image::{KIB, MIB};
+use super::pair::{Pair, mounts, must, wait_until};
+
+mod fuse {
+    use std::process::Command;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::strace::Strace;
+
+    #[test]
+    fn fast_zeroing_is_offered() {
+        let pair = Pair::start();
+        filled(&pair, "thin");
+        must(Command::new("nbdinfo").args(["--can", "fast-zero", &pair.uri(1, "thin")]));
+    }
+
+    /// Each seek is a round trip that waits for the guest's writes.
+    #[test]
+    fn block_status_of_a_scattered_snapshot_takes_few_seeks() {
+        let pair = Pair::start();
+        pair.csnap(1, "volume create v --size 4M --layout in-place --chunk 4K");
+        let (mut image, mut disk) = (crate::image::Image::zeros(4 * MIB), pair.open(1, "v"));
+        image.write(&mut disk, 0..4 * MIB, 1);
+        pair.csnap(1, "snapshot create v@a");
+        for at in (0..4 * MIB).step_by(16 * KIB) {
+            assert_eq!(disk.write(at as u64, &[2; 4 * KIB]), 0);
+        }
+        let exporter = [pair.pid(2, "export_pid")];
+        let strace =
+            Strace::attach(pair.scratch("trace"), &exporter, Duration::from_secs(60), &["-e", "lseek"]);
+        assert_eq!(data_bytes(&pair.uri(2, "v@a")), 4 << 20);
+        let seeks = strace.expect("the exporter runs").detach().matches("SEEK_DATA").count();
+        assert!(seeks < 16, "{seeks} seeks for 256 pieces of one extent");
+    }
+}
+
+mod glusterfs {
+    use super::*;
+
+    #[test]
+    fn a_volume_with_default_options_is_refused_with_the_cure() {
+        let pair = Pair::spawn(&mounts("CSNAP_MOUNTS_CACHED"), "");
+        wait_until("status names the cure", || {
+            let status = pair.csnap(1, "status");
+            status.contains("performance.strict-o-direct=on") && status.contains("performance.quick-read=off")
+        });
+        let node = &pair.status(1)["nodes"][1];
+        assert!(node["standby_ready"] == false && node["export_pid"].is_null(), "{node:#}");
+        assert!(!pair.run(1, "server move n2").status.success());
+    }
+}
+
+/// The cluster has no manager, and so reports 0 of 0 bytes free.
+mod cephfs {
+    use super::*;
+
+    #[test]
+    fn unknown_free_space_is_not_a_full_pool() {
+        let pair = Pair::start_with("on_full = \"drop-snapshots\"");
+        let mut image = filled(&pair, "thin");
+        let snapshot = image.clone();
+        pair.csnap(1, "snapshot create thin@a");
+        image.write(&mut pair.open(1, "thin"), 0..4 * MIB, 2);
+        assert!(pair.status(1)["pool"]["free_bytes"].is_null());
+        assert!(pair.csnap(1, "status").contains("free space unknown"));
+        wait_until("the reserve is made", || pair.pool(1).join("emergency-ballast").exists());
+        snapshot.assert_in(&mut pair.open(2, "thin@a"));
+    }
+}
