@@ -277,7 +277,7 @@ pub(crate) struct VolumeCreate {
     pub(crate) origin: Option<PathBuf>,
     /// Copy the contents from this raw or qcow2 image, or from this snapshot (VOL@SNAP). The copy is
     /// independent of its source. The volume appears when the copy is complete, and is removed if the command
-    /// dies. qcow2 needs qemu-img.
+    /// dies. qcow2 needs qemu-img. In a shared pool, the size is rounded up to a multiple of 512 bytes.
     #[arg(long)]
     pub(crate) from: Option<PathBuf>,
     /// Format of the --from image. By default it is detected from the first bytes.

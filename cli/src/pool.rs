@@ -63,6 +63,11 @@ pub(crate) async fn chunk_for(
     wanted.or(default).context("an open pool has a checked chunk size")
 }
 
+/// The smallest valid size of a volume that holds `length` bytes.
+pub(crate) fn size_for(shared: bool, length: u64) -> u64 {
+    if shared { length.next_multiple_of(SECTOR_BYTES) } else { length }
+}
+
 /// Hosts that share a pool read and write past their page caches, whole sectors.
 pub(crate) fn check_size(shared: bool, size_bytes: u64) -> anyhow::Result<()> {
     if shared && !size_bytes.is_multiple_of(SECTOR_BYTES) {

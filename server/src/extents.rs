@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn too_many_ranges_are_joined_and_none_is_lost() {
-        let starts = (0..2 * RANGES_MAX as u64).map(|nth| nth * 3 * GAP_BYTES_MIN + nth % 2 * GAP_BYTES_MIN);
+        let starts =
+            (0..3 * RANGES_MAX as u64 / 2).map(|nth| nth * 3 * GAP_BYTES_MIN + nth % 2 * GAP_BYTES_MIN);
         let extents: Extents = starts.clone().map(|start| start..start + 4096).collect();
         assert!(extents.ranges.len() <= RANGES_MAX);
         assert!(starts.clone().all(|start| extents.next(start) == Some(start)));

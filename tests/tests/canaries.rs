@@ -79,52 +79,51 @@ fn slow_reads(plan: Plan) -> Plan {
     Plan { slow: Slow { head_read: 100_000, ..Slow::default() }, ..plan }
 }
 
-/// Runs worlds until one sees a law broken, which sees none without the canary; says how many it took.
-fn is_caught(name: &str, canaries: &Canaries, shape: impl Fn(Plan) -> Plan + Sync) {
-    is_caught_from(1, name, canaries, shape);
-}
-
-/// The same for what few of these worlds see: the first ones are left out, which saves a minute.
-fn is_caught_from(start: u64, name: &str, canaries: &Canaries, shape: impl Fn(Plan) -> Plan + Sync) {
-    let report =
-        campaign::run(start..1 + WORLDS, 1, |plan| Plan { canaries: canaries.clone(), ..shape(plan) });
+/// Expects a world to see a law broken, and the same world without the canary to see none. `seed` is known to catch it. If the code
+/// has changed since, all seeds are searched.
+fn is_caught(seed: u64, name: &str, canaries: &Canaries, shape: impl Fn(Plan) -> Plan + Sync) {
+    let broken = |plan| Plan { canaries: canaries.clone(), ..shape(plan) };
+    let mut report = campaign::run(seed..seed + 1, 1, broken);
+    if report.failures.is_empty() {
+        report = campaign::run(1..1 + WORLDS, 1, broken);
+    }
     let Some(first) = report.failures.first() else { panic!("{name} was not caught in {WORLDS} worlds") };
-    println!("{name}: caught after {} worlds, by seed {}: {}", report.worlds, first.seed, first.what);
+    println!("{name}: caught by seed {}: {}", first.seed, first.what);
     let without = campaign::run(first.seed..first.seed + 1, 1, shape);
     assert!(without.failures.is_empty(), "a false alarm, it comes without {name}: {:?}", without.failures);
 }
 
 #[test]
 fn canary_acknowledge_before_sync() {
-    is_caught("acknowledge before sync", &term(TermCanary::AcknowledgeBeforeSync), |plan| {
+    is_caught(1, "acknowledge before sync", &term(TermCanary::AcknowledgeBeforeSync), |plan| {
         busy(plan, &[Fault::PowerLoss], 2_000_000)
     });
 }
 
 #[test]
 fn canary_raise_without_the_rest() {
-    is_caught("raise without the rest", &client(ClientCanary::RaiseWithoutRest), |plan| {
+    is_caught(1, "raise without the rest", &client(ClientCanary::RaiseWithoutRest), |plan| {
         thin(busy(plan, &[], 1_000_000))
     });
 }
 
 #[test]
 fn canary_say_before_the_sync() {
-    is_caught("say before the sync", &client(ClientCanary::SayBeforeSync), |plan| {
+    is_caught(1, "say before the sync", &client(ClientCanary::SayBeforeSync), |plan| {
         thin(busy(plan, &[Fault::PowerLoss], 2_000_000))
     });
 }
 
 #[test]
 fn canary_say_during_reads() {
-    is_caught_from(50, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
+    is_caught(54, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
         thin(slow_reads(busy(plan, &[], 1_000_000)))
     });
 }
 
 #[test]
 fn canary_keep_places_over_a_rollback() {
-    is_caught("keep places over a rollback", &client(ClientCanary::KeepPlacesOverRollback), |plan| {
+    is_caught(1, "keep places over a rollback", &client(ClientCanary::KeepPlacesOverRollback), |plan| {
         let mut plan = thin(busy(plan, &[], 1_000_000));
         plan.work.rollback_every = 500_000;
         plan
@@ -133,7 +132,7 @@ fn canary_keep_places_over_a_rollback() {
 
 #[test]
 fn canary_resize_over_a_rollback() {
-    is_caught("resize over a rollback", &core(CoreCanary::ResizeOverRollback), |plan| {
+    is_caught(39, "resize over a rollback", &core(CoreCanary::ResizeOverRollback), |plan| {
         let mut plan = thin(busy(plan, &[], 1_000_000));
         (plan.work.rollback_every, plan.work.resize) = (200_000, 0.05);
         plan
@@ -143,7 +142,7 @@ fn canary_resize_over_a_rollback() {
 #[test]
 fn canary_make_a_clone_flat_without_a_sync() {
     let canaries = Canaries { flat_without_sync: true, ..Canaries::default() };
-    is_caught("make a clone flat without a sync", &canaries, |plan| {
+    is_caught(1, "make a clone flat without a sync", &canaries, |plan| {
         let mut plan = thin(busy(plan, &[Fault::PowerLoss], 2_000_000));
         (plan.work.clones, plan.work.flat) = (6, 0.1);
         plan
@@ -152,7 +151,7 @@ fn canary_make_a_clone_flat_without_a_sync() {
 
 #[test]
 fn canary_keep_unique_bits_over_growth() {
-    is_caught("keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
+    is_caught(6, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
         let mut plan = busy(plan, &[], 1_000_000);
         (plan.work.resize, plan.work.create_every) = (0.05, 2_000_000);
         plan
@@ -161,42 +160,42 @@ fn canary_keep_unique_bits_over_growth() {
 
 #[test]
 fn canary_claim_without_a_recall() {
-    is_caught("claim without a recall", &core(CoreCanary::ClaimWithoutRecall), |plan| {
+    is_caught(1, "claim without a recall", &core(CoreCanary::ClaimWithoutRecall), |plan| {
         multi(thin(busy(plan, &[], 1_000_000)))
     });
 }
 
 #[test]
 fn canary_skip_the_reclaim() {
-    is_caught("skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
+    is_caught(1, "skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
         multi(thin(slow_writes(busy(plan, &[Fault::KillServer], 1_000_000))))
     });
 }
 
 #[test]
 fn canary_resumed_counts_as_drained() {
-    is_caught("who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| {
+    is_caught(9, "who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| {
         slow_syncs(multi(busy(plan, &[], 1_000_000)))
     });
 }
 
 #[test]
 fn canary_drain_one_of_several_writers() {
-    is_caught("drain one of several writers", &core(CoreCanary::DrainOneOfSeveral), |plan| {
+    is_caught(1, "drain one of several writers", &core(CoreCanary::DrainOneOfSeveral), |plan| {
         multi(busy(plan, &[], 1_000_000))
     });
 }
 
 #[test]
 fn canary_keep_places_over_a_recall() {
-    is_caught("keep places over a recall", &client(ClientCanary::KeepPlacesOverRecall), |plan| {
+    is_caught(1, "keep places over a recall", &client(ClientCanary::KeepPlacesOverRecall), |plan| {
         multi(thin(busy(plan, &[], 1_000_000)))
     });
 }
 
 #[test]
 fn canary_unlink_an_arena_without_a_record() {
-    is_caught("unlink an arena without a record", &core(CoreCanary::UnlinkArenaUnrecorded), |plan| {
+    is_caught(4, "unlink an arena without a record", &core(CoreCanary::UnlinkArenaUnrecorded), |plan| {
         busy(plan, &[Fault::KillServer], 4_000_000)
     });
 }
@@ -204,7 +203,7 @@ fn canary_unlink_an_arena_without_a_record() {
 #[test]
 fn canary_send_too_little() {
     let canaries = Canaries { send_too_little: true, ..Canaries::default() };
-    is_caught("send too little", &canaries, |plan| {
+    is_caught(1, "send too little", &canaries, |plan| {
         let mut plan = busy(plan, &[], 1_000_000);
         plan.work.sends = true;
         plan
@@ -213,28 +212,23 @@ fn canary_send_too_little() {
 
 #[test]
 fn canary_make_a_clone_flat_and_not_tell_its_writer() {
-    is_caught_from(
-        90,
-        "make a clone flat and not tell its writer",
-        &core(CoreCanary::FlattenUntold),
-        |plan| {
-            let mut plan = thin(busy(plan, &[], 1_000_000));
-            (plan.work.clones, plan.work.flat, plan.work.hot_blocks) = (6, 0.3, 4);
-            plan
-        },
-    );
+    is_caught(103, "make a clone flat and not tell its writer", &core(CoreCanary::FlattenUntold), |plan| {
+        let mut plan = thin(busy(plan, &[], 1_000_000));
+        (plan.work.clones, plan.work.flat, plan.work.hot_blocks) = (6, 0.3, 4);
+        plan
+    });
 }
 
 #[test]
 fn canary_act_without_the_gate() {
-    is_caught("act without the gate", &term(TermCanary::ActWithoutGate), |plan| {
+    is_caught(1, "act without the gate", &term(TermCanary::ActWithoutGate), |plan| {
         busy(plan, &[Fault::PauseNode, Fault::HitService], 3_000_000)
     });
 }
 
 #[test]
 fn canary_gate_read_before_the_sync() {
-    is_caught("gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
+    is_caught(3, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
         busy(plan, &[Fault::HitService, Fault::PauseNode], 2_000_000)
     });
 }
@@ -244,7 +238,7 @@ fn canary_look_for_the_seal_before_closing_the_gate() {
     // One server before it seals, while another is between its two looks.
     let before_the_seal = Spot::At(OperationKind::Stat, "/journal-0");
     let at_the_gate = Spot::At(OperationKind::Open, "/gate");
-    is_caught("look for the Seal before closing the gate", &term(TermCanary::SealBeforeGate), |plan| {
+    is_caught(3, "look for the Seal before closing the gate", &term(TermCanary::SealBeforeGate), |plan| {
         let plan = busy(plan, &[Fault::FreezeTakeover, Fault::SlowDisk], 1_000_000);
         Plan { freeze: Some((before_the_seal, at_the_gate)), ..plan }
     });
@@ -252,7 +246,7 @@ fn canary_look_for_the_seal_before_closing_the_gate() {
 
 #[test]
 fn canary_two_successors() {
-    is_caught("two successors", &term(TermCanary::TwoSuccessors), |plan| {
+    is_caught(4, "two successors", &term(TermCanary::TwoSuccessors), |plan| {
         busy(plan, &[Fault::FreezeTakeover, Fault::HitTakeover], 2_000_000)
     });
 }
@@ -269,33 +263,35 @@ fn canary_trust_cached_lookups_and_sizes() {
 
 #[test]
 fn canary_start_the_walk_anywhere() {
-    is_caught("start the walk anywhere", &term(TermCanary::StartAnywhere), |plan| {
+    is_caught(1, "start the walk anywhere", &term(TermCanary::StartAnywhere), |plan| {
         busy(plan, &[Fault::HitTakeover], 2_000_000)
     });
 }
 
 #[test]
 fn canary_confirm_a_create_without_draining_anew() {
-    is_caught("confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
+    is_caught(1, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
         slow_writes(busy(plan, &[Fault::KillServer, Fault::Cut, Fault::Cut], 300_000))
     });
 }
 
 #[test]
 fn canary_answer_a_known_advice_at_once() {
-    is_caught("answer a known advice at once", &client(ClientCanary::AdviceNotAnew), |plan| {
+    is_caught(1, "answer a known advice at once", &client(ClientCanary::AdviceNotAnew), |plan| {
         slow_syncs(slow_writes(multi(busy(plan, &[Fault::KillServer, Fault::Cut], 2_000_000))))
     });
 }
 
 #[test]
 fn canary_copy_out_after_the_overwrite() {
-    is_caught("copy-out after the overwrite", &core(CoreCanary::GrantBeforeCopy), |plan| busy(plan, &[], 1));
+    is_caught(1, "copy-out after the overwrite", &core(CoreCanary::GrantBeforeCopy), |plan| {
+        busy(plan, &[], 1)
+    });
 }
 
 #[test]
 fn canary_believe_an_old_copy() {
-    is_caught("believe an old copy", &core(CoreCanary::BelieveOldCopy), |plan| {
+    is_caught(2, "believe an old copy", &core(CoreCanary::BelieveOldCopy), |plan| {
         // One node, since a copy does not outlive its server; few snapshots at a time, so that the youngest one is often deleted.
         let mut plan = busy(Plan { nodes: 1, ..plan }, &[Fault::SlowDisk], 300_000);
         plan.work.volumes.truncate(1);
@@ -311,47 +307,50 @@ fn canary_believe_an_old_copy() {
 
 #[test]
 fn canary_skip_the_drain() {
-    is_caught("skip the drain on create", &core(CoreCanary::SkipDrain), |plan| busy(plan, &[], 1));
+    is_caught(7, "skip the drain on create", &core(CoreCanary::SkipDrain), |plan| busy(plan, &[], 1));
 }
 
 #[test]
 fn canary_answer_an_advice_without_a_drain() {
-    is_caught("answer an advice without a drain", &client(ClientCanary::AdviceWithoutDrain), |plan| {
+    is_caught(1, "answer an advice without a drain", &client(ClientCanary::AdviceWithoutDrain), |plan| {
         slow_writes(busy(plan, &[], 1))
     });
 }
 
 #[test]
 fn canary_drain_without_a_sync() {
-    is_caught("drain without a sync", &client(ClientCanary::DrainWithoutSync), |plan| {
+    is_caught(18, "drain without a sync", &client(ClientCanary::DrainWithoutSync), |plan| {
         busy(plan, &[Fault::PowerLoss], 1_000_000)
     });
 }
 
 #[test]
 fn canary_keep_what_was_unique_over_an_advice() {
-    is_caught("keep what was unique over an advice", &client(ClientCanary::KeepUniqueOverAdvice), |plan| {
-        busy(plan, &[], 1)
-    });
+    is_caught(
+        1,
+        "keep what was unique over an advice",
+        &client(ClientCanary::KeepUniqueOverAdvice),
+        |plan| busy(plan, &[], 1),
+    );
 }
 
 #[test]
 fn canary_complete_a_read_at_message_2() {
-    is_caught("complete a read at message 2", &client(ClientCanary::CompleteReadAtMessage2), |plan| {
+    is_caught(1, "complete a read at message 2", &client(ClientCanary::CompleteReadAtMessage2), |plan| {
         slow_reads(busy(plan, &[], 1))
     });
 }
 
 #[test]
 fn canary_confirm_a_broken_mark() {
-    is_caught("confirm a broken mark", &core(CoreCanary::ConfirmBrokenMark), |plan| {
+    is_caught(1, "confirm a broken mark", &core(CoreCanary::ConfirmBrokenMark), |plan| {
         slow_reads(busy(plan, &[], 1))
     });
 }
 
 #[test]
 fn canary_take_a_retry_for_an_ok() {
-    is_caught("take a Retry for an Ok", &client(ClientCanary::ConfirmBrokenMark), |plan| {
+    is_caught(1, "take a Retry for an Ok", &client(ClientCanary::ConfirmBrokenMark), |plan| {
         slow_reads(busy(plan, &[], 1))
     });
 }
@@ -365,21 +364,21 @@ fn locking_reads(plan: Plan) -> Plan {
 
 #[test]
 fn canary_grant_what_a_reader_has_locked() {
-    is_caught("grant what a reader has locked", &core(CoreCanary::GrantLocked), |plan| {
+    is_caught(1, "grant what a reader has locked", &core(CoreCanary::GrantLocked), |plan| {
         locking_reads(busy(plan, &[], 1))
     });
 }
 
 #[test]
 fn canary_grant_before_locks_are_uploaded() {
-    is_caught("grant before locks are uploaded", &core(CoreCanary::SkipUpload), |plan| {
+    is_caught(8, "grant before locks are uploaded", &core(CoreCanary::SkipUpload), |plan| {
         locking_reads(busy(plan, &[Fault::KillServer, Fault::Partition, Fault::Cut], 300_000))
     });
 }
 
 #[test]
 fn canary_upload_no_locks() {
-    is_caught("upload no locks", &client(ClientCanary::UploadNothing), |plan| {
+    is_caught(1, "upload no locks", &client(ClientCanary::UploadNothing), |plan| {
         locking_reads(busy(plan, &[Fault::KillServer, Fault::Cut], 300_000))
     });
 }
@@ -396,7 +395,7 @@ fn canary_confirm_on_another_connection() {
         core: Broken::rule(CoreCanary::ConfirmElsewhere),
         ..client(ClientCanary::FinishElsewhere)
     };
-    is_caught("confirm on another connection", &canaries, finishing_elsewhere);
+    is_caught(1, "confirm on another connection", &canaries, finishing_elsewhere);
 }
 
 #[test]
@@ -409,7 +408,7 @@ fn canary_alone_a_client_that_finishes_elsewhere_does_no_harm() {
 
 #[test]
 fn canary_reuse_held_space() {
-    is_caught("reuse held space", &core(CoreCanary::ReuseHeldSpace), |plan| {
+    is_caught(1, "reuse held space", &core(CoreCanary::ReuseHeldSpace), |plan| {
         let mut plan = busy(plan, &[Fault::Cut, Fault::Partition, Fault::PauseExporter], 700_000);
         plan.slow = Slow { store_read: 2_000_000, ..Slow::default() };
         plan.work.forced = 1.0;
@@ -421,7 +420,7 @@ fn canary_reuse_held_space() {
 
 #[test]
 fn canary_sum_a_layer_before_it_is_closed_for_good() {
-    is_caught_from(100, "sum a layer before the record", &core(CoreCanary::SumBeforeRecord), |plan| {
+    is_caught(128, "sum a layer before the record", &core(CoreCanary::SumBeforeRecord), |plan| {
         let mut plan = thin(busy(plan, &[Fault::KillServer, Fault::SlowDisk], 150_000));
         plan.work.create_every = 100_000;
         plan
@@ -430,7 +429,7 @@ fn canary_sum_a_layer_before_it_is_closed_for_good() {
 
 #[test]
 fn canary_apply_a_resend_twice() {
-    is_caught("apply a resend twice", &core(CoreCanary::ApplyTwice), |plan| {
+    is_caught(1, "apply a resend twice", &core(CoreCanary::ApplyTwice), |plan| {
         let mut plan = busy(plan, &[Fault::Cut, Fault::KillServer], 150_000);
         plan.work.operate_every = 100_000;
         plan
@@ -439,10 +438,15 @@ fn canary_apply_a_resend_twice() {
 
 #[test]
 fn canary_share_an_earlier_sync() {
-    is_caught("let a flush share an earlier sync", &client(ClientCanary::FlushSharesEarlierSync), |plan| {
-        let mut plan = busy(plan, &[Fault::PowerLoss], 1_000_000);
-        plan.work.depth = 6;
-        plan.work.think = 1_000;
-        plan
-    });
+    is_caught(
+        11,
+        "let a flush share an earlier sync",
+        &client(ClientCanary::FlushSharesEarlierSync),
+        |plan| {
+            let mut plan = busy(plan, &[Fault::PowerLoss], 1_000_000);
+            plan.work.depth = 6;
+            plan.work.think = 1_000;
+            plan
+        },
+    );
 }

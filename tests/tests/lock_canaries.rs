@@ -29,9 +29,13 @@ fn contended(seed_plan: Plan, canaries: Canaries, faults: &[Fault]) -> Plan {
 /// Worlds that may see something else broken first, by what follows from it.
 const OTHERS: usize = 8;
 
-/// Runs worlds until one sees the law broken that the rule is about.
-fn noticed(name: &str, canaries: &Canaries, faults: &[Fault], says: &str) {
-    let report = campaign::run(1..1 + WORLDS, OTHERS, |plan| contended(plan, canaries.clone(), faults));
+/// Expects a world to see the law broken that the rule is about. `seed` is known to; if it no longer does, all seeds are searched.
+fn noticed(seed: u64, name: &str, canaries: &Canaries, faults: &[Fault], says: &str) {
+    let broken = |plan| contended(plan, canaries.clone(), faults);
+    let mut report = campaign::run(seed..seed + 1, OTHERS, broken);
+    if !report.failures.iter().any(|failure| failure.what.contains(says)) {
+        report = campaign::run(1..1 + WORLDS, OTHERS, broken);
+    }
     let Some(found) = report.failures.iter().find(|failure| failure.what.contains(says)) else {
         panic!("{name} was not noticed in {} worlds: {:?}", report.worlds, report.failures)
     };
@@ -43,13 +47,13 @@ fn canary_read_without_the_log_is_not_linearizable() {
     let canaries = Canaries { lockd: Broken::rule(LockdCanary::ReadWithoutTheLog), ..Canaries::default() };
     // A leader whose clock stands still does not notice that nobody follows it.
     let faults = [Fault::ClockStops, Fault::PartitionLockds, Fault::PartitionLockds];
-    noticed("read without the log", &canaries, &faults, "not linearizable");
+    noticed(2, "read without the log", &canaries, &faults, "not linearizable");
 }
 
 #[test]
 fn canary_a_term_given_again_is_not_linearizable() {
     let canaries = Canaries { table: Broken::rule(TableCanary::ReuseTermAfterDelete), ..Canaries::default() };
-    noticed("a term given again", &canaries, &[Fault::KillLockd], "not linearizable");
+    noticed(1, "a term given again", &canaries, &[Fault::KillLockd], "not linearizable");
 }
 
 #[test]
@@ -67,6 +71,7 @@ fn canary_acknowledge_before_sync_is_noticed() {
 fn canary_answer_when_gathered_is_not_linearizable() {
     let canaries = Canaries { lockd: Broken::rule(LockdCanary::AnswerWhenGathered), ..Canaries::default() };
     noticed(
+        3,
         "answer when gathered",
         &canaries,
         &[Fault::KillLockd, Fault::LockdPowerLoss],

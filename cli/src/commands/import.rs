@@ -67,7 +67,7 @@ pub(crate) async fn run(dir: &Path, create: &VolumeCreate, from: &Path) -> anyho
             (Content::Snapshot(snapshot), length)
         }
     };
-    let size_bytes = create.size.unwrap_or(length);
+    let size_bytes = create.size.unwrap_or(pool::size_for(config.shared, length));
     if size_bytes < length {
         let from = from.display();
         bail!(

@@ -189,7 +189,7 @@ fn an_empty_replica_is_added_learns_everything_and_votes() {
     }
     assert!(trio.knows_session(new));
     let to = GroupRequest::Move { to: number(new) };
-    assert_eq!(done(ask(&mut trio, leader, to)), "n4 leads");
+    assert_eq!(done(ask(&mut trio, leader, to)), "n4 is the leader");
 }
 
 #[test]

@@ -56,7 +56,21 @@ mod glusterfs {
 
 /// The cluster has no manager, and so reports 0 of 0 bytes free.
 mod cephfs {
+    use std::process::Command;
+
     use super::*;
+
+    /// qemu-img writes the volume's file itself, so csnap must mark the regions for it.
+    #[test]
+    fn an_imported_qcow2_image_is_not_taken_for_holes() {
+        let pair = Pair::start();
+        let image = pair.scratch("image.qcow2").display().to_string();
+        must(Command::new("qemu-img").args(["create", "-f", "qcow2", &image, "1G"]));
+        must(Command::new("qemu-io").args(["-c", "write -P 7 513M 1M", &image]));
+        pair.csnap(1, &format!("volume create v --from {image}"));
+        assert_eq!(data_bytes(&pair.uri(2, "v")), 4 << 20);
+        assert!(pair.open(2, "v").read(513 << 20, MIB) == Ok(vec![7; MIB]));
+    }
 
     #[test]
     fn unknown_free_space_is_not_a_full_pool() {

@@ -5,7 +5,9 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, fallocate, fstatvfs, openat, seek, unlinkat};
+use rustix::fs::{
+    AtFlags, FallocateFlags, OFlags, SeekFrom, fallocate, fstatfs, fstatvfs, openat, seek, unlinkat,
+};
 use rustix::io::Errno;
 
 use super::{Row, Verdict, temporary_name};
@@ -40,7 +42,9 @@ pub(super) fn test(dir: impl AsFd, direct: bool) -> io::Result<Capabilities> {
     unlinked?;
     file.set_len(FILE_BYTES)?;
     write_pattern(&file)?;
-    let holes = reports_holes(&file) && reports_new_data(&file)?;
+    // A FUSE daemon may hold buffered writes back and call their ranges holes meanwhile. No test can rule out that race.
+    let may_hold_back = !direct && fstatfs(&dir)?.f_type == libc::FUSE_SUPER_MAGIC;
+    let holes = !may_hold_back && reports_holes(&file) && reports_new_data(&file)?;
     let sparse_bytes = allocated_bytes(&file)?;
     let allocation = sparse_bytes < FILE_BYTES;
     let reserve = is_supported(reserve(file.as_fd(), 0, RESERVED_BYTES))?
@@ -70,7 +74,7 @@ fn reports_holes(file: &File) -> bool {
         && seek(file, SeekFrom::Hole(DATA_AT)).is_ok_and(|hole| hole >= data_end)
 }
 
-/// Whether data is reported as soon as it is written. A GlusterFS client that holds writes back reports a hole, if the seek wins the
+/// Whether data is reported as soon as it is written. A GlusterFS client that holds even direct writes back reports a hole, if the seek wins the
 /// race, so one try is not enough.
 fn reports_new_data(file: &File) -> io::Result<bool> {
     let mut block = AlignedBuffer::new(BLOCK_BYTES);
