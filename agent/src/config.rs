@@ -131,7 +131,7 @@ pub struct NodeConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Io {
-    /// io_uring if the kernel supports it, otherwise threads.
+    /// io_uring if the kernel supports it and the pool is on a local file system, otherwise threads.
     #[default]
     Auto,
     /// io_uring; startup fails if it is unavailable.

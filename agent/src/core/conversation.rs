@@ -237,7 +237,11 @@ impl AgentCore {
         };
         match what {
             WishKind::MoveServer { node } => {
-                format!("timed out moving the server to {node}; {server}; see that node's log")
+                let why = match self.members.find(node).and_then(|peer| peer.info.trouble.as_ref()) {
+                    Some(trouble) => format!("on {node}: {trouble}"),
+                    None => format!("see the log of {node}"),
+                };
+                format!("timed out moving the server to {node}; {server}; {why}")
             }
             WishKind::SetPriority { node, .. } => {
                 format!("timed out setting the priority of node {node}; see its agent's log")

@@ -16,7 +16,11 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Node) -> anyhow::Result
     match command {
         Node::List => {
             let gathered = status::gather(dir).await?;
-            if json { output::json(&gathered.nodes_json()) } else { output::print(&gathered.nodes_table()) }
+            if json {
+                output::json(&gathered.nodes_json())
+            } else {
+                output::print(&(gathered.nodes_table() + &gathered.troubles()))
+            }
         }
         Node::Fence { node, fenced: false } => bail!(
             "node {node} was not fenced: a lost node may still write to the pool; power it off or revoke \

@@ -31,6 +31,9 @@ async fn create(path: &Path, shared: bool, json: bool) -> anyhow::Result<()> {
             eprintln!("csnap: this file system lacks \"{}\": {instead}", row.property);
         }
     }
+    if shared && report.mount.kind == "fuse.glusterfs" {
+        eprintln!("csnap: if you have not yet, {}", report.mount.coherence_cure());
+    }
     if !shared && report.mount.is_networked() {
         eprintln!("csnap: only one host may use this pool; for several hosts, create it with --shared");
     }

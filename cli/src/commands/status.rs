@@ -312,7 +312,7 @@ impl Gathered {
     }
 
     /// Nodes whose servers keep failing, and how.
-    fn troubles(&self) -> String {
+    pub(crate) fn troubles(&self) -> String {
         let line = |(id, info): (&Name, &Option<NodeInfo>)| {
             let trouble = info.as_ref()?.trouble.as_ref()?;
             Some(format!("{id}: {trouble}\n"))

@@ -213,10 +213,7 @@ impl HeadFile {
     /// that held a lock, but recovers the others.
     pub(crate) fn try_lock_on_node(&self, run: InstanceId, node: &Name) -> Result<bool, RequestError> {
         let locked = || {
-            let file = File::options()
-                .read(true)
-                .write(true)
-                .open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
+            let file = reopen(&self.file)?;
             Ok(writers::try_lock_on_node(&file, run.0, node.as_str())? && self.lock.set(file).is_ok())
         };
         locked().map_err(|error: io::Error| cannot("lock", &self.path, &error))
@@ -438,6 +435,11 @@ fn open_data(path: &Path, writes: bool, shared: bool) -> io::Result<File> {
     rustix::fs::fcntl_setfl(&file, kept | OFlags::NOATIME)
         .or_else(|_| rustix::fs::fcntl_setfl(&file, kept))?;
     Ok(file)
+}
+
+/// A second, buffered description of an open file, for reading and writing.
+fn reopen(file: &File) -> io::Result<File> {
+    File::options().read(true).write(true).open(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
 /// Runs `open`, which looks up `path`. In a shared pool it sees what other hosts have created, whatever this host has cached.

@@ -11,10 +11,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use csnap_storage::BLOCK_BYTES;
 use csnap_storage::posix::{AlignedBuffer, forget_unwritten};
 use csnap_storage::written::{REGION_BYTES, WRITTEN, decode};
-use rustix::fs::OFlags;
 
 use super::direct::read_up_to;
-use super::open_data;
+use super::{open_data, reopen};
 
 /// Bytes of the map that are read at once: they describe 16 GiB.
 const PIECE_BYTES: usize = BLOCK_BYTES;
@@ -26,8 +25,9 @@ pub(super) struct WrittenMap {
     shared: bool,
     /// Regions whose mark is known to be durable.
     durable: Mutex<BTreeSet<u64>>,
-    /// Held during a write and its sync: the kernel reports a failure to only one of several syncs.
-    marking: Mutex<()>,
+    /// A buffered description, once a direct write was refused. Held during a write and its sync: the kernel reports a failure to only
+    /// one of several syncs.
+    marking: Mutex<Option<File>>,
 }
 
 impl WrittenMap {
@@ -41,7 +41,7 @@ impl WrittenMap {
         if writes {
             let written = map.all()?;
             // An earlier writer may have died between its mark and its sync.
-            map.sync()?;
+            sync(&map.file)?;
             map.durable().extend(written.iter().flat_map(regions_of));
         }
         Ok(Some(map))
@@ -62,31 +62,31 @@ impl WrittenMap {
         if ranges.iter().all(|bytes| self.is_marked(bytes)) {
             return Ok(());
         }
-        let _marking = self.marking.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffered = self.marking.lock().unwrap_or_else(PoisonError::into_inner);
         let mut new: BTreeSet<u64> = ranges.iter().flat_map(regions_of).collect();
         new.retain(|region| !self.durable().contains(region));
         if !new.is_empty() {
-            new.iter().try_for_each(|region| self.write_mark(*region))?;
-            self.sync()?;
+            self.write_marks(&new, &mut buffered)?;
             self.durable().extend(new);
         }
         Ok(())
     }
 
-    /// Writes one byte, and never the block around it, which another host may be changing. A file system that refuses such a direct
-    /// write sits on a block device, and keeps its page cache coherent itself.
-    fn write_mark(&self, region: u64) -> io::Result<()> {
-        match self.file.write_all_at(&[WRITTEN], region) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput && self.shared => {
-                rustix::fs::fcntl_setfl(&self.file, OFlags::empty())?;
-                self.file.write_all_at(&[WRITTEN], region)
+    /// Writes single bytes, and never the block around them, which another host may be changing. Storage that refuses such a direct write
+    /// passes a buffered one on as it is. GlusterFS may report the refusal only at the sync, and ignores a change of a descriptor's flags.
+    fn write_marks(&self, regions: &BTreeSet<u64>, buffered: &mut Option<File>) -> io::Result<()> {
+        let write = |file: &File| {
+            regions.iter().try_for_each(|region| file.write_all_at(&[WRITTEN], *region))?;
+            sync(file)
+        };
+        match write(buffered.as_ref().unwrap_or(&self.file)) {
+            Err(error)
+                if error.kind() == io::ErrorKind::InvalidInput && self.shared && buffered.is_none() =>
+            {
+                write(buffered.insert(reopen(&self.file)?))
             }
             written => written,
         }
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        self.file.sync_data().inspect_err(|_| forget_unwritten(&self.file))
     }
 
     /// The first written bytes of the head at or after `offset`. Read anew each time, since other hosts may add marks.
@@ -119,6 +119,10 @@ impl WrittenMap {
         decode(&piece.as_mut_slice()[..len], first, written);
         Ok(len < PIECE_BYTES)
     }
+}
+
+fn sync(file: &File) -> io::Result<()> {
+    file.sync_data().inspect_err(|_| forget_unwritten(file))
 }
 
 fn regions_of(bytes: &Range<u64>) -> Range<u64> {

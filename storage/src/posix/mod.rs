@@ -41,7 +41,8 @@ pub use self::storage::PosixStorage;
 /// How operations reach the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Backend {
-    /// io_uring where the kernel has it, else threads.
+    /// io_uring where the kernel has it, else threads. Also threads on network file systems and FUSE: there, io_uring waits for some
+    /// reads, writes and opens in the thread that submits them.
     #[default]
     Auto,
     /// io_uring, or an error.

@@ -15,6 +15,7 @@ use super::error::storage_error;
 use super::file::{PosixDir, PosixFile};
 use super::operation::{FileStat, Operation, Outcome, ReadJob, Root, WriteJob};
 use super::perform::perform;
+use super::probe::Mount;
 use super::{Backend, PosixOptions, uncached};
 use crate::fresh::{self, HostCache};
 use crate::{Access, BLOCK_BYTES, Capabilities, Result, Stat, Storage, StorageError};
@@ -41,8 +42,12 @@ impl PosixStorage {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(root, flags, Mode::empty())
             .map_err(|errno| storage_error(&name, "open", errno))?;
-        let engine = Engine::new(options.backend)
-            .map_err(|errno| storage_error(&name, "opening of an io_uring", errno))?;
+        let backend = match options.backend {
+            Backend::Auto if Mount::of(root).is_ok_and(|mount| mount.has_server()) => Backend::Threads,
+            chosen => chosen,
+        };
+        let engine =
+            Engine::new(backend).map_err(|errno| storage_error(&name, "opening of an io_uring", errno))?;
         let capabilities = Arc::new(Mutex::new(Capabilities::ALL));
         Ok(Self { root: Arc::new(directory), engine: Arc::new(engine), shared: options.shared, capabilities })
     }

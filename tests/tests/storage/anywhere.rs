@@ -110,6 +110,21 @@ fn two_writers_see_each_others_writes_and_growth() {
 }
 
 #[test]
+fn a_volume_grown_from_one_node_is_read_at_once_on_the_other() {
+    let pair = Pair::start();
+    pair.csnap(1, "volume create v --size 1M");
+    let mut disks = vec![pair.open(2, "v")];
+    for mib in 1..4 {
+        // Node 2 fetches the size just before it changes.
+        assert_eq!(disks[0].write(0, &[1; 4 * KIB]), 0);
+        assert!(disks[0].read(0, 4 * KIB).is_ok());
+        pair.csnap(1, &format!("volume resize v --size {}M", mib + 1));
+        disks.push(pair.open(2, "v"));
+        assert!(disks[mib as usize].read(mib << 20, 4 * KIB) == Ok(vec![0; 4 * KIB]), "at {mib} MiB");
+    }
+}
+
+#[test]
 fn a_layer_is_found_by_a_node_that_looked_for_it_too_early() {
     let pair = Pair::start();
     let mut image = filled(&pair, "thin");

@@ -1,6 +1,6 @@
 //! GlusterFS and CephFS, mounted through FUSE.
 
-use super::anywhere::{data_bytes, filled};
+use super::anywhere::{LAYOUTS, data_bytes, filled};
 use super::image::{KIB, MIB};
 use super::pair::{Pair, mounts, must, wait_until};
 
@@ -9,6 +9,8 @@ mod fuse {
     use std::time::Duration;
 
     use super::*;
+    use crate::cluster::signal;
+    use crate::pair::processes_of;
     use crate::strace::Strace;
 
     #[test]
@@ -16,6 +18,23 @@ mod fuse {
         let pair = Pair::start();
         filled(&pair, "thin");
         must(Command::new("nbdinfo").args(["--can", "fast-zero", &pair.uri(1, "thin")]));
+    }
+
+    #[test]
+    fn a_mount_that_stalls_does_not_cost_the_server() {
+        let pair = Pair::start_with("ping_timeout_ms = 3000");
+        let server = pair.json(1, "server show");
+        let client = processes_of(&mounts("CSNAP_MOUNTS")[0])
+            .into_iter()
+            .min()
+            .expect("the FUSE daemon is the oldest");
+        signal(client, "STOP");
+        std::thread::scope(|scope| {
+            scope.spawn(|| pair.csnap(2, "volume list"));
+            std::thread::sleep(Duration::from_secs(6));
+            signal(client, "CONT");
+        });
+        assert_eq!(pair.json(1, "server show"), server);
     }
 
     /// Each seek is a round trip that waits for the guest's writes.
@@ -42,7 +61,7 @@ mod glusterfs {
     use super::*;
 
     #[test]
-    fn a_volume_with_default_options_is_refused_with_the_cure() {
+    fn a_volume_with_default_options_is_refused_until_it_is_cured() {
         let pair = Pair::spawn(&mounts("CSNAP_MOUNTS_CACHED"), "");
         wait_until("status names the cure", || {
             let status = pair.csnap(1, "status");
@@ -50,7 +69,15 @@ mod glusterfs {
         });
         let node = &pair.status(1)["nodes"][1];
         assert!(node["standby_ready"] == false && node["export_pid"].is_null(), "{node:#}");
-        assert!(!pair.run(1, "server move n2").status.success());
+        assert!(String::from_utf8_lossy(&pair.run(1, "server move n2").stderr).contains("not coherent"));
+
+        let cure =
+            "--mode=script volume set cached performance.strict-o-direct on performance.quick-read off";
+        must(std::process::Command::new("gluster").args(cure.split(' ')));
+        pair.wait_until_ready();
+        for volume in LAYOUTS {
+            filled(&pair, volume).assert_in(&mut pair.open(2, volume));
+        }
     }
 }
 

@@ -82,11 +82,13 @@ impl Pair {
             "lockd",
             &format!("node = \"n1\"\ndir = \"{home}/lockd/data\"\nlisten = [\"127.0.0.1:0\"]\nlisten_unix = \"{home}/lockd.sock\""),
         );
+        let is_default = |line: &&str| !settings.contains(line.split('=').next().expect("a key"));
+        let leases = LEASES.lines().filter(is_default).collect::<Vec<_>>().join("\n");
         for node in [1, 2] {
             let config = format!(
                 "node = \"n{node}\"\npool = {:?}\nlockd = [\"unix:{home}/lockd.sock\"]\nagent_sock = \"{home}/n{node}/agent.sock\"\n\
                  nbd_unix = \"{home}/n{node}/nbd.sock\"\nstate = \"{home}/n{node}/state\"\nfailback = \"manual\"\n\
-                 {LEASES}\n{settings}",
+                 {leases}\n{settings}",
                 pair.pool(node),
             );
             pair.start_daemon("agent", &format!("n{node}"), &config);
@@ -203,17 +205,17 @@ impl Pair {
     pub(crate) fn serving(&self) -> usize {
         if self.status(1)["server"]["node"] == "n1" { 1 } else { 2 }
     }
+}
 
-    /// Every process whose command line names this pair's directory.
-    fn processes(&self) -> Vec<u32> {
-        let home = self.dir.path().to_str().expect("temporary directories are text");
-        let entries = std::fs::read_dir("/proc").expect("/proc").flatten();
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let is_ours = |pid: &u32| {
-            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|words| words.contains(home))
-        };
-        pids.filter(is_ours).collect()
-    }
+/// Every process whose command line contains this path.
+pub(crate) fn processes_of(path: &Path) -> Vec<u32> {
+    let path = path.to_str().expect("temporary directories are text");
+    let entries = std::fs::read_dir("/proc").expect("/proc").flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(|pid| {
+        std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|words| words.contains(path))
+    })
+    .collect()
 }
 
 fn print_logs(home: &Path) {
@@ -247,7 +249,7 @@ impl Drop for Pair {
         for daemon in &mut self.daemons {
             let _ = daemon.kill().and_then(|()| daemon.wait());
         }
-        let left = self.processes();
+        let left = processes_of(self.dir.path());
         left.iter().for_each(|pid| signal(*pid, "KILL"));
         if !failed {
             wait_until("the nodes are gone", || !left.iter().any(|pid| is_alive(*pid)));

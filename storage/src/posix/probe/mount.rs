@@ -51,6 +51,11 @@ impl Mount {
             || matches!(self.kind.as_str(), "ceph" | "fuse.ceph-fuse" | "fuse.glusterfs" | "gfs2" | "ocfs2")
     }
 
+    /// Whether operations wait for another process or host.
+    pub(in crate::posix) fn has_server(&self) -> bool {
+        self.is_networked() || self.kind.starts_with("fuse")
+    }
+
     /// What to change if hosts do not see each other's writes.
     #[must_use]
     pub fn coherence_cure(&self) -> &'static str {
@@ -94,7 +99,11 @@ impl Mount {
             let instead = "a full pool may be unable to fail over or delete; give its dataset a quota that you can raise";
             row("overwrite in place", Verdict::Missing(instead.to_owned()));
         }
-        let hint = if self.kind == "fuse.glusterfs" { format!("; {GLUSTER_CURE}") } else { String::new() };
+        let hint = if self.kind == "fuse.glusterfs" {
+            format!("; if you have not yet, {GLUSTER_CURE}")
+        } else {
+            String::new()
+        };
         row(
             "coherence",
             Verdict::Untested(format!(

@@ -43,7 +43,7 @@ pub(super) fn test(dir: impl AsFd, direct: bool) -> io::Result<Capabilities> {
     file.set_len(FILE_BYTES)?;
     write_pattern(&file)?;
     // A FUSE daemon may hold buffered writes back and call their ranges holes meanwhile. No test can rule out that race.
-    let may_hold_back = !direct && fstatfs(&dir)?.f_type == libc::FUSE_SUPER_MAGIC;
+    let may_hold_back = !direct && fstatfs(&dir)?.f_type == nix::libc::FUSE_SUPER_MAGIC;
     let holes = !may_hold_back && reports_holes(&file) && reports_new_data(&file)?;
     let sparse_bytes = allocated_bytes(&file)?;
     let allocation = sparse_bytes < FILE_BYTES;
