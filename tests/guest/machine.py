@@ -102,12 +102,16 @@ def qemu():
 class Guest:
     """Says what it finds out on its first serial port, and what it wants and its verdict on the second. `options` name a netdev n0."""
 
-    def __init__(self, work, number, kernel, image, arguments, options, descriptors=(), tsc="unstable"):
+    def __init__(self, work, number, kernel, image, arguments, options, descriptors=(), counted=False):
         self.console, self.verdict = work / f"console{number}", work / f"verdict{number}"
         self.verdict.touch()
         command, environment = qemu()
         # QEMU 7.2 spoils a register in cmpxchg16b, which kernels use where it is there.
         processor = ["-M", "q35", "-accel", "tcg,thread=multi", "-cpu", "max,cx16=off"]
+        tsc = "unstable"
+        if counted:
+            # One old processor, whose clock advances by 1 ns for each instruction: a busy host makes no timeout expire in the guest.
+            processor, tsc = ["-M", "q35", "-accel", "tcg", "-icount", "shift=0", "-cpu", "Nehalem,cx16=off"], "reliable"
         self.process = subprocess.Popen(
             command + processor + options
             + ["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-kernel", kernel, "-initrd", image]
