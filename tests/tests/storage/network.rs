@@ -106,8 +106,14 @@ mod cephfs {
         let snapshot = image.clone();
         pair.csnap(1, "snapshot create thin@a");
         image.write(&mut pair.open(1, "thin"), 0..4 * MIB, 2);
-        assert!(pair.status(1)["pool"]["free_bytes"].is_null());
-        assert!(pair.csnap(1, "status").contains("free space unknown"));
+        // `status` leaves the pool out when a busy server takes more than 2 s to measure it.
+        let (mut pool, mut text) = (serde_json::Value::Null, String::new());
+        wait_until("status shows the pool", || {
+            (pool, text) = (pair.status(1)["pool"].take(), pair.csnap(1, "status"));
+            pool.is_object() && text.contains(" used, ")
+        });
+        assert_eq!(pool.get("free_bytes"), Some(&serde_json::Value::Null));
+        assert!(text.contains("free space unknown"), "{text}");
         wait_until("the reserve is made", || pair.pool(1).join("emergency-ballast").exists());
         snapshot.assert_in(&mut pair.open(2, "thin@a"));
     }
