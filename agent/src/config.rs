@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use csnap_proto::access::Grant;
 use csnap_proto::limits::PATH_BYTES_MAX;
-use csnap_proto::{ClusterId, Name};
-use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, TlsConfig, check_listen};
+use csnap_proto::{ClusterId, Name, quantity};
+use csnap_transport::{Account, Address, SOCKET_PATH_BYTES_MAX, TlsConfig, check_listen};
 use serde::{Deserialize, Serialize};
 
 use crate::core::Failback;
@@ -19,6 +19,9 @@ pub const PRIORITY_MAX: u32 = 1_000_000;
 
 /// A node's configuration. The agent, the server and the exporter of the node read the same file. Leases do
 /// not affect data safety: a longer lease only delays a takeover.
+///
+/// A key that ends in `_bytes` takes a number, or a size such as `"1.5G"`; all units are powers of 1024. A key that
+/// ends in `_ms` takes a number, or a duration such as `"1500ms"` or `"2s"`. Host names are resolved once, when the agent starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
@@ -26,7 +29,7 @@ pub struct NodeConfig {
     pub node: Name,
     /// Absolute path of the pool's directory on this node.
     pub pool: PathBuf,
-    /// List of lockd addresses, each a numeric `IP:PORT` or `unix:/PATH`. At least one is required, unless
+    /// List of lockd addresses, each `HOST:PORT` or `unix:/PATH`. At least one is required, unless
     /// `[etcd]` is set. Without `[tls]`, only loopback addresses and unix sockets are allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lockd: Vec<Address>,
@@ -48,15 +51,22 @@ pub struct NodeConfig {
     /// rest.
     #[serde(default)]
     pub io: Io,
-    /// `IP:PORT` that this node's server listens on. Every node must be able to reach it, so `0.0.0.0` is not
+    /// `HOST:PORT` that this node's server listens on. Every node must be able to reach it, so `0.0.0.0` is not
     /// allowed. Port 0 picks a free port.
     #[serde(default = "default_server_listen")]
     pub server_listen: SocketAddr,
     /// Absolute path of the exporter's unix socket, at most 107 bytes. The socket has mode 0660.
     pub nbd_unix: PathBuf,
-    /// `IP:PORT` that the exporter listens on. Without `[nbd_tls]`, only a loopback address is allowed.
+    /// Group of the exporter's unix socket, by name or number. Its members can read and write every volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nbd_unix_group: Option<Account>,
+    /// `HOST:PORT` that the exporter listens on. Without `[nbd_tls]`, only a loopback address is allowed.
     #[serde(default)]
     pub nbd_tcp: Option<SocketAddr>,
+    /// Local users, by name or number, who may use `nbd_tcp` without TLS, beside root and the exporter's own user. If
+    /// unset, every local user may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nbd_tcp_users: Option<Vec<Account>>,
     /// Certificate for TLS on `nbd_tcp`, with the same keys as `[tls]`. Clients on other hosts must use TLS
     /// and present a certificate from the same CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -66,6 +76,10 @@ pub struct NodeConfig {
     /// An operator certificate may attach everything. Needs `[nbd_tls]`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nbd_access: BTreeMap<Name, Vec<Grant>>,
+    /// Absolute paths of the directories below which `volume create --origin` may adopt files and devices. If
+    /// unset, there is no limit. The active server enforces it, so use the same value on every node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin_dirs: Option<Vec<PathBuf>>,
     /// Priority of this node in the election of the server, 0 to 1000000. The highest priority is preferred,
     /// and a node with 0 never serves. `csnap node priority` overrides this key.
     #[serde(default = "default_priority")]
@@ -74,55 +88,55 @@ pub struct NodeConfig {
     #[serde(default = "default_failback")]
     pub failback: Failback,
     /// How long that node must have been ready before an automatic failback, 1 to 86400000 ms.
-    #[serde(default = "default_failback_after_ms")]
+    #[serde(default = "default_failback_after_ms", deserialize_with = "quantity::millis")]
     pub failback_after_ms: u64,
     /// Lease of the agent's lockd session, 300 to 60000 ms. The server of a lost node is replaced after this
     /// time. With etcd it is rounded up to whole seconds, and is at least 2 s.
-    #[serde(default = "default_lease_ms")]
+    #[serde(default = "default_lease_ms", deserialize_with = "quantity::millis")]
     pub lease_ms: u64,
     /// Interval between lease renewals, from 10 ms to a third of `lease_ms`.
-    #[serde(default = "default_renew_ms")]
+    #[serde(default = "default_renew_ms", deserialize_with = "quantity::millis")]
     pub renew_ms: u64,
     /// Interval at which the agent pings its server, 10 to 10000 ms.
-    #[serde(default = "default_ping_ms")]
+    #[serde(default = "default_ping_ms", deserialize_with = "quantity::millis")]
     pub ping_ms: u64,
     /// The agent kills a server that does not answer a ping within this time, from `ping_ms` to 60000 ms.
     /// While the server loads its state, the timeout is 120 s.
-    #[serde(default = "default_ping_timeout_ms")]
+    #[serde(default = "default_ping_timeout_ms", deserialize_with = "quantity::millis")]
     pub ping_timeout_ms: u64,
     /// When there is no server, a node waits this long for each node that ranks above it before it tries to
     /// take over, 1 to 10000 ms.
-    #[serde(default = "default_place_step_ms")]
+    #[serde(default = "default_place_step_ms", deserialize_with = "quantity::millis")]
     pub place_step_ms: u64,
     /// Lease of client sessions with the server, 1000 to 600000 ms.
-    #[serde(default = "default_client_lease_ms")]
+    #[serde(default = "default_client_lease_ms", deserialize_with = "quantity::millis")]
     pub client_lease_ms: u64,
     /// What this node's server does when the pool is full. Use the same value on every node.
     #[serde(default)]
     pub on_full: OnFull,
     /// Low-space threshold in bytes. With less free space in the pool, the server logs a warning and, with
     /// `on_full = "drop-snapshots"`, starts deleting snapshots.
-    #[serde(default = "default_full_below_bytes")]
+    #[serde(default = "default_full_below_bytes", deserialize_with = "quantity::bytes")]
     pub full_below_bytes: u64,
     /// Approximate size in bytes of the server's cache of chunk maps, at least 4 MiB. The rest is read from
     /// the pool on demand. The server's total memory is about 64 MiB more than this.
-    #[serde(default = "default_map_cache_bytes")]
+    #[serde(default = "default_map_cache_bytes", deserialize_with = "quantity::bytes")]
     pub map_cache_bytes: u64,
     /// Limit in bytes, per volume, of a client's cache of which chunks are not shared with a snapshot, or of
     /// where a snapshot's chunks are stored.
-    #[serde(default = "default_unique_cache_bytes")]
+    #[serde(default = "default_unique_cache_bytes", deserialize_with = "quantity::bytes")]
     pub unique_cache_bytes: u64,
     /// Lower bound of the exporter's early writeback threshold, in bytes per volume, at least 1 MiB.
     /// Writeback starts when a guest's unflushed data equals what the disk writes in 3 s, clamped between
     /// this value and 16 times this value. 0 leaves writeback to the kernel, which makes snapshots of busy
     /// guests slower.
-    #[serde(default = "default_writeback_bytes")]
+    #[serde(default = "default_writeback_bytes", deserialize_with = "quantity::bytes")]
     pub writeback_bytes: u64,
     /// How this node's exporter reads snapshot data that is still shared with an in-place volume.
     #[serde(default)]
     pub snapshot_reads: SnapshotReads,
-    /// The node's certificate, for TLS connections to lockd. Without it, only lockds on this host can be
-    /// used. As with any TOML table, put it after the plain keys.
+    /// The node's certificate, for TLS connections to lockd and to servers. Set it on every node or on none. Without it,
+    /// only lockds on this host can be used, and connections to servers are authenticated by the pool's secret. As with any TOML table, put it after the plain keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
 }
@@ -276,7 +290,10 @@ impl NodeConfig {
             io: Io::default(),
             server_listen: default_server_listen(),
             nbd_unix: dir.join("nbd.sock"),
+            nbd_unix_group: None,
             nbd_tcp: None,
+            nbd_tcp_users: None,
+            origin_dirs: None,
             nbd_tls: None,
             nbd_access: BTreeMap::new(),
             priority: default_priority(),
@@ -320,7 +337,10 @@ impl NodeConfig {
             ("agent_sock", &self.agent_sock),
             ("state", &self.state),
             ("nbd_unix", &self.nbd_unix),
-        ] {
+        ]
+        .into_iter()
+        .chain(self.origin_dirs.iter().flatten().map(|dir| ("each of origin_dirs", dir)))
+        {
             let text = path.to_str().ok_or_else(|| format!("{key} must be UTF-8"))?;
             if !path.is_absolute() || text.len() > PATH_BYTES_MAX {
                 return Err(format!("{key} must be an absolute path of at most {PATH_BYTES_MAX} bytes"));
@@ -417,6 +437,14 @@ mod tests {
     }
 
     #[test]
+    fn sizes_and_durations_may_have_units() {
+        let config =
+            parse(&format!("{GOOD}\nlease_ms = '2.5s'\nrenew_ms = '300'\nmap_cache_bytes = '512 MiB'"))
+                .expect("good");
+        assert_eq!((config.lease_ms, config.renew_ms, config.map_cache_bytes), (2500, 300, 512 << 20));
+    }
+
+    #[test]
     fn what_was_written_is_read_again() {
         let config = parse(GOOD).expect("good");
         let text = toml::to_string(&config).expect("encodes");
@@ -456,6 +484,9 @@ mod tests {
             ("io = \"mmap\"", "mmap"),
             ("pool_shared = true", "pool_shared"),
             ("server_listen = \"0.0.0.0:7\"", "server_listen"),
+            ("origin_dirs = [\"images\"]", "origin_dirs"),
+            ("lease_ms = \"soon\"", "not a duration"),
+            ("map_cache_bytes = \"64Q\"", "unknown unit"),
             ("cluster = \"7\"", "32 hexadecimal digits"),
             ("nbd_tcp = \"10.0.0.1:7\"", "no [nbd_tls]"),
             ("[nbd_access]\nann = [\"a b\"]", "VOL@*"),

@@ -1,12 +1,13 @@
 //! The agents under a directory: found by their sockets, asked one question each.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::BytesMut;
 use csnap_proto::frame::{FrameDecoder, encode};
-use csnap_proto::message::local::{AgentStatus, FromAgent, ServerState, ToAgent};
+use csnap_proto::message::local::{AgentStatus, FromAgent, NodeFeatures, ServerState, ToAgent};
 use csnap_proto::{Frame, Name, RequestId, Term};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -21,6 +22,8 @@ pub(crate) const WISH_WITHIN: Duration = Duration::from_secs(15);
 /// How often a command asks who serves: little beside a lease, and most commands are over before.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
+const WHO_MAY: &str = "run the command as root, or as the user of the agent";
+
 /// A node's agent, up or not.
 #[derive(Clone, Debug)]
 pub(crate) struct AgentSocket {
@@ -31,14 +34,27 @@ pub(crate) struct AgentSocket {
 
 /// Every agent's socket under `dir`, in node order, up or not. `dir` may also be one node's own directory.
 pub(crate) fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
-    let entries = std::fs::read_dir(dir)
-        .with_context(|| format!("cannot read {}: run csnap up there, or pass --dir", dir.display()))?;
+    let entries = std::fs::read_dir(dir).map_err(|error| {
+        let cure = if error.kind() == ErrorKind::PermissionDenied {
+            WHO_MAY
+        } else {
+            "run csnap up there, or pass --dir"
+        };
+        anyhow::anyhow!("cannot read {}: {error}; {cure}", dir.display())
+    })?;
     let mut found = Vec::new();
     if dir.join("agent.sock").exists() {
         found.push(AgentSocket { path: dir.join("agent.sock"), node: None });
     }
     for entry in entries.flatten() {
-        let is_node = entry.path().join("agent.toml").exists() || entry.path().join("agent.sock").exists();
+        // A node's directory that is closed to this user is reported when its socket is tried.
+        let is_closed = |error: std::io::Error| {
+            error.kind() == ErrorKind::PermissionDenied
+                && entry.file_name().as_encoded_bytes().starts_with(b"n")
+        };
+        let is_node = ["agent.toml", "agent.sock"]
+            .iter()
+            .any(|name| entry.path().join(name).try_exists().unwrap_or_else(is_closed));
         if let Some(node) = entry.file_name().to_str().and_then(|name| Name::new(name).ok())
             && is_node
         {
@@ -72,7 +88,9 @@ pub(crate) async fn ask(socket: &Path, question: ToAgent, patience: Duration) ->
             }
             decoder.buffer().reserve(16 << 10);
             if stream.read_buf(decoder.buffer()).await? == 0 {
-                bail!("it closed the connection");
+                return Err(
+                    std::io::Error::new(ErrorKind::ConnectionReset, "it closed the connection").into()
+                );
             }
         }
     };
@@ -116,10 +134,27 @@ pub(crate) async fn any(dir: &Path) -> anyhow::Result<(PathBuf, AgentStatus)> {
         }
     }
     let last = last.context("no agent")?;
-    Err(last.context(format!(
-        "no agent under {} is responding; start the agent or csnap up, or pass --dir",
-        dir.display()
-    )))
+    let cure = cure_for(&last);
+    bail!("no agent under {} is responding: {last:#}; {cure}", dir.display())
+}
+
+/// What to do about an agent that gives this error for a status.
+pub(crate) fn cure_for(error: &anyhow::Error) -> &'static str {
+    match error.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
+        // An agent hangs up on a user whom only the socket's group lets in.
+        Some(ErrorKind::PermissionDenied | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => WHO_MAY,
+        Some(_) => "start the agent or csnap up, or pass --dir",
+        None => "see the agent's log",
+    }
+}
+
+/// What the binaries of all live nodes understand. An agent that predates the question counts as one node that understands nothing.
+pub(crate) async fn supported(socket: &Path) -> anyhow::Result<Vec<(Name, NodeFeatures)>> {
+    match ask(socket, ToAgent::Supported, WISH_WITHIN).await {
+        Ok(FromAgent::Supported(nodes)) => Ok(nodes),
+        Ok(FromAgent::Failed { reason }) => bail!("{reason}"),
+        _ => Ok(vec![(status(socket).await?.node, NodeFeatures::default())]),
+    }
 }
 
 /// A request that is done or not.

@@ -4,6 +4,8 @@ mod attach;
 pub(crate) mod kv;
 pub(crate) mod lock;
 mod lockd;
+mod snapshot;
+mod volume;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -11,11 +13,15 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{Args, Parser, Subcommand, ValueEnum};
-use csnap_proto::{ChunkSize, Name, Target};
+use clap::{Args, Parser, Subcommand};
+use csnap_proto::Name;
 
 pub(crate) use self::attach::{Attach, AttachUse, DeviceShape};
 pub(crate) use self::lockd::{Lockd, LockdAction, LockdUse, Whom};
+pub(crate) use self::snapshot::Snapshot;
+pub(crate) use self::volume::{Layout, NewSize, Volume, VolumeCreate};
+use crate::hosts::{self, Hosts};
+use crate::names::{Named, Span};
 
 /// Most nodes that `csnap up` runs on one machine.
 const NODES_MAX: i64 = 16;
@@ -61,15 +67,20 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Volume(Volume),
     /// Create, list, verify, roll back and delete snapshots.
+    ///
+    /// Wherever a command names an existing snapshot, a time can stand for the newest snapshot taken by then:
+    /// VOL@-36h, or VOL@2026-11-20T10:00Z.
     #[command(subcommand)]
     Snapshot(Snapshot),
     /// Create a writable clone of a snapshot.
     ///
     /// The clone is a thin volume and is ready at once. The snapshot is kept as long as the clone depends on
-    /// it. Clones can be snapshotted and cloned to any depth.
+    /// it. Clones can be snapshotted and cloned to any depth. An in-place parent that is detached, and unchanged since the
+    /// snapshot, becomes thin; the command says so.
     Clone {
         /// Snapshot to clone, as VOL@SNAP.
-        source: SnapshotName,
+        #[arg(value_parser = Named::snapshot)]
+        source: Named,
         /// Name of the new volume.
         name: Name,
     },
@@ -94,10 +105,22 @@ pub(crate) enum Command {
     /// this.
     Diff {
         /// The older snapshot, as VOL@SNAP.
-        from: SnapshotName,
+        #[arg(value_parser = Named::snapshot)]
+        from: Named,
         /// A newer snapshot, the volume itself, or a clone that descends from the older snapshot through any
         /// number of clones.
-        to: Target,
+        to: Named,
+    },
+    /// Copy a snapshot to a raw image file, incrementally where possible.
+    ///
+    /// FILE.csnap records which snapshot the file holds. If that snapshot still exists, under any name, and the file is
+    /// unchanged, only the differences are copied. Otherwise a full copy replaces the file once it is complete.
+    Backup {
+        /// Snapshot to copy, as VOL@SNAP.
+        #[arg(value_parser = Named::snapshot)]
+        snapshot: Named,
+        /// The image file, or a block device.
+        file: PathBuf,
     },
     /// Write a full or incremental snapshot stream to standard output, for `csnap receive`.
     Send {
@@ -142,7 +165,7 @@ pub(crate) enum Command {
     /// Print the QEMU options that give a guest a volume or snapshot as a disk.
     Qemu(crate::commands::guest::QemuDisk),
     /// Print the libvirt disk element that gives a guest a volume or snapshot.
-    Libvirt(crate::commands::guest::GuestDisk),
+    Libvirt(crate::commands::guest::LibvirtDisk),
     /// List nodes, set their priority, and fence them.
     #[command(subcommand)]
     Node(Node),
@@ -151,10 +174,10 @@ pub(crate) enum Command {
     /// Manage pools, the directories that hold volumes and snapshots.
     #[command(subcommand)]
     Pool(Pool),
-    /// Create a certificate authority and TLS certificates.
+    /// Create a certificate authority, and create and revoke TLS certificates.
     ///
     /// Certificates are written to the authority's directory, given by --dir, and the matching `[tls]` table
-    /// is printed. No file is overwritten, except a certificate by --renew.
+    /// is printed. No file is overwritten, except a certificate by --renew and ca.pem by `revoke`.
     #[command(subcommand)]
     Cert(crate::commands::cert::Cert),
     /// Use lockd's distributed locks from the shell.
@@ -181,6 +204,18 @@ pub(crate) enum Command {
         #[arg(long)]
         data: bool,
     },
+    /// Recover volumes and snapshots as raw images from a pool whose metadata is damaged or lost.
+    ///
+    /// Stop the agents on all nodes first. Writes VOL.raw and VOL@SNAP.raw, and reports each as exact, as a best
+    /// effort, or as lost. The pool is not changed, and no file is overwritten.
+    Salvage {
+        /// The pool's directory.
+        #[arg(long)]
+        pool: PathBuf,
+        /// Directory for the images; created if needed.
+        #[arg(long, value_name = "DIR")]
+        to: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -188,9 +223,18 @@ pub(crate) struct Up {
     /// Number of nodes, 1 to 16. Each node has an agent, a server and an exporter.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=NODES_MAX))]
     pub(crate) nodes: u32,
-    /// TCP address of the first node's exporter, as IP:PORT. Port 0 picks a free port.
-    #[arg(long, default_value = NBD_DEFAULT)]
-    pub(crate) nbd: SocketAddr,
+    /// TCP address of the first node's exporter, as HOST:PORT, or `none`. Port 0 picks a free port. Every local user can
+    /// connect to it, unless `nbd_tcp_users` is set in the node's agent.toml.
+    #[arg(long, default_value = NBD_DEFAULT, value_parser = parse_nbd)]
+    pub(crate) nbd: NbdTcp,
+}
+
+/// Where `csnap up` listens for NBD over TCP, if anywhere.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NbdTcp(pub(crate) Option<SocketAddr>);
+
+fn parse_nbd(text: &str) -> Result<NbdTcp, String> {
+    (text != "none").then(|| hosts::socket_address(text)).transpose().map(NbdTcp)
 }
 
 #[derive(Debug, Args)]
@@ -201,184 +245,9 @@ pub(crate) struct Daemon {
     /// Exit as soon as the process with this pid exits.
     #[arg(long, hide = true)]
     pub(crate) supervisor_pid: Option<u32>,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Volume {
-    /// Create a volume: empty, copied from an image or snapshot, or on an existing device.
-    Create(VolumeCreate),
-    /// List volumes.
-    List,
-    /// Show the properties of a volume.
-    Show {
-        /// Volume to show.
-        name: Name,
-    },
-    /// Grow or shrink a volume.
-    ///
-    /// A volume can grow while it is attached, but must be detached to shrink. csnap never resizes an adopted
-    /// origin (--origin). Grow the origin before the volume. Truncate the origin, or write past the volume's
-    /// end, only after the volume has shrunk and no snapshot of the larger size remains.
-    Resize {
-        /// Volume to resize.
-        name: Name,
-        /// New size: bytes, or a number with K, M, G or T.
-        #[arg(long, value_parser = parse_size)]
-        size: u64,
-        /// Shrink even if data is discarded.
-        #[arg(long)]
-        force: bool,
-    },
-    /// Rename a volume.
-    ///
-    /// Existing attachments are unaffected. New connections, including reconnections, must use the new name.
-    Rename {
-        /// Current name.
-        from: Name,
-        /// New name.
-        to: Name,
-    },
-    /// Delete a volume that is detached and has no snapshots.
-    ///
-    /// If the only snapshots left are deleted ones that clones still depend on, the volume is removed with
-    /// the last of those clones. An adopted origin (--origin) is left untouched.
-    Delete {
-        /// Volume to delete.
-        name: Name,
-    },
-    /// Make a clone independent of its parent by copying the data that they share.
-    ///
-    /// The clone can stay attached, and keeps its snapshots. If the command is interrupted, the volume
-    /// remains a clone with the same contents.
-    Flatten {
-        /// Clone to flatten.
-        name: Name,
-    },
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct VolumeCreate {
-    /// Name of the new volume.
-    pub(crate) name: Name,
-    /// Size: bytes, or a number with K, M, G or T. Required unless --origin or --from is given.
-    #[arg(long, value_parser = parse_size, required_unless_present_any = ["origin", "from"])]
-    pub(crate) size: Option<u64>,
-    /// How the volume preserves data for its snapshots.
-    #[arg(long, value_enum, default_value_t = Layout::InPlace)]
-    pub(crate) layout: Layout,
-    /// Chunk size, the unit of copy-on-write: a power of two from 4K to 4M. The default is 16K for a thin
-    /// volume, and otherwise `chunk_bytes` in the pool's pool.toml (4K).
-    #[arg(long, value_parser = parse_chunk)]
-    pub(crate) chunk: Option<ChunkSize>,
-    /// Adopt this existing block device or raw image without copying it (in-place layout only). The path must
-    /// be outside the pool and the same on every node. csnap identifies a file by its inode and a device by
-    /// its WWID or logical volume, so it never mistakes another disk for the origin.
-    #[arg(long, conflicts_with = "from")]
-    pub(crate) origin: Option<PathBuf>,
-    /// Copy the contents from this raw or qcow2 image, or from this snapshot (VOL@SNAP). The copy is
-    /// independent of its source. The volume appears when the copy is complete, and is removed if the command
-    /// dies. qcow2 needs qemu-img. In a shared pool, the size is rounded up to a multiple of 512 bytes.
-    #[arg(long)]
-    pub(crate) from: Option<PathBuf>,
-    /// Format of the --from image. By default it is detected from the first bytes.
-    #[arg(long, value_enum, requires = "from")]
-    pub(crate) format: Option<ImageFormat>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Layout {
-    /// The volume stays a raw image. The first write to a chunk after a snapshot waits until the old data is
-    /// copied out.
-    InPlace,
-    /// Writes after a snapshot go to a new layer and wait for no copy-out. A small write copies the rest of
-    /// its chunk, a flush waits for the server, and the volume is no longer a single raw image.
-    Thin,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ImageFormat {
-    Raw,
-    Qcow2,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Snapshot {
-    /// Create snapshots atomically.
-    ///
-    /// All snapshots capture the same instant, even across volumes. If one cannot be created, none is. With
-    /// --json, prints one line per snapshot; `took_us` is the time that the server took, including the drain
-    /// of guest writes.
-    Create {
-        /// Snapshots to create, as VOL@SNAP; at most 1024. A snapshot name must not contain `..`.
-        #[arg(required = true)]
-        targets: Vec<SnapshotName>,
-    },
-    /// List snapshots.
-    List {
-        /// List only the snapshots of this volume.
-        volume: Option<Name>,
-    },
-    /// Show the properties of a snapshot, including its priority.
-    Show {
-        /// Snapshot to show, as VOL@SNAP.
-        target: SnapshotName,
-    },
-    /// Delete snapshots.
-    ///
-    /// Snapshots are deleted in order. The command stops at the first one that is refused; the earlier ones
-    /// stay deleted. Space is reclaimed in the background. A snapshot that has clones is renamed to
-    /// SNAP.deleted-N, which frees its name, and is removed with its last clone.
-    Delete {
-        /// VOL@SNAP, or VOL@OLDER..SNAP for both snapshots and all between them.
-        #[arg(required = true, value_name = "VOL@SNAP")]
-        targets: Vec<Span>,
-        /// Delete a snapshot even if it is attached. Its readers get I/O errors.
-        #[arg(long)]
-        force: bool,
-        /// Delete nothing; print how much space deleting all the given snapshots would free.
-        #[arg(long)]
-        dry_run: bool,
-    },
-    /// Read snapshots and compare each with its recorded BLAKE3 hash.
-    ///
-    /// Reads bypass the host's page cache. The printed hash equals `b3sum` of a raw image of the snapshot, in
-    /// any pool and layout. The first run records the hash. If a later run differs, the storage has corrupted
-    /// the snapshot: the command names it and exits with status 1.
-    ///
-    /// When a snapshot follows an older one of the same volume and size, only the changed ranges are read.
-    /// They are read in units of 16 KiB, or for volumes over 16 GiB in units of up to two millionths of the
-    /// size. --json reports the total as `read_bytes`.
-    Verify {
-        /// Snapshots to verify, as VOL@SNAP.
-        #[arg(required = true)]
-        targets: Vec<SnapshotName>,
-    },
-    /// Restore a volume to the contents and size of a snapshot.
-    ///
-    /// No snapshot is deleted. The previous contents are kept in a new snapshot named before-rollback-TIME;
-    /// roll back to that snapshot to undo. Stop a guest that has the volume mounted first, and reset it
-    /// afterwards.
-    Rollback {
-        /// Snapshot to roll back to, as VOL@SNAP.
-        target: SnapshotName,
-    },
-    /// Rename a snapshot.
-    Rename {
-        /// Snapshot to rename, as VOL@SNAP.
-        target: SnapshotName,
-        /// New name, without the VOL@ prefix.
-        to: Name,
-    },
-    /// Set the order in which snapshots are dropped when the pool is full.
-    ///
-    /// Applies only with `on_full = "drop-snapshots"`.
-    Priority {
-        /// The snapshot, as VOL@SNAP.
-        target: SnapshotName,
-        /// -128 to 127; a new snapshot has 0. The lowest priority is dropped first, and 127 is never dropped.
-        #[arg(allow_negative_numbers = true)]
-        priority: i8,
-    },
+    /// Host names that the agent has resolved.
+    #[arg(long, hide = true)]
+    pub(crate) resolved: Option<Hosts>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -401,6 +270,11 @@ pub(crate) enum Pool {
         /// An existing directory, or a pool.
         path: PathBuf,
     },
+    /// Enable the features of this release in the running pool.
+    ///
+    /// Refused while an agent or exporter of an older release runs. Older releases cannot use the pool afterwards.
+    /// Guests are not interrupted.
+    Upgrade,
 }
 
 #[derive(Debug, Subcommand)]
@@ -442,6 +316,9 @@ pub(crate) struct Server {
     /// Exit as soon as the process with this pid exits.
     #[arg(long, hide = true, requires = "config")]
     supervisor_pid: Option<u32>,
+    /// Host names that the agent has resolved.
+    #[arg(long, hide = true, requires = "config")]
+    resolved: Option<Hosts>,
     #[command(subcommand)]
     action: Option<ServerAction>,
 }
@@ -459,7 +336,7 @@ impl Server {
         match (&self.config, &self.action) {
             (Some(config), None) => {
                 let (config, supervisor_pid) = (config.clone(), self.supervisor_pid);
-                Ok(ServerUse::Daemon(Daemon { config, supervisor_pid }))
+                Ok(ServerUse::Daemon(Daemon { config, supervisor_pid, resolved: self.resolved.clone() }))
             }
             (None, Some(action)) => Ok(ServerUse::Action(action.clone())),
             (Some(_), Some(_)) => Err("csnap server takes --config or a command, not both"),
@@ -483,59 +360,6 @@ pub(crate) enum ServerAction {
 pub(crate) enum Priority {
     Auto,
     Fixed(u32),
-}
-
-/// `VOL@SNAP`, with both parts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SnapshotName(pub(crate) Target);
-
-impl std::str::FromStr for SnapshotName {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let target: Target = text.parse().map_err(|error: csnap_proto::NameError| error.to_string())?;
-        if target.snapshot.is_some() {
-            Ok(Self(target))
-        } else {
-            Err("expected a snapshot name, VOL@SNAP".to_owned())
-        }
-    }
-}
-
-/// `VOL@SNAP` or `VOL@OLDER..SNAP`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Span {
-    pub(crate) snapshot: Target,
-    /// Of the same volume.
-    pub(crate) since: Option<Target>,
-}
-
-impl std::str::FromStr for Span {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let since = text.split_once('@').and_then(|(volume, names)| {
-            let (older, younger) = names.split_once("..")?;
-            Some((format!("{volume}@{older}"), format!("{volume}@{younger}")))
-        });
-        match since {
-            None => Ok(Self { snapshot: text.parse::<SnapshotName>()?.0, since: None }),
-            Some((older, younger)) => {
-                let since = Some(older.parse::<SnapshotName>()?.0);
-                Ok(Self { snapshot: younger.parse::<SnapshotName>()?.0, since })
-            }
-        }
-    }
-}
-
-/// Of a volume.
-fn parse_size(text: &str) -> Result<u64, String> {
-    let bytes = crate::size::parse(text)?;
-    if bytes == 0 { Err("the size must be greater than 0".to_owned()) } else { Ok(bytes) }
-}
-
-fn parse_chunk(text: &str) -> Result<ChunkSize, String> {
-    let bytes = crate::size::parse(text)?;
-    ChunkSize::from_bytes(bytes)
-        .ok_or_else(|| "the chunk size must be a power of two from 4K to 4M".to_owned())
 }
 
 fn parse_priority(text: &str) -> Result<Priority, String> {

@@ -1,6 +1,7 @@
 //! The daemons: each reads its configuration once, and runs until a signal.
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,15 +9,17 @@ use anyhow::Context;
 use csnap_agent::shell::Programs;
 use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
 use csnap_lockd::shell::LockdConfig;
-use csnap_nbd_export::ExportConfig;
 use csnap_nbd_export::shell::Stop;
-use csnap_server::shell::ServerConfig;
+use csnap_nbd_export::{ExportConfig, LocalAccess};
+use csnap_server::shell::{ServerAccess, ServerConfig};
 use csnap_storage::posix::Backend;
+use csnap_transport::Account;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::Daemon;
-use crate::{pool, supervisor};
+use crate::hosts::Hosts;
+use crate::{output, pool, supervisor};
 
 /// How long a snapshot create waits for the writer to drain.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
@@ -25,20 +28,33 @@ const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
 /// connection takes one and each layer of a thin volume two. So many systemd allows a service.
 const DESCRIPTORS: u64 = 524_288;
 
+/// Set by `csnap up`, which reads the standard output of its daemons and of theirs.
+pub(crate) const ERRORS_TO_STDOUT: &str = "CSNAP_UP_READS_ERRORS";
+
+/// Tells `csnap up`, if it has started this daemon, the error that the daemon exits with.
+pub(crate) fn tell_up(prefix: &str, error: &anyhow::Error) {
+    if std::env::var_os(ERRORS_TO_STDOUT).is_some() {
+        let _ = writeln!(std::io::stdout(), "{prefix}{}", output::one_line(error));
+    }
+}
+
 /// `csnap agent`
 pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
-    let config = begin(daemon)?;
+    let (config, hosts) = begin(daemon)?;
+    local_access(&config)?;
     let programs = Programs {
         // The server dies with its agent; the exporter does not, but with whoever supervises the agent.
-        server: program("server", &daemon.config, Some(std::process::id()))?,
-        exporter: program("export", &daemon.config, daemon.supervisor_pid)?,
+        server: program("server", &daemon.config, Some(std::process::id()), &hosts)?,
+        exporter: program("export", &daemon.config, daemon.supervisor_pid, &hosts)?,
     };
     block_on(async { csnap_agent::shell::run(config, programs, shutdown()?).await })
 }
 
 /// `csnap server --config`
 pub(crate) fn server(daemon: &Daemon) -> anyhow::Result<()> {
-    let config = begin(daemon)?;
+    let (config, _) = begin(daemon)?;
+    let mut access = ServerAccess::default();
+    (access.tls, access.origin_dirs) = (config.tls, config.origin_dirs);
     let config = ServerConfig {
         node: config.node,
         pool: config.pool,
@@ -54,7 +70,7 @@ pub(crate) fn server(daemon: &Daemon) -> anyhow::Result<()> {
         },
         low_bytes: config.full_below_bytes,
     };
-    block_on(async { Box::pin(csnap_server::shell::run(config, shutdown()?)).await })
+    block_on(async { Box::pin(csnap_server::shell::run_with(config, access, shutdown()?)).await })
 }
 
 fn backend(io: Io) -> Backend {
@@ -67,7 +83,7 @@ fn backend(io: Io) -> Backend {
 
 /// `csnap lockd`
 pub(crate) fn lockd(daemon: &Daemon) -> anyhow::Result<()> {
-    let text = read(daemon)?;
+    let (text, _) = read(daemon)?;
     let config = LockdConfig::parse(&text, &daemon.config)?;
     block_on(async { csnap_lockd::shell::run(config, shutdown()?).await })
 }
@@ -77,7 +93,8 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
     // A device of this machine may lie on a volume of ours: then the kernel frees memory by writing to us, and must not have us wait
     // for that. Without the right to say so it is no different than it was.
     let _ = rustix::process::configure_io_flusher_behavior(true);
-    let config = begin(daemon)?;
+    let (config, _) = begin(daemon)?;
+    let local = local_access(&config)?;
     let runtime = csnap_nbd_export::runtime().context("cannot start")?;
     let pool_shared = runtime.block_on(pool::open(&config.pool))?.toml.shared;
     let unique_cache_bytes = usize::try_from(config.unique_cache_bytes).context("unique_cache_bytes")?;
@@ -94,19 +111,35 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
         writeback_bytes: config.writeback_bytes,
         locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
     };
-    let result = runtime.block_on(async { csnap_nbd_export::run(config, exporter_stop()?).await });
+    let result =
+        runtime.block_on(async { csnap_nbd_export::run_with(config, local, exporter_stop()?).await });
     runtime.shutdown_background();
     result
 }
 
 /// What every daemon of a node does first, while it has one thread.
-fn begin(daemon: &Daemon) -> anyhow::Result<NodeConfig> {
-    Ok(NodeConfig::parse(&read(daemon)?, &daemon.config)?)
+fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
+    let (text, hosts) = read(daemon)?;
+    Ok((NodeConfig::parse(&text, &daemon.config)?, hosts))
 }
 
-fn read(daemon: &Daemon) -> anyhow::Result<String> {
+/// The configuration with numeric addresses, and the host names that were in it.
+fn read(daemon: &Daemon) -> anyhow::Result<(String, Hosts)> {
     start(daemon)?;
-    std::fs::read_to_string(&daemon.config).with_context(|| daemon.config.display().to_string())
+    let text =
+        std::fs::read_to_string(&daemon.config).with_context(|| daemon.config.display().to_string())?;
+    let mut hosts = daemon.resolved.clone().unwrap_or_default();
+    Ok((hosts.resolve_in(&text, &daemon.config)?, hosts))
+}
+
+fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
+    let mut access = LocalAccess::default();
+    let group = config.nbd_unix_group.as_ref().map(Account::gid).transpose();
+    access.unix_group = group.map_err(anyhow::Error::msg).context("nbd_unix_group")?;
+    let users =
+        config.nbd_tcp_users.as_ref().map(|users| users.iter().map(Account::uid).collect()).transpose();
+    access.tcp_users = users.map_err(anyhow::Error::msg).context("nbd_tcp_users")?;
+    Ok(access)
 }
 
 /// Ties the process to its supervisor, logs to stderr, and raises what it may have open.
@@ -136,11 +169,17 @@ pub(crate) fn raise_descriptors() {
 }
 
 /// This very binary as another daemon.
-fn program(daemon: &str, config: &Path, supervisor: Option<u32>) -> anyhow::Result<Vec<OsString>> {
+fn program(
+    daemon: &str,
+    config: &Path,
+    supervisor: Option<u32>,
+    hosts: &Hosts,
+) -> anyhow::Result<Vec<OsString>> {
     let config = config.canonicalize().with_context(|| config.display().to_string())?;
     let mut words: Vec<OsString> =
-        vec![std::env::current_exe()?.into(), daemon.into(), "--config".into(), config.into()];
+        vec![crate::binary::path()?.into(), daemon.into(), "--config".into(), config.into()];
     words.extend(supervisor.into_iter().flat_map(|pid| ["--supervisor-pid".into(), pid.to_string().into()]));
+    words.extend(hosts.encode().into_iter().flat_map(|hosts| ["--resolved".into(), hosts.into()]));
     Ok(words)
 }
 

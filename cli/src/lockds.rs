@@ -17,6 +17,8 @@ use csnap_proto::Name;
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, Tls, TlsConfig, Unreached};
 use serde::Deserialize;
 
+use crate::hosts::{self, Hosts};
+
 /// Most lockds that a command tries: a group, and as many addresses that are stale.
 const LOCKDS_MAX: usize = 32;
 
@@ -29,8 +31,8 @@ const TLS_VARIABLE: &str = "CSNAP_TLS";
 /// The option of every command that talks to lockd.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct At {
-    /// Addresses of the lockds, each IP:PORT or unix:/PATH. By default they are found under --dir.
-    #[arg(long = "lockd", env = "CSNAP_LOCKD", value_name = "ADDRESS,…", value_delimiter = ',')]
+    /// Addresses of the lockds, each HOST:PORT or unix:/PATH. By default they are found under --dir.
+    #[arg(long = "lockd", env = "CSNAP_LOCKD", value_name = "ADDRESS,…", value_delimiter = ',', value_parser = hosts::address)]
     pub(crate) lockd: Option<Vec<Address>>,
 }
 
@@ -38,7 +40,10 @@ impl At {
     /// What the environment says, for commands that have no option of their own.
     pub(crate) fn from_environment() -> Self {
         let text = std::env::var("CSNAP_LOCKD").ok();
-        Self { lockd: text.and_then(|text| text.split(',').map(|address| address.parse().ok()).collect()) }
+        Self {
+            lockd: text
+                .and_then(|text| text.split(',').map(|address| hosts::address(address).ok()).collect()),
+        }
     }
 }
 
@@ -135,7 +140,10 @@ fn found_under(dir: &Path) -> anyhow::Result<Vec<Address>> {
     for path in dirs.iter().map(|dir| dir.join("agent.toml")) {
         if let Some(text) = read(&path) {
             found.extend(
-                NodeConfig::parse(&text, &path)?.lockd.into_iter().filter(|told| !also.contains(told)),
+                NodeConfig::parse(&Hosts::default().resolve_in(&text, &path)?, &path)?
+                    .lockd
+                    .into_iter()
+                    .filter(|told| !also.contains(told)),
             );
         }
     }

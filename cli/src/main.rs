@@ -4,12 +4,16 @@
 
 mod agents;
 mod args;
+mod binary;
 mod commands;
 mod daemon;
 mod device;
 mod group;
+mod hosts;
+mod image;
 mod lock;
 mod lockds;
+mod names;
 mod operator;
 mod output;
 mod pool;
@@ -32,6 +36,7 @@ fn main() -> ExitCode {
             std::process::abort();
         }));
     }
+    let _ = binary::path();
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,
@@ -39,13 +44,19 @@ fn main() -> ExitCode {
     let result = match cli.command {
         Command::Up(up) => up::run(&cli.dir, up),
         Command::Lockd(lockd) => match lockd.usage() {
-            Ok(LockdUse::Daemon(daemon)) => daemon::lockd(&daemon),
+            Ok(LockdUse::Daemon(daemon)) => {
+                daemon::lockd(&daemon).inspect_err(|error| daemon::tell_up("", error))
+            }
             Ok(LockdUse::Action(_)) | Err(_) => commands::run(&cli.dir, cli.json, Command::Lockd(lockd)),
         },
-        Command::Agent(daemon) => daemon::agent(&daemon),
-        Command::Export(daemon) => daemon::export(&daemon),
+        Command::Agent(daemon) => daemon::agent(&daemon).inspect_err(|error| daemon::tell_up("", error)),
+        Command::Export(daemon) => {
+            daemon::export(&daemon).inspect_err(|error| daemon::tell_up("exporter: ", error))
+        }
         Command::Server(server) => match server.usage() {
-            Ok(ServerUse::Daemon(daemon)) => daemon::server(&daemon),
+            Ok(ServerUse::Daemon(daemon)) => {
+                daemon::server(&daemon).inspect_err(|error| daemon::tell_up("server: ", error))
+            }
             Ok(ServerUse::Action(_)) | Err(_) => commands::run(&cli.dir, cli.json, Command::Server(server)),
         },
         Command::Attach(attach) => match attach.usage() {

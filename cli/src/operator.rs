@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use csnap_client::{Operator, OperatorError, ServerSource};
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, VolumeInfo};
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo, VolumeInfo};
 use csnap_proto::{InstanceId, Name, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -115,6 +115,21 @@ impl Session {
         }
     }
 
+    /// Snapshots of a volume, or of all, by volume and age.
+    pub(crate) async fn snapshots(&mut self, of: Option<&Name>) -> anyhow::Result<Vec<SnapshotInfo>> {
+        let mut all: Vec<SnapshotInfo> = Vec::new();
+        loop {
+            let after = all.last().map(|last| (last.target.volume.clone(), last.epoch));
+            let reply = self.request(OperatorRequest::SnapshotList { volume: of.cloned(), after }).await?;
+            let OperatorReply::Snapshots { rows, more } = reply else { return Err(unexpected(&reply)) };
+            let over = !more || rows.is_empty();
+            all.extend(rows);
+            if over {
+                return Ok(all);
+            }
+        }
+    }
+
     /// Gives the session back.
     pub(crate) async fn close(self) {
         self.operator.close().await;
@@ -157,7 +172,9 @@ async fn patiently<T>(
 
 async fn vacancy(agent: &Path) -> Option<String> {
     match agents::status(agent).await.context("the agent is not responding either") {
-        Ok(status) => status.vacancy,
+        Ok(status) => status
+            .vacancy
+            .or_else(|| status.nodes.into_iter().find(|node| node.node == status.node)?.info.trouble),
         Err(error) => Some(format!("{error:#}")),
     }
 }

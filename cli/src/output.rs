@@ -4,10 +4,16 @@ use std::io::{IsTerminal, Write};
 
 /// One line: what, and the causes that led to it.
 pub(crate) fn error(error: &anyhow::Error) {
-    let text = format!("{error:#}");
-    let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    // Nobody reads stderr any more: nothing is left to be told.
-    let _ = writeln!(std::io::stderr(), "csnap: {line}");
+    note(one_line(error));
+}
+
+pub(crate) fn one_line(error: &anyhow::Error) -> String {
+    format!("{error:#}").split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// A line on standard error. If that is closed, or a file on a full disk, nothing is left to be told.
+pub(crate) fn note(text: impl std::fmt::Display) {
+    let _ = writeln!(std::io::stderr(), "csnap: {text}");
 }
 
 /// A value as JSON on one line.

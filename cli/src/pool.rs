@@ -1,5 +1,6 @@
 //! What a pool says of itself, which nothing else repeats: whether hosts share it, and its defaults.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -22,6 +23,13 @@ pub(crate) async fn open(path: &Path) -> anyhow::Result<Pool<PosixStorage>> {
     let opening = csnap_server::shell::open_pool_at(path, Backend::Auto);
     let opened = tokio::task::LocalSet::new().run_until(opening).await;
     opened.with_context(|| format!("pool {}", path.display()))
+}
+
+/// Creates a pool's directory, closed to other users, unless it exists. Its parents get the usual mode.
+pub(crate) fn create_directory(path: &Path) -> anyhow::Result<()> {
+    let parents = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let created = parents.and_then(|()| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
+    created.with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// Tests the file system of the directory `path`.

@@ -1,24 +1,26 @@
-//! Sizes as people write them: bytes, or a number with K, M, G or T, each 1024 times the one before.
+//! Sizes on the command line and in output. Every unit is a power of 1024.
 
-/// Parses a size in bytes. The error is one line.
+use csnap_proto::quantity;
+
+use crate::output;
+
+/// Parses a size in bytes, and says how a unit such as GB was read. The error is one line.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-    let shift = match &text[digits.len()..] {
-        "" => 0,
-        "K" | "k" => 10,
-        "M" | "m" => 20,
-        "G" | "g" => 30,
-        "T" | "t" => 40,
-        other => {
-            return Err(format!(
-                "unknown unit {other:?}; use K, M, G or T (powers of 1024), or no unit for bytes"
-            ));
-        }
-    };
-    let number: u64 = digits.parse().map_err(|_| {
-        format!("{text:?} is not a size; give bytes, or a number with a unit such as 64K or 10G")
-    })?;
-    number.checked_mul(1 << shift).ok_or_else(|| format!("{text} does not fit in 64 bits"))
+    let bytes = quantity::size(text)?;
+    if quantity::has_ambiguous_unit(text) {
+        output::note(format_args!("{text} is read in powers of 1024, as {}iB ({bytes} bytes)", show(bytes)));
+    }
+    Ok(bytes)
+}
+
+/// Warns of a volume whose last bytes no guest can use.
+pub(crate) fn warn_if_unaligned(bytes: u64) {
+    if !bytes.is_multiple_of(512) {
+        output::note(format_args!(
+            "warning: {bytes} bytes is not a multiple of 512, so guests cannot use the last {}",
+            bytes % 512
+        ));
+    }
 }
 
 /// Shows bytes in the largest unit that loses nothing a person would miss.
@@ -34,24 +36,6 @@ pub(crate) fn show(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn units_are_powers_of_1024() {
-        for (text, bytes) in
-            [("0", 0), ("4096", 4096), ("64K", 65536), ("10G", 10 << 30), ("2T", 2 << 40), ("1m", 1 << 20)]
-        {
-            assert_eq!(parse(text), Ok(bytes), "{text}");
-        }
-    }
-
-    #[test]
-    fn what_is_not_a_size_is_refused_in_one_line() {
-        for text in ["", "G", "-1", "1.5G", "10GB", "10 G", "0x10", "99999999999999999999", "99999999T", "１"]
-        {
-            let error = parse(text).expect_err(text);
-            assert!(!error.is_empty() && !error.contains('\n'), "{error}");
-        }
-    }
 
     #[test]
     fn shown_sizes_are_short() {

@@ -18,6 +18,6 @@ pub use core::{ErrnoClass, RequestError};
 pub use head::{BlockRun, INLINE_WRITES_MAX};
 #[cfg(feature = "shell")]
 pub use shell::{
-    Attempt, ClientConfig, DISK_THREADS_MAX, HELD_BYTES_MAX, LinkError, Loan, Operator, OperatorError,
-    ServerSource, Sharing, SpareHead, Volume,
+    Attempt, ClientConfig, DISK_THREADS_MAX, HELD_BYTES_MAX, LinkError, Loan, Moment, Operator,
+    OperatorError, ServerSource, Sharing, SpareHead, Volume,
 };

@@ -115,7 +115,8 @@ async fn run_agent(listener: UnixListener, server: std::net::SocketAddr, script:
             let mut stream = stream;
             let mut decoder = FrameDecoder::default();
             let frame = next::<ToAgent>(&mut stream, &mut decoder).await?;
-            assert!(matches!(frame.message, ToAgent::NeedServer { .. }));
+            // It hangs up at other messages, as an agent does that predates authentication.
+            matches!(frame.message, ToAgent::NeedServer { .. }).then_some(())?;
             let socket = TcpStream::connect(server).await.expect("the server listens");
             let term = Term(script.term.load(Ordering::SeqCst));
             let message = FromAgent::Connected { node: name("n1"), term };

@@ -23,4 +23,4 @@ pub use export::{
     Exports, Listed, OpenError, Zeroing,
 };
 #[cfg(feature = "shell")]
-pub use exporter::{ExportConfig, run, runtime};
+pub use exporter::{ExportConfig, LocalAccess, run, run_with, runtime};

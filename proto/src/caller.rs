@@ -19,10 +19,12 @@ pub enum Role {
     Operator,
     /// Any other program that uses locks and keys.
     Client,
+    /// An unprivileged user of a lockd's own host, known by the kernel's word. No certificate has this role.
+    LocalUser,
 }
 
 impl Role {
-    /// All of them.
+    /// Those that a certificate can have.
     pub const ALL: [Self; 4] = [Self::Lockd, Self::Node, Self::Operator, Self::Client];
 
     /// As it is written.
@@ -33,6 +35,7 @@ impl Role {
             Self::Node => "node",
             Self::Operator => "operator",
             Self::Client => "client",
+            Self::LocalUser => "local user",
         }
     }
 }

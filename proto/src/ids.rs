@@ -118,7 +118,7 @@ impl VolumeId {
         Some(Self(half(term)? << 32 | half(number)?))
     }
 
-    /// Path in the pool of the map of its head's written regions. Only pools of format 3 have such maps.
+    /// Path in the pool of the map of its head's written regions. Only pools with that feature have such maps.
     #[must_use]
     pub fn written_map_path(self) -> String {
         format!("head/{}.written", self.file_name())

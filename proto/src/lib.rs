@@ -10,6 +10,8 @@
 //! - [`caller`]: who is at the other end: roles, and how certificates write them;
 //! - [`units`]: how much of something (time, chunks, byte ranges, places in the store);
 //! - [`descriptors`]: how open files are shared out;
+//! - [`quantity`]: sizes and durations as people type them;
+//! - [`features`]: the feature flags of pools; [`adoption`]: what ties an adopted origin to one copy of a pool;
 //! - [`limits`]: every bound that a peer can run into;
 //! - [`frame`]: header, checksum, incremental decoding;
 //! - [`message`]: what is said, family by family;
@@ -20,19 +22,23 @@
 //! ([`limits::FRAME_BYTES_MAX`]), whatever the bytes are.
 
 pub mod access;
+pub mod adoption;
 pub mod blob;
 pub mod caller;
 pub mod descriptors;
+pub mod features;
 pub mod frame;
 pub mod ids;
 pub mod limits;
 pub mod message;
+pub mod quantity;
 pub mod redo;
 pub mod sums;
 pub mod units;
 
 pub use caller::{Caller, Principal, PrincipalError, Role};
 pub use descriptors::Descriptors;
+pub use features::{Feature, Features};
 pub use frame::{Frame, FrameDecoder, FrameError};
 pub use ids::*;
 pub use units::*;

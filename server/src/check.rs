@@ -207,7 +207,10 @@ async fn check_heads<S: Storage>(
             (Ok(stat), Origin::Adopted { device, inode, .. })
                 if !stat.identity.is_still(Identity { device: *device, inode: *inode }) =>
             {
-                format!("it is not the origin that volume {} adopted", volume.name)
+                format!(
+                    "it is not the origin that volume {} adopted; if it was restored, run csnap volume readopt",
+                    volume.name
+                )
             }
             (Ok(_), _) => continue,
         };

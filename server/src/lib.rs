@@ -6,22 +6,29 @@
 //! - [`replay`]: the seam between the two; [`pages`]: what both know of the files in which large maps lie;
 //! - [`copy`], [`arena`], `sums`, `bury`, `measure`, `coherence`, [`work`]: procedures that carry a core's outputs out;
 //! - [`extents`]: where a sparse file holds data;
-//! - [`check`]: the offline verifier;
+//! - [`origin`]: adopted origins; `sidefile`: small files beside the journal;
+//! - [`check`]: the offline verifier; [`salvage`]: reads a pool without its journal, from the `catalogue`;
 //! - `shell`: the daemon.
 
 pub mod arena;
 mod bury;
+#[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "the shell writes it"))]
+mod catalogue;
 pub mod check;
 mod coherence;
 pub mod copy;
 pub mod core;
 pub mod extents;
 mod measure;
+pub mod origin;
 pub mod pages;
 pub mod replay;
+pub mod salvage;
 mod shelf;
 #[cfg(feature = "shell")]
 pub mod shell;
+#[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "the shell creates the secret"))]
+mod sidefile;
 pub mod state;
 mod sums;
 pub mod term;

@@ -10,8 +10,8 @@ use std::rc::Rc;
 use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::sums::SUMMED_ARENA_BYTES;
-use csnap_proto::{Layer, StoreExtent, Term, VolumeId};
-use csnap_storage::{Access, Capabilities, Identity, Storage, StorageError};
+use csnap_proto::{Features, Layer, StoreExtent, Term, VolumeId};
+use csnap_storage::{Access, Capabilities, Storage, StorageError};
 use futures_util::future::LocalBoxFuture;
 
 use crate::arena::arena_path;
@@ -21,12 +21,13 @@ use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone};
 use crate::extents::Extents;
+use crate::sidefile::Draft;
 use crate::state::{LayerVersions, OpenPages, Origin, State};
 use crate::sums::{Naming, remove, sum_layer};
 use crate::term::checkpoint::Written;
 use crate::term::wait::Turns;
-use crate::term::{Fatal, Journal, Pause, Pool, Position, pages};
-use crate::{coherence, measure};
+use crate::term::{Fatal, Journal, Pause, Pool, Position, names, pages};
+use crate::{coherence, measure, origin};
 
 /// What Linux says of a length beyond what the file system takes.
 const EFBIG: i32 = 27;
@@ -45,6 +46,8 @@ pub struct Done {
 pub struct Workbench<S: Storage> {
     storage: S,
     pool: Pool<S>,
+    /// The pool's path on this node, for adoption files.
+    path: Rc<str>,
     journal: Journal<S>,
     files: Files<S>,
     /// Space of arenas is reserved and punched one at a time, and reported in that order: both may be about the same blocks,
@@ -69,6 +72,7 @@ impl<S: Storage> Workbench<S> {
             files: Files::new(storage.clone()),
             storage,
             pool: pool.clone(),
+            path: Rc::default(),
             naming: Rc::new(Naming::new(journal.term())),
             journal,
             ground: Rc::default(),
@@ -89,6 +93,12 @@ impl<S: Storage> Workbench<S> {
     #[must_use]
     pub fn pausing(self, pause: Pause, rest: fn() -> Rest) -> Self {
         Self { pause, rest, ..self }
+    }
+
+    /// The same, for a pool that lies at `path` on this node.
+    #[must_use]
+    pub fn at(self, path: &str) -> Self {
+        Self { path: path.into(), ..self }
     }
 
     /// The same, with the rule that a test breaks.
@@ -351,7 +361,12 @@ impl<S: Storage> Workbench<S> {
     async fn perform(&self, task: Task) -> TaskDone {
         let done = match task {
             Task::CreateHead { volume, size_bytes } => self.create_head(volume, size_bytes).await,
-            Task::InspectOrigin { path } => self.inspect_origin(path).await,
+            Task::InspectOrigin { path } => origin::inspect(&self.storage, path).await,
+            Task::Adopt(adopt) => {
+                self.files.close_head(adopt.volume);
+                origin::adopt(&self.storage, self.journal.term(), adopt, &self.path).await
+            }
+            Task::EnableFeatures(features) => self.enable_features(features).await,
             Task::SyncHead { volume, origin, layer } => self.sync_head(volume, &origin, layer).await,
             Task::Measure => measure::measure(&self.storage).await,
             Task::Probe { id, step } => coherence::perform(&self.storage, id, step).await,
@@ -419,33 +434,13 @@ impl<S: Storage> Workbench<S> {
             .map_or_else(|error| TaskDone::SyncFailed { reason: error.to_string() }, |()| TaskDone::Done))
     }
 
-    async fn inspect_origin(&self, path: String) -> Result<TaskDone, StorageError> {
-        let file = self.storage.open_origin(&path).await?;
-        let stat = self.storage.stat_file(&file).await?;
-        let in_pool = self.is_in_pool(stat.identity).await?;
-        let (size_bytes, Identity { device, inode }) = (stat.size_bytes, stat.identity);
-        Ok(TaskDone::Inspected { path, size_bytes, device, inode, in_pool })
-    }
-
-    /// Whether a file is one of the pool's own, by whatever path it was reached.
-    async fn is_in_pool(&self, file: Identity) -> Result<bool, StorageError> {
-        let mut directories = vec!["head".to_owned(), "store".to_owned(), "term".to_owned()];
-        while let Some(directory) = directories.pop() {
-            for name in self.storage.list(&directory).await? {
-                let path = format!("{directory}/{name}");
-                let stat = match self.storage.stat(&path).await {
-                    Err(StorageError::NotFound { .. }) => continue,
-                    stat => stat?,
-                };
-                if stat.identity == file {
-                    return Ok(true);
-                }
-                if stat.is_dir {
-                    directories.push(path);
-                }
-            }
-        }
-        Ok(false)
+    async fn enable_features(&self, features: Features) -> Result<TaskDone, StorageError> {
+        let (root, toml) = (self.storage.open_dir(names::ROOT).await?, self.pool.toml.clone().with(features));
+        Draft::begin(&self.storage, names::POOL_TOML, self.journal.term())
+            .await?
+            .replace(toml.to_text().into())
+            .await?;
+        self.storage.sync_dir(&root).await.map(|()| TaskDone::Done)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The `[tls]` of a configuration file.
+//! What configuration files say about who may connect: `[tls]`, users and groups.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use super::Address;
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
     /// Absolute path of the CA certificate. While the CA is being replaced, the file can hold several,
-    /// concatenated.
+    /// concatenated. It can also hold revocation lists, which `csnap cert revoke` adds.
     pub ca: PathBuf,
     /// Absolute path of this side's certificate, followed by any intermediate certificates. It must have a
     /// URI `csnap://CLUSTER/ROLE/NAME`.
@@ -37,6 +37,16 @@ impl TlsConfig {
         }
         Ok(())
     }
+}
+
+/// A user or a group of this host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected a name in quotes, or a numeric id")]
+pub enum Account {
+    /// By number.
+    Id(u32),
+    /// By name.
+    Name(String),
 }
 
 /// Whether a daemon may listen on these addresses, or speak to them: without a certificate only on this machine. `key`

@@ -34,13 +34,15 @@ fn explain_tls(error: &Error) -> String {
         Error::AlertReceived(AlertDescription::CertificateExpired) => {
             "the peer reports that our certificate has expired"
         }
+        Error::AlertReceived(AlertDescription::CertificateRevoked) => {
+            "the peer reports that our certificate is revoked"
+        }
         Error::AlertReceived(AlertDescription::CertificateRequired) => {
             "the peer requires a certificate, and none is configured"
         }
         Error::AlertReceived(
             AlertDescription::BadCertificate
             | AlertDescription::UnsupportedCertificate
-            | AlertDescription::CertificateRevoked
             | AlertDescription::CertificateUnknown
             | AlertDescription::AccessDenied,
         ) => "the peer rejected our certificate",
@@ -57,6 +59,7 @@ fn explain_certificate(error: &CertificateError) -> String {
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "the peer's certificate is not valid yet; check both clocks"
         }
+        CertificateError::Revoked => "the peer's certificate is revoked",
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "the peer's certificate is not signed by a trusted CA"
         }

@@ -9,8 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use csnap_proto::{Name, Principal};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SanType, SerialNumber,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType,
+    SerialNumber,
 };
 use time::OffsetDateTime;
 
@@ -134,6 +135,38 @@ impl Authority {
         }
         let hosts = if hosts.is_empty() { &stated.hosts } else { hosts };
         self.sign(&principal, hosts, validity, &key_pair(key)?)
+    }
+
+    /// A revocation list, as PEM, with the certificates in the files `revoked` and those of the lists in the file `ca`.
+    ///
+    /// # Errors
+    /// One line for people.
+    pub fn revoke(&self, ca: &Path, revoked: &[&Path], now: SystemTime) -> Result<String, String> {
+        let mut serials = pem::revoked(ca)?;
+        for path in revoked {
+            for certificate in pem::certificates(path)? {
+                serials.push(
+                    pem::stated(&certificate).map_err(|error| format!("{}: {error}", path.display()))?.serial,
+                );
+            }
+        }
+        let now = OffsetDateTime::from(now);
+        let entry = |serial: &pem::Serial| RevokedCertParams {
+            serial_number: SerialNumber::from_slice(&serial.number),
+            revocation_time: now,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = CertificateRevocationListParams {
+            this_update: now - BEFORE_NOW,
+            next_update: self.until.max(now),
+            // Every list has more entries than the one before.
+            crl_number: (serials.len() as u64).into(),
+            issuing_distribution_point: None,
+            revoked_certs: serials.iter().map(entry).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.issuer).and_then(|list| list.pem()).map_err(failed)
     }
 
     fn sign(

@@ -9,6 +9,7 @@
 //! - [`Strangers`]: who may be half-way in, pure; `Hall`: their places; `Complaints`: how much is said of them;
 //! - [`Unreached`]: why there is nobody, and whether to try again is of use;
 //! - `Stream`, `Tls`, `unix` (feature `shell`): the streams; `free_port`: where a listener can come back to;
+//! - `handshake`: how a connection to a server is authenticated; `users`: who is at the other end of loopback TCP;
 //! - `issue` (feature `issue`): makes certificates.
 //!
 //! *Architecture Invariant*: bytes leave the machine encrypted or not at all. Both ways onto a network, [`check_listen`]
@@ -22,6 +23,8 @@ mod config;
 mod explain;
 #[cfg(feature = "shell")]
 mod hall;
+#[cfg(feature = "shell")]
+pub mod handshake;
 #[cfg(feature = "issue")]
 pub mod issue;
 #[cfg(feature = "shell")]
@@ -36,13 +39,17 @@ mod stream;
 #[cfg(feature = "shell")]
 mod tls;
 #[cfg(feature = "shell")]
+mod trust;
+#[cfg(feature = "shell")]
 pub mod unix;
 mod unreached;
+#[cfg(feature = "shell")]
+pub mod users;
 
 pub use address::{Address, AddressError, SOCKET_PATH_BYTES_MAX};
 #[cfg(feature = "shell")]
 pub use complaints::Complaints;
-pub use config::{TlsConfig, check_listen};
+pub use config::{Account, TlsConfig, check_listen};
 #[cfg(feature = "shell")]
 pub use explain::explain;
 #[cfg(feature = "shell")]

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use csnap_proto::Principal;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use x509_parser::prelude::{CertificateRevocationList, FromDer, GeneralName, X509Certificate};
 
 /// Longest file of certificates or of a key that is read, bytes: some hundred certificates.
 const PEM_BYTES_MAX: u64 = 1 << 20;
@@ -27,6 +27,14 @@ pub(crate) struct Stated {
     /// Names and addresses of the hosts that it is for.
     #[cfg_attr(not(feature = "issue"), allow(dead_code, reason = "who renews a certificate keeps them"))]
     pub(crate) hosts: Vec<String>,
+    pub(crate) serial: Serial,
+}
+
+/// What identifies a certificate in a revocation list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Serial {
+    pub(crate) issuer: Vec<u8>,
+    pub(crate) number: Vec<u8>,
 }
 
 /// Reads what a certificate says. Of one that came from a peer only after its signatures were verified.
@@ -49,7 +57,22 @@ pub(crate) fn stated(certificate: &CertificateDer<'_>) -> Result<Stated, String>
         return Err("the certificate has more than one csnap:// name".to_owned());
     }
     let not_after = parsed.validity().not_after.timestamp();
-    Ok(Stated { principal: principals.pop(), not_after, hosts })
+    let serial = Serial { issuer: parsed.issuer().as_raw().to_vec(), number: parsed.raw_serial().to_vec() };
+    Ok(Stated { principal: principals.pop(), not_after, hosts, serial })
+}
+
+/// The certificates that the revocation lists in a file name. The file is the trusted one of the CAs, so no signature is checked.
+pub(crate) fn revoked(path: &Path) -> Result<Vec<Serial>, String> {
+    let wrong = || format!("{} has a damaged revocation list", path.display());
+    let mut serials = Vec::new();
+    for list in CertificateRevocationListDer::pem_slice_iter(&read(path)?.0) {
+        let list = list.map_err(|_| wrong())?;
+        let (_, list) = CertificateRevocationList::from_der(&list).map_err(|_| wrong())?;
+        let serial =
+            |number: &[u8]| Serial { issuer: list.issuer().as_raw().to_vec(), number: number.to_vec() };
+        serials.extend(list.iter_revoked_certificates().map(|entry| serial(entry.raw_serial())));
+    }
+    Ok(serials)
 }
 
 fn ip(bytes: &[u8]) -> Option<IpAddr> {

@@ -15,21 +15,18 @@ use csnap_proto::{Caller, Principal};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use tokio_rustls::rustls::client::Resumption;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{
-    ClientConfig, CommonState, DigitallySignedStruct, Error, PeerIncompatible, RootCertStore, ServerConfig,
-    SignatureScheme,
-};
+use tokio_rustls::rustls::{ClientConfig, CommonState, Error, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::{info, warn};
 
 use super::metered::Metered;
 use super::stream::Encrypted;
+use super::trust::Trust;
 use super::{Stream, TlsConfig, Unreached, explain, pem};
 
 /// Most that is read of a peer before it has proved who it is, bytes: a chain of certificates and room. rustls bounds
@@ -202,12 +199,7 @@ fn principal(session: &CommonState) -> Result<Principal, String> {
 
 fn load(config: &TlsConfig) -> Result<Loaded, String> {
     let provider = Arc::new(ring::default_provider());
-    let mut roots = RootCertStore::empty();
-    for certificate in pem::certificates(&config.ca)? {
-        let bad = |error| format!("{}: not a CA certificate: {error}", config.ca.display());
-        roots.add(certificate).map_err(bad)?;
-    }
-    let roots = Arc::new(roots);
+    let trust = Arc::new(Trust::load(&config.ca, &provider)?);
     let chain = pem::certificates(&config.cert)?;
     let stated = pem::stated(&chain[0]).map_err(|error| format!("{}: {error}", config.cert.display()))?;
     let own = stated.principal.ok_or_else(|| {
@@ -217,8 +209,8 @@ fn load(config: &TlsConfig) -> Result<Loaded, String> {
         )
     })?;
     warn_of_end(config, stated.not_after);
-    let server = server_config(config, &provider, &roots, chain.clone())?;
-    let client = client_config(config, provider, roots, chain)?;
+    let server = server_config(config, &provider, Arc::clone(&trust), chain.clone())?;
+    let client = client_config(config, provider, trust, chain)?;
     Ok(Loaded { own, server: Arc::new(server), client: Arc::new(client) })
 }
 
@@ -238,18 +230,13 @@ fn warn_of_end(config: &TlsConfig, not_after: i64) {
 fn server_config(
     config: &TlsConfig,
     provider: &Arc<CryptoProvider>,
-    roots: &Arc<RootCertStore>,
+    trust: Arc<Trust>,
     chain: Vec<CertificateDer<'static>>,
 ) -> Result<ServerConfig, String> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider))
-        // Strangers need not know whom we believe.
-        .clear_root_hint_subjects()
-        .build()
-        .map_err(|error| format!("{}: {error}", config.ca.display()))?;
     let mut server = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&[&TLS13])
         .expect("the provider has TLS 1.3")
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(trust)
         .with_single_cert(chain, pem::key(&config.key)?)
         .map_err(|error| unfit(config, &error))?;
     server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -260,15 +247,14 @@ fn server_config(
 fn client_config(
     config: &TlsConfig,
     provider: Arc<CryptoProvider>,
-    roots: Arc<RootCertStore>,
+    trust: Arc<Trust>,
     chain: Vec<CertificateDer<'static>>,
 ) -> Result<ClientConfig, String> {
-    let verifier = Arc::new(OfOurCa { roots, provider: Arc::clone(&provider) });
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .expect("the provider has TLS 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(verifier)
+        .with_custom_certificate_verifier(trust)
         .with_client_auth_cert(chain, pem::key(&config.key)?)
         .map_err(|error| unfit(config, &error))?;
     client.resumption = Resumption::disabled();
@@ -284,51 +270,4 @@ fn stamp(config: &TlsConfig) -> Stamp {
         let metadata = std::fs::metadata(path).ok()?;
         Some((metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec()))
     })
-}
-
-/// Believes every server whose certificate an authority of ours signed, whatever its host is called: [`admit`] looks
-/// at who it is.
-#[derive(Debug)]
-struct OfOurCa {
-    roots: Arc<RootCertStore>,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for OfOurCa {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let certificate = ParsedCertificate::try_from(certificate)?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&certificate, &self.roots, intermediates, now, algorithms)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::PeerIncompatible(PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use csnap_proto::{Caller, Name, Principal, Role};
+use csnap_transport::handshake::{self, Admitted, Credentials};
 use csnap_transport::issue::{Authority, Issued, Validity, make_authority};
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached, is_tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -233,4 +234,46 @@ async fn one_without_tls_is_told_and_told_apart() {
     let (first, error) = tokio::join!(serve, ask);
     let Unreached::Refused(error) = error else { panic!("to try again is of no use: {error}") };
     assert!(is_tls(&first) && error.contains("does not speak TLS"), "{error}");
+}
+
+/// Whether the client, and the server, accept the other in the handshake of a volume server.
+async fn shake_hands(server: Tls, client: Tls, node: &str) -> [bool; 2] {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let near = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("it listens");
+    let (far, server) = (listener.accept().await.expect("accepts").0, Credentials::Tls(server));
+    let prove = async {
+        handshake::greet(near)
+            .await?
+            .expect("it authenticates")
+            .prove(&Credentials::Tls(client), Some(&name(node)))
+            .await
+    };
+    let (proved, admitted) = tokio::join!(prove, handshake::admit(far, &server));
+    [proved.is_ok(), matches!(admitted, Ok(Admitted::Authenticated(_)))]
+}
+
+#[tokio::test]
+async fn only_nodes_and_operators_reach_a_server_and_only_its_node_can_be_one() {
+    let ca = Ca::new("prod");
+    let n1 = ca.tls(Role::Node, "n1");
+    for (role, may) in
+        [(Role::Node, true), (Role::Operator, true), (Role::Client, false), (Role::Lockd, false)]
+    {
+        assert_eq!(shake_hands(n1.clone(), ca.tls(role, "x"), "n1").await, [may; 2], "{role:?}");
+    }
+    assert_eq!(shake_hands(n1.clone(), Ca::new("prod").tls(Role::Node, "n2"), "n1").await, [false; 2]);
+    assert!(!shake_hands(n1.clone(), n1.clone(), "n2").await[0]);
+    assert!(!shake_hands(ca.tls(Role::Client, "n2"), n1, "n2").await[0]);
+}
+
+#[tokio::test]
+async fn a_revoked_certificate_is_refused_at_either_end() {
+    let ca = Ca::new("prod");
+    let (revoked, ca_file) = (ca.tls(Role::Node, "lost"), ca.path("ca.pem"));
+    let list = ca.authority.revoke(&ca_file, &[&ca.path("lost.pem")], SystemTime::now()).expect("revokes");
+    put(&ca_file, &(std::fs::read_to_string(&ca_file).expect("reads") + &list));
+    let (n1, n2) = (ca.tls(Role::Node, "n1"), ca.tls(Role::Node, "n2"));
+    assert!(meet(&n1, &revoked).await.0.expect_err("refused").contains("revoked"));
+    assert!(meet(&revoked, &n1).await.1.expect_err("refused").contains("revoked"));
+    assert!(meet(&n1, &n2).await.0.is_ok());
 }

@@ -29,6 +29,9 @@ pub const SERVER_LOCK: &str = "csnap/server";
 /// Wait after a refused conversion that no news explains (someone holds the lock in a mode that csnap never asks for).
 const REFUSED_WAIT: Duration = Duration::from_millis(100);
 
+/// The same after a denial, which only an operator can cure.
+const DENIED_WAIT: Duration = Duration::from_secs(30);
+
 /// At a cold start a node waits this long for others to show up, if another one served last, or none ever: nodes that
 /// start together are seen by then, and nobody minds it once in the life of a cluster.
 const SHOW_UP_WITHIN: Duration = Duration::from_millis(200);
@@ -147,6 +150,13 @@ impl Anointing {
 
     pub(super) fn is_away(&self) -> bool {
         matches!(self.stand, Stand::Away)
+    }
+
+    /// lockd does not let this agent take part.
+    pub(super) fn on_denied(&mut self, now: Time, me: &Name, op: &LockOp, why: String) {
+        let anointed = self.on_answer(now, me, op, LockReply::Invalid(why));
+        assert!(anointed.is_none(), "a refusal grants nothing");
+        self.not_before = now.after(DENIED_WAIT);
     }
 
     /// An operation was answered.

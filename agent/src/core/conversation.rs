@@ -139,10 +139,27 @@ impl AgentCore {
                 };
                 out.push(Output::Send { conn, id, message });
             }
+            (_, ToAgent::ExporterSupports(features)) => {
+                if is_exporter || self.exporter.process().is_none() {
+                    self.exporter_supports = Some((peer.process, features));
+                }
+                out.push(Output::Send { conn, id, message: FromAgent::Done });
+            }
+            (_, ToAgent::Supported) => out.push(Output::Send { conn, id, message: self.supported() }),
             (_, ToAgent::StopExporter) => self.exporter.stop((conn, id), out),
             (_, _) => out
                 .push(Output::Close { conn, reason: "the peer sent a message that its role does not allow" }),
         }
+    }
+
+    fn supported(&self) -> FromAgent {
+        if !self.client.is_open() || !self.members.known {
+            return FromAgent::Failed {
+                reason: "cannot list the nodes: lockd is not responding; see csnap status".to_owned(),
+            };
+        }
+        let all = std::iter::once((&self.config.node, self.node_features())).chain(self.members.features());
+        FromAgent::Supported(all.map(|(node, features)| (node.clone(), features)).collect())
     }
 
     fn on_server_hello(&mut self, conn: ConnId, tcp: String, out: &mut Vec<Output>) {
@@ -297,8 +314,11 @@ impl AgentCore {
     /// Why nobody serves.
     fn vacancy(&self) -> Option<String> {
         let me: (&Name, NodeInfo) = (&self.config.node, self.node_info());
-        Some(if !self.anointing.has_looked() {
-            "lockd is not responding, so no server can be elected".to_owned()
+        Some(if !self.anointing.has_looked() || self.lockd_trouble.is_some() {
+            match &self.lockd_trouble {
+                Some(why) => format!("no server can be elected without lockd: {why}"),
+                None => "lockd is not responding, so no server can be elected".to_owned(),
+            }
         } else if !self.anointing.is_vacant() {
             "a server is starting".to_owned()
         } else if self.priority == 0 && !self.members.any_ready() {

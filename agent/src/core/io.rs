@@ -127,6 +127,10 @@ pub enum Input {
     PoolProbed(PoolProbe),
     /// Answer to [`Output::TestCoherence`].
     CoherenceTested(Coherence),
+    /// Why the last attempt to reach lockd failed.
+    LockdUnreached(String),
+    /// Why this node and the server do not accept each other; `None` once they do.
+    ServerRefused(Option<String>),
 }
 
 /// What is to be done, in order.

@@ -2,9 +2,9 @@
 
 use csnap_lockd::client::{ClientEvent, ClientOutput, Identity, LockClient};
 use csnap_proto::limits::MEMBER_INFO_BYTES_MAX;
-use csnap_proto::message::local::{LockdInfo, NodeInfo};
+use csnap_proto::message::local::{LockdInfo, NodeFeatures, NodeInfo};
 use csnap_proto::message::lock::{LockEvent, LockOp, LockReply, LockView, Watched};
-use csnap_proto::{Term, Time};
+use csnap_proto::{Features, Term, Time};
 
 use super::anointing::Anointed;
 use super::{AgentCore, Output};
@@ -129,7 +129,7 @@ impl AgentCore {
 
     pub(super) fn on_identity(&mut self, now: Time, identity: Identity, out: &mut Vec<Output>) {
         if self.client.is_over() && self.stopping.is_none() {
-            let info = encode(&mut self.node_info());
+            let info = encode((self.node_info(), self.node_features()));
             self.feed_client(now, |client, out| client.restart(now, identity, info, out), out);
         }
     }
@@ -140,6 +140,15 @@ impl AgentCore {
                 self.members.reset(now, &self.config.node, members);
             }
             (LockOp::SetInfo { .. }, _) => self.publishing = false,
+            (op, LockReply::Invalid(why)) if why.starts_with("denied: ") => {
+                let trouble = format!(
+                    "{why}; to join as a node, run the agent as root, as lockd's user or in its group, or with a node certificate"
+                );
+                if self.lockd_trouble.replace(trouble.clone()).as_ref() != Some(&trouble) {
+                    out.push(Output::Note(trouble));
+                }
+                self.anointing.on_denied(now, &self.config.node, op, why);
+            }
             (op, LockReply::Invalid(why)) => {
                 // Only a lockd that we do not understand says so; starting over is the one thing left.
                 out.push(Output::Note(format!("lockd rejected a request from this agent: {why}")));
@@ -210,10 +219,24 @@ impl AgentCore {
             export_pid: self.exporter.process().map(|process| process.pid),
             priority: self.priority,
             standby_ready: self.could_serve(),
-            trouble: self.admission.refusal().or_else(|| self.attempts.trouble()),
+            trouble: self
+                .admission
+                .refusal()
+                .or_else(|| self.server_refusal.clone())
+                .or_else(|| self.attempts.trouble()),
             nbd: self.exporter.nbd.clone(),
             wishes: self.wishes.published(),
         }
+    }
+
+    /// What this node's binaries understand. An exporter that has said nothing predates feature flags.
+    pub(super) fn node_features(&self) -> NodeFeatures {
+        let exporter = match (self.exporter.process(), self.exporter_supports) {
+            (None, _) => Features::KNOWN,
+            (Some(running), Some((process, features))) if process == running => features,
+            (Some(_), _) => Features::NONE,
+        };
+        NodeFeatures { agent: Features::KNOWN, exporter }
     }
 
     /// Lists the members, if that is due.
@@ -225,24 +248,24 @@ impl AgentCore {
 
     /// Tells what changed of this node, one description at a time: while lockd is away only the last one waits.
     pub(super) fn publish_node(&mut self, now: Time, out: &mut Vec<Output>) {
-        let mut info = self.node_info();
+        let info = (self.node_info(), self.node_features());
         let may = !self.anointing.is_away() && !self.publishing && self.client.has_room();
         if !may || self.published.as_ref() == Some(&info) {
             return;
         }
         (self.published, self.publishing) = (Some(info.clone()), true);
-        let info = encode(&mut info);
+        let info = encode(info);
         self.operate(now, LockOp::SetInfo { info }, out);
     }
 }
 
 /// The description as bytes that lockd takes: addresses that do not fit are left out, they are for people.
-pub(super) fn encode(info: &mut NodeInfo) -> Vec<u8> {
+pub(super) fn encode(mut description: (NodeInfo, NodeFeatures)) -> Vec<u8> {
     loop {
-        let bytes = postcard::to_stdvec(info).expect("a description encodes");
+        let bytes = postcard::to_stdvec(&description).expect("a description encodes");
         if bytes.len() <= MEMBER_INFO_BYTES_MAX {
             return bytes;
         }
-        assert!(info.nbd.pop().is_some(), "without addresses a description is short");
+        assert!(description.0.nbd.pop().is_some(), "without addresses a description is short");
     }
 }

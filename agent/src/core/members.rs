@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use csnap_proto::message::local::{NodeInfo, NodeStatus, Wish};
+use csnap_proto::message::local::{NodeFeatures, NodeInfo, NodeStatus, Wish};
 use csnap_proto::message::lock::Member;
 use csnap_proto::{Name, SessionId, Time};
 
@@ -14,6 +14,7 @@ use super::lock::Look;
 pub(super) struct Peer {
     pub(super) node: Name,
     pub(super) info: NodeInfo,
+    features: NodeFeatures,
     /// Since when it has been a ready standby without a break.
     ready_since: Option<Time>,
 }
@@ -65,7 +66,7 @@ impl Members {
 
     /// One came or changed. A description that does not decode is another version's: it does not take part.
     pub(super) fn up(&mut self, now: Time, me: &Name, member: Member) {
-        let Ok(info) = postcard::from_bytes::<NodeInfo>(&member.info) else {
+        let Ok((info, rest)) = postcard::take_from_bytes::<NodeInfo>(&member.info) else {
             self.down(member.session);
             return;
         };
@@ -76,7 +77,8 @@ impl Members {
         let changed = before.is_some_and(|peer| peer.info.priority != info.priority);
         let ready_since = before.and_then(|peer| peer.ready_since).filter(|_| !changed).unwrap_or(now);
         let ready_since = info.standby_ready.then_some(ready_since);
-        self.peers.insert(member.session, Peer { node: member.node, info, ready_since });
+        let features = postcard::from_bytes(rest).unwrap_or_default();
+        self.peers.insert(member.session, Peer { node: member.node, info, features, ready_since });
         self.overruled.retain(|(session, priority)| {
             self.peers.get(session).is_some_and(|peer| peer.info.priority == *priority)
         });
@@ -137,6 +139,10 @@ impl Members {
 
     pub(super) fn any_ready_without_trouble(&self) -> bool {
         self.peers.values().any(|peer| peer.could_serve() && !peer.is_in_trouble())
+    }
+
+    pub(super) fn features(&self) -> impl Iterator<Item = (&Name, NodeFeatures)> {
+        self.peers.values().map(|peer| (&peer.node, peer.features))
     }
 
     pub(super) fn statuses(&self) -> impl Iterator<Item = NodeStatus> {

@@ -40,8 +40,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use csnap_lockd::client::{ClientInput, LockClient};
-use csnap_proto::message::local::{FromAgent, LockdInfo, NodeInfo, ServerAddress, ServerState};
-use csnap_proto::{RequestId, Term, Time};
+use csnap_proto::message::local::{FromAgent, LockdInfo, NodeFeatures, NodeInfo, ServerAddress, ServerState};
+use csnap_proto::{Features, RequestId, Term, Time};
 
 pub use self::admission::{Coherence, PoolProbe};
 pub use self::anointing::SERVER_LOCK;
@@ -95,8 +95,13 @@ pub struct AgentCore {
     /// The highest term that the pool had seen when this agent started.
     floor: Term,
     lockd: Option<LockdInfo>,
+    /// Why lockd cannot be used, if that is known.
+    lockd_trouble: Option<String>,
+    server_refusal: Option<String>,
+    /// What an exporter said that it understands.
+    exporter_supports: Option<(Process, Features)>,
     /// What the others know of us, as far as it was handed to the client.
-    published: Option<NodeInfo>,
+    published: Option<(NodeInfo, NodeFeatures)>,
     /// It is not answered yet.
     publishing: bool,
     /// Who waits for a status, and until when a report of the exporter is waited for.
@@ -115,7 +120,12 @@ impl AgentCore {
         out.append(&mut self.leftovers);
         match input {
             Input::Tick => {}
-            Input::Lockd(input) => self.feed_client(now, |client, out| client.step(now, input, out), out),
+            Input::Lockd(input) => {
+                self.lockd_trouble.take_if(|_| matches!(input, ClientInput::Connected { .. }));
+                self.feed_client(now, |client, out| client.step(now, input, out), out);
+            }
+            Input::LockdUnreached(why) => self.lockd_trouble = Some(why),
+            Input::ServerRefused(why) => self.server_refusal = why,
             Input::Identity(identity) => self.on_identity(now, identity, out),
             Input::Accepted { conn, process } => self.on_accepted(conn, process),
             Input::Received { conn, id, message } => self.on_message(now, conn, id, message, out),
@@ -162,6 +172,12 @@ impl AgentCore {
     #[must_use]
     pub fn lockd_hint(&self) -> Option<::core::net::SocketAddr> {
         self.client.hint()
+    }
+
+    /// Whether another node's agent predates feature flags, or the nodes are not known.
+    #[must_use]
+    pub fn may_have_older_node(&self) -> bool {
+        !self.members.known || self.members.features().any(|(_, features)| features.agent.is_empty())
     }
 
     #[cfg(test)]

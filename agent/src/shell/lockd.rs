@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use tracing::warn;
 
 use super::{Event, Events};
+use crate::config::NodeConfig;
 use crate::core::Input;
 
 /// Frames that wait to be sent; the client core has few outstanding.
@@ -31,6 +32,8 @@ struct Current {
 /// At most one connection at a time.
 pub(super) struct Link {
     lockds: Lockds,
+    /// Said after the error that lockd is of another cluster.
+    cure: String,
     events: Events,
     current: Option<Current>,
     /// Why the last attempt failed; the same is not said again.
@@ -38,8 +41,13 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(lockds: Lockds, events: Events) -> Self {
-        Self { lockds, events, current: None, last_error: Arc::default() }
+    pub(super) fn new(lockds: Lockds, config: &NodeConfig, events: Events) -> Self {
+        let change = match config.cluster {
+            Some(_) => "change `cluster` in agent.toml".to_owned(),
+            None => format!("delete {}", config.state.join("cluster").display()),
+        };
+        let cure = format!("; if lockd was recreated on purpose, {change} and restart the agent");
+        Self { lockds, cure, events, current: None, last_error: Arc::default() }
     }
 
     /// Lockds are found there from now on: of another group, and another cluster.
@@ -51,16 +59,22 @@ impl Link {
     pub(super) fn connect(&mut self, attempt: u64, hint: Option<SocketAddr>) {
         self.drop_current();
         let (outgoing, queue) = mpsc::channel(OUTGOING_MAX);
-        let (lockds, events, last_error) =
-            (self.lockds.clone(), self.events.clone(), self.last_error.clone());
+        let (lockds, cure, events, last_error) =
+            (self.lockds.clone(), self.cure.clone(), self.events.clone(), self.last_error.clone());
         let task = tokio::spawn(async move {
             if let Err(error) = converse(&lockds, attempt, hint, queue, &events).await {
-                let error = error.to_string();
-                let mut last = last_error.lock().unwrap_or_else(PoisonError::into_inner);
-                if *last != error {
-                    warn!("{error}");
-                    *last = error;
+                let mut error = error.to_string();
+                if error.contains("but this client belongs to") {
+                    error += &cure;
                 }
+                if std::mem::replace(
+                    &mut *last_error.lock().unwrap_or_else(PoisonError::into_inner),
+                    error.clone(),
+                ) != error
+                {
+                    warn!("{error}");
+                }
+                let _ = events.send(Event::Input(Input::LockdUnreached(error))).await;
             }
             let _ = events.send(Event::Input(Input::Lockd(ClientInput::Disconnected { attempt }))).await;
         });

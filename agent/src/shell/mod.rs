@@ -6,6 +6,7 @@
 
 mod coherence;
 mod declare;
+mod dialer;
 #[cfg(feature = "etcd")]
 mod etcd;
 mod floor;
@@ -23,11 +24,13 @@ use std::ffi::OsString;
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context;
 use csnap_lockd::client::{ClientConfig, ClientInput, ClientOutput, Identity};
-use csnap_proto::message::local::FromAgent;
+use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{InstanceId, RequestId, Secret, SessionId, Time};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
@@ -137,6 +140,7 @@ struct Agent {
     connections_max: usize,
     next_conn: u64,
     sockets: BTreeMap<Ticket, TcpStream>,
+    dialer: Arc<dialer::Dialer>,
     server: server::Prober,
     coherence: coherence::Tester,
     declarer: declare::Declarer,
@@ -146,7 +150,10 @@ struct Agent {
 
 impl Agent {
     fn start(config: &NodeConfig, programs: Programs, events: Events) -> anyhow::Result<Self> {
-        let service = service::Service::new(config, events.clone())?;
+        let tls = service::certificate(config)?;
+        let service = service::Service::new(config, tls.clone(), events.clone())?;
+        let dialer =
+            Arc::new(dialer::Dialer::new(config.pool.clone(), tls.zip(config.tls.clone()), events.clone()));
         let (saver, saved, same_boot) = state::Saver::open(&config.state)?;
         socket::listen(&config.agent_sock, events.clone())
             .with_context(|| format!("cannot listen on {}", config.agent_sock.display()))?;
@@ -173,8 +180,8 @@ impl Agent {
         let core = AgentCore::new(now(), core, client, draw_identity()?, saved, is_alive);
         let instance = InstanceId(draw()?);
         tokio::spawn(tell_floor(config.pool.clone(), events.clone()));
-        tokio::spawn(probe::run(config.pool.clone(), events.clone()));
-        let caller = |identity| server::Caller::new(config.node.clone(), instance, identity);
+        tokio::spawn(probe::run(config.pool.clone(), dialer.clone(), events.clone()));
+        let caller = |identity| server::Caller::new(dialer.clone(), config.node.clone(), instance, identity);
         Ok(Self {
             core,
             programs,
@@ -192,6 +199,7 @@ impl Agent {
                 pool.into(),
                 events.clone(),
             ),
+            dialer,
             saver,
             events,
             stopped: false,
@@ -203,6 +211,10 @@ impl Agent {
             Event::Input(Input::Gone { conn }) => {
                 self.conns.remove(&conn);
                 self.turn(Input::Gone { conn })
+            }
+            Event::Input(Input::Received { conn, id, message: ToAgent::ServerAccess }) => {
+                self.send(conn, id, self.dialer.access(), None);
+                Ok(())
             }
             Event::Input(input) => self.turn(input),
             #[cfg(feature = "etcd")]
@@ -247,6 +259,7 @@ impl Agent {
         inputs.extend(self.lockd.take_inputs());
         while let Some(input) = inputs.pop_front() {
             self.core.step(now(), input, &mut outputs);
+            self.dialer.may_be_older_node.store(self.core.may_have_older_node(), Ordering::Relaxed);
             for output in outputs.drain(..) {
                 inputs.extend(self.carry_out(output)?);
                 inputs.extend(self.lockd.take_inputs());
@@ -284,7 +297,9 @@ impl Agent {
             Output::Kill(process) => self.children.signal(process, rustix::process::Signal::KILL),
             Output::Terminate(process) => self.children.signal(process, rustix::process::Signal::TERM),
             Output::Watch(process) => self.children.watch(process),
-            Output::ConnectServer { ticket, tcp } => server::connect_for(ticket, tcp, self.events.clone()),
+            Output::ConnectServer { ticket, tcp } => {
+                server::connect_for(self.dialer.clone(), ticket, tcp, self.events.clone())
+            }
             Output::DropSocket { ticket } => drop(self.sockets.remove(&ticket)),
             Output::Probe { tcp, term } => self.server.probe(tcp, term),
             Output::TestCoherence { node, tcp } => self.coherence.start(node, tcp),

@@ -1,11 +1,14 @@
 //! Probes the pool's file system when the agent starts, and again for as long as it is refused.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use csnap_storage::posix::probe::{Verdict, probe};
 use tracing::{error, info, warn};
 
+use super::dialer::Dialer;
 use super::{Event, Events};
 use crate::core::{Input, PoolProbe};
 
@@ -15,11 +18,11 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Wait before a file system that was refused is probed again: it may have been mounted anew.
 const PROBE_AGAIN: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(pool: PathBuf, events: Events) {
+pub(super) async fn run(pool: PathBuf, dialer: Arc<Dialer>, events: Events) {
     let mut last = PoolProbe::Begun;
     while !matches!(last, PoolProbe::Accepted { .. }) {
-        let dir = pool.clone();
-        let Ok(Some(result)) = tokio::task::spawn_blocking(move || probe_once(&dir)).await else {
+        let (dir, dialer) = (pool.clone(), dialer.clone());
+        let Ok(Some(result)) = tokio::task::spawn_blocking(move || probe_once(&dir, &dialer)).await else {
             tokio::time::sleep(LOOK_AGAIN).await;
             continue;
         };
@@ -35,8 +38,13 @@ pub(super) async fn run(pool: PathBuf, events: Events) {
 }
 
 /// `None` while `pool.toml` cannot be read. The server reports why.
-fn probe_once(pool: &Path) -> Option<PoolProbe> {
-    let settings: toml::Table = std::fs::read_to_string(pool.join("pool.toml")).ok()?.parse().ok()?;
+pub(super) fn settings(pool: &Path) -> Option<toml::Table> {
+    std::fs::read_to_string(pool.join("pool.toml")).ok()?.parse().ok()
+}
+
+fn probe_once(pool: &Path, dialer: &Dialer) -> Option<PoolProbe> {
+    let settings = settings(pool)?;
+    dialer.is_pool_old.store(!settings.contains_key("features"), Ordering::Relaxed);
     let shared = settings.get("shared")?.as_bool()?;
     match probe(pool, shared) {
         Ok(report) => {

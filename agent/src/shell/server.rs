@@ -1,26 +1,25 @@
-//! Connections to the server: for clients, who get the bare socket, and our own as an operator.
+//! Connections to the server: for clients, who get the socket, and our own as an operator.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use bytes::BytesMut;
 use csnap_lockd::client::Identity;
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{Frame, InstanceId, Name, RequestId, Sequence, Term};
+use csnap_transport::Stream;
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
+use super::dialer::Dialer;
 use super::{Event, Events};
 use crate::core::{Input, Ticket};
-
-/// A server that does not take a connection by then is tried again; nodes are a local network apart.
-const CONNECT_WITHIN: Duration = Duration::from_millis(250);
 
 /// A suspected server must have answered a probe by then.
 const PROBE_WITHIN: Duration = Duration::from_millis(250);
@@ -46,15 +45,10 @@ pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     TcpSocket::from_std_stream(socket.into()).connect(address).await
 }
 
-async fn connect_numeric(tcp: &str) -> anyhow::Result<TcpStream> {
-    let address: SocketAddr = tcp.parse().with_context(|| format!("{tcp} is not a numeric address"))?;
-    Ok(tokio::time::timeout(CONNECT_WITHIN, connect(address)).await??)
-}
-
 /// Connects on behalf of a client of this node.
-pub(super) fn connect_for(ticket: Ticket, tcp: String, events: Events) {
+pub(super) fn connect_for(dialer: Arc<Dialer>, ticket: Ticket, tcp: String, events: Events) {
     tokio::spawn(async move {
-        let event = match connect_numeric(&tcp).await {
+        let event = match dialer.for_client(&tcp).await {
             Ok(stream) => Event::Connected { ticket, stream },
             Err(_) => Event::Input(Input::ServerConnect { ticket, made: false }),
         };
@@ -64,6 +58,7 @@ pub(super) fn connect_for(ticket: Ticket, tcp: String, events: Events) {
 
 /// One operator session of the agent.
 pub(super) struct Caller {
+    dialer: Arc<Dialer>,
     node: Name,
     instance: InstanceId,
     identity: Identity,
@@ -72,7 +67,7 @@ pub(super) struct Caller {
 
 /// A connection on which the session is identified.
 pub(super) struct Call {
-    stream: TcpStream,
+    stream: Stream,
     decoder: FrameDecoder,
     next_id: RequestId,
     /// Term in whose name the server answered.
@@ -80,8 +75,8 @@ pub(super) struct Call {
 }
 
 impl Caller {
-    pub(super) fn new(node: Name, instance: InstanceId, identity: Identity) -> Self {
-        Self { node, instance, identity, sequence: Sequence(0) }
+    pub(super) fn new(dialer: Arc<Dialer>, node: Name, instance: InstanceId, identity: Identity) -> Self {
+        Self { dialer, node, instance, identity, sequence: Sequence(0) }
     }
 
     fn identify(&self) -> ToServer {
@@ -98,7 +93,7 @@ impl Caller {
 
     /// Connects and identifies.
     pub(super) async fn call(&self, tcp: &str) -> anyhow::Result<Call> {
-        let stream = connect_numeric(tcp).await?;
+        let stream = Box::pin(self.dialer.authenticated(tcp)).await?;
         let mut call =
             Call { stream, decoder: FrameDecoder::default(), next_id: RequestId(1), term: Term(0) };
         let answer = call.ask(self.identify()).await?;
@@ -134,6 +129,7 @@ impl Call {
         let mut bytes = BytesMut::new();
         encode(&Frame { id, term: Term(0), message }, &mut bytes);
         self.stream.write_all(&bytes).await?;
+        self.stream.flush().await?;
         loop {
             while let Some(frame) = self.decoder.next::<FromServer>()? {
                 if frame.id == id {

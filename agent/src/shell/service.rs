@@ -19,9 +19,9 @@ pub(super) enum Service {
 }
 
 impl Service {
-    pub(super) fn new(config: &NodeConfig, events: Events) -> anyhow::Result<Self> {
+    pub(super) fn new(config: &NodeConfig, tls: Option<Tls>, events: Events) -> anyhow::Result<Self> {
         match &config.etcd {
-            None => Ok(Self::Lockd(lockd::Link::new(lockds(config)?, events))),
+            None => Ok(Self::Lockd(lockd::Link::new(lockds(config, tls)?, config, events))),
             #[cfg(feature = "etcd")]
             Some(etcd) => Ok(Self::Etcd(Box::new(super::etcd::Link::new(etcd, &config.pool, events)))),
             #[cfg(not(feature = "etcd"))]
@@ -103,8 +103,8 @@ impl Service {
     }
 }
 
-/// The lockds of this node's cluster: the one that is configured, or that was met first.
-fn lockds(config: &NodeConfig) -> anyhow::Result<Lockds> {
+/// The node's certificate, if it has one.
+pub(super) fn certificate(config: &NodeConfig) -> anyhow::Result<Option<Tls>> {
     let tls = config.tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
     if let Some(own) = tls.as_ref().map(Tls::own) {
         let node = Caller { role: Role::Node, name: config.node.clone() };
@@ -115,6 +115,11 @@ fn lockds(config: &NodeConfig) -> anyhow::Result<Lockds> {
             own.caller
         );
     }
+    Ok(tls)
+}
+
+/// The lockds of this node's cluster: the one that is configured, or that was met first.
+fn lockds(config: &NodeConfig, tls: Option<Tls>) -> anyhow::Result<Lockds> {
     let lockds = Lockds::new(config.lockd.clone(), tls);
     match config.cluster {
         Some(cluster) => Ok(lockds.of(cluster)),

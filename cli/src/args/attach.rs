@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::Args;
-use csnap_proto::Target;
 
 use crate::device::Remote;
+use crate::names::Named;
 
 /// Sector of a device, unless given: what disks of guests have.
 const BLOCK_BYTES: u32 = 512;
@@ -51,7 +51,7 @@ pub(crate) struct DeviceShape {
 
 #[derive(Clone, Debug)]
 enum What {
-    Export(Target),
+    Export(Named),
     Device(PathBuf),
 }
 
@@ -62,13 +62,15 @@ impl FromStr for What {
         if text.starts_with('/') {
             return Ok(Self::Device(text.into()));
         }
-        text.parse().map(Self::Export).map_err(|error: csnap_proto::NameError| error.to_string())
+        text.parse().map(Self::Export)
     }
 }
 
 fn parse_block(text: &str) -> Result<u32, String> {
-    let bytes =
-        text.parse().ok().filter(|bytes: &u32| bytes.is_power_of_two() && (512..=4096).contains(bytes));
+    let bytes = crate::size::parse(text)
+        .ok()
+        .and_then(|bytes| u32::try_from(bytes).ok())
+        .filter(|bytes| bytes.is_power_of_two() && (512..=4096).contains(bytes));
     bytes.ok_or_else(|| "the block size must be 512, 1024, 2048 or 4096".to_owned())
 }
 
@@ -76,9 +78,9 @@ fn parse_block(text: &str) -> Result<u32, String> {
 #[derive(Debug)]
 pub(crate) enum AttachUse<'a> {
     /// Say where it is.
-    Locate(&'a Target),
+    Locate(&'a Named),
     /// Connect a device to it.
-    Connect(&'a Target, &'a PathBuf),
+    Connect(&'a Named, &'a PathBuf),
     /// Connect a device to what this names.
     ConnectTo(&'a Remote, &'a PathBuf),
     /// Connect it, and stay behind it.
@@ -91,7 +93,7 @@ impl Attach {
     pub(crate) fn usage(&self) -> Result<AttachUse<'_>, &'static str> {
         match (&self.what, &self.device, &self.uri) {
             (None, ..) => Ok(AttachUse::List),
-            (Some(What::Export(target)), ..) if self.multi && target.snapshot.is_some() => {
+            (Some(What::Export(target)), ..) if self.multi && target.is_snapshot() => {
                 Err("--multi applies only to volumes; any number of nodes can attach a snapshot without it")
             }
             (Some(What::Export(target)), None, None) => Ok(AttachUse::Locate(target)),

@@ -228,7 +228,10 @@ fn bounded(text: &str, least: usize, most: usize, what: &str) -> Result<String, 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds: Option<f64> = text.parse().ok();
     let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    duration.ok_or_else(|| "expected a number of seconds, such as 10 or 0.5".to_owned())
+    let duration = duration.or_else(|| csnap_proto::quantity::duration(text).ok());
+    duration.ok_or_else(|| {
+        "expected a number of seconds, such as 10 or 0.5, or a duration such as 500ms".to_owned()
+    })
 }
 
 fn parse_lease(text: &str) -> Result<Duration, String> {

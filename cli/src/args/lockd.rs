@@ -36,7 +36,7 @@ impl Lockd {
         match (&self.config, &self.action) {
             (Some(config), None) => {
                 let (config, supervisor_pid) = (config.clone(), self.supervisor_pid);
-                Ok(LockdUse::Daemon(Daemon { config, supervisor_pid }))
+                Ok(LockdUse::Daemon(Daemon { config, supervisor_pid, resolved: None }))
             }
             (None, Some(action)) => Ok(LockdUse::Action(action.clone())),
             (Some(_), Some(_)) => Err("csnap lockd takes --config or a command, not both"),
@@ -57,7 +57,7 @@ pub(crate) enum LockdAction {
     /// The new lockd must not belong to a group. A lockd that lost its directory is added the same way, and
     /// replaces its old replica.
     Add {
-        /// The new lockd: its client address (IP:PORT or unix:/PATH), or its node name.
+        /// The new lockd: its client address (HOST:PORT or unix:/PATH), or its node name.
         new: Whom,
         #[command(flatten)]
         at: At,
@@ -101,8 +101,8 @@ impl std::fmt::Display for Whom {
 impl std::str::FromStr for Whom {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        if let Ok(address) = text.parse() {
-            return Ok(Self::Address(address));
+        if text.contains(':') {
+            return crate::hosts::address(text).map(Self::Address);
         }
         // Sixteen hexadecimal digits could be a node's name; nobody has called one so.
         if let Ok(number) = text.parse() {

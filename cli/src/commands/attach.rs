@@ -18,7 +18,7 @@ pub(crate) async fn run(dir: &Path, json: bool, attach: &Attach) -> anyhow::Resu
     let suffix = if attach.multi { MULTI } else { "" };
     match attach.usage().map_err(anyhow::Error::msg)? {
         AttachUse::Locate(target) => {
-            let uris = locate(dir, target, suffix).await?;
+            let uris = locate(dir, &target.resolve(dir).await?, suffix).await?;
             if json {
                 output::json(&json!({ "uri": uris[0], "uris": uris }))
             } else {
@@ -26,7 +26,7 @@ pub(crate) async fn run(dir: &Path, json: bool, attach: &Attach) -> anyhow::Resu
             }
         }
         AttachUse::Connect(target, device) => {
-            let uri = locate(dir, target, suffix).await?.swap_remove(0);
+            let uri = locate(dir, &target.resolve(dir).await?, suffix).await?.swap_remove(0);
             let block_size = if attach.multi { MULTI_BLOCK_BYTES } else { attach.shape.block_size };
             connect(
                 uri.parse().map_err(anyhow::Error::msg)?,

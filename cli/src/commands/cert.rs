@@ -5,7 +5,7 @@
 //! DIR/node-n1.pem, DIR/node-n1.key       a certificate and its key, for the machine that is named
 //! ```
 //!
-//! Nothing is ever overwritten but a certificate that is renewed, which keeps its key.
+//! Nothing is ever overwritten but a certificate that is renewed, which keeps its key, and `ca.pem`, which gains a revocation list.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -58,6 +58,17 @@ pub(crate) enum Cert {
     Operator(Wanted),
     /// Create a certificate for a program that uses locks, keys or NBD exports.
     Client(Wanted),
+    /// Revoke a certificate, and those that it replaced by --renew.
+    ///
+    /// Adds a revocation list to ca.pem. Copy that file to every machine; daemons refuse the certificate on new
+    /// connections from then on, without a restart. Its files get the ending .revoked, so the name is free again.
+    Revoke {
+        /// Role of the certificate.
+        #[arg(value_parser = ["node", "lockd", "operator", "client"])]
+        role: String,
+        /// Name in the certificate.
+        name: Name,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -79,24 +90,23 @@ pub(crate) struct Wanted {
 pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
     let (role, wanted) = match cert {
         Cert::Ca { path, cluster, days } => return authority(&path, json, &cluster, days),
+        Cert::Revoke { role, name } => return revoke(dir, json, &format!("{role}-{name}")),
         Cert::Node(wanted) => (Role::Node, wanted),
         Cert::Lockd(wanted) => (Role::Lockd, wanted),
         Cert::Operator(wanted) => (Role::Operator, wanted),
         Cert::Client(wanted) => (Role::Client, wanted),
     };
-    let ca = Files::new(dir, "ca");
-    if !ca.cert.exists() {
-        bail!(
-            "{} has no ca.pem: create it with csnap cert ca DIR, or pass the CA's directory with --dir",
-            dir.display()
-        );
-    }
-    let authority = Authority::load(&ca.cert, &ca.key).map_err(anyhow::Error::msg)?;
+    let (ca, authority) = load_authority(dir)?;
     let files = Files::new(dir, &format!("{role}-{}", wanted.name));
     let valid = validity(wanted.days);
     if wanted.renew {
         let renewed = authority.renew(&files.cert, &files.key, &wanted.host, valid);
-        replace(&files.cert, &renewed.map_err(anyhow::Error::msg)?)?;
+        let renewed = renewed.map_err(anyhow::Error::msg)?;
+        // The old certificate stays valid and has the same key, so a revocation must name it too.
+        let replaced = std::fs::read_to_string(files.replaced()).unwrap_or_default()
+            + &std::fs::read_to_string(&files.cert)?;
+        replace(&files.replaced(), &replaced)?;
+        replace(&files.cert, &renewed)?;
     } else {
         files.check_absent("use another name, or --renew")?;
         let principal =
@@ -107,6 +117,45 @@ pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
     show(&ca.cert, &files, json)
 }
 
+fn load_authority(dir: &Path) -> anyhow::Result<(Files, Authority)> {
+    let ca = Files::new(dir, "ca");
+    if !ca.cert.exists() {
+        bail!(
+            "{} has no ca.pem: create it with csnap cert ca DIR, or pass the CA's directory with --dir",
+            dir.display()
+        );
+    }
+    let authority = Authority::load(&ca.cert, &ca.key).map_err(anyhow::Error::msg)?;
+    Ok((ca, authority))
+}
+
+fn revoke(dir: &Path, json: bool, name: &str) -> anyhow::Result<()> {
+    const LIST_BEGINS: &str = "-----BEGIN X509 CRL-----";
+    const LIST_ENDS: &str = "-----END X509 CRL-----";
+    let ((ca, authority), files) = (load_authority(dir)?, Files::new(dir, name));
+    let replaced = Some(files.replaced()).filter(|path| path.exists());
+    let revoked: Vec<&Path> = [&files.cert].into_iter().chain(&replaced).map(PathBuf::as_path).collect();
+    let list = authority.revoke(&ca.cert, &revoked, now()).map_err(anyhow::Error::msg)?;
+    let mut text = std::fs::read_to_string(&ca.cert)?;
+    // The new list has every entry of the old one.
+    while let Some((begin, end)) =
+        text.find(LIST_BEGINS).zip(text.find(LIST_ENDS)).filter(|(begin, end)| begin < end)
+    {
+        text.replace_range(begin..end + LIST_ENDS.len(), "");
+    }
+    replace(&ca.cert, &format!("{}\n{list}", text.trim_end()))?;
+    for path in revoked.into_iter().chain([files.key.as_path()]).filter(|path| path.exists()) {
+        std::fs::rename(path, path.with_added_extension("revoked"))
+            .with_context(|| format!("cannot rename {}", path.display()))?;
+    }
+    let ca = ca.cert.canonicalize()?;
+    if json {
+        output::json(&json!({ "ca": ca }))
+    } else {
+        output::print(&format!("revoked {name}; copy {} to every machine\n", ca.display()))
+    }
+}
+
 fn authority(dir: &Path, json: bool, cluster: &Name, days: u32) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let files = Files::new(dir, "ca");
@@ -115,10 +164,13 @@ fn authority(dir: &Path, json: bool, cluster: &Name, days: u32) -> anyhow::Resul
     if json { output::json(&json!({ "ca": files.cert, "key": files.key })) } else { Ok(()) }
 }
 
+#[expect(clippy::disallowed_methods, reason = "certificates are dated by the wall clock")]
+fn now() -> SystemTime {
+    SystemTime::now()
+}
+
 fn validity(days: u32) -> Validity {
-    #[expect(clippy::disallowed_methods, reason = "certificates are dated by the wall clock")]
-    let now = SystemTime::now();
-    Validity::from_now(now, Duration::from_secs(u64::from(days) * 24 * 3600))
+    Validity::from_now(now(), Duration::from_secs(u64::from(days) * 24 * 3600))
 }
 
 /// The lines that a configuration file needs.
@@ -141,6 +193,11 @@ impl Files {
     fn new(dir: &Path, name: &str) -> Self {
         // Names have dots: the ending is added, not exchanged.
         Self { cert: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) }
+    }
+
+    /// The certificates that renewals have replaced.
+    fn replaced(&self) -> PathBuf {
+        self.cert.with_added_extension("replaced")
     }
 
     fn check_absent(&self, instead: &str) -> anyhow::Result<()> {

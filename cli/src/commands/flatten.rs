@@ -15,7 +15,7 @@ use csnap_proto::{Name, Target};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::content::{PIECES_AT_ONCE, client_config, pieces, progress, without};
-use super::{diff, resize, rollback, snapshot};
+use super::{diff, resize, rollback};
 use crate::operator::Session;
 use crate::{agents, size};
 
@@ -65,7 +65,7 @@ async fn written(session: &mut Session, parent: &Volume, clone: &VolumeInfo) -> 
     let name = &clone.name;
     let written = loop {
         let before = session.volume(name).await?;
-        let oldest = snapshot::listed(session, Some(name)).await?.into_iter().next();
+        let oldest = session.snapshots(Some(name)).await?.into_iter().next();
         let (to, epoch) = match oldest {
             Some(oldest) if oldest.volume == clone.id => (oldest.target, Some(oldest.epoch)),
             _ => (Target { volume: name.clone(), snapshot: None }, None),

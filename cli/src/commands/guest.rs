@@ -10,21 +10,25 @@ use serde_json::{Value, json};
 
 use super::attach::locate;
 use crate::device::Remote;
+use crate::names::Named;
 use crate::operator::Session;
 use crate::output::{self, quoted};
 
 /// So long a guest's requests wait for an exporter that is restarted, seconds. QEMU fails them at once unless told.
 const RECONNECT_SECONDS: u32 = 60;
 
+/// The first libvirt whose disks can have `<reconnect>`. An earlier one drops the element without a word.
+const LIBVIRT_RECONNECTS: Version = Version(9, 2);
+
 /// Longest name of a node in QEMU's graph, bytes.
 const NODE_NAME_BYTES_MAX: usize = 31;
 
 /// Which disk.
 #[derive(Debug, clap::Args)]
-pub(crate) struct GuestDisk {
+struct DiskArgs {
     /// The volume (VOL) or snapshot (VOL@SNAP).
     #[arg(value_name = "VOL")]
-    target: Target,
+    target: Named,
     /// Allow live migration of the guest to another host (export VOL+shared).
     #[arg(long)]
     movable: bool,
@@ -38,10 +42,48 @@ pub(crate) struct GuestDisk {
 #[derive(Debug, clap::Args)]
 pub(crate) struct QemuDisk {
     #[command(flatten)]
-    disk: GuestDisk,
+    disk: DiskArgs,
     /// Print the QMP commands that make a running QEMU see the volume's new, larger size.
     #[arg(long)]
     grown: bool,
+}
+
+/// Which disk, and for which libvirt.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LibvirtDisk {
+    #[command(flatten)]
+    disk: DiskArgs,
+    /// Version of the libvirt that will read the element, such as 9.0. The default is the installed one. Before 9.2, a
+    /// disk cannot reconnect, so its guest gets I/O errors when the exporter restarts.
+    #[arg(long, value_name = "VERSION")]
+    libvirt_version: Option<Version>,
+}
+
+/// Major and minor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Version(u32, u32);
+
+impl std::str::FromStr for Version {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        let mut numbers = text.split('.').chain(["0"]).map(|number| number.parse().ok());
+        let (major, minor) =
+            numbers.next().flatten().zip(numbers.next().flatten()).ok_or("expected a version such as 9.0")?;
+        Ok(Self(major, minor))
+    }
+}
+
+struct GuestDisk {
+    target: Target,
+    movable: bool,
+    multi: bool,
+}
+
+impl DiskArgs {
+    async fn resolve(&self, dir: &Path) -> anyhow::Result<GuestDisk> {
+        Ok(GuestDisk { target: self.target.resolve(dir).await?, movable: self.movable, multi: self.multi })
+    }
 }
 
 impl GuestDisk {
@@ -59,6 +101,7 @@ impl GuestDisk {
 
 /// The options of a QEMU command line.
 pub(crate) async fn qemu(dir: &Path, json: bool, QemuDisk { disk, grown }: &QemuDisk) -> anyhow::Result<()> {
+    let disk = &disk.resolve(dir).await?;
     let socket = socket(dir, &disk.target).await?;
     if *grown {
         ensure!(disk.target.snapshot.is_none(), "--grown applies only to volumes; a snapshot cannot grow");
@@ -77,9 +120,33 @@ pub(crate) async fn qemu(dir: &Path, json: bool, QemuDisk { disk, grown }: &Qemu
 }
 
 /// The element of a domain.
-pub(crate) async fn libvirt(dir: &Path, json: bool, disk: &GuestDisk) -> anyhow::Result<()> {
-    let element = element(&socket(dir, &disk.target).await?, disk);
-    if json { output::json(&json!({ "disk": element })) } else { output::print(&element) }
+pub(crate) async fn libvirt(dir: &Path, json: bool, wanted: &LibvirtDisk) -> anyhow::Result<()> {
+    let disk = wanted.disk.resolve(dir).await?;
+    let version = wanted.libvirt_version.or_else(installed_libvirt);
+    let reconnects = version.is_some_and(|version| version >= LIBVIRT_RECONNECTS);
+    let element = element(&socket(dir, &disk.target).await?, &disk, reconnects);
+    if !reconnects {
+        let why = match version {
+            Some(Version(major, minor)) => format!("libvirt {major}.{minor} cannot express it (9.2 can)"),
+            None => "no libvirt was found here; for 9.2 or later, pass --libvirt-version".to_owned(),
+        };
+        output::note(format_args!(
+            "<reconnect> is left out because {why}. The guest rides through a failover, but gets I/O errors from the moment \
+             that this node's exporter restarts"
+        ));
+    }
+    if json {
+        output::json(&json!({ "disk": element, "reconnect": reconnects }))
+    } else {
+        output::print(&element)
+    }
+}
+
+fn installed_libvirt() -> Option<Version> {
+    ["virsh", "libvirtd", "/usr/sbin/libvirtd", "/usr/sbin/virtqemud"].into_iter().find_map(|program| {
+        let output = std::process::Command::new(program).arg("--version").output().ok()?;
+        String::from_utf8_lossy(&output.stdout).split_whitespace().last()?.parse().ok()
+    })
 }
 
 /// The unix socket of this node's exporter.
@@ -128,19 +195,24 @@ fn growth(socket: &str, disk: &GuestDisk, size_bytes: u64) -> [Value; 3] {
     ]
 }
 
-/// Letters, digits, `-`, `.` and `_`, a letter first. What is cut off may make two of them equal: then one is to be changed.
+/// Letters, digits, `-`, `.` and `_`, a letter first. A name that had to be changed or cut ends in a hash, so no two are equal.
 fn node_name(target: &Target) -> String {
-    let mut name = format!("csnap-{target}").replace('@', "_");
-    name.truncate(NODE_NAME_BYTES_MAX);
-    name
+    const HASH_DIGITS: usize = 10;
+    let mut name = format!("csnap-{target}");
+    if name.len() <= NODE_NAME_BYTES_MAX && target.snapshot.is_none() {
+        return name;
+    }
+    let hash = blake3::hash(name.as_bytes()).to_hex();
+    name.truncate(NODE_NAME_BYTES_MAX - HASH_DIGITS - 1);
+    format!("{}-{}", name.replace('@', "_"), &hash[..HASH_DIGITS])
 }
 
-fn element(socket: &str, disk: &GuestDisk) -> String {
+fn element(socket: &str, disk: &GuestDisk, reconnects: bool) -> String {
     let (target, export) = (&disk.target, disk.export());
     let mut escaped = String::new();
     for character in socket.chars() {
         match character {
-            '&' | '<' | '>' | '\'' | '"' => {
+            '&' | '<' | '>' | '\'' | '"' | '\t' | '\n' | '\r' => {
                 write!(escaped, "&#{};", u32::from(character)).expect("writing to memory does not fail");
             }
             other => escaped.push(other),
@@ -150,12 +222,13 @@ fn element(socket: &str, disk: &GuestDisk) -> String {
     let blocks =
         format!("logical_block_size='{MULTI_BLOCK_BYTES}' physical_block_size='{MULTI_BLOCK_BYTES}'");
     let multi = if disk.multi { format!("  <shareable/>\n  <blockio {blocks}/>\n") } else { String::new() };
+    let reconnect =
+        if reconnects { format!("    <reconnect delay='{RECONNECT_SECONDS}'/>\n") } else { String::new() };
     format!(
         "<disk type='network' device='disk'>\n  \
          <driver name='qemu' type='raw' cache='none' discard='unmap'/>\n  \
          <source protocol='nbd' name='{export}'>\n    \
-         <host transport='unix' socket='{escaped}'/>\n    \
-         <reconnect delay='{RECONNECT_SECONDS}'/>\n  \
+         <host transport='unix' socket='{escaped}'/>\n{reconnect}  \
          </source>\n  \
          <target dev='vda' bus='virtio'/>\n{read_only}{multi}\
          </disk>\n"
@@ -172,13 +245,32 @@ mod tests {
         let snapshot = disk("vm1@a".parse().expect("a target"), false);
         let (blockdev, device) = options("/run/a, b/nbd.sock", &snapshot);
         assert!(blockdev.contains("server.path=/run/a,, b/nbd.sock,file.export=vm1@a,"), "{blockdev}");
-        assert!(blockdev.ends_with(",read-only=on") && device == "virtio-blk-pci,drive=csnap-vm1_a");
+        assert!(
+            blockdev.ends_with(",read-only=on") && device.starts_with("virtio-blk-pci,drive=csnap-vm1_a-")
+        );
         assert_eq!(quoted("it's"), r"'it'\''s'");
-        assert!(element("/a&b", &snapshot).contains("socket='/a&#38;b'"));
-        let movable = element("/a", &disk("vm1".parse().expect("a target"), true));
+        assert!(element("/a&b", &snapshot, true).contains("socket='/a&#38;b'"));
+        let movable = element("/a", &disk("vm1".parse().expect("a target"), true), true);
         assert!(movable.contains("name='vm1+shared'"), "{movable}");
-        let long =
-            Target { volume: csnap_proto::Name::new("v".repeat(128)).expect("a name"), snapshot: None };
-        assert_eq!(node_name(&long).len(), NODE_NAME_BYTES_MAX);
+    }
+
+    #[test]
+    fn no_two_disks_have_the_same_node_name() {
+        let long = "v".repeat(127);
+        let targets = [
+            format!("{long}1"),
+            format!("{long}2"),
+            "a_b".into(),
+            "a@b".into(),
+            "a_b@c".into(),
+            "a@b_c".into(),
+        ];
+        let names: std::collections::BTreeSet<_> =
+            targets.iter().map(|text| node_name(&text.parse().expect("a target"))).collect();
+        assert!(
+            names.len() == targets.len() && names.iter().all(|name| name.len() <= NODE_NAME_BYTES_MAX),
+            "{names:?}"
+        );
+        assert!(names.contains("csnap-a_b"), "running guests know their volumes by these names");
     }
 }

@@ -3,235 +3,178 @@
 //! The volume is hidden until everything is written and flushed. If this process dies, its agent notices and declares
 //! it dead, and the server takes the hidden volume away.
 
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::fs::FileTypeExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, bail};
-use bytes::{Bytes, BytesMut};
+use anyhow::{Context, bail, ensure};
 use csnap_client::{ClientConfig, Volume};
-use csnap_proto::blob::is_zero;
 use csnap_proto::message::local::ToAgent;
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Source, VolumeInfo};
+use csnap_proto::message::operate::{OperatorRequest, Source, VolumeInfo};
 use csnap_proto::{Name, Target};
-use rustix::fs::Advice;
+use indicatif::ProgressBar;
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 
-use super::content::{self, Before, client_config, copy, progress};
-use super::qcow2;
-use super::resize::data_between;
-use crate::args::{ImageFormat, Layout, VolumeCreate};
-use crate::operator::{Session, unexpected};
-use crate::{agents, pool, size};
+use super::content::{Before, client_config, copy, progress};
+use super::resize::{data_between, resize};
+use crate::args::{Layout, VolumeCreate};
+use crate::image::{self, Batch, Content, Format, Raw};
+use crate::names::Named;
+use crate::operator::Session;
+use crate::{agents, output, pool};
 
-/// Pieces read ahead of the writing.
-const AHEAD_MAX: usize = 4;
-
-/// Where the content comes from.
-enum Content {
-    /// As it is.
-    Raw(File),
-    /// Through qemu-img.
-    Qcow2(PathBuf),
-    /// Open from the start: another one may get its name.
-    Snapshot(Arc<Volume>),
-}
-
-/// What `--from` names.
-enum Named {
-    Raw(File),
-    Qcow2(PathBuf),
-    Snapshot(Target),
+/// A hidden volume that is being filled.
+struct Import<'a> {
+    session: Session,
+    config: ClientConfig,
+    create: &'a VolumeCreate,
 }
 
 pub(crate) async fn run(dir: &Path, create: &VolumeCreate, from: &Path) -> anyhow::Result<VolumeInfo> {
-    let named = look(from, create.format)?;
+    // A file of such a name is a file all the same.
+    let snapshot = from.to_str().and_then(|text| Named::snapshot(text).ok());
+    let snapshot =
+        snapshot.filter(|_| create.format.is_none() && from.try_exists().is_ok_and(|exists| !exists));
     let mut session = Session::open(dir).await?;
+    // Before a pipe is read to its end for nothing.
+    let name = &create.name;
+    ensure!(
+        session.volumes().await?.iter().all(|volume| volume.name != *name),
+        "volume {name} exists; choose another name, or delete it first"
+    );
     // Before anything exists that our death would leave behind.
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
-    let config = client_config(&session).await?;
-    let (content, length) = match named {
-        Named::Raw(image) => {
-            let length = length_of(&image, from)?;
-            (Content::Raw(image), length)
+    let mut import = Import { config: client_config(&session).await?, session, create };
+    let shown = if from == Path::new("-") { "standard input".to_owned() } else { from.display().to_string() };
+    let filled = match snapshot {
+        Some(snapshot) => {
+            async { import.copy_snapshot(snapshot.resolve(dir).await?).await.map(|()| None) }.await
         }
-        Named::Qcow2(path) => {
-            let length = qcow2::length_of(&path).await?;
-            (Content::Qcow2(path), length)
-        }
-        Named::Snapshot(target) => {
-            let snapshot = Volume::open(config.clone(), target).await?;
-            let length = snapshot.geometry().size_bytes;
-            (Content::Snapshot(snapshot), length)
-        }
+        None => import.copy_image(from).await.map(Some).context(shown.clone()),
     };
-    let size_bytes = create.size.unwrap_or(pool::size_for(config.shared, length));
-    if size_bytes < length {
-        let from = from.display();
-        bail!(
-            "{from} has {length} bytes, but --size is {size_bytes}; set --size to at least the source's size"
-        );
-    }
-    let name = create.name.clone();
-    let chunk = pool::chunk_for(&session.agent, create.chunk, create.layout, size_bytes).await?;
-    let source = if create.layout == Layout::Thin { Source::ImportThin } else { Source::Import };
-    let request = OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source };
-    session.request(request).await?;
-    let filled = session.during(fill(config, name.clone(), content, length)).await;
-    if let Err(error) = filled {
-        session.close().await;
-        return Err(error.context(format!("volume {name} was not created")));
-    }
-    session.done(OperatorRequest::VolumePublish { name: name.clone() }).await?;
-    let reply = session.request(OperatorRequest::VolumeShow { name }).await?;
+    let mut session = import.session;
+    let published = async {
+        let taken = filled.with_context(|| format!("volume {name} was not created"))?;
+        session.done(OperatorRequest::VolumePublish { name: name.clone() }).await?;
+        taken.into_iter().for_each(|taken| output::note(format_args!("imported {shown} as {taken}")));
+        session.volume(name).await
+    };
+    let published = published.await;
     session.close().await;
-    match reply {
-        OperatorReply::Volume(volume) => Ok(volume),
-        other => Err(unexpected(&other)),
+    published
+}
+
+impl Import<'_> {
+    async fn copy_snapshot(&mut self, target: Target) -> anyhow::Result<()> {
+        // Open from the start: another one may get its name.
+        let from = Volume::open(self.config.clone(), target).await?;
+        let length = from.geometry().size_bytes;
+        let volume = self.create_volume(length).await?;
+        let copied =
+            async { copy(&from, &volume, &data_between(&from, 0, length).await?, Before::Zeros).await };
+        release(&volume, self.session.during(copied).await).await
     }
-}
 
-/// What `from` names: a file, or where there is none of that name, a snapshot.
-fn look(from: &Path, format: Option<ImageFormat>) -> anyhow::Result<Named> {
-    let image = match open_image(from) {
-        Err(error) if is_missing(&error) => match snapshot_named(from) {
-            Some(target) if format.is_none() => return Ok(Named::Snapshot(target)),
-            _ => return Err(error.context(from.display().to_string())),
-        },
-        opened => opened.with_context(|| from.display().to_string())?,
-    };
-    let is_qcow2 = match format {
-        Some(format) => format == ImageFormat::Qcow2,
-        None => qcow2::is_one(&image).with_context(|| from.display().to_string())?,
-    };
-    // From the root on: qemu-img takes a name with a colon for an address.
-    Ok(if is_qcow2 { Named::Qcow2(from.canonicalize()?) } else { Named::Raw(image) })
-}
-
-/// Opens what bytes can be read from a second time. A FIFO would wait for its other end, a terminal for somebody.
-fn open_image(path: &Path) -> anyhow::Result<File> {
-    let kind = std::fs::metadata(path)?.file_type();
-    if !kind.is_file() && !kind.is_block_device() {
-        bail!("the source is neither a regular file nor a block device");
-    }
-    Ok(File::open(path)?)
-}
-
-fn is_missing(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == std::io::ErrorKind::NotFound)
-}
-
-/// What reads as `VOLUME@SNAPSHOT`. A file of such a name is a file all the same.
-fn snapshot_named(path: &Path) -> Option<Target> {
-    path.to_str()?.parse::<Target>().ok().filter(|target| target.snapshot.is_some())
-}
-
-/// Bytes of a file or block device.
-fn length_of(mut file: &File, path: &Path) -> anyhow::Result<u64> {
-    use std::io::{Seek, SeekFrom};
-    let length = file.seek(SeekFrom::End(0)).with_context(|| path.display().to_string())?;
-    file.seek(SeekFrom::Start(0)).with_context(|| path.display().to_string())?;
-    if length == 0 {
-        bail!("{} is empty; a volume needs a size", path.display());
-    }
-    Ok(length)
-}
-
-async fn fill(config: ClientConfig, volume: Name, content: Content, length: u64) -> anyhow::Result<()> {
-    let volume = Volume::open(config.clone(), Target { volume, snapshot: None }).await?;
-    let copied = match content {
-        Content::Raw(image) => {
-            if config.shared {
-                // The image may lie on the pool's file system, and be newer there than in this host's page cache.
-                rustix::fs::fadvise(&image, 0, None, Advice::DontNeed)?;
+    /// Returns what the image was taken for.
+    async fn copy_image(&mut self, path: &Path) -> anyhow::Result<String> {
+        let (path, format) = (path.to_owned(), self.create.format);
+        let image = spawn_blocking(move || image::open(&path, format)).await??;
+        let (format, snapshots) = match image.content {
+            Content::Raw(raw) => (self.copy_raw(raw).await?, 0),
+            Content::Container(container) => {
+                let inspected = container.inspect().await?;
+                let (snapshots, volume) =
+                    (inspected.snapshots, self.create_volume(inspected.size_bytes).await?);
+                let converted =
+                    self.session.during(container.convert(inspected, &self.config.pool, &volume)).await;
+                release(&volume, converted).await?;
+                (container.format, snapshots)
             }
-            copy_image(&volume, image, length).await
-        }
-        Content::Qcow2(path) => qcow2::convert(&path, &config.pool, &volume).await,
-        Content::Snapshot(from) => {
-            async { copy(&from, &volume, &data_between(&from, 0, length).await?, Before::Zeros).await }.await
-        }
-    };
-    let released = volume.release().await;
-    copied.and(released.map_err(Into::into))
-}
-
-async fn copy_image(volume: &Arc<Volume>, source: File, length: u64) -> anyhow::Result<()> {
-    let progress = progress(length);
-    let (pieces, mut queue) = mpsc::channel(AHEAD_MAX);
-    let reader = tokio::task::spawn_blocking(move || read_pieces(source, &pieces));
-    let mut offset = 0;
-    while let Some(piece) = queue.recv().await {
-        let bytes = piece.len() as u64;
-        // The head is new and reads as zeros already.
-        if !is_zero(&piece) {
-            volume.write(offset, piece, false).await?;
-        }
-        offset += bytes;
-        progress.set_position(offset);
-    }
-    reader.await?.context("reading the image")?;
-    if offset != length {
-        bail!(
-            "the image changed size while it was being read: {} of {}",
-            size::show(offset),
-            size::show(length)
-        );
-    }
-    volume.flush().await?;
-    progress.finish_and_clear();
-    Ok(())
-}
-
-fn read_pieces(mut source: File, pieces: &mpsc::Sender<Bytes>) -> std::io::Result<()> {
-    loop {
-        let mut piece = BytesMut::zeroed(usize::try_from(content::PIECE_BYTES).expect("a piece is small"));
-        let mut filled = 0;
-        while filled < piece.len() {
-            match source.read(&mut piece[filled..])? {
-                0 => break,
-                bytes => filled += bytes,
-            }
-        }
-        piece.truncate(filled);
-        // Nobody takes it any more: the writing failed, and says so itself.
-        if filled == 0 || pieces.blocking_send(piece.freeze()).is_err() {
-            return Ok(());
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_image_is_a_file_or_a_block_device_and_nothing_that_waits() {
-        use rustix::fs::{CWD, FileType, Mode, mknodat};
-
-        let directory = tempfile::tempdir().expect("a directory");
-        let at = |name: &str| directory.path().join(name);
-        mknodat(CWD, at("fifo"), FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("a FIFO");
-        let _socket = std::os::unix::net::UnixListener::bind(at("socket")).expect("a socket");
-        for path in [at("fifo"), at("socket"), directory.path().to_owned(), "/dev/zero".into()] {
-            let refused = open_image(&path).expect_err("refused").to_string();
-            assert!(refused.contains("neither a regular file"), "{path:?}: {refused}");
-        }
-        std::fs::write(at("image"), b"x").expect("a file");
-        assert!(open_image(&at("image")).is_ok());
-    }
-
-    #[test]
-    fn a_snapshot_is_told_from_a_file_that_is_not_there() {
-        let is_snapshot = |text: &str| {
-            let refused = open_image(Path::new(text)).expect_err("no such file");
-            is_missing(&refused) && snapshot_named(Path::new(text)).is_some()
         };
-        assert!(is_snapshot("v@a"));
-        assert!(
-            !is_snapshot("v") && !is_snapshot("/no/such/v@a") && !is_snapshot("v@") && !is_snapshot("/tmp")
-        );
+        let unpacked: String =
+            image.compression.iter().map(|program| format!(", unpacked with {program}")).collect();
+        let left = match snapshots {
+            0 => String::new(),
+            1 => "; its internal snapshot stays behind".to_owned(),
+            count => format!("; its {count} internal snapshots stay behind"),
+        };
+        Ok(format!("{format}{unpacked}{left}"))
     }
+
+    /// The length of a stream is known only at its end, so the volume grows as the stream comes.
+    async fn copy_raw(&mut self, mut raw: Raw) -> anyhow::Result<Format> {
+        let length = raw.whole.map(|(length, _)| length);
+        let bar = length.map_or_else(ProgressBar::hidden, progress);
+        let mut volume = self.create_volume(length.unwrap_or(1)).await?;
+        let (batches, mut queue) = mpsc::channel(1);
+        let reader = spawn_blocking(move || {
+            // If nobody takes a batch, the writing has failed, and says so itself.
+            while raw.next_batch()?.is_some_and(|batch| batches.blocking_send(batch).is_ok()) {}
+            raw.whole.map(|(_, format)| format).context("the image was not read to its end")
+        });
+        let mut pending = None;
+        loop {
+            let written = self.session.during(write_while_it_fits(&volume, pending, &mut queue, &bar)).await;
+            pending = release(&volume, written).await?;
+            let Some(Batch { end, .. }) = pending else { break };
+            let size_bytes = self.size_for(end)?;
+            resize(&mut self.session, &self.config, self.create.name.clone(), size_bytes, false).await?;
+            volume = self.attach(self.create.name.clone()).await?;
+        }
+        bar.finish_and_clear();
+        reader.await?
+    }
+
+    fn size_for(&self, length: u64) -> anyhow::Result<u64> {
+        match self.create.size {
+            Some(size_bytes) if size_bytes < length => {
+                bail!(
+                    "the source has at least {length} bytes, but --size is {size_bytes}; set --size to at least the source's size"
+                )
+            }
+            size_bytes => Ok(size_bytes.unwrap_or(pool::size_for(self.config.shared, length))),
+        }
+    }
+
+    /// Creates the hidden volume, for a source of `length` bytes, and attaches it.
+    async fn create_volume(&mut self, length: u64) -> anyhow::Result<Arc<Volume>> {
+        let VolumeCreate { name, chunk, layout, .. } = self.create;
+        let size_bytes = self.size_for(length)?;
+        let chunk = pool::chunk_for(&self.session.agent, *chunk, *layout, size_bytes).await?;
+        let source = if *layout == Layout::Thin { Source::ImportThin } else { Source::Import };
+        self.session
+            .request(OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source })
+            .await?;
+        self.attach(name.clone()).await
+    }
+
+    async fn attach(&self, volume: Name) -> anyhow::Result<Arc<Volume>> {
+        Ok(Volume::open(self.config.clone(), Target { volume, snapshot: None }).await?)
+    }
+}
+
+/// Writes `first` and the batches after it, durably. Returns the first batch that reaches past the volume's end, if any.
+async fn write_while_it_fits(
+    volume: &Volume,
+    mut first: Option<Batch>,
+    queue: &mut mpsc::Receiver<Batch>,
+    bar: &ProgressBar,
+) -> anyhow::Result<Option<Batch>> {
+    loop {
+        let next = if first.is_some() { first.take() } else { queue.recv().await };
+        match next {
+            Some(batch) if batch.end <= volume.size_bytes() => {
+                for (offset, piece) in batch.pieces {
+                    volume.write(offset, piece, false).await?;
+                }
+                bar.set_position(batch.end);
+            }
+            beyond => return Ok(volume.flush().await.map(|()| beyond)?),
+        }
+    }
+}
+
+async fn release<T>(volume: &Volume, result: anyhow::Result<T>) -> anyhow::Result<T> {
+    let released = volume.release().await;
+    result.and_then(|value| Ok(released.map(|()| value)?))
 }

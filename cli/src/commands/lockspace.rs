@@ -45,7 +45,7 @@ enum Action {
         /// Lockspace to migrate.
         name: Name,
         /// Client addresses of the destination group's lockds.
-        #[arg(long, required = true, value_delimiter = ',', value_name = "ADDR[,ADDR…]")]
+        #[arg(long, required = true, value_delimiter = ',', value_name = "ADDR[,ADDR…]", value_parser = crate::hosts::socket_address)]
         to: Vec<SocketAddr>,
     },
     /// Abort a migration, unless the lockspace is already forwarded.

@@ -1,9 +1,10 @@
 //! The operator's commands: each asks an agent or the server, and shows the answer.
 
 mod attach;
+mod backup;
 pub(crate) mod cert;
 mod check;
-mod content;
+pub(crate) mod content;
 mod diff;
 mod du;
 mod flatten;
@@ -12,11 +13,12 @@ mod import;
 pub(crate) mod lockd;
 pub(crate) mod lockspace;
 mod node;
+mod origin;
 mod pool;
-mod qcow2;
 mod receive;
 mod resize;
 mod rollback;
+mod salvage;
 mod send;
 mod server;
 mod snapshot;
@@ -63,7 +65,7 @@ async fn dispatch(dir: &Path, json: bool, command: Command) -> anyhow::Result<()
         Command::Node(node) => node::run(dir, json, node).await,
         Command::Cert(cert) => cert::run(dir, json, cert),
         Command::Lockspace(lockspace) => lockspace::run(dir, json, lockspace).await,
-        Command::Pool(pool) => pool::run(json, pool).await,
+        Command::Pool(pool) => pool::run(dir, json, pool).await,
         Command::Server(server) => match server.usage() {
             Ok(ServerUse::Action(action)) => server::run(dir, json, action).await,
             Ok(ServerUse::Daemon(_)) | Err(_) => bail!("csnap server needs a command"),
@@ -74,10 +76,16 @@ async fn dispatch(dir: &Path, json: bool, command: Command) -> anyhow::Result<()
         },
         Command::Status { watch } => status::run(dir, json, watch).await,
         Command::Check { pool, repair, data } => check::run(&pool, json, repair, data).await,
-        Command::Clone { source, name } => volume::clone(dir, json, source.0, name).await,
+        Command::Salvage { pool, to } => salvage::run(&pool, &to, json).await,
+        Command::Backup { snapshot, file } => {
+            backup::run(dir, json, snapshot.resolve(dir).await?, &file).await
+        }
+        Command::Clone { source, name } => volume::clone(dir, json, source.resolve(dir).await?, name).await,
         Command::Send { what, rate, resume } => send::run(dir, what, rate, resume).await,
         Command::Receive { name, layout, resumable } => receive::run(dir, name, layout, resumable).await,
-        Command::Diff { from, to } => diff::run(dir, json, from.0, to).await,
+        Command::Diff { from, to } => {
+            diff::run(dir, json, from.resolve(dir).await?, to.resolve(dir).await?).await
+        }
         Command::Detach { device } => tokio::task::spawn_blocking(move || device::detach(&device)).await?,
         Command::Lock(_) | Command::Kv(_) => {
             bail!("internal error: this command was dispatched to the wrong handler")

@@ -1,27 +1,61 @@
-//! `csnap pool create` and `csnap pool probe`: what is done to a directory before any daemon runs on it.
+//! `csnap pool create`, `probe` and `upgrade`.
 
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use csnap_proto::Features;
+use csnap_proto::message::operate::OperatorRequest;
 use csnap_server::term::create_pool;
 use csnap_storage::posix::probe::{Mount, Report, Row, Verdict};
 use csnap_storage::posix::{PosixOptions, PosixStorage};
 use serde_json::json;
 
 use crate::args::Pool;
-use crate::{output, pool};
+use crate::operator::Session;
+use crate::{agents, output, pool};
 
-pub(crate) async fn run(json: bool, command: Pool) -> anyhow::Result<()> {
+pub(crate) async fn run(dir: &Path, json: bool, command: Pool) -> anyhow::Result<()> {
     match command {
         Pool::Create { path, shared } => {
             create(&path, shared, json).await.with_context(|| format!("pool {}", path.display()))
         }
         Pool::Probe { path } => probe(&path, json).await,
+        Pool::Upgrade => upgrade(dir, json).await,
+    }
+}
+
+async fn upgrade(dir: &Path, json: bool) -> anyhow::Result<()> {
+    let mut session = Session::open(dir).await?;
+    let before = pool::open(&pool::path_of(&session.agent).await?).await?.toml.features;
+    let lacks = |features| !Features::STANDARD.without(features).is_empty();
+    let mut older = Vec::new();
+    for (node, supports) in agents::supported(&session.agent).await? {
+        if lacks(supports.agent) {
+            older.push(format!("the agent of {node}"));
+        } else if lacks(supports.exporter) {
+            older.push(format!("the exporter of {node}"));
+        }
+    }
+    if lacks(before) && !older.is_empty() {
+        bail!(
+            "an older release still runs as {}; upgrade and restart each, then try again",
+            older.join(", ")
+        );
+    }
+    // Also if `pool.toml` has them: the server that wrote it may have been replaced before its successor could see that.
+    session.done(OperatorRequest::PoolUpgrade(Features::STANDARD)).await?;
+    session.close().await;
+    let (enabled, all) =
+        (Features::STANDARD.without(before).names(), before.with(Features::STANDARD).names());
+    match &enabled[..] {
+        _ if json => output::json(&json!({ "enabled": enabled, "features": all })),
+        [] => output::print("the pool has all features already\n"),
+        _ => output::print(&format!("enabled: {}\n", enabled.join(", "))),
     }
 }
 
 async fn create(path: &Path, shared: bool, json: bool) -> anyhow::Result<()> {
-    std::fs::create_dir_all(path)?;
+    pool::create_directory(path)?;
     let (wanted, report) = pool::plan(path, shared)?;
     let storage = PosixStorage::open(path, PosixOptions { shared, ..PosixOptions::default() })?;
     // The storage's futures are of one thread.

@@ -14,7 +14,7 @@ use csnap_client::{ClientConfig, Volume};
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo, Source};
-use csnap_proto::{Name, RequestToken, Target};
+use csnap_proto::{Name, RequestToken, Target, WallMillis};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use tokio::sync::mpsc;
@@ -108,7 +108,7 @@ async fn receive_new(
         .during(writing(config, name, fill))
         .await
         .with_context(|| format!("volume {name} was not created"))?;
-    finish(session, name, &header.snapshot).await
+    finish(session, name, &header.snapshot, header.created).await
 }
 
 async fn receive_resumably(
@@ -124,7 +124,7 @@ async fn receive_resumably(
     let empty = Identity { name: Name::new("before-receive")?, token };
     if session.volumes().await?.iter().all(|volume| volume.name != *name) {
         create(session, name, header, layout).await?;
-        finish(session, name, &empty).await?;
+        finish(session, name, &empty, None).await?;
     }
     if !has(session, name, &empty).await? {
         bail!("volume {name} already exists and has no interrupted receive to resume; choose another name");
@@ -210,7 +210,7 @@ async fn go_on_from(
         copy(base, volume, &without(&stray, brought), Before::Anything).await
     };
     session.during(writing(config, name, change)).await?;
-    finish(session, name, &header.snapshot).await
+    finish(session, name, &header.snapshot, header.created).await
 }
 
 /// Whether the volume has the snapshot, from an earlier time. Another one of its name is in the way.
@@ -316,8 +316,21 @@ fn end_of(ranges: &[(u64, u64)]) -> u64 {
 }
 
 /// The volume holds the snapshot: it gets it, and is everybody's.
-async fn finish(session: &mut Session, name: &Name, snapshot: &Identity) -> anyhow::Result<()> {
+async fn finish(
+    session: &mut Session,
+    name: &Name,
+    snapshot: &Identity,
+    created: Option<WallMillis>,
+) -> anyhow::Result<()> {
     let Identity { name: snapshot, token } = snapshot.clone();
     let target = Target { volume: name.clone(), snapshot: Some(snapshot) };
-    session.request(OperatorRequest::VolumeReceived { target, token, forget: true }).await.map(drop)
+    // During a rolling upgrade the server may be one that hangs up at the newer request.
+    let is_upgrading = agents::supported(&session.agent)
+        .await
+        .is_ok_and(|nodes| nodes.iter().any(|(_, node)| node.agent.is_empty()));
+    let request = match created.filter(|_| !is_upgrading) {
+        Some(created) => OperatorRequest::VolumeReceivedAt { target, token, created },
+        None => OperatorRequest::VolumeReceived { target, token, forget: true },
+    };
+    session.request(request).await.map(drop)
 }

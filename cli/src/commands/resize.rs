@@ -6,12 +6,13 @@ use std::sync::Arc;
 use anyhow::bail;
 use csnap_client::{ClientConfig, SpareHead, Volume};
 use csnap_proto::blob::is_zero;
-use csnap_proto::limits::CHUNK_BYTES_MIN;
+use csnap_proto::limits::{CHUNK_BYTES_MIN, VOLUME_BYTES_MAX};
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 use csnap_proto::{Name, Target};
 
 use super::content::{client_config, pieces};
+use crate::args::NewSize;
 use crate::operator::Session;
 use crate::{agents, pool, size};
 
@@ -21,20 +22,31 @@ const CUT_BYTES: u64 = 1 << 30;
 /// Looked at for data at once, bytes.
 const LOOK_BYTES: u64 = 1 << 40;
 
-pub(crate) async fn run(dir: &Path, name: Name, size_bytes: u64, force: bool) -> anyhow::Result<()> {
+pub(crate) async fn run(dir: &Path, name: Name, size: NewSize, force: bool) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
     // Before anything is attached that our death would leave behind.
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
     let config = client_config(&session).await?;
-    pool::check_size(config.shared, size_bytes)?;
     let volume = session.volume(&name).await?;
+    let size_bytes = match size {
+        NewSize::To(size_bytes) => Some(size_bytes),
+        NewSize::Plus(by) => volume.size_bytes.checked_add(by),
+        NewSize::Minus(by) => volume.size_bytes.checked_sub(by),
+    };
+    let Some(size_bytes) = size_bytes.filter(|size| (1..=VOLUME_BYTES_MAX).contains(size)) else {
+        bail!(
+            "{name} has {}, and the new size must be between 1 and {VOLUME_BYTES_MAX} bytes",
+            size::show(volume.size_bytes)
+        );
+    };
+    pool::check_size(config.shared, size_bytes)?;
     let resized = if size_bytes >= volume.size_bytes {
         grow(&mut session, &config, &volume, size_bytes).await
     } else {
         resize(&mut session, &config, name, size_bytes, force).await
     };
     session.close().await;
-    resized
+    resized.inspect(|()| size::warn_if_unaligned(size_bytes))
 }
 
 async fn grow(

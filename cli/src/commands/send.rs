@@ -4,10 +4,11 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use csnap_client::Volume;
 use csnap_proto::blob::is_zero;
 use csnap_proto::message::local::ToAgent;
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -17,8 +18,8 @@ use super::diff;
 use super::resize::data_between;
 use super::stream::{Header, Identity, Item, What, Writer};
 use crate::agents;
-use crate::args::Span;
-use crate::operator::Session;
+use crate::names::Span;
+use crate::operator::{Session, unexpected};
 
 pub(crate) async fn run(
     dir: &Path,
@@ -32,21 +33,29 @@ pub(crate) async fn run(
     let mut session = Session::open(dir).await?;
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
     let config = client_config(&session).await?;
+    let (older, newer) = what.resolve(&mut session).await?;
     // Open all the while, so that nobody deletes it.
-    let snapshot = Volume::open(config, what.snapshot.clone()).await?;
-    let since = what.since.as_ref().unwrap_or(&what.snapshot);
-    let changed = diff::between(&mut session, since, &what.snapshot).await?;
+    let snapshot = Volume::open(config, newer.clone()).await?;
+    let since = older.as_ref().unwrap_or(&newer);
+    let changed = diff::between(&mut session, since, &newer).await?;
     changed.check_to(snapshot.geometry())?;
     let identity = |target: &csnap_proto::Target, token| {
         let name = target.snapshot.clone().context("a snapshot has a name")?;
         anyhow::Ok(Identity { name, token })
     };
     let geometry = snapshot.geometry();
+    let reply = session.request(OperatorRequest::SnapshotShow { target: newer.clone() }).await?;
+    let OperatorReply::Snapshot(shown) = reply else { return Err(unexpected(&reply)) };
+    ensure!(
+        (shown.volume, Some(shown.epoch)) == (geometry.volume, geometry.snapshot),
+        "{newer} was renamed during the command; try again"
+    );
     let header = Header {
-        snapshot: identity(&what.snapshot, changed.of.to_token.unwrap_or(changed.of.from_token))?,
-        since: what.since.as_ref().map(|since| identity(since, changed.of.from_token)).transpose()?,
+        snapshot: identity(&newer, changed.of.to_token.unwrap_or(changed.of.from_token))?,
+        since: older.as_ref().map(|since| identity(since, changed.of.from_token)).transpose()?,
         size_bytes: geometry.size_bytes,
         chunk: geometry.chunk,
+        created: Some(shown.created),
     };
     let ranges = match header.since {
         Some(_) => changed.ranges,

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use super::volume::{self, attached_to, attachment_json};
 use super::{du, rollback, verify};
-use crate::args::{Snapshot, SnapshotName, Span};
+use crate::args::Snapshot;
+use crate::names::Span;
 use crate::operator::{Session, draw, unexpected};
 use crate::{output, size};
 
@@ -18,17 +19,17 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Snapshot) -> anyhow::Re
     let request = match command {
         Snapshot::Create { targets } => return create(dir, json, targets).await,
         Snapshot::List { volume } => return list(dir, json, volume).await,
-        Snapshot::Show { target } => return show(dir, json, target).await,
+        Snapshot::Show { target } => return show(dir, json, target.resolve(dir).await?).await,
         Snapshot::Delete { targets, dry_run: true, .. } => return weigh(dir, json, targets).await,
         Snapshot::Delete { targets, force, .. } => return delete(dir, targets, force).await,
         Snapshot::Verify { targets } => return verify::run(dir, json, targets).await,
         Snapshot::Rename { target, to } => {
             check_new_name(&to)?;
-            OperatorRequest::SnapshotRename { target: target.0, to }
+            OperatorRequest::SnapshotRename { target: target.resolve(dir).await?, to }
         }
-        Snapshot::Rollback { target } => return rollback::run(dir, target.0).await,
+        Snapshot::Rollback { target } => return rollback::run(dir, target.resolve(dir).await?).await,
         Snapshot::Priority { target, priority } => {
-            OperatorRequest::SnapshotPriority { target: target.0, priority: Some(priority) }
+            OperatorRequest::SnapshotPriority { target: target.resolve(dir).await?, priority: Some(priority) }
         }
     };
     let mut session = Session::open(dir).await?;
@@ -46,8 +47,7 @@ fn check_new_name(name: &Name) -> anyhow::Result<()> {
 }
 
 /// All of one instant, or none.
-async fn create(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> anyhow::Result<()> {
-    let targets: Vec<_> = targets.into_iter().map(|SnapshotName(target)| target).collect();
+async fn create(dir: &Path, json: bool, targets: Vec<Target>) -> anyhow::Result<()> {
     targets.iter().filter_map(|target| target.snapshot.as_ref()).try_for_each(check_new_name)?;
     if targets.len() > SNAPSHOTS_PER_CREATE_MAX {
         bail!("one command can create at most {SNAPSHOTS_PER_CREATE_MAX} snapshots, not {}", targets.len());
@@ -120,23 +120,13 @@ async fn weigh(dir: &Path, json: bool, spans: Vec<Span>) -> anyhow::Result<()> {
 /// Every snapshot that is meant, each once; of a span the oldest first.
 async fn all_of(session: &mut Session, spans: Vec<Span>) -> anyhow::Result<Vec<Target>> {
     let mut all: Vec<Target> = Vec::new();
-    for Span { snapshot, since } in spans {
-        let Some(oldest) = since else {
+    for span in spans {
+        let (oldest, snapshot) = span.resolve(session).await?;
+        let Some(oldest) = oldest else {
             all.push(snapshot);
             continue;
         };
-        let mut of_volume = listed(session, Some(&snapshot.volume)).await?;
-        // Older programs gave such names.
-        let names = (oldest.snapshot.as_ref(), snapshot.snapshot.as_ref());
-        let literal = names.0.zip(names.1).map(|(oldest, youngest)| format!("{oldest}..{youngest}"));
-        let is_literal =
-            |s: &&SnapshotInfo| s.target.snapshot.as_ref().map(Name::as_str) == literal.as_deref();
-        if let Some(one) = of_volume.iter().find(is_literal) {
-            all.push(one.target.clone());
-            continue;
-        }
-        // Those that were deleted, and go with their clones, are none of them.
-        of_volume.retain(|s| !s.target.to_string().contains(&format!(".deleted-{}", s.epoch)));
+        let of_volume = session.snapshots(Some(&snapshot.volume)).await?;
         let place = |target: &Target| {
             let found = of_volume.iter().position(|s| s.target == *target);
             found.with_context(|| format!("{target} does not exist; see csnap snapshot list"))
@@ -145,32 +135,18 @@ async fn all_of(session: &mut Session, spans: Vec<Span>) -> anyhow::Result<Vec<T
         if last < first {
             bail!("{oldest} is newer than {snapshot}; give the older one first");
         }
-        all.extend(of_volume[first..=last].iter().map(|s| s.target.clone()));
+        // Those that were deleted, and go with their clones, count only if they are named.
+        let counts = |s: &&SnapshotInfo| !s.is_deleted() || s.target == oldest || s.target == snapshot;
+        all.extend(of_volume[first..=last].iter().filter(counts).map(|s| s.target.clone()));
     }
     let mut seen = std::collections::BTreeSet::new();
     all.retain(|target| seen.insert(target.clone()));
     Ok(all)
 }
 
-/// Snapshots of a volume, or of all, by volume and age.
-pub(super) async fn listed(session: &mut Session, of: Option<&Name>) -> anyhow::Result<Vec<SnapshotInfo>> {
-    let mut all = Vec::new();
-    loop {
-        let last = all.last().map(|s: &SnapshotInfo| (s.target.volume.clone(), s.epoch));
-        let request = OperatorRequest::SnapshotList { volume: of.cloned(), after: last };
-        let reply = session.request(request).await?;
-        let OperatorReply::Snapshots { rows, more } = reply else { return Err(unexpected(&reply)) };
-        let over = !more || rows.is_empty();
-        all.extend(rows);
-        if over {
-            return Ok(all);
-        }
-    }
-}
-
 async fn list(dir: &Path, json: bool, volume: Option<Name>) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
-    let all = listed(&mut session, volume.as_ref()).await?;
+    let all = session.snapshots(volume.as_ref()).await?;
     session.close().await;
     if json {
         return output::json(&all.iter().map(as_json).collect());
@@ -184,11 +160,11 @@ async fn list(dir: &Path, json: bool, volume: Option<Name>) -> anyhow::Result<()
     ))
 }
 
-async fn show(dir: &Path, json: bool, target: SnapshotName) -> anyhow::Result<()> {
+async fn show(dir: &Path, json: bool, target: Target) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
-    let reply = session.request(OperatorRequest::SnapshotShow { target: target.0.clone() }).await?;
+    let reply = session.request(OperatorRequest::SnapshotShow { target: target.clone() }).await?;
     let OperatorReply::Snapshot(snapshot) = reply else { return Err(unexpected(&reply)) };
-    let request = OperatorRequest::SnapshotPriority { target: target.0, priority: None };
+    let request = OperatorRequest::SnapshotPriority { target, priority: None };
     let reply = session.request(request).await?;
     let OperatorReply::Priority(priority) = reply else { return Err(unexpected(&reply)) };
     let shared = du::held(&mut session, &snapshot.target.volume, Some(snapshot.epoch)).await?.bytes;

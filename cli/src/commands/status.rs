@@ -76,9 +76,14 @@ pub(crate) async fn gather(dir: &Path) -> anyhow::Result<Gathered> {
         .into_iter()
         .map(|socket| tokio::spawn(async move { agents::status(&socket.path).await }))
         .collect();
-    let mut statuses = Vec::new();
+    let (mut statuses, mut silence) = (Vec::new(), None);
     for answer in asked {
-        statuses.extend(answer.await?.ok());
+        match answer.await? {
+            Ok(status) => statuses.push(status),
+            Err(error) => {
+                silence = Some(format!("no agent is responding: {error:#}; {}", agents::cure_for(&error)))
+            }
+        }
     }
     for status in &statuses {
         for other in status.nodes.iter().filter(|other| other.node != status.node) {
@@ -94,9 +99,10 @@ pub(crate) async fn gather(dir: &Path) -> anyhow::Result<Gathered> {
         lockds: None,
         nodes,
         server: newest_server(&statuses),
-        vacancy: statuses.iter().find_map(|status| status.vacancy.clone()).or_else(|| {
-            statuses.is_empty().then(|| "no agent is responding; start the agent or csnap up".to_owned())
-        }),
+        vacancy: statuses
+            .iter()
+            .find_map(|status| status.vacancy.clone())
+            .or(silence.filter(|_| statuses.is_empty())),
         clients: statuses
             .into_iter()
             .flat_map(|status| status.clients.into_iter().map(move |client| (status.node.clone(), client)))
@@ -245,7 +251,16 @@ impl Gathered {
 
     /// An agent that is a moment behind says so although another one knows better.
     fn why_vacant(&self) -> Option<&str> {
-        self.vacancy.as_deref().filter(|_| self.server_state() != "serving")
+        match self.server_state() {
+            "serving" => None,
+            // The server's own agent knows that it is gone, and the others do not yet.
+            "vacant" => Some(
+                self.vacancy
+                    .as_deref()
+                    .unwrap_or("the server has just stopped, and the next is being elected"),
+            ),
+            _ => Some(self.vacancy.as_deref().unwrap_or("the server is taking over")),
+        }
     }
 
     pub(crate) fn server_line(&self) -> String {
@@ -253,7 +268,7 @@ impl Gathered {
             (Some(server), None) => {
                 format!("{} {} term {} at {}\n", server.node, self.server_state(), server.term, server.tcp)
             }
-            (_, why) => format!("{}: {}\n", self.server_state(), why.unwrap_or("no agent reports a reason")),
+            (_, why) => format!("{}: {}\n", self.server_state(), why.unwrap_or_default()),
         }
     }
 
@@ -299,7 +314,10 @@ impl Gathered {
                     held.concat()
                 )
             }
-            None => "pool    unknown (no server is responding)\n".to_owned(),
+            None if self.why_vacant().is_some() => "pool    unknown (no server is responding)\n".to_owned(),
+            None => {
+                format!("pool    unknown (the server did not answer within {} s)\n", SERVER_WITHIN.as_secs())
+            }
         };
         let server = format!("server  {}", self.server_line());
         format!(

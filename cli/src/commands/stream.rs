@@ -11,7 +11,7 @@ use std::io::{self, Read, Write};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use csnap_proto::{ChunkSize, Name, RequestToken};
+use csnap_proto::{ChunkSize, Name, RequestToken, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use super::content::PIECE_BYTES;
@@ -39,6 +39,9 @@ pub(crate) struct Header {
     pub(crate) since: Option<Identity>,
     pub(crate) size_bytes: u64,
     pub(crate) chunk: ChunkSize,
+    /// When the snapshot was taken. It travels as the content of the header's item, which older releases neither write nor read.
+    #[serde(skip)]
+    pub(crate) created: Option<WallMillis>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +91,9 @@ impl<W: Write> Writer<W> {
 
     pub(crate) fn put(&mut self, item: &Item) -> io::Result<()> {
         let mut body = postcard::to_stdvec(&item.what).map_err(io::Error::other)?;
+        if let What::Header(Header { created: Some(created), .. }) = item.what {
+            body.extend_from_slice(&created.0.to_le_bytes());
+        }
         body.extend_from_slice(&item.content);
         let length = u32::try_from(body.len()).map_err(io::Error::other)?;
         self.hash = next_hash(self.hash, &body);
@@ -134,7 +140,11 @@ impl<R: Read> Reader<R> {
             bail!("the input is damaged: hash mismatch");
         }
         let body = Bytes::from(body);
-        let (what, content) = postcard::take_from_bytes(&body).context("the input is damaged")?;
+        let (mut what, content) = postcard::take_from_bytes(&body).context("the input is damaged")?;
+        if let What::Header(header) = &mut what {
+            header.created = content.first_chunk().map(|millis| WallMillis(u64::from_le_bytes(*millis)));
+            return Ok(what.into());
+        }
         Ok(Item { what, content: body.slice_ref(content) })
     }
 
@@ -163,6 +173,7 @@ mod tests {
             since: Some(identity("a", 1)),
             size_bytes: 1 << 20,
             chunk: ChunkSize::MIN,
+            created: Some(WallMillis(7)),
         };
         let data = Item { what: What::Data { offset: 4096 }, content: vec![7; 4096].into() };
         vec![

@@ -17,9 +17,8 @@ use serde_json::json;
 
 use super::content::{PIECES_AT_ONCE, client_config, pieces, progress};
 use super::diff;
-use super::snapshot::listed;
 use super::tree::HashTree;
-use crate::args::SnapshotName;
+use crate::names::Named;
 use crate::operator::{Session, unexpected};
 use crate::{agents, output};
 
@@ -49,10 +48,11 @@ struct Reading {
     read_bytes: u64,
 }
 
-pub(crate) async fn run(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> anyhow::Result<()> {
+pub(crate) async fn run(dir: &Path, json: bool, targets: Vec<Named>) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
     let mut snapshots = Vec::new();
-    for SnapshotName(target) in targets {
+    for named in targets {
+        let target = named.resolve(dir).await?;
         match session.request(OperatorRequest::SnapshotShow { target }).await? {
             OperatorReply::Snapshot(snapshot) => snapshots.push(snapshot),
             other => return Err(unexpected(&other)),
@@ -63,7 +63,7 @@ pub(crate) async fn run(dir: &Path, json: bool, targets: Vec<SnapshotName>) -> a
 
 pub(crate) async fn scrub(dir: &Path, json: bool, volume: Option<Name>) -> anyhow::Result<()> {
     let mut session = Session::open(dir).await?;
-    let snapshots = listed(&mut session, volume.as_ref()).await?;
+    let snapshots = session.snapshots(volume.as_ref()).await?;
     verify(session, json, snapshots).await
 }
 
@@ -106,6 +106,35 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
         );
     }
     Ok(())
+}
+
+/// Reads the snapshots that have a recorded hash, and returns their number. Fails at the first that differs. Records no hash.
+pub(super) async fn against_recorded(
+    session: &mut Session,
+    snapshots: Vec<SnapshotInfo>,
+) -> anyhow::Result<usize> {
+    agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
+    let config = client_config(session).await?;
+    let (mut verified, mut before) = (0, None);
+    for snapshot in snapshots {
+        let recorded =
+            OperatorRequest::SnapshotHash { volume: snapshot.volume, epoch: snapshot.epoch, hash: None };
+        if matches!(session.request(recorded).await?, OperatorReply::Hash(None)) {
+            continue;
+        }
+        let carried = carry_over(session, before.take(), &snapshot).await;
+        let tree = carried.unwrap_or_else(|| HashTree::new(snapshot.size_bytes));
+        let mut reading = Reading { snapshot, tree, read_bytes: 0 };
+        let target = reading.snapshot.target.clone();
+        match look(session, &config, &mut reading).await? {
+            Verdict::First(_) | Verdict::Same(_) => verified += 1,
+            Verdict::Damaged { .. } => bail!("{target} does not match its recorded hash"),
+            Verdict::Unreadable(error) => return Err(error.context(format!("cannot read {target}"))),
+            Verdict::Gone => continue,
+        }
+        before = Some(reading);
+    }
+    Ok(verified)
 }
 
 /// What was read of the snapshot `before` and holds for the `next` one as well; `None` where that cannot be told.

@@ -1,8 +1,7 @@
 //! `csnap volume …`
 
 use std::fmt::Display;
-use std::os::unix::fs::FileTypeExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, bail};
 use csnap_proto::message::operate::{Attachment, OperatorReply, OperatorRequest, Source, VolumeInfo};
@@ -10,8 +9,10 @@ use csnap_proto::message::volume::Head;
 use csnap_proto::{ChunkSize, Name, Target};
 use serde_json::{Value, json};
 
+use super::origin::{self, Candidate};
 use super::{flatten, import, resize};
 use crate::args::{Layout, Volume, VolumeCreate};
+use crate::image::Format;
 use crate::operator::{Session, unexpected};
 use crate::{output, pool, size};
 
@@ -27,6 +28,7 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Volume) -> anyhow::Resu
         Volume::Delete { name } => delete(dir, name).await,
         Volume::Resize { name, size, force } => resize::run(dir, name, size, force).await,
         Volume::Flatten { name } => flatten::run(dir, name).await,
+        Volume::Readopt { name, origin } => show(json, &origin::readopt(dir, name, origin).await?),
     }
 }
 
@@ -54,9 +56,12 @@ async fn create(dir: &Path, json: bool, create: VolumeCreate) -> anyhow::Result<
         (Some(_), _) if create.layout == Layout::Thin => {
             bail!("--origin requires the in-place layout; use --from to copy the image into a thin volume")
         }
+        (Some(_), _) if create.format.is_some_and(|format| format != Format::Raw) => {
+            bail!("--origin adopts only raw images; use --from to convert another format")
+        }
         (Some(origin), _) => {
-            let path = absolute(origin)?;
-            request_create(dir, &create, create.size.unwrap_or(0), Source::Adopt { path }).await?
+            let Candidate { path, size_bytes, .. } = Candidate::examine(origin, create.format.is_some())?;
+            request_create(dir, &create, create.size.unwrap_or(size_bytes), Source::Adopt { path }).await?
         }
         (None, Some(file)) => import::run(dir, &create, file).await?,
         (None, None) => {
@@ -65,6 +70,7 @@ async fn create(dir: &Path, json: bool, create: VolumeCreate) -> anyhow::Result<
             request_create(dir, &create, size_bytes, source).await?
         }
     };
+    size::warn_if_unaligned(volume.size_bytes);
     show(json, &volume)
 }
 
@@ -75,11 +81,7 @@ async fn request_create(
     source: Source,
 ) -> anyhow::Result<VolumeInfo> {
     let mut session = Session::open(dir).await?;
-    let length = match &source {
-        Source::Adopt { path } => std::fs::metadata(path)?.len(),
-        _ => size_bytes,
-    };
-    let chunk = pool::chunk_for(&session.agent, create.chunk, create.layout, length).await?;
+    let chunk = pool::chunk_for(&session.agent, create.chunk, create.layout, size_bytes).await?;
     let name = create.name.clone();
     let reply = session.request(OperatorRequest::VolumeCreate { name, size_bytes, chunk, source }).await?;
     session.close().await;
@@ -91,35 +93,16 @@ pub(crate) async fn clone(dir: &Path, json: bool, of: Target, name: Name) -> any
     let mut session = Session::open(dir).await?;
     // The snapshot's size and chunks.
     let (size_bytes, chunk) = (0, ChunkSize::THIN);
-    let source = Source::Clone { of };
+    let (parent, source) = (of.volume.clone(), Source::Clone { of });
+    let was_in_place = session.volume(&parent).await?.head == Head::Pool;
     let reply = session.request(OperatorRequest::VolumeCreate { name, size_bytes, chunk, source }).await?;
+    if was_in_place && session.volume(&parent).await.is_ok_and(|now| now.head != Head::Pool) {
+        output::note(format_args!(
+            "converted {parent} from in-place to thin, to share its data; it is no longer a single raw image"
+        ));
+    }
     session.close().await;
     show(json, &volume_of(reply)?)
-}
-
-/// Where devices have names that last.
-const DEVICE_NAMES: [&str; 2] = ["/dev/mapper", "/dev/disk/by-id"];
-
-/// The path by which the server and every client open the origin, also after the next boot. A block device keeps the link
-/// that it was named by, or gets one: what links lead to (`/dev/dm-3`, `/dev/sdb`) may be another disk by then.
-fn absolute(path: &Path) -> anyhow::Result<String> {
-    let found = path.canonicalize().with_context(|| format!("origin {}", path.display()))?;
-    let lasting = match found.metadata()?.file_type().is_block_device() {
-        true if path.is_symlink() => std::path::absolute(path)?,
-        true => link_to(&found, &DEVICE_NAMES).unwrap_or(found),
-        false => found,
-    };
-    lasting.into_os_string().into_string().map_err(|path| anyhow::anyhow!("{} is not UTF-8", path.display()))
-}
-
-/// The first link in one of the directories that leads to `file`.
-fn link_to(file: &Path, directories: &[impl AsRef<Path>]) -> Option<PathBuf> {
-    let links = |directory: &Path| {
-        let mut links: Vec<_> = directory.read_dir().ok()?.flatten().map(|entry| entry.path()).collect();
-        links.sort_unstable();
-        links.into_iter().find(|link| link.is_symlink() && link.canonicalize().is_ok_and(|to| to == file))
-    };
-    directories.iter().find_map(|directory| links(directory.as_ref()))
 }
 
 async fn ask(dir: &Path, request: OperatorRequest) -> anyhow::Result<VolumeInfo> {
@@ -241,26 +224,4 @@ pub(crate) fn attachment_json(a: &Attachment) -> Value {
         "snapshot": a.snapshot,
         "present": a.present,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::symlink;
-
-    use super::*;
-
-    #[test]
-    fn a_device_is_known_by_a_name_that_lasts() {
-        let dev = tempfile::tempdir().expect("a directory");
-        let dev = dev.path().canonicalize().expect("just made");
-        let names = [dev.join("mapper"), dev.join("by-id")];
-        names.iter().for_each(|names| std::fs::create_dir(names).expect("fresh"));
-        std::fs::write(dev.join("sda"), "").expect("fresh");
-        std::fs::write(dev.join("sdb"), "").expect("fresh");
-        assert_eq!(link_to(&dev.join("sdb"), &names), None);
-        for (name, to) in [("ata-1", "sda"), ("wwn-2", "sdb"), ("scsi-2", "sdb"), ("gone", "sdc")] {
-            symlink(dev.join(to), names[1].join(name)).expect("fresh");
-        }
-        assert_eq!(link_to(&dev.join("sdb"), &names), Some(names[1].join("scsi-2")));
-    }
 }

@@ -107,7 +107,7 @@ pub(crate) fn attach(remote: &Remote, path: &Path, shape: DeviceShape) -> anyhow
             remote.nbd_client(&device.path(), shape)
         );
     }
-    let mut keeper = Command::new(std::env::current_exe()?);
+    let mut keeper = Command::new(crate::binary::path()?);
     // It is there for long, and must not hold a file system by its directory.
     keeper.current_dir("/").args(["attach", "--keep", "--uri", remote.uri()]).arg(device.path());
     keeper.arg("--block-size").arg(shape.block_size.to_string());

@@ -3,21 +3,29 @@
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::layout::{LockdDir, NodeDir};
+use super::tell_once;
+use crate::{binary, daemon, output};
 
 /// A child that stays up this long starts again without waiting when it ends.
 const HEALTHY_AFTER: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+/// A child that has failed so often in a row, which takes three seconds, does not wait for a predecessor's lock or port any more.
+const FAILURES_HOPELESS: u32 = 6;
 
 /// A child that was asked to end and has not is killed then: an agent gives its server three seconds.
 const STOP_WITHIN: Duration = Duration::from_secs(4);
@@ -43,20 +51,36 @@ impl Program {
 
     fn spawn(&self) -> anyhow::Result<Child> {
         let log = File::options().create(true).append(true).open(&self.log);
-        let log = log.with_context(|| self.log.display().to_string())?;
-        Command::new(std::env::current_exe()?)
+        let log = match log {
+            // A full disk must not keep csnap from starting.
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Stdio::null(),
+            log => log.with_context(|| format!("cannot open {}", self.log.display()))?.into(),
+        };
+        let binary = binary::path()?;
+        let mut child = Command::new(binary)
             .arg(self.daemon)
             .arg("--config")
             .arg(&self.config)
             .arg("--supervisor-pid")
             .arg(std::process::id().to_string())
+            .env(daemon::ERRORS_TO_STDOUT, "1")
             .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
+            .stdout(Stdio::piped())
             .stderr(log)
             // ^C on the terminal is ours alone; we stop children in order.
             .process_group(0)
             .spawn()
-            .with_context(|| format!("cannot start {}", self.name))
+            .with_context(|| format!("cannot start {}", binary.display()))?;
+        tokio::spawn(relay(self.name.clone(), child.stdout.take().expect("it is piped")));
+        Ok(child)
+    }
+}
+
+/// Shows the errors that a child, and the children of an agent, exit with. They come through a pipe because the log may lie on a full disk.
+async fn relay(name: String, errors: ChildStdout) {
+    let mut lines = BufReader::new(errors).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        tell_once(&name, &format!("{name}: {line}"));
     }
 }
 
@@ -64,12 +88,18 @@ impl Program {
 pub(super) struct Supervised {
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
+    /// How often in a row it has ended soon after its start.
+    failures: Arc<AtomicU32>,
 }
 
 impl Supervised {
     pub(super) fn start(program: Program) -> Self {
-        let (stop, stopping) = watch::channel(false);
-        Self { stop, task: tokio::spawn(keep(program, stopping)) }
+        let ((stop, stopping), failures) = (watch::channel(false), Arc::default());
+        Self { stop, task: tokio::spawn(keep(program, stopping, Arc::clone(&failures))), failures }
+    }
+
+    pub(super) fn cannot_start(&self) -> bool {
+        self.failures.load(Ordering::Relaxed) >= FAILURES_HOPELESS
     }
 
     pub(super) fn ask_to_stop(&self) {
@@ -82,24 +112,29 @@ impl Supervised {
     }
 }
 
-async fn keep(program: Program, mut stopping: watch::Receiver<bool>) {
+async fn keep(program: Program, mut stopping: watch::Receiver<bool>, failures: Arc<AtomicU32>) {
     let mut backoff = BACKOFF_MIN;
     loop {
         let started = Instant::now();
         let ended = match program.spawn() {
             Ok(child) => match run(child, &mut stopping).await {
-                Some(status) => status.to_string(),
+                Some(status) => {
+                    format!("exited ({status}) and is being restarted; its log is {}", program.log.display())
+                }
                 None => return,
             },
-            Err(error) => format!("{error:#}"),
+            Err(error) => format!("does not start: {error:#}"),
         };
-        let healthy = started.elapsed() >= HEALTHY_AFTER;
-        backoff = if healthy { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-        eprintln!(
-            "csnap: {} exited ({ended}) and is being restarted; its log is {}",
-            program.name,
-            program.log.display()
-        );
+        let ended = format!("{} {ended}", program.name);
+        if started.elapsed() >= HEALTHY_AFTER {
+            backoff = BACKOFF_MIN;
+            failures.store(0, Ordering::Relaxed);
+            output::note(ended);
+        } else {
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+            failures.fetch_add(1, Ordering::Relaxed);
+            tell_once(&program.name, &ended);
+        }
         tokio::select! {
             () = tokio::time::sleep(backoff) => {}
             _ = stopping.wait_for(|stop| *stop) => return,

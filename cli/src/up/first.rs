@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use csnap_proto::message::local::ServerState;
 use csnap_proto::message::operate::{OperatorRequest, Source};
 
+use super::child::Supervised;
 use super::layout::{Layout, NodeDir, first_volume};
+use super::tell_once;
 use crate::operator::Session;
-use crate::{agents, args, pool};
+use crate::{agents, args, output, pool};
 
 /// Size of the first volume: enough to play with, nothing until it is written.
 const FIRST_VOLUME_BYTES: u64 = 1 << 30;
@@ -16,16 +18,26 @@ const FIRST_VOLUME_BYTES: u64 = 1 << 30;
 /// Between two looks.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// After this long, and then as often, a person is told what is waited for.
+/// After this long, and then as often, a person is told what is waited for, if that is news.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
 /// Exporters are waited for this long; one that does not come up is told in its log, and started again.
 const EXPORTERS_WITHIN: Duration = Duration::from_secs(10);
 
-/// Waits for a server that serves, and says what is missing.
-pub(super) async fn wait_for_server(layout: &Layout) -> anyhow::Result<()> {
+/// Waits for a server that serves, and says what is missing. Fails if the daemons that it takes do not start.
+pub(super) async fn wait_for_server(
+    layout: &Layout,
+    lockds: &[Supervised],
+    nodes: &[Supervised],
+) -> anyhow::Result<()> {
     let mut tell_at = tokio::time::Instant::now() + TELL_EVERY;
     loop {
+        let failing = lockds.iter().filter(|lockd| lockd.cannot_start()).count();
+        ensure!(2 * failing < lockds.len(), "giving up: lockd cannot start, for the reason above");
+        ensure!(
+            !nodes.iter().all(Supervised::cannot_start),
+            "giving up: no agent can start, for the reason above"
+        );
         let mut why = "the agents are not responding yet".to_owned();
         for node in &layout.nodes {
             let Ok(status) = agents::status(&node.config.agent_sock).await else { continue };
@@ -36,7 +48,7 @@ pub(super) async fn wait_for_server(layout: &Layout) -> anyhow::Result<()> {
         }
         if tokio::time::Instant::now() >= tell_at {
             tell_at += TELL_EVERY;
-            eprintln!("csnap: waiting for a server: {why}; the logs are in the nodes' directories");
+            tell_once("", &format!("waiting for a server: {why}; the logs are in the nodes' directories"));
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
@@ -73,7 +85,7 @@ pub(super) async fn wait_for_exporters(layout: &Layout) {
         }
     };
     if tokio::time::timeout(EXPORTERS_WITHIN, waiting).await.is_err() {
-        eprintln!("csnap: not every exporter is up yet; see csnap node list and the logs");
+        output::note("not every exporter is up yet; see csnap node list and the logs");
     }
 }
 

@@ -30,8 +30,10 @@ pub(super) async fn grow(layout: &Layout) {
         }
         if let Some(add) = first_apart(&gathered) {
             match group::request(&lockds, add).await {
-                Ok(done) => eprintln!("csnap: {done}"),
-                Err(error) => eprintln!("csnap: cannot add a lockd to the group yet: {error:#}"),
+                Ok(done) => crate::output::note(done),
+                Err(error) => {
+                    super::tell_once("", &format!("cannot add a lockd to the group yet: {error:#}"))
+                }
             }
         }
         tokio::time::sleep(LOOK_AGAIN).await;

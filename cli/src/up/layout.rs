@@ -25,11 +25,13 @@ use csnap_proto::{Name, Target};
 use csnap_server::term::{PoolError, create_pool, open_pool};
 use csnap_storage::posix::{PosixOptions, PosixStorage};
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, free_port};
+use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use crate::args;
 use crate::commands::attach_uri;
+use crate::hosts::Hosts;
+use crate::{args, output};
 
 /// Lockds of a group: the fewest that bear the loss of one.
 const GROUP: u32 = 3;
@@ -89,18 +91,52 @@ impl Layout {
         make_pool(&dir.join("pool")).await?;
         let mut remembered = read_remembered(&dir.join("up.toml"))?;
         // Held meanwhile, so that no lockd gets the exporter's port.
-        let held = hold_address(up.nbd).await?;
-        let nbd = held.local_addr()?;
+        let held = OptionFuture::from(up.nbd.0.map(hold_address)).await.transpose()?;
+        let nbd = held.as_ref().map(TcpListener::local_addr).transpose()?;
         let lockds = choose_lockds(&dir, up.nodes, &mut remembered)?;
         let mut layout = Self { dir, lockds, nodes: Vec::new(), remembered, _lock: lock };
         layout.write_lockds()?;
         for i in 1..=up.nodes {
-            let node = layout.prepare_node(i, (i == 1).then_some(nbd))?;
+            let node = layout.prepare_node(i, nbd.filter(|_| i == 1))?;
             layout.nodes.push(node);
         }
+        layout.forget_lost_cluster()?;
         layout.remember()?;
         link(&layout.dir.join("nbd.sock"), Path::new("n1/nbd.sock"))?;
         Ok(layout)
+    }
+
+    /// If no lockd has its data any more, they will form a new cluster, which the agents must not refuse.
+    fn forget_lost_cluster(&self) -> anyhow::Result<()> {
+        let is_lost = |lockd: &LockdDir| match lockd.dir.join("data").read_dir() {
+            Ok(mut files) => files.next().is_none(),
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        };
+        let saved: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|node| node.config.state.join("cluster"))
+            .filter(|path| path.exists())
+            .collect();
+        if saved.is_empty() || !self.lockds.iter().all(is_lost) {
+            return Ok(());
+        }
+        output::note(
+            "lockd's data is gone, so it starts as a new cluster; volumes and snapshots are unaffected, but locks and keys are lost",
+        );
+        saved.iter().try_for_each(|path| {
+            std::fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))
+        })
+    }
+
+    /// A warning, if the first node's exporter serves every local user.
+    pub(super) fn open_port(&self) -> Option<String> {
+        let node = self.nodes.first().filter(|node| node.config.nbd_tcp_users.is_none())?;
+        let address = node.config.nbd_tcp.filter(|address| Address::from(*address).is_local())?;
+        Some(format!(
+            "every local user can read and write all volumes through {address}; use --nbd none, or set nbd_tcp_users in {}",
+            node.dir.join("agent.toml").display()
+        ))
     }
 
     fn lockd_addresses(&self) -> Vec<SocketAddr> {
@@ -135,7 +171,7 @@ impl Layout {
         let fresh = NodeConfig::new(node, self.dir.join("pool"), self.lockd_addresses(), &dir);
         let config = match std::fs::read_to_string(&path) {
             Ok(text) => {
-                let found = NodeConfig::read(&text, &path)?;
+                let found = NodeConfig::read(&Hosts::default().resolve_in(&text, &path)?, &path)?;
                 if found.etcd.is_some() {
                     bail!(
                         "{}: csnap up runs a lockd of its own; remove [etcd], or start this node with csnap agent --config",
@@ -220,7 +256,8 @@ fn choose_lockds(dir: &Path, nodes: u32, remembered: &mut Remembered) -> anyhow:
 /// Takes the directory for this process, until it ends.
 fn take(dir: &Path) -> anyhow::Result<File> {
     let path = dir.join("up.lock");
-    let mut file = File::options().create(true).truncate(false).read(true).write(true).open(&path)?;
+    let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
+    let mut file = file.with_context(|| format!("cannot open {}", path.display()))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
@@ -234,16 +271,16 @@ fn take(dir: &Path) -> anyhow::Result<File> {
         }
         Err(error) => return Err(error).with_context(|| format!("cannot lock {}", path.display())),
     }
-    file.set_len(0)?;
-    writeln!(file, "{}", std::process::id())?;
+    // Only for the message above, so a full disk need not take it.
+    let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
     Ok(file)
 }
 
 /// Makes the pool, goes on with one that was begun, or sees that the one there is one that this version can use.
 async fn make_pool(path: &Path) -> anyhow::Result<()> {
-    make_dir(path)?;
-    let storage = PosixStorage::open(path, PosixOptions::default())?;
+    crate::pool::create_directory(path)?;
     let made = async {
+        let storage = PosixStorage::open(path, PosixOptions::default())?;
         if matches!(open_pool(&storage).await, Err(PoolError::NotAPool | PoolError::HalfMade)) {
             match create_pool(&storage, &crate::pool::plan(path, false)?.0).await {
                 Ok(_) | Err(PoolError::Exists) => {}
@@ -266,7 +303,23 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     }
     let new = path.with_extension("new");
     let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path));
+    let written = match written {
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            let _ = std::fs::remove_file(&new);
+            overwrite(path, text)
+                .map_err(|_| error)
+                .context("the disk is full; free some space, or delete emergency-ballast in the pool")
+        }
+        written => written.map_err(Into::into),
+    };
     written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Writes into the block that a file has already.
+fn overwrite(path: &Path, text: &str) -> std::io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.set_len(text.len() as u64)
 }
 
 fn read_remembered(path: &Path) -> anyhow::Result<Remembered> {
@@ -318,6 +371,9 @@ async fn hold_address(wanted: SocketAddr) -> anyhow::Result<TcpListener> {
 
 /// Makes `path` a link to `target`, whatever was there.
 fn link(path: &Path, target: &Path) -> anyhow::Result<()> {
+    if path.read_link().is_ok_and(|found| found == target) {
+        return Ok(());
+    }
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(error).with_context(|| path.display().to_string());

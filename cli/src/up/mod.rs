@@ -10,7 +10,9 @@ mod first;
 mod grow;
 mod layout;
 
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -23,6 +25,21 @@ use layout::Layout;
 
 /// An exporter that has not ended by then is left to end with us.
 const EXPORTERS_WITHIN: Duration = Duration::from_secs(5);
+
+/// Most messages that are remembered as told; then all may be told again.
+const TOLD_MAX: usize = 256;
+
+/// Tells the user something about `subject`, unless that was told before, if only with other numbers in it.
+fn tell_once(subject: &str, text: &str) {
+    static TOLD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
+    if told.len() == TOLD_MAX {
+        told.clear();
+    }
+    if told.insert(subject.chars().chain(text.chars().filter(|c| !c.is_ascii_digit())).collect()) {
+        output::note(text);
+    }
+}
 
 /// Runs until ^C or SIGTERM.
 pub(crate) fn run(dir: &Path, up: args::Up) -> anyhow::Result<()> {
@@ -39,7 +56,11 @@ async fn run_up(dir: &Path, up: args::Up) -> anyhow::Result<()> {
     let lockds: Vec<_> = layout.lockds.iter().map(|lockd| Supervised::start(Program::lockd(lockd))).collect();
     let agents: Vec<_> = layout.nodes.iter().map(|node| Supervised::start(Program::agent(node))).collect();
     let result = tokio::select! {
-        (result, ()) = async { tokio::join!(serve(&layout), grow::grow(&layout)) } => result,
+        result = serve(&layout, &lockds, &agents) => result,
+        never = async {
+            grow::grow(&layout).await;
+            std::future::pending().await
+        } => never,
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
@@ -57,11 +78,13 @@ async fn run_up(dir: &Path, up: args::Up) -> anyhow::Result<()> {
 }
 
 /// Waits until everything serves, says so, and then for ever.
-async fn serve(layout: &Layout) -> anyhow::Result<()> {
-    first::wait_for_server(layout).await?;
+async fn serve(layout: &Layout, lockds: &[Supervised], agents: &[Supervised]) -> anyhow::Result<()> {
+    first::wait_for_server(layout, lockds, agents).await?;
     let has_first_volume = first::make_volume(layout).await?;
     first::wait_for_exporters(layout).await;
-    output::print(&layout.announcement(has_first_volume))?;
+    layout.open_port().into_iter().for_each(output::note);
+    // Standard output may be a file on a full disk, which is when csnap must run to free space.
+    let _ = output::print(&layout.announcement(has_first_volume));
     std::future::pending().await
 }
 

@@ -22,7 +22,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use csnap_proto::message::volume::{Geometry, Head};
 use csnap_proto::{InstanceId, Layer, Name, VolumeId};
-use csnap_storage::posix::{forget_unwritten, identity_of, uncached, writers};
+use csnap_storage::posix::{forget_unwritten, uncached, writers};
 use csnap_storage::{Capabilities, Identity};
 
 use crate::core::{IoFailure, RequestError};
@@ -36,6 +36,7 @@ mod compared;
 mod direct;
 mod kept;
 mod layers;
+mod origin;
 mod pace;
 mod runs;
 mod space;
@@ -108,7 +109,7 @@ impl HeadFile {
         };
         let file = open_data(&path, writes, config.shared).map_err(|error| cannot("open", &path, &error))?;
         if let Head::Adopted { device, inode, .. } = geometry.head {
-            check_identity(&file, &path, Identity { device, inode })?;
+            origin::check(&config.pool, geometry, &file, &path, Identity { device, inode })?;
         }
         let direct = config.shared.then(|| Direct::new(geometry.size_bytes)).transpose()?;
         let opened = || {
@@ -459,17 +460,6 @@ fn block_bytes(file: &File) -> io::Result<u64> {
 }
 
 /// An adopted origin must be the file or device that the server saw when it was adopted.
-fn check_identity(file: &File, path: &Path, adopted: Identity) -> Result<(), RequestError> {
-    let found = identity_of(file).map_err(|error| cannot("examine", path, &error.into()))?;
-    if found.is_still(adopted) {
-        return Ok(());
-    }
-    let path = path.display();
-    Err(RequestError::Media(format!(
-        "{path} is not the origin that was adopted ({adopted:?}, found {found:?}); put the original back"
-    )))
-}
-
 fn failure(what: &str, path: &Path, error: &io::Error) -> IoFailure {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => IoFailure::NoSpace,

@@ -4,6 +4,7 @@
 use std::fs::File;
 
 use csnap_proto::{ChunkSize, Epoch, Name, Target, VolumeId};
+use csnap_storage::posix::identity_of;
 use csnap_storage::posix::loop_device::{LoopDevice, Medium};
 use proptest::prelude::*;
 

@@ -6,10 +6,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{FrameDecoder, Term};
-use tokio::net::TcpStream;
+use csnap_transport::{Stream, WriteHalf};
+use futures_util::FutureExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
 use super::clock;
@@ -26,8 +28,8 @@ const IDLE: Duration = Duration::from_secs(3600);
 /// Runs until the attachment is over.
 pub(super) async fn run(shared: Arc<Shared>, source: ServerSource, serves: watch::Receiver<Term>) {
     tokio::select! {
-        () = keep_connected(&shared, &source) => {}
-        never = pass_news_on(&shared, serves) => match never {},
+        () = keep_connected(&shared, &source, &serves) => {}
+        never = pass_news_on(&shared, serves.clone()) => match never {},
     }
 }
 
@@ -40,14 +42,14 @@ async fn pass_news_on(shared: &Arc<Shared>, mut serves: watch::Receiver<Term>) -
     std::future::pending().await
 }
 
-async fn keep_connected(shared: &Arc<Shared>, source: &ServerSource) {
+async fn keep_connected(shared: &Arc<Shared>, source: &ServerSource, serves: &watch::Receiver<Term>) {
     shared.drive(Input::Tick);
     while !shared.lock().is_over() {
         let wanted = shared.lock().wanted;
         match wanted {
             None => wait(shared).await,
             Some(suspect) => {
-                if let Some(connected) = connect(shared, source, suspect).await {
+                if let Some(connected) = connect(shared, source, suspect, serves).await {
                     serve(shared, connected).await;
                 }
             }
@@ -73,9 +75,14 @@ async fn deadline(shared: &Arc<Shared>) {
 }
 
 /// Gets a socket; `None` when something else happened first that may have changed the wish.
-async fn connect(shared: &Arc<Shared>, source: &ServerSource, suspect: Term) -> Option<Connected> {
+async fn connect(
+    shared: &Arc<Shared>,
+    source: &ServerSource,
+    suspect: Term,
+    serves: &watch::Receiver<Term>,
+) -> Option<Connected> {
     let note = |error: &_| tracing::debug!(target = %shared.target, %error, "no server yet");
-    let connecting = source.connect(suspect, note);
+    let connecting = source.connect(suspect, serves, note);
     tokio::pin!(connecting);
     loop {
         tokio::select! {
@@ -98,7 +105,7 @@ async fn serve(shared: &Arc<Shared>, connected: Connected) {
         tracing::info!(target = %shared.target, %node, %term, "reconnected to the server");
     }
     shared.drive(Input::Connected { conn, node, term });
-    let result = exchange(shared, conn, &stream).await;
+    let result = exchange(shared, conn, stream).await;
     // Who refuses a session hangs up, and so does who ended it.
     let is_needed = |state: &State| state.attached.is_some() && !state.core().needs_no_server();
     if let Err(error) = result
@@ -110,54 +117,35 @@ async fn serve(shared: &Arc<Shared>, connected: Connected) {
     shared.drive(Input::Disconnected { conn });
 }
 
-async fn exchange(shared: &Arc<Shared>, conn: ConnId, stream: &TcpStream) -> io::Result<()> {
+async fn exchange(shared: &Arc<Shared>, conn: ConnId, stream: Stream) -> io::Result<()> {
+    let (mut read, mut write) = stream.into_split();
     let mut decoder = FrameDecoder::default();
-    let mut unsent = BytesMut::new();
+    let (mut unsent, mut is_flushed) = (BytesMut::new(), true);
     loop {
         if !shared.lock().take_unsent(conn, &mut unsent) {
             return Ok(());
         }
-        send(stream, &mut unsent)?;
+        if !unsent.is_empty() {
+            is_flushed = send(&mut write, &mut unsent).now_or_never().transpose()?.is_some();
+        }
+        decoder.buffer().reserve(READ_BYTES);
         tokio::select! {
-            ready = stream.readable() => {
-                ready?;
-                receive(shared, conn, stream, &mut decoder)?;
+            count = read.read_buf(decoder.buffer()) => {
+                if count? == 0 {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                while let Some(frame) = decoder.next::<FromServer>().map_err(io::Error::other)? {
+                    shared.drive(Input::Frame { conn, frame });
+                }
             }
-            ready = stream.writable(), if !unsent.is_empty() => ready?,
+            sent = send(&mut write, &mut unsent), if !is_flushed => is_flushed = sent.map(|()| true)?,
             () = wait(shared) => {}
         }
     }
 }
 
-/// Sends what the socket takes.
-fn send(stream: &TcpStream, unsent: &mut BytesMut) -> io::Result<()> {
-    while !unsent.is_empty() {
-        match stream.try_write(unsent) {
-            Ok(count) => unsent.advance(count),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-/// Takes in everything that has arrived.
-fn receive(
-    shared: &Arc<Shared>,
-    conn: ConnId,
-    stream: &TcpStream,
-    decoder: &mut FrameDecoder,
-) -> io::Result<()> {
-    loop {
-        decoder.buffer().reserve(READ_BYTES);
-        match stream.try_read_buf(decoder.buffer()) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-            Err(error) => return Err(error),
-        }
-        while let Some(frame) = decoder.next::<FromServer>().map_err(io::Error::other)? {
-            shared.drive(Input::Frame { conn, frame });
-        }
-    }
+/// Loses nothing when it is dropped half-way: what was not taken stays in `unsent`.
+async fn send(write: &mut WriteHalf, unsent: &mut BytesMut) -> io::Result<()> {
+    write.write_all_buf(unsent).await?;
+    write.flush().await
 }

@@ -12,11 +12,16 @@ use bytes::BytesMut;
 use csnap_proto::frame;
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{Frame, FrameDecoder, FrameError, Name, RequestId, Term};
-use futures_util::StreamExt;
+use csnap_transport::Stream;
+use csnap_transport::handshake::Credentials;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags};
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::watch;
+
+use super::access;
 
 /// Pause before the next agent is tried, or the same again.
 const AGENT_PAUSE: Duration = Duration::from_millis(50);
@@ -33,7 +38,8 @@ const READ_BYTES: usize = 4096;
 pub enum ServerSource {
     /// Unix sockets of agents, all asked at once: one that is cut off from the server, or frozen, holds nobody up.
     Agents(Vec<PathBuf>),
-    /// A server at a known address, of a known node and term.
+    /// A server at a known address, of a known node and term. The connection is not authenticated, so it can only attach, and only
+    /// in a pool that was not upgraded.
     Address {
         /// Where it listens.
         address: SocketAddr,
@@ -41,6 +47,17 @@ pub enum ServerSource {
         node: Name,
         /// Its term.
         term: Term,
+    },
+    /// The same with credentials.
+    Authenticated {
+        /// Where it listens.
+        address: SocketAddr,
+        /// Its node.
+        node: Name,
+        /// Its term.
+        term: Term,
+        /// A node's or an operator's certificate, or the pool's secret.
+        credentials: Credentials,
     },
 }
 
@@ -59,63 +76,130 @@ pub enum LinkError {
     /// The message came, the socket did not.
     #[error("the agent sent no socket with its answer")]
     NoSocket,
+    /// One side's credentials are wrong.
+    #[error("cannot authenticate with the server: {0}")]
+    Unauthenticated(String),
 }
 
 /// A connected server socket.
 #[derive(Debug)]
 pub(super) struct Connected {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Stream,
     pub(super) node: Name,
     pub(super) term: Term,
 }
 
 impl ServerSource {
-    /// Asks until there is one. `note` learns why it takes time.
-    pub(super) async fn connect(&self, suspect: Term, mut note: impl FnMut(&LinkError)) -> Connected {
+    /// Asks until there is one. `serves` tells of newer servers, and `note` learns why it takes time.
+    pub(super) async fn connect(
+        &self,
+        suspect: Term,
+        serves: &watch::Receiver<Term>,
+        mut note: impl FnMut(&LinkError),
+    ) -> Connected {
+        let mut has_warned = false;
         loop {
-            match self {
+            let mut attempts: FuturesUnordered<_> = match self {
                 Self::Agents(agents) => {
-                    let mut asked: FuturesUnordered<_> =
-                        agents.iter().map(|agent| ask(agent, suspect)).collect();
-                    while let Some(answer) = asked.next().await {
-                        match answer {
-                            Ok(connected) => return connected,
-                            Err(error) => note(&error),
-                        }
-                    }
+                    agents.iter().map(|agent| through(agent, suspect, serves).left_future()).collect()
                 }
-                Self::Address { address, node, term } => match TcpStream::connect(address).await {
-                    Ok(stream) => {
-                        set_options(&stream);
-                        return Connected { stream, node: node.clone(), term: *term };
+                Self::Address { address, node, term } => {
+                    [directly(*address, node, *term, None, serves).right_future()].into_iter().collect()
+                }
+                Self::Authenticated { address, node, term, credentials } => {
+                    [directly(*address, node, *term, Some(credentials), serves).right_future()]
+                        .into_iter()
+                        .collect()
+                }
+            };
+            while let Some(attempt) = attempts.next().await {
+                match attempt {
+                    Ok(connected) => return connected,
+                    Err(error @ LinkError::Unauthenticated(_))
+                        if !std::mem::replace(&mut has_warned, true) =>
+                    {
+                        tracing::warn!("{error}")
                     }
-                    Err(error) => note(&error.into()),
-                },
+                    Err(error) => note(&error),
+                }
             }
             tokio::time::sleep(AGENT_PAUSE).await;
         }
     }
 }
 
-/// Asks one agent, which answers as soon as there is a server.
-async fn ask(agent: &Path, suspect: Term) -> Result<Connected, LinkError> {
-    let stream = UnixStream::connect(agent).await?;
-    let mut request = BytesMut::new();
-    let message = ToAgent::NeedServer { suspect };
-    frame::encode(&Frame { id: RequestId(1), term: Term(0), message }, &mut request);
+async fn directly(
+    address: SocketAddr,
+    node: &Name,
+    term: Term,
+    credentials: Option<&Credentials>,
+    serves: &watch::Receiver<Term>,
+) -> Result<Connected, LinkError> {
+    let socket = TcpStream::connect(address).await?;
+    set_options(&socket);
+    let stream = match credentials {
+        Some(credentials) => access::authenticate(socket, credentials, (node, term), serves.clone())
+            .await?
+            .ok_or_else(older_server)?,
+        None => Stream::Tcp(socket),
+    };
+    Ok(Connected { stream, node: node.clone(), term })
+}
+
+/// Gets a connection through one agent, which answers as soon as there is a server.
+async fn through(
+    agent: &Path,
+    suspect: Term,
+    serves: &watch::Receiver<Term>,
+) -> Result<Connected, LinkError> {
+    // An older agent hangs up at the question, and so does one that dies. This connection is made first, so that it then dies too.
+    let first = UnixStream::connect(agent).await?;
+    let (tls, allows_older_server) = match ask(UnixStream::connect(agent).await?, ToAgent::ServerAccess).await
+    {
+        Ok((FromAgent::ServerAccess { tls, allows_older_server }, _)) => (tls, allows_older_server),
+        _ => (None, false),
+    };
+    let credentials = tls.map(access::certificate).transpose()?;
+    let (socket, node, term) = need_server(first, suspect).await?;
+    let Some(credentials) = credentials else {
+        return Ok(Connected { stream: Stream::Tcp(socket), node, term });
+    };
+    match Box::pin(access::authenticate(socket, &credentials, (&node, term), serves.clone())).await? {
+        Some(stream) => Ok(Connected { stream, node, term }),
+        None if allows_older_server => {
+            let (socket, _, again) = need_server(UnixStream::connect(agent).await?, Term(0)).await?;
+            (again == term)
+                .then(|| Connected { stream: Stream::Tcp(socket), node, term })
+                .ok_or_else(older_server)
+        }
+        None => Err(older_server()),
+    }
+}
+
+fn older_server() -> LinkError {
+    io::Error::other("the server is of an older release").into()
+}
+
+async fn need_server(agent: UnixStream, suspect: Term) -> Result<(TcpStream, Name, Term), LinkError> {
+    match ask(agent, ToAgent::NeedServer { suspect }).await? {
+        (FromAgent::Connected { node, term }, Some(socket)) => Ok((adopt(socket)?, node, term)),
+        (FromAgent::Failed { reason }, _) => Err(LinkError::Failed(reason)),
+        _ => Err(LinkError::NoSocket),
+    }
+}
+
+/// The agent's answer, and the socket that travelled beside it.
+async fn ask(stream: UnixStream, message: ToAgent) -> Result<(FromAgent, Option<OwnedFd>), LinkError> {
+    let (mut request, id) = (BytesMut::new(), RequestId(1));
+    frame::encode(&Frame { id, term: Term(0), message }, &mut request);
     send_all(&stream, &request).await?;
     let mut decoder = FrameDecoder::default();
     let mut socket = None;
     loop {
-        if let Some(frame) = decoder.next::<FromAgent>()? {
-            return match frame.message {
-                FromAgent::Connected { node, term } => {
-                    let socket = socket.ok_or(LinkError::NoSocket)?;
-                    Ok(Connected { stream: adopt(socket)?, node, term })
-                }
-                FromAgent::Failed { reason } => Err(LinkError::Failed(reason)),
-                _ => continue,
-            };
+        while let Some(frame) = decoder.next::<FromAgent>()? {
+            if frame.id == id {
+                return Ok((frame.message, socket));
+            }
         }
         let (bytes, received) = stream.async_io(Interest::READABLE, || receive(&stream)).await?;
         if bytes.is_empty() {

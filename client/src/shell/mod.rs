@@ -5,9 +5,10 @@
 //!   `threads`: what waits for the disk, and `io` how; `room`: how much may be under way;
 //! - [`SpareHead`]: what operators' commands do to a head beside its writer;
 //! - `heads`: the files; `base`: the in-place snapshot below a clone; `redo`: what somebody must know if this process dies;
-//! - `driver`: the task that owns the connection; `link`: connected sockets from the agent;
+//! - `driver`: the task that owns the connection; `link`: connected sockets from the agent; `access`: their authentication;
 //! - [`Operator`]: an operator's requests to the server; [`Loan`]: a writer's hold on a volume that it gives to one.
 
+mod access;
 mod base;
 pub(crate) mod clock;
 mod driver;
@@ -17,6 +18,7 @@ mod heads;
 mod io;
 mod link;
 mod loan;
+mod moment;
 mod operator;
 mod redo;
 mod room;
@@ -27,6 +29,7 @@ mod volume;
 
 pub use link::{LinkError, ServerSource};
 pub use loan::Loan;
+pub use moment::Moment;
 pub use operator::{Operator, OperatorError};
 pub use room::HELD_BYTES_MAX;
 pub use spare::SpareHead;

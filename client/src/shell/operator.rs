@@ -194,8 +194,10 @@ impl Operator {
         if let Some(line) = self.line.take() {
             return Ok(Some(line));
         }
-        let connected =
-            self.source.connect(self.term, |error| tracing::debug!(%error, "no server yet")).await;
+        let connected = self
+            .source
+            .connect(self.term, &self.serves, |error| tracing::debug!(%error, "no server yet"))
+            .await;
         let mut line = Line {
             term: connected.term,
             connected,
@@ -226,7 +228,7 @@ impl Operator {
 }
 
 /// Returns once a newer term than this one serves.
-async fn superseded(serves: &mut watch::Receiver<Term>, term: Term) -> io::Error {
+pub(super) async fn superseded(serves: &mut watch::Receiver<Term>, term: Term) -> io::Error {
     if serves.wait_for(|newest| *newest > term).await.is_err() {
         // Nobody tells any more.
         std::future::pending::<()>().await;
@@ -273,6 +275,7 @@ impl Line {
         let mut bytes = BytesMut::new();
         frame::encode(&Frame { id: self.last_id, term: Term(0), message: message.clone() }, &mut bytes);
         self.connected.stream.write_all(&bytes).await?;
+        self.connected.stream.flush().await?;
         Ok(self.last_id)
     }
 

@@ -85,7 +85,7 @@ impl ClientConfig {
     pub fn new(source: ServerSource, pool: PathBuf, node: Name, instance: InstanceId) -> Self {
         let redo = match &source {
             ServerSource::Agents(agents) => agents.last().map(|agent| redo::directory(agent)),
-            ServerSource::Address { .. } => None,
+            ServerSource::Address { .. } | ServerSource::Authenticated { .. } => None,
         };
         Self {
             source,

@@ -98,6 +98,16 @@ impl Request {
     #[must_use]
     pub fn of(caller: &Caller, message: &ToLockd) -> Self {
         match message {
+            // A local user names and labels sessions freely. Agents take no line of text for a node's description.
+            ToLockd::Open { info, .. } | ToLockd::Operate { op: LockOp::SetInfo { info }, .. }
+                if caller.role == Role::LocalUser =>
+            {
+                if info.iter().any(u8::is_ascii_control) {
+                    Self::Describe
+                } else {
+                    Self::Open
+                }
+            }
             ToLockd::Status | ToLockd::Group(GroupRequest::Show) => Self::Status,
             ToLockd::Group(
                 GroupRequest::Move { .. } | GroupRequest::Add { .. } | GroupRequest::Remove { .. },
@@ -155,7 +165,7 @@ impl fmt::Display for Request {
             Self::OpenAsAnother => "open a session under another name",
             Self::Resume => "resume a session",
             Self::Keep => "renew or close a session",
-            Self::Describe => "publish a description",
+            Self::Describe => "publish a description or join as a node",
             Self::Lock => "lock",
             Self::LockReserved => "take locks whose names begin with csnap/",
             Self::UseLock => "convert, unlock, cancel or adopt a lock",
@@ -230,6 +240,7 @@ pub fn allows(role: Role, request: Request) -> bool {
                 | R::WriteKeys
                 | R::Enter
         ),
+        Role::LocalUser => request == R::ListLocks || allows(Role::Client, request),
         Role::Lockd => matches!(request, R::Bring | R::Replicate),
     }
 }

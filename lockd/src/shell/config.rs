@@ -18,13 +18,13 @@ const LISTEN_MAX: usize = csnap_proto::limits::LOCKD_ADDRESSES_MAX;
 pub struct LockdConfig {
     /// Name of the node that this lockd runs on.
     pub node: Name,
-    /// Directory for lockd's state, local to the node; created if needed. lockd accesses it with io_uring if
+    /// Directory for lockd's state, local to the node; created if needed. A relative path is logged as a warning. lockd accesses it with io_uring if
     /// the kernel supports it, otherwise with threads.
     pub dir: PathBuf,
-    /// List of 1 to 16 numeric `IP:PORT` addresses to listen on for clients. Port 0 picks a free port, which
+    /// List of 1 to 16 `HOST:PORT` addresses to listen on for clients. Port 0 picks a free port, which
     /// is written to the file `address` under `dir`. Without `[tls]`, only loopback addresses are allowed.
     pub listen: Vec<SocketAddr>,
-    /// Numeric `IP:PORT` to listen on for the other replicas. It must appear in `peers`, and the port must
+    /// `HOST:PORT` to listen on for the other replicas. It must appear in `peers`, and the port must
     /// not be 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_listen: Option<SocketAddr>,

@@ -9,7 +9,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use csnap_proto::Caller;
+use csnap_proto::{Caller, Name, Role};
+use csnap_transport::users::LocalPeer;
 use csnap_transport::{Complaints, Hall, Place, Source, Stream, Tls, unix};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tracing::warn;
@@ -115,7 +116,10 @@ impl Door {
             }
             // We listen without TLS on this machine only.
             (Arrival::Tcp(stream), None) => {
-                Ok(Guest { stream: Stream::Tcp(stream), caller: Caller::local(), from: from.to_owned() })
+                let caller = local_caller(&stream)
+                    .await
+                    .map_err(|error| format!("cannot tell the peer's user: {error}"))?;
+                Ok(Guest { stream: Stream::Tcp(stream), caller, from: from.to_owned() })
             }
         }
     }
@@ -130,6 +134,15 @@ impl Door {
             warn!("{from}: {why}");
         }
     }
+}
+
+/// Root, our own user and our group are operators, as on the unix socket.
+async fn local_caller(stream: &TcpStream) -> io::Result<Caller> {
+    let peer = LocalPeer::of(stream).await?;
+    if peer.is_root_or_us() || peer.is_in_group(rustix::process::getegid().as_raw()).await {
+        return Ok(Caller::local());
+    }
+    Ok(Caller { role: Role::LocalUser, name: Name::new(peer.uid.to_string()).expect("digits are a name") })
 }
 
 async fn arrive(listener: &Listener) -> io::Result<(Arrival, Source, String)> {

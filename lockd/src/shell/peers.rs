@@ -233,13 +233,13 @@ pub(super) async fn accept(listener: TcpListener, own: Own, tls: Option<Tls>, pl
     Door::new(tls).open(Listener::Tcp(listener), greet, take_in).await;
 }
 
-/// Whoever shows a certificate must be a replica by it. Without any the port is this machine's alone, and so is trusted.
+/// A peer with a certificate must be a replica by it. Without TLS, a privileged user of this host is trusted.
 fn may_replicate(caller: &Caller, stream: &Stream) -> Result<(), String> {
-    match stream {
-        Stream::Tls(_) => permission::check(caller, Request::Replicate, permission::Broken::NONE)
-            .map_err(|denied| denied.to_string()),
-        Stream::Tcp(_) | Stream::Unix(_) => Ok(()),
+    if !matches!(stream, Stream::Tls(_)) && *caller == Caller::local() {
+        return Ok(());
     }
+    permission::check(caller, Request::Replicate, permission::Broken::NONE)
+        .map_err(|denied| denied.to_string())
 }
 
 /// The places, and how whoever sits there is told to go.

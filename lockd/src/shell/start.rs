@@ -91,6 +91,13 @@ impl Daemon {
         config.check_exposed().map_err(anyhow::Error::msg)?;
         let tls = config.tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
         let dir = config.dir.display();
+        if let Some(absolute) = std::path::absolute(&config.dir).ok().filter(|_| config.dir.is_relative()) {
+            warn!(
+                "dir = \"{dir}\" is relative to the working directory, and now means {}; make it absolute, or a start \
+                 from elsewhere creates an empty lockd",
+                absolute.display()
+            );
+        }
         fs::create_dir_all(&config.dir).with_context(|| format!("cannot create {dir}"))?;
         let storage = PosixStorage::open(&config.dir, PosixOptions::default())
             .with_context(|| format!("cannot open {dir}"))?;

@@ -14,7 +14,10 @@
 
 use super::context::{Context, Selection};
 use super::form::Form;
-use super::limits::{CONTEXTS_MAX, HANDSHAKE_BYTES_MAX, OPTION_BYTES_MAX, OPTIONS_MAX};
+use super::limits::{
+    BYTES_PER_LISTED_OPTION, CONTEXTS_MAX, HANDSHAKE_BYTES_MAX, LISTED_MAX, OPTION_BYTES_MAX, OPTIONS_MAX,
+    OPTIONS_PER_LISTED,
+};
 use super::option::{self, BadOption, ClientOption, Wanted};
 use super::option_reply as reply;
 use super::request::Terms;
@@ -126,6 +129,8 @@ pub struct Handshake {
     selected: Option<(String, Vec<Context>)>,
     bytes_left: u64,
     options_left: u32,
+    /// Exports in the first list, once there was one.
+    listed: Option<u32>,
 }
 
 impl Handshake {
@@ -142,6 +147,7 @@ impl Handshake {
             selected: None,
             bytes_left: HANDSHAKE_BYTES_MAX,
             options_left: OPTIONS_MAX,
+            listed: None,
         }
     }
 
@@ -189,13 +195,35 @@ impl Handshake {
             unreachable!("an answer without a question");
         };
         match (asked, answer) {
-            (Asked::List, Answer::List(Ok(exports))) => reply::list(out, wire::option::LIST, &exports),
+            (Asked::List, Answer::List(Ok(exports))) => {
+                self.allow_for(&exports);
+                reply::list(out, wire::option::LIST, &exports);
+            }
             (Asked::List, Answer::List(Err(why))) => reply::refusal(out, wire::option::LIST, &why),
             (asked, Answer::Bitmaps(result)) => self.on_bitmaps(asked, result, out),
             (asked, Answer::Export(result)) => return self.on_export(asked, result, out),
             (asked, Answer::List(_)) => unreachable!("a list answers {asked:?}"),
         }
         Progress::NeedInput
+    }
+
+    /// How many exports the client was first told of.
+    #[must_use]
+    pub fn listed(&self) -> u32 {
+        self.listed.unwrap_or(0)
+    }
+
+    fn allow_for(&mut self, exports: &[Listed]) {
+        if self.listed.is_some() {
+            return;
+        }
+        let listed = self.listed.insert(0);
+        for export in exports.iter().take(LISTED_MAX as usize) {
+            *listed += 1;
+            self.options_left += OPTIONS_PER_LISTED;
+            self.bytes_left +=
+                u64::from(OPTIONS_PER_LISTED) * (BYTES_PER_LISTED_OPTION + export.name.len() as u64);
+        }
     }
 
     fn on_flags(&mut self, input: &mut &[u8]) -> Step {

@@ -9,7 +9,18 @@ use std::time::Duration;
 /// Longest option that is looked at, bytes: a name of 4 KiB with as much beside it. Longer ones are skipped.
 pub const OPTION_BYTES_MAX: u32 = 8 << 10;
 
-/// Most bytes that a client may send before it attaches: what `qemu-nbd --list` asks of some four hundred exports.
+/// Most exports in a list.
+pub const LISTED_MAX: u32 = 10_000;
+
+/// A client that has listed the exports may ask about each. So its first list adds, for each export, this many options, each with
+/// the export's name and so many bytes beside it, and this much time.
+pub const OPTIONS_PER_LISTED: u32 = 6;
+/// See [`OPTIONS_PER_LISTED`].
+pub const BYTES_PER_LISTED_OPTION: u64 = 64;
+/// See [`OPTIONS_PER_LISTED`].
+pub const TIME_PER_LISTED: Duration = Duration::from_millis(10);
+
+/// Most bytes that a client may send before it attaches, unless it lists the exports.
 pub const HANDSHAKE_BYTES_MAX: u64 = 64 << 10;
 
 /// Most options of one negotiation; the shortest are 16 bytes long, so this is met before [`HANDSHAKE_BYTES_MAX`].

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use csnap_proto::frame::{self, FrameDecoder};
 use csnap_proto::message::local::{FromAgent, ToAgent};
-use csnap_proto::{Frame, InstanceId, RequestId, Term};
+use csnap_proto::{Features, Frame, InstanceId, RequestId, Term};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tracing::debug;
@@ -38,6 +38,11 @@ async fn converse_once(
     volumes: &Volumes,
 ) -> io::Result<std::convert::Infallible> {
     let mut stream = UnixStream::connect(agent).await?;
+    // On a connection of its own, because an older agent hangs up at this message.
+    let mut aside = UnixStream::connect(agent).await?;
+    say(&mut aside, RequestId(1), ToAgent::ExporterSupports(Features::KNOWN)).await?;
+    let _ = hear(&mut aside, &mut FrameDecoder::default()).await;
+    drop(aside);
     debug!("found the agent");
     let mut decoder = FrameDecoder::default();
     say(&mut stream, RequestId(0), hello).await?;

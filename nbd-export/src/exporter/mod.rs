@@ -35,7 +35,8 @@ use tracing::info;
 
 use self::visitor::Visitor;
 use self::volumes::Volumes;
-use crate::shell::{Guard, Listener, Stop, serve};
+use crate::shell::serve::serve_users;
+use crate::shell::{Guard, Listener, Stop};
 
 /// Threads that serve connections: copying is what they do, and a client takes a core itself. One more than may be held up by disks
 /// that hang.
@@ -72,6 +73,16 @@ pub struct ExportConfig {
     pub locks_reads: bool,
 }
 
+/// Which users of this host may connect.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct LocalAccess {
+    /// The group that the unix socket is given.
+    pub unix_group: Option<u32>,
+    /// If set, only these users, root and our own user may use loopback TCP without TLS.
+    pub tcp_users: Option<Vec<u32>>,
+}
+
 /// The runtime that [`run`] is made for.
 ///
 /// # Errors
@@ -90,6 +101,18 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// # Errors
 /// When a socket cannot be had: another exporter runs, or the path or address is taken.
 pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> anyhow::Result<()> {
+    run_with(config, LocalAccess::default(), shutdown).await
+}
+
+/// As [`run`], with limits on local users.
+///
+/// # Errors
+/// Those of [`run`], and a group that the socket cannot be given.
+pub async fn run_with(
+    config: ExportConfig,
+    local: LocalAccess,
+    shutdown: impl Future<Output = Stop>,
+) -> anyhow::Result<()> {
     let lent = Listener::inherited().context("cannot use the sockets passed in LISTEN_FDS")?;
     let (tls, has_tcp) = match config.nbd_tls.as_ref().map(Tls::load).transpose() {
         Ok(tls) => (tls, true),
@@ -108,6 +131,16 @@ pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> 
         );
         listeners.retain(Listener::is_local);
     }
+    for listener in &listeners {
+        if let (Listener::Unix(_, path), Some(group)) = (listener, local.unix_group) {
+            std::os::unix::fs::chown(path, None, Some(group)).with_context(|| {
+                format!(
+                    "cannot give {} to nbd_unix_group; run as root, or as a member of that group",
+                    path.display()
+                )
+            })?;
+        }
+    }
     let uri = |listener: &Listener| {
         let is_secret = tls.is_some() && !listener.is_local();
         listener.uri().map(|uri| if is_secret { uri.replacen("nbd:", "nbds:", 1) } else { uri })
@@ -124,7 +157,7 @@ pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> 
         Guard::new(tls, move |caller| Arc::new(Visitor::new(Arc::clone(&behind), caller, &access)))
     });
     let told = tokio::spawn(agent::converse(config.agent_sock, instance, uris, Arc::clone(&volumes)));
-    serve(listeners, volumes, guard, shutdown).await;
+    serve_users(listeners, volumes, guard, local.tcp_users, shutdown).await;
     told.abort();
     Ok(())
 }

@@ -4,12 +4,9 @@
 //! time. The empty name leaves the choice to the exporter.
 
 use std::str::FromStr;
-use std::time::Duration;
 
-use csnap_proto::units::WallMillis;
+use csnap_client::Moment;
 use csnap_proto::{MULTI, Name, SHARED, Target};
-use time::OffsetDateTime;
-use time::format_description::well_known::Iso8601;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,24 +27,6 @@ pub(super) enum ExportName {
 
 /// What makes the name of a snapshot that of a writable view.
 pub(super) const SCRATCH: &str = "+rw";
-
-/// A time, or how long ago.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Moment {
-    At(WallMillis),
-    Ago(Duration),
-}
-
-impl Moment {
-    pub(super) fn seen_from(self, now: WallMillis) -> WallMillis {
-        match self {
-            Self::At(moment) => moment,
-            Self::Ago(ago) => {
-                WallMillis(now.0.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)))
-            }
-        }
-    }
-}
 
 impl FromStr for ExportName {
     type Err = String;
@@ -75,7 +54,7 @@ impl FromStr for ExportName {
             };
         }
         if let Some((volume, moment)) = text.split_once('@')
-            && (moment.starts_with('-') || moment.contains(':'))
+            && Moment::is_meant_by(moment)
         {
             let volume = Name::new(volume).map_err(|error| error.to_string())?;
             return Ok(Self::Youngest { volume, by: moment.parse()? });
@@ -84,39 +63,12 @@ impl FromStr for ExportName {
     }
 }
 
-impl FromStr for Moment {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, &'static str> {
-        if let Some(ago) = text.strip_prefix('-') {
-            return duration(ago).map(Self::Ago).ok_or("expected an age such as -15m, -12h or -7d");
-        }
-        let moment = OffsetDateTime::parse(text, &Iso8601::DEFAULT).ok();
-        let millis = moment.and_then(|at| u64::try_from(at.unix_timestamp_nanos() / 1_000_000).ok());
-        millis
-            .map(|at| Self::At(WallMillis(at)))
-            .ok_or("expected a time with a zone, such as 2026-11-20T10:00Z")
-    }
-}
-
-/// A number with its unit: seconds, minutes, hours, days or weeks.
-fn duration(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        "w" => 7 * 86_400,
-        _ => return None,
-    };
-    let is_number = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
-    let count: u64 = is_number.then(|| number.parse().ok())??;
-    count.checked_mul(seconds).map(Duration::from_secs)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use csnap_proto::WallMillis;
+
     use super::*;
 
     /// 2026-11-20T10:00Z.
@@ -169,11 +121,5 @@ mod tests {
         ] {
             assert_eq!(named(name), None, "{name}");
         }
-    }
-
-    #[test]
-    fn nothing_is_before_the_epoch() {
-        assert_eq!(Moment::Ago(Duration::from_secs(60)).seen_from(TEN), WallMillis(TEN.0 - 60_000));
-        assert_eq!(Moment::Ago(Duration::MAX).seen_from(TEN), WallMillis(0));
     }
 }

@@ -25,7 +25,7 @@ impl<X: Exports> Visitor<X> {
         let grants = match caller.role {
             Role::Operator => vec![Grant::EVERYTHING],
             Role::Client => given.get(&caller.name).cloned().unwrap_or_default(),
-            Role::Node | Role::Lockd => Vec::new(),
+            Role::Node | Role::Lockd | Role::LocalUser => Vec::new(),
         };
         Self { exports, caller: caller.clone(), grants }
     }

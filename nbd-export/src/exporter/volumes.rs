@@ -14,16 +14,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use csnap_client::{ClientConfig, Operator, OperatorError, RequestError, Sharing, Volume};
+use csnap_client::{ClientConfig, Moment, Operator, OperatorError, RequestError, Sharing, Volume};
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::operate::{
     OperatorReply, OperatorRequest, Refusal, RefusalKind, SnapshotInfo, VolumeInfo,
 };
 use csnap_proto::message::volume::{Geometry, Head};
-use csnap_proto::units::WallMillis;
 use csnap_proto::{ChunkSize, Epoch, MULTI, Name, SHARED, Target, Term, VolumeId};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::task::spawn_blocking;
@@ -37,7 +35,7 @@ use super::volume::{Behind, VolumeExport};
 use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
 
 /// Most names in a list; a client that wants others asks for them by name.
-const LISTED_MAX: usize = 10_000;
+const LISTED_MAX: usize = crate::core::limits::LISTED_MAX as usize;
 
 /// What zeroing part of a chunk may copy and still count as quick, bytes.
 const CARRIED_BYTES_MAX: u64 = 64 << 10;
@@ -197,16 +195,11 @@ impl Volumes {
     }
 
     /// The youngest snapshot of a volume that was made by then.
-    async fn youngest_by(&self, volume: &Name, moment: WallMillis) -> Result<Target, OpenError> {
-        let (mut youngest, mut last, mut more) = (None, None, true);
-        while more {
-            let rows;
-            (rows, more) = self.some_snapshots(Some(volume), last.as_ref()).await?;
-            youngest =
-                rows.iter().rfind(|row| row.created <= moment).map(|row| row.target.clone()).or(youngest);
-            last = rows.into_iter().next_back();
-        }
-        youngest.ok_or_else(|| OpenError::NotFound(format!("{volume} has no snapshot that old")))
+    async fn youngest_by(&self, volume: &Name, moment: Moment) -> Result<Target, OpenError> {
+        let youngest = moment.newest_of(self.snapshots(Some(volume), usize::MAX).await?);
+        youngest
+            .map(|snapshot| snapshot.target)
+            .ok_or_else(|| OpenError::NotFound(format!("{volume} has no snapshot that old")))
     }
 
     /// What an export name means, and how that is to be had.
@@ -225,7 +218,7 @@ impl Volumes {
         let target = match of {
             ExportName::Default => self.default().await?,
             ExportName::Target(target) => target,
-            ExportName::Youngest { volume, by } => self.youngest_by(&volume, by.seen_from(now())).await?,
+            ExportName::Youngest { volume, by } => self.youngest_by(&volume, by).await?,
             ExportName::Scratch(_) | ExportName::InTurn(_) | ExportName::Multi(_) => {
                 unreachable!("there are no views of views")
             }
@@ -545,13 +538,6 @@ impl Drop for Entered<'_> {
             self.volumes.leave(self.identity, slot);
         }
     }
-}
-
-/// Wall time: snapshots tell theirs.
-#[expect(clippy::disallowed_methods, reason = "people name snapshots by the wall clock")]
-fn now() -> WallMillis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    WallMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 fn is_default(name: &Name) -> bool {

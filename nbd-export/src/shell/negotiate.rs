@@ -12,7 +12,7 @@ use super::Stopped;
 use super::listen::Stream;
 use crate::core::context::Context;
 use crate::core::handshake::{Answer, Ask, Close, Handshake, Progress};
-use crate::core::limits::HANDSHAKE_TIME_MAX;
+use crate::core::limits::{HANDSHAKE_TIME_MAX, TIME_PER_LISTED};
 use crate::core::request::Terms;
 use crate::core::window::Window;
 use crate::export::{ExportInfo, Exports};
@@ -112,7 +112,10 @@ async fn converse<X: Exports>(
                     answer = answer(exports, ask, opened) => answer,
                     gone = hang_up(stream, input) => return Err(gone.into()),
                 };
-                match machine.answer(answer, &mut out) {
+                let listed = machine.listed();
+                let progress = machine.answer(answer, &mut out);
+                patience.0 += TIME_PER_LISTED * (machine.listed() - listed);
+                match progress {
                     Progress::NeedInput => advance(&mut machine, input, &mut out),
                     progress => progress,
                 }

@@ -2,11 +2,12 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use csnap_proto::{Caller, Descriptors};
-use csnap_transport::Place;
+use csnap_transport::users::LocalPeer;
+use csnap_transport::{Complaints, Place};
 use rustix::process::{Resource, geteuid, getrlimit};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, watch};
@@ -37,13 +38,32 @@ pub async fn serve<X: Exports, V: Exports>(
     guard: Option<Guard<V>>,
     shutdown: impl Future<Output = Stop>,
 ) {
+    serve_users(listeners, exports, guard, None, shutdown).await;
+}
+
+/// As [`serve`]. If `tcp_users` is given, only they, root and our own user may use loopback TCP without TLS.
+pub(crate) async fn serve_users<X: Exports, V: Exports>(
+    listeners: Vec<Listener>,
+    exports: Arc<X>,
+    guard: Option<Guard<V>>,
+    tcp_users: Option<Vec<u32>>,
+    shutdown: impl Future<Output = Stop>,
+) {
     let (stop, stopped) = watch::channel(None);
     let most = Descriptors::new(getrlimit(Resource::Nofile).current).connections(CONNECTIONS_MAX);
     // A network that is let in has half of them.
     let seats = if listeners.iter().all(Listener::is_local) { 0 } else { most / 2 };
     let slots = Arc::new(Semaphore::new(most - seats));
     let users = Arc::new(Seats::new(most - seats));
-    let door = Arc::new(Door { exports, guard, slots, users, seats: Arc::new(Seats::new(seats)) });
+    let door = Arc::new(Door {
+        exports,
+        guard,
+        tcp_users,
+        complaints: Mutex::default(),
+        slots,
+        users,
+        seats: Arc::new(Seats::new(seats)),
+    });
     let mut loops = JoinSet::new();
     for listener in listeners {
         loops.spawn(accept(listener, Arc::clone(&door), stopped.clone()));
@@ -115,6 +135,8 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 struct Door<X, V> {
     exports: Arc<X>,
     guard: Option<Guard<V>>,
+    tcp_users: Option<Vec<u32>>,
+    complaints: Mutex<Complaints>,
     /// Of this machine's connections.
     slots: Arc<Semaphore>,
     /// The same by user, of those who do not run the exporter.
@@ -137,10 +159,30 @@ impl<X: Exports, V: Exports> Door<X, V> {
         serve_one(Moderated::new(stream), &*self.exports, stopped).instrument(peer).await;
     }
 
+    /// Why a local user may not use TCP without TLS, if so.
+    async fn refusal(&self, stream: &TcpStream) -> Option<String> {
+        let users = self.tcp_users.as_ref()?;
+        match LocalPeer::of(stream).await {
+            Ok(peer) if peer.is_root_or_us() || users.contains(&peer.uid) => None,
+            Ok(peer) => Some(format!("user {} is not in nbd_tcp_users", peer.uid)),
+            Err(error) => Some(format!("cannot tell the peer's user: {error}")),
+        }
+    }
+
     /// Of this machine, or of a stranger.
     async fn serve_tcp(&self, mut stream: TcpStream, mut stranger: Option<Place>, mut stopped: Stopped) {
-        let is_local = stranger.is_none();
-        let Some(guard) = &self.guard else { return serve_one(stream, &*self.exports, stopped).await };
+        let refusal = if stranger.is_none() { self.refusal(&stream).await } else { None };
+        let is_local = stranger.is_none() && refusal.is_none();
+        let guard = match (&self.guard, refusal) {
+            (Some(guard), _) => guard,
+            (None, None) => return serve_one(stream, &*self.exports, stopped).await,
+            (None, Some(why)) => {
+                if self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next().1 {
+                    warn!("connection refused: {why}");
+                }
+                return;
+            }
+        };
         let Ok(from) = stream.peer_addr() else { return };
         let mut input = Window::new(HANDSHAKE_INPUT_BYTES);
         let begun = begin(if is_local { Security::Offered } else { Security::Required });

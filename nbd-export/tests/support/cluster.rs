@@ -7,7 +7,7 @@ use std::mem::MaybeUninit;
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -23,12 +23,15 @@ use csnap_proto::{ChunkSize, Frame, InstanceId, Name, PoolId, RequestId, Request
 use csnap_server::shell::ServerConfig;
 use csnap_server::term::{PoolToml, create_pool};
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
+use csnap_transport::Stream;
+use csnap_transport::handshake::{Credentials, PoolSecret, SECRET_FILE, greet};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use tokio::sync::oneshot;
 
 /// What the agent knows.
 #[derive(Default)]
 struct Known {
+    pool: PathBuf,
     /// Terms given so far.
     term: u64,
     /// The server that serves: address and term.
@@ -76,6 +79,10 @@ impl Agent {
                     self.with(|known| known.exporters.push(stream.try_clone().expect("clones")));
                 }
                 ToAgent::ExporterReport { clients } => self.with(|known| known.reports = clients),
+                ToAgent::ServerAccess => {
+                    say(&mut stream, id, FromAgent::ServerAccess { tls: None, allows_older_server: false })
+                }
+                ToAgent::ExporterSupports(_) => say(&mut stream, id, FromAgent::Done),
                 _ => {}
             }
         }
@@ -91,7 +98,7 @@ impl Agent {
         let mut known = self.0.0.lock().expect("no panic");
         let (socket, term) = loop {
             let server = known.server.clone().filter(|(_, term)| *term != suspect);
-            match server.and_then(|(tcp, term)| TcpStream::connect(tcp).ok().zip(Some(term))) {
+            match server.and_then(|(tcp, term)| authenticated(&tcp, &known.pool).zip(Some(term))) {
                 Some(connected) => break connected,
                 None => known = self.0.1.wait_timeout(known, Duration::from_millis(20)).expect("no panic").0,
             }
@@ -106,6 +113,16 @@ impl Agent {
         // Whoever asked may have gone meanwhile.
         let _ = rustix::net::sendmsg(stream, &[IoSlice::new(&bytes)], &mut ancillary, SendFlags::NOSIGNAL);
     }
+}
+
+fn authenticated(server: &str, pool: &Path) -> Option<TcpStream> {
+    let secret = Credentials::Secret(PoolSecret::new(&std::fs::read(pool.join(SECRET_FILE)).ok()?));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    runtime.block_on(async {
+        let greeted = greet(tokio::net::TcpStream::connect(server).await.ok()?).await.ok()??;
+        let Stream::Tcp(stream) = greeted.prove(&secret, None).await.ok()? else { unreachable!() };
+        stream.into_std().ok()
+    })
 }
 
 fn receive(stream: &mut UnixStream, decoder: &mut FrameDecoder) -> Option<Frame<ToAgent>> {
@@ -173,6 +190,7 @@ impl Cluster {
             create_pool(&storage, &PoolToml::new(PoolId([7; 16]), false)).await.expect("makes a pool");
         });
         let agent = Agent::default();
+        agent.with(|known| known.pool = pool);
         let listener = UnixListener::bind(dir.path().join("agent.sock")).expect("binds");
         let listening = agent.clone();
         std::thread::spawn(move || listening.listen(listener));

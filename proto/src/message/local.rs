@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Family;
+use crate::features::Features;
 use crate::frame::Message;
 use crate::ids::{InstanceId, Name, Target, Term};
 use crate::limits::{
@@ -205,6 +206,34 @@ pub enum ToAgent {
         /// One line, at most [`FAILURE_BYTES_MAX`].
         reason: String,
     },
+    /// How is a socket of [`FromAgent::Connected`] authenticated? → [`FromAgent::ServerAccess`].
+    ///
+    /// An agent that does not know a message closes the connection. So this one and the following are sent on a connection of their own.
+    ServerAccess,
+    /// The exporter's binary understands these features. Sent before its hello. → [`FromAgent::Done`].
+    ExporterSupports(Features),
+    /// What do the binaries of the live nodes understand? → [`FromAgent::Supported`].
+    Supported,
+}
+
+/// What the binaries of a node understand. An agent publishes it behind its [`NodeInfo`], where older agents ignore it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFeatures {
+    /// The agent, and the servers that it starts.
+    pub agent: Features,
+    /// The exporter, which may have outlived an older agent.
+    pub exporter: Features,
+}
+
+/// The paths in a node's `[tls]` table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TlsFiles {
+    /// The certificate authorities.
+    pub ca: String,
+    /// The node's certificate.
+    pub cert: String,
+    /// Its key.
+    pub key: String,
 }
 
 /// Longest reason for a server's exit, in bytes. It must fit into [`NodeInfo`] beside everything else.
@@ -286,6 +315,15 @@ pub enum FromAgent {
         /// Of the server that serves.
         term: Term,
     },
+    /// Answer to [`ToAgent::ServerAccess`].
+    ServerAccess {
+        /// The client does the handshake with this certificate. Without one, the agent has authenticated the socket.
+        tls: Option<TlsFiles>,
+        /// A rolling upgrade is under way: a server that cannot authenticate may be used.
+        allows_older_server: bool,
+    },
+    /// Answer to [`ToAgent::Supported`].
+    Supported(Vec<(Name, NodeFeatures)>),
 }
 
 /// Longest `host:port` or URI in these messages, bytes: a unix socket's URI carries a path.

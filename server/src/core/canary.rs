@@ -61,11 +61,13 @@ pub enum Canary {
     UnlinkArenaUnrecorded,
     /// Make a snapshot of a head that nobody synced.
     SkipHeadSync,
+    /// Serve a connection that has not authenticated.
+    TrustUnauthenticated,
 }
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 28] = [
+    pub const ALL: [(Self, &'static str); 29] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -94,6 +96,7 @@ impl Canary {
         (Self::LeaveCopyUnsynced, "leave-copy-unsynced"),
         (Self::UnlinkArenaUnrecorded, "unlink-arena-unrecorded"),
         (Self::SkipHeadSync, "skip-head-sync"),
+        (Self::TrustUnauthenticated, "trust-unauthenticated"),
     ];
 }
 

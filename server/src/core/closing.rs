@@ -42,4 +42,7 @@ pub enum CloseReason {
     /// It speaks something else.
     #[error("protocol error: {0}")]
     Garbled(csnap_proto::FrameError),
+    /// Its credentials are wrong, or it has none and needs them.
+    #[error("the client is not authenticated: {0}")]
+    Unauthenticated(String),
 }

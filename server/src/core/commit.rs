@@ -66,6 +66,11 @@ impl Pipeline {
         self.open().id
     }
 
+    /// The last batch that was begun.
+    pub(super) fn newest(&self) -> BatchId {
+        BatchId(self.last)
+    }
+
     /// Whether a marked batch is settled.
     pub(super) fn is_settled(&self, mark: BatchId) -> bool {
         mark <= self.settled

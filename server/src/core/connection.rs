@@ -30,6 +30,7 @@ pub(super) struct Peer {
 pub(super) struct Connection {
     /// Absent until it identified itself.
     pub(super) peer: Option<Peer>,
+    pub(super) is_authenticated: bool,
     pub(super) heard: Time,
     /// Highest batch of freed locations that it was told to forget.
     pub(super) told: FreeBatchId,
@@ -79,6 +80,12 @@ impl Connections {
         Some(connection)
     }
 
+    /// A client that has a volume or snapshot attached without having authenticated.
+    pub(super) fn unauthenticated_attachment(&self) -> Option<&Peer> {
+        let mut peers = self.all.values().filter(|c| !c.is_authenticated).filter_map(|c| c.peer.as_ref());
+        peers.find(|peer| peer.attached != Attached::Operator)
+    }
+
     /// Connections of sessions that read any snapshot, with what they read.
     pub(super) fn readers(&self) -> impl Iterator<Item = (ConnId, Attached)> + '_ {
         self.all.iter().filter_map(|(&conn, c)| Some((conn, c.peer.as_ref()?.attached)))
@@ -104,15 +111,21 @@ impl Connections {
 }
 
 impl ServerCore {
-    pub(super) fn on_accepted(&mut self, conn: ConnId, out: Out) {
+    pub(super) fn on_accepted(&mut self, conn: ConnId, is_authenticated: bool, out: Out) {
         let full = self.connections.all.len() >= CONNECTIONS_MAX;
         if self.draining || full {
             // Whoever comes to a server that drains asks the next one.
             out.push(Output::Close { conn, reason: full.then_some(CloseReason::TooMany) });
             return;
         }
-        let connection = Connection { peer: None, heard: self.now, told: FreeBatchId(0) };
+        let connection = Connection { peer: None, is_authenticated, heard: self.now, told: FreeBatchId(0) };
         self.connections.all.insert(conn, connection);
+    }
+
+    pub(super) fn on_authenticated(&mut self, conn: ConnId) {
+        if let Some(connection) = self.connections.get_mut(conn) {
+            connection.is_authenticated = true;
+        }
     }
 
     /// The connection is gone, or must be treated as if: its marks are broken, its unprocessed requests forgotten.
@@ -144,9 +157,14 @@ impl ServerCore {
     /// Connections that were silent for too long. Absent is not dead: sessions, and what they hold, stay.
     pub(super) fn drop_silent(&mut self, out: Out) {
         for conn in self.connections.silent(self.now, &self.config) {
-            let known = self.connections.peer(conn).is_some();
-            let reason = if known { CloseReason::Silent } else { CloseReason::Unidentified };
-            self.drop_connection(conn, reason, out);
+            let reason = match self.connections.peer(conn).map(|peer| peer.attached) {
+                // An exporter uses its operator connection only for look-ups, and makes a new one when it needs to.
+                Some(Attached::Operator) => None,
+                Some(_) => Some(CloseReason::Silent),
+                None => Some(CloseReason::Unidentified),
+            };
+            self.on_closed(conn);
+            out.push(Output::Close { conn, reason });
         }
     }
 

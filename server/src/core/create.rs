@@ -297,7 +297,9 @@ impl ServerCore {
         for (volume, name) in names {
             let (epoch, size_bytes) =
                 self.state.volume(volume).map(|v| (v.epoch, v.size_bytes)).expect("just looked up");
-            let (created, token) = (self.wall, identity(volume, token, then));
+            let created =
+                if let Then::Open { created: Some(created), .. } = then { created } else { self.wall };
+            let token = identity(volume, token, then);
             if matches!(then, Then::Flatten) {
                 self.record(Record::VolumeFlattened { volume });
             }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use csnap_proto::message::operate::{ProbeStep, Refusal};
 use csnap_proto::message::volume::{FromServer, ToServer};
-use csnap_proto::{ChunkRange, Frame, Layer, StoreExtent, Target, Term, VolumeId};
+use csnap_proto::{ChunkRange, Features, Frame, Layer, Name, StoreExtent, Target, Term, VolumeId};
+use csnap_storage::Identity;
 
 use super::closing::CloseReason;
 use crate::extents::Extents;
@@ -69,7 +70,7 @@ pub enum Task {
         /// Its size.
         size_bytes: u64,
     },
-    /// Look at an origin that is to be adopted.
+    /// Only look at an origin.
     InspectOrigin {
         /// Absolute path.
         path: String,
@@ -99,6 +100,34 @@ pub enum Task {
         /// What to do.
         step: ProbeStep,
     },
+    /// Check an origin and tie it to this copy of the pool. → [`TaskDone::Inspected`].
+    Adopt(Adopt),
+    /// Write `pool.toml` with these features.
+    EnableFeatures(Features),
+}
+
+/// An origin that a volume is about to adopt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Adopt {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Absolute path.
+    pub path: String,
+    /// The origin must be at least this large.
+    pub size_bytes_min: u64,
+    /// It must be none of these.
+    pub taken: Vec<TakenOrigin>,
+}
+
+/// The origin of another volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TakenOrigin {
+    /// That volume.
+    pub volume: Name,
+    /// Absolute path.
+    pub path: String,
+    /// As of its adoption.
+    pub identity: Identity,
 }
 
 /// What came of a [`Task`].
@@ -156,7 +185,7 @@ pub enum TaskDone {
 /// What happened.
 #[derive(Debug)]
 pub enum Input {
-    /// A connection came in.
+    /// A connection came in that is authenticated already.
     Accepted {
         /// Its number.
         conn: ConnId,
@@ -259,6 +288,16 @@ pub enum Input {
         volume: VolumeId,
         /// For people.
         reason: String,
+    },
+    /// A connection came in that has yet to authenticate.
+    AcceptedUnauthenticated {
+        /// Its number.
+        conn: ConnId,
+    },
+    /// It has done so.
+    Authenticated {
+        /// Its number.
+        conn: ConnId,
     },
 }
 

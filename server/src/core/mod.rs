@@ -13,8 +13,10 @@
 //! *Architecture Invariant*: a chunk is granted only when the state says that no live snapshot shares its head; marks
 //! that overlap a chunk are broken in the step that makes it unique.
 
+mod access;
 mod background;
 pub mod canary;
+mod catalogue;
 mod claims;
 mod closing;
 mod commit;
@@ -33,6 +35,7 @@ mod loans;
 mod locks;
 mod marks;
 mod operate;
+mod origins;
 mod over;
 mod punch;
 mod read;
@@ -50,14 +53,16 @@ use std::time::Duration;
 
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Frame, Name, RequestId, Term, Time, VolumeId, WallMillis};
+use csnap_proto::{Features, Frame, Name, RequestId, Term, Time, VolumeId, WallMillis};
 use csnap_storage::Capabilities;
 
+pub use self::catalogue::CatalogueChanges;
 pub use self::closing::CloseReason;
 pub use self::full::OnFull;
 pub use self::grant::COPIES_IN_FLIGHT_MAX;
 pub use self::io::{
-    BatchId, ConnId, CopyError, CopyId, CopyOut, Exit, Input, Output, Task, TaskDone, TaskId,
+    Adopt, BatchId, ConnId, CopyError, CopyId, CopyOut, Exit, Input, Output, TakenOrigin, Task, TaskDone,
+    TaskId,
 };
 pub use self::operate::TASKS_AT_ONCE;
 pub(crate) use self::punch::GENTLE_PUNCH_BYTES;
@@ -122,6 +127,8 @@ pub struct ServerCore {
     term: Term,
     config: Config,
     capabilities: Capabilities,
+    features: Features,
+    catalogue: CatalogueChanges,
     began: Time,
     now: Time,
     wall: WallMillis,
@@ -164,6 +171,8 @@ impl ServerCore {
             term,
             config,
             capabilities: Capabilities::ALL,
+            features: Features::NONE,
+            catalogue: CatalogueChanges::default(),
             began: now,
             now,
             wall,
@@ -209,7 +218,9 @@ impl ServerCore {
         }
         self.pipeline.part();
         match input {
-            Input::Accepted { conn } => self.on_accepted(conn, out),
+            Input::Accepted { conn } => self.on_accepted(conn, true, out),
+            Input::AcceptedUnauthenticated { conn } => self.on_accepted(conn, false, out),
+            Input::Authenticated { conn } => self.on_authenticated(conn),
             Input::Closed { conn } => self.on_closed(conn),
             Input::Frame { conn, frame } => self.on_frame(conn, frame, out),
             Input::Appended { batch } => self.pipeline.appended(batch, out),
@@ -317,6 +328,7 @@ impl ServerCore {
     /// Applies a record and puts it into the open batch. A record that does not fit is a bug: the process dies with
     /// the state that is in the journal.
     fn record(&mut self, record: Record) {
+        self.catalogue.note(&record, &self.state);
         if let Err(corrupt) = self.state.apply(&record) {
             // What cannot be read does not fit either: the turn ends with that.
             assert!(self.state.damage().is_some(), "{corrupt}, while applying {record:?}");

@@ -12,7 +12,7 @@ use csnap_proto::message::operate::{
     ContentHash, OperatorReply, OperatorRequest, Refusal, RefusalKind, Source,
 };
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{ChunkSize, Epoch, Name, RequestId, Sequence, SessionId, Target, VolumeId};
+use csnap_proto::{ChunkSize, Epoch, Features, Name, RequestId, Sequence, SessionId, Target, VolumeId};
 
 use super::canary::Canary;
 use super::create::Then;
@@ -50,6 +50,8 @@ pub(super) enum Purpose {
     SyncForCreate { volume: VolumeId },
     CreateVolume { key: RequestKey, volume: NewVolume },
     AdoptVolume { key: RequestKey, volume: NewVolume },
+    Readopt { key: RequestKey, volume: VolumeId },
+    Upgrade { key: RequestKey, features: Features },
     Status { key: RequestKey },
     Probe { key: RequestKey },
     WatchSpace,
@@ -121,6 +123,9 @@ impl ServerCore {
         if peer.attached != Attached::Operator {
             return self.refuse(conn, id, RefusalKind::Invalid, "this request needs an operator session");
         }
+        if let Err(refusal) = self.check_may_operate(conn, &request) {
+            return self.send(conn, id, FromServer::Refused(refusal));
+        }
         let key = RequestKey { session: peer.session, sequence };
         let mutating = request.is_mutating();
         let route = Route { conn, id, mutating, lowest_unanswered };
@@ -182,9 +187,15 @@ impl ServerCore {
                 return self.on_volume_restore(key, (&target, identity, anew), keep, token);
             }
             R::VolumeReceived { target, token, forget } => {
-                let then = Then::Open { by: key.session, forget };
+                let then = Then::Open { by: key.session, forget, created: None };
                 return self.create_snapshots(key, &[target], token, then);
             }
+            R::VolumeReceivedAt { target, token, created } => {
+                let then = Then::Open { by: key.session, forget: true, created: Some(created) };
+                return self.create_snapshots(key, &[target], token, then);
+            }
+            R::VolumeReadopt { name, path } => return self.on_readopt(key, &name, path),
+            R::PoolUpgrade(features) => return self.on_upgrade(key, features),
             R::VolumeRestored { name, forget } => self.on_volume_restored(key, &name, forget),
             R::VolumeDelete { name } => self.delete_volume(&name),
             R::SnapshotList { volume, after } => self.list_snapshots(volume, after),
@@ -289,8 +300,16 @@ impl ServerCore {
                 self.finish_create(key, volume, result);
             }
             Some(Purpose::AdoptVolume { key, mut volume }) => {
-                let result = self.adopt(&mut volume, done);
+                let result = self.adopted_as_new(volume.id, &mut volume.size_bytes, done);
                 self.finish_create(key, volume, result);
+            }
+            Some(Purpose::Readopt { key, volume }) => {
+                let result = self.finish_readopt(volume, done);
+                self.answer(key, result);
+            }
+            Some(Purpose::Upgrade { key, features }) => {
+                let result = self.finish_upgrade(features, done);
+                self.answer(key, result);
             }
         }
     }
@@ -338,7 +357,7 @@ impl ServerCore {
         let volume = NewVolume { id, name, size_bytes, chunk, importer, layout };
         match source {
             Source::Adopt { path } => {
-                self.start_task(Purpose::AdoptVolume { key, volume }, Task::InspectOrigin { path });
+                self.start_task(Purpose::AdoptVolume { key, volume }, self.adoption(id, path));
             }
             _ => {
                 self.start_task(
@@ -347,43 +366,6 @@ impl ServerCore {
                 );
             }
         }
-    }
-
-    /// Checks an origin that was looked at: nobody else's, not the pool's, large enough.
-    fn adopt(&self, volume: &mut NewVolume, done: TaskDone) -> Result<Origin, Refusal> {
-        let (path, size_bytes, device, inode, in_pool) = match done {
-            TaskDone::Inspected { path, size_bytes, device, inode, in_pool } => {
-                (path, size_bytes, device, inode, in_pool)
-            }
-            TaskDone::Failed(refusal) => return Err(refusal),
-            _ => return Err(Refusal::new(RefusalKind::Media, "the origin could not be inspected")),
-        };
-        // A device that does not say who it is goes by its path.
-        let is_nameless = (device, inode) == (0, 0);
-        let same = |origin: &Origin| match origin {
-            Origin::Adopted { path: p, device: d, inode: i } => {
-                (*d, *i) == (device, inode) && (!is_nameless || *p == path)
-            }
-            Origin::Pool => false,
-        };
-        if let Some(user) = self.state.volumes().find(|v| same(&v.origin)) {
-            let reason = format!("{path} is already the origin of volume {}", user.name);
-            return Err(Refusal::new(RefusalKind::Busy, reason));
-        }
-        if in_pool {
-            return Err(Refusal::new(
-                RefusalKind::Invalid,
-                format!("{path} is inside the pool; an origin must be outside it"),
-            ));
-        }
-        if volume.size_bytes == 0 {
-            volume.size_bytes = size_bytes;
-        }
-        if volume.size_bytes != size_bytes || size_bytes == 0 || size_bytes > VOLUME_BYTES_MAX {
-            let reason = format!("{path} has {size_bytes} bytes, not {}; omit --size", volume.size_bytes);
-            return Err(Refusal::new(RefusalKind::Invalid, reason));
-        }
-        Ok(Origin::Adopted { path, device, inode })
     }
 
     fn finish_create(&mut self, key: RequestKey, volume: NewVolume, origin: Result<Origin, Refusal>) {

@@ -29,6 +29,11 @@ const EXTENTS_PER_FORGET_MAX: usize = 8192;
 
 impl ServerCore {
     pub(super) fn on_identify(&mut self, conn: ConnId, id: RequestId, identify: Identify, out: Out) {
+        if let Err(refusal) = self.check_may_identify(conn) {
+            self.send(conn, id, FromServer::Refused(refusal));
+            return self
+                .part_with(conn, Some(CloseReason::Unauthenticated("it sent no credentials".to_owned())));
+        }
         let attached = match self.admit(&identify) {
             Ok(attached) => attached,
             Err(refusal) => {

@@ -14,11 +14,12 @@ use csnap_proto::Frame;
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::limits::{FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use csnap_proto::message::volume::{FromServer, ToServer};
+use csnap_transport::handshake::{self, Admitted, Credentials};
+use csnap_transport::{ReadHalf, Stream, Unreached, WriteHalf};
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::closings::Closings;
@@ -61,18 +62,18 @@ struct Outgoing {
 }
 
 impl Connection {
-    /// Starts reading and writing. Frames and the end of the connection go to `events`; `closings` is told of a peer that
+    /// Starts the handshake, then reading and writing. Frames and the end of the connection go to `events`; `closings` is told of a peer that
     /// does not speak our protocol. `open` is held while the socket is open.
     pub(super) fn start(
         conn: ConnId,
         stream: TcpStream,
         peer: SocketAddr,
+        credentials: Credentials,
         events: mpsc::Sender<Input>,
         closings: Rc<Closings>,
         open: Rc<()>,
     ) -> std::io::Result<Self> {
         tune(&stream)?;
-        let (read, write) = stream.into_split();
         let outgoing = Rc::new(Outgoing {
             bytes: RefCell::default(),
             changed: Notify::new(),
@@ -80,8 +81,27 @@ impl Connection {
             _open: open,
             permits: Semaphore::new(REQUESTS_PER_CONNECTION_MAX),
         });
+        let (ready, write) = oneshot::channel();
         let writer = spawn_local(send_all(write, outgoing.clone()));
-        let receive = receive(read, outgoing.clone(), conn, events.clone());
+        let (queue, inputs) = (outgoing.clone(), events.clone());
+        let receive = async move {
+            let mut decoder = FrameDecoder::of_a_stranger();
+            let stream = match handshake::admit(stream, &credentials).await {
+                Ok(Admitted::Authenticated(stream)) => {
+                    let _ = inputs.send(Input::Authenticated { conn }).await;
+                    stream
+                }
+                Ok(Admitted::Unauthenticated(stream, first)) => {
+                    decoder.buffer().extend_from_slice(&first);
+                    Stream::Tcp(stream)
+                }
+                Err(Unreached::Refused(why)) => return Err(CloseReason::Unauthenticated(why)),
+                Err(Unreached::Away(_)) => return Ok(()),
+            };
+            let (read, write) = stream.into_split();
+            let _ = ready.send(write);
+            receive(read, decoder, queue, conn, inputs).await
+        };
         let reader = spawn_local(async move {
             if let Err(reason) = receive.await {
                 closings.note(now(), peer, reason);
@@ -134,7 +154,9 @@ fn tune(stream: &TcpStream) -> std::io::Result<()> {
         .set_tcp_keepalive(&TcpKeepalive::new().with_time(USER_TIMEOUT).with_interval(Duration::from_secs(2)))
 }
 
-async fn send_all(mut socket: OwnedWriteHalf, outgoing: Rc<Outgoing>) {
+/// The socket comes when the handshake is over.
+async fn send_all(socket: oneshot::Receiver<WriteHalf>, outgoing: Rc<Outgoing>) {
+    let Ok(mut socket) = socket.await else { return };
     loop {
         let mut bytes = outgoing.bytes.take();
         if bytes.is_empty() && outgoing.ending.get() {
@@ -142,7 +164,7 @@ async fn send_all(mut socket: OwnedWriteHalf, outgoing: Rc<Outgoing>) {
         }
         if bytes.is_empty() {
             outgoing.changed.notified().await;
-        } else if socket.write_all_buf(&mut bytes).await.is_err() {
+        } else if socket.write_all_buf(&mut bytes).await.is_err() || socket.flush().await.is_err() {
             return; // The reader notices too.
         }
     }
@@ -150,12 +172,12 @@ async fn send_all(mut socket: OwnedWriteHalf, outgoing: Rc<Outgoing>) {
 
 /// Reads until the peer ends; why it is to be closed, if it did not.
 async fn receive(
-    mut socket: OwnedReadHalf,
+    mut socket: ReadHalf,
+    mut decoder: FrameDecoder,
     outgoing: Rc<Outgoing>,
     conn: ConnId,
     events: mpsc::Sender<Input>,
 ) -> Result<(), CloseReason> {
-    let mut decoder = FrameDecoder::of_a_stranger();
     loop {
         match decoder.next::<ToServer>().map_err(CloseReason::Garbled)? {
             Some(frame) => {

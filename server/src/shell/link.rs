@@ -12,7 +12,7 @@ use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::message::volume::NO_TERM;
 use csnap_proto::{Frame, RequestId, Term};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
@@ -64,22 +64,24 @@ pub(super) async fn connect(
     socket: &Path,
     address: SocketAddr,
 ) -> anyhow::Result<(Link, mpsc::UnboundedReceiver<Order>, Reporter)> {
-    let stream = UnixStream::connect(socket).await.with_context(|| {
+    let mut stream = UnixStream::connect(socket).await.with_context(|| {
         format!("cannot reach the agent at {}; servers are started by agents", socket.display())
     })?;
+    // Before anything else, also before the report of a failure.
+    let (mut hello, message) = (BytesMut::new(), ToAgent::ServerHello { tcp: address.to_string() });
+    encode(&Frame { id: RequestId(0), term: NO_TERM, message }, &mut hello);
+    stream.write_all(&hello).await?;
     let reporter = Reporter::new(stream.as_fd().try_clone_to_owned()?.into());
     let (read, write) = stream.into_split();
     let (news, news_out) = mpsc::unbounded_channel();
     let (orders, orders_in) = mpsc::unbounded_channel();
     let link = Link { news, answers: Rc::default() };
-    link.tell(ToAgent::ServerHello { tcp: address.to_string() });
     tokio::task::spawn_local(speak(write, news_out));
     tokio::task::spawn_local(listen(read, link.clone(), orders));
     Ok((link, orders_in, reporter))
 }
 
 async fn speak(mut socket: OwnedWriteHalf, mut news: mpsc::UnboundedReceiver<ToAgent>) {
-    use tokio::io::AsyncWriteExt;
     let mut bytes = BytesMut::new();
     while let Some(message) = news.recv().await {
         encode(&Frame { id: RequestId(0), term: NO_TERM, message }, &mut bytes);

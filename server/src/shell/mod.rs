@@ -4,8 +4,10 @@
 //! and serves. It moves events and decides nothing. It ends when its agent goes, when its gate is closed, when storage
 //! fails it, or when it is told to; whatever the reason, what is durable is all that matters.
 
+mod access;
 mod answers;
 mod breath;
+mod cataloguer;
 mod closings;
 mod connection;
 mod failure;
@@ -19,16 +21,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap_proto::{Name, Time, WallMillis};
+use csnap_proto::{Features, Name, Time, WallMillis};
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
+pub use self::access::ServerAccess;
 use self::link::{Link, Order};
 use crate::core::{Config as CoreConfig, OnFull};
 use crate::replay::StateReplay;
 use crate::state::MapMemory;
-use crate::term::{Pool, PoolError, open_pool};
+use crate::term::{Corrupt, Pool, PoolError, TermError, open_pool};
 
 /// Between attempts to probe a pool that is too full for it.
 const PROBE_AGAIN: Duration = Duration::from_secs(2);
@@ -63,32 +66,61 @@ pub struct ServerConfig {
 /// # Errors
 /// When storage fails, the pool cannot be used, or the agent cannot be reached.
 pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+    run_with(config, ServerAccess::default(), shutdown).await
+}
+
+/// As [`run`], with a certificate or limits on origins.
+///
+/// # Errors
+/// Those of [`run`].
+pub async fn run_with(
+    config: ServerConfig,
+    access: ServerAccess,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let local = tokio::task::LocalSet::new();
     let all = async {
         tokio::select! {
-            result = serve_node(&config) => result,
+            result = serve_node(&config, &access) => result,
             () = shutdown => Ok(()),
         }
     };
     local.run_until(all).await
 }
 
-async fn serve_node(config: &ServerConfig) -> anyhow::Result<()> {
-    let listener = connection::listen(config.listen)
-        .with_context(|| format!("cannot listen on {}; change server_listen", config.listen))?;
-    let address = listener.local_addr()?;
+async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Result<()> {
+    let listener = connection::listen(config.listen);
+    // The agent is told also of a failure to listen, so that `csnap status` shows it.
+    let address = listener.as_ref().map_or(Ok(config.listen), TcpListener::local_addr)?;
     let (link, orders, reporter) = link::connect(&config.agent_sock, address).await?;
-    Box::pin(serve_pool(config, listener, link, orders)).await.inspect_err(|error| reporter.report(error))
+    let served = async {
+        let listener =
+            listener.with_context(|| format!("cannot listen on {}; change server_listen", config.listen))?;
+        let pool = open_pool_at(&config.pool, config.backend).await;
+        let pool = pool.with_context(|| format!("cannot open the pool {}", config.pool.display()))?;
+        let Err(error) = Box::pin(serve_pool(config, access, pool.clone(), listener, link, orders)).await
+        else {
+            return Ok(());
+        };
+        // The records of a feature that was enabled since the pool was opened look like corruption.
+        let is_corrupt = matches!(error.downcast_ref(), Some(TermError::Corrupt(_))) || error.is::<Corrupt>();
+        if is_corrupt && let Err(newer @ PoolError::Feature(_)) = open_pool(&pool.storage).await {
+            return Err(newer.into());
+        }
+        Err(error)
+    };
+    served.await.inspect_err(|error| reporter.report(error))
 }
 
 async fn serve_pool(
     config: &ServerConfig,
+    access: &ServerAccess,
+    mut pool: Pool<PosixStorage>,
     listener: TcpListener,
     mut link: Link,
     orders: mpsc::UnboundedReceiver<Order>,
 ) -> anyhow::Result<()> {
-    let pool = open_pool_at(&config.pool, config.backend).await;
-    let pool = pool.with_context(|| format!("cannot open the pool {}", config.pool.display()))?;
+    let credentials = access::credentials(access, &pool, &config.pool).await?;
     if let Err(error) = pool.storage.probe().await {
         tracing::warn!(%error, "cannot probe the pool's file system yet");
         let storage = pool.storage.clone();
@@ -102,6 +134,20 @@ async fn serve_pool(
     let replay = StateReplay::within(memory, pool.id());
     let anointed = Box::pin(standby::stand_by(&pool, replay, &listener, &mut link, orders)).await?;
     let Some((taken, orders)) = anointed else { return Ok(()) };
+    if !Features::STANDARD.without(pool.toml.features).is_empty() {
+        // It may have been upgraded while this server stood by.
+        pool.toml = open_pool(&pool.storage).await?.toml;
+    }
+    let credentials = match credentials {
+        Some(credentials) => credentials,
+        None => access::create_secret(&pool, taken.journal.term()).await?,
+    };
+    let site = serve::Site {
+        listener,
+        credentials,
+        path: config.pool.to_string_lossy().into_owned(),
+        origin_dirs: access.origin_dirs.clone(),
+    };
     let core = CoreConfig {
         client_lease: config.client_lease,
         drain_patience: config.drain_patience,
@@ -109,7 +155,7 @@ async fn serve_pool(
         low_bytes: config.low_bytes,
         ..CoreConfig::of(config.node.clone())
     };
-    serve::serve(core, pool, taken, listener, link, orders).await
+    serve::serve(core, pool, taken, site, link, orders).await
 }
 
 /// Opens the pool in a directory as its own `pool.toml` wants it: buffered, or past this host's page cache where other

@@ -3,12 +3,14 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::rc::Rc;
 
 use csnap_proto::limits::CONNECTIONS_MAX;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::{Descriptors, Term, Time};
 use csnap_storage::Storage;
+use csnap_transport::handshake::Credentials;
 use futures_util::future::LocalBoxFuture;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,13 +20,14 @@ use tokio::time::{Duration, sleep};
 
 use super::answers::Answers;
 use super::breath::{BREATH_EVERY, Breath};
+use super::cataloguer::Cataloguer;
 use super::closings::Closings;
 use super::connection::Connection;
 use super::link::{Link, Order};
 use super::upkeep::{PIECE_PAUSE, first_checkpoint_after, keep_segments, rest, write_checkpoint};
-use super::{now, wall};
+use super::{access, now, wall};
 use crate::copy::FILES_KEPT_OPEN_MAX;
-use crate::core::{CloseReason, Config, ConnId, Exit, Input, Output, ServerCore};
+use crate::core::{CloseReason, Config, ConnId, Exit, Input, Output, ServerCore, Task, TaskDone};
 use crate::replay::StateReplay;
 use crate::term::{Fatal, Pool, TakenOver};
 use crate::work::{Done, Workbench};
@@ -41,25 +44,37 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Attempts at the lock on our own gate, 10 ms apart.
 const LIFE_ATTEMPTS: u32 = 50;
 
+/// Where a server runs, and whom it lets in.
+pub(super) struct Site {
+    pub(super) listener: TcpListener,
+    pub(super) credentials: Credentials,
+    /// The pool's path on this node.
+    pub(super) path: String,
+    pub(super) origin_dirs: Option<Vec<PathBuf>>,
+}
+
 /// Serves until deposed or drained.
 pub(super) async fn serve<S: Storage>(
     config: Config,
     pool: Pool<S>,
     taken: TakenOver<S, StateReplay>,
-    listener: TcpListener,
+    site: Site,
     link: Link,
     mut orders: mpsc::UnboundedReceiver<Order>,
 ) -> anyhow::Result<()> {
     let (journal, state) = (taken.journal, taken.replay.into_state());
     let term = journal.term();
     journal.look_for_pile().await?;
-    let core = ServerCore::new(term, config, state, now(), wall());
+    let mut core = ServerCore::new(term, config, state, now(), wall());
+    core.set_features(pool.toml.features);
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);
     let kept_open = descriptors.kept_open(FILES_KEPT_OPEN_MAX);
     let pause = Rc::new(|| Box::pin(sleep(PIECE_PAUSE)) as LocalBoxFuture<'static, ()>);
-    let bench = Workbench::new(&pool, journal.clone()).keeping_open(kept_open).pausing(pause, rest);
+    let bench =
+        Workbench::new(&pool, journal.clone()).keeping_open(kept_open).pausing(pause, rest).at(&site.path);
     let connections_max = descriptors.connections(CONNECTIONS_MAX);
-    let mut server = Server::new(core, bench, connections_max, link.answers.clone());
+    let mut server = Server::new(core, &pool, bench, &site, connections_max, link.answers.clone());
+    spawn_local(server.cataloguer.clone().run());
     let mut keeper = spawn_local(keep_segments(pool.storage.clone(), journal, link.answers.clone()));
     let _life = show_life(&server.bench).await?;
     link.tell(ToAgent::ServerServing { term });
@@ -68,7 +83,7 @@ pub(super) async fn serve<S: Storage>(
     let breath = Breath::new();
     loop {
         breath.take().await;
-        let deadline = Duration::from_micros(server.core.next_deadline().0.saturating_sub(now().0));
+        let deadline = Duration::from_micros(server.core.borrow().next_deadline().0.saturating_sub(now().0));
         let input = tokio::select! {
             biased;
             order = orders.recv() => match order {
@@ -78,7 +93,7 @@ pub(super) async fn serve<S: Storage>(
             },
             Some(done) = server.done_in.recv() => server.digest(done?),
             Some(input) = server.events_in.recv() => input,
-            accepted = listener.accept() => match accepted {
+            accepted = site.listener.accept() => match accepted {
                 Ok((stream, peer)) => match server.admit(stream, peer) {
                     Some(input) => input,
                     None => continue,
@@ -96,7 +111,8 @@ pub(super) async fn serve<S: Storage>(
             () = sleep(deadline) => Input::Tick,
         };
         if let Some(exit) = server.turn(input).await? {
-            if let Some(damage) = server.core.state().damage().filter(|_| exit == Exit::Damaged)
+            let damage = server.core.borrow().state().damage();
+            if let Some(damage) = damage.filter(|_| exit == Exit::Damaged)
                 && server.bench.journal().gate_open().await?
             {
                 return Err(damage.into());
@@ -104,6 +120,7 @@ pub(super) async fn serve<S: Storage>(
             // A successor deletes what it needs no more: to whoever was deposed it looks damaged.
             tracing::info!(%term, ?exit, "ending");
             if exit == Exit::Drained {
+                server.cataloguer.finish().await;
                 link.tell(ToAgent::ServerDrained);
                 tokio::task::yield_now().await;
             }
@@ -113,8 +130,12 @@ pub(super) async fn serve<S: Storage>(
 }
 
 struct Server<S: Storage> {
-    core: ServerCore,
+    /// The cataloguer reads it too. Nobody holds it across an await.
+    core: Rc<RefCell<ServerCore>>,
+    cataloguer: Rc<Cataloguer<S>>,
     bench: Workbench<S>,
+    credentials: Credentials,
+    origin_dirs: Option<Vec<PathBuf>>,
     /// What commits wait for.
     answers: Rc<RefCell<Answers>>,
     connections: BTreeMap<ConnId, Connection>,
@@ -139,7 +160,9 @@ struct Server<S: Storage> {
 impl<S: Storage> Server<S> {
     fn new(
         core: ServerCore,
+        pool: &Pool<S>,
         bench: Workbench<S>,
+        site: &Site,
         connections_max: usize,
         answers: Rc<RefCell<Answers>>,
     ) -> Self {
@@ -147,9 +170,18 @@ impl<S: Storage> Server<S> {
         let (done, done_in) = mpsc::unbounded_channel();
         let connections = BTreeMap::new();
         let first_after = first_checkpoint_after(bench.journal());
+        let core = Rc::new(RefCell::new(core));
         Self {
+            cataloguer: Rc::new(Cataloguer::new(
+                pool.storage.clone(),
+                bench.journal().clone(),
+                core.clone(),
+                site.path.clone(),
+            )),
             core,
             bench,
+            credentials: site.credentials.clone(),
+            origin_dirs: site.origin_dirs.clone(),
             answers,
             connections,
             connections_max,
@@ -175,10 +207,18 @@ impl<S: Storage> Server<S> {
         self.last_conn += 1;
         let conn = ConnId(self.last_conn);
         let (events, closings) = (self.events.clone(), self.closings.clone());
-        match Connection::start(conn, stream, peer, events, closings, self.open.clone()) {
+        match Connection::start(
+            conn,
+            stream,
+            peer,
+            self.credentials.clone(),
+            events,
+            closings,
+            self.open.clone(),
+        ) {
             Ok(connection) => {
                 self.connections.insert(conn, connection);
-                Some(Input::Accepted { conn })
+                Some(Input::AcceptedUnauthenticated { conn })
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot set up a connection");
@@ -191,7 +231,7 @@ impl<S: Storage> Server<S> {
     async fn turn(&mut self, first: Input) -> anyhow::Result<Option<Exit>> {
         let mut out = Vec::new();
         let until = now().after(BREATH_EVERY);
-        self.core.set_capabilities(self.bench.capabilities());
+        self.core.borrow_mut().set_capabilities(self.bench.capabilities());
         self.take_in(first, &mut out);
         for _ in (0..EVENTS_PER_TURN_MAX).take_while(|_| now() < until) {
             let next = match self.done_in.try_recv() {
@@ -204,7 +244,7 @@ impl<S: Storage> Server<S> {
         self.wish_for_checkpoint(&mut out);
         self.look_for_the_dead();
         self.closings.sum_up(now());
-        self.core.end_turn(&mut out);
+        self.core.borrow_mut().end_turn(&mut out);
         Ok(self.perform(out))
     }
 
@@ -212,7 +252,7 @@ impl<S: Storage> Server<S> {
         if let Input::Closed { conn } = input {
             self.connections.remove(&conn);
         }
-        self.core.step(now(), wall(), input, out);
+        self.core.borrow_mut().step(now(), wall(), input, out);
     }
 
     /// Starts the checkpoint that an append carried; its input is the core's.
@@ -227,17 +267,18 @@ impl<S: Storage> Server<S> {
 
     fn wish_for_checkpoint(&mut self, out: &mut Vec<Output>) {
         let first = self.checkpoint_due.get().is_some_and(|at| at <= now());
-        let wanted = || self.bench.journal().wants_checkpoint() || self.core.state().wants_checkpoint();
+        let wanted =
+            || self.bench.journal().wants_checkpoint() || self.core.borrow().state().wants_checkpoint();
         if !self.checkpointing.get() && (first || wanted()) {
             self.checkpoint_due.set(None);
             self.checkpointing.set(true);
-            self.core.step(now(), wall(), Input::CheckpointDue, out);
+            self.core.borrow_mut().step(now(), wall(), Input::CheckpointDue, out);
         }
     }
 
     /// Asks after older terms' servers, now and then, until all are known dead.
     fn look_for_the_dead(&mut self) {
-        let terms: Vec<Term> = self.core.state().older_terms().collect();
+        let terms: Vec<Term> = self.core.borrow().state().older_terms().collect();
         if terms.is_empty() || now() < self.next_look {
             return;
         }
@@ -294,8 +335,14 @@ impl<S: Storage> Server<S> {
                     if commits {
                         answers.borrow_mut().begin(now());
                     }
+                    let (cataloguer, origin_dirs) = (self.cataloguer.clone(), self.origin_dirs.clone());
+                    let marker =
+                        matches!(output, Output::Append { .. }).then(|| cataloguer.marker_due()).flatten();
                     spawn_local(async move {
-                        let result = bench.carry_out(output).await.transpose();
+                        if let Some(generation) = marker {
+                            cataloguer.mark(generation).await;
+                        }
+                        let result = carry_out(&bench, output, origin_dirs).await.transpose();
                         if commits {
                             answers.borrow_mut().end(now());
                         }
@@ -311,6 +358,23 @@ impl<S: Storage> Server<S> {
         }
         None
     }
+}
+
+/// Has the workbench carry an output out, unless that would adopt an origin outside `origin_dirs`.
+async fn carry_out<S: Storage>(
+    bench: &Workbench<S>,
+    output: Output,
+    origin_dirs: Option<Vec<PathBuf>>,
+) -> Result<Option<Done>, Fatal> {
+    if let (Output::Start { task, what: Task::Adopt(adopt) }, Some(dirs)) = (&output, origin_dirs)
+        && let Err(refusal) = access::check_origin(adopt.path.clone(), dirs).await
+    {
+        return Ok(Some(Done {
+            input: Input::TaskEnded { task: *task, done: TaskDone::Failed(refusal) },
+            checkpoint: None,
+        }));
+    }
+    bench.carry_out(output).await
 }
 
 /// Tells people of background work that failed, which nobody waits for.

@@ -82,7 +82,7 @@ async fn anoint<S: Storage>(
     pool: &Pool<S>,
     term: Term,
     follower: Follower<S, StateReplay>,
-) -> Result<Option<TakenOver<S, StateReplay>>, TermError> {
+) -> anyhow::Result<Option<TakenOver<S, StateReplay>>> {
     let began = super::now();
     match take_over(pool, term, follower, super::now).await {
         Ok(taken) => {
@@ -95,12 +95,11 @@ async fn anoint<S: Storage>(
             Ok(None)
         }
         Err(full @ TermError::Storage(StorageError::NoSpace { .. })) => {
-            tracing::error!(
-                "cannot take over: the pool is full; add space, or stop all writers and delete {BALLAST} in \
-                 the pool"
+            let cure = format!(
+                "cannot take over: the pool is full; add space, or stop all writers and delete {BALLAST} in the pool"
             );
-            Err(full)
+            Err(anyhow::Error::new(full).context(cure))
         }
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     }
 }

@@ -10,7 +10,7 @@ use csnap_proto::units::StoreExtent;
 
 use super::lineage::Lineage;
 use super::map::ChunkMap;
-use super::record::{Attached, Kept, Record, SupersededRun};
+use super::record::{Attached, Kept, Origin, Record, SupersededRun};
 use super::session::Session;
 use super::stretches::Stretches;
 use super::volume::{Snapshot, Volume};
@@ -39,6 +39,7 @@ impl State {
             | Record::VolumeRename { .. }
             | Record::VolumeResize { .. }
             | Record::VolumeRestore { .. }
+            | Record::VolumeReadopt { .. }
             | Record::VolumeDelete { .. }
             | Record::HeadRemoved { .. } => self.apply_volume(record),
             Record::SnapshotCreate { volume, epoch, name, size_bytes, created, token } => {
@@ -139,6 +140,11 @@ impl State {
                 Ok(())
             }
             Record::VolumeRestore { volume, restoring } => self.volume_mut(*volume)?.restore(*restoring),
+            Record::VolumeReadopt { volume, origin } => {
+                let before = std::mem::replace(&mut self.volume_mut(*volume)?.origin, origin.clone());
+                let is_adopted = before != Origin::Pool && *origin != Origin::Pool;
+                if is_adopted { Ok(()) } else { Err(Corrupt::new("readopted a volume of the pool")) }
+            }
             Record::VolumeDelete { volume } => {
                 if self.writer_of(*volume).is_some() || self.youngest_live_snapshot(*volume).is_some() {
                     return Err(Corrupt::new("deleted a volume that is in use or has snapshots"));

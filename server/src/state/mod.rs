@@ -17,6 +17,8 @@ mod allocated;
 mod apply;
 mod arena;
 mod births;
+#[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "the shell writes the catalogue"))]
+mod catalogue;
 mod changes;
 mod check;
 mod checkpoint;

@@ -495,6 +495,13 @@ pub enum Record {
         /// Where the next slice begins; none after the last.
         next: Option<Chunk>,
     },
+    /// A volume with an adopted origin has another one. Only in a pool with [`Feature::Readopt`](csnap_proto::Feature::Readopt).
+    VolumeReadopt {
+        /// Which.
+        volume: VolumeId,
+        /// Adopted.
+        origin: Origin,
+    },
 }
 
 impl Record {
@@ -527,6 +534,7 @@ impl Record {
             Self::VolumeCreate { size_bytes, origin, .. } => {
                 (1..=VOLUME_BYTES_MAX).contains(size_bytes) && origin_is_bounded(origin)
             }
+            Self::VolumeReadopt { origin, .. } => origin_is_bounded(origin),
             Self::VolumeResize { size_bytes, .. } => (1..=VOLUME_BYTES_MAX).contains(size_bytes),
             Self::Superseded { runs, .. } => {
                 let ranges = runs.iter().map(|run| run.range);
@@ -597,6 +605,7 @@ impl Record {
             Self::ArenaRemoved { .. } => "ArenaRemoved",
             Self::HolesFound { .. } => "HolesFound",
             Self::InheritanceTaken { .. } => "InheritanceTaken",
+            Self::VolumeReadopt { .. } => "VolumeReadopt",
         }
     }
 }
@@ -615,6 +624,7 @@ impl Record {
             | Self::VolumeThin { volume, .. }
             | Self::VolumeFlattened { volume }
             | Self::VolumeDoom { volume, .. }
+            | Self::VolumeReadopt { volume, .. }
             | Self::VolumeRollback { volume, .. }
             | Self::Recounted { volume, .. }
             | Self::SnapshotCreate { volume, .. }

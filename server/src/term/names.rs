@@ -17,6 +17,19 @@ pub const HEADS: &str = "head";
 pub const STORE: &str = "store";
 /// Directories of terms.
 pub const TERMS: &str = "term";
+/// Names and lineage of volumes, for salvage.
+pub const CATALOGUE: &str = "catalogue";
+/// Everything in the root that is the pool's own.
+pub(crate) const OWN: [&str; 8] = [
+    HEADS,
+    STORE,
+    TERMS,
+    CATALOGUE,
+    csnap_proto::adoption::DIRECTORY,
+    POOL_TOML,
+    "secret",
+    super::ballast::BALLAST,
+];
 
 /// The directory of a term.
 #[must_use]

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use csnap_proto::limits::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
-use csnap_proto::{ChunkSize, PoolId, Term};
+use csnap_proto::{ChunkSize, Feature, Features, PoolId, Term};
 use csnap_storage::{Access, BLOCK_BYTES, Capabilities, Storage, StorageError};
 use serde::{Deserialize, Serialize};
 
@@ -17,12 +17,11 @@ use super::pace::Pace;
 use super::seal::Seal;
 use super::{names, segment};
 
-/// The version of everything below the pool's root, unless the pool needs [`FORMAT_WITH_WRITTEN_MAPS`].
+/// The version of everything below the root of a pool without feature flags.
 pub const FORMAT: u32 = 2;
 
-/// The same, and every head has a [map of its written regions](csnap_storage::written). For storage that reports no holes. The number
-/// keeps out older releases, which would write to a head without updating its map.
-pub const FORMAT_WITH_WRITTEN_MAPS: u32 = 3;
+/// The same, and `pool.toml` lists [features](csnap_proto::features). The number keeps out the release that knows no flags.
+pub const FORMAT_WITH_FEATURES: u32 = 3;
 
 /// Size of a journal segment unless the pool says otherwise, bytes: tens of thousands of grants, and written as zeros
 /// in a fraction of a second.
@@ -37,7 +36,7 @@ pub const SEGMENT_BYTES_MAX: u64 = 256 << 20;
 /// `pool.toml` with room for comments of an operator, bytes.
 const TOML_BYTES_MAX: usize = 16 << 10;
 
-/// What is decided once, when a pool is made. Written as `pool.toml`.
+/// What is decided when a pool is made, and the features that it has gained since. Written as `pool.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PoolToml {
@@ -52,6 +51,9 @@ pub struct PoolToml {
     pub chunk_bytes: u64,
     /// Size of journal segments, bytes.
     pub segment_bytes: u64,
+    /// What a binary must understand to use the pool.
+    #[serde(default, skip_serializing_if = "Features::is_empty", with = "feature_names")]
+    pub features: Features,
 }
 
 /// Why a pool cannot be made or opened.
@@ -62,7 +64,7 @@ pub enum PoolError {
     Storage(#[from] StorageError),
     /// Made by another version of csnap.
     #[error(
-        "the pool has format {found}, this csnap reads formats {FORMAT} and {FORMAT_WITH_WRITTEN_MAPS}: use the csnap that made it, or upgrade"
+        "the pool has format {found}, this csnap reads formats {FORMAT} and {FORMAT_WITH_FEATURES}: use the csnap that made it, or upgrade"
     )]
     Format {
         /// What `pool.toml` says.
@@ -89,6 +91,9 @@ pub enum PoolError {
     /// Cannot be read.
     #[error("pool.toml is damaged: {0}: restore it from a backup")]
     Damaged(String),
+    /// A newer version of csnap has enabled a feature.
+    #[error("the pool uses the feature {0:?}, which this csnap lacks: upgrade csnap on this node")]
+    Feature(String),
 }
 
 /// An open pool: what every procedure of terms works on. Clones are the same pool.
@@ -103,37 +108,50 @@ pub struct Pool<S: Storage> {
 }
 
 impl PoolToml {
-    /// A pool with the usual defaults.
+    /// A pool with the usual defaults, and without features.
     #[must_use]
     pub fn new(id: PoolId, shared: bool) -> Self {
-        Self { format: FORMAT, id, shared, chunk_bytes: CHUNK_BYTES_MIN, segment_bytes: SEGMENT_BYTES }
+        Self {
+            format: FORMAT,
+            id,
+            shared,
+            chunk_bytes: CHUNK_BYTES_MIN,
+            segment_bytes: SEGMENT_BYTES,
+            features: Features::NONE,
+        }
     }
 
-    /// The same, in the format that suits storage with these `capabilities`.
+    /// The same with the standard features, and with those that storage with these `capabilities` needs.
     #[must_use]
     pub fn for_storage(id: PoolId, shared: bool, capabilities: Capabilities) -> Self {
-        let format = if capabilities.holes { FORMAT } else { FORMAT_WITH_WRITTEN_MAPS };
-        Self { format, ..Self::new(id, shared) }
+        let needed = if capabilities.holes { Features::NONE } else { Feature::WrittenRegionMaps.into() };
+        Self::new(id, shared).with(Features::STANDARD.with(needed))
+    }
+
+    /// The same pool with more features.
+    #[must_use]
+    pub fn with(self, features: Features) -> Self {
+        Self { format: FORMAT_WITH_FEATURES, features: self.features.with(features), ..self }
     }
 
     /// Whether every head has a map of its written regions.
     #[must_use]
     pub fn maps_written_regions(&self) -> bool {
-        self.format == FORMAT_WITH_WRITTEN_MAPS
+        self.features.has(Feature::WrittenRegionMaps)
     }
 
     /// The text of the file, padded with empty lines to whole blocks.
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut text =
-            String::from("# What this csnap pool is. Written once; changing it destroys the pool.\n");
+            String::from("# What this csnap pool is. Do not edit it: a change can destroy the pool.\n");
         text.push_str(&toml::to_string(self).expect("plain fields have a text"));
         let length = text.len().next_multiple_of(BLOCK_BYTES);
         text.extend(std::iter::repeat_n('\n', length - text.len()));
         text
     }
 
-    /// Reads the text of the file. The version is looked at before anything else.
+    /// Reads the text of the file. The version and the features are looked at before anything else.
     pub fn from_text(text: &[u8]) -> Result<Self, PoolError> {
         let damaged = |error: &dyn std::fmt::Display| {
             PoolError::Damaged(error.to_string().lines().next().unwrap_or_default().to_owned())
@@ -141,9 +159,15 @@ impl PoolToml {
         let text = std::str::from_utf8(text).map_err(|error| damaged(&error))?;
         let table: toml::Table = text.parse().map_err(|error| damaged(&error))?;
         match table.get("format").and_then(toml::Value::as_integer) {
-            Some(found) if [FORMAT, FORMAT_WITH_WRITTEN_MAPS].map(i64::from).contains(&found) => {}
+            Some(found) if [FORMAT, FORMAT_WITH_FEATURES].map(i64::from).contains(&found) => {}
             Some(found) => return Err(PoolError::Format { found }),
             None => return Err(damaged(&"it has no `format`")),
+        }
+        let features = table.get("features").and_then(toml::Value::as_array).into_iter().flatten();
+        if let Some(unknown) =
+            features.filter_map(toml::Value::as_str).find(|name| Feature::named(name).is_none())
+        {
+            return Err(PoolError::Feature(unknown.to_owned()));
         }
         let toml: Self = table.try_into().map_err(|error| damaged(&error))?;
         toml.check().map_err(|what| damaged(&what))?;
@@ -382,9 +406,34 @@ mod hex_id {
     }
 }
 
+/// Features by name.
+mod feature_names {
+    use csnap_proto::{Feature, Features};
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<T: Serializer>(features: &Features, to: T) -> Result<T::Ok, T::Error> {
+        to.collect_seq(features.names())
+    }
+
+    pub(super) fn deserialize<'de, T: Deserializer<'de>>(from: T) -> Result<Features, T::Error> {
+        let add = |all: Features, name: String| Some(all.with(Feature::named(&name)?));
+        let features = Vec::deserialize(from)?.into_iter().try_fold(Features::NONE, add);
+        features.ok_or_else(|| T::Error::custom("an unknown feature"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unknown_feature_is_named_before_its_keys_are_refused() {
+        let toml = PoolToml::new(PoolId([0xab; 16]), true).with(Features::KNOWN);
+        let text = toml.to_text();
+        assert_eq!(PoolToml::from_text(text.as_bytes()), Ok(toml));
+        let newer = text.replace("features = [", "level = 9\nfeatures = [\"compression\", ");
+        assert_eq!(PoolToml::from_text(newer.as_bytes()), Err(PoolError::Feature("compression".to_owned())));
+    }
 
     #[test]
     fn pool_toml_reads_back_and_another_version_is_refused_first() {
@@ -392,7 +441,7 @@ mod tests {
         let text = toml.to_text();
         assert!(text.len().is_multiple_of(BLOCK_BYTES));
         assert_eq!(PoolToml::from_text(text.as_bytes()), Ok(toml));
-        for found in [i64::from(FORMAT) - 1, i64::from(FORMAT_WITH_WRITTEN_MAPS) + 1] {
+        for found in [i64::from(FORMAT) - 1, i64::from(FORMAT_WITH_FEATURES) + 1] {
             let other = text.replace("format = 2", &format!("format = {found}\nunheard_of = true"));
             assert_eq!(PoolToml::from_text(other.as_bytes()), Err(PoolError::Format { found }));
         }

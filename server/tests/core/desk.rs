@@ -118,12 +118,12 @@ impl Desk {
                 let done = match what {
                     Task::MeasureFree => TaskDone::Free { bytes: self.held.free_bytes.unwrap_or(1 << 30) },
                     Task::Measure => TaskDone::Measured { free_bytes: 1 << 30, heads_bytes: 0 },
-                    Task::InspectOrigin { path } => {
+                    Task::InspectOrigin { path } | Task::Adopt(csnap_server::core::Adopt { path, .. }) => {
                         let inode = task.0;
                         TaskDone::Inspected { path, size_bytes: 1 << 20, device: 1, inode, in_pool: false }
                     }
                     Task::SyncHead { .. } => self.held.sync.clone().unwrap_or(TaskDone::Done),
-                    Task::CreateHead { .. } => TaskDone::Done,
+                    Task::CreateHead { .. } | Task::EnableFeatures(_) => TaskDone::Done,
                     Task::Probe { .. } => TaskDone::Probed(None),
                     Task::FindHoles { .. } => TaskDone::Holes(Vec::new()),
                 };

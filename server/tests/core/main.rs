@@ -1,6 +1,7 @@
 //! Tables for the core's rules: each test names a property of grants, marks, creates, deletes, sessions, fences, imports
 //! or lists. `desk` stands around the core where a shell would; `words` is what the tests say to it.
 
+mod access;
 mod compaction;
 mod creates;
 mod deletes;

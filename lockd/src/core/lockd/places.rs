@@ -24,7 +24,7 @@ impl Lockd {
         let (kept, whom) = match role {
             Role::Node | Role::Lockd => return None,
             Role::Operator => (LOCKD_SESSIONS_KEPT, "nodes"),
-            Role::Client => (2 * LOCKD_SESSIONS_KEPT, "nodes and operators"),
+            Role::Client | Role::LocalUser => (2 * LOCKD_SESSIONS_KEPT, "nodes and operators"),
         };
         // One that is there already is only told so.
         if table.lease_ms(session).is_some() {

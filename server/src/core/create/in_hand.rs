@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use csnap_proto::{Epoch, Name, RequestId, RequestToken, SessionId, Time, VolumeId};
+use csnap_proto::{Epoch, Name, RequestId, RequestToken, SessionId, Time, VolumeId, WallMillis};
 
 use crate::core::operate::RequestKey;
 use crate::core::timing::{CreateClock, Timing};
@@ -50,7 +50,8 @@ pub(in crate::core) enum Then {
     /// It needs its parent no more; the snapshot is not kept.
     Flatten,
     /// It was hidden or blocked for this session, and is everybody's from now on; `forget` what it held before.
-    Open { by: SessionId, forget: bool },
+    /// The snapshot is dated `created`, if that is given.
+    Open { by: SessionId, forget: bool, created: Option<WallMillis> },
 }
 
 impl Then {

@@ -1,0 +1,90 @@
+//! The command line of `csnap snapshot`.
+
+use clap::Subcommand;
+use csnap_proto::{Name, Target};
+
+use crate::names::{self, Named, Span};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Snapshot {
+    /// Create snapshots atomically.
+    ///
+    /// All snapshots capture the same instant, even across volumes. If one cannot be created, none is. With
+    /// --json, prints one line per snapshot; `took_us` is the time that the server took, including the drain
+    /// of guest writes.
+    Create {
+        /// Snapshots to create, as VOL@SNAP; at most 1024. A snapshot name must not contain `..`.
+        #[arg(required = true, value_parser = names::new_snapshot)]
+        targets: Vec<Target>,
+    },
+    /// List snapshots.
+    List {
+        /// List only the snapshots of this volume.
+        volume: Option<Name>,
+    },
+    /// Show the properties of a snapshot, including its priority.
+    Show {
+        /// Snapshot to show, as VOL@SNAP.
+        #[arg(value_parser = Named::snapshot)]
+        target: Named,
+    },
+    /// Delete snapshots.
+    ///
+    /// Snapshots are deleted in order. The command stops at the first one that is refused; the earlier ones
+    /// stay deleted. Space is reclaimed in the background. A snapshot that has clones is renamed to
+    /// SNAP.deleted-N, which frees its name, and is removed with its last clone.
+    Delete {
+        /// VOL@SNAP, or VOL@OLDER..SNAP for both snapshots and all between them.
+        #[arg(required = true, value_name = "VOL@SNAP")]
+        targets: Vec<Span>,
+        /// Delete a snapshot even if it is attached. Its readers get I/O errors.
+        #[arg(long)]
+        force: bool,
+        /// Delete nothing; print how much space deleting all the given snapshots would free.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Read snapshots and compare each with its recorded BLAKE3 hash.
+    ///
+    /// Reads bypass the host's page cache. The printed hash equals `b3sum` of a raw image of the snapshot, in
+    /// any pool and layout. The first run records the hash. If a later run differs, the storage has corrupted
+    /// the snapshot: the command names it and exits with status 1.
+    ///
+    /// When a snapshot follows an older one of the same volume and size, only the changed ranges are read.
+    /// They are read in units of 16 KiB, or for volumes over 16 GiB in units of up to two millionths of the
+    /// size. --json reports the total as `read_bytes`.
+    Verify {
+        /// Snapshots to verify, as VOL@SNAP.
+        #[arg(required = true, value_parser = Named::snapshot)]
+        targets: Vec<Named>,
+    },
+    /// Restore a volume to the contents and size of a snapshot.
+    ///
+    /// No snapshot is deleted. The previous contents are kept in a new snapshot named before-rollback-TIME;
+    /// roll back to that snapshot to undo. Stop a guest that has the volume mounted first, and reset it
+    /// afterwards.
+    Rollback {
+        /// Snapshot to roll back to, as VOL@SNAP.
+        #[arg(value_parser = Named::snapshot)]
+        target: Named,
+    },
+    /// Rename a snapshot.
+    Rename {
+        /// Snapshot to rename, as VOL@SNAP.
+        #[arg(value_parser = Named::snapshot)]
+        target: Named,
+        /// New name, without the VOL@ prefix.
+        to: Name,
+    },
+    /// Set the order in which snapshots are dropped when the pool is full.
+    ///
+    /// Applies only with `on_full = "drop-snapshots"`.
+    Priority {
+        /// The snapshot, as VOL@SNAP.
+        #[arg(value_parser = Named::snapshot)]
+        target: Named,
+        /// -128 to 127; a new snapshot has 0. The lowest priority is dropped first, and 127 is never dropped.
+        #[arg(allow_negative_numbers = true)]
+        priority: i8,
+    },
+}

@@ -1,0 +1,143 @@
+//! The command line of `csnap volume`.
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use csnap_proto::{ChunkSize, Name};
+
+use crate::image::Format;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Volume {
+    /// Create a volume: empty, copied from an image or snapshot, or on an existing device.
+    Create(VolumeCreate),
+    /// List volumes.
+    List,
+    /// Show the properties of a volume.
+    Show {
+        /// Volume to show.
+        name: Name,
+    },
+    /// Grow or shrink a volume.
+    ///
+    /// A volume can grow while it is attached, but must be detached to shrink. csnap never resizes an adopted
+    /// origin (--origin). Grow the origin before the volume. Truncate the origin, or write past the volume's
+    /// end, only after the volume has shrunk and no snapshot of the larger size remains.
+    Resize {
+        /// Volume to resize.
+        name: Name,
+        /// New size, such as 20G or 1.5T. With a sign, the change: +10G grows the volume, and -10G shrinks it.
+        #[arg(long, value_parser = parse_new_size, allow_hyphen_values = true)]
+        size: NewSize,
+        /// Shrink even if data is discarded.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Rename a volume.
+    ///
+    /// Existing attachments are unaffected. New connections, including reconnections, must use the new name.
+    Rename {
+        /// Current name.
+        from: Name,
+        /// New name.
+        to: Name,
+    },
+    /// Delete a volume that is detached and has no snapshots.
+    ///
+    /// If the only snapshots left are deleted ones that clones still depend on, the volume is removed with
+    /// the last of those clones. An adopted origin (--origin) is left untouched.
+    Delete {
+        /// Volume to delete.
+        name: Name,
+    },
+    /// Make a clone independent of its parent by copying the data that they share.
+    ///
+    /// The clone can stay attached, and keeps its snapshots. If the command is interrupted, the volume
+    /// remains a clone with the same contents.
+    Flatten {
+        /// Clone to flatten.
+        name: Name,
+    },
+    /// Accept a restored or moved file as the origin of a detached volume.
+    ///
+    /// Needed after the pool or an adopted origin (--origin) was restored from a backup. Both must be of the same
+    /// time. The command checks the origin's size, and reads every snapshot that `csnap snapshot verify` has
+    /// recorded a hash for. If one differs, the volume stays unusable.
+    Readopt {
+        /// Volume whose origin was restored.
+        name: Name,
+        /// The origin's new path. By default it is the old one.
+        #[arg(long)]
+        origin: Option<PathBuf>,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("source").args(["origin", "from"]))]
+pub(crate) struct VolumeCreate {
+    /// Name of the new volume.
+    pub(crate) name: Name,
+    /// Size: bytes, or a number with a unit, such as 10G, 1.5T or 512MiB. All units are powers of 1024, GB too. Required unless --origin or --from is given.
+    #[arg(long, value_parser = parse_size, required_unless_present_any = ["origin", "from"])]
+    pub(crate) size: Option<u64>,
+    /// How the volume preserves data for its snapshots.
+    #[arg(long, value_enum, default_value_t = Layout::InPlace)]
+    pub(crate) layout: Layout,
+    /// Chunk size, the unit of copy-on-write: a power of two from 4K to 4M. The default is 16K for a thin
+    /// volume, and otherwise `chunk_bytes` in the pool's pool.toml (4K).
+    #[arg(long, value_parser = parse_chunk)]
+    pub(crate) chunk: Option<ChunkSize>,
+    /// Adopt this existing block device or raw image without copying it (in-place layout only). The path must
+    /// be outside the pool and the same on every node. csnap identifies a file by its inode and a device by
+    /// its WWID or logical volume, so it never mistakes another disk for the origin. You must be able to read and write it.
+    #[arg(long)]
+    pub(crate) origin: Option<PathBuf>,
+    /// Copy the contents from this disk image, from standard input (-), or from this snapshot (VOL@SNAP). The image may be
+    /// compressed with gzip, xz, zstd, bzip2 or lz4. The copy is
+    /// independent of its source. The volume appears when the copy is complete, and is removed if the command
+    /// dies. Formats other than raw need qemu-img. In a shared pool, the size is rounded up to a multiple of 512 bytes.
+    #[arg(long)]
+    pub(crate) from: Option<PathBuf>,
+    /// Format of the image. By default it is detected from the content. `raw` takes the bytes as they are, and overrides
+    /// every check, also for --origin. Always use it for a disk that an untrusted guest has written.
+    #[arg(long, value_enum, requires = "source")]
+    pub(crate) format: Option<Format>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Layout {
+    /// The volume stays a raw image. The first write to a chunk after a snapshot waits until the old data is
+    /// copied out.
+    InPlace,
+    /// Writes after a snapshot go to a new layer and wait for no copy-out. A small write copies the rest of
+    /// its chunk, a flush waits for the server, and the volume is no longer a single raw image.
+    Thin,
+}
+
+/// The `--size` of a resize.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NewSize {
+    To(u64),
+    Plus(u64),
+    Minus(u64),
+}
+
+fn parse_new_size(text: &str) -> Result<NewSize, String> {
+    match text.trim().split_at_checked(1) {
+        Some(("+", by)) => crate::size::parse(by).map(NewSize::Plus),
+        Some(("-", by)) => crate::size::parse(by).map(NewSize::Minus),
+        _ => parse_size(text).map(NewSize::To),
+    }
+}
+
+/// Of a volume.
+fn parse_size(text: &str) -> Result<u64, String> {
+    let bytes = crate::size::parse(text)?;
+    if bytes == 0 { Err("the size must be greater than 0".to_owned()) } else { Ok(bytes) }
+}
+
+fn parse_chunk(text: &str) -> Result<ChunkSize, String> {
+    let bytes = crate::size::parse(text)?;
+    ChunkSize::from_bytes(bytes)
+        .ok_or_else(|| "the chunk size must be a power of two from 4K to 4M".to_owned())
+}

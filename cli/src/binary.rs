@@ -1,0 +1,17 @@
+//! The path of this program, for starting it again.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+static PATH: OnceLock<PathBuf> = OnceLock::new();
+
+/// The path as it was at the first call, which `main` makes. After an upgrade it leads to the new binary, whereas the kernel then
+/// reports the old file as deleted or moved.
+pub(crate) fn path() -> io::Result<&'static PathBuf> {
+    if let Some(path) = PATH.get() {
+        return Ok(path);
+    }
+    let path = std::env::current_exe()?;
+    Ok(PATH.get_or_init(|| path))
+}

@@ -1,0 +1,88 @@
+//! `csnap salvage`: writes a raw image of everything that can be read out of a pool.
+
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use csnap_server::salvage::{Image, Salvage};
+use csnap_storage::posix::{PosixOptions, PosixStorage};
+use serde_json::json;
+
+use crate::{output, pool};
+
+/// Longest file name on Linux, bytes. Two names of 128 characters exceed it.
+const FILE_NAME_BYTES_MAX: usize = 255;
+
+pub(crate) async fn run(pool: &Path, to: &Path, json: bool) -> anyhow::Result<()> {
+    let in_pool = || format!("pool {}", pool.display());
+    ensure!(pool.is_dir(), "{} is not a directory; --pool names the directory of a pool", pool.display());
+    let salvage = Salvage::open(&open(pool).await.with_context(in_pool)?).await.with_context(in_pool)?;
+    let images = salvage.images();
+    ensure!(!images.is_empty(), "{} holds no volume", pool.display());
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(to)
+        .with_context(|| format!("cannot create {}", to.display()))?;
+    ensure!(!to.canonicalize()?.starts_with(pool.canonicalize()?), "--to must lie outside the pool");
+    if let Some(file) =
+        images.iter().map(|image| file_of(to, image)).find(|file| file.symlink_metadata().is_ok())
+    {
+        anyhow::bail!("{} exists, and salvage overwrites nothing; choose another --to", file.display());
+    }
+    let mut rows = Vec::new();
+    for image in &images {
+        let (file, result, reasons) = match image.why_lost() {
+            Some(why) => (None, "lost", vec![why.to_owned()]),
+            None => {
+                let file = file_of(to, image);
+                let doubts = write(&salvage, image, &file)
+                    .await
+                    .with_context(|| format!("cannot write {}", file.display()))?;
+                (Some(file), if doubts.is_empty() { "exact" } else { "best effort" }, doubts)
+            }
+        };
+        let (name, file) = (image.target.to_string(), file.map(|file| file.display().to_string()));
+        if !json {
+            let why = if reasons.is_empty() { String::new() } else { format!(" ({})", reasons.join("; ")) };
+            output::print(&format!("{}: {result}{why}\n", file.as_ref().unwrap_or(&name)))?;
+        }
+        rows.push(json!({ "name": name, "file": file, "size_bytes": image.size_bytes, "result": result, "reasons": reasons }));
+    }
+    std::fs::File::open(to)?.sync_all()?;
+    if json { output::json(&rows.into()) } else { Ok(()) }
+}
+
+/// Also a pool whose `pool.toml` is lost.
+async fn open(path: &Path) -> anyhow::Result<PosixStorage> {
+    let Ok(pool) = pool::open(path).await else {
+        return Ok(PosixStorage::open(path, PosixOptions::default())?);
+    };
+    if pool.toml.maps_written_regions() {
+        // Its file system may report holes that are none. If the probe cannot run, none are believed.
+        let _ = pool.storage.probe().await;
+    }
+    Ok(pool.storage)
+}
+
+fn file_of(dir: &Path, image: &Image) -> PathBuf {
+    let mut name = image.target.to_string();
+    if name.len() + ".raw".len() > FILE_NAME_BYTES_MAX {
+        let hash = blake3::hash(name.as_bytes()).to_hex();
+        name = format!("{}~{}", &name[..FILE_NAME_BYTES_MAX - 21], &hash[..16]);
+    }
+    dir.join(name + ".raw")
+}
+
+/// The file gets its name only when it is complete.
+async fn write(salvage: &Salvage<PosixStorage>, image: &Image, path: &Path) -> anyhow::Result<Vec<String>> {
+    let draft = tempfile::Builder::new()
+        .prefix(".csnap-salvage-")
+        .tempfile_in(path.parent().context("a file has a directory")?)?;
+    draft.as_file().set_len(image.size_bytes)?;
+    let doubts =
+        salvage.copy(image, &mut |offset, bytes| draft.as_file().write_all_at(bytes, offset)).await?;
+    draft.as_file().sync_all()?;
+    draft.persist_noclobber(path)?;
+    Ok(doubts)
+}

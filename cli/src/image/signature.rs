@@ -1,0 +1,138 @@
+//! What a file is, by its first bytes and its last sector.
+
+use std::fmt;
+
+use clap::ValueEnum;
+
+/// Bytes at the start that are looked at.
+pub(super) const HEAD_BYTES: usize = 64 << 10;
+
+pub(super) const SECTOR_BYTES: usize = 512;
+
+/// Begins the footer of every VHD, and the header of a dynamic one.
+pub(super) const VHD_MAGIC: &[u8] = b"conectix";
+
+/// The formats of disk images, by the names that qemu-img has for them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    Raw,
+    Qcow2,
+    Vmdk,
+    #[value(name = "vhd", alias = "vpc")]
+    Vpc,
+    Vhdx,
+    Vdi,
+    Qcow,
+    Qed,
+    Parallels,
+    Bochs,
+    Cloop,
+    Dmg,
+}
+
+impl Format {
+    pub(super) fn driver(self) -> String {
+        if self == Self::Vpc { "vpc".to_owned() } else { self.to_string() }
+    }
+}
+
+impl fmt::Display for Format {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().expect("no variant is skipped").get_name())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Disk(Format),
+    /// By this program.
+    Compressed(&'static str),
+    Other {
+        what: &'static str,
+        cure: &'static str,
+    },
+}
+
+const fn archive(what: &'static str) -> Kind {
+    Kind::Other { what, cure: "extract the disk image from it" }
+}
+
+const fn download(what: &'static str) -> Kind {
+    Kind::Other { what, cure: "download the image again" }
+}
+
+const VMDK_DESCRIPTOR: Kind = Kind::Other {
+    what: "a vmdk descriptor, which refers to other files",
+    cure: "import its -flat.vmdk file, or merge the files with qemu-img convert",
+};
+
+const VMDK_DELTA: Kind =
+    Kind::Other { what: "a vmdk snapshot, which needs its parent", cure: "merge them with qemu-img convert" };
+
+/// Offset, magic, and what that means.
+const SIGNATURES: &[(usize, &[u8], Kind)] = &[
+    (0, b"QFI\xfb\0\0\0\x01", Kind::Disk(Format::Qcow)),
+    (0, b"QFI\xfb", Kind::Disk(Format::Qcow2)),
+    (0, b"QED\0", Kind::Disk(Format::Qed)),
+    (0, b"KDMV", Kind::Disk(Format::Vmdk)),
+    (0, b"COWD", VMDK_DELTA),
+    (0, b"\xbe\xba\xfe\xca\0\0\0\0", VMDK_DELTA),
+    (0, VHD_MAGIC, Kind::Disk(Format::Vpc)),
+    (0, b"vhdxfile", Kind::Disk(Format::Vhdx)),
+    (64, b"\x7f\x10\xda\xbe", Kind::Disk(Format::Vdi)),
+    (0, b"WithoutFreeSpace", Kind::Disk(Format::Parallels)),
+    (0, b"WithouFreSpacExt", Kind::Disk(Format::Parallels)),
+    (0, b"Bochs Virtual HD Image", Kind::Disk(Format::Bochs)),
+    (0, b"#!/bin/sh\n#V2.0 Format\n", Kind::Disk(Format::Cloop)),
+    (0, b"\x1f\x8b\x08", Kind::Compressed("gzip")),
+    (0, b"\xfd7zXZ\0", Kind::Compressed("xz")),
+    (0, b"\x5d\0\0\x80\0", Kind::Compressed("lzma")),
+    (0, b"\x28\xb5\x2f\xfd", Kind::Compressed("zstd")),
+    // A skippable frame, with which pzstd begins.
+    (0, b"\x50\x2a\x4d\x18", Kind::Compressed("zstd")),
+    (4, b"1AY&SY", Kind::Compressed("bzip2")),
+    (0, b"\x04\x22\x4d\x18", Kind::Compressed("lz4")),
+    (0, b"\x89LZO\0", Kind::Compressed("lzop")),
+    (0, b"LZIP\x01", Kind::Compressed("lzip")),
+    (257, b"ustar", archive("a tar archive (or an OVA)")),
+    (0, b"PK\x03\x04", archive("a zip archive")),
+    (0, b"7z\xbc\xaf\x27\x1c", archive("a 7z archive")),
+    (0, b"Rar!\x1a\x07", archive("a rar archive")),
+    (0, b"!<arch>\n", archive("an ar archive")),
+    (0, b"070701", archive("a cpio archive")),
+    (0, b"070702", archive("a cpio archive")),
+    (0, b"070707", archive("a cpio archive")),
+    (0, b"VMA\0", archive("a Proxmox backup archive")),
+    (0, b"csnapsnd", Kind::Other { what: "a stream of csnap send", cure: "pipe it to csnap receive" }),
+    (0, b"<?xml ", Kind::Other { what: "an XML file", cure: "name the disk image that it describes" }),
+    (0, b"<!DOCTYPE ", download("a web page")),
+    (0, b"<!doctype ", download("a web page")),
+    (0, b"<html", download("a web page")),
+    (0, b"version https://git-lfs", download("a Git LFS pointer")),
+];
+
+/// `tail` is empty if it is not known. A fixed VHD counts as raw: it is a raw image and a footer.
+pub(super) fn kind(head: &[u8], tail: &[u8]) -> Kind {
+    if is_dmg(tail) {
+        return Kind::Disk(Format::Dmg);
+    }
+    let matches = |(at, magic, _): &&(usize, &[u8], Kind)| {
+        head.get(*at..).is_some_and(|bytes| bytes.starts_with(magic))
+    };
+    let text =
+        head.split(|byte| *byte == 0).next().and_then(|text| str::from_utf8(text).ok()).unwrap_or_default();
+    match SIGNATURES.iter().find(matches) {
+        Some((.., kind)) => *kind,
+        None if text.contains("createType") => VMDK_DESCRIPTOR,
+        None => Kind::Disk(Format::Raw),
+    }
+}
+
+pub(super) fn is_dmg(tail: &[u8]) -> bool {
+    tail.starts_with(b"koly\0\0\0\x04")
+}
+
+/// Zeros where `bytes` is too short.
+pub(super) fn field<const BYTES: usize>(bytes: &[u8], at: usize) -> [u8; BYTES] {
+    bytes.get(at..).and_then(<[u8]>::first_chunk).copied().unwrap_or([0; BYTES])
+}

@@ -1,0 +1,94 @@
+//! Feature flags: what a pool may contain, and what a binary understands.
+//!
+//! A new kind of record or file, or a new demand on peers, is a [`Feature`]. Servers use it only in a pool that lists it. A pool
+//! gains features at creation and by `csnap pool upgrade`, and never loses one. A binary refuses a pool that lists a feature unknown
+//! to it, and names that feature.
+
+use serde::{Deserialize, Serialize};
+
+/// One feature. The number is its bit in messages, and is never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Feature {
+    /// Every head file has a map of its written regions. Chosen at creation, for storage that reports no holes.
+    WrittenRegionMaps = 0,
+    /// Servers refuse attachments that are not authenticated.
+    AuthenticatedClients = 1,
+    /// Every server maintains the catalogue, so salvage may rely on it.
+    Catalogue = 2,
+    /// The journal may say that a volume has adopted another origin.
+    Readopt = 3,
+}
+
+impl Feature {
+    const ALL: &[Self] =
+        &[Self::WrittenRegionMaps, Self::AuthenticatedClients, Self::Catalogue, Self::Readopt];
+
+    /// Its name in `pool.toml`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::WrittenRegionMaps => "written-region-maps",
+            Self::AuthenticatedClients => "authenticated-clients",
+            Self::Catalogue => "catalogue",
+            Self::Readopt => "readopt",
+        }
+    }
+
+    /// The feature of this name, if this binary knows it.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|feature| feature.name() == name)
+    }
+}
+
+/// A set of features. One that a newer binary sent may hold features that this one does not know.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Features(u64);
+
+impl Features {
+    /// Those of a pool of format 2, and of a binary that predates feature flags.
+    pub const NONE: Self = Self(0);
+
+    /// All that this binary understands.
+    pub const KNOWN: Self = Self((1 << Feature::ALL.len()) - 1);
+
+    /// Those that every new pool has, and that an upgrade enables.
+    pub const STANDARD: Self = Self(Self::KNOWN.0 & !(1 << Feature::WrittenRegionMaps as u8));
+
+    /// Whether `feature` is in the set.
+    #[must_use]
+    pub fn has(self, feature: Feature) -> bool {
+        self.0 & 1 << feature as u8 != 0
+    }
+
+    /// Whether the set is empty.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::NONE
+    }
+
+    /// The union.
+    #[must_use]
+    pub fn with(self, other: impl Into<Self>) -> Self {
+        Self(self.0 | other.into().0)
+    }
+
+    /// The difference.
+    #[must_use]
+    pub fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    /// The names of the known features in the set.
+    #[must_use]
+    pub fn names(self) -> Vec<&'static str> {
+        Feature::ALL.iter().filter(|feature| self.has(**feature)).map(|feature| feature.name()).collect()
+    }
+}
+
+impl From<Feature> for Features {
+    fn from(feature: Feature) -> Self {
+        Self(1 << feature as u8)
+    }
+}
