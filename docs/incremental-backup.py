@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""Brings a backup up to date with a younger snapshot, reading only what was written in between.
+"""Brings a backup up to date with a younger snapshot, reading only what was written in between. `csnap backup` does this too.
 
     docs/incremental-backup.py SNAPSHOT-URI LAST FILE
 
@@ -42,14 +42,35 @@ def identity(snapshot):
     return snapshot.get_export_description().rpartition(" ")[2]
 
 
+def holds(path, snapshot):
+    """Whether the file has the snapshot's content."""
+    size = snapshot.get_size()
+    with open(path, "rb") as backup:
+        pieces = ((min(PIECE_BYTES, size - at), at) for at in range(0, size, PIECE_BYTES))
+        return all(backup.read(length) == snapshot.pread(length, at) for length, at in pieces)
+
+
+def remember(path, snapshot):
+    with open(path + ".of.new", "w") as of:
+        of.write(identity(snapshot))
+        of.flush()
+        os.fsync(of.fileno())
+    os.replace(path + ".of.new", path + ".of")
+
+
 def check(uri, last, path):
-    """That LAST is still the snapshot that the backup is of."""
+    """Exits unless the backup is of LAST. Compares the content if FILE is newer than FILE.of, as it is after a full copy."""
+    export, mark, query = uri.partition("?")
+    base = connect(f"{export.rpartition('@')[0]}@{last}{mark}{query}")
+    is_newer = True
     if os.path.exists(path + ".of"):
-        export, mark, query = uri.partition("?")
-        found = identity(connect(f"{export.rpartition('@')[0]}@{last}{mark}{query}"))
         with open(path + ".of") as of:
-            if of.read() != found:
-                sys.exit(f"{last} is not the snapshot that {path} is of: copy all of this one")
+            if of.read() == identity(base):
+                return
+        is_newer = os.stat(path).st_ctime_ns > os.stat(path + ".of").st_ctime_ns
+    if not (is_newer and holds(path, base)):
+        sys.exit(f"{last} is not the snapshot that {path} is of, as {path}.of says: copy all of this one")
+    remember(path, base)
 
 
 def main():
@@ -69,8 +90,7 @@ def main():
             copied += length
         backup.flush()
         os.fsync(backup.fileno())
-    with open(path + ".of", "w") as of:
-        of.write(identity(snapshot))
+    remember(path, snapshot)
     print(f"{copied} of {size} bytes copied")
 
 

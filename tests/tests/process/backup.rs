@@ -153,6 +153,8 @@ fn a_backup_follows_its_volume_by_what_changed_whoever_died_in_between() {
             .expect("it starts");
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && error.contains("copy all of this one"), "{error}");
+        must("nbdcopy", &[&cluster.uri(1, "disk@s3"), path(&backup)]);
+        must("/usr/bin/python3", &[SCRIPT, &cluster.uri(1, "disk@s4"), "s3", path(&backup)]);
         let contexts = must("nbdinfo", &["--json", &cluster.uri(1, "disk@s2")]);
         assert!(contexts.contains("since-s1") && !contexts.contains("since-s2"), "{contexts}");
         assert!(!must("nbdinfo", &["--json", &cluster.uri(1, "disk")]).contains("since"), "it changes");

@@ -21,6 +21,15 @@ pub(crate) fn must(program: &str, arguments: &[&str]) -> String {
     text
 }
 
+/// What a command printed if it succeeded, or else its errors.
+pub(crate) fn outcome(command: &mut Command) -> Result<String, String> {
+    let output = command
+        .output()
+        .unwrap_or_else(|error| panic!("{command:?} does not start ({error}); ./test installs it"));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
 pub(crate) fn path(path: &Path) -> &str {
     path.to_str().expect("temporary directories are text")
 }

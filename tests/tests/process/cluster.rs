@@ -88,7 +88,8 @@ impl Cluster {
         Self::start_limited(nodes, "export MALLOC_ARENA_MAX=1")
     }
 
-    fn start_limited(nodes: u32, limits: &str) -> Self {
+    /// As [`Cluster::start`], after a line of shell.
+    pub(crate) fn start_limited(nodes: u32, limits: &str) -> Self {
         let script = format!("{limits} && exec \"$@\"");
         Self::start_by(nodes, ["sh", "-c", &script, "sh"].map(str::to_owned).to_vec())
     }
@@ -117,7 +118,8 @@ impl Cluster {
         cluster
     }
 
-    fn new(nodes: u32, wrapper: Vec<String>) -> Self {
+    /// A cluster that has not started yet.
+    pub(crate) fn new(nodes: u32, wrapper: Vec<String>) -> Self {
         let dir = tempfile::Builder::new().prefix("csnap-").tempdir().expect("a temporary directory");
         Self { dir, nodes, wrapper, nbd: "127.0.0.1:0".to_owned(), disk: None, up: None, has_thin: false }
     }
@@ -384,6 +386,20 @@ impl Cluster {
         let mut up = self.up.take().expect("it runs");
         up.kill().expect("it is ours to kill");
         up.wait().expect("it ends");
+    }
+
+    /// Kills every process at once, as a power cut would.
+    pub(crate) fn crash(&mut self) {
+        self.processes().into_iter().for_each(|pid| signal(pid, "KILL"));
+        self.kill_up();
+        wait_until("all have died", || {
+            self.processes().is_empty() && !has_locked_gate(&self.data().join("pool"))
+        });
+    }
+
+    /// What `up` has printed.
+    pub(crate) fn up_log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("up.log")).expect("a log")
     }
 
     /// Stops `up` in an orderly way.

@@ -3,17 +3,21 @@
 //! Every test has a cluster of its own in a temporary directory, on free ports, and leaves nothing behind. Speed is
 //! printed, never asserted. `CSNAP_BIN` names the binary (`./test` sets it); without it the one beside this test's own
 //! build is used. Larger numbers for campaigns: `CSNAP_KILLS`, `CSNAP_MOVES`, `CSNAP_POINTS`, `CSNAP_HISTORY_SECONDS`,
-//! `CSNAP_MUTEX_RUNS`, `CSNAP_OPERATIONS`.
+//! `CSNAP_MUTEX_RUNS`, `CSNAP_OPERATIONS`, `CSNAP_SALVAGES`.
 
 #![allow(clippy::disallowed_methods, reason = "real processes take real time")]
 #![allow(clippy::cast_possible_truncation, reason = "patterns and sizes of tests are what they are")]
 
+mod access;
 mod activation;
 mod backup;
+mod backup_command;
+mod causes;
 mod certificates;
 mod clients;
 mod cluster;
 mod compaction;
+mod data;
 mod descriptors;
 mod disk;
 mod failover;
@@ -22,13 +26,16 @@ mod five;
 mod flusher;
 mod freeze;
 mod full;
+mod golden;
 mod guest;
 mod hang;
 mod hostile;
+mod images;
 mod in_turn;
 mod inject;
 mod inject_others;
 mod integrity;
+mod libvirt;
 mod lifecycle;
 mod linearizable;
 mod live;
@@ -42,12 +49,16 @@ mod multi;
 mod mutex;
 mod namespaces;
 mod nbd;
+mod origins;
 mod placement;
 mod poison;
 mod quiet;
 mod random;
 mod readers;
+mod released_api;
 mod replicas;
+mod revocation;
+mod salvage;
 mod service;
 mod sizes;
 mod slow;
@@ -57,5 +68,6 @@ mod strace;
 mod thin;
 mod tls;
 mod tls_matrix;
+mod typed;
 mod volumes;
 mod writer;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use csnap_storage::sim::Rng;
 
 use super::cluster::{Cluster, number, signal, wait_until};
+use super::data::wait_until_detached;
 use super::nbd::{Nbd, TRIM, WRITE_ZEROES};
 use super::steps::check_pool;
 use super::volumes::{diff, json, receive, sent};
@@ -68,11 +69,7 @@ impl Image {
     /// Closes the disk, and waits until nobody has the volume.
     fn detach(&mut self, cluster: &Cluster) {
         self.disk = None;
-        wait_until("the volume is given back", || {
-            // Its clones may go on reading its snapshots.
-            let shown = json(cluster, &["volume", "show", &self.name]);
-            shown["attached"].as_array().expect("rows").iter().all(|row| row["snapshot"].is_string())
-        });
+        wait_until_detached(cluster, &self.name);
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use super::certificates::{csnap, directory};
-use super::clients::path;
+use super::clients::{outcome, path};
 use super::cluster::{Cluster, binary};
 use super::namespaces::Network;
 
@@ -15,10 +15,7 @@ pub(crate) const OUTSIDE: &str = "10.77.0.1";
 
 /// Runs a client in the namespace: what it printed, or its errors.
 pub(crate) fn client(network: &Network, program: &str, arguments: &[&str]) -> Result<String, String> {
-    let output = network.command("n1", Path::new(program)).args(arguments).output();
-    let output = output.unwrap_or_else(|error| panic!("ip does not start ({error}); ./test installs it"));
-    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    outcome(network.command("n1", Path::new(program)).args(arguments))
 }
 
 fn refused(result: Result<String, String>, why: &str) {

@@ -1,0 +1,235 @@
+//! What another user of the host can do to a running cluster, and what a connection can do that has not authenticated.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use bytes::BytesMut;
+use csnap_proto::message::operate::RefusalKind;
+use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
+use csnap_proto::{Frame, FrameDecoder, InstanceId, RequestId, Secret, SessionId, Term, frame};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::clients::{must, outcome, path};
+use super::cluster::{Cluster, binary, wait_until};
+
+const NOBODY: u32 = 65534;
+
+/// Another user, with a directory and a copy of the binary of their own.
+struct User {
+    uid: u32,
+    gid: u32,
+    home: PathBuf,
+}
+
+impl User {
+    fn beside(cluster: &Cluster, uid: u32, gid: u32) -> Self {
+        let home = cluster.scratch().join(format!("home-{uid}-{gid}"));
+        set_mode(cluster.scratch(), 0o755);
+        std::fs::create_dir(&home).expect("a file of this test");
+        chown(&home, Some(uid), Some(gid)).expect("root");
+        std::fs::copy(binary(), home.join("csnap")).expect("a file of this test");
+        Self { uid, gid, home }
+    }
+
+    fn command(&self, program: &str, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program);
+        command.uid(self.uid).gid(self.gid).current_dir(&self.home).args(arguments);
+        command
+    }
+
+    fn run(&self, program: &str, arguments: &[&str]) -> Result<String, String> {
+        outcome(&mut self.command(program, arguments))
+    }
+
+    /// Runs the words of `line`.
+    fn csnap(&self, line: &str) -> Result<String, String> {
+        self.run(path(&self.home.join("csnap")), &line.split(' ').collect::<Vec<_>>())
+    }
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("a file of this test");
+}
+
+#[track_caller]
+fn assert_refused(result: Result<String, String>, why: &str) {
+    let error = result.expect_err("it must be refused");
+    assert!(error.contains(why), "{error}");
+}
+
+#[test]
+fn another_user_has_only_their_own_locks_and_keys() {
+    let cluster = Cluster::start(1);
+    let (nobody, lockd) = (User::beside(&cluster, NOBODY, NOBODY), cluster.lockd_address());
+    let server = cluster.server();
+    for allowed in ["lock --lockd @ run mine -- true", "kv --lockd @ put mine 1", "kv --lockd @ get mine"] {
+        nobody.csnap(&allowed.replace('@', &lockd)).expect(allowed);
+    }
+    let reserved = format!("lock --lockd {lockd} run --no-wait csnap/x -- true");
+    for denied in
+        [&reserved, "kv --lockd @ put csnap/x 1", "lock --lockd @ break 1", "lockd remove --lockd @ n1"]
+    {
+        assert_refused(nobody.csnap(&denied.replace('@', &lockd)), "may not");
+    }
+    User::beside(&cluster, NOBODY, 0).csnap(&reserved).expect("lockd's group may do everything");
+    assert_eq!(cluster.server(), server);
+}
+
+#[test]
+fn another_user_cannot_join_as_a_node() {
+    let cluster = Cluster::start(1);
+    let nobody = User::beside(&cluster, NOBODY, NOBODY);
+    nobody.csnap("pool create pool").unwrap();
+    let (home, lockd, log) = (path(&nobody.home), cluster.lockd_address(), nobody.home.join("log"));
+    let config = format!(
+        "node = 'evil'\npool = '{home}/pool'\nlockd = ['{lockd}']\nagent_sock = '{home}/agent.sock'\nstate = '{home}'\n\
+         server_listen = '127.0.0.1:0'\nnbd_unix = '{home}/nbd.sock'\n"
+    );
+    std::fs::write(nobody.home.join("agent.toml"), config).unwrap();
+    let mut agent = nobody.command(&format!("{home}/csnap"), &["agent", "--config", "agent.toml"]);
+    let mut agent = agent
+        .process_group(0)
+        .stdout(Stdio::null())
+        .stderr(std::fs::File::create(&log).unwrap())
+        .spawn()
+        .unwrap();
+    let has_joined = || cluster.csnap(&["node", "list"]).contains("evil");
+    let is_refused = || std::fs::read_to_string(&log).unwrap().contains("join as a node");
+    wait_until("lockd has answered", || is_refused() || has_joined());
+    let has_joined = has_joined();
+    // With its server and its exporter.
+    kill_process_group(Pid::from_child(&agent), Signal::KILL).unwrap();
+    agent.wait().unwrap();
+    assert!(!has_joined);
+}
+
+#[test]
+fn nbd_over_loopback_is_open_to_all_until_users_are_named() {
+    let mut cluster = Cluster::start(1);
+    let [nobody, daemon] = [NOBODY, 1].map(|id| User::beside(&cluster, id, id));
+    let size = |user: &User, cluster: &Cluster| {
+        user.run("nbdinfo", &["--size", &format!("nbd://{}/demo", cluster.tcp())])
+    };
+    let warnings = |cluster: &Cluster| cluster.up_log().matches("every local user can").count();
+    size(&nobody, &cluster).unwrap();
+    wait_until("up says so", || warnings(&cluster) == 1);
+
+    cluster.down();
+    cluster.configure(&[("nbd_unix =", "nbd_tcp_users = ['daemon']\nnbd_unix =")]);
+    cluster.up();
+    size(&daemon, &cluster).unwrap();
+    must("nbdinfo", &["--size", &format!("nbd://{}/demo", cluster.tcp())]);
+    assert!(size(&nobody, &cluster).is_err());
+    assert!(nobody.run("nbdinfo", &["--list", &format!("nbd://{}", cluster.tcp())]).is_err());
+    assert_eq!(warnings(&cluster), 0);
+
+    cluster.down();
+    cluster.set_nbd("none");
+    cluster.up();
+    let uris = cluster.node("n1")["nbd"].to_string();
+    assert!(uris.contains("nbd+unix:") && !uris.contains("nbd://"), "{uris}");
+}
+
+#[test]
+fn the_group_of_the_nbd_socket_gets_volumes_and_nothing_else() {
+    let cluster = Cluster::start_configured(1, &[("nbd_unix =", "nbd_unix_group = 4242\nnbd_unix =")]);
+    let [qemu, nobody] = [4242, NOBODY].map(|gid| User::beside(&cluster, NOBODY, gid));
+    let uri = cluster.uri(1, "demo");
+    qemu.run("qemu-io", &["-f", "raw", "-c", "write 0 4k", &uri]).unwrap();
+    assert_refused(nobody.run("nbdinfo", &[&uri]), "Permission denied");
+    assert_refused(qemu.csnap(&format!("--dir {} volume list", path(&cluster.data()))), "ermission");
+}
+
+#[test]
+fn another_user_reads_no_file_of_the_pool() {
+    let cluster = Cluster::start_limited(1, "umask 000");
+    cluster.csnap(&["snapshot", "create", "demo@a"]);
+    must("qemu-io", &["-f", "raw", "-c", "write 0 4k", &cluster.uri(1, "demo")]);
+    let pool = cluster.data().join("pool");
+    assert!(pool.join("secret").exists());
+    assert_eq!(must("find", &[path(&pool), "-perm", "/007", "-not", "-type", "l"]), "");
+}
+
+#[test]
+fn an_origin_must_be_the_callers_to_read_and_write() {
+    let cluster = Cluster::start(1);
+    let operator = User::beside(&cluster, NOBODY, 0);
+    let origin = cluster.scratch().join("origin");
+    std::fs::write(&origin, vec![7; 1 << 20]).unwrap();
+    let adopt = format!("--dir {} volume create v --origin {}", path(&cluster.data()), path(&origin));
+    for mode in [0o600, 0o640, 0o620] {
+        set_mode(&origin, mode);
+        assert_refused(operator.csnap(&adopt), "you must be able to read and write it");
+        assert_refused(
+            operator.csnap(&format!("{adopt} --format raw")),
+            "you must be able to read and write it",
+        );
+    }
+    set_mode(&origin, 0o660);
+    assert_refused(operator.csnap(&adopt), "agent");
+    cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
+}
+
+#[test]
+fn an_origin_must_lie_below_origin_dirs() {
+    let mut cluster = Cluster::start(1);
+    let [inside, outside] = ["images", "images2"].map(|name| cluster.scratch().join(name));
+    for dir in [&inside, &outside] {
+        std::fs::create_dir(dir).unwrap();
+        std::fs::write(dir.join("disk"), vec![7; 1 << 20]).unwrap();
+    }
+    std::os::unix::fs::symlink(outside.join("disk"), inside.join("link")).unwrap();
+    cluster.down();
+    cluster.configure(&[("nbd_unix =", &format!("origin_dirs = ['{}']\nnbd_unix =", path(&inside)))]);
+    cluster.up();
+    for origin in [outside.join("disk"), inside.join("link"), inside.join("../images2/disk")] {
+        assert!(
+            cluster.refused(1, &["volume", "create", "v", "--origin", path(&origin)]).contains("origin_dirs")
+        );
+    }
+    cluster.csnap(&["volume", "create", "v", "--origin", path(&inside.join("disk"))]);
+    let moved = outside.join("disk");
+    assert!(
+        cluster.refused(1, &["volume", "readopt", "v", "--origin", path(&moved)]).contains("origin_dirs")
+    );
+}
+
+#[test]
+fn a_server_refuses_a_connection_that_has_not_authenticated() {
+    let cluster = Cluster::start(1);
+    for attach in [Attach::Operator, Attach::Writer("demo".parse().unwrap())] {
+        let (session, secret, instance) = (SessionId([1; 16]), Secret([1; 16]), InstanceId([1; 16]));
+        let identify = Identify {
+            session,
+            secret,
+            instance,
+            node: "n1".parse().unwrap(),
+            pid: 1,
+            attach,
+            cached_epoch: None,
+        };
+        let mut bytes = BytesMut::new();
+        frame::encode(
+            &Frame { id: RequestId(1), term: Term(0), message: ToServer::Identify(identify) },
+            &mut bytes,
+        );
+        let mut server = TcpStream::connect(cluster.server_address()).unwrap();
+        server.write_all(&bytes).unwrap();
+        let (mut decoder, mut byte) = (FrameDecoder::default(), [0]);
+        let answer = loop {
+            server.read_exact(&mut byte).unwrap();
+            decoder.buffer().extend_from_slice(&byte);
+            if let Some(frame) = decoder.next::<FromServer>().unwrap() {
+                break frame.message;
+            }
+        };
+        assert!(
+            matches!(&answer, FromServer::Refused(refusal) if refusal.kind == RefusalKind::Denied),
+            "{answer:?}"
+        );
+    }
+}

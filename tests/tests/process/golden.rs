@@ -1,0 +1,120 @@
+//! What earlier releases have stored opens whole, and programs written for them still work. `tests/golden/make` made the archives.
+
+use std::path::{Path, PathBuf};
+
+use super::clients::{must, path};
+use super::cluster::Cluster;
+use super::data::{content, put};
+use super::replicas::runtime;
+use super::volumes::{json, receive};
+
+/// A cluster on the data of an archive, and the directory with the rest of that archive.
+fn opened(archive: &str) -> (Cluster, PathBuf) {
+    let cluster = Cluster::new(1, Vec::new());
+    let archive = format!("{}/golden/{archive}.tar.xz", env!("CARGO_MANIFEST_DIR"));
+    must("tar", &["-xf", &archive, "-C", path(cluster.scratch())]);
+    let dir = cluster.scratch().to_owned();
+    (cluster, dir)
+}
+
+/// The volumes and snapshots of an archive, with their content.
+fn images(dir: &Path) -> Vec<(String, Vec<u8>)> {
+    let files =
+        dir.join("images").read_dir().expect("a directory").map(|entry| entry.expect("an entry").path());
+    let images: Vec<_> = files
+        .map(|file| {
+            (
+                path(file.file_stem().expect("a name").as_ref()).to_owned(),
+                std::fs::read(&file).expect("a file"),
+            )
+        })
+        .collect();
+    assert_eq!(images.len(), 9);
+    images
+}
+
+#[test]
+fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
+    for archive in ["pool-2", "pool-3"] {
+        let (mut cluster, dir) = opened(archive);
+        let salvaged = dir.join("salvaged");
+        cluster.csnap(&["salvage", "--pool", path(&cluster.data().join("pool")), "--to", path(&salvaged)]);
+        must("diff", &["-r", path(&salvaged), path(&dir.join("images"))]);
+        cluster.up();
+        assert_eq!(cluster.csnap(&["kv", "get", "golden"]), "value");
+        assert!(cluster.csnap(&["lock", "list"]).contains("golden"));
+        assert_eq!(cluster.node("n1")["priority"], 7, "the agent's state was read");
+        for stream in ["full", "incremental"] {
+            receive(&cluster, "replica", &dir.join(stream)).unwrap();
+        }
+        assert!(content(&cluster, "replica@b") == content(&cluster, "plain@b"));
+        cluster.csnap(&["pool", "upgrade"]);
+        cluster.down();
+        cluster.up();
+        for (name, expected) in images(&dir) {
+            assert!(content(&cluster, &name) == expected, "{name} of {archive}");
+        }
+        put(&cluster, "clone", 0, &[1; 4096]);
+        cluster.csnap(&["scrub"]);
+    }
+}
+
+#[test]
+fn a_golden_catalogue_is_read() {
+    let (cluster, dir) = opened("pool-3");
+    let (pool, to) = (cluster.data().join("pool"), dir.join("salvaged"));
+    std::fs::rename(pool.join("term"), dir.join("term")).unwrap();
+    let said = cluster.csnap(&["salvage", "--pool", path(&pool), "--to", path(&to)]);
+    for (name, expected) in images(&dir).into_iter().filter(|(name, _)| !name.starts_with("plain@")) {
+        assert!(said.contains(&format!("/{name}.raw: exact")), "{said}");
+        assert!(std::fs::read(to.join(name + ".raw")).unwrap() == expected);
+    }
+    std::fs::rename(dir.join("term"), pool.join("term")).unwrap();
+}
+
+#[test]
+fn a_new_kind_of_record_waits_for_pool_upgrade() {
+    let (mut cluster, dir) = opened("pool-2");
+    let (origin, settings) = (dir.join("origin"), cluster.data().join("pool/pool.toml"));
+    let before = std::fs::read(&settings).unwrap();
+    cluster.up();
+    std::fs::write(&origin, [7; 4096]).unwrap();
+    cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
+    assert!(cluster.refused(1, &["volume", "readopt", "v"]).contains("\"readopt\"; run csnap pool upgrade"));
+    assert!(std::fs::read(&settings).unwrap() == before, "the last release can still open the pool");
+    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 3);
+    cluster.csnap(&["volume", "readopt", "v"]);
+    assert!(cluster.csnap(&["pool", "upgrade"]).contains("already"));
+}
+
+#[test]
+fn a_binary_names_the_feature_that_it_lacks() {
+    let (cluster, _) = opened("pool-3");
+    let pool = cluster.data().join("pool");
+    let text = std::fs::read_to_string(pool.join("pool.toml")).unwrap();
+    std::fs::write(pool.join("pool.toml"), text.replace("\"readopt\"", "\"teleport\"")).unwrap();
+    for command in [&["check", "--pool", path(&pool)][..], &["up", "--nbd", "none"]] {
+        let output = cluster.run(command);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && said.contains("\"teleport\"") && !said.contains("corrupt"),
+            "{said}"
+        );
+    }
+    std::fs::write(pool.join("pool.toml"), text).unwrap();
+}
+
+#[test]
+fn a_program_for_the_released_api_runs() {
+    let cluster = Cluster::start(1);
+    let (data, scratch) = (cluster.data(), tempfile::tempdir().unwrap());
+    let lockd = cluster.lockd_address().parse().unwrap();
+    runtime().block_on(super::released_api::run(
+        &data.join("n1/agent.sock"),
+        &data.join("pool"),
+        lockd,
+        scratch.path(),
+    ));
+    assert_eq!([content(&cluster, "api@a"), content(&cluster, "api")], [[7; 4096], [8; 4096]]);
+    assert_eq!(cluster.csnap(&["kv", "get", "api"]), "works");
+}

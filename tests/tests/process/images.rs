@@ -1,0 +1,235 @@
+//! `volume create --from` and `--origin` with images as people have them: the volume is right, or there is none.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use super::clients::{must, outcome, path};
+use super::cluster::{Cluster, binary};
+use super::data::{content, noise};
+
+/// File name, the format that csnap must report, and the arguments of `qemu-img convert`.
+const CONTAINERS: [(&str, &str, &str); 11] = [
+    ("plain.qcow2", "qcow2", "-O qcow2"),
+    ("packed.qcow2", "qcow2", "-O qcow2 -c"),
+    ("disk.qcow", "qcow", "-O qcow"),
+    ("disk.qed", "qed", "-O qed"),
+    ("sparse.vmdk", "vmdk", "-O vmdk"),
+    ("stream.vmdk", "vmdk", "-O vmdk -o subformat=streamOptimized"),
+    ("dynamic.vhd", "vhd", "-O vpc -o force_size=on"),
+    ("fixed.vhd", "vhd", "-O vpc -o force_size=on,subformat=fixed"),
+    ("disk.vhdx", "vhdx", "-O vhdx -o block_size=1M"),
+    ("disk.vdi", "vdi", "-O vdi"),
+    ("disk.hds", "parallels", "-O parallels"),
+];
+
+/// A cluster, and `disk.raw` in its scratch directory: 4 MiB, with data at both ends.
+struct Bench {
+    cluster: Cluster,
+    disk: Vec<u8>,
+}
+
+impl Bench {
+    fn new() -> Self {
+        let cluster = Cluster::start(1);
+        let disk = [noise(1, 1 << 20), vec![0; 2 << 20], vec![7; 512 << 10], noise(2, 512 << 10)].concat();
+        std::fs::write(cluster.scratch().join("disk.raw"), &disk).expect("a file of this test");
+        Self { cluster, disk }
+    }
+
+    fn with_containers() -> Self {
+        let bench = Self::new();
+        for (file, _, options) in CONTAINERS {
+            bench.sh(&format!("qemu-img convert -f raw {options} disk.raw {file}")).expect("qemu-img");
+        }
+        bench
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.cluster.scratch().join(name)
+    }
+
+    /// Runs a shell line in the scratch directory, in which `create` creates the volume `v`. Returns standard error too.
+    fn sh(&self, line: &str) -> Result<String, String> {
+        let create = format!("create() {{ '{}' --dir data volume create v \"$@\"; }}", path(&binary()));
+        let line = format!(
+            "{create}; out=$({{ {line}; }} 2>&1) && echo \"$out\" || {{ echo \"$out\" >&2; exit 1; }}"
+        );
+        outcome(Command::new("sh").args(["-c", &line]).current_dir(self.cluster.scratch()))
+    }
+
+    /// What the line said, if it created the volume, which must then hold `expected`.
+    #[track_caller]
+    fn try_import(&self, line: &str, expected: &[u8]) -> Result<String, String> {
+        let said = self.sh(line);
+        assert_eq!(
+            said.is_ok(),
+            self.cluster.run(&["volume", "show", "v"]).status.success(),
+            "{line}: {said:?}"
+        );
+        if said.is_ok() {
+            assert!(content(&self.cluster, "v") == expected, "{line} gave a wrong volume: {said:?}");
+            self.cluster.csnap(&["volume", "delete", "v"]);
+        }
+        said
+    }
+
+    #[track_caller]
+    fn imports(&self, line: &str, says: &str) {
+        let said = self.try_import(line, &self.disk).unwrap_or_else(|error| panic!("{line}: {error}"));
+        assert!(said.contains(says), "{line}: {said}");
+    }
+
+    #[track_caller]
+    fn refuses(&self, line: &str, says: &str) {
+        let said = self.try_import(line, &self.disk).expect_err(line);
+        assert!(said.contains(says), "{line}: {said}");
+    }
+}
+
+#[test]
+fn every_container_is_converted_whatever_its_name() {
+    let bench = Bench::with_containers();
+    for (file, format, _) in CONTAINERS {
+        bench.imports(
+            &format!("cp {file} 'json:a,b.img'; create --from 'json:a,b.img'"),
+            &format!(" as {format}\n"),
+        );
+        bench.imports(&format!("cat {file} | create --from - --layout thin"), &format!(" as {format}\n"));
+    }
+    bench.refuses("create --from disk.vdi --format qcow2", "looks like vdi");
+}
+
+#[test]
+fn compressed_images_are_unpacked() {
+    let bench = Bench::new();
+    bench.sh("qemu-img convert -O qcow2 disk.raw disk.qcow2").unwrap();
+    bench.imports("cat disk.raw | create --from -", "standard input as raw");
+    for program in ["gzip", "xz", "zstd", "bzip2"] {
+        bench.imports(
+            &format!("{program} -1 <disk.raw >packed; create --from packed"),
+            &format!("raw, unpacked with {program}"),
+        );
+        bench.refuses("head -c -9 packed | create --from -", program);
+        bench.imports(
+            &format!("{program} -1 <disk.qcow2 | create --from -"),
+            &format!("qcow2, unpacked with {program}"),
+        );
+    }
+}
+
+#[test]
+fn a_stream_longer_than_a_batch_grows_the_volume() {
+    let bench = Bench::new();
+    let long = [noise(3, 1 << 20).repeat(70), vec![0; 5 << 20], vec![1; 512]].concat();
+    std::fs::write(bench.file("long"), &long).unwrap();
+    for layout in ["in-place", "thin"] {
+        bench.try_import(&format!("cat long | create --from - --layout {layout}"), &long).unwrap();
+    }
+    bench.refuses("cat long | create --from - --size 72M", "--size");
+}
+
+#[test]
+fn a_truncated_container_never_gives_a_wrong_volume() {
+    let bench = Bench::with_containers();
+    for (file, ..) in CONTAINERS {
+        let whole = std::fs::read(bench.file(file)).unwrap();
+        let mut refusals = 0;
+        for length in [
+            100,
+            600,
+            5000,
+            70_000,
+            300_000,
+            whole.len() / 3,
+            (1 << 20) + 8192,
+            whole.len() - (600 << 10),
+            whole.len() - 4096,
+            whole.len() - 100,
+        ] {
+            std::fs::write(bench.file(file), &whole[..length]).unwrap();
+            let line = format!("length={length}; create --from {file}");
+            refusals += usize::from(bench.try_import(&line, &bench.disk).is_err());
+        }
+        assert!(refusals >= 2, "{file}");
+    }
+}
+
+/// qemu-img reads this format, but cannot write it.
+#[test]
+fn a_bochs_image_is_converted_only_if_it_is_whole() {
+    let bench = Bench::new();
+    let mut image = vec![0; 512];
+    for (at, text) in [(0, "Bochs Virtual HD Image"), (32, "Redolog"), (48, "Growing")] {
+        image[at..at + text.len()].copy_from_slice(text.as_bytes());
+    }
+    // Version, header, extents, bitmap, extent, time and size.
+    image[64..92]
+        .copy_from_slice(&[0x20000, 512, 4, 256, 1 << 20, 0, 4 << 20].map(u32::to_le_bytes).concat());
+    image.extend([0, u32::MAX, u32::MAX, 1].map(u32::to_le_bytes).concat());
+    for extent in [0, 3] {
+        image.extend([&[0xff; 512], &bench.disk[extent << 20..][..1 << 20]].concat());
+    }
+    std::fs::write(bench.file("image"), image).unwrap();
+    bench.imports("create --from image", " as bochs");
+    bench.refuses("head -c -4096 image | create --from -", "truncated");
+}
+
+#[test]
+fn an_image_that_refers_to_other_files_never_reaches_qemu_img() {
+    let bench = Bench::new();
+    let makers = [
+        "-f qcow2 -b disk.raw -F raw image",
+        "-f qcow2 -o data_file=data.raw image 4M",
+        "-f qed -b disk.raw -F raw image",
+        "-f qcow -b disk.raw -F raw image",
+        "-f vmdk -b base.vmdk -F vmdk image",
+        "-f vmdk -o subformat=monolithicFlat image 4M",
+    ];
+    bench.sh("qemu-img create -f vmdk base.vmdk 4M; printf '#!/bin/sh\\ntouch called' >qemu-img; chmod +x qemu-img").unwrap();
+    for maker in makers {
+        bench.sh(&format!("rm -f image; qemu-img create {maker}")).unwrap();
+        bench.refuses("PATH=$PWD:$PATH; create --from image", "refers to");
+        bench.refuses("PATH=$PWD:$PATH; gzip <image | create --from -", "refers to");
+    }
+    assert!(!bench.file("called").exists());
+}
+
+#[test]
+fn qemu_img_runs_under_limits() {
+    let bench = Bench::new();
+    let spy = "#!/bin/sh\\ncat /proc/self/limits >limits; exit 1";
+    bench
+        .sh(&format!("qemu-img create -f qcow2 image 4M; printf '{spy}' >qemu-img; chmod +x qemu-img"))
+        .unwrap();
+    bench.refuses("PATH=$PWD:$PATH; create --from image", "qemu-img cannot read it");
+    let limits = must("grep", &["-E", "cpu time|address space", path(&bench.file("limits"))]);
+    assert!(limits.lines().count() == 2 && !limits.contains("unlimited"), "{limits}");
+}
+
+#[test]
+fn what_is_no_disk_is_refused_unless_it_is_called_raw() {
+    let bench = Bench::new();
+    bench.refuses("tar cf image disk.raw; create --from image", "tar archive");
+    bench.refuses("gzip -1 <image | create --from -", "tar archive");
+    bench
+        .try_import("create --from image --format raw", &std::fs::read(bench.file("image")).unwrap())
+        .unwrap();
+    bench
+        .refuses("/usr/bin/python3 -m zipfile -c image.zip disk.raw; create --from image.zip", "zip archive");
+    bench.refuses("echo '<!DOCTYPE html>' | create --from -", "web page");
+    bench.refuses("true | create --from -", "empty");
+    bench.sh("qemu-img convert -O qcow2 disk.raw image; qemu-img snapshot -c old image").unwrap();
+    bench.imports("create --from image", "its internal snapshot stays behind");
+}
+
+#[test]
+fn a_container_is_not_adopted_unless_it_is_called_raw() {
+    let bench = Bench::with_containers();
+    for (file, format, _) in CONTAINERS {
+        bench.refuses(&format!("create --origin {file}"), &format!("a {format} image"));
+    }
+    bench.refuses("gzip -1 <disk.raw >disk.gz; create --origin disk.gz", "gzip");
+    bench
+        .try_import("create --origin disk.vdi --format raw", &std::fs::read(bench.file("disk.vdi")).unwrap())
+        .unwrap();
+}
