@@ -22,7 +22,7 @@ pub(crate) const WISH_WITHIN: Duration = Duration::from_secs(15);
 /// How often a command asks who serves: little beside a lease, and most commands are over before.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-const WHO_MAY: &str = "run the command as root, or as the user of the agent";
+pub(crate) const WHO_MAY: &str = "run the command as root, or as the user of the agent";
 
 /// A node's agent, up or not.
 #[derive(Clone, Debug)]

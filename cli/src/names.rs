@@ -8,6 +8,7 @@ use csnap_client::Moment;
 use csnap_proto::message::operate::SnapshotInfo;
 use csnap_proto::{Name, Target};
 
+use crate::commands::snapshot::utc;
 use crate::operator::Session;
 use crate::output;
 
@@ -52,7 +53,9 @@ impl Which {
             }
             (None, Self::Called(name)) => bail!("{volume}@{name} does not exist; see csnap snapshot list"),
             (None, Self::By(_, text)) => {
-                bail!("{volume} has no snapshot as old as {text}; see csnap snapshot list")
+                let oldest = snapshots.iter().map(|snapshot| snapshot.created).min();
+                let oldest = oldest.map(|created| format!("; its oldest was taken at {}", utc(created)));
+                bail!("{volume} has no snapshot as old as {text}{}", oldest.unwrap_or_default())
             }
         }
     }

@@ -3,6 +3,8 @@
 //! A copy of a pool names the same origins as the original. If it wrote to them, the original's snapshots would change. So for each
 //! adopted volume the pool has a text file that states its own inode number. Copying the pool changes that number, and clients then
 //! refuse the origin until `csnap volume readopt`. A volume without the file, adopted by an older release, gets one from the next server.
+//!
+//! Each term also overwrites the file's last block. A restore with rsync therefore cannot skip the file as unchanged, and keep its inode.
 
 use crate::VolumeId;
 
@@ -25,16 +27,16 @@ pub struct Adoption {
 }
 
 impl Adoption {
-    /// The text of the file, which may be padded with newlines.
+    /// The text at the start of the file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        format!("inode {}\npool {}\n", self.inode, self.pool).into_bytes()
+        format!("inode {}\npool {}\n\n", self.inode, self.pool).into_bytes()
     }
 
     /// Reads the text of the file.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (inode, pool) = str::from_utf8(bytes).ok()?.strip_prefix("inode ")?.split_once("\npool ")?;
-        Some(Self { inode: inode.parse().ok()?, pool: pool.trim_end_matches('\n').to_owned() })
+        Some(Self { inode: inode.parse().ok()?, pool: pool.split("\n\n").next()?.to_owned() })
     }
 }

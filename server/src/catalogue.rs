@@ -3,6 +3,7 @@
 //! ```text
 //! catalogue/<term>-<generation>         every volume and snapshot
 //! catalogue/<term>-<generation>.stale   says that catalogues before this one may be wrong
+//! <term>-<generation>.stale             the same, if the server cannot write to catalogue/
 //! catalogue/<volume>.<epoch>            index of a closed layer: which chunks it holds; written once
 //! catalogue/<volume>.<epoch>.<chunks>   the same of the open layer of a detached volume
 //! ```
@@ -21,7 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::sidefile;
 use crate::state::Origin;
-use crate::term::names::{CATALOGUE, parse_number};
+use crate::sums::remove;
+use crate::term::names::{CATALOGUE, ROOT, parse_number};
 
 /// First bytes of every file but a marker, with the version of the rest.
 const MAGIC: &[u8] = b"csnap catalogue 1\n";
@@ -146,7 +148,7 @@ pub(crate) async fn read<T: DeserializeOwned, S: Storage>(storage: &S, name: &st
 
 /// Catalogues and markers, the newest first.
 async fn versions<S: Storage>(storage: &S) -> Result<Vec<(Version, String)>> {
-    let names = sidefile::list(storage, CATALOGUE).await?;
+    let names = [sidefile::list(storage, CATALOGUE).await?, fallback_markers(storage).await?].concat();
     let mut versions: Vec<_> =
         names.into_iter().filter_map(|name| Some((Version::of(&name)?, name))).collect();
     versions.sort_by_key(|(version, name)| (std::cmp::Reverse(*version), name.len()));
@@ -180,6 +182,28 @@ pub(crate) async fn newest<S: Storage>(storage: &S) -> Newest {
 
 /// Marks all catalogues before `version` as stale, durably.
 pub(crate) async fn invalidate<S: Storage>(storage: &S, version: Version) -> Result<()> {
+    let Err(error) = mark(storage, version).await else { return Ok(()) };
+    let root = storage.open_dir(ROOT).await?;
+    storage.create(&(version.name() + STALE)).await.map_err(|_| error)?;
+    storage.sync_dir(&root).await?;
+    remove_fallback_markers(storage, version).await
+}
+
+async fn fallback_markers<S: Storage>(storage: &S) -> Result<Vec<String>> {
+    Ok(storage.list(ROOT).await?.into_iter().filter(|name| name.ends_with(STALE)).collect())
+}
+
+/// Removes those that `version` outranks.
+pub(crate) async fn remove_fallback_markers<S: Storage>(storage: &S, version: Version) -> Result<()> {
+    for name in fallback_markers(storage).await? {
+        if Version::of(&name).is_some_and(|other| other < version) {
+            remove(storage, &name).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn mark<S: Storage>(storage: &S, version: Version) -> Result<()> {
     let directory = sidefile::directory(storage, CATALOGUE).await?;
     let marker = path(&(version.name() + STALE));
     if let Err(error) = storage.create(&marker).await {

@@ -9,7 +9,7 @@ mod data;
 use std::collections::{BTreeMap, BTreeSet};
 
 use csnap_proto::{Layer, Term};
-use csnap_storage::{Access, Identity, Storage, StorageError};
+use csnap_storage::{Access, BLOCK_BYTES, Identity, Storage, StorageError};
 
 use crate::arena::arena_path;
 use crate::copy::head_path;
@@ -242,6 +242,15 @@ async fn check_arenas<S: Storage>(
     }
     for path in expected.difference(&found) {
         report.damage.push(Finding { what: "an arena of the store is missing".to_owned(), at: path.clone() });
+    }
+    for (term, arena) in state.arenas() {
+        let (path, end) =
+            (arena_path(term, arena), state.taken_in(term, arena).map(|blocks| blocks.end).max());
+        if found.contains(&path)
+            && storage.stat(&path).await?.size_bytes < end.unwrap_or(0) * BLOCK_BYTES as u64
+        {
+            report.damage.push(Finding { what: "an arena of the store is truncated".to_owned(), at: path });
+        }
     }
     for path in found.difference(&expected) {
         report.leftovers.push(Finding { what: "unused arena".to_owned(), at: path.clone() });

@@ -27,7 +27,7 @@ pub enum Owner {
 /// When the storage fails.
 pub async fn owner<S: Storage>(storage: &S, volume: VolumeId) -> Result<Owner> {
     let path = adoption::path(volume);
-    let content = sidefile::read(storage, &path, PATH_BYTES_MAX + BLOCK_BYTES).await?;
+    let content = sidefile::read(storage, &path, PATH_BYTES_MAX + 2 * BLOCK_BYTES).await?;
     let Some(adoption) = content.as_deref().and_then(Adoption::decode) else { return Ok(Owner::Unknown) };
     let is_ours = storage.stat(&path).await?.identity.inode == adoption.inode;
     Ok(if is_ours { Owner::ThisPool } else { Owner::Other(adoption.pool) })
@@ -50,8 +50,23 @@ pub(crate) async fn own<S: Storage>(storage: &S, term: Term, volume: VolumeId, p
         (sidefile::directory(storage, adoption::DIRECTORY).await?, adoption::path(volume));
     let draft = Draft::begin(storage, &path, term).await?;
     let adoption = Adoption { inode: draft.inode().await?, pool: pool.to_owned() };
-    draft.replace(adoption.encode()).await?;
+    let mut content = adoption.encode();
+    content.resize(content.len().next_multiple_of(BLOCK_BYTES), b'\n');
+    draft.replace([content, last_block(term)].concat()).await?;
     storage.sync_dir(&directory).await
+}
+
+/// Changes a volume's adoption file without changing its inode or its owner.
+pub(crate) async fn touch<S: Storage>(storage: &S, term: Term, volume: VolumeId) -> Result<()> {
+    let file = storage.open(&adoption::path(volume), Access::ReadWrite).await?;
+    let (size_bytes, block) = (storage.stat_file(&file).await?.size_bytes, BLOCK_BYTES as u64);
+    storage.write_and_sync(&file, size_bytes.saturating_sub(block).max(block), last_block(term).into()).await
+}
+
+fn last_block(term: Term) -> Vec<u8> {
+    let mut block = format!("term {term}").into_bytes();
+    block.resize(BLOCK_BYTES, b'\n');
+    block
 }
 
 /// Checks an origin and, if it is fit, ties it to this copy of the pool.

@@ -223,6 +223,7 @@ impl AgentCore {
                 .admission
                 .refusal()
                 .or_else(|| self.server_refusal.clone())
+                .or_else(|| self.lockd_trouble.clone())
                 .or_else(|| self.attempts.trouble()),
             nbd: self.exporter.nbd.clone(),
             wishes: self.wishes.published(),

@@ -74,6 +74,7 @@ impl Link {
                 {
                     warn!("{error}");
                 }
+                error.truncate(error.floor_char_boundary(csnap_proto::message::local::FAILURE_BYTES_MAX));
                 let _ = events.send(Event::Input(Input::LockdUnreached(error))).await;
             }
             let _ = events.send(Event::Input(Input::Lockd(ClientInput::Disconnected { attempt }))).await;

@@ -33,7 +33,7 @@ struct Record {
     snapshot: String,
     id: String,
     size_bytes: u64,
-    /// Seconds and nanoseconds.
+    /// The inode's time of change, which no program can set back: seconds and nanoseconds.
     modified: (i64, i64),
     /// The id of the snapshot that an unfinished incremental backup was copying.
     unfinished: Option<String>,
@@ -131,7 +131,7 @@ impl Backup {
         let found = file.metadata()?;
         match &record.unfinished {
             Some(id) if *id != self.id => return Ok(Err("the backup of another snapshot was interrupted")),
-            None if (found.len(), (found.mtime(), found.mtime_nsec()))
+            None if (found.len(), (found.ctime(), found.ctime_nsec()))
                 != (record.size_bytes, record.modified) =>
             {
                 return Ok(Err("the file was modified after the last backup"));
@@ -213,7 +213,7 @@ impl Backup {
         // The record of docs/incremental-backup.py is out of date now.
         self.remove_beside("of")?;
         let (found, snapshot) = (file.metadata()?, self.snapshot.target().to_string());
-        let modified = (found.mtime(), found.mtime_nsec());
+        let modified = (found.ctime(), found.ctime_nsec());
         self.save(&Record {
             snapshot,
             id: self.id.clone(),

@@ -27,7 +27,14 @@ pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> an
     // The verifier reads with storage futures of one thread.
     let report = tokio::task::LocalSet::new().run_until(check(&storage, wanted)).await;
     bar.finish_and_clear();
-    let report = report.with_context(|| format!("pool {}", path.display()))?;
+    let report = report.with_context(|| {
+        let is_lost = path.join("pool.toml").exists() && !path.join("term").exists();
+        format!(
+            "pool {}{}",
+            path.display(),
+            if is_lost { " has lost its metadata (see csnap salvage)" } else { "" }
+        )
+    })?;
     if json {
         output::json(&as_json(&report))?
     } else {
@@ -37,7 +44,10 @@ pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> an
         0 => Ok(()),
         damaged => {
             let places = counted(damaged as u64, "place");
-            bail!("pool {} is damaged in {places}; restore it from a backup", path.display())
+            bail!(
+                "pool {} is damaged in {places}; restore it from a backup, or see csnap salvage",
+                path.display()
+            )
         }
     }
 }

@@ -21,7 +21,7 @@ mod rollback;
 mod salvage;
 mod send;
 mod server;
-mod snapshot;
+pub(crate) mod snapshot;
 pub(crate) mod status;
 mod stream;
 mod tree;

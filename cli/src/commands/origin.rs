@@ -74,10 +74,10 @@ pub(super) async fn readopt(dir: &Path, name: Name, moved_to: Option<PathBuf>) -
     let count = snapshots.len();
     match verify::against_recorded(&mut session, snapshots).await {
         Ok(verified) if verified == count => {
-            output::note(format_args!("verified the size of {}, and {verified} snapshots", candidate.path))
+            output::note(format_args!("verified the size of {}, and every snapshot", candidate.path))
         }
         Ok(verified) => output::note(format_args!(
-            "verified the size of {}, and {verified} of {count} snapshots; the others have no recorded hash, and are right only if \
+            "verified the size of {}, and {verified} of the snapshots; the rest have no recorded hash, and are right only if \
              this file and the pool were copied at the same time",
             candidate.path
         )),

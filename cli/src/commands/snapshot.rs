@@ -5,8 +5,9 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use csnap_proto::limits::{SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
-use csnap_proto::{Name, RequestToken, Target};
+use csnap_proto::{Name, RequestToken, Target, WallMillis};
 use serde_json::{Value, json};
+use time::OffsetDateTime;
 
 use super::volume::{self, attached_to, attachment_json};
 use super::{du, rollback, verify};
@@ -178,12 +179,20 @@ async fn show(dir: &Path, json: bool, target: Target) -> anyhow::Result<()> {
     let rows = [
         ("name", snapshot.target.to_string()),
         ("size", size::show(snapshot.size_bytes)),
+        ("created", utc(snapshot.created)),
         ("own", size::show(snapshot.own_bytes)),
         ("shared", size::show(shared)),
         ("priority", priority.to_string()),
         ("readers", attached_to(&snapshot.readers)),
     ];
     output::print(&rows.map(|(key, value)| format!("{key:<10} {value}\n")).concat())
+}
+
+/// As it can be typed after the `@`, to the second.
+pub(crate) fn utc(time: WallMillis) -> String {
+    let at =
+        OffsetDateTime::UNIX_EPOCH.saturating_add(time::Duration::seconds((time.0 / 1000).cast_signed()));
+    format!("{}T{:02}:{:02}:{:02}Z", at.date(), at.hour(), at.minute(), at.second())
 }
 
 /// A snapshot as scripts see it.

@@ -33,6 +33,8 @@ pub(crate) struct Gathered {
     nodes: BTreeMap<Name, Option<NodeInfo>>,
     server: Option<ServerAddress>,
     vacancy: Option<String>,
+    /// Why this user may ask no agent, if so. Then nothing is known of the nodes.
+    denial: Option<String>,
     clients: Vec<(Name, ClientReport)>,
     pool: Option<ServerStatus>,
     volumes: Option<Vec<VolumeInfo>>,
@@ -51,7 +53,9 @@ pub(crate) async fn run(dir: &Path, json: bool, watch: bool) -> anyhow::Result<(
         } else {
             // A terminal shows the newest look alone, a pipe all of them.
             let clear = if watch && std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
-            output::print(&format!("{clear}{}", gathered.text()))?;
+            let text =
+                gathered.denial.as_ref().map_or_else(|| gathered.text(), |why| format!("unknown: {why}\n"));
+            output::print(&format!("{clear}{text}"))?;
         }
         if !watch {
             return Ok(());
@@ -76,10 +80,13 @@ pub(crate) async fn gather(dir: &Path) -> anyhow::Result<Gathered> {
         .into_iter()
         .map(|socket| tokio::spawn(async move { agents::status(&socket.path).await }))
         .collect();
-    let (mut statuses, mut silence) = (Vec::new(), None);
+    let (mut statuses, mut silence, mut denial) = (Vec::new(), None, None);
     for answer in asked {
         match answer.await? {
             Ok(status) => statuses.push(status),
+            Err(error) if agents::cure_for(&error) == agents::WHO_MAY => {
+                denial = Some(format!("cannot ask the agent: {error:#}; {}", agents::WHO_MAY));
+            }
             Err(error) => {
                 silence = Some(format!("no agent is responding: {error:#}; {}", agents::cure_for(&error)))
             }
@@ -94,6 +101,7 @@ pub(crate) async fn gather(dir: &Path) -> anyhow::Result<Gathered> {
         let own = status.nodes.iter().find(|node| node.node == status.node);
         nodes.insert(status.node.clone(), own.map(|own| own.info.clone()));
     }
+    let denial = denial.filter(|_| statuses.is_empty());
     Ok(Gathered {
         lockd: statuses.iter().find_map(|status| status.lockd.clone()),
         lockds: None,
@@ -102,7 +110,9 @@ pub(crate) async fn gather(dir: &Path) -> anyhow::Result<Gathered> {
         vacancy: statuses
             .iter()
             .find_map(|status| status.vacancy.clone())
+            .or(denial.clone())
             .or(silence.filter(|_| statuses.is_empty())),
+        denial,
         clients: statuses
             .into_iter()
             .flat_map(|status| status.clients.into_iter().map(move |client| (status.node.clone(), client)))

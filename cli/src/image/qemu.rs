@@ -146,8 +146,8 @@ fn complaint(output: &Output) -> String {
             line.trim_start_matches("qemu-img: ").replace(IMAGE, "image")
         }
         _ if output.status.code().is_none() => {
-            format!("it exceeded its limit of memory or time ({})", output.status)
+            format!("it crashed on the image, or exceeded its limit of memory or time ({})", output.status)
         }
-        _ => output.status.to_string(),
+        _ => format!("it has errors ({})", output.status),
     }
 }

@@ -86,7 +86,7 @@ const SIGNATURES: &[(usize, &[u8], Kind)] = &[
     (0, b"#!/bin/sh\n#V2.0 Format\n", Kind::Disk(Format::Cloop)),
     (0, b"\x1f\x8b\x08", Kind::Compressed("gzip")),
     (0, b"\xfd7zXZ\0", Kind::Compressed("xz")),
-    (0, b"\x5d\0\0\x80\0", Kind::Compressed("lzma")),
+    (0, b"\x02\x21\x4c\x18", Kind::Compressed("lz4")),
     (0, b"\x28\xb5\x2f\xfd", Kind::Compressed("zstd")),
     // A skippable frame, with which pzstd begins.
     (0, b"\x50\x2a\x4d\x18", Kind::Compressed("zstd")),
@@ -124,8 +124,35 @@ pub(super) fn kind(head: &[u8], tail: &[u8]) -> Kind {
     match SIGNATURES.iter().find(matches) {
         Some((.., kind)) => *kind,
         None if text.contains("createType") => VMDK_DESCRIPTOR,
+        None if text.len() == head.len() && serde_json::from_str::<serde_json::Map<_, _>>(text).is_ok() => {
+            download("JSON text")
+        }
+        None if is_lzma(head) => Kind::Compressed("lzma"),
+        None if is_old_tar(head) => archive("a tar archive"),
+        None if is_binary_cpio(head) => archive("a cpio archive"),
         None => Kind::Disk(Format::Raw),
     }
+}
+
+/// The usual properties, and a dictionary whose size is a power of two.
+fn is_lzma(head: &[u8]) -> bool {
+    head.starts_with(b"\x5d\0") && u32::from_le_bytes(field(head, 1)).is_power_of_two()
+}
+
+/// A header without a magic number, known by its checksum.
+fn is_old_tar(head: &[u8]) -> bool {
+    let mut header: [u8; SECTOR_BYTES] = field(head, 0);
+    let stated = String::from_utf8_lossy(&header[148..156]).trim_matches([' ', '\0']).to_owned();
+    header[148..156].fill(b' ');
+    u32::from_str_radix(&stated, 8) == Ok(header.iter().map(|byte| u32::from(*byte)).sum())
+}
+
+/// A magic number of two bytes, and a file name of the stated length.
+fn is_binary_cpio(head: &[u8]) -> bool {
+    let name_bytes = usize::from(u16::from_le_bytes(field(head, 20)));
+    head.starts_with(b"\xc7\x71")
+        && name_bytes > 1
+        && head.iter().skip(26).position(|byte| *byte == 0) == Some(name_bytes - 1)
 }
 
 pub(super) fn is_dmg(tail: &[u8]) -> bool {

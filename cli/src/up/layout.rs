@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use csnap_agent::NodeConfig;
+use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::listen::percent_encoded;
 use csnap_proto::{Name, Target};
@@ -29,9 +30,13 @@ use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
+use crate::args;
 use crate::commands::attach_uri;
 use crate::hosts::Hosts;
-use crate::{args, output};
+
+/// Agents start after this long even if no lockd answers.
+const LOCKDS_WITHIN: Duration = Duration::from_secs(3);
+const LOCKDS_POLL: Duration = Duration::from_millis(5);
 
 /// Lockds of a group: the fewest that bear the loss of one.
 const GROUP: u32 = 3;
@@ -100,33 +105,33 @@ impl Layout {
             let node = layout.prepare_node(i, nbd.filter(|_| i == 1))?;
             layout.nodes.push(node);
         }
-        layout.forget_lost_cluster()?;
         layout.remember()?;
         link(&layout.dir.join("nbd.sock"), Path::new("n1/nbd.sock"))?;
         Ok(layout)
     }
 
-    /// If no lockd has its data any more, they will form a new cluster, which the agents must not refuse.
-    fn forget_lost_cluster(&self) -> anyhow::Result<()> {
-        let is_lost = |lockd: &LockdDir| match lockd.dir.join("data").read_dir() {
-            Ok(mut files) => files.next().is_none(),
-            Err(error) => error.kind() == ErrorKind::NotFound,
+    /// Waits a little for the lockds. If they have lost their data, they are a new cluster, which the agents must not refuse.
+    pub(super) async fn join_lockds(&self) -> anyhow::Result<()> {
+        // Another cluster's lockd could have taken a TCP port, but not these sockets.
+        let sockets = self.lockds.iter().map(|lockd| Address::Unix(lockd.dir.join("lockd.sock")));
+        let lockds = Lockds::new(sockets.collect(), None);
+        let reach = async {
+            while lockds.connect_any(0, None).await.is_err() {
+                tokio::time::sleep(LOCKDS_POLL).await;
+            }
         };
-        let saved: Vec<_> = self
-            .nodes
-            .iter()
-            .map(|node| node.config.state.join("cluster"))
-            .filter(|path| path.exists())
-            .collect();
-        if saved.is_empty() || !self.lockds.iter().all(is_lost) {
-            return Ok(());
+        let _ = tokio::time::timeout(LOCKDS_WITHIN, reach).await;
+        let Some(cluster) = lockds.cluster() else { return Ok(()) };
+        for saved in self.nodes.iter().map(|node| node.config.state.join("cluster")) {
+            if std::fs::read_to_string(&saved).is_ok_and(|id| id.trim() != cluster.to_string()) {
+                super::tell_once(
+                    "",
+                    "lockd's data is gone, so it starts as a new cluster; volumes and snapshots are unaffected, but locks and keys are lost",
+                );
+                std::fs::remove_file(&saved).with_context(|| format!("cannot remove {}", saved.display()))?;
+            }
         }
-        output::note(
-            "lockd's data is gone, so it starts as a new cluster; volumes and snapshots are unaffected, but locks and keys are lost",
-        );
-        saved.iter().try_for_each(|path| {
-            std::fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))
-        })
+        Ok(())
     }
 
     /// A warning, if the first node's exporter serves every local user.

@@ -54,6 +54,7 @@ async fn run_up(dir: &Path, up: args::Up) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let layout = Layout::prepare(dir, &up).await?;
     let lockds: Vec<_> = layout.lockds.iter().map(|lockd| Supervised::start(Program::lockd(lockd))).collect();
+    layout.join_lockds().await?;
     let agents: Vec<_> = layout.nodes.iter().map(|node| Supervised::start(Program::agent(node))).collect();
     let result = tokio::select! {
         result = serve(&layout, &lockds, &agents) => result,

@@ -90,8 +90,9 @@ impl<S: Storage> Salvage<S> {
                 }
             }
             let Some((parent, of)) = volume.parent else {
-                return copy_rest(File::head(volume.id, &volume.origin), size_bytes, &mut supplied, copier)
-                    .await;
+                let head = File::head(volume.id, &volume.origin);
+                copier.expect_size(&head, size_bytes).await;
+                return copy_rest(head, size_bytes, &mut supplied, copier).await;
             };
             // Parents are older than their clones, so this ends.
             let parent = self.volumes.get(&parent).filter(|parent| parent.id < volume.id);

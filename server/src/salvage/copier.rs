@@ -6,7 +6,9 @@ use std::io;
 use std::ops::Range;
 
 use csnap_proto::blob::is_zero;
-use csnap_proto::sums::{ARENA_SUMS_AT, BLOCK_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer, sums_in};
+use csnap_proto::sums::{
+    ARENA_SUMS_AT, BLOCK_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, sums_in,
+};
 use csnap_proto::{Epoch, Layer, Term, VolumeId};
 use csnap_storage::{Access, Identity, Storage, StorageError};
 
@@ -76,6 +78,17 @@ impl<'a, S: Storage> Copier<'a, S> {
         self.doubts.into_iter().collect()
     }
 
+    /// Doubts the image unless the file has `size_bytes`, or checksums that tell what it has lost.
+    pub(super) async fn expect_size(&mut self, file: &File, size_bytes: u64) {
+        let is_short = |open: Open<S::File>| match file {
+            File::Arena(..) => open.size_bytes < SUMMED_ARENA_BYTES,
+            File::Layer(_) | File::Adopted { .. } => open.size_bytes < size_bytes && open.sums.is_none(),
+        };
+        if self.open(file).await.is_some_and(is_short) {
+            self.doubt(format!("{} is shorter than it should be", file.path()));
+        }
+    }
+
     /// The first offset from `from` on where the file, or its checksums, may have data.
     pub(super) async fn next_data(&mut self, file: &File, from: u64) -> Option<u64> {
         let open = self.open(file).await?;
@@ -108,10 +121,7 @@ impl<'a, S: Storage> Copier<'a, S> {
     ) -> io::Result<()> {
         let (mut at, end) = (from, from + to.end.saturating_sub(to.start));
         let Some(open) = self.open(&file).await else { return Ok(()) };
-        let is_head = !matches!(file, File::Layer(layer) if layer.epoch != Epoch::BEFORE_ALL);
-        if is_head && open.size_bytes < end && open.sums.is_none() {
-            self.doubt(format!("{} is shorter than it should be", file.path()));
-        }
+        self.expect_size(&file, end).await;
         while at < end
             && let Some(data) = self.next_data(&file, at).await.filter(|data| *data < end)
         {

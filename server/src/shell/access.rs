@@ -84,8 +84,22 @@ fn hide_secret(path: &Path) {
     });
 }
 
-/// Refuses an origin that is not below one of `dirs`.
-pub(super) async fn check_origin(path: String, dirs: Vec<PathBuf>) -> Result<(), Refusal> {
+/// Refuses an origin that the daemons may not write, or that is not below one of `dirs`.
+pub(super) async fn check_origin(path: String, dirs: Option<Vec<PathBuf>>) -> Result<(), Refusal> {
+    if let Some(dirs) = dirs {
+        check_is_below(path.clone(), dirs).await?;
+    }
+    let reason = format!(
+        "{path} cannot be written by csnap's daemons, which run as user {}",
+        rustix::process::geteuid().as_raw()
+    );
+    match tokio::task::spawn_blocking(move || rustix::fs::access(&path, rustix::fs::Access::WRITE_OK)).await {
+        Ok(Err(rustix::io::Errno::ACCESS)) => Err(Refusal::new(RefusalKind::Denied, reason)),
+        _ => Ok(()),
+    }
+}
+
+async fn check_is_below(path: String, dirs: Vec<PathBuf>) -> Result<(), Refusal> {
     let listed = dirs.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(", ");
     let reason = format!("{path} is not below origin_dirs ([{listed}]) in the serving node's agent.toml");
     match tokio::task::spawn_blocking(move || is_below(Path::new(&path), &dirs)).await {

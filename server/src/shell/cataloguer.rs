@@ -52,13 +52,15 @@ pub(super) struct Cataloguer<S: Storage> {
     marked: Cell<u64>,
     begun: Cell<u64>,
     written: Cell<u64>,
+    /// This term has left its mark in every adoption file.
+    has_touched: Cell<bool>,
 }
 
 impl<S: Storage> Cataloguer<S> {
     pub(super) fn new(storage: S, journal: Journal<S>, core: Rc<RefCell<ServerCore>>, pool: String) -> Self {
         let term = core.borrow().term();
         let [covered, marked, begun, written] = Default::default();
-        let (changed, is_ending) = Default::default();
+        let (changed, is_ending, has_touched) = Default::default();
         Self {
             storage,
             journal,
@@ -72,6 +74,7 @@ impl<S: Storage> Cataloguer<S> {
             marked,
             begun,
             written,
+            has_touched,
         }
     }
 
@@ -147,6 +150,7 @@ impl<S: Storage> Cataloguer<S> {
         let mut catalogue = self.gather().await;
         self.settle().await;
         catalogue.journal = (self.term, self.journal.position().0);
+        self.keep_adoptions(&catalogue).await?;
         let directory = sidefile::directory(&self.storage, CATALOGUE).await?;
         self.publish(&version.name(), catalogue::encode(&catalogue)).await?;
         self.storage.sync_dir(&directory).await?;
@@ -163,7 +167,7 @@ impl<S: Storage> Cataloguer<S> {
             remove(&self.storage, &catalogue::path(name)).await?;
         }
         self.storage.sync_dir(&directory).await?;
-        self.keep_adoptions(&catalogue).await?;
+        catalogue::remove_fallback_markers(&self.storage, version).await?;
         self.written.set(version.generation);
         Ok(())
     }
@@ -246,8 +250,11 @@ impl<S: Storage> Cataloguer<S> {
         for volume in catalogue.volumes.iter().filter(|volume| volume.origin != Origin::Pool) {
             if !files.remove(&volume.id) {
                 origin::own(&self.storage, self.term, volume.id, &self.pool).await?;
+            } else if !self.has_touched.get() {
+                origin::touch(&self.storage, self.term, volume.id).await?;
             }
         }
+        self.has_touched.set(true);
         // Ids only grow. A higher one may be of a volume that is being created.
         let newest =
             catalogue.volumes.iter().map(|volume| volume.id).chain(catalogue.deleted.iter().copied()).max();

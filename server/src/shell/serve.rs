@@ -360,14 +360,14 @@ impl<S: Storage> Server<S> {
     }
 }
 
-/// Has the workbench carry an output out, unless that would adopt an origin outside `origin_dirs`.
+/// Has the workbench carry an output out, unless that would adopt an origin that is not allowed.
 async fn carry_out<S: Storage>(
     bench: &Workbench<S>,
     output: Output,
     origin_dirs: Option<Vec<PathBuf>>,
 ) -> Result<Option<Done>, Fatal> {
-    if let (Output::Start { task, what: Task::Adopt(adopt) }, Some(dirs)) = (&output, origin_dirs)
-        && let Err(refusal) = access::check_origin(adopt.path.clone(), dirs).await
+    if let Output::Start { task, what: Task::Adopt(adopt) } = &output
+        && let Err(refusal) = access::check_origin(adopt.path.clone(), origin_dirs).await
     {
         return Ok(Some(Done {
             input: Input::TaskEnded { task: *task, done: TaskDone::Failed(refusal) },

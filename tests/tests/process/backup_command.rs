@@ -44,7 +44,9 @@ fn a_backup_is_incremental_only_from_the_very_snapshot_that_it_holds() {
     snapshot("v@d", 6);
     backup("v@d", None);
 
+    let modified = file.metadata().unwrap().modified().unwrap();
     std::fs::write(&file, noise(9, 3 << 20)).unwrap();
+    std::fs::File::open(&file).unwrap().set_modified(modified).unwrap();
     snapshot("v@e", 7);
     backup("v@e", None);
     backup("v@a", None);

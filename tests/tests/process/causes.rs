@@ -11,8 +11,10 @@ use super::nbd::Nbd;
 fn up_goes_on_after_lockd_has_lost_its_directory() {
     let mut cluster = Cluster::start(1);
     put(&cluster, "demo", 0, &[7; 4096]);
-    cluster.down();
     std::fs::remove_dir_all(cluster.data().join("lockd1/data")).unwrap();
+    signal(cluster.lockd(), "KILL");
+    wait_until("status names the cause", || cluster.csnap(&["status"]).contains("belongs to cluster"));
+    cluster.down();
     cluster.up();
     assert!(cluster.up_log().contains("lockd's data is gone"), "{}", cluster.up_log());
     assert_eq!(Nbd::must_open(&cluster.socket(1), "demo").read(0, 4096), Ok(vec![7; 4096]));
@@ -80,9 +82,12 @@ fn status_always_has_a_reason() {
 
 #[test]
 fn an_idle_node_logs_no_warning() {
-    let cluster = Cluster::start_configured(1, &[("client_lease_ms = 15000", "client_lease_ms = '2s'")]);
+    let mut cluster = Cluster::start(1);
+    cluster.down();
+    cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = '2s'")]);
     let log = cluster.data().join("n1/log");
     let start = std::fs::read(&log).unwrap().len();
+    cluster.up();
     must("nbdinfo", &["--list", &cluster.uri(1, "")]);
     std::thread::sleep(std::time::Duration::from_secs(5));
     let logged = &std::fs::read_to_string(&log).unwrap()[start..];

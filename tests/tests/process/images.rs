@@ -104,7 +104,7 @@ fn compressed_images_are_unpacked() {
     let bench = Bench::new();
     bench.sh("qemu-img convert -O qcow2 disk.raw disk.qcow2").unwrap();
     bench.imports("cat disk.raw | create --from -", "standard input as raw");
-    for program in ["gzip", "xz", "zstd", "bzip2"] {
+    for program in ["gzip", "xz", "lzma", "zstd", "bzip2", "lz4"] {
         bench.imports(
             &format!("{program} -1 <disk.raw >packed; create --from packed"),
             &format!("raw, unpacked with {program}"),
@@ -216,6 +216,10 @@ fn what_is_no_disk_is_refused_unless_it_is_called_raw() {
         .unwrap();
     bench
         .refuses("/usr/bin/python3 -m zipfile -c image.zip disk.raw; create --from image.zip", "zip archive");
+    bench.refuses("tar c --format=v7 disk.raw | create --from -", "tar archive");
+    bench.refuses("echo disk.raw | cpio -o -H bin | create --from -", "cpio archive");
+    bench.refuses(r#"echo '{"error": "not found"}' | create --from -"#, "JSON");
+    bench.imports("lz4 -l <disk.raw | create --from -", "lz4");
     bench.refuses("echo '<!DOCTYPE html>' | create --from -", "web page");
     bench.refuses("true | create --from -", "empty");
     bench.sh("qemu-img convert -O qcow2 disk.raw image; qemu-img snapshot -c old image").unwrap();

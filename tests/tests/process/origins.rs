@@ -72,6 +72,22 @@ fn a_restored_origin_is_readopted_only_if_it_fits_the_snapshots() {
 }
 
 #[test]
+fn a_pool_that_rsync_has_put_back_refuses_the_origin_of_a_later_time() {
+    let (mut cluster, _) = adopted();
+    let [pool, backup] = [cluster.data().join("pool/"), cluster.scratch().join("backup/")];
+    must("rsync", &["-aS", "--exclude=head", "--exclude=store", path(&pool), path(&backup)]);
+    // rsync compares whole seconds.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    cluster.up();
+    put(&cluster, "v", 8192, &[5; 4096]);
+    cluster.down();
+    must("rsync", &["-aS", "--delete", "--exclude=head", "--exclude=store", path(&backup), path(&pool)]);
+    cluster.up();
+    assert!(Nbd::open(&cluster.socket(1), "v@a").is_err());
+    assert!(cluster.refused(1, &["volume", "readopt", "v"]).contains("v@a does not match"));
+}
+
+#[test]
 fn an_origin_is_adopted_once_under_any_name() {
     let (mut cluster, origin) = adopted();
     cluster.up();

@@ -223,6 +223,12 @@ fn after_an_orderly_stop_thin_volumes_their_snapshots_and_live_volumes_are_exact
                 assert!(!history.is_all_thin && !is_in_place(&name), "after {damage}: {name}");
             }
         }
+        for cut in ["head/*-????????", "head/*.[0-9]", "store/*/*"] {
+            for term in ["true", "rm -r term"] {
+                history
+                    .salvage(&format!("{term}; truncate --no-create --size='<{}' {cut}", (seed % 3) << 15));
+            }
+        }
         for damage in ["rm -r term catalogue", "rm -r term pool.toml", "rm -r term; rm -f catalogue/*.*"] {
             assert!(!history.salvage(damage).is_empty());
         }
@@ -260,6 +266,19 @@ fn a_catalogue_that_lags_behind_is_not_believed() {
         history.judge("rm -rf term catalogue/*.stale")["v"] == Verdict::Wrong
     };
     assert!((0..20).any(is_caught), "the catalogue never lagged");
+}
+
+#[test]
+fn a_catalogue_that_cannot_be_written_is_not_believed() {
+    let mut history = history(0, 10);
+    let catalogue = history.cluster.data().join("pool/catalogue");
+    history.cluster.down();
+    must("mount", &["--bind", "-o", "ro", path(&catalogue), path(&catalogue)]);
+    history.cluster.up();
+    (0..10).for_each(|_| history.step());
+    history.cluster.down();
+    must("umount", &[path(&catalogue)]);
+    assert!(history.salvage("rm -r term").values().all(|verdict| *verdict == Verdict::Doubted));
 }
 
 #[test]
