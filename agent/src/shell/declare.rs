@@ -32,22 +32,33 @@ pub(super) struct Declarer {
     events: Events,
 }
 
+fn name_of(dead: Dead) -> String {
+    match dead {
+        Dead::Client(run) => format!("process {}", run.process.pid),
+        Dead::Server { term } => format!("the server of term {term}"),
+    }
+}
+
 impl Declarer {
     pub(super) fn start(mut caller: Caller, redo: RedoFiles, pool: PathBuf, events: Events) -> Self {
         let (queue, mut waiting) = mpsc::channel::<(Dead, String)>(WAITING_MAX);
         let report = events.clone();
         tokio::spawn(async move {
-            // One that cannot succeed is tried for ever, and said once.
-            let mut last_failure = String::new();
+            // One failure is routine while the server moves. One that repeats is logged once, and tried for ever.
+            let (mut last_failure, mut repeats) = (String::new(), 0_u64);
             while let Some((dead, tcp)) = waiting.recv().await {
                 let done = match declare(&mut caller, &redo, &pool, dead, &tcp).await {
                     Ok(()) => true,
                     Err(error) => {
-                        let failure = format!("{dead:?} could not be declared dead, trying again: {error:#}");
-                        if failure != last_failure {
+                        let failure = format!(
+                            "cannot tell the server that {} has exited; trying again: {error:#}",
+                            name_of(dead)
+                        );
+                        repeats = if failure == last_failure { repeats + 1 } else { 0 };
+                        if repeats == 1 {
                             warn!("{failure}");
-                            last_failure = failure;
                         }
+                        last_failure = failure;
                         false
                     }
                 };
@@ -103,7 +114,7 @@ async fn declare(
                 if let Dead::Client(run) = dead {
                     redo.remove_of(run.instance);
                 }
-                info!("declared dead: {dead:?}");
+                info!("declared dead: {}", name_of(dead));
                 return Ok(());
             }
             Next::Failed(why) => bail!("{why}"),

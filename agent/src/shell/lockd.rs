@@ -124,7 +124,7 @@ async fn converse(
             }
             decoder.buffer().reserve(READ_BYTES);
             if reader.read_buf(decoder.buffer()).await? == 0 {
-                anyhow::bail!("lockd closed the connection");
+                return anyhow::Ok(()); // As it does to send us to the leader.
             }
         }
     };

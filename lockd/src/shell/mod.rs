@@ -370,7 +370,8 @@ impl Daemon {
                     if let Some(connection) = self.connections.remove(&id)
                         && let Some(why) = why
                     {
-                        warn!("{}: connection closed: {why}", connection.peer());
+                        // Mostly routine: the client is sent to the leader, or its session has ended.
+                        info!("{}: connection closed: {why}", connection.peer());
                     }
                 }
                 Output::Denied(id, denied) => {
