@@ -459,7 +459,6 @@ fn block_bytes(file: &File) -> io::Result<u64> {
     if is_device { Ok(rustix::fs::ioctl_blksszget(file)?.into()) } else { Ok(1) }
 }
 
-/// An adopted origin must be the file or device that the server saw when it was adopted.
 fn failure(what: &str, path: &Path, error: &io::Error) -> IoFailure {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => IoFailure::NoSpace,
