@@ -24,6 +24,7 @@ class Job:
     depth: int
     unit: str
     once: bool = False  # every block at most once: what is measured happens only the first time
+    options: tuple[str, ...] = ()
 
 
 class Run(NamedTuple):
@@ -38,6 +39,7 @@ JOBS = {
     "write-q32": Job("randwrite", "4k", 32, "IOPS"),
     "read-q1": Job("randread", "4k", 1, "IOPS"),
     "write-q1": Job("randwrite", "4k", 1, "IOPS"),
+    "write-flush": Job("randwrite", "4k", 1, "IOPS", options=("--fsync=1",)),
     "read-64k": Job("randread", "64k", 16, "MiB/s"),
     "seq-read": Job("read", "1M", 8, "MiB/s"),
     "seq-write": Job("write", "1M", 8, "MiB/s"),
@@ -48,7 +50,7 @@ JOBS = {
 def run_fio(job, uri, seconds, size_mib, ramp_seconds=0):
     """One run, not counting what comes before the ramp's end."""
     job = JOBS[job]
-    extra = [runtime(seconds), "--gtod_reduce=1"]
+    extra = [runtime(seconds), "--gtod_reduce=1", *job.options]
     if ramp_seconds:
         extra.append(f"--ramp_time={int(ramp_seconds * 1000)}ms")
     if not job.once:

@@ -31,6 +31,7 @@ class Tools:
             check=True)
         target = Path(json.loads(metadata.stdout)["target_directory"])
         self.csnap = os.environ.get("CSNAP_BIN", str(target / "release" / "csnap"))
+        self.ceiling = os.environ.get("CSNAP_CEILING", str(target / "release" / "csnap-ceiling"))
         missing = [t for t in ("fio", "nbdkit", "nbdcopy", "qemu-nbd", "qemu-img") if not shutil.which(t)]
         if missing:
             raise SystemExit(f"missing: {', '.join(missing)}; Debian has them in fio, nbdkit, libnbd-bin, qemu-utils")
@@ -75,6 +76,7 @@ def write_raw(path, size_mib):
 class System:
     """A server of one disk on a unix socket."""
     has_snapshots = False
+    direct = False  # set before the start: bypass the page cache, as a server on shared storage must
 
     def __init__(self, tools, work, name):
         self.tools, self.work, self.name = tools, work, name
@@ -85,6 +87,10 @@ class System:
     @property
     def uri(self):
         return f"nbd+unix:///?socket={self.socket}"
+
+    def start(self, size_mib: int) -> None:
+        """Creates a fully written disk, and serves it."""
+        raise NotImplementedError
 
     def pids(self):
         """The processes between a guest and its data."""
@@ -123,7 +129,20 @@ class Nbdkit(System):
 
     def start(self, size_mib):
         write_raw(self.work / "disk", size_mib)
-        self.spawn(["nbdkit", "-f", "-U", str(self.socket), "file", str(self.work / "disk")])
+        # The plugin has no direct I/O. With cache=none it evicts what it has read or written.
+        uncached = ["cache=none"] if self.direct else []
+        self.spawn(["nbdkit", "-f", "-U", str(self.socket), "file", str(self.work / "disk"), *uncached])
+
+
+class Ceiling(System):
+    """The bare loop of benches/ceiling, on a raw file."""
+
+    def start(self, size_mib: int) -> None:
+        if not Path(self.tools.ceiling).exists():
+            raise SystemExit("no csnap-ceiling binary: run cargo build --release -p csnap-ceiling first")
+        write_raw(self.work / "disk", size_mib)
+        direct = ["--direct"] if self.direct else []
+        self.spawn([self.tools.ceiling, str(self.socket), str(self.work / "disk"), *direct])
 
 
 class QemuNbd(System):
@@ -147,7 +166,8 @@ class QemuNbd(System):
 
     def serve(self):
         self.socket.unlink(missing_ok=True)
-        self.spawn(["qemu-nbd", "-f", self.form, "-k", str(self.socket), "-t", "--cache=writeback", str(self.disk)])
+        caching = ["--cache=none", "--aio=io_uring"] if self.direct else ["--cache=writeback"]
+        self.spawn(["qemu-nbd", "-f", self.form, "-k", str(self.socket), "-t", *caching, str(self.disk)])
 
     def edit(self, *arguments):
         self.stop()
@@ -175,8 +195,8 @@ def write_level(disk, form, level, levels, size_mib):
 class Qcow2Chain(QemuNbd):
     """A qcow2 disk with backing files, each of which has its share of the data; a snapshot is one more."""
 
-    def __init__(self, tools, work, name, levels):
-        super().__init__(tools, work, "qcow2", name)
+    def __init__(self, tools, work, name, levels, options=None):
+        super().__init__(tools, work, "qcow2", name, options)
         self.levels = levels
 
     def start(self, size_mib):
@@ -188,7 +208,8 @@ class Qcow2Chain(QemuNbd):
         self.serve()
 
     def add(self, above):
-        subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", str(self.disk), above], check=True)
+        options = ["-F", "qcow2", "-b", str(self.disk), *(["-o", self.options] if self.options else [])]
+        subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", *options, above], check=True)
         self.disk = above
 
     def disks(self):
@@ -261,6 +282,8 @@ class Csnap(System):
                 config.write_text(text)
 
     def start(self, size_mib, nodes=1):
+        if self.direct:
+            self.csnap("pool", "create", "--shared", str(self.data / "pool"))
         self.up(nodes)
         if self.settings:
             self.stop()
