@@ -57,6 +57,7 @@ pub(crate) async fn own<S: Storage>(storage: &S, term: Term, volume: VolumeId, p
 }
 
 /// Changes a volume's adoption file without changing its inode or its owner.
+#[cfg(feature = "shell")]
 pub(crate) async fn touch<S: Storage>(storage: &S, term: Term, volume: VolumeId) -> Result<()> {
     let file = storage.open(&adoption::path(volume), Access::ReadWrite).await?;
     let (size_bytes, block) = (storage.stat_file(&file).await?.size_bytes, BLOCK_BYTES as u64);

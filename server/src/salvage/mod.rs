@@ -3,7 +3,7 @@
 //! There are three sources, and each image uses the best one that covers it:
 //!
 //! 1. the state in `term/`, which is exact if the journal is whole (`by_state`);
-//! 2. the [catalogue](crate::catalogue), which is exact if it is current, but cannot find chunks that were copied out (`by_catalogue`);
+//! 2. the [catalogue], which is exact if it is current, but cannot find chunks that were copied out (`by_catalogue`);
 //! 3. the names of the files in `head/`, from which layers are stacked by guessing.
 //!
 //! *Invariant:* an image without doubts equals the snapshot, or has every flushed write of the volume.

@@ -1,4 +1,4 @@
-//! Keeps the [catalogue](crate::catalogue) and the adoption files up to date, in the background. A failure here never ends the server.
+//! Keeps the [catalogue] and the adoption files up to date, in the background. A failure here never ends the server.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
