@@ -43,7 +43,7 @@ fn a_server_that_trusts_everyone_is_caught() {
     };
     assert!(may_create_unauthenticated(Desk::with(
         config,
-        csnap_proto::Term(1),
+        csnap_proto::Term(2),
         Desk::new().core.state().clone()
     )));
 }

@@ -94,7 +94,7 @@ fn a_client_publishes_nothing_that_agents_would_read() {
     let peer = world.add(LockClient::new(config(), identity(10), Vec::new()));
     world.events(peer);
     world.operate(peer, LockOp::SetInfo { info: vec![1] });
-    assert_eq!(answers(&mut world, peer), [denied("publish a description")]);
+    assert_eq!(answers(&mut world, peer), [denied("publish a description or join as a node")]);
 }
 
 #[test]
