@@ -163,7 +163,8 @@ impl<S: Storage> Cataloguer<S> {
                 }
             }
         }
-        for name in others.iter().filter(|name| Version::of(name).is_none_or(|other| other < version)) {
+        others.remove(&version.name());
+        for name in others.iter().filter(|name| Version::of(name).is_none_or(|other| other <= version)) {
             remove(&self.storage, &catalogue::path(name)).await?;
         }
         self.storage.sync_dir(&directory).await?;

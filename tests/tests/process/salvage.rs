@@ -1,7 +1,6 @@
 //! `csnap salvage` against a model, over random histories: what it calls exact is exact, and most of it is.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use csnap_storage::sim::Rng;
 use serde_json::Value;
@@ -153,8 +152,12 @@ impl History {
         let check = |row: &Value| {
             let [name, result] =
                 ["name", "result"].map(|key| row[key].as_str().expect("a string").to_owned());
-            let found =
-                (result == "exact").then(|| std::fs::read(to.join(format!("{name}.raw"))).expect("a file"));
+            // A layer that was zeroed where its volume had grown looks truncated. If it is not, the image must be right.
+            let looks_cut =
+                |why: &Value| why.to_string().contains("shorter") && !damage.contains("--no-create");
+            let is_exact =
+                result == "exact" || row["reasons"].as_array().expect("a list").iter().all(looks_cut);
+            let found = is_exact.then(|| std::fs::read(to.join(format!("{name}.raw"))).expect("a file"));
             let verdict = match found {
                 None => Verdict::Doubted,
                 Some(found) if self.model.get(&name) == Some(&found) => Verdict::Exact,
@@ -199,8 +202,13 @@ fn history(seed: u32, steps: usize) -> History {
     history
 }
 
-fn is_catalogue_current(pool: &Path) -> bool {
-    !must("ls", &[path(&pool.join("catalogue"))]).contains(".stale")
+/// Stops the cluster once its catalogue has every change. A delete marks the catalogue as stale until then.
+fn stop_in_order(cluster: &mut Cluster) {
+    cluster.csnap(&["volume", "create", "last", "--size", "4K"]);
+    cluster.csnap(&["volume", "delete", "last"]);
+    let catalogue = cluster.data().join("pool/catalogue");
+    wait_until("the catalogue is current", || !must("ls", &[path(&catalogue)]).contains(".stale"));
+    cluster.down();
 }
 
 const CUT_JOURNAL: &str = "truncate --size=40K term/*/journal-*";
@@ -212,8 +220,7 @@ fn after_an_orderly_stop_thin_volumes_their_snapshots_and_live_volumes_are_exact
     for seed in 0..number("CSNAP_SALVAGES", 4) {
         let mut history = history(seed, STEPS);
         let volumes = json(&history.cluster, &["volume", "list"]);
-        wait_until("the catalogue is current", || is_catalogue_current(&history.cluster.data().join("pool")));
-        history.cluster.down();
+        stop_in_order(&mut history.cluster);
         assert_eq!(history.doubted("true"), [""; 0]);
         let is_in_place = |name: &str| {
             volumes.as_array().unwrap().iter().any(|row| row["name"] == name && row["layout"] == "in-place")
@@ -256,7 +263,7 @@ fn a_catalogue_that_lags_behind_is_not_believed() {
         history.cluster.csnap(&["volume", "create", "v", "--size", "256K", "--layout", "thin"]);
         history.cluster.csnap(&["snapshot", "create", "v@a"]);
         history.model = ["v", "v@a"].map(|name| (name.to_owned(), vec![0; 256 << 10])).into();
-        history.cluster.down();
+        stop_in_order(&mut history.cluster);
         history.cluster.up();
         let processes = history.cluster.processes();
         let _guest = history.change("v");
@@ -272,7 +279,7 @@ fn a_catalogue_that_lags_behind_is_not_believed() {
 fn a_catalogue_that_cannot_be_written_is_not_believed() {
     let mut history = history(0, 10);
     let catalogue = history.cluster.data().join("pool/catalogue");
-    history.cluster.down();
+    stop_in_order(&mut history.cluster);
     must("mount", &["--bind", "-o", "ro", path(&catalogue), path(&catalogue)]);
     history.cluster.up();
     (0..10).for_each(|_| history.step());
