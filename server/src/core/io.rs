@@ -70,7 +70,7 @@ pub enum Task {
         /// Its size.
         size_bytes: u64,
     },
-    /// Only look at an origin.
+    /// Inspect an origin. The core starts [`Task::Adopt`] instead; this variant remains for programs that name it.
     InspectOrigin {
         /// Absolute path.
         path: String,
