@@ -10,6 +10,7 @@
 //! - [`Unreached`]: why there is nobody, and whether to try again is of use;
 //! - `Stream`, `Tls`, `unix` (feature `shell`): the streams; `free_port`: where a listener can come back to;
 //! - `handshake`: how a connection to a server is authenticated; `users`: who is at the other end of loopback TCP;
+//! - `frames`: messages on a stream;
 //! - `issue` (feature `issue`): makes certificates.
 //!
 //! *Architecture Invariant*: bytes leave the machine encrypted or not at all. Both ways onto a network, [`check_listen`]
@@ -21,6 +22,8 @@ mod complaints;
 mod config;
 #[cfg(feature = "shell")]
 mod explain;
+#[cfg(feature = "shell")]
+pub mod frames;
 #[cfg(feature = "shell")]
 mod hall;
 #[cfg(feature = "shell")]

@@ -20,6 +20,10 @@ impl Metered {
         Self { stream, left: Some(bytes_max) }
     }
 
+    pub(crate) fn socket(&mut self) -> &mut TcpStream {
+        &mut self.stream
+    }
+
     /// Whoever is there proved who they are.
     pub(crate) fn lift(&mut self) {
         self.left = None;

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use csnap_proto::Time;
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::limits::OPERATIONS_PER_SESSION_MAX;
 use csnap_proto::message::lock::{FromLockd, LockOp, LockReply};
-use csnap_proto::{Frame, Time};
-use csnap_transport::{Stream, Unreached};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use csnap_transport::{Stream, Unreached, frames};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::debug;
@@ -29,9 +29,6 @@ const EVENTS_MAX: usize = 4096;
 /// renews it, and some for an owner that closes it more than once. A lockd that answers what it never read could make more
 /// of them; its connection is dropped instead.
 const OUTGOING_MAX: usize = OPERATIONS_PER_SESSION_MAX + 16;
-
-/// Bytes read at once.
-const READ_BYTES: usize = 16 << 10;
 
 enum Request {
     Operate(LockOp, oneshot::Sender<LockReply>),
@@ -246,16 +243,10 @@ async fn exchange(
     let (mut reader, mut writer) = stream.into_split();
     let read = async {
         let mut decoder = FrameDecoder::default();
-        loop {
-            while let Some(frame) = decoder.next::<FromLockd>().map_err(io::Error::other)? {
-                let frame: Frame<FromLockd> = frame;
-                let _ = events.send(ClientInput::Received { attempt, frame }).await;
-            }
-            decoder.buffer().reserve(READ_BYTES);
-            if reader.read_buf(decoder.buffer()).await? == 0 {
-                return Ok(());
-            }
+        while let Some(frame) = frames::next::<FromLockd>(&mut reader, &mut decoder).await? {
+            let _ = events.send(ClientInput::Received { attempt, frame }).await;
         }
+        Ok(())
     };
     let write = async {
         while let Some(mut bytes) = queue.recv().await {

@@ -8,8 +8,8 @@ use bytes::BytesMut;
 use csnap_proto::Frame;
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::message::lock::{FromLockd, ToLockd};
-use csnap_transport::{Address, Stream, Tls, Unreached};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use csnap_transport::{Address, Stream, Tls, Unreached, frames};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -20,9 +20,6 @@ use crate::replicated::Input;
 
 /// One that did not greet by then is given up; another one of its group is called.
 const REACH_WITHIN: Duration = Duration::from_secs(2);
-
-/// Bytes read at once.
-const READ_BYTES: usize = 16 << 10;
 
 struct Call {
     to: SocketAddr,
@@ -112,17 +109,8 @@ async fn converse(
     let read = async {
         let mut decoder = FrameDecoder::default();
         loop {
-            match decoder.next::<FromLockd>() {
-                Ok(Some(frame)) => {
-                    let _ = events.send(Event::Called(Input::Heard(id, frame))).await;
-                    continue;
-                }
-                Ok(None) => decoder.buffer().reserve(READ_BYTES),
-                Err(error) => return Unreached::Away(error.to_string()),
-            }
-            match reader.read_buf(decoder.buffer()).await {
-                Ok(0) => return Unreached::Away("it closed the connection".to_owned()),
-                Ok(_) => {}
+            match frames::expect::<FromLockd>(&mut reader, &mut decoder).await {
+                Ok(frame) => drop(events.send(Event::Called(Input::Heard(id, frame))).await),
                 Err(error) => return error.into(),
             }
         }
