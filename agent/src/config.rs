@@ -46,9 +46,8 @@ pub struct NodeConfig {
     /// Absolute path of the directory for the agent's persistent state. It must be local to the node and
     /// survive reboots.
     pub state: PathBuf,
-    /// How the server does I/O on the pool. The journal is always written and synced by a thread, which is
-    /// faster. The exporter ignores this key: it serves page cache hits directly and uses threads for the
-    /// rest.
+    /// How the server and the exporter do I/O on the pool. The journal is always written and synced by a thread,
+    /// which is faster.
     #[serde(default)]
     pub io: Io,
     /// `HOST:PORT` that this node's server listens on. Every node must be able to reach it, so `0.0.0.0` is not
@@ -150,7 +149,7 @@ pub enum Io {
     Auto,
     /// io_uring; startup fails if it is unavailable.
     Uring,
-    /// Plain system calls in a few threads, visible to tracers and sandboxes.
+    /// Plain system calls in a pool of threads, visible to tracers and sandboxes.
     Threads,
 }
 

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bytes::BytesMut;
-use csnap_proto::frame::{FrameDecoder, encode};
+use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::local::{AgentStatus, FromAgent, NodeFeatures, ServerState, ToAgent};
 use csnap_proto::{Frame, Name, RequestId, Term};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use csnap_transport::frames;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
@@ -76,23 +75,8 @@ pub(crate) async fn ask(socket: &Path, question: ToAgent, patience: Duration) ->
     let conversation = async {
         let mut stream = UnixStream::connect(socket).await?;
         let id = RequestId(1);
-        let mut bytes = BytesMut::new();
-        encode(&Frame { id, term: Term(0), message: question }, &mut bytes);
-        stream.write_all(&bytes).await?;
-        let mut decoder = FrameDecoder::default();
-        loop {
-            while let Some(frame) = decoder.next::<FromAgent>()? {
-                if frame.id == id {
-                    return anyhow::Ok(frame.message);
-                }
-            }
-            decoder.buffer().reserve(16 << 10);
-            if stream.read_buf(decoder.buffer()).await? == 0 {
-                return Err(
-                    std::io::Error::new(ErrorKind::ConnectionReset, "it closed the connection").into()
-                );
-            }
-        }
+        frames::send(&mut stream, &Frame { id, term: Term(0), message: question }).await?;
+        anyhow::Ok(frames::answer(&mut stream, &mut FrameDecoder::default(), id).await?.message)
     };
     let answer = tokio::time::timeout(patience, conversation).await;
     answer
@@ -142,7 +126,12 @@ pub(crate) async fn any(dir: &Path) -> anyhow::Result<(PathBuf, AgentStatus)> {
 pub(crate) fn cure_for(error: &anyhow::Error) -> &'static str {
     match error.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
         // An agent hangs up on a user whom only the socket's group lets in.
-        Some(ErrorKind::PermissionDenied | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => WHO_MAY,
+        Some(
+            ErrorKind::PermissionDenied
+            | ErrorKind::ConnectionReset
+            | ErrorKind::UnexpectedEof
+            | ErrorKind::BrokenPipe,
+        ) => WHO_MAY,
         Some(_) => "start the agent or csnap up, or pass --dir",
         None => "see the agent's log",
     }

@@ -94,7 +94,7 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
     // for that. Without the right to say so it is no different than it was.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let (config, _) = begin(daemon)?;
-    let local = local_access(&config)?;
+    let (local, backend) = (local_access(&config)?, backend(config.io));
     let runtime = csnap_nbd_export::runtime().context("cannot start")?;
     let pool_shared = runtime.block_on(pool::open(&config.pool))?.toml.shared;
     let unique_cache_bytes = usize::try_from(config.unique_cache_bytes).context("unique_cache_bytes")?;
@@ -111,8 +111,8 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
         writeback_bytes: config.writeback_bytes,
         locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
     };
-    let result =
-        runtime.block_on(async { csnap_nbd_export::run_with(config, local, exporter_stop()?).await });
+    let result = runtime
+        .block_on(async { csnap_nbd_export::run_with(config, local, backend, exporter_stop()?).await });
     runtime.shutdown_background();
     result
 }

@@ -4,16 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bytes::BytesMut;
 use csnap_lockd::client::Lockds;
-use csnap_proto::frame::{FrameDecoder, encode};
+use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::lock::{
     FromLockd, GroupReply, GroupRequest, GroupView, ReplicaNumber, ReplicaView, SpaceReply, SpaceRequest,
     ToLockd,
 };
 use csnap_proto::{Frame, RequestId, Term};
-use csnap_transport::{Address, Unreached};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use csnap_transport::{Address, Unreached, frames};
 
 use crate::lockds;
 
@@ -261,21 +259,12 @@ async fn ask(
     let conversation = async {
         let mut stream = lockds.connect_to(address).await?;
         let id = RequestId(1);
-        let mut bytes = BytesMut::new();
-        encode(&Frame { id, term: Term(0), message: question }, &mut bytes);
-        stream.write_all(&bytes).await?;
-        stream.flush().await?;
+        frames::send(&mut stream, &Frame { id, term: Term(0), message: question }).await?;
         let mut decoder = FrameDecoder::default();
         loop {
-            let frame = decoder.next::<FromLockd>().map_err(|error| Unreached::Away(error.to_string()))?;
-            match frame {
-                Some(Frame { message: message @ FromLockd::NotLeader { .. }, .. }) => return Ok(message),
-                Some(frame) if frame.id == id => return Ok(frame.message),
-                Some(_) => continue,
-                None => decoder.buffer().reserve(16 << 10),
-            }
-            if stream.read_buf(decoder.buffer()).await? == 0 {
-                return Err(Unreached::Away("it closed the connection".to_owned()));
+            let frame = frames::expect(&mut stream, &mut decoder).await?;
+            if frame.id == id || matches!(frame.message, FromLockd::NotLeader { .. }) {
+                return Ok(frame.message);
             }
         }
     };

@@ -1,14 +1,13 @@
 //! What a pool says of itself, which nothing else repeats: whether hosts share it, and its defaults.
 
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{ChunkSize, PoolId};
 use csnap_server::term::{Pool, PoolToml};
 use csnap_storage::posix::probe::{self, Report};
-use csnap_storage::posix::{Backend, PosixStorage};
+use csnap_storage::posix::{Backend, PosixStorage, directory};
 
 use crate::agents;
 use crate::args::Layout;
@@ -27,9 +26,17 @@ pub(crate) async fn open(path: &Path) -> anyhow::Result<Pool<PosixStorage>> {
 
 /// Creates a pool's directory, closed to other users, unless it exists. Its parents get the usual mode.
 pub(crate) fn create_directory(path: &Path) -> anyhow::Result<()> {
-    let parents = path.parent().map_or(Ok(()), std::fs::create_dir_all);
-    let created = parents.and_then(|()| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
-    created.with_context(|| format!("cannot create {}", path.display()))
+    directory::create(path).with_context(|| format!("cannot create {}", path.display()))
+}
+
+/// Refuses a value of `--pool` that is not a directory.
+pub(crate) fn expect_directory(path: &Path) -> anyhow::Result<()> {
+    ensure!(
+        directory::exists(path),
+        "{} is not a directory; --pool names the directory of a pool",
+        path.display()
+    );
+    Ok(())
 }
 
 /// Tests the file system of the directory `path`.

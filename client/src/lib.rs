@@ -2,22 +2,24 @@
 //!
 //! - [`core`]: every decision, pure: one [`core::ClientCore`] an attachment;
 //! - [`changes`]: what was written between two snapshots;
-//! - `head`: the data plane, files and arenas (feature `shell`, as what follows);
+//! - `files`: the data path, on any storage driver (feature `shell`, as what follows);
 //! - `shell`: sockets and tasks, and the API: [`Volume`] for exporters and the command line, [`Operator`] for operators.
 
 pub mod changes;
 pub mod core;
 #[cfg(feature = "shell")]
-mod head;
+pub mod files;
 #[cfg(feature = "shell")]
 mod shell;
 
 pub use changes::{Changed, Diff};
 pub use core::{ErrnoClass, RequestError};
 #[cfg(feature = "shell")]
-pub use head::{BlockRun, INLINE_WRITES_MAX};
+pub use csnap_storage::posix::INLINE_WRITES_MAX;
+#[cfg(feature = "shell")]
+pub use files::BlockRun;
 #[cfg(feature = "shell")]
 pub use shell::{
     Attempt, ClientConfig, DISK_THREADS_MAX, HELD_BYTES_MAX, LinkError, Loan, Moment, Operator,
-    OperatorError, ServerSource, Sharing, SpareHead, Volume,
+    OperatorError, Reactor, ServerSource, Sharing, SpareHead, Volume,
 };

@@ -2,7 +2,7 @@
 //!
 //! An export has *two speeds*. [`Export::try_read`] and [`Export::try_write`] are called on the connection's own task:
 //! they never wait for a disk, a lock that is held over I/O, or a message; what cannot be done at once answers
-//! [`Attempt::WouldBlock`] and is asked again through the asynchronous operations, each on its own task.
+//! [`Attempt::WouldBlock`] and is asked again through the asynchronous operations, which run side by side.
 //!
 //! Callers guarantee: every range lies within the size that [`ExportInfo`] or [`Export::size_bytes`] gave; nothing is written to a read-only
 //! export. Any operation's future may be dropped before it is done, when the client is gone: what it did so far stays. What
@@ -153,6 +153,12 @@ pub struct ChangedExtent {
 pub trait Export: Send + Sync + 'static {
     /// Size by now, bytes. NBD cannot tell a connection of growth; a client that learnt of it on another one may use the space on all.
     fn size_bytes(&self) -> u64;
+
+    /// The runtime that its connections are to move to. By default they stay where they were accepted.
+    #[cfg(feature = "shell")]
+    fn runtime(&self) -> Option<tokio::runtime::Handle> {
+        None
+    }
 
     /// Fills `out` from `offset` if that needs no waiting. After anything but `Done` the content of `out` is void.
     fn try_read(&self, offset: u64, out: &mut [u8]) -> Attempt;

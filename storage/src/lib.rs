@@ -1,6 +1,6 @@
 //! Where bytes live: one trait, asynchronous in every operation, for a pool that several nodes may share.
 //!
-//! Who calls it: the server's journal, terms and copy-out, lockd's log, the offline verifier. What it is not: a file
+//! Everything that touches a pool goes through it, and so does lockd's log. Guest I/O also needs [`VolumeStorage`]. What it is not: a file
 //! system; there is no seek position, no permission, no current directory. Paths are relative to the root that the
 //! storage was opened with, `/`-separated; [`Storage::open_origin`] alone takes an absolute one.
 //!
@@ -17,6 +17,7 @@ use std::future::Future;
 
 use bytes::Bytes;
 
+mod buffer;
 mod capabilities;
 #[cfg(any(feature = "shell", feature = "sim"))]
 mod fresh;
@@ -25,10 +26,13 @@ mod give_back;
 pub mod posix;
 #[cfg(feature = "sim")]
 pub mod sim;
+mod volume;
 pub mod written;
 
+pub use buffer::AlignedBuffer;
 pub use capabilities::{Capabilities, FREE_BYTES_UNKNOWN};
 pub use give_back::give_back;
+pub use volume::{NO_MORE_DATA, Run, VolumeStorage, Writer, zeros};
 
 /// The unit of journal, gate and store I/O: every offset and length that is written is a multiple of it, so that direct
 /// I/O works on every device, bytes.

@@ -9,7 +9,7 @@ use std::future::Future;
 use bytes::Bytes;
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use csnap_storage::sim::{SimDisk, SimNode, SimStorage, executor};
-use csnap_storage::{Access, BLOCK_BYTES, Result, Storage, StorageError};
+use csnap_storage::{Access, BLOCK_BYTES, Result, Storage, StorageError, VolumeStorage, Writer};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -237,6 +237,93 @@ async fn large_transfers_are_whole(storage: impl Storage) -> Result<()> {
     Ok(())
 }
 
+async fn a_data_file_is_created_once_and_holds_what_was_written(storage: impl VolumeStorage) -> Result<()> {
+    let file = storage.create_data("f").await?;
+    assert!(matches!(storage.create_data("f").await, Err(StorageError::Exists { .. })));
+    assert!(matches!(storage.open_data("g", Access::Read).await, Err(StorageError::NotFound { .. })));
+    storage.extend(&file, 4 * BLOCK).await?;
+    storage.write(&file, BLOCK, blocks(1, 2)).await?;
+    if !storage.try_write(&file, 2 * BLOCK, &blocks(2, 1))? {
+        assert_eq!(
+            storage.read(&file, 2 * BLOCK, BLOCK_BYTES).await?,
+            blocks(1, 1),
+            "a refused write changes nothing"
+        );
+        storage.write(&file, 2 * BLOCK, blocks(2, 1)).await?;
+    }
+    storage.write_back(&file, || true).await?;
+    storage.sync_gently(&file, || true).await?;
+    storage.sync_with_length(&file).await?;
+    storage.forget_unwritten(&file).await;
+    let (reader, all) = (
+        storage.open_data("f", Access::Read).await?,
+        [blocks(0, 1), blocks(1, 1), blocks(2, 1), blocks(0, 1)].concat(),
+    );
+    assert_eq!(storage.read(&reader, 0, 5 * BLOCK_BYTES).await?, all);
+    let mut cached = vec![9; 5 * BLOCK_BYTES];
+    assert!(storage.try_read(&reader, 0, &mut cached).is_none_or(|count| cached[..count] == all));
+    assert!(storage.write(&reader, 0, blocks(1, 1)).await.is_err());
+    Ok(())
+}
+
+async fn extending_cuts_nothing_off(storage: impl VolumeStorage) -> Result<()> {
+    let file = storage.create_data("f").await?;
+    for (len, size_bytes) in [(8 * BLOCK, 8 * BLOCK), (BLOCK, 8 * BLOCK), (1 << 40, 1 << 40)] {
+        storage.extend(&file, len).await?;
+        let stat = storage.stat_file(&file).await?;
+        assert!(stat.size_bytes == size_bytes && stat.allocated_bytes < 1 << 20, "{stat:?}");
+    }
+    Ok(())
+}
+
+async fn zeroing_and_discarding_stay_within_their_range(storage: impl VolumeStorage) -> Result<()> {
+    let file = storage.create_data("f").await?;
+    storage.write(&file, 0, blocks(1, 7)).await?;
+    storage.zero(&file, BLOCK..2 * BLOCK, true).await?;
+    storage.zero(&file, 3 * BLOCK..4 * BLOCK, false).await?;
+    storage.discard(&file, 5 * BLOCK..6 * BLOCK).await?;
+    let found = storage.read(&file, 0, 8 * BLOCK_BYTES).await?;
+    let with_discarded = |byte| [1, 0, 1, 0, 1, byte, 1].map(|byte| blocks(byte, 1)).concat();
+    assert!(found == with_discarded(0) || found == with_discarded(1));
+    Ok(())
+}
+
+async fn extents_cover_all_data(storage: impl VolumeStorage) -> Result<()> {
+    let (file, places) = (storage.create_data("f").await?, [1 << 20, 1 << 29]);
+    storage.extend(&file, 1 << 30).await?;
+    for place in places {
+        storage.write(&file, place, blocks(1, 2)).await?;
+    }
+    if storage.capabilities_of(&file).await.is_some_and(|can| can.holes) {
+        let extents = storage.extents(&file, 0..1 << 30, 9).await?;
+        assert!(extents.is_sorted_by(|a, b| a.end <= b.start) && extents[0].start > 0, "{extents:?}");
+        let is_covered =
+            |place: &u64| extents.iter().any(|data| data.start <= *place && place + 2 * BLOCK <= data.end);
+        assert!(places.iter().all(is_covered), "{extents:?}");
+    }
+    Ok(())
+}
+
+async fn single_bytes_are_set_beside_those_of_another_handle(storage: impl VolumeStorage) -> Result<()> {
+    let (ours, theirs) = (storage.create_data("f").await?, storage.open_data("f", Access::ReadWrite).await?);
+    storage.set_bytes_and_sync(&ours, vec![1, 4], 7).await?;
+    storage.set_bytes_and_sync(&theirs, vec![2], 8).await?;
+    assert_eq!(storage.read(&ours, 0, 5).await?, [0, 7, 8, 0, 7][..]);
+    Ok(())
+}
+
+async fn a_writer_keeps_out_the_next_one_of_its_node(storage: impl VolumeStorage) -> Result<()> {
+    let writer = |run| Writer { run: [run; 16], node: "n1".to_owned(), is_one_of_several: false };
+    let (first, second) = (storage.create_data("f").await?, storage.open_data("f", Access::ReadWrite).await?);
+    assert!(storage.try_lock_writer(&first, &writer(1)).await?);
+    assert!(!storage.try_lock_writer(&second, &writer(2)).await?);
+    assert!(storage.may_be_written(&second, Some([1; 16])).await?);
+    storage.unlock_writer(&first).await?;
+    assert!(!storage.may_be_written(&second, Some([1; 16])).await?);
+    assert!(storage.try_lock_writer(&second, &writer(2)).await?);
+    Ok(())
+}
+
 /// Ways to ask a promise of a kind of storage.
 mod on {
     use super::*;
@@ -289,6 +376,9 @@ macro_rules! conformance {
             directories_list_their_names_in_order an_unlinked_file_lives_while_it_is_open
             a_lock_belongs_to_the_open_file a_file_opened_for_reading_is_not_written free_space_is_known
             large_transfers_are_whole a_write_with_its_sync_is_a_write
+            a_data_file_is_created_once_and_holds_what_was_written extending_cuts_nothing_off
+            zeroing_and_discarding_stay_within_their_range extents_cover_all_data
+            single_bytes_are_set_beside_those_of_another_handle a_writer_keeps_out_the_next_one_of_its_node
         }
     };
 }

@@ -28,8 +28,8 @@ pub struct Canaries {
     pub careless_register: bool,
     /// Whoever makes a clone flat does not sync what it puts on its head.
     pub flat_without_sync: bool,
-    /// Whoever finds a layer takes its length for durable.
-    pub trust_length: bool,
+    /// Of the client's file I/O.
+    pub files: Option<csnap_client::files::Canary>,
     /// Whoever sends what changed leaves the last range out.
     pub send_too_little: bool,
 }
@@ -246,6 +246,8 @@ pub struct Slow {
     pub store_read: u64,
     /// Reads of heads by servers, which copy out what snapshots share.
     pub copy: u64,
+    /// Reads of pages of the map by servers. Every one takes this long.
+    pub page_read: u64,
 }
 
 /// See the module.
@@ -425,6 +427,7 @@ impl Plan {
                 head_read: [0, 0, 20_000, 200_000][rng.index(4)],
                 store_read: [0, 0, 100_000, 1_000_000][rng.index(4)],
                 copy: 0,
+                page_read: [0, 0, 5_000, 200_000][Rng::new(seed ^ 0x7061_6765).index(4)],
             },
             faults,
             freeze: None,

@@ -115,6 +115,15 @@ fn canary_say_before_the_sync() {
 }
 
 #[test]
+fn canary_write_to_a_layer_whose_name_is_not_durable() {
+    let canaries =
+        Canaries { files: Some(csnap_client::files::Canary::SkipDirectorySync), ..Canaries::default() };
+    is_caught(1, "skip the directory's sync", &canaries, |plan| {
+        thin(busy(plan, &[Fault::PowerLoss], 2_000_000))
+    });
+}
+
+#[test]
 fn canary_say_during_reads() {
     is_caught(54, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
         thin(slow_reads(busy(plan, &[], 1_000_000)))

@@ -1,11 +1,12 @@
 //! Worlds with one trouble each, named for what must hold in it.
 
 use csnap_client::core::{Op, RequestError};
+use csnap_client::files::Canary as FilesCanary;
 use csnap_proto::Name;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_storage::sim::{Fault as DiskFault, FaultError, OperationKind};
 use csnap_tests::plan::{Canaries, Fault, Plan, Spot};
-use csnap_tests::process::exporter::Stage;
+use csnap_tests::process::exporter::{Attachment, Stage};
 use csnap_tests::sim::{HostId, POOL};
 use csnap_tests::tally::Tally;
 use csnap_tests::world::{Deed, Guest, Trap, World};
@@ -180,11 +181,10 @@ fn flush_after_a_failed_first_sync(canaries: &Canaries) {
         let mut world = World::begun(plan);
         world.snapshot(0);
         let first = world.attach(0, 0, None);
-        world.io(first, WRITE, 0, CHUNK);
         let fault = DiskFault::once(OperationKind::Sync, 1, FaultError::Io);
         world.sim.disks[POOL].fail(DiskFault { path_prefix: "head/".to_owned(), ..fault });
-        world.begin_io(first, Op::Flush, 0, 0);
-        world.wait("the flush fails", |world| world.error(first).is_some());
+        world.begin_io(first, WRITE, 0, CHUNK);
+        world.wait("the write fails", |world| world.held(first).is_some_and(Attachment::has_failed));
         world.kill_now(first.exporter);
         world.pass(3 * SECOND);
         let second = world.attach(1, 0, None);
@@ -211,5 +211,8 @@ fn flushed_data_outlives_the_power_in_a_layer_whose_first_sync_failed() {
 #[test]
 #[should_panic(expected = "Zeros was read, but it held")]
 fn canary_trust_the_length_of_a_layer() {
-    flush_after_a_failed_first_sync(&Canaries { trust_length: true, ..Canaries::default() });
+    flush_after_a_failed_first_sync(&Canaries {
+        files: Some(FilesCanary::TrustLength),
+        ..Canaries::default()
+    });
 }

@@ -1,20 +1,17 @@
 //! Carries declarations of the dead out, one after the other: what is to be looked at and said,
 //! [`Declaration`] decides.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use csnap_proto::InstanceId;
 use csnap_proto::message::operate::OperatorRequest;
-use csnap_storage::Identity;
-use csnap_storage::posix::{identity_of, writers};
-use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, futimens, open};
-use rustix::io::Errno;
-use tokio::sync::{Semaphore, mpsc};
+use csnap_proto::{InstanceId, Layer};
+use csnap_storage::{Access, Identity, Storage, StorageError, VolumeStorage};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::pool::{self, SETTINGS_FILE, bounded};
 use super::redo::RedoFiles;
 use super::server::Caller;
 use super::{Event, Events};
@@ -22,9 +19,6 @@ use crate::core::{DECLARE_WITHIN, Dead, Declaration, Held, Input, LOOK_AGAIN, Ne
 
 /// Declarations that wait for the one in hand; the core repeats what does not fit.
 const WAITING_MAX: usize = 64;
-
-/// Every pool has it; a directory without is none, most likely because nothing is mounted there.
-const POOL_FILE: &str = "pool.toml";
 
 /// One declaration at a time, on one operator session.
 pub(super) struct Declarer {
@@ -106,7 +100,7 @@ async fn declare(
             }
             Next::ReadRedo(head) => {
                 let (redo, pool, began) = (redo.clone(), pool.to_path_buf(), Instant::now());
-                let found = on_thread(move || redo.read(&pool, head)).await?;
+                let found = bounded(async move { redo.read(&pool, head).await }).await?;
                 until += began.elapsed();
                 declaration.on_redo(head, found.map_err(|error| format!("{error:#}")))
             }
@@ -129,80 +123,56 @@ async fn within<T>(until: Instant, work: impl Future<Output = anyhow::Result<T>>
 async fn look_at(pool: &Path, file: Held, dead: Dead) -> anyhow::Result<Sight> {
     let pool = pool.to_path_buf();
     let writer = if let Dead::Client(run) = dead { Some(run.instance) } else { None };
-    on_thread(move || look(&pool, &file, writer)).await
-}
-
-/// A mount that hangs keeps the thread, whoever gives up waiting: so there are only so many.
-async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
-    static THREADS: Semaphore = Semaphore::const_new(4);
-    let place = THREADS
-        .try_acquire()
-        .context("earlier looks at the pool have not come back; does its mount hang?")?;
-    let work = move || {
-        let done = work();
-        drop(place);
-        done
-    };
-    Ok(tokio::task::spawn_blocking(work).await?)
+    bounded(async move { look(&pool, &file, writer).await }).await
 }
 
 /// Whether a server, or this writer, may still have the lock of a file.
-fn look(pool: &Path, file: &Held, writer: Option<InstanceId>) -> Sight {
-    let (path, identity) = match file {
-        Held::Gate(term) => (pool.join("term").join(term.to_string()).join("gate"), None),
-        Held::Head(volume) => (pool.join("head").join(volume.file_name()), None),
+async fn look(pool: &Path, file: &Held, writer: Option<InstanceId>) -> Sight {
+    let (path, adopted) = match file {
+        Held::Gate(term) => (format!("term/{term}/gate"), None),
+        Held::Head(volume) => (Layer::head(*volume).path(), None),
         Held::Origin { path, device, inode } => {
-            (PathBuf::from(path), Some(Identity { device: *device, inode: *inode }))
+            (path.clone(), Some(Identity { device: *device, inode: *inode }))
         }
     };
-    let shown = path.display();
-    let opened = match open_to_lock(&path) {
-        Ok(opened) => opened,
-        Err(Errno::NOENT) if identity.is_some() || pool.join(POOL_FILE).exists() => return Sight::Missing,
-        Err(Errno::NOENT) => {
-            return Sight::Unknown(format!("{shown} is not there, and neither is the pool; mount it"));
+    let look = async {
+        let storage = pool::open(pool, false).await?;
+        // For writing too: Linux's NFS emulates `flock` with locks of byte ranges, and refuses an exclusive one to readers.
+        let opened = match storage.open_data(&path, Access::ReadWrite).await {
+            Err(StorageError::NotFound { .. }) if adopted.is_some() => return Ok(Sight::Missing),
+            Err(StorageError::NotFound { .. }) => {
+                return storage.stat(SETTINGS_FILE).await.map(|_| Sight::Missing);
+            }
+            opened => opened?,
+        };
+        if let Some(adopted) = adopted
+            && !storage.stat_file(&opened).await?.identity.is_still(adopted)
+        {
+            return Ok(Sight::Replaced);
         }
-        Err(error) => return Sight::Unknown(format!("cannot open {shown}: {error}")),
+        let is_locked = storage.may_be_written(&opened, writer.map(|writer| writer.0)).await?;
+        Ok(if is_locked { Sight::Locked } else { Sight::Free })
     };
-    match (identity, identity_of(&opened)) {
-        (_, Err(error)) => return Sight::Unknown(format!("cannot examine {shown}: {error}")),
-        (Some(adopted), Ok(found)) if !found.is_still(adopted) => return Sight::Replaced,
-        _ => {}
-    }
-    match writer.map_or_else(
-        || writers::is_had_alone(&opened),
-        |writer| writers::may_be_written_by(&opened, writer.0),
-    ) {
-        Ok(false) => {
-            await_direct_writes(&opened);
-            Sight::Free
+    look.await.unwrap_or_else(|error| match error {
+        StorageError::NotFound { .. } => {
+            Sight::Unknown(format!("there is no pool in {}; mount it", pool.display()))
         }
-        Ok(true) => Sight::Locked,
-        Err(error) => Sight::Unknown(format!("cannot lock {shown}: {error}")),
-    }
-}
-
-/// A killed process on NFS does not wait for its direct writes. Linux's client does wait for them before it changes the file's times.
-fn await_direct_writes(file: &File) {
-    let [last_access, last_modification] =
-        [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
-    let _ = futimens(file, &Timestamps { last_access, last_modification });
-}
-
-/// For writing too: Linux's NFS emulates `flock` by locks of byte ranges, and refuses an exclusive one to readers.
-fn open_to_lock(path: &Path) -> Result<File, Errno> {
-    open(path, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty()).map(File::from)
+        error => Sight::Unknown(format!("pool {}: {error}", pool.display())),
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use csnap_proto::{Term, VolumeId};
+    use csnap_storage::posix::{identity_of, writers};
 
     use super::*;
 
     fn pool() -> tempfile::TempDir {
         let pool = tempfile::tempdir().expect("a directory");
-        std::fs::write(pool.path().join(POOL_FILE), "").expect("fresh");
+        std::fs::write(pool.path().join(SETTINGS_FILE), "").expect("fresh");
         pool
     }
 
@@ -210,52 +180,44 @@ mod tests {
         assert!(writers::try_lock_alone(file).expect("there are locks"));
     }
 
-    #[test]
-    fn a_lock_can_be_had_only_when_the_last_handle_is_gone() {
+    #[tokio::test]
+    async fn a_lock_can_be_had_only_when_the_last_handle_is_gone() {
         let pool = pool();
         let gate = Held::Gate(Term(7));
-        assert_eq!(look(pool.path(), &gate, None), Sight::Missing);
+        assert_eq!(look(pool.path(), &gate, None).await, Sight::Missing);
         let dir = pool.path().join("term").join(Term(7).to_string());
         std::fs::create_dir_all(&dir).expect("fresh");
         let server = File::create(dir.join("gate")).expect("fresh");
         lock(&server);
         let in_flight = server.try_clone().expect("one more handle");
-        assert_eq!(look(pool.path(), &gate, None), Sight::Locked);
+        assert_eq!(look(pool.path(), &gate, None).await, Sight::Locked);
         drop(server);
-        assert_eq!(look(pool.path(), &gate, None), Sight::Locked, "its last I/O is still on its way");
+        assert_eq!(look(pool.path(), &gate, None).await, Sight::Locked, "its last I/O is still on its way");
         drop(in_flight);
-        assert_eq!(look(pool.path(), &gate, None), Sight::Free);
-        assert_eq!(look(pool.path(), &gate, None), Sight::Free, "looking holds nothing");
+        assert_eq!(look(pool.path(), &gate, None).await, Sight::Free);
+        assert_eq!(look(pool.path(), &gate, None).await, Sight::Free, "looking holds nothing");
     }
 
-    #[test]
-    fn what_is_locked_is_open_for_writing_as_nfs_demands() {
-        let pool = pool();
-        let file = open_to_lock(&pool.path().join(POOL_FILE)).expect("it is there");
-        let flags = rustix::fs::fcntl_getfl(&file).expect("open");
-        assert!(flags.contains(OFlags::RDWR), "{flags:?}");
-    }
-
-    #[test]
-    fn nothing_is_said_of_a_pool_that_is_not_mounted() {
+    #[tokio::test]
+    async fn nothing_is_said_of_a_pool_that_is_not_mounted() {
         let empty = tempfile::tempdir().expect("a directory");
         for file in [Held::Gate(Term(7)), Held::Head(VolumeId(1))] {
-            assert!(matches!(look(empty.path(), &file, None), Sight::Unknown(_)), "{file:?}");
+            assert!(matches!(look(empty.path(), &file, None).await, Sight::Unknown(_)), "{file:?}");
         }
     }
 
-    #[test]
-    fn another_file_in_the_place_of_an_origin_is_not_taken_for_it() {
+    #[tokio::test]
+    async fn another_file_in_the_place_of_an_origin_is_not_taken_for_it() {
         let pool = pool();
         let path = pool.path().join("image");
         let adopted = File::create(&path).expect("fresh");
         lock(&adopted);
         let Identity { device, inode } = identity_of(&adopted).expect("open");
         let origin = Held::Origin { path: path.to_str().expect("text").to_owned(), device, inode };
-        assert_eq!(look(pool.path(), &origin, None), Sight::Locked);
+        assert_eq!(look(pool.path(), &origin, None).await, Sight::Locked);
         std::fs::remove_file(&path).expect("it is there");
-        assert_eq!(look(pool.path(), &origin, None), Sight::Missing);
+        assert_eq!(look(pool.path(), &origin, None).await, Sight::Missing);
         std::fs::write(&path, "").expect("free");
-        assert_eq!(look(pool.path(), &origin, None), Sight::Replaced, "the old one is still locked");
+        assert_eq!(look(pool.path(), &origin, None).await, Sight::Replaced, "the old one is still locked");
     }
 }

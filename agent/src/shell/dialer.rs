@@ -10,7 +10,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, FromAgent, TlsFiles};
-use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError};
 use csnap_transport::handshake::{self, Credentials, PoolSecret, SECRET_FILE};
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached};
@@ -115,12 +114,10 @@ impl Dialer {
     }
 
     async fn read_secret(&self) -> anyhow::Result<PoolSecret> {
-        let (pool, options) = (self.pool.clone(), PosixOptions { shared: false, backend: Backend::Threads });
-        let storage = tokio::task::spawn_blocking(move || PosixStorage::open(&pool, options)).await??;
+        let storage = super::pool::open(&self.pool, false).await?;
         match storage.open(SECRET_FILE, Access::Read).await {
             Err(StorageError::NotFound { .. }) => {
-                let pool = self.pool.clone();
-                let settings = tokio::task::spawn_blocking(move || super::probe::settings(&pool)).await?;
+                let settings = super::pool::settings(&self.pool).await;
                 let id = settings.as_ref().and_then(|settings| settings.get("id")?.as_str());
                 Ok(PoolSecret::new(id.ok_or_else(|| anyhow::anyhow!("the pool is not mounted"))?.as_bytes()))
             }

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tracing::{debug, warn};
 
 use self::calls::Calls;
-use super::floor::highest_term;
+use super::pool::highest_term;
 use super::{Event, Events, now};
 use crate::core::{Input, SERVER_LOCK};
 use crate::etcd::{self, Call, EtcdConfig, Output, Session};

@@ -8,7 +8,8 @@ use csnap_lockd::client::{ClientInput, Lockds};
 use csnap_proto::Frame;
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::message::lock::{FromLockd, ToLockd};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use csnap_transport::frames;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -19,9 +20,6 @@ use crate::core::Input;
 
 /// Frames that wait to be sent; the client core has few outstanding.
 const OUTGOING_MAX: usize = 2048;
-
-/// Bytes read at once.
-const READ_BYTES: usize = 16 << 10;
 
 struct Current {
     attempt: u64,
@@ -117,16 +115,10 @@ async fn converse(
     let (mut reader, mut writer) = stream.into_split();
     let read = async {
         let mut decoder = FrameDecoder::default();
-        loop {
-            while let Some(frame) = decoder.next::<FromLockd>()? {
-                let _ =
-                    events.send(Event::Input(Input::Lockd(ClientInput::Received { attempt, frame }))).await;
-            }
-            decoder.buffer().reserve(READ_BYTES);
-            if reader.read_buf(decoder.buffer()).await? == 0 {
-                return anyhow::Ok(()); // As it does to send us to the leader.
-            }
+        while let Some(frame) = frames::next::<FromLockd>(&mut reader, &mut decoder).await? {
+            let _ = events.send(Event::Input(Input::Lockd(ClientInput::Received { attempt, frame }))).await;
         }
+        anyhow::Ok(()) // lockd closes the connection to send us to the leader.
     };
     let write = async {
         while let Some(bytes) = queue.recv().await {

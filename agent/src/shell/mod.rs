@@ -9,8 +9,8 @@ mod declare;
 mod dialer;
 #[cfg(feature = "etcd")]
 mod etcd;
-mod floor;
 mod lockd;
+mod pool;
 mod probe;
 mod process;
 mod redo;
@@ -350,7 +350,7 @@ impl Agent {
 }
 
 async fn tell_floor(pool: PathBuf, events: Events) {
-    let floor = floor::highest_term(pool).await;
+    let floor = pool::highest_term(pool).await;
     let _ = events.send(Event::Input(Input::Floor(floor))).await;
 }
 

@@ -21,8 +21,7 @@ const PROBE_AGAIN: Duration = Duration::from_secs(5);
 pub(super) async fn run(pool: PathBuf, dialer: Arc<Dialer>, events: Events) {
     let mut last = PoolProbe::Begun;
     while !matches!(last, PoolProbe::Accepted { .. }) {
-        let (dir, dialer) = (pool.clone(), dialer.clone());
-        let Ok(Some(result)) = tokio::task::spawn_blocking(move || probe_once(&dir, &dialer)).await else {
+        let Some(result) = probe_once(&pool, &dialer).await else {
             tokio::time::sleep(LOOK_AGAIN).await;
             continue;
         };
@@ -37,16 +36,12 @@ pub(super) async fn run(pool: PathBuf, dialer: Arc<Dialer>, events: Events) {
     }
 }
 
-/// `None` while `pool.toml` cannot be read. The server reports why.
-pub(super) fn settings(pool: &Path) -> Option<toml::Table> {
-    std::fs::read_to_string(pool.join("pool.toml")).ok()?.parse().ok()
-}
-
-fn probe_once(pool: &Path, dialer: &Dialer) -> Option<PoolProbe> {
-    let settings = settings(pool)?;
+async fn probe_once(pool: &Path, dialer: &Dialer) -> Option<PoolProbe> {
+    let settings = super::pool::settings(pool).await?;
     dialer.is_pool_old.store(!settings.contains_key("features"), Ordering::Relaxed);
     let shared = settings.get("shared")?.as_bool()?;
-    match probe(pool, shared) {
+    let pool = pool.to_owned();
+    match tokio::task::spawn_blocking(move || probe(&pool, shared)).await.ok()? {
         Ok(report) => {
             if let Some(why) = report.refusal() {
                 return Some(PoolProbe::Refused(why));

@@ -8,12 +8,13 @@ use anyhow::Context;
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, RANGES_PER_MESSAGE_MAX};
 use csnap_proto::redo;
 use csnap_proto::{Chunk, ChunkRange, Epoch, InstanceId, Layer};
-use csnap_storage::posix::{boot_id, forget_unwritten};
+use csnap_storage::posix::boot_id;
+use csnap_storage::{Access, Storage, StorageError, VolumeStorage};
 use tracing::warn;
 
 use crate::core::{Redo, ThinHead};
 
-/// Read at a time, bytes: what a terabyte of 16 KiB chunks has eight of.
+/// Read at a time, bytes: the bits of 8 million chunks.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Those of this boot.
@@ -36,34 +37,36 @@ impl RedoFiles {
     }
 
     /// What a dead writer's file says, once the layer that it speaks of is durable.
-    pub(super) fn read(&self, pool: &Path, head: ThinHead) -> anyhow::Result<Redo> {
+    pub(super) async fn read(&self, pool: &Path, head: ThinHead) -> anyhow::Result<Redo> {
         let path = self.dir.join(redo::file_name(head.writer, head.volume));
-        let mut file = match File::open(&path) {
-            Ok(file) => file,
+        let noted = path.clone();
+        let (epoch, runs) = match tokio::task::spawn_blocking(move || read(&mut File::open(noted)?)).await? {
             // It died before it had one, or the machine was restarted.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+            found => found.with_context(|| format!("cannot read {}", path.display()))?,
         };
-        let (epoch, runs) = read(&mut file).with_context(|| format!("cannot read {}", path.display()))?;
         if runs.is_empty() {
             return Ok(None);
         }
         let layer = Layer { volume: head.volume, epoch };
-        let written = pool.join(layer.path());
-        let has_head = || pool.join(Layer::head(head.volume).path()).exists();
-        let file = match File::open(&written) {
+        let storage = super::pool::open(pool, false).await?;
+        let file = match storage.open(&layer.path(), Access::Read).await {
             // Its epoch is long over, and the server has removed what nobody needed.
-            Err(error) if error.kind() == ErrorKind::NotFound && has_head() => return Ok(None),
-            file => file.with_context(|| format!("cannot open {}", written.display()))?,
+            Err(StorageError::NotFound { .. })
+                if storage.stat(&Layer::head(head.volume).path()).await.is_ok() =>
+            {
+                return Ok(None);
+            }
+            file => file.with_context(|| format!("pool {}", pool.display()))?,
         };
-        if let Err(error) = file.sync_data() {
+        if let Err(error) = storage.sync(&file).await {
             // Some of it may be lost, and another sync would not say so: nobody may tell the server that it is there.
             let gone = std::fs::rename(&path, self.dir.join(redo::lost_name(head.volume)))
                 .or_else(|_| std::fs::remove_file(&path));
-            forget_unwritten(&file);
+            storage.forget_unwritten(&file).await;
             gone.with_context(|| format!("cannot remove {}", path.display()))?;
             return Err(error)
-                .with_context(|| format!("cannot sync {}: unflushed writes are lost", written.display()));
+                .with_context(|| format!("cannot sync {}: unflushed writes are lost", layer.path()));
         }
         Ok(Some((layer, messages(&runs))))
     }
@@ -122,8 +125,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_dead_writers_file_is_read_when_its_layer_is_durable() {
+    #[tokio::test]
+    async fn a_dead_writers_file_is_read_when_its_layer_is_durable() {
         let dir = tempfile::tempdir().expect("a directory");
         let (sock, pool) = (dir.path().join("agent.sock"), dir.path().join("pool"));
         let old = redo::directory(&sock).join("another boot");
@@ -131,7 +134,7 @@ mod tests {
         let files = RedoFiles::open(&sock);
         assert!(!old.exists());
         let head = ThinHead { writer: InstanceId([7; 16]), volume: VolumeId(5) };
-        assert_eq!(files.read(&pool, head).expect("no file is nothing to say"), None);
+        assert_eq!(files.read(&pool, head).await.expect("no file is nothing to say"), None);
 
         let run = ChunkRange { first: Chunk(20), count: CHUNKS_PER_MESSAGE_MAX + 3 };
         let (byte, bits) = redo::bits(run);
@@ -141,15 +144,15 @@ mod tests {
         std::fs::create_dir_all(&files.dir).expect("fresh");
         let path = files.dir.join(redo::file_name(head.writer, head.volume));
         std::fs::write(&path, noted).expect("fresh");
-        assert!(files.read(&pool, head).is_err(), "the pool is missing");
+        assert!(files.read(&pool, head).await.is_err(), "the pool is missing");
         let layer = Layer { volume: head.volume, epoch: Epoch(2) };
         std::fs::create_dir_all(pool.join("head")).expect("fresh");
         File::create(pool.join(Layer::head(head.volume).path())).expect("fresh");
-        assert_eq!(files.read(&pool, head).expect("a layer that was removed holds nobody up"), None);
+        assert_eq!(files.read(&pool, head).await.expect("a layer that was removed holds nobody up"), None);
         File::create(pool.join(layer.path())).expect("fresh");
         let first = ChunkRange { count: CHUNKS_PER_MESSAGE_MAX, ..run };
         let rest = ChunkRange { first: first.end(), count: 3 };
-        let found = files.read(&pool, head).expect("all is there");
+        let found = files.read(&pool, head).await.expect("all is there");
         assert_eq!(found, Some((layer, vec![vec![first], vec![rest]])));
         files.remove_of(InstanceId([8; 16]));
         assert!(path.exists());

@@ -5,16 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
-use bytes::BytesMut;
+use anyhow::{Context, bail};
 use csnap_lockd::client::Identity;
-use csnap_proto::frame::{FrameDecoder, encode};
+use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{Frame, InstanceId, Name, RequestId, Sequence, Term};
-use csnap_transport::Stream;
+use csnap_transport::{Stream, frames};
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::dialer::Dialer;
@@ -23,9 +21,6 @@ use crate::core::{Input, Ticket};
 
 /// A suspected server must have answered a probe by then.
 const PROBE_WITHIN: Duration = Duration::from_millis(250);
-
-/// Bytes read at once.
-const READ_BYTES: usize = 64 << 10;
 
 /// Data that a peer leaves unacknowledged this long breaks the connection: its node is gone.
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -126,21 +121,8 @@ impl Call {
     async fn ask(&mut self, message: ToServer) -> anyhow::Result<Frame<FromServer>> {
         let id = self.next_id;
         self.next_id = id.next();
-        let mut bytes = BytesMut::new();
-        encode(&Frame { id, term: Term(0), message }, &mut bytes);
-        self.stream.write_all(&bytes).await?;
-        self.stream.flush().await?;
-        loop {
-            while let Some(frame) = self.decoder.next::<FromServer>()? {
-                if frame.id == id {
-                    return Ok(frame);
-                }
-            }
-            self.decoder.buffer().reserve(READ_BYTES);
-            if self.stream.read_buf(self.decoder.buffer()).await? == 0 {
-                bail!("the server closed the connection");
-            }
-        }
+        frames::send(&mut self.stream, &Frame { id, term: Term(0), message }).await?;
+        frames::answer(&mut self.stream, &mut self.decoder, id).await.context("the server did not answer")
     }
 }
 

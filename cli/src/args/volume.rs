@@ -83,7 +83,7 @@ pub(crate) struct VolumeCreate {
     /// How the volume preserves data for its snapshots.
     #[arg(long, value_enum, default_value_t = Layout::InPlace)]
     pub(crate) layout: Layout,
-    /// Chunk size, the unit of copy-on-write: a power of two from 4K to 4M. The default is 16K for a thin
+    /// Chunk size, the unit of copy-on-write: a power of two from 4K to 4M. The default is 4K for a thin
     /// volume, and otherwise `chunk_bytes` in the pool's pool.toml (4K).
     #[arg(long, value_parser = parse_chunk)]
     pub(crate) chunk: Option<ChunkSize>,

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use csnap_server::check::{CheckReport, Finding, Wanted, check};
+use csnap_storage::{Storage, StorageError};
 use serde_json::{Value, json};
 
 use super::content::progress;
@@ -14,9 +15,7 @@ const SHOWN_MAX: usize = 100;
 
 /// Verifies; a damaged pool is a failure.
 pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> anyhow::Result<()> {
-    if !path.is_dir() {
-        bail!("{} is not a directory; --pool names the directory of a pool", path.display());
-    }
+    pool::expect_directory(path)?;
     let storage = pool::open(path).await?.storage;
     let bar = progress(0);
     let on_read = |done, all| {
@@ -27,8 +26,8 @@ pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> an
     // The verifier reads with storage futures of one thread.
     let report = tokio::task::LocalSet::new().run_until(check(&storage, wanted)).await;
     bar.finish_and_clear();
+    let is_lost = report.is_err() && matches!(storage.stat("term").await, Err(StorageError::NotFound { .. }));
     let report = report.with_context(|| {
-        let is_lost = path.join("pool.toml").exists() && !path.join("term").exists();
         format!(
             "pool {}{}",
             path.display(),

@@ -85,8 +85,7 @@ impl Import<'_> {
                 let inspected = container.inspect().await?;
                 let (snapshots, volume) =
                     (inspected.snapshots, self.create_volume(inspected.size_bytes).await?);
-                let converted =
-                    self.session.during(container.convert(inspected, &self.config.pool, &volume)).await;
+                let converted = self.session.during(container.convert(&volume, &self.config)).await;
                 release(&volume, converted).await?;
                 (container.format, snapshots)
             }

@@ -15,7 +15,7 @@ const FILE_NAME_BYTES_MAX: usize = 255;
 
 pub(crate) async fn run(pool: &Path, to: &Path, json: bool) -> anyhow::Result<()> {
     let in_pool = || format!("pool {}", pool.display());
-    ensure!(pool.is_dir(), "{} is not a directory; --pool names the directory of a pool", pool.display());
+    crate::pool::expect_directory(pool)?;
     let salvage = Salvage::open(&open(pool).await.with_context(in_pool)?).await.with_context(in_pool)?;
     let images = salvage.images();
     ensure!(!images.is_empty(), "{} holds no volume", pool.display());

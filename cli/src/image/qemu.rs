@@ -1,22 +1,27 @@
-//! Images in a container, read by qemu-img. It writes them straight into the head file of the volume, which is a raw image itself.
+//! Images in a container, read by qemu-img. It writes them to the volume over NBD.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
-use std::ops::Range;
-use std::path::Path;
-use std::process::Output;
+use std::os::fd::OwnedFd;
+use std::process::{Output, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use csnap_client::Volume;
+use csnap_client::{ClientConfig, Operator, Volume};
+use csnap_nbd_export::exporter::serve_volume;
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::net::UnixStream;
 use tokio::process::Command;
 
 use super::{Format, NOT_FOUND, headers, limited};
 
 /// qemu-img gets the open file as its standard input, so it reads the very file whose header was checked, whatever that is called.
 const IMAGE: &str = "/dev/stdin";
+
+/// qemu-img gets the NBD connection as its standard output, so there is no socket that another process could connect to.
+const TARGET: &str = "driver=nbd,server.type=fd,server.str=1";
 
 /// Reading the header takes milliseconds.
 const INFO_WITHIN: Duration = Duration::from_secs(30);
@@ -40,13 +45,10 @@ pub(crate) struct Inspected {
     pub(crate) size_bytes: u64,
     /// Internal snapshots, which are not imported.
     pub(crate) snapshots: usize,
-    /// The parts of the disk that are not known to be zeros.
-    data: Vec<Range<u64>>,
 }
 
 #[derive(Deserialize)]
 struct Extent {
-    start: u64,
     length: u64,
     zero: bool,
     /// In the file, of data that is not compressed.
@@ -83,43 +85,39 @@ impl Container {
         if let Some(needed) = needed.filter(|needed| *needed > self.file_bytes) {
             bail!("it is truncated: it has {} bytes, but data up to byte {needed}", self.file_bytes);
         }
-        let data =
-            extents.iter().map(|extent| extent.start..extent.start.saturating_add(extent.length)).collect();
-        Ok(Inspected { size_bytes, snapshots: info["snapshots"].as_array().map_or(0, Vec::len), data })
+        Ok(Inspected { size_bytes, snapshots: info["snapshots"].as_array().map_or(0, Vec::len) })
     }
 
-    /// Writes the disk into the new, empty head file of `volume`; durable when it returns.
-    pub(crate) async fn convert(
-        &self,
-        inspected: Inspected,
-        pool: &Path,
-        volume: &Volume,
-    ) -> anyhow::Result<()> {
-        let head = pool.join("head").join(volume.geometry().volume.file_name());
-        // Open all the while, so that it is told of a write that failed.
-        let written = File::open(&head).context("cannot open the volume's data file")?;
-        if volume.has_written_map() {
-            volume.mark_written(inspected.data).await?;
-        }
-        // The volume keeps its length, and reads as zeros already. It is locked by us, which over NFS would keep qemu-img out.
-        let head = head.to_str().context("the pool's path is not valid UTF-8")?.replace(',', ",,");
-        let target = format!("driver=raw,file.driver=file,file.locking=off,file.filename={head}");
-        self.stdout(
-            self.run(&["convert", "-n", "--target-is-zero"], &["--target-image-opts", &target]).await?,
-        )?;
-        tokio::task::spawn_blocking(move || written.sync_all()).await?.context("writing the volume")
+    /// Writes the disk into the new, empty `volume`; durable when it returns.
+    pub(crate) async fn convert(&self, volume: &Arc<Volume>, config: &ClientConfig) -> anyhow::Result<()> {
+        let operator = Operator::new(config.source.clone(), config.node.clone(), config.instance)?;
+        let (ours, theirs) = UnixStream::pair()?;
+        let theirs = theirs.into_std()?;
+        let arguments = (["convert", "-n", "--target-is-zero"], ["--target-image-opts", TARGET]);
+        let convert = self.run_with_output(&arguments.0, &arguments.1, OwnedFd::from(theirs).into());
+        let (converted, ()) = tokio::join!(convert, serve_volume(volume.clone(), operator, ours));
+        self.stdout(converted?)?;
+        volume.flush().await.context("writing the volume")
     }
 
     async fn run(&self, before: &[&str], after: &[&str]) -> anyhow::Result<Output> {
+        self.run_with_output(before, after, Stdio::piped()).await
+    }
+
+    async fn run_with_output(
+        &self,
+        before: &[&str],
+        after: &[&str],
+        stdout: Stdio,
+    ) -> anyhow::Result<Output> {
         let cpu_seconds = CPU_SECONDS + (self.file_bytes >> 20) * CPU_SECONDS_PER_GIB / 1024;
         let mut command = Command::from(limited("qemu-img", Some(cpu_seconds)));
         command.args(before).args(["-f", &self.format.driver(), IMAGE]).args(after);
-        let output = command
-            .stdin(self.file.try_clone()?)
-            .kill_on_drop(true)
-            .output()
-            .await
-            .context("cannot start qemu-img")?;
+        command.stdin(self.file.try_clone()?).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
+        let child = command.spawn().context("cannot start qemu-img")?;
+        // Closes this process's copy of `stdout`.
+        drop(command);
+        let output = child.wait_with_output().await?;
         ensure!(
             output.status.code() != Some(NOT_FOUND),
             "it is a {} image, which needs qemu-img; install it (package qemu-utils)",

@@ -335,6 +335,19 @@ impl IoOp {
         }
     }
 
+    /// Where in its request's buffer a read puts its data, bytes.
+    #[must_use]
+    pub fn buffer_at(self) -> Option<u64> {
+        match self {
+            Self::HeadRead { buffer_at, .. }
+            | Self::ReadZeros { buffer_at, .. }
+            | Self::StoreRead { buffer_at, .. }
+            | Self::LayerRead { buffer_at, .. }
+            | Self::BaseRead { buffer_at, .. } => Some(buffer_at),
+            _ => None,
+        }
+    }
+
     /// The request that it is a part of, if it is for one.
     #[must_use]
     pub fn request(self) -> Option<RequestKey> {

@@ -5,6 +5,8 @@
 //! And after an answer the writes that it let go are about to return to a guest that keeps its queue full: if they are
 //! more than already wait, the next message waits for as many to come again, but no longer than [`HOLD`]. A guest that
 //! does not bring as many is not waited for again for a while, so that one with a changing depth loses next to nothing.
+//!
+//! A deep queue goes in two halves, so that the server copies one out while it syncs the other.
 
 use std::time::Duration;
 
@@ -22,6 +24,9 @@ const HOLD: Duration = Duration::from_millis(2);
 /// Answers without holding, after a hold that was in vain.
 const ANSWERS_AFTER_A_VAIN_HOLD: u32 = 32;
 
+/// A guest with this many first writes under way has them asked for in two halves.
+const OVERLAP_DEPTH_MIN: usize = 16;
+
 #[derive(Debug, Default)]
 pub(super) struct Gathering {
     /// When the youngest message was sent, and whether anything more fitted it.
@@ -32,6 +37,8 @@ pub(super) struct Gathering {
     expected: usize,
     /// Answers that no message is held after.
     unheld: u32,
+    /// With so many writes, a message goes beside an unanswered one. `None` while the guest's queue is short.
+    share: Option<usize>,
 }
 
 impl Gathering {
@@ -41,7 +48,9 @@ impl Gathering {
             0 if waiting < self.expected => Some(self.answered_at.after(HOLD)),
             0 => Some(Time(0)),
             QUERIES_IN_FLIGHT_MAX.. => None,
-            _ if self.filled => Some(Time(0)),
+            _ if self.filled || (unanswered == 1 && self.share.is_some_and(|share| waiting >= share)) => {
+                Some(Time(0))
+            }
             _ => Some(self.asked_at.after(LATE)),
         }
     }
@@ -54,11 +63,14 @@ impl Gathering {
         (self.asked_at, self.filled, self.expected) = (now, filled, 0);
     }
 
-    /// An answer let `released` writes go while `waiting` others wait to be asked for.
-    pub(super) fn on_answered(&mut self, now: Time, released: usize, waiting: usize) {
+    /// An answer let `released` writes go while `waiting` others wait to be asked for, and `asked` for another answer.
+    pub(super) fn on_answered(&mut self, now: Time, released: usize, waiting: usize, asked: usize) {
+        let depth = released + waiting + asked;
+        self.share = (depth >= OVERLAP_DEPTH_MIN).then(|| depth.div_ceil(2));
         let is_held = self.unheld == 0 && !self.filled && released >= waiting;
         self.unheld = self.unheld.saturating_sub(1);
-        (self.answered_at, self.expected) = (now, if is_held { released + waiting } else { 0 });
+        (self.answered_at, self.expected) =
+            (now, if is_held { (released + waiting).min(self.share.unwrap_or(usize::MAX)) } else { 0 });
     }
 
     /// What was asked for is asked for anew: nothing is expected to gather.
@@ -76,32 +88,45 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_keeps_its_queue_full_is_asked_for_in_one_message() {
+    fn a_short_queue_that_is_kept_full_is_asked_for_in_one_message() {
         let mut gathering = Gathering::default();
         assert_eq!(gathering.may_ask_at(0, 1), Some(us(0)));
         gathering.on_asked(us(0), 1, false);
-        assert_eq!(gathering.may_ask_at(1, 31), Some(us(10_000)));
-        gathering.on_answered(us(900), 1, 31);
-        assert_eq!(gathering.may_ask_at(0, 31), Some(us(0)), "most wait already");
-        gathering.on_asked(us(900), 31, false);
-        gathering.on_answered(us(1_900), 31, 1);
-        assert_eq!(gathering.may_ask_at(0, 31), Some(us(3_900)));
-        assert_eq!(gathering.may_ask_at(0, 32), Some(us(0)));
+        assert_eq!(gathering.may_ask_at(1, 7), Some(us(10_000)));
+        gathering.on_answered(us(900), 1, 7, 0);
+        assert_eq!(gathering.may_ask_at(0, 7), Some(us(0)), "most wait already");
+        gathering.on_asked(us(900), 7, false);
+        gathering.on_answered(us(1_900), 7, 1, 0);
+        assert_eq!(gathering.may_ask_at(0, 7), Some(us(3_900)));
+        assert_eq!(gathering.may_ask_at(0, 8), Some(us(0)));
+    }
+
+    #[test]
+    fn a_deep_queue_is_asked_for_in_two_halves_that_overlap() {
+        let mut gathering = Gathering::default();
+        gathering.on_answered(us(900), 32, 0, 0);
+        assert_eq!([15, 16].map(|waiting| gathering.may_ask_at(0, waiting)), [Some(us(2_900)), Some(us(0))]);
+        gathering.on_asked(us(1_000), 16, false);
+        assert_eq!([15, 16].map(|waiting| gathering.may_ask_at(1, waiting)), [Some(us(11_000)), Some(us(0))]);
+        gathering.on_asked(us(1_100), 16, false);
+        assert_eq!(gathering.may_ask_at(2, 16), Some(us(11_100)));
+        gathering.on_answered(us(2_000), 16, 0, 16);
+        assert_eq!(gathering.may_ask_at(1, 16), Some(us(0)));
     }
 
     #[test]
     fn a_guest_that_does_not_come_back_is_waited_for_once() {
         let mut gathering = Gathering::default();
         gathering.on_asked(us(0), 8, false);
-        gathering.on_answered(us(900), 8, 0);
+        gathering.on_answered(us(900), 8, 0, 0);
         assert_eq!(gathering.may_ask_at(0, 3), Some(us(2_900)));
         gathering.on_asked(us(2_900), 3, false);
         for answer in 0..ANSWERS_AFTER_A_VAIN_HOLD {
-            gathering.on_answered(us(2_000), 3, 0);
+            gathering.on_answered(us(2_000), 3, 0, 0);
             assert_eq!(gathering.may_ask_at(0, 1), Some(us(0)), "answer {answer}");
             gathering.on_asked(us(2_000), 1, false);
         }
-        gathering.on_answered(us(3_000), 1, 1);
+        gathering.on_answered(us(3_000), 1, 1, 0);
         assert_eq!(gathering.may_ask_at(0, 1), Some(us(5_000)));
     }
 
@@ -110,7 +135,7 @@ mod tests {
         let mut gathering = Gathering::default();
         gathering.on_asked(us(0), 2000, true);
         assert_eq!(gathering.may_ask_at(1, 500), Some(us(0)));
-        gathering.on_answered(us(900), 1500, 500);
+        gathering.on_answered(us(900), 1500, 500, 0);
         assert_eq!(gathering.may_ask_at(0, 500), Some(us(0)));
         assert_eq!(gathering.may_ask_at(QUERIES_IN_FLIGHT_MAX, 500), None);
     }

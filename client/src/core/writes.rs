@@ -224,7 +224,8 @@ impl ClientCore {
 
     pub(super) fn on_write_ok(&mut self, now: Time, id: RequestId, grant: &Grant<'_>, out: &mut Vec<Output>) {
         let Some(parts) = self.writes.queries.remove(&id) else { return };
-        self.writes.gathering.on_answered(now, parts.len(), self.writes.waiting.len());
+        let asked = self.writes.queries.values().map(Vec::len).sum();
+        self.writes.gathering.on_answered(now, parts.len(), self.writes.waiting.len(), asked);
         if !self.may_take_grants() || self.epoch() != Some(grant.epoch) {
             for part in parts {
                 self.requeue(part.request);

@@ -9,18 +9,15 @@ use std::time::Duration;
 use bytes::BytesMut;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{FrameDecoder, Term};
-use csnap_transport::{Stream, WriteHalf};
+use csnap_transport::{Stream, WriteHalf, frames};
 use futures_util::FutureExt;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 
 use super::clock;
 use super::link::{Connected, ServerSource};
 use super::shared::{Shared, State};
 use crate::core::{ConnId, Input};
-
-/// Room for what arrives at a time: a few answers with their pages.
-const READ_BYTES: usize = 64 << 10;
 
 /// Sleep when the core has no deadline; it is woken when that changes.
 const IDLE: Duration = Duration::from_secs(3600);
@@ -68,7 +65,7 @@ async fn wait(shared: &Arc<Shared>) {
 async fn deadline(shared: &Arc<Shared>) {
     let at = {
         let mut state = shared.lock();
-        state.deadline = state.core().next_deadline();
+        state.deadline = state.core.next_deadline();
         state.deadline
     };
     tokio::time::sleep(at.map_or(IDLE, |at| at.since(clock::now()))).await;
@@ -107,7 +104,7 @@ async fn serve(shared: &Arc<Shared>, connected: Connected) {
     shared.drive(Input::Connected { conn, node, term });
     let result = exchange(shared, conn, stream).await;
     // Who refuses a session hangs up, and so does who ended it.
-    let is_needed = |state: &State| state.attached.is_some() && !state.core().needs_no_server();
+    let is_needed = |state: &State| state.attached.is_some() && !state.core.needs_no_server();
     if let Err(error) = result
         && is_needed(&shared.lock())
     {
@@ -128,12 +125,9 @@ async fn exchange(shared: &Arc<Shared>, conn: ConnId, stream: Stream) -> io::Res
         if !unsent.is_empty() {
             is_flushed = send(&mut write, &mut unsent).now_or_never().transpose()?.is_some();
         }
-        decoder.buffer().reserve(READ_BYTES);
         tokio::select! {
-            count = read.read_buf(decoder.buffer()) => {
-                if count? == 0 {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
+            frame = frames::expect(&mut read, &mut decoder) => {
+                shared.drive(Input::Frame { conn, frame: frame? });
                 while let Some(frame) = decoder.next::<FromServer>().map_err(io::Error::other)? {
                     shared.drive(Input::Frame { conn, frame });
                 }

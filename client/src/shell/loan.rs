@@ -4,8 +4,9 @@ use std::convert::Infallible;
 
 use csnap_proto::message::volume::Attach;
 
+use super::config::ClientConfig;
 use super::operator::{Operator, OperatorError};
-use super::volume::{ClientConfig, Volume};
+use super::volume::Volume;
 
 /// A session that keeps everybody else from the volume. As every session it outlives servers, and ends with [`Self::end`], when this
 /// process is reaped, or when its node is fenced.

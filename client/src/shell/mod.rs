@@ -1,21 +1,21 @@
 //! Sockets, tasks and files around the core, and the API.
 //!
-//! - [`Volume`]: what exporters and the command line use;
-//! - `shared`: the core behind its mutex, and carrying out what it says; `fast`: what goes around it, as `gate` allows;
-//!   `threads`: what waits for the disk, and `io` how; `room`: how much may be under way;
+//! - [`Volume`]: what exporters and the command line use; `config`, `attach`: how it is opened;
+//! - `shared`: the core behind its mutex, and carrying out what it says; `fast`: what bypasses the core; `answer`: what a request
+//!   found; `room`: how much may be under way;
 //! - [`SpareHead`]: what operators' commands do to a head beside its writer;
-//! - `heads`: the files; `base`: the in-place snapshot below a clone; `redo`: what somebody must know if this process dies;
+//! - `base`: the in-place snapshot below a clone; `redo`: what the agent must know if this process dies;
 //! - `driver`: the task that owns the connection; `link`: connected sockets from the agent; `access`: their authentication;
 //! - [`Operator`]: an operator's requests to the server; [`Loan`]: a writer's hold on a volume that it gives to one.
 
 mod access;
+mod answer;
+mod attach;
 mod base;
-pub(crate) mod clock;
+mod clock;
+mod config;
 mod driver;
 mod fast;
-mod gate;
-mod heads;
-mod io;
 mod link;
 mod loan;
 mod moment;
@@ -24,14 +24,16 @@ mod redo;
 mod room;
 mod shared;
 mod spare;
-mod threads;
 mod volume;
 
+pub use config::{ClientConfig, Reactor, Sharing};
 pub use link::{LinkError, ServerSource};
 pub use loan::Loan;
 pub use moment::Moment;
 pub use operator::{Operator, OperatorError};
 pub use room::HELD_BYTES_MAX;
 pub use spare::SpareHead;
-pub use threads::DISK_THREADS_MAX;
-pub use volume::{Attempt, ClientConfig, Sharing, Volume};
+pub use volume::{Attempt, Volume};
+
+/// The most threads that one attachment uses for its disk. It needs few where io_uring is available.
+pub const DISK_THREADS_MAX: usize = csnap_storage::posix::VOLUME_OPERATIONS_MAX;

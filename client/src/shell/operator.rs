@@ -12,11 +12,12 @@ use csnap_proto::{
     Epoch, Frame, FrameDecoder, FreeBatchId, InstanceId, Name, RequestId, Secret, Sequence, SessionId, Term,
     frame,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use csnap_transport::frames;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 
+use super::attach::draw;
 use super::link::{Connected, ServerSource};
-use super::volume::draw;
 use crate::core::{Backoff, RequestError};
 
 /// Pause before a server is asked for again.
@@ -290,13 +291,6 @@ impl Line {
 
     /// The next frame. Loses nothing when it is dropped half-way: what arrived stays in the decoder.
     async fn next(&mut self) -> io::Result<Frame<FromServer>> {
-        loop {
-            if let Some(frame) = self.decoder.next().map_err(io::Error::other)? {
-                return Ok(frame);
-            }
-            if self.connected.stream.read_buf(self.decoder.buffer()).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
+        frames::expect(&mut self.connected.stream, &mut self.decoder).await
     }
 }

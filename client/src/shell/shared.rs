@@ -1,87 +1,68 @@
-//! The core behind its mutex. Whoever has an event takes the lock, steps, and carries the outputs out in order before
-//! letting go: nothing in that blocks. I/O goes to threads that may block and comes back as an event; frames go to a buffer
-//! that the driver sends.
+//! The core of one attachment behind its mutex, and carrying out what the core says.
+//!
+//! A caller with an event takes the lock, steps the core, and carries out the outputs in order. I/O starts after the lock is released.
+//! It is polled once on the spot, which is enough for the page cache, and otherwise gets a task. Its result is the next event.
 
-mod start;
-
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
-use csnap_proto::message::volume::{Geometry, Head, Place};
-use csnap_proto::{Layer, Target, Term, Time, frame};
+use csnap_proto::message::volume::{Base, Geometry};
+use csnap_proto::{ChunkRange, Layer, Target, Term, Time, frame};
+use csnap_storage::posix::PosixStorage;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
-use self::start::Started;
+use super::answer::Answer;
 use super::base::BaseReader;
 use super::clock;
-use super::gate::Gate;
-use super::heads::Heads;
+use super::config::{ClientConfig, Reactor, Sharing};
+use super::fast::FastPath;
 use super::redo::Redo;
 use super::room::{self, Room};
-use super::threads::{DISK_THREADS_MAX, Threads};
-use super::volume::{ClientConfig, Sharing, start_release};
-use crate::core::{ClientCore, ConnId, Input, IoId, IoOp, Op, Output, Request, RequestError, RequestKey};
-use crate::head::{BlockRun, HeadFile};
+use crate::core::{
+    ClientCore, ConnId, Input, IoFailure, IoId, IoOp, Op, Output, Request, RequestError, RequestKey,
+};
+use crate::files::{BlockRun, Files, Found, Host, Job, merge_reads};
 
 /// What one attachment's tasks and callers share.
-#[derive(Debug)]
 pub(super) struct Shared {
     pub(super) target: Target,
     pub(super) runtime: Handle,
-    /// For whatever may wait for the disk.
-    pub(super) threads: Arc<Threads>,
-    /// But for writes into the page cache, which have one: file systems take them one at a time, each in less than it takes to wake
-    /// a thread.
-    writer: Arc<Threads>,
     pub(super) room: Room,
-    pub(super) gate: Gate,
-    pub(super) written_bytes: AtomicU64,
     /// As the core knows it.
     pub(super) size_bytes: AtomicU64,
-    /// It writes a thin volume.
-    is_thin: AtomicBool,
     /// It is one of several writers.
     pub(super) is_multi: bool,
-    pub(super) heads: Heads,
-    pub(super) base: BaseReader,
+    /// Nothing can be done from a cache: the pool is shared.
+    pub(super) is_direct: bool,
+    pub(super) files: Files<PosixStorage>,
+    base: BaseReader,
     pub(super) redo: Redo,
     state: Mutex<State>,
     /// The driver has something to send, to ask for, or a new deadline.
     pub(super) wake: Notify,
-    /// Attached, ended or released.
+    /// Attached, grown, wanted, ended or released.
     changed: Notify,
 }
 
-#[derive(Debug)]
 pub(super) struct State {
-    core: ClientCore,
+    pub(super) core: ClientCore,
+    /// Of the core, not carried out yet.
     outputs: Vec<Output>,
     waiters: BTreeMap<RequestKey, Waiter>,
     last_key: RequestKey,
-    /// The caller of this request is here, and its thread may do what needs no waiting.
-    begins: Option<RequestKey>,
-    /// That, if there is any.
-    at_once: Option<(Arc<HeadFile>, Started)>,
-    /// I/O that waits for the head to be opened and locked. So does the sync of a drain, though nothing was written yet: who
-    /// has the lock may still write, and who had it and died has left data that no snapshot may rely on before it is synced.
-    held: Vec<(IoId, IoOp)>,
-    /// The head could not be opened: I/O on it fails with this.
-    no_head: Option<RequestError>,
-    /// What is written is this layer beside the head.
-    layer: Option<Layer>,
-    /// It is being made.
-    makes_layer: bool,
-    stop_fast: Option<IoId>,
+    pub(super) fast: FastPath,
     /// The connection that counts, with what is to be sent on it.
     pub(super) conn: Option<(ConnId, BytesMut)>,
     /// A server is needed; not this one.
     pub(super) wanted: Option<Term>,
     pub(super) attached: Option<Geometry>,
     pub(super) ended: Option<RequestError>,
-    /// Another one waits for the volume.
+    /// Another client waits for the volume.
     pub(super) is_wanted: bool,
     pub(super) release_begun: bool,
     pub(super) released: bool,
@@ -91,61 +72,34 @@ pub(super) struct State {
 }
 
 /// The caller's side of a request.
-#[derive(Debug)]
 struct Waiter {
     data: Bytes,
     answer: Answer,
     done: oneshot::Sender<Done>,
     /// None for a release, which must not wait.
-    place: Option<room::Place>,
-}
-
-/// What a request brought.
-#[derive(Debug, Default)]
-pub(super) struct Answer {
-    /// What was read, by position in its buffer.
-    pub(super) parts: Vec<(u64, Bytes)>,
-    /// What of a range takes space, by offset: of each its length, and its runs, which may end earlier.
-    pub(super) runs: BTreeMap<u64, (u64, Vec<BlockRun>)>,
-}
-
-impl Waiter {
-    /// Takes in what was read; a read that was started over brings the same bytes again, perhaps cut otherwise.
-    fn add_part(&mut self, at: u64, bytes: Bytes) {
-        let end = at + bytes.len() as u64;
-        let parts = &mut self.answer.parts;
-        parts.retain(|(other, old)| *other >= end || other + old.len() as u64 <= at);
-        parts.push((at, bytes));
-    }
-
-    /// The same for what takes space.
-    fn add_runs(&mut self, at: u64, len: u64, found: Vec<BlockRun>) {
-        let runs = &mut self.answer.runs;
-        let before = runs.range(..at + len).rev().take_while(|(other, (old, _))| *other + old > at);
-        for other in before.map(|(other, _)| *other).collect::<Vec<_>>() {
-            runs.remove(&other);
-        }
-        runs.insert(at, (len, found));
-    }
+    _place: Option<room::Place>,
 }
 
 /// How a request ended.
 type Done = Result<Answer, RequestError>;
 
+/// An I/O that the core has started.
+type Io = (IoId, Job<PosixStorage>);
+
 impl Shared {
-    pub(super) fn new(core: ClientCore, target: Target, config: &ClientConfig) -> Self {
+    pub(super) fn new(
+        core: ClientCore,
+        target: Target,
+        config: &ClientConfig,
+        reactor: &Reactor,
+        files: Files<PosixStorage>,
+    ) -> Self {
         let state = State {
             core,
             outputs: Vec::new(),
             waiters: BTreeMap::new(),
             last_key: RequestKey(0),
-            begins: None,
-            at_once: None,
-            held: Vec::new(),
-            no_head: None,
-            layer: None,
-            makes_layer: false,
-            stop_fast: None,
+            fast: FastPath::default(),
             conn: None,
             wanted: None,
             attached: None,
@@ -156,20 +110,15 @@ impl Shared {
             last_conn: ConnId(0),
             deadline: None,
         };
-        let runtime = Handle::current();
         Self {
             is_multi: config.sharing == Sharing::Multi && target.snapshot.is_none(),
+            is_direct: config.shared,
             target,
-            threads: Arc::new(Threads::new(runtime.clone(), DISK_THREADS_MAX - 1)),
-            writer: Arc::new(Threads::new(runtime.clone(), 1)),
-            runtime,
+            runtime: reactor.runtime.clone(),
             room: Room::new(),
-            gate: Gate::default(),
-            written_bytes: AtomicU64::new(0),
             size_bytes: AtomicU64::new(0),
-            is_thin: AtomicBool::new(false),
-            heads: Heads::new(config.data()),
-            base: BaseReader::new(config.clone()),
+            files,
+            base: BaseReader::new(config.clone(), reactor.clone()),
             redo: Redo::default(),
             state: Mutex::new(state),
             wake: Notify::new(),
@@ -181,32 +130,67 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether chunks may lie elsewhere than on the head.
-    pub(super) fn is_thin(&self) -> bool {
-        self.is_thin.load(Ordering::Relaxed)
-    }
-
     /// Takes an event in.
     pub(super) fn drive(self: &Arc<Self>, input: Input) {
-        self.drive_locked(&mut self.lock(), input);
+        let mut state = self.lock();
+        state.step(input);
+        self.proceed(state);
     }
 
-    fn drive_locked(self: &Arc<Self>, state: &mut State, input: Input) {
-        let State { core, outputs, .. } = state;
-        core.step(clock::now(), input, outputs);
-        while !state.outputs.is_empty() {
-            for output in std::mem::take(&mut state.outputs) {
-                self.carry_out(state, output);
+    /// Carries out the core's outputs, and then whatever follows from I/O that completes at once.
+    pub(super) fn proceed(self: &Arc<Self>, state: MutexGuard<'_, State>) {
+        let mut started = VecDeque::new();
+        self.carry_out_all(state, &mut started);
+        while let Some((id, job)) = started.pop_front() {
+            let (op, shared) = (job.op(), self.clone());
+            let mut work = Box::pin(async move { shared.files.perform(job, &*shared).await });
+            match work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(result) => self.carry_out_all(self.finish(id, op, result), &mut started),
+                Poll::Pending => {
+                    let shared = self.clone();
+                    self.runtime.spawn(async move {
+                        let result = work.await;
+                        shared.proceed(shared.finish(id, op, result));
+                    });
+                }
             }
         }
-        let next = state.core.next_deadline();
-        if next.is_some_and(|next| state.deadline.is_none_or(|known| next < known)) {
+    }
+
+    fn finish(&self, io: IoId, op: IoOp, result: Result<Found, IoFailure>) -> MutexGuard<'_, State> {
+        let mut state = self.lock();
+        let waiter = op.request().and_then(|request| state.waiters.get_mut(&request));
+        let result = result.map(|found| waiter.map_or((), |waiter| waiter.answer.add(op, found)));
+        state.step(Input::IoDone { io, result });
+        state
+    }
+
+    fn carry_out_all(self: &Arc<Self>, mut state: MutexGuard<'_, State>, started: &mut VecDeque<Io>) {
+        let earlier = started.len();
+        while !state.outputs.is_empty() {
+            for output in std::mem::take(&mut state.outputs) {
+                self.carry_out(&mut state, output, started);
+            }
+        }
+        if started.len() > earlier + 1 {
+            merge_reads(started.range_mut(earlier..).map(|(_, job)| job));
+        }
+        if state.core.next_deadline().is_some_and(|next| state.deadline.is_none_or(|known| next < known)) {
             self.wake.notify_one();
         }
     }
 
-    fn carry_out(self: &Arc<Self>, state: &mut State, output: Output) {
+    fn carry_out(self: &Arc<Self>, state: &mut State, output: Output, started: &mut VecDeque<Io>) {
         match output {
+            Output::OpenFast { all_unique } => state.fast.open(all_unique),
+            Output::StartIo { io, op: IoOp::StopFast } => state.stop_fast(io),
+            Output::StartIo { io, op } => started.extend(self.start(state, io, op)),
+            Output::Complete { request, result } => {
+                let waiter = state.waiters.remove(&request).expect("a request waits until it completes");
+                // The caller may have given up; what was done stays done.
+                let _ = waiter.done.send(result.map(|()| waiter.answer));
+            }
+            Output::NewLayer { layer } => self.files.set_layer(layer),
             Output::NeedServer { suspect } => {
                 state.wanted = Some(suspect);
                 self.wake.notify_one();
@@ -225,136 +209,66 @@ impl Shared {
                 self.wake.notify_one();
             }
             Output::Attached { geometry, epoch } => {
-                let is_thin = self.target.snapshot.is_none() && matches!(geometry.head, Head::Thin { .. });
-                self.is_thin.store(is_thin, Ordering::Relaxed);
                 tracing::debug!(target = %self.target, volume = %geometry.volume, "the server has the session");
-                state.layer = geometry.layer(epoch).filter(|_| is_thin);
-                self.size_bytes.store(geometry.size_bytes, Ordering::Release);
+                if let Some(layer) = geometry.layer(epoch).filter(|_| self.target.snapshot.is_none()) {
+                    self.files.set_layer(layer);
+                }
+                self.set_size(geometry.size_bytes);
                 state.attached = Some(geometry);
-                self.changed.notify_waiters();
             }
-            Output::Ended(error) => {
-                match &error {
-                    // Whoever asked is told, and may ask again soon.
-                    RequestError::Refused(_) => {
-                        tracing::debug!(target = %self.target, %error, "not attached")
-                    }
-                    _ => tracing::warn!(target = %self.target, %error, "the attachment ended"),
-                }
-                state.ended = Some(error);
-                self.heads.end();
-                // The space of a snapshot that is gone waits for its readers' sessions, and an idle guest may never leave.
-                if self.target.snapshot.is_some() && state.attached.is_some() {
-                    let shared = self.clone();
-                    self.runtime.spawn(async move { start_release(&shared) });
-                }
-                self.changed.notify_waiters();
+            Output::Grown { size_bytes } => self.set_size(size_bytes),
+            Output::Ended(error) => self.on_ended(state, error),
+            Output::PlacesForgotten => {
+                self.files.close_unwritten();
+                let shared = self.clone();
+                self.runtime.spawn(async move { drop(shared.base.take().await) });
             }
-            Output::NewLayer { layer } => {
-                state.layer = Some(layer);
-                self.heads.set_written(None);
-            }
-            Output::Grown { size_bytes } => {
-                self.size_bytes.store(size_bytes, Ordering::Release);
-                self.changed.notify_waiters();
-            }
-            Output::PlacesForgotten => self.close_places(),
             Output::Wanted => {
                 state.is_wanted = true;
                 self.changed.notify_waiters();
             }
-            Output::OpenFast { all_unique } => self.gate.open(all_unique),
-            Output::StartIo { io, op: IoOp::StopFast } => {
-                state.stop_fast = Some(io);
-                self.gate.close();
-                self.check_stopped(state);
-            }
-            Output::StartIo { io, op } => self.start_io(state, io, op),
-            Output::Complete { request, result } => self.complete(state, request, result),
         }
     }
 
-    /// What is still needed is opened again.
-    fn close_places(self: &Arc<Self>) {
-        let shared = self.clone();
-        self.runtime.spawn(async move {
-            drop(shared.base.take().await);
-            shared.threads.clone().run(move || shared.heads.layers.close());
-        });
-    }
-
-    fn complete(&self, state: &mut State, request: RequestKey, result: Result<(), RequestError>) {
-        let waiter = state.waiters.remove(&request).expect("a request waits until it completes");
-        drop((waiter.data, waiter.place));
-        // Nobody listens when the caller gave up; what was done stays done.
-        let _ = waiter.done.send(result.map(|()| waiter.answer));
-    }
-
-    /// Reports that no fast write is in flight, if that was asked for and is so.
-    fn check_stopped(self: &Arc<Self>, state: &mut State) {
-        if self.gate.is_quiet()
-            && let Some(io) = state.stop_fast.take()
-        {
-            let State { core, outputs, .. } = state;
-            core.step(clock::now(), Input::IoDone { io, result: Ok(()) }, outputs);
+    /// `None` if the I/O is for a caller that has given up. A client that lost its connection repeats its writes over another, and
+    /// then writes other data: the abandoned write must not begin after that.
+    fn start(&self, state: &mut State, id: IoId, op: IoOp) -> Option<Io> {
+        let waiter = op.request().map(|request| &state.waiters[&request]);
+        if waiter.is_some_and(|waiter| waiter.done.is_closed()) {
+            state.step(Input::IoDone {
+                io: id,
+                result: Err(IoFailure::Media("the caller gave up".to_owned())),
+            });
+            return None;
         }
+        Some((id, self.files.job(op, waiter.map(|waiter| waiter.data.clone()).unwrap_or_default())))
     }
 
-    /// What is written beside the head, if that is a layer.
-    pub(super) fn layer(&self) -> Option<Layer> {
-        self.lock().layer
+    fn set_size(&self, size_bytes: u64) {
+        self.files.set_size(size_bytes);
+        self.size_bytes.store(size_bytes, Ordering::Release);
+        self.changed.notify_waiters();
     }
 
-    /// The head is open, and so is `layer`, if somebody wrote there before: what waited for it begins. `false` if another layer is
-    /// to be written by now.
-    pub(super) fn set_head(
-        self: &Arc<Self>,
-        head: &Arc<HeadFile>,
-        layer: Option<Layer>,
-        written: Option<Arc<HeadFile>>,
-    ) -> bool {
-        let mut state = self.lock();
-        if state.layer != layer {
-            return false;
+    fn on_ended(self: &Arc<Self>, state: &mut State, error: RequestError) {
+        match &error {
+            // The caller is told, and may ask again soon.
+            RequestError::Refused(_) => tracing::debug!(target = %self.target, %error, "not attached"),
+            _ => tracing::warn!(target = %self.target, %error, "the attachment ended"),
         }
-        self.heads.set_written(if layer.is_none() { Some(head.clone()) } else { written });
-        self.heads.set_first(head.clone());
-        for (io, op) in std::mem::take(&mut state.held) {
-            self.start_io(&mut state, io, op);
+        state.ended = Some(error);
+        // The space of a deleted snapshot waits for its readers' sessions, and an idle guest may never leave.
+        if self.target.snapshot.is_some() && state.attached.is_some() {
+            let shared = self.clone();
+            self.runtime.spawn(async move { shared.start_release() });
         }
-        self.drive_locked(&mut state, Input::Tick);
-        true
-    }
-
-    /// The head cannot be opened: I/O on it fails.
-    pub(super) fn set_no_head(self: &Arc<Self>, error: RequestError) {
-        let mut state = self.lock();
-        state.no_head = Some(error);
-        for (io, op) in std::mem::take(&mut state.held) {
-            self.start_io(&mut state, io, op);
-        }
-        self.drive_locked(&mut state, Input::Tick);
-    }
-
-    /// The session is given back. The head closes; its lock goes when the last I/O through it has returned. Closing a block
-    /// device writes out what is left in its cache.
-    pub(super) fn on_released(self: &Arc<Self>) {
-        let shared = self.clone();
-        self.threads.run(move || {
-            shared.heads.close();
-            shared.redo.remove();
-            shared.lock().released = true;
-            shared.wake.notify_one();
-            shared.changed.notify_waiters();
-        });
+        self.changed.notify_waiters();
     }
 
     /// Waits until `found` finds something in the state; looked at when the attachment begins, grows, is wanted, ends or is released.
     pub(super) async fn wait_for<T>(&self, found: impl Fn(&State) -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             if let Some(it) = found(&self.lock()) {
                 return it;
             }
@@ -365,24 +279,17 @@ impl Shared {
     /// Hands a request to the core once there is room, and waits for its end.
     pub(super) async fn request(self: &Arc<Self>, op: Op, offset: u64, len: u64, data: Bytes) -> Done {
         let place = self.room.enter(op, data.len()).await;
-        let done = self.begin(op, offset, len, data, Some(place));
-        let done = done.await.expect("the core completes every request");
+        let done =
+            self.begin((op, offset, len), data, Some(place)).await.expect("the core completes every request");
         if let Err(RequestError::Media(_)) = done {
             self.redo.forget_loss();
         }
         done
     }
 
-    /// Hands the release to the core.
-    pub(super) fn begin_release(self: &Arc<Self>) -> oneshot::Receiver<Done> {
-        self.begin(Op::Release, 0, 0, Bytes::new(), None)
-    }
-
     fn begin(
         self: &Arc<Self>,
-        op: Op,
-        offset: u64,
-        len: u64,
+        (op, offset, len): (Op, u64, u64),
         data: Bytes,
         place: Option<room::Place>,
     ) -> oneshot::Receiver<Done> {
@@ -390,44 +297,57 @@ impl Shared {
         let mut state = self.lock();
         let key = RequestKey(state.last_key.0 + 1);
         state.last_key = key;
-        state.waiters.insert(key, Waiter { data, answer: Answer::default(), done, place });
-        state.begins = Some(key);
-        self.drive_locked(&mut state, Input::Request(Request { key, op, offset, len }));
-        state.begins = None;
-        let at_once = state.at_once.take();
-        drop(state);
-        if let Some((head, started)) = at_once {
-            self.raise_here(head, started);
-        }
+        state.waiters.insert(key, Waiter { data, answer: Answer::default(), done, _place: place });
+        state.step(Input::Request(Request { key, op, offset, len }));
+        self.proceed(state);
         receiver
     }
 
-    /// A fast read or write was the last to leave the closed gate.
-    pub(super) fn on_gate_left(self: &Arc<Self>) {
-        let mut state = self.lock();
-        self.check_stopped(&mut state);
-        self.drive_locked(&mut state, Input::Tick);
+    /// Begins the release unless it has begun. The driver and a task of its own see it through.
+    pub(super) fn start_release(self: &Arc<Self>) {
+        if std::mem::replace(&mut self.lock().release_begun, true) {
+            return;
+        }
+        let (done, shared) = (self.begin((Op::Release, 0, 0), Bytes::new(), None), self.clone());
+        self.runtime.spawn(async move {
+            let _ = done.await;
+            if let Some(base) = shared.base.take().await {
+                let _ = base.release().await; // Nothing was written through it.
+            }
+            shared.files.close().await;
+            shared.redo.remove();
+            shared.lock().released = true;
+            shared.wake.notify_one();
+            shared.changed.notify_waiters();
+        });
+    }
+}
+
+impl Host for Shared {
+    async fn read_base(&self, base: Base, bytes: Range<u64>) -> Result<Bytes, IoFailure> {
+        self.base.read(base, bytes).await
+    }
+
+    async fn base_runs(&self, base: Base, bytes: Range<u64>) -> Result<Vec<BlockRun>, IoFailure> {
+        self.base.runs(base, bytes).await
+    }
+
+    fn record_copy_up(&self, layer: Layer, chunks: ChunkRange) -> Result<(), IoFailure> {
+        let noted = self.redo.note(layer.epoch, chunks);
+        noted.map_err(|error| {
+            IoFailure::Media(format!("cannot record copied-up chunks in the redo file: {error}"))
+        })
+    }
+
+    fn discard_records(&self) {
+        self.redo.remove();
     }
 }
 
 impl State {
-    pub(super) fn core(&self) -> &ClientCore {
-        &self.core
-    }
-
-    /// See [`ClientCore::known_unique`]. Whoever holds the lock holds it for a step, or while memory is copied.
-    pub(super) fn knows_unique(&mut self, offset: u64, len: u64) -> bool {
-        self.core.known_unique(offset, len)
-    }
-
-    /// See [`ClientCore::find`].
-    pub(super) fn find(&mut self, offset: u64, len: u64) -> Option<(u64, Place)> {
-        self.core.find(offset, len)
-    }
-
-    /// What is written, if it is a layer.
-    pub(super) fn written_layer(&self) -> Option<Layer> {
-        self.layer
+    /// Steps the core. [`Shared::proceed`] must follow.
+    pub(super) fn step(&mut self, input: Input) {
+        self.core.step(clock::now(), input, &mut self.outputs);
     }
 
     /// Nothing is left to be said to any server.

@@ -3,21 +3,26 @@
 //! Work there needs no session and no lock, for it does no harm however late it lands: a head only gets longer; a clone's gets what its
 //! parent's snapshot holds, which never changes; and only places are punched that nobody will read again.
 
-use std::sync::Arc;
+use std::fmt;
 
 use bytes::Bytes;
 use csnap_proto::message::operate::VolumeInfo;
-use tokio::task::spawn_blocking;
+use csnap_storage::posix::{Backend, PosixStorage};
 
-use super::volume::ClientConfig;
+use super::config::{ClientConfig, Reactor};
 use crate::core::RequestError;
-use crate::head::HeadFile;
+use crate::files::DataFile;
 
 /// A head, open beside whoever writes its volume. See the module.
-#[derive(Debug)]
 pub struct SpareHead {
-    file: Arc<HeadFile>,
+    file: DataFile<PosixStorage>,
     is_adopted: bool,
+}
+
+impl fmt::Debug for SpareHead {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("SpareHead").finish_non_exhaustive()
+    }
 }
 
 impl SpareHead {
@@ -26,11 +31,11 @@ impl SpareHead {
     /// # Errors
     /// It is not there, or not the origin that was adopted.
     pub async fn open(config: &ClientConfig, volume: &VolumeInfo) -> Result<Self, RequestError> {
-        let (data, geometry) = (config.data(), volume.geometry());
-        let file = spawn_blocking(move || HeadFile::open(&data, &geometry, true))
-            .await
-            .expect("opening does not panic")?;
-        Ok(Self { file: Arc::new(file), is_adopted: volume.head.adopted_path().is_some() })
+        let (pool, geometry) =
+            (config.open_pool(&Reactor::current(Backend::Threads)?).await?, volume.geometry());
+        config.check_size(&geometry)?;
+        let file = DataFile::open_head(&pool, &geometry, true).await?;
+        Ok(Self { file, is_adopted: volume.head.adopted_path().is_some() })
     }
 
     /// Makes it at least so long, durably. The volume's size is the server's to change.
@@ -38,8 +43,7 @@ impl SpareHead {
     /// # Errors
     /// The file system takes no such file, or an adopted origin is not as large.
     pub async fn extend(&self, size_bytes: u64) -> Result<(), RequestError> {
-        let is_adopted = self.is_adopted;
-        self.run(move |head| head.extend(size_bytes, is_adopted)).await
+        Ok(self.file.extend(size_bytes, self.is_adopted).await?)
     }
 
     /// Puts what a clone's parent has at `offset` there. Durable after [`Self::sync`].
@@ -47,7 +51,7 @@ impl SpareHead {
     /// # Errors
     /// No space, or the medium failed.
     pub async fn fill(&self, offset: u64, content: Bytes) -> Result<(), RequestError> {
-        self.run(move |head| Ok(head.write(offset, &content)?)).await
+        Ok(self.file.write(offset, content).await?)
     }
 
     /// Gives back the space of `ranges` (offset and length, bytes) that a clone has overwritten before all its snapshots.
@@ -55,8 +59,10 @@ impl SpareHead {
     /// # Errors
     /// The medium failed.
     pub async fn punch(&self, ranges: Vec<(u64, u64)>) -> Result<(), RequestError> {
-        self.run(move |head| Ok(ranges.into_iter().try_for_each(|(offset, len)| head.punch(offset, len))?))
-            .await
+        for (offset, len) in ranges {
+            self.file.discard(offset..offset + len).await?;
+        }
+        Ok(())
     }
 
     /// The space that it takes, bytes.
@@ -64,7 +70,7 @@ impl SpareHead {
     /// # Errors
     /// The medium failed.
     pub async fn allocated_bytes(&self) -> Result<u64, RequestError> {
-        self.run(HeadFile::allocated_bytes).await
+        Ok(self.file.allocated_bytes().await?)
     }
 
     /// Makes durable what was put there.
@@ -72,14 +78,6 @@ impl SpareHead {
     /// # Errors
     /// The medium failed.
     pub async fn sync(&self) -> Result<(), RequestError> {
-        self.run(|head| Ok(head.sync()?)).await
-    }
-
-    async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&HeadFile) -> Result<T, RequestError> + Send + 'static,
-    ) -> Result<T, RequestError> {
-        let head = Arc::clone(&self.file);
-        spawn_blocking(move || work(&head)).await.expect("work on a file does not panic")
+        Ok(self.file.sync().await?)
     }
 }

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
-use csnap_proto::frame::{self, FrameDecoder};
+use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{Features, Frame, InstanceId, RequestId, Term};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use csnap_transport::frames;
 use tokio::net::UnixStream;
 use tracing::debug;
 
@@ -41,7 +40,7 @@ async fn converse_once(
     // On a connection of its own, because an older agent hangs up at this message.
     let mut aside = UnixStream::connect(agent).await?;
     say(&mut aside, RequestId(1), ToAgent::ExporterSupports(Features::KNOWN)).await?;
-    let _ = hear(&mut aside, &mut FrameDecoder::default()).await;
+    let _ = frames::expect::<FromAgent>(&mut aside, &mut FrameDecoder::default()).await;
     drop(aside);
     debug!("found the agent");
     let mut decoder = FrameDecoder::default();
@@ -50,7 +49,7 @@ async fn converse_once(
     loop {
         tokio::select! {
             () = volumes.changed() => say(&mut stream, RequestId(0), report(volumes)).await?,
-            heard = hear(&mut stream, &mut decoder) => {
+            heard = frames::expect::<FromAgent>(&mut stream, &mut decoder) => {
                 let Frame { id, message, .. } = heard?;
                 match message {
                     FromAgent::ReportPlease => say(&mut stream, id, report(volumes)).await?,
@@ -67,19 +66,5 @@ fn report(volumes: &Volumes) -> ToAgent {
 }
 
 async fn say(stream: &mut UnixStream, id: RequestId, message: ToAgent) -> io::Result<()> {
-    let mut bytes = BytesMut::new();
-    frame::encode(&Frame { id, term: Term(0), message }, &mut bytes);
-    stream.write_all(&bytes).await
-}
-
-/// The next message. Loses nothing when it is dropped halfway: what arrived stays in the decoder.
-async fn hear(stream: &mut UnixStream, decoder: &mut FrameDecoder) -> io::Result<Frame<FromAgent>> {
-    loop {
-        if let Some(frame) = decoder.next().map_err(io::Error::other)? {
-            return Ok(frame);
-        }
-        if stream.read_buf(decoder.buffer()).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
+    frames::send(stream, &Frame { id, term: Term(0), message }).await
 }

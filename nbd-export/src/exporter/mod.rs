@@ -3,7 +3,9 @@
 //! - [`mod@volumes`]: what can be attached, by name, and who shares an attachment;
 //! - [`volume`]: one attachment as an [`crate::Export`];
 //! - `tenancy`: one that is given away under its connections, for a rollback or in turn with other exporters;
-//! - `bitmaps`: what changed in a snapshot since older ones; `name`: what a name asks for;
+//! - `reactors`: the threads that attachments run on;
+//! - `bitmaps`: what changed in a snapshot since older ones; `name`, `lookup`: what a name asks for, and what it means now;
+//! - `single`: one volume for a child process;
 //! - `visitor`: what somebody sees who came over a network;
 //! - `agent`: what the node's agent is told.
 //!
@@ -12,8 +14,11 @@
 
 mod agent;
 mod bitmaps;
+mod lookup;
 mod name;
+mod reactors;
 mod scratch;
+mod single;
 mod tenancy;
 mod visitor;
 pub mod volume;
@@ -27,24 +32,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use csnap_client::{ClientConfig, DISK_THREADS_MAX, INLINE_WRITES_MAX, Operator, ServerSource};
+use csnap_client::{ClientConfig, INLINE_WRITES_MAX, Operator, ServerSource};
 use csnap_proto::access::Grant;
 use csnap_proto::{InstanceId, Name};
+use csnap_storage::posix::Backend;
 use csnap_transport::{Tls, TlsConfig};
 use tracing::info;
 
+pub use self::single::serve_volume;
 use self::visitor::Visitor;
 use self::volumes::Volumes;
 use crate::shell::serve::serve_users;
 use crate::shell::{Guard, Listener, Stop};
 
-/// Threads that serve connections: copying is what they do, and a client takes a core itself. One more than may be held up by disks
-/// that hang.
+/// Threads of the main runtime: one more than writes into the page cache can hold up.
 const WORKERS: usize = INLINE_WRITES_MAX + 1;
-
-/// Threads that may wait for a disk: so many volumes can have disks that hang, with as much under way as there can be, before
-/// any other volume notices. Each such thread costs some 50 KiB, and none is there before it is needed.
-const BLOCKING_THREADS_MAX: usize = 16 * DISK_THREADS_MAX;
 
 /// What an exporter is started with.
 #[derive(Clone, Debug)]
@@ -88,11 +90,7 @@ pub struct LocalAccess {
 /// # Errors
 /// When the kernel refuses threads or descriptors.
 pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKERS)
-        .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .enable_all()
-        .build()
+    tokio::runtime::Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build()
 }
 
 /// Serves until `shutdown`; then finishes what clients were promised, gives the volumes back, and returns. To be run on
@@ -101,16 +99,17 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// # Errors
 /// When a socket cannot be had: another exporter runs, or the path or address is taken.
 pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> anyhow::Result<()> {
-    run_with(config, LocalAccess::default(), shutdown).await
+    run_with(config, LocalAccess::default(), Backend::Auto, shutdown).await
 }
 
-/// As [`run`], with limits on local users.
+/// As [`run`], with limits on local users, and a choice of how I/O reaches the kernel.
 ///
 /// # Errors
 /// Those of [`run`], and a group that the socket cannot be given.
 pub async fn run_with(
     config: ExportConfig,
     local: LocalAccess,
+    backend: Backend,
     shutdown: impl Future<Output = Stop>,
 ) -> anyhow::Result<()> {
     let lent = Listener::inherited().context("cannot use the sockets passed in LISTEN_FDS")?;
@@ -149,7 +148,7 @@ pub async fn run_with(
     info!(?uris, "listening");
 
     let instance = draw_instance()?;
-    let volumes = Arc::new(volumes(&config, instance)?);
+    let volumes = Arc::new(volumes(&config, instance, backend)?);
     let probed = Arc::clone(&volumes);
     tokio::spawn(async move { probed.punches().await });
     let (behind, access) = (Arc::clone(&volumes), config.nbd_access);
@@ -189,7 +188,7 @@ fn listen(config: &ExportConfig, lent: Vec<Listener>, has_tcp: bool) -> anyhow::
     Ok(listeners)
 }
 
-fn volumes(config: &ExportConfig, instance: InstanceId) -> anyhow::Result<Volumes> {
+fn volumes(config: &ExportConfig, instance: InstanceId, backend: Backend) -> anyhow::Result<Volumes> {
     let source = ServerSource::Agents(vec![config.agent_sock.clone()]);
     let operator = Operator::new(source.clone(), config.node.clone(), instance)?;
     let mut client = ClientConfig::new(source, config.pool.clone(), config.node.clone(), instance);
@@ -197,7 +196,7 @@ fn volumes(config: &ExportConfig, instance: InstanceId) -> anyhow::Result<Volume
     client.unique_cache_bytes = config.unique_cache_bytes;
     client.writeback_bytes = config.writeback_bytes;
     client.locks_reads = config.locks_reads;
-    Ok(Volumes::new(client, operator))
+    Ok(Volumes::with_backend(client, operator, backend))
 }
 
 fn draw_instance() -> anyhow::Result<InstanceId> {

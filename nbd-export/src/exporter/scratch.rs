@@ -11,7 +11,7 @@ use csnap_proto::message::operate::{OperatorRequest, Source};
 use csnap_proto::{ChunkSize, Name, Target};
 use tokio::sync::{OnceCell, oneshot};
 
-use super::volumes::Identity;
+use super::lookup::Identity;
 
 /// The view of one snapshot, for as long as somebody holds it.
 #[derive(Debug, Default)]

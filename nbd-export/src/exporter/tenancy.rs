@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use csnap_client::{ClientConfig, Loan, Operator, RequestError, Sharing, Volume};
+use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing, Volume};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::volume::Geometry;
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
@@ -37,6 +37,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Tenancy {
     config: ClientConfig,
+    reactor: Reactor,
     geometry: Geometry,
     has: RwLock<Has>,
     /// Why it was not given when it was asked for last.
@@ -64,25 +65,33 @@ enum Asked {
 }
 
 impl Tenancy {
-    fn new(config: ClientConfig, geometry: Geometry) -> Arc<Self> {
+    fn new(reactor: &Reactor, config: ClientConfig, geometry: Geometry) -> Arc<Self> {
         let (refused, here) = Default::default();
-        Arc::new(Self { config, geometry, has: RwLock::new(Has::Nothing), refused, here })
+        Arc::new(Self {
+            config,
+            reactor: reactor.clone(),
+            geometry,
+            has: RwLock::new(Has::Nothing),
+            refused,
+            here,
+        })
     }
 
     /// Of a volume that was attached alone, with this configuration.
-    pub(super) async fn alone(config: ClientConfig, volume: Arc<Volume>) -> Arc<Self> {
-        let this = Self::new(config, volume.geometry().clone());
+    pub(super) async fn alone(reactor: &Reactor, config: ClientConfig, volume: Arc<Volume>) -> Arc<Self> {
+        let this = Self::new(reactor, config, volume.geometry().clone());
         this.keep(&mut *this.has.write().await, volume);
         this
     }
 
     /// The volume in turn with others, once it is given, or soon; refused if somebody has it alone.
     pub(super) async fn in_turn(
+        reactor: &Reactor,
         config: ClientConfig,
         geometry: Geometry,
         operator: Arc<Mutex<Operator>>,
     ) -> Result<Arc<Self>, RequestError> {
-        let this = Self::new(ClientConfig { sharing: Sharing::InTurn, ..config }, geometry);
+        let this = Self::new(reactor, ClientConfig { sharing: Sharing::InTurn, ..config }, geometry);
         match this.ask().await? {
             Asked::Given(volume) => this.keep(&mut *this.has.write().await, volume),
             Asked::Kept(error) => return Err(error),
@@ -111,12 +120,18 @@ impl Tenancy {
             if let Some(volume) = volume_of(has) {
                 return Ok(volume);
             }
-            let mut has = self.has.write().await;
-            if matches!(*has, Has::Nothing) {
-                let volume = self.take(|| self.ask()).await?;
-                self.keep(&mut has, volume);
-            }
+            // Boxed, because every request carries this future.
+            Box::pin(self.acquire()).await?;
         }
+    }
+
+    async fn acquire(self: &Arc<Self>) -> Result<(), RequestError> {
+        let mut has = self.has.write().await;
+        if matches!(*has, Has::Nothing) {
+            let volume = self.take(|| self.ask()).await?;
+            self.keep(&mut has, volume);
+        }
+        Ok(())
     }
 
     /// The same if it is ours, and stays so for a moment.
@@ -174,7 +189,7 @@ impl Tenancy {
 
     /// Asks for it; whoever has it in turn hears of that.
     async fn ask(&self) -> Result<Asked, RequestError> {
-        let opened = Volume::open(self.config.clone(), self.geometry.target.clone()).await;
+        let opened = Volume::open_on(&self.reactor, self.config.clone(), self.geometry.target.clone()).await;
         self.judge(opened, self.geometry.size_bytes).await
     }
 
@@ -254,7 +269,7 @@ impl Tenancy {
         let Some(mut has) = self.give_back(&volume).await else { return loan.end().await };
         tracing::info!(%target, "suspended for a rollback");
         let ask = || async {
-            let opened = Volume::take_back(self.config.clone(), &self.geometry).await;
+            let opened = Volume::take_back_on(&self.reactor, self.config.clone(), &self.geometry).await;
             self.judge(opened, volume.size_bytes()).await
         };
         let taken = tokio::select! {

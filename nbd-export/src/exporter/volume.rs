@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
-use csnap_client::{ErrnoClass, Operator, RequestError, Volume};
+use csnap_client::{ErrnoClass, Operator, Reactor, RequestError, Volume};
 use csnap_proto::message::volume::Geometry;
 use csnap_proto::{MULTI, SHARED, Target};
 use csnap_transport::Complaints;
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex, RwLockReadGuard};
 
 use super::bitmaps;
@@ -27,6 +28,8 @@ const CACHE_BYTES_MAX: u64 = 64 << 20;
 #[derive(Debug)]
 pub struct VolumeExport {
     behind: Behind,
+    /// Where its connections move to.
+    reactor: Option<Arc<Reactor>>,
     /// What the last connection was told.
     size_bytes: AtomicU64,
     /// As it was called when it was opened last.
@@ -77,6 +80,7 @@ impl Deref for Held<'_> {
 impl VolumeExport {
     pub(super) fn new(
         behind: Behind,
+        reactor: Option<Arc<Reactor>>,
         operator: Arc<Mutex<Operator>>,
         view: Option<Arc<View>>,
         zeroes_fast: bool,
@@ -84,7 +88,7 @@ impl VolumeExport {
         let target = std::sync::Mutex::new(behind.geometry().target.clone());
         let (bitmaps, complaints) = (bitmaps::Known::new(operator), std::sync::Mutex::default());
         let size_bytes = AtomicU64::new(behind.geometry().size_bytes);
-        Self { behind, size_bytes, target, bitmaps, complaints, zeroes_fast, _view: view }
+        Self { behind, reactor, size_bytes, target, bitmaps, complaints, zeroes_fast, _view: view }
     }
 
     /// Somebody opened it under this name.
@@ -199,6 +203,10 @@ fn attempted(result: Result<csnap_client::Attempt, RequestError>) -> Attempt {
 impl Export for VolumeExport {
     fn size_bytes(&self) -> u64 {
         self.size_bytes.load(Ordering::Acquire)
+    }
+
+    fn runtime(&self) -> Option<Handle> {
+        self.reactor.as_ref().map(|reactor| reactor.runtime.clone())
     }
 
     fn try_read(&self, offset: u64, out: &mut [u8]) -> Attempt {

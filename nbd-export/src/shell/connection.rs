@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! socket ─► input window ─► handle: try at once ──► output window ─► socket
-//!                              └─ would wait ─► Work (a task each) ─┘
+//!                              └─ would wait ─► Work ───────────────┘
 //! ```
 //!
 //! Everything that has arrived is handled before anything is sent. Large reads and writes are cut into pieces:
@@ -11,6 +11,7 @@
 //! Invariants: a request is handled only when its reply has room in the output and, should it have to wait, in [`Work`];
 //! otherwise nothing more is read from the client. A cookie is answered once.
 
+mod bodies;
 mod credit;
 mod read;
 mod write;
@@ -22,10 +23,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use tokio::io::ReadBuf;
 use tokio::time::timeout;
 
+use self::bodies::Bodies;
 use self::credit::Credit;
 use self::write::{Parts, Receiving};
 use super::listen::Stream;
@@ -82,8 +83,7 @@ pub struct Connection<S, E> {
     export: Arc<E>,
     input: Window,
     output: Window,
-    /// Data of the reply whose header was the last thing put into the output; nothing else may be put there before it.
-    body: Bytes,
+    bodies: Bodies,
     /// Zeros that were read and not put into the output, since some of it was last sent. They count as if they were there: who
     /// reads holes must not keep a thread from others.
     spared: usize,
@@ -122,7 +122,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             export,
             input,
             output: Window::new(OUTPUT_BYTES),
-            body: Bytes::new(),
+            bodies: Bodies::default(),
             spared: 0,
             skipping: None,
             receiving: None,
@@ -180,12 +180,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
         self.listening = false;
         loop {
             self.handle()?;
-            if self.work.is_idle()
-                && self.readings.is_empty()
-                && self.body.is_empty()
-                && self.output.is_empty()
-                && self.flushed
-            {
+            if self.work.is_idle() && self.readings.is_empty() && self.unsent_bytes() == 0 && self.flushed {
                 // A farewell, where there is one.
                 return Ok(poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx)).await?);
             }
@@ -193,14 +188,26 @@ impl<S: Stream, E: Export> Connection<S, E> {
         }
     }
 
-    /// Sends, collects what tasks have finished, receives: whatever is possible now. Ready as soon as anything was.
+    /// Collects finished requests, sends, receives: whatever is possible now. Ready as soon as anything was.
     fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         let mut moved = false;
-        while !self.output.is_empty() {
-            match Pin::new(&mut self.stream).poll_write(cx, self.output.filled()) {
+        self.work.advance(cx);
+        while self.may_reply()
+            && let Some(outcome) = self.work.take_outcome()
+        {
+            self.on_outcome(outcome);
+            moved = true;
+        }
+        while self.unsent_bytes() > 0 {
+            let stream = Pin::new(&mut self.stream);
+            let sent = match self.bodies.len() {
+                0 => stream.poll_write(cx, self.output.filled()),
+                _ => stream.poll_write_vectored(cx, &self.bodies.slices(&self.output)),
+            };
+            match sent {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(End::Gone(io::ErrorKind::WriteZero.into()))),
                 Poll::Ready(Ok(count)) => {
-                    self.output.consume(count);
+                    self.bodies.consume(&mut self.output, count);
                     self.credit.on_sent(count);
                 }
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
@@ -211,15 +218,9 @@ impl<S: Stream, E: Export> Connection<S, E> {
             }
             (moved, self.flushed, self.spared) = (true, false, 0);
         }
-        if !self.flushed && self.output.is_empty() && Pin::new(&mut self.stream).poll_flush(cx)?.is_ready() {
+        if !self.flushed && self.unsent_bytes() == 0 && Pin::new(&mut self.stream).poll_flush(cx)?.is_ready()
+        {
             (moved, self.flushed) = (true, true);
-        }
-        while self.may_reply() && !self.work.is_idle() {
-            match self.work.poll_next(cx) {
-                Poll::Ready(Some(outcome)) => self.on_outcome(outcome?),
-                Poll::Ready(None) | Poll::Pending => break,
-            }
-            moved = true;
         }
         if self.listening && self.input.room() > 0 {
             moved |= self.poll_arrival(cx)?.is_ready();
@@ -229,10 +230,18 @@ impl<S: Stream, E: Export> Connection<S, E> {
 
     fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         let wanted = ARRIVAL_BYTES.min(self.input.room());
-        let mut free = ReadBuf::new(self.input.free_for_arrival(wanted));
+        let mut part =
+            self.receiving.as_mut().and_then(Receiving::unfilled_part).filter(|_| self.input.is_empty());
+        let mut free = ReadBuf::new(match &mut part {
+            Some(part) => part.free(),
+            None => self.input.free_for_arrival(wanted),
+        });
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut free))?;
         let count = free.filled().len();
-        self.input.commit(count);
+        match part {
+            Some(part) => part.commit(count),
+            None => self.input.commit(count),
+        }
         match count {
             // As libnbd does it: the last word, and no more of it. What came before is still to be done.
             0 if self.has_said_goodbye() => Poll::Ready(Err(End::Disconnected)),
@@ -251,13 +260,16 @@ impl<S: Stream, E: Export> Connection<S, E> {
 
     /// The output takes one more reply, of any kind.
     fn may_reply(&self) -> bool {
-        self.body.is_empty() && self.output.len() + self.spared < OUTPUT_HIGH_BYTES
+        self.unsent_bytes() + self.spared < OUTPUT_HIGH_BYTES
+    }
+
+    fn unsent_bytes(&self) -> usize {
+        self.output.len() + self.bodies.len()
     }
 
     /// Handles what has arrived, as far as there is room for the replies.
     fn handle(&mut self) -> Result<(), End> {
         self.terms.size_bytes = self.terms.size_bytes.max(self.export.size_bytes());
-        self.pour_body();
         while self.may_reply() {
             if !self.work.has_room(WAITING_PART_BYTES) {
                 break;

@@ -1,22 +1,21 @@
 //! Sockets and tasks around the core.
 //!
-//! - [`listen`]: unix and TCP listeners with their options; `moderated`: fewer wake-ups under a deep queue, `polling`: none for a while;
+//! - [`listen`]: unix and TCP listeners with their options;
 //! - [`mod@serve`]: accepts, bounds the number of connections, ends them in order;
 //! - [`negotiate`]: one connection until it has its export; [`connection`]: from then on;
-//! - [`Guard`]: what a network is let in by;
-//! - [`work`]: what a connection has handed over to tasks of its own.
+//! - `unix`: a socket without needless wake-ups; [`Guard`]: what a network is let in by;
+//! - [`work`]: the requests of a connection that wait.
 //!
 //! One task a connection reads *everything that has arrived*, does each request at once where the export can, and sends
 //! *all replies with one write*: that, and not handing a cache hit to another thread, is where the speed comes from.
 
 pub mod connection;
 pub mod listen;
-mod moderated;
 pub mod negotiate;
-mod polling;
 mod seats;
 mod secure;
 pub mod serve;
+mod unix;
 pub mod work;
 
 pub use listen::Listener;

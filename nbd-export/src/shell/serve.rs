@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use csnap_proto::{Caller, Descriptors};
 use csnap_transport::users::LocalPeer;
-use csnap_transport::{Complaints, Place};
+use csnap_transport::{Complaints, Place, Stream as Socket};
 use rustix::process::{Resource, geteuid, getrlimit};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -17,15 +18,15 @@ use tracing::{Instrument, debug, info, info_span, warn};
 
 use super::connection::{Connection, End};
 use super::listen::{Accepted, Listener, Stream};
-use super::moderated::Moderated;
 use super::negotiate::{NegotiateError, Negotiated, negotiate};
 use super::seats::Seats;
 use super::secure::Guard;
+use super::unix::UnixSocket;
 use super::{Stop, Stopped};
 use crate::core::handshake::{Close, Handshake, Security};
 use crate::core::limits::{CONNECTIONS_MAX, HANDSHAKE_INPUT_BYTES, SHUTDOWN_TIME_MAX};
 use crate::core::window::Window;
-use crate::export::Exports;
+use crate::export::{Export, Exports};
 
 /// Pause after a failed accept: out of descriptors, most likely, which ends when a connection does.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -156,7 +157,9 @@ impl<X: Exports, V: Exports> Door<X, V> {
             Err(why) => return warn!("user {uid} is refused: {why}"),
         };
         let peer = info_span!("peer", uid, pid = peer.pid());
-        serve_one(Moderated::new(stream), &*self.exports, stopped).instrument(peer).await;
+        let Ok(socket) = UnixSocket::new(stream) else { return };
+        // If that fails, so does the connection's first read.
+        serve_plain(socket, |socket| drop(socket.watch(0)), &*self.exports, stopped).instrument(peer).await;
     }
 
     /// Why a local user may not use TCP without TLS, if so.
@@ -175,7 +178,9 @@ impl<X: Exports, V: Exports> Door<X, V> {
         let is_local = stranger.is_none() && refusal.is_none();
         let guard = match (&self.guard, refusal) {
             (Some(guard), _) => guard,
-            (None, None) => return serve_one(stream, &*self.exports, stopped).await,
+            (None, None) => {
+                return serve_plain(Socket::Tcp(stream), to_this_runtime, &*self.exports, stopped).await;
+            }
             (None, Some(why)) => {
                 if self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next().1 {
                     warn!("connection refused: {why}");
@@ -193,7 +198,16 @@ impl<X: Exports, V: Exports> Door<X, V> {
         let machine = match negotiated {
             Ok(Negotiated::StartTls(machine)) => machine,
             Err(why) if !is_local => return guard.complain(from, why),
-            negotiated => return attend(stream, negotiated, input, &*self.exports, stopped).await,
+            negotiated => {
+                return attend(
+                    (Socket::Tcp(stream), to_this_runtime),
+                    negotiated,
+                    input,
+                    &*self.exports,
+                    stopped,
+                )
+                .await;
+            }
         };
         let admitted = tokio::select! {
             admitted = guard.admit(stream) => admitted,
@@ -211,7 +225,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
         info!(%caller, %from, "TLS established");
         let begun = (machine.secured(), Vec::new());
         let negotiated = negotiate(&mut stream, &mut input, begun, &*exports, &mut stopped).await;
-        attend(stream, negotiated, input, &*exports, stopped).await;
+        attend((stream, to_this_runtime), negotiated, input, &*exports, stopped).await;
         drop(seat);
     }
 }
@@ -230,15 +244,29 @@ fn begin(security: Security) -> (Handshake, Vec<u8>) {
 }
 
 /// One connection from greeting to end, without TLS.
-pub async fn serve_one<X: Exports>(mut stream: impl Stream, exports: &X, mut stopped: Stopped) {
-    let mut input = Window::new(HANDSHAKE_INPUT_BYTES);
-    let negotiated = negotiate(&mut stream, &mut input, begin(Security::None), exports, &mut stopped).await;
-    attend(stream, negotiated, input, exports, stopped).await;
+pub async fn serve_one<X: Exports>(stream: impl Stream, exports: &X, stopped: Stopped) {
+    serve_plain(stream, |_| {}, exports, stopped).await;
 }
 
-/// One connection from its export on, if it has one.
-async fn attend<X: Exports>(
-    stream: impl Stream,
+/// If this fails, the socket works as before, and each request costs one more wake-up.
+fn to_this_runtime(socket: &mut Socket) {
+    let _ = socket.move_to_current_runtime();
+}
+
+async fn serve_plain<X: Exports, S: Stream>(
+    mut stream: S,
+    on_move: fn(&mut S),
+    exports: &X,
+    mut stopped: Stopped,
+) {
+    let mut input = Window::new(HANDSHAKE_INPUT_BYTES);
+    let negotiated = negotiate(&mut stream, &mut input, begin(Security::None), exports, &mut stopped).await;
+    attend((stream, on_move), negotiated, input, exports, stopped).await;
+}
+
+/// One connection from its export on, if it has one. `on_move` is called on the export's runtime, if that is another.
+async fn attend<X: Exports, S: Stream>(
+    (mut stream, on_move): (S, fn(&mut S)),
     negotiated: Result<Negotiated<X::Export>, NegotiateError>,
     input: Window,
     exports: &X,
@@ -255,9 +283,20 @@ async fn attend<X: Exports>(
     let name = attached.info.name;
     info!(export = name, form = ?attached.terms.form, "attached");
     let (terms, contexts, export) = (attached.terms, attached.contexts, Arc::clone(&attached.export));
-    let connection = Connection::new(stream, terms, contexts, export, input.filled());
-    drop(input);
-    let end = connection.run(&mut stopped).await;
+    let runtime = export.runtime();
+    let is_moved = runtime.is_some();
+    let transmit = async move {
+        if is_moved {
+            on_move(&mut stream);
+        }
+        let connection = Connection::new(stream, terms, contexts, export, input.filled());
+        drop(input);
+        connection.run(&mut stopped).await
+    };
+    // The set aborts its task if this future is dropped.
+    let mut task = JoinSet::new();
+    task.spawn_on(transmit.in_current_span(), &runtime.unwrap_or_else(Handle::current));
+    let end = task.join_next().await.expect("it has a task").unwrap_or_else(End::Inside);
     exports.release(attached.export).await;
     match end {
         End::Violation(_) | End::Stalled | End::Inside(_) => warn!(export = name, "connection closed: {end}"),

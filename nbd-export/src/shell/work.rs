@@ -1,14 +1,16 @@
-//! What a connection has handed over: requests that may have to wait, each on its own task then, none in the way of another.
+//! The requests of a connection that have to wait. They run side by side on the connection's task.
 //!
-//! Invariant: the bytes that tasks hold and their number are counted here; the connection hands over nothing when
-//! [`Work::has_room`] says no.
+//! Invariant: their number and the bytes that they hold are counted here; the connection starts none when [`Work::has_room`] says no.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use tokio::task::{JoinError, JoinSet};
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use tokio::task::JoinError;
 
 use crate::core::context::Context as About;
 use crate::core::form::Tag;
@@ -58,13 +60,13 @@ pub enum Change {
     Cache,
 }
 
-/// The tasks. See the module.
+/// The requests. See the module.
 pub struct Work<E> {
     export: Arc<E>,
     /// What BLOCK_STATUS tells.
     contexts: Arc<[About]>,
-    tasks: JoinSet<(usize, Outcome)>,
-    /// What was over before it had a task.
+    running: FuturesUnordered<BoxFuture<'static, (usize, Outcome)>>,
+    /// Not answered yet.
     over: VecDeque<(usize, Outcome)>,
     held_bytes: usize,
 }
@@ -75,7 +77,7 @@ impl<E: Export> Work<E> {
         Self {
             export,
             contexts: contexts.into(),
-            tasks: JoinSet::new(),
+            running: FuturesUnordered::new(),
             over: VecDeque::new(),
             held_bytes: 0,
         }
@@ -83,44 +85,48 @@ impl<E: Export> Work<E> {
 
     /// Whether one more request that holds `bytes` may be handed over.
     pub fn has_room(&self, bytes: usize) -> bool {
-        self.tasks.len() + self.over.len() < IN_FLIGHT_REQUESTS_MAX
+        self.running.len() + self.over.len() < IN_FLIGHT_REQUESTS_MAX
             && self.held_bytes + bytes <= IN_FLIGHT_BYTES_MAX
     }
 
     /// Nothing is in flight.
     pub fn is_idle(&self) -> bool {
-        self.tasks.is_empty() && self.over.is_empty()
+        self.running.is_empty() && self.over.is_empty()
     }
 
-    /// The next outcome. Ready with `None` when nothing is in flight; an error if a task panicked.
+    /// Lets requests go on. Call it also while no outcome can be taken: a request that is left standing may hold up its volume.
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>) {
+        while let Poll::Ready(Some(over)) = self.running.poll_next_unpin(cx) {
+            self.over.push_back(over);
+        }
+    }
+
+    /// The outcome of a request that is over.
+    pub(super) fn take_outcome(&mut self) -> Option<Outcome> {
+        let (bytes, outcome) = self.over.pop_front()?;
+        self.held_bytes -= bytes;
+        Some(outcome)
+    }
+
+    /// The next outcome. Ready with `None` when nothing is in flight; never an error.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Outcome, JoinError>>> {
-        let next = match self.over.pop_front() {
-            Some(over) => Some(Ok(over)),
-            None => ready!(self.tasks.poll_join_next(cx)),
-        };
-        Poll::Ready(next.map(|joined| {
-            joined.map(|(bytes, outcome)| {
-                self.held_bytes -= bytes;
-                outcome
-            })
-        }))
+        self.advance(cx);
+        match self.take_outcome() {
+            None if !self.is_idle() => Poll::Pending,
+            next => Poll::Ready(next.map(Ok)),
+        }
     }
 
-    /// Drops whatever is in flight and waits until it is gone.
+    /// Drops whatever is in flight.
     pub async fn abort(&mut self) {
-        self.tasks.shutdown().await;
+        self.running.clear();
         self.over.clear();
         self.held_bytes = 0;
     }
 
-    /// Begins a write; a task is only for one that waits.
-    fn begin(&mut self, write: impl Future<Output = (usize, Outcome)> + Send + 'static) {
-        let mut write = Box::pin(write);
-        // Nobody need be woken: a task looks at it again in any case.
-        match write.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(over) => self.over.push_back(over),
-            Poll::Pending => drop(self.tasks.spawn(write)),
-        }
+    /// `request` ends in the number of bytes that it holds, and its outcome.
+    fn begin(&mut self, request: impl Future<Output = (usize, Outcome)> + Send + 'static) {
+        self.running.push(Box::pin(request));
     }
 
     /// Reads the first `len` bytes of `reading`.
@@ -137,7 +143,7 @@ impl<E: Export> Work<E> {
     ) {
         self.held_bytes += len;
         let export = Arc::clone(&self.export);
-        self.tasks.spawn(async move {
+        self.begin(async move {
             admitted.await;
             (len, Outcome::Read(reading, read_in_parts(&*export, reading.offset, len).await))
         });
@@ -165,7 +171,7 @@ impl<E: Export> Work<E> {
     /// Makes durable what was written.
     pub fn flush(&mut self, tag: Tag) {
         let export = Arc::clone(&self.export);
-        self.tasks.spawn(async move { (0, Outcome::Done(tag, export.flush().await)) });
+        self.begin(async move { (0, Outcome::Done(tag, export.flush().await)) });
     }
 
     /// Changes a range, and with `fua` makes that durable.
@@ -173,7 +179,7 @@ impl<E: Export> Work<E> {
         let export = Arc::clone(&self.export);
         let held = if matches!(change, Change::Cache) { CACHE_PIECE_BYTES } else { 0 };
         self.held_bytes += held;
-        self.tasks.spawn(async move {
+        self.begin(async move {
             let changed = match change {
                 Change::Cache => export.cache(tag.offset, len).await,
                 _ => change_in_parts(&*export, change, tag.offset, len).await,
@@ -187,7 +193,7 @@ impl<E: Export> Work<E> {
         let (export, contexts) = (Arc::clone(&self.export), Arc::clone(&self.contexts));
         let held = numbers.len() * extents_max(one) * size_of::<BlockExtent>();
         self.held_bytes += held;
-        self.tasks.spawn(async move {
+        self.begin(async move {
             let asked = (1..).zip(&*contexts).filter(|(number, _)| numbers.contains(number)).collect();
             let told = status(&*export, asked, tag.offset, len, one).await;
             (held, Outcome::Status(tag, told))

@@ -1,72 +1,125 @@
-//! The way to the kernel that a storage was opened with.
+//! How operations reach the kernel: an [`Engine`] that storages share, and the [`Queue`] of each storage.
 
+use std::fmt;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use rustix::io::Errno;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Backend;
+use super::error::storage_error;
 use super::operation::{Finished, Operation};
-use super::threads::Pool;
-use super::uring::Ring;
+use super::perform::perform;
+use super::threads::Lane;
+use super::uring::{Pinned, Ring};
 
-/// A backend.
-pub(super) enum Engine {
-    /// Everything on threads.
-    Threads(Pool),
-    /// What io_uring can do, there; the rest on threads, which are started when first needed. Writes with their sync have
-    /// threads of their own: guests wait for them, and not for the listing of a directory.
-    Uring { ring: Ring, pool: Pool, commits: Pool },
+const FINAL_READ_THREADS: usize = 16;
+
+/// The io_uring of one thread, if there is one. All storages that are opened on an engine submit their operations together.
+#[derive(Clone)]
+pub struct Engine {
+    ring: Option<Arc<Ring>>,
+    backend: Backend,
 }
 
 impl Engine {
-    /// The backend that was asked for.
+    /// An engine whose ring is driven by the current tokio runtime.
     ///
     /// # Errors
-    /// If io_uring was asked for and is not to be had.
-    pub(super) fn new(backend: Backend) -> Result<Self, Errno> {
-        let ring = match backend {
-            Backend::Threads => return Ok(Self::Threads(Pool::new())),
-            Backend::Auto | Backend::Uring => Ring::new(),
-        };
-        match ring {
-            Ok(ring) => Ok(Self::Uring { ring, pool: Pool::new(), commits: Pool::new() }),
+    /// If io_uring was asked for and is not available.
+    pub fn new(backend: Backend) -> crate::Result<Self> {
+        let ring = match (backend != Backend::Threads).then(Ring::new).transpose() {
+            Ok(ring) => ring.map(Arc::new),
             Err(errno) if backend == Backend::Auto => {
-                tracing::info!(%errno, "io_uring is not to be had; file operations go to threads");
-                Ok(Self::Threads(Pool::new()))
+                tracing::info!(%errno, "io_uring is not available; file operations use threads");
+                None
             }
-            Err(errno) => Err(errno),
+            Err(errno) => return Err(storage_error("io_uring", "setup", errno)),
+        };
+        Ok(Self { ring, backend })
+    }
+
+    /// Whether the ring is to be used on a file system that `has_server`, or has none. See [`Backend::Auto`].
+    pub(super) fn uses_ring(&self, has_server: bool) -> bool {
+        self.ring.is_some() && (self.backend == Backend::Uring || !has_server)
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Engine").field("has_ring", &self.ring.is_some()).finish_non_exhaustive()
+    }
+}
+
+/// The operations of one storage. Their number is bounded, so a storage that hangs holds only so much of what all share.
+pub(super) struct Queue {
+    ring: Option<Arc<Ring>>,
+    slots: Arc<Semaphore>,
+    threads: Lane,
+    /// For writes with their sync. Guests wait for those, and must not wait behind the listing of a directory.
+    commits: Lane,
+    /// For reads of final files, such as pages of the map. However slow those are, other operations find a thread.
+    finals: Lane,
+}
+
+impl Queue {
+    pub(super) fn new(engine: &Engine, operations_max: usize, threads_max: usize) -> Self {
+        let (slots, ring) = (Arc::new(Semaphore::new(operations_max)), engine.ring.clone());
+        Self {
+            ring,
+            slots,
+            threads: Lane::new(threads_max),
+            commits: Lane::new(threads_max),
+            finals: Lane::new(FINAL_READ_THREADS),
         }
     }
 
-    /// Does an operation. It owns what the kernel looks at, and is finished even if this future is dropped.
-    pub(super) async fn submit(&self, operation: Operation) -> Finished {
-        match self {
-            Self::Uring { ring, .. } if operation.fits_ring() => ring.submit(operation).await,
-            Self::Uring { commits, .. } if matches!(operation, Operation::WriteAndSync(_)) => {
-                commits.submit(operation).await
-            }
-            Self::Threads(pool) | Self::Uring { pool, .. } => pool.submit(operation).await,
+    async fn slot(&self) -> OwnedSemaphorePermit {
+        Arc::clone(&self.slots).acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    /// Does an operation, on the ring if `on_ring` and there is one. If the future is dropped while it waits for a slot, the
+    /// operation never happens. If it is dropped later, the operation completes.
+    pub(super) async fn submit(&self, operation: Operation, on_ring: bool) -> Finished {
+        match self.ring.as_ref().filter(|_| on_ring) {
+            Some(ring) => ring.submit(operation, self.slot().await).await,
+            None => self.blocking(move || perform(operation)).await,
         }
     }
 
-    /// Closes a descriptor without waiting.
+    /// The same for a file that was opened with [`Access::ReadFinal`](crate::Access::ReadFinal).
+    pub(super) async fn submit_final(&self, operation: Operation, on_ring: bool) -> Finished {
+        if on_ring {
+            return self.submit(operation, on_ring).await;
+        }
+        let slot = self.slot().await;
+        self.finals.run(move || (perform(operation), slot).0).await
+    }
+
+    /// The same for system calls that the ring does not have.
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        call: impl FnOnce() -> Result<T, Errno> + Send + 'static,
+    ) -> Result<T, Errno> {
+        let slot = self.slot().await;
+        self.threads.run(move || (call(), slot).0).await
+    }
+
+    /// A write and then a sync, on one thread. The ring would hand each to a worker of its own, which is two more wake-ups, and a
+    /// FUSE daemon may ignore `RWF_DSYNC`.
+    pub(super) async fn commit(&self, write: Operation, sync: Operation) -> Finished {
+        self.commits.run(move || perform(write).and_then(|_| perform(sync))).await
+    }
+
+    /// Closes a descriptor without waiting. Closing may write back, or free the space of an unlinked file.
     pub(super) fn close(&self, fd: OwnedFd) {
-        match self {
-            Self::Threads(pool) => pool.close(fd),
-            Self::Uring { ring, .. } => ring.close(fd),
-        }
+        self.threads.spawn(move || drop(fd));
     }
 
-    /// See [`Storage::keep_open`](crate::Storage::keep_open). A thread that is in the kernel keeps its process from ending.
-    pub(super) fn keep_open(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
-        match self {
-            Self::Threads(_) => Ok(()),
-            Self::Uring { ring, .. } => ring.keep_open(fd),
-        }
-    }
-
-    pub(super) fn is_uring(&self) -> bool {
-        matches!(self, Self::Uring { .. })
+    /// See [`Pinned`]. Threads need no such thing: a thread that is in the kernel keeps its process from ending.
+    pub(super) fn pin(&self, fd: BorrowedFd<'_>) -> Result<Option<Pinned>, Errno> {
+        self.ring.as_ref().map(|ring| ring.pin(fd)).transpose()
     }
 }
 

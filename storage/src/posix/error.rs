@@ -23,6 +23,16 @@ pub(super) fn storage_error(path: &str, what: &'static str, errno: Errno) -> Sto
     }
 }
 
+pub(super) fn errno_of(error: &std::io::Error) -> Errno {
+    Errno::from_io_error(error).unwrap_or(Errno::IO)
+}
+
+/// The error for an origin that is a directory, a FIFO or the like.
+pub(super) fn not_storage(path: &str) -> StorageError {
+    let reason = "it is neither a regular file nor a block device".to_owned();
+    StorageError::Io { path: path.to_owned(), what: "open", errno: Errno::INVAL.raw_os_error(), reason }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

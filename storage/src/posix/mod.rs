@@ -4,17 +4,17 @@
 //! page cache (one host) or past it (a pool that several hosts share, [`PosixOptions::shared`]).
 //!
 //! Invariants:
-//! - nothing blocks the thread that polls: operations go to io_uring or to a small fixed pool of threads, never to a
-//!   thread of their own ([`Backend`]);
+//! - nothing blocks the thread that polls: operations go to io_uring or to the process's pool of threads ([`Backend`]).
+//!   The one exception is a write to a data file in the page cache: see `data::pace`;
 //! - an operation owns its buffers, paths and files until the kernel is done with it, also when its future was
 //!   dropped; it then completes all the same;
 //! - every queue is bounded; a full one makes callers wait;
 //! - an errno becomes a [`StorageError`](crate::StorageError) in one place (`error`).
 //!
-//! Callers: the shells of server and lockd through [`Storage`](crate::Storage); the client through the concrete type,
-//! whose futures are `Send`, and whose files lend their descriptor ([`PosixFile::fd`]) to reads that must not wait.
+//! The futures of this driver are `Send`.
 
-mod buffer;
+mod data;
+pub mod directory;
 mod engine;
 mod error;
 mod file;
@@ -32,11 +32,13 @@ pub mod uncached;
 mod uring;
 pub mod writers;
 
-pub use self::buffer::AlignedBuffer;
+pub use self::data::INLINE_WRITES_MAX;
+pub use self::engine::Engine;
 pub use self::file::{PosixDir, PosixFile};
 pub use self::identity::identity_of;
 pub use self::lost::forget_unwritten;
 pub use self::storage::PosixStorage;
+pub use crate::AlignedBuffer;
 
 /// How operations reach the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,7 +49,7 @@ pub enum Backend {
     Auto,
     /// io_uring, or an error.
     Uring,
-    /// A pool of [`THREADS`] threads. Tracers and sandboxes that know system calls, but not io_uring, see these.
+    /// A pool of threads. Tracers and sandboxes that know system calls, but not io_uring, see these.
     Threads,
 }
 
@@ -69,10 +71,13 @@ pub fn boot_id() -> std::io::Result<String> {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim_end().to_owned())
 }
 
-/// Threads of the pool: enough for a journal append, a copy-out's read and its write, and a directory operation at
+/// Threads that one storage uses at once: enough for a journal append, a copy-out's read and its write, and a directory operation at
 /// once; more would only queue at the same device.
 pub const THREADS: usize = 4;
 
 /// Operations of one storage that are queued or under way; more wait. Far above what keeps a device busy, and few
 /// enough that their buffers are bounded.
 pub const OPERATIONS_MAX: usize = 256;
+
+/// The same for the storage of one volume ([`PosixStorage::open_on`]). Each may have a thread.
+pub const VOLUME_OPERATIONS_MAX: usize = 64;

@@ -5,25 +5,25 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, FileType, FlockOperation, OFlags, Statx, makedev};
+use rustix::fs::{FileType, OFlags, Statx, makedev};
 use rustix::io::Errno;
 
-use super::buffer::AlignedBuffer;
 use super::file::PosixFile;
-use crate::{BLOCK_BYTES, Capabilities, Identity, Stat};
+use crate::{AlignedBuffer, BLOCK_BYTES, Identity, Stat};
+
+/// A buffered write to a data file is cut into pieces of this size, so that the kernel keeps it in folios no larger. See
+/// [`ahead`](super::data::ahead).
+pub(super) const FOLIO_BYTES_MAX: usize = 128 << 10;
 
 /// The directory that relative paths start at.
 pub(super) type Root = Arc<OwnedFd>;
 
-/// An operation.
+/// An operation that both the ring and a thread can do.
 pub(super) enum Operation {
     Open {
         root: Root,
         path: CString,
         flags: OFlags,
-    },
-    Close {
-        fd: OwnedFd,
     },
     MakeDir {
         root: Root,
@@ -57,102 +57,10 @@ pub(super) enum Operation {
     Sync {
         file: PosixFile,
     },
-    /// Both on one thread. The ring hands each to a worker of its own, which is two wake-ups more; and a FUSE daemon may ignore `RWF_DSYNC`.
-    WriteAndSync(WriteJob),
     /// `fsync` of a directory.
     SyncDir {
         dir: PosixFile,
     },
-    Allocate {
-        file: PosixFile,
-        mode: FallocateFlags,
-        offset: u64,
-        len: u64,
-    },
-    SetLen {
-        file: PosixFile,
-        len: u64,
-    },
-    Reserve {
-        file: PosixFile,
-        offset: u64,
-        len: u64,
-    },
-    RefreshDir {
-        root: Root,
-        path: CString,
-    },
-    RefreshSize {
-        file: PosixFile,
-    },
-    OverwriteInPlace {
-        dir: PosixFile,
-    },
-    Probe {
-        root: Root,
-        direct: bool,
-    },
-    /// The next bytes that take space, from each offset on.
-    NextData {
-        file: PosixFile,
-        offsets: Vec<u64>,
-    },
-    List {
-        root: Root,
-        path: CString,
-        /// Past this host's cache.
-        fresh: bool,
-    },
-    Lock {
-        file: PosixFile,
-        how: FlockOperation,
-    },
-    Space {
-        root: Root,
-    },
-    /// Size and identity of a block device.
-    DeviceAt {
-        root: Root,
-        path: CString,
-    },
-    /// The same, of an open one.
-    Device {
-        file: PosixFile,
-    },
-}
-
-impl Operation {
-    /// Whether io_uring can do it, on every kernel that we take its ring of.
-    pub(super) fn fits_ring(&self) -> bool {
-        match self {
-            Self::Open { .. }
-            | Self::Close { .. }
-            | Self::MakeDir { .. }
-            | Self::Remove { .. }
-            | Self::Link { .. }
-            | Self::Rename { .. }
-            | Self::StatPath { .. }
-            | Self::StatFile { .. }
-            | Self::Read(_)
-            | Self::Write(_)
-            | Self::Sync { .. }
-            | Self::SyncDir { .. }
-            | Self::Allocate { .. } => true,
-            Self::WriteAndSync(_)
-            | Self::SetLen { .. }
-            | Self::Reserve { .. }
-            | Self::RefreshDir { .. }
-            | Self::RefreshSize { .. }
-            | Self::OverwriteInPlace { .. }
-            | Self::Probe { .. }
-            | Self::NextData { .. }
-            | Self::List { .. }
-            | Self::Lock { .. }
-            | Self::Space { .. }
-            | Self::DeviceAt { .. }
-            | Self::Device { .. } => false,
-        }
-    }
 }
 
 /// What an operation gives back.
@@ -161,11 +69,6 @@ pub(super) enum Outcome {
     Opened(OwnedFd),
     Stat(FileStat),
     Read(Bytes),
-    Names(Vec<String>),
-    Bytes(u64),
-    Offsets(Vec<Option<u64>>),
-    Capabilities(Capabilities),
-    Device { size_bytes: u64, identity: Identity },
 }
 
 /// How an operation ends.
@@ -182,7 +85,11 @@ pub(super) struct ReadJob {
 impl ReadJob {
     /// Reads `len` bytes at `offset`, both aligned if the file asks for it.
     pub(super) fn new(file: PosixFile, offset: u64, len: usize) -> Self {
-        let buffer = if file.is_direct() { AlignedBuffer::new(len) } else { AlignedBuffer::unaligned(len) };
+        let buffer = match (file.data(), file.is_direct()) {
+            (Some(_), _) => AlignedBuffer::recycled(len),
+            (None, true) => AlignedBuffer::new(len),
+            (None, false) => AlignedBuffer::unaligned(len),
+        };
         Self { file, offset, buffer, filled: 0 }
     }
 
@@ -206,8 +113,9 @@ impl ReadJob {
 
     /// What was read, once that is all.
     pub(super) fn take(&mut self) -> Outcome {
-        let buffer = std::mem::replace(&mut self.buffer, AlignedBuffer::unaligned(0));
-        Outcome::Read(buffer.freeze().slice(..std::mem::take(&mut self.filled)))
+        let mut bytes = std::mem::replace(&mut self.buffer, AlignedBuffer::unaligned(0)).freeze();
+        bytes.truncate(std::mem::take(&mut self.filled));
+        Outcome::Read(bytes)
     }
 }
 
@@ -220,8 +128,11 @@ pub(super) struct WriteJob {
 }
 
 impl WriteJob {
-    /// Writes `data` at `offset`; everything aligned if the file asks for it.
-    pub(super) fn new(file: PosixFile, offset: u64, data: Bytes) -> Self {
+    /// Writes `data` at `offset`. For direct I/O the range is aligned, and `data` is copied unless its memory is too.
+    pub(super) fn new(file: PosixFile, offset: u64, mut data: Bytes) -> Self {
+        if file.is_direct() && data.as_ptr().align_offset(BLOCK_BYTES) != 0 {
+            data = AlignedBuffer::copy_of(&data).freeze();
+        }
         Self { file, offset, data, written: 0 }
     }
 
@@ -232,7 +143,9 @@ impl WriteJob {
 
     /// The next piece.
     pub(super) fn rest(&self) -> &[u8] {
-        &self.data[self.written..]
+        let (rest, is_cut) =
+            (&self.data[self.written..], self.file.data().is_some() && !self.file.is_direct());
+        if is_cut { &rest[..rest.len().min(FOLIO_BYTES_MAX)] } else { rest }
     }
 
     /// Takes note of `count` bytes written; `true` if that was all.
@@ -253,14 +166,6 @@ pub(super) struct FileStat {
     pub(super) stat: Stat,
     /// Its size and identity must be asked for in another way.
     pub(super) is_block_device: bool,
-    is_regular: bool,
-}
-
-impl FileStat {
-    /// Whether it is storage: bytes that stay where they are written.
-    pub(super) fn holds_bytes(&self) -> bool {
-        self.is_regular || self.is_block_device
-    }
 }
 
 impl From<&Statx> for FileStat {
@@ -275,6 +180,6 @@ impl From<&Statx> for FileStat {
             identity: Identity { device, inode: statx.stx_ino },
             is_dir: kind == FileType::Directory,
         };
-        Self { stat, is_block_device, is_regular: kind == FileType::RegularFile }
+        Self { stat, is_block_device }
     }
 }

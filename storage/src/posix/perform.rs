@@ -1,15 +1,17 @@
-//! Carries out an operation with system calls, on a thread that may wait.
+//! Operations as plain system calls, for a thread that may block.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::ffi::CStr;
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use rustix::fs::{Advice, AtFlags, FallocateFlags, IFlags, Mode, OFlags, SeekFrom, StatxFlags};
+use rustix::fs::{Advice, AtFlags, FallocateFlags, FileType, IFlags, Mode, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::{fs, io};
 
 use super::identity::identity_of;
 use super::operation::{FileStat, Finished, Operation, Outcome, ReadJob, WriteJob};
-use super::{probe, uncached};
-use crate::FREE_BYTES_UNKNOWN;
+use super::uncached;
+use crate::{FREE_BYTES_UNKNOWN, Identity};
 
 /// Mode of new files: a pool belongs to the one user that the daemons run as.
 pub(super) const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
@@ -23,10 +25,6 @@ pub(super) fn perform(operation: Operation) -> Finished {
         Operation::Open { root, path, flags } => {
             let opened = retry_on_intr(|| fs::openat(&*root, &path, flags, FILE_MODE))?;
             Ok(Outcome::Opened(opened))
-        }
-        Operation::Close { fd } => {
-            drop(fd);
-            Ok(Outcome::Done)
         }
         Operation::MakeDir { root, path } => done(fs::mkdirat(&*root, &path, DIR_MODE)),
         Operation::Remove { root, path, dir } => {
@@ -48,57 +46,49 @@ pub(super) fn perform(operation: Operation) -> Finished {
         // An interrupted sync counts as failed: the kernel reports an error of writing back once, and the interrupted one may
         // have been told; the next would succeed over what is lost.
         Operation::Sync { file } => done(fs::fdatasync(file.fd())),
-        Operation::WriteAndSync(job) => {
-            let file = job.file.clone();
-            write(job)?;
-            done(fs::fdatasync(file.fd()))
-        }
         Operation::SyncDir { dir } => done(fs::fsync(dir.fd())),
-        Operation::Allocate { file, mode, offset, len } => {
-            done(retry_on_intr(|| fs::fallocate(file.fd(), mode, offset, len)))
-        }
-        Operation::SetLen { file, len } => done(retry_on_intr(|| fs::ftruncate(file.fd(), len))),
-        Operation::Reserve { file, offset, len } => done(reserve(file.fd(), offset, len)),
-        Operation::RefreshDir { root, path } => done(uncached::refresh_dir(&*root, &path)),
-        Operation::RefreshSize { file } => uncached::size(file.fd()).map(Outcome::Bytes),
-        // btrfs passes this flag on to new files. Other file systems refuse or ignore it.
-        Operation::OverwriteInPlace { dir } => {
-            let flags = fs::ioctl_getflags(dir.fd())?;
-            done(if flags.contains(IFlags::NOCOW) {
-                Ok(())
-            } else {
-                fs::ioctl_setflags(dir.fd(), flags | IFlags::NOCOW)
-            })
-        }
-        Operation::Probe { root, direct } => probe::capabilities(&*root, direct)
-            .map(Outcome::Capabilities)
-            .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO)),
-        Operation::NextData { file, offsets } => {
-            let found = offsets.into_iter().map(|offset| next_data(file.fd(), offset));
-            found.collect::<Result<_, _>>().map(Outcome::Offsets)
-        }
-        Operation::List { root, path, fresh } => {
-            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-            let dir = retry_on_intr(|| fs::openat(&*root, &path, flags, Mode::empty()))?;
-            if fresh {
-                // NFS keeps a listing for as long as the directory's times are unchanged, and two changes can have the same time.
-                let _ = fs::fadvise(&dir, 0, None, Advice::DontNeed);
-            }
-            names(dir.as_fd()).map(Outcome::Names)
-        }
-        Operation::Lock { file, how } => done(retry_on_intr(|| fs::flock(file.fd(), how))),
-        Operation::Space { root } => {
-            let space = fs::fstatvfs(&*root)?;
-            // CephFS reports 0 of 0 bytes while no manager daemon runs.
-            let free = (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize));
-            Ok(Outcome::Bytes(free.unwrap_or(FREE_BYTES_UNKNOWN)))
-        }
-        Operation::DeviceAt { root, path } => {
-            let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-            device(retry_on_intr(|| fs::openat(&*root, &path, flags, Mode::empty()))?.as_fd())
-        }
-        Operation::Device { file } => device(file.fd()),
     }
+}
+
+/// btrfs passes this flag on to new files. Other file systems refuse or ignore it.
+pub(super) fn overwrite_in_place(dir: BorrowedFd<'_>) -> Result<(), Errno> {
+    let flags = fs::ioctl_getflags(dir)?;
+    if flags.contains(IFlags::NOCOW) { Ok(()) } else { fs::ioctl_setflags(dir, flags | IFlags::NOCOW) }
+}
+
+pub(super) fn free_bytes(root: impl AsFd) -> Result<u64, Errno> {
+    let space = fs::fstatvfs(root)?;
+    // CephFS reports 0 of 0 bytes while no manager daemon runs.
+    Ok(if space.f_blocks > 0 { space.f_bavail.saturating_mul(space.f_frsize) } else { FREE_BYTES_UNKNOWN })
+}
+
+/// Opens a file or block device. Anything else is refused, and not waited for: a FIFO would wait for its other end.
+pub(super) fn open_storage(root: impl AsFd, path: &CStr, flags: OFlags) -> Result<Option<OwnedFd>, Errno> {
+    let open =
+        || retry_on_intr(|| fs::openat(&root, path, flags | OFlags::NONBLOCK | OFlags::CLOEXEC, FILE_MODE));
+    let file = match open() {
+        // The name was cached for a file that another host has replaced. The failure has dropped that entry.
+        Err(Errno::STALE) => open(),
+        opened => opened,
+    }?;
+    let kind = FileType::from_raw_mode(fs::fstat(&file)?.st_mode);
+    // io_uring would honour `O_NONBLOCK`.
+    fs::fcntl_setfl(&file, flags & OFlags::DIRECT)?;
+    Ok(matches!(kind, FileType::RegularFile | FileType::BlockDevice).then_some(file))
+}
+
+/// `false` if the file system does not have the call.
+pub(super) fn is_supported(result: Result<(), Errno>) -> Result<bool, Errno> {
+    match result {
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+/// Punches or zeroes a range, as `how` says. `false` if the file system cannot.
+pub(super) fn free(file: BorrowedFd<'_>, how: FallocateFlags, bytes: Range<u64>) -> Result<bool, Errno> {
+    let mode = how | FallocateFlags::KEEP_SIZE;
+    is_supported(retry_on_intr(|| fs::fallocate(file, mode, bytes.start, bytes.end - bytes.start)))
 }
 
 /// Allocates a range and keeps the size. NFS 4.2 only has the mode that may extend the file, so it gets the part within the file.
@@ -112,10 +102,11 @@ pub(super) fn reserve(file: BorrowedFd<'_>, offset: u64, len: u64) -> Result<(),
     }
 }
 
-fn device(device: BorrowedFd<'_>) -> Finished {
+/// Size and identity of a block device.
+pub(super) fn device(device: impl AsFd) -> Result<(u64, Identity), Errno> {
     // The seek position is nobody's: all I/O here names its offset.
-    let size_bytes = fs::seek(device, SeekFrom::End(0))?;
-    Ok(Outcome::Device { size_bytes, identity: identity_of(device)? })
+    let size_bytes = fs::seek(&device, SeekFrom::End(0))?;
+    Ok((size_bytes, identity_of(device)?))
 }
 
 fn read(mut job: ReadJob) -> Finished {
@@ -138,8 +129,14 @@ fn write(mut job: WriteJob) -> Finished {
     }
 }
 
-/// Names in an open directory, sorted, without `.` and `..`.
-fn names(dir: BorrowedFd<'_>) -> Result<Vec<String>, Errno> {
+/// Names in a directory, sorted, without `.` and `..`. Read past this host's cache if `fresh`.
+pub(super) fn list(root: impl AsFd, path: &CStr, fresh: bool) -> Result<Vec<String>, Errno> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let dir = retry_on_intr(|| fs::openat(&root, path, flags, Mode::empty()))?;
+    if fresh {
+        // NFS keeps a listing for as long as the directory's times are unchanged, and two changes can have the same time.
+        let _ = fs::fadvise(&dir, 0, None, Advice::DontNeed);
+    }
     let mut names = Vec::new();
     for entry in fs::Dir::read_from(dir)? {
         let entry = entry?;
@@ -157,7 +154,7 @@ fn names(dir: BorrowedFd<'_>) -> Result<Vec<String>, Errno> {
 }
 
 /// Where the file system does not say, all of a file is data.
-fn next_data(file: impl AsFd, offset: u64) -> Result<Option<u64>, Errno> {
+pub(super) fn next_data(file: impl AsFd, offset: u64) -> Result<Option<u64>, Errno> {
     match fs::seek(&file, SeekFrom::Data(offset)) {
         Err(Errno::NXIO) => Ok(None),
         Err(Errno::INVAL | Errno::OPNOTSUPP) => {

@@ -5,29 +5,30 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
-use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
-use rustix::io::Errno;
+use bytes::{Buf, Bytes};
+use rustix::fs::{self, FallocateFlags, FlockOperation, Mode, OFlags};
+use rustix::io::{Errno, retry_on_intr};
 
-use super::buffer::aligned;
-use super::engine::Engine;
-use super::error::storage_error;
-use super::file::{PosixDir, PosixFile};
+use super::data::Data;
+use super::engine::{Engine, Queue};
+use super::error::{errno_of, not_storage, storage_error};
+use super::file::{IoMode, PosixDir, PosixFile};
 use super::operation::{FileStat, Operation, Outcome, ReadJob, Root, WriteJob};
-use super::perform::perform;
-use super::probe::Mount;
-use super::{Backend, PosixOptions, uncached};
+use super::perform::{self, perform};
+use super::probe::{self, Mount};
+use super::{Backend, OPERATIONS_MAX, PosixOptions, THREADS, VOLUME_OPERATIONS_MAX, uncached};
 use crate::fresh::{self, HostCache};
-use crate::{Access, BLOCK_BYTES, Capabilities, Result, Stat, Storage, StorageError};
+use crate::{Access, BLOCK_BYTES, Capabilities, Result, Stat, Storage};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// A directory of a real file system. Clones are the same storage.
 #[derive(Clone)]
 pub struct PosixStorage {
-    root: Root,
-    engine: Arc<Engine>,
-    shared: bool,
+    pub(super) root: Root,
+    pub(super) queue: Arc<Queue>,
+    /// Of the files below the root. I/O is direct if hosts share them.
+    pub(super) mode: IoMode,
     capabilities: Arc<Mutex<Capabilities>>,
 }
 
@@ -38,18 +39,29 @@ impl PosixStorage {
     /// # Errors
     /// If the directory cannot be opened, or the backend that was asked for is not to be had.
     pub fn open(root: &Path, options: PosixOptions) -> Result<Self> {
-        let name = root.display().to_string();
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory = rustix::fs::open(root, flags, Mode::empty())
-            .map_err(|errno| storage_error(&name, "open", errno))?;
-        let backend = match options.backend {
-            Backend::Auto if Mount::of(root).is_ok_and(|mount| mount.has_server()) => Backend::Threads,
-            chosen => chosen,
-        };
-        let engine =
-            Engine::new(backend).map_err(|errno| storage_error(&name, "opening of an io_uring", errno))?;
+        let (directory, has_server) = open_root(root).map_err(|errno| cannot_open(root, errno))?;
+        let has_no_use_for_ring = has_server && options.backend == Backend::Auto;
+        let engine = Engine::new(if has_no_use_for_ring { Backend::Threads } else { options.backend })?;
+        let mode = IoMode { direct: options.shared, on_ring: engine.uses_ring(has_server) };
+        Ok(Self::new(directory, Queue::new(&engine, OPERATIONS_MAX, THREADS), mode))
+    }
+
+    /// Opens the storage for one volume, without blocking. It shares the ring of `engine` with other volumes, and cannot delay them.
+    /// For `shared`, see [`PosixOptions::shared`].
+    ///
+    /// # Errors
+    /// If the directory cannot be opened.
+    pub async fn open_on(engine: &Engine, root: &Path, shared: bool) -> Result<Self> {
+        let (queue, path) =
+            (Queue::new(engine, VOLUME_OPERATIONS_MAX, VOLUME_OPERATIONS_MAX), root.to_owned());
+        let opened = queue.blocking(move || open_root(&path)).await;
+        let (directory, has_server) = opened.map_err(|errno| cannot_open(root, errno))?;
+        Ok(Self::new(directory, queue, IoMode { direct: shared, on_ring: engine.uses_ring(has_server) }))
+    }
+
+    fn new(root: OwnedFd, queue: Queue, mode: IoMode) -> Self {
         let capabilities = Arc::new(Mutex::new(Capabilities::ALL));
-        Ok(Self { root: Arc::new(directory), engine: Arc::new(engine), shared: options.shared, capabilities })
+        Self { root: Arc::new(root), queue: Arc::new(queue), mode, capabilities }
     }
 
     /// Tests the file system on a temporary file, and from then on uses only the [`Capabilities`] that it has. A storage that was
@@ -58,13 +70,11 @@ impl PosixStorage {
     /// # Errors
     /// If the test could not run, as in a full pool. [`Capabilities::UNVERIFIED`] then applies until a later call succeeds.
     pub async fn probe(&self) -> Result<()> {
-        let probe = Operation::Probe { root: self.root.clone(), direct: self.shared };
-        let probed = self.submit("", "probe", probe).await;
+        let direct = self.mode.direct;
+        let probe = move |root: &OwnedFd| probe::capabilities(root, direct).map_err(|error| errno_of(&error));
+        let probed = self.blocking("", "probe", probe).await;
         let mut known = self.known();
-        *known = match &probed {
-            Ok(Outcome::Capabilities(found)) => *found,
-            _ => Capabilities { punch: known.punch, ..Capabilities::UNVERIFIED },
-        };
+        *known = probed.clone().unwrap_or(Capabilities { punch: known.punch, ..Capabilities::UNVERIFIED });
         probed.map(drop)
     }
 
@@ -73,7 +83,7 @@ impl PosixStorage {
     }
 
     /// A path below the root, ready to be looked up.
-    async fn locate(&self, path: &str) -> Result<CString> {
+    pub(super) async fn locate(&self, path: &str) -> Result<CString> {
         let checked = relative(path)?;
         fresh::before_lookup(self, path).await;
         Ok(checked)
@@ -89,25 +99,12 @@ impl PosixStorage {
         if !path.is_absolute() {
             return Err(storage_error(&name, "open of a path that is not absolute", Errno::INVAL));
         }
-        let absolute = CString::new(path.as_os_str().as_encoded_bytes());
-        let absolute = absolute.map_err(|_| storage_error(&name, "open", Errno::INVAL))?;
-        // A FIFO would wait for its other end. Once it is known to be none, reads may wait again: io_uring minds the flag.
-        let file =
-            self.open_with(&name, absolute, access_flags(access) | OFlags::NONBLOCK, self.shared).await?;
-        let stat = Operation::StatFile { file: file.clone() };
-        let Outcome::Stat(stat) = self.submit(&name, "stat", stat).await? else {
-            unreachable!("stat gives a stat")
-        };
-        if !stat.holds_bytes() {
-            let reason = "it is neither a regular file nor a block device".to_owned();
-            return Err(StorageError::Io {
-                path: name,
-                what: "open",
-                errno: Errno::INVAL.raw_os_error(),
-                reason,
-            });
-        }
-        file.let_wait().map_err(|errno| storage_error(&name, "open", errno))?;
+        let absolute =
+            CString::new(path.as_os_str().as_encoded_bytes()).map_err(|_| cannot_open(path, Errno::INVAL))?;
+        let flags = open_flags(access, self.mode.direct);
+        let opened = self.blocking(&name, "open", move |root| perform::open_storage(root, &absolute, flags));
+        let fd = opened.await?.ok_or_else(|| not_storage(&name))?;
+        let file = self.file(fd, &name, self.mode, None);
         file.expect_access(access);
         Ok(file)
     }
@@ -115,91 +112,86 @@ impl PosixStorage {
     /// The backend in use; never [`Backend::Auto`].
     #[must_use]
     pub fn backend(&self) -> Backend {
-        if self.engine.is_uring() { Backend::Uring } else { Backend::Threads }
+        if self.mode.on_ring { Backend::Uring } else { Backend::Threads }
     }
 
-    async fn open_with(&self, name: &str, path: CString, flags: OFlags, direct: bool) -> Result<PosixFile> {
-        let how = if direct { OFlags::DIRECT } else { OFlags::empty() };
-        let fd = self.open_fd(name, path, flags | how).await?;
-        Ok(PosixFile::new(fd, name, direct, Arc::clone(&self.engine)))
+    pub(super) fn file(&self, fd: OwnedFd, path: &str, mode: IoMode, data: Option<Data>) -> PosixFile {
+        PosixFile::new(fd, path, mode, Arc::clone(&self.queue), data)
     }
 
-    async fn open_fd(&self, name: &str, path: CString, flags: OFlags) -> Result<OwnedFd> {
-        let open = Operation::Open { root: self.root.clone(), path, flags: flags | OFlags::CLOEXEC };
-        match self.submit(name, "open", open).await? {
-            Outcome::Opened(fd) => Ok(fd),
+    async fn open_with(&self, path: &str, flags: OFlags) -> Result<PosixFile> {
+        let mode = IoMode { direct: flags.contains(OFlags::DIRECT), ..self.mode };
+        let (root, flags) = (self.root.clone(), flags | OFlags::CLOEXEC);
+        match self
+            .submit(path, "open", Operation::Open { root, path: self.locate(path).await?, flags })
+            .await?
+        {
+            Outcome::Opened(fd) => Ok(self.file(fd, path, mode, None)),
             _ => unreachable!("opening gives a descriptor"),
         }
     }
 
     async fn submit(&self, path: &str, what: &'static str, operation: Operation) -> Result<Outcome> {
-        self.engine.submit(operation).await.map_err(|errno| storage_error(path, what, errno))
+        self.queue
+            .submit(operation, self.mode.on_ring)
+            .await
+            .map_err(|errno| storage_error(path, what, errno))
     }
 
     async fn done(&self, path: &str, what: &'static str, operation: Operation) -> Result<()> {
         self.submit(path, what, operation).await.map(drop)
     }
 
-    async fn stat_with(&self, path: &str, stat: Operation, device: Operation) -> Result<Stat> {
-        let Outcome::Stat(FileStat { mut stat, is_block_device, .. }) =
-            self.submit(path, "stat", stat).await?
-        else {
-            unreachable!("stat gives a stat")
-        };
-        if is_block_device {
-            let Outcome::Device { size_bytes, identity } = self.submit(path, "examine", device).await? else {
-                unreachable!("a device gives size and identity")
-            };
-            (stat.size_bytes, stat.identity) = (size_bytes, identity);
-        }
-        Ok(stat)
-    }
-
-    async fn bytes(&self, path: &str, what: &'static str, operation: Operation) -> Result<u64> {
-        match self.submit(path, what, operation).await? {
-            Outcome::Bytes(bytes) => Ok(bytes),
-            _ => unreachable!("the operation gives a number of bytes"),
-        }
-    }
-
-    async fn read_whole(&self, file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
-        let job = ReadJob::new(file.clone(), offset, len);
-        Ok(bytes_read(self.submit(file.path(), "read", Operation::Read(job)).await?))
-    }
-
-    /// Reads up to the end of the file as this host knows it.
-    async fn read_cached(&self, file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
-        if !file.is_direct() {
-            return self.read_whole(file, offset, len).await;
-        }
-        let around = Around::new(offset, len);
-        Ok(around.cut(self.read_whole(file, around.offset, around.len).await?))
+    /// Runs `call` with the root on a thread. `path` and `what` name it in an error.
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        path: &str,
+        what: &'static str,
+        call: impl FnOnce(&OwnedFd) -> std::result::Result<T, Errno> + Send + 'static,
+    ) -> Result<T> {
+        let root = self.root.clone();
+        self.queue.blocking(move || call(&root)).await.map_err(|errno| storage_error(path, what, errno))
     }
 }
 
+/// The directory, and whether its file system has a server.
+fn open_root(root: &Path) -> std::result::Result<(OwnedFd, bool), Errno> {
+    let directory = fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    Ok((directory, Mount::of(root).is_ok_and(|mount| mount.has_server())))
+}
+
+fn cannot_open(path: &Path, errno: Errno) -> crate::StorageError {
+    storage_error(&path.display().to_string(), "open", errno)
+}
+
+/// Reads up to the end of the file as this host knows it.
+async fn read_to_known_end(file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
+    let around = Around::new(file, offset, len);
+    let job = ReadJob::new(file.clone(), around.offset, around.len);
+    Ok(around.cut(file.submit("read", Operation::Read(job)).await?))
+}
+
 /// None if there is nothing to write.
-fn write_job(file: &PosixFile, offset: u64, data: Bytes) -> Option<WriteJob> {
-    let data = if file.is_direct() {
+fn whole_blocks_write(file: &PosixFile, offset: u64, data: Bytes) -> Option<Operation> {
+    if file.is_direct() {
         assert!(offset.is_multiple_of(BLOCK), "direct write at {offset} is not aligned to a block");
         assert!(data.len().is_multiple_of(BLOCK_BYTES), "direct write of {} bytes", data.len());
-        aligned(data)
-    } else {
-        data
-    };
-    (!data.is_empty()).then(|| WriteJob::new(file.clone(), offset, data))
+    }
+    (!data.is_empty()).then(|| Operation::Write(WriteJob::new(file.clone(), offset, data)))
 }
 
 impl HostCache for PosixStorage {
     fn may_be_stale(&self) -> bool {
-        self.shared
+        self.mode.direct
     }
 
     async fn refresh_dir(&self, dir: &str) -> Result<()> {
-        self.done(dir, "stat", Operation::RefreshDir { root: self.root.clone(), path: relative(dir)? }).await
+        let path = relative(dir)?;
+        self.blocking(dir, "stat", move |root| uncached::refresh_dir(root, &path)).await
     }
 
     async fn refresh_size(&self, file: &PosixFile) -> Result<u64> {
-        self.bytes(file.path(), "stat", Operation::RefreshSize { file: file.clone() }).await
+        file.blocking("stat", |file| uncached::size(file.fd())).await
     }
 }
 
@@ -212,8 +204,8 @@ impl Storage for PosixStorage {
     }
 
     async fn open(&self, path: &str, access: Access) -> Result<PosixFile> {
-        let direct = self.shared && access != Access::ReadFinal;
-        let file = self.open_with(path, self.locate(path).await?, access_flags(access), direct).await?;
+        let file =
+            self.open_with(path, open_flags(access, self.mode.direct && access != Access::ReadFinal)).await?;
         file.expect_access(access);
         Ok(file)
     }
@@ -223,8 +215,8 @@ impl Storage for PosixStorage {
     }
 
     async fn create(&self, path: &str) -> Result<PosixFile> {
-        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
-        self.open_with(path, self.locate(path).await?, flags, self.shared).await
+        self.open_with(path, open_flags(Access::ReadWrite, self.mode.direct) | OFlags::CREATE | OFlags::EXCL)
+            .await
     }
 
     async fn create_dir(&self, path: &str) -> Result<()> {
@@ -233,26 +225,34 @@ impl Storage for PosixStorage {
     }
 
     async fn list(&self, path: &str) -> Result<Vec<String>> {
-        let list =
-            Operation::List { root: self.root.clone(), path: self.locate(path).await?, fresh: self.shared };
-        match self.submit(path, "read directory", list).await? {
-            Outcome::Names(names) => Ok(names),
-            _ => unreachable!("listing gives names"),
-        }
+        let (located, fresh) = (self.locate(path).await?, self.mode.direct);
+        self.blocking(path, "read directory", move |root| perform::list(root, &located, fresh)).await
     }
 
     async fn stat(&self, path: &str) -> Result<Stat> {
-        let stat = Operation::StatPath { root: self.root.clone(), path: self.locate(path).await? };
-        let device = Operation::DeviceAt { root: self.root.clone(), path: relative(path)? };
-        self.stat_with(path, stat, device).await
+        let located = self.locate(path).await?;
+        let stat = Operation::StatPath { root: self.root.clone(), path: located.clone() };
+        let FileStat { mut stat, is_block_device } = stat_of(self.submit(path, "stat", stat).await?);
+        if is_block_device {
+            let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+            let examine =
+                move |root: &OwnedFd| perform::device(fs::openat(root, &located, flags, Mode::empty())?);
+            (stat.size_bytes, stat.identity) = self.blocking(path, "examine", examine).await?;
+        }
+        Ok(stat)
     }
 
     async fn stat_file(&self, file: &PosixFile) -> Result<Stat> {
-        if self.shared {
+        if self.may_be_stale() {
             self.refresh_size(file).await?;
         }
-        let stat = Operation::StatFile { file: file.clone() };
-        self.stat_with(file.path(), stat, Operation::Device { file: file.clone() }).await
+        let FileStat { mut stat, is_block_device } =
+            stat_of(file.submit("stat", Operation::StatFile { file: file.clone() }).await?);
+        if is_block_device {
+            (stat.size_bytes, stat.identity) =
+                file.blocking("examine", |file| perform::device(file.fd())).await?;
+        }
+        Ok(stat)
     }
 
     async fn unlink(&self, path: &str) -> Result<()> {
@@ -285,26 +285,30 @@ impl Storage for PosixStorage {
     }
 
     async fn open_dir(&self, path: &str) -> Result<PosixDir> {
-        let fd = self.open_fd(path, self.locate(path).await?, OFlags::RDONLY | OFlags::DIRECTORY).await?;
-        Ok(PosixDir(PosixFile::new(fd, path, false, Arc::clone(&self.engine))))
+        self.open_with(path, OFlags::RDONLY | OFlags::DIRECTORY).await.map(PosixDir)
     }
 
     async fn sync_dir(&self, dir: &PosixDir) -> Result<()> {
-        self.done(dir.0.path(), "fsync", Operation::SyncDir { dir: dir.0.clone() }).await
+        dir.0.submit("fsync", Operation::SyncDir { dir: dir.0.clone() }).await.map(drop)
     }
 
     async fn read(&self, file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
-        fresh::read(self, file, (offset, len), || self.read_cached(file, offset, len)).await
+        if let Some(cached) = self.read_cached(file, offset, len).await {
+            return Ok(cached);
+        }
+        fresh::read(self, file, (offset, len), || read_to_known_end(file, offset, len)).await
     }
 
     fn read_now(&self, file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
-        let around = Around::new(offset, len);
+        let around = Around::new(file, offset, len);
         let read = || {
             let job = ReadJob::new(file.clone(), around.offset, around.len);
-            perform(Operation::Read(job)).map(|read| around.cut(bytes_read(read)))
+            perform(Operation::Read(job)).map(|read| around.cut(read))
         };
         match read() {
-            Ok(short) if short.len() < len && self.shared => uncached::size(file.fd()).and_then(|_| read()),
+            Ok(short) if short.len() < len && self.may_be_stale() => {
+                uncached::size(file.fd()).and_then(|_| read())
+            }
             read => read,
         }
         .map_err(|errno| storage_error(file.path(), "read", errno))
@@ -319,98 +323,97 @@ impl Storage for PosixStorage {
             let size_bytes = self.stat_file(file).await?.size_bytes;
             return Ok(offsets.into_iter().map(|offset| (offset < size_bytes).then_some(offset)).collect());
         }
-        let next = Operation::NextData { file: file.clone(), offsets };
-        match self.submit(file.path(), "search for data", next).await? {
-            Outcome::Offsets(next) => Ok(next),
-            _ => unreachable!("a search gives an offset"),
+        let search =
+            |file: &PosixFile| offsets.into_iter().map(|at| perform::next_data(file.fd(), at)).collect();
+        file.blocking("search for data", search).await
+    }
+
+    /// # Panics
+    /// If the storage is shared, the file is no data file, and the range is not whole blocks.
+    async fn write(&self, file: &PosixFile, offset: u64, data: Bytes) -> Result<()> {
+        if file.data().is_some() {
+            return self.write_data(file, offset, data).await;
         }
+        let Some(write) = whole_blocks_write(file, offset, data) else { return Ok(()) };
+        file.submit("write", write).await.map(drop)
     }
 
     /// # Panics
     /// If the storage is shared and the range is not whole blocks.
-    async fn write(&self, file: &PosixFile, offset: u64, data: Bytes) -> Result<()> {
-        let Some(job) = write_job(file, offset, data) else { return Ok(()) };
-        self.done(file.path(), "write", Operation::Write(job)).await
-    }
-
-    /// # Panics
-    /// As [`write`](Self::write).
     async fn write_and_sync(&self, file: &PosixFile, offset: u64, data: Bytes) -> Result<()> {
-        let Some(job) = write_job(file, offset, data) else { return self.sync(file).await };
-        self.done(file.path(), "write and fdatasync", Operation::WriteAndSync(job)).await
+        let Some(write) = whole_blocks_write(file, offset, data) else { return self.sync(file).await };
+        let committed = self.queue.commit(write, Operation::Sync { file: file.clone() }).await;
+        committed.map(drop).map_err(|errno| storage_error(file.path(), "write and fdatasync", errno))
     }
 
     async fn sync(&self, file: &PosixFile) -> Result<()> {
-        self.done(file.path(), "fdatasync", Operation::Sync { file: file.clone() }).await
+        if let Some(data) = file.data() {
+            data.on_sync();
+        }
+        file.submit("fdatasync", Operation::Sync { file: file.clone() }).await.map(drop)
     }
 
     async fn set_len(&self, file: &PosixFile, len: u64) -> Result<()> {
-        self.done(file.path(), "truncate", Operation::SetLen { file: file.clone(), len }).await
+        file.blocking("truncate", move |file| retry_on_intr(|| fs::ftruncate(file.fd(), len))).await
     }
 
     async fn reserve(&self, file: &PosixFile, offset: u64, len: u64) -> Result<()> {
         if len == 0 || !self.capabilities().reserve {
             return Ok(());
         }
-        match self.engine.submit(Operation::Reserve { file: file.clone(), offset, len }).await {
-            Ok(_) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            Err(errno) => Err(storage_error(file.path(), "reserve space", errno)),
-        }
+        let reserve = move |file: &PosixFile| perform::is_supported(perform::reserve(file.fd(), offset, len));
+        file.blocking("reserve space", reserve).await.map(drop)
     }
 
     async fn punch(&self, file: &PosixFile, offset: u64, len: u64) -> Result<()> {
         if len == 0 || !self.capabilities().punch {
             return Ok(());
         }
-        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        let punch = Operation::Allocate { file: file.clone(), mode, offset, len };
-        match self.engine.submit(punch).await {
-            Ok(_) => {}
-            // In a pool that was too full to be probed.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.known().punch = false,
-            Err(errno) => return Err(storage_error(file.path(), "punch hole", errno)),
+        let punch = move |file: &PosixFile| {
+            perform::free(file.fd(), FallocateFlags::PUNCH_HOLE, offset..offset + len)
+        };
+        if !file.blocking("punch hole", punch).await? {
+            // The pool was too full to be probed.
+            self.known().punch = false;
         }
         Ok(())
     }
 
     async fn try_lock(&self, file: &PosixFile) -> Result<bool> {
-        let how = FlockOperation::NonBlockingLockExclusive;
-        match self.engine.submit(Operation::Lock { file: file.clone(), how }).await {
-            Ok(_) => {
-                file.note_locked();
-                Ok(true)
-            }
+        let lock = |file: &PosixFile| match retry_on_intr(|| {
+            fs::flock(file.fd(), FlockOperation::NonBlockingLockExclusive)
+        }) {
             Err(Errno::WOULDBLOCK) => Ok(false),
-            Err(errno) => Err(storage_error(file.path(), "flock", errno)),
-        }
+            locked => locked.map(|()| true).inspect(|_| file.note_locked()),
+        };
+        file.blocking("flock", lock).await
     }
 
     async fn unlock(&self, file: &PosixFile) -> Result<()> {
-        let how = FlockOperation::Unlock;
-        self.done(file.path(), "flock", Operation::Lock { file: file.clone(), how }).await
+        file.blocking("flock", |file| retry_on_intr(|| fs::flock(file.fd(), FlockOperation::Unlock))).await
     }
 
     fn keep_open(&self, file: &PosixFile) -> Result<()> {
-        self.engine.keep_open(file.fd()).map_err(|errno| storage_error(file.path(), "keep open", errno))
+        let pinned =
+            self.queue.pin(file.fd()).map_err(|errno| storage_error(file.path(), "keep open", errno));
+        pinned.map(std::mem::forget)
     }
 
     async fn overwrite_in_place(&self, dir: &PosixDir) {
-        let _ = self.engine.submit(Operation::OverwriteInPlace { dir: dir.0.clone() }).await;
+        let _ = dir.0.blocking("set flags", |dir| perform::overwrite_in_place(dir.fd())).await;
     }
 
     async fn free_bytes(&self) -> Result<u64> {
-        self.bytes("", "statvfs", Operation::Space { root: self.root.clone() }).await
+        self.blocking("", "statvfs", |root| perform::free_bytes(root)).await
     }
 }
 
-fn bytes_read(outcome: Outcome) -> Bytes {
-    match outcome {
-        Outcome::Read(bytes) => bytes,
-        _ => unreachable!("reading gives bytes"),
-    }
+fn stat_of(outcome: Outcome) -> FileStat {
+    let Outcome::Stat(stat) = outcome else { unreachable!("stat gives a stat") };
+    stat
 }
 
-/// The blocks around a range, as direct I/O wants them.
+/// What is read for a range: with direct I/O, the whole blocks around it.
 struct Around {
     offset: u64,
     len: usize,
@@ -420,24 +423,24 @@ struct Around {
 }
 
 impl Around {
-    fn new(offset: u64, wanted: usize) -> Self {
-        let before = usize::try_from(offset % BLOCK).expect("less than a block");
-        let len = (before + wanted).next_multiple_of(BLOCK_BYTES);
-        Self { offset: offset - before as u64, len, before, wanted }
+    fn new(file: &PosixFile, offset: u64, wanted: usize) -> Self {
+        let unit = if file.is_direct() { BLOCK_BYTES } else { 1 };
+        let before = usize::try_from(offset % unit as u64).expect("less than a block");
+        Self { offset: offset - before as u64, len: (before + wanted).next_multiple_of(unit), before, wanted }
     }
 
     /// Cuts off what lies before and after the range.
-    fn cut(&self, bytes: Bytes) -> Bytes {
-        let end = bytes.len().min(self.before + self.wanted);
-        bytes.slice(self.before.min(end)..end)
+    fn cut(&self, outcome: Outcome) -> Bytes {
+        let Outcome::Read(mut bytes) = outcome else { unreachable!("reading gives bytes") };
+        bytes.truncate(self.before + self.wanted);
+        bytes.advance(self.before.min(bytes.len()));
+        bytes
     }
 }
 
-fn access_flags(access: Access) -> OFlags {
-    match access {
-        Access::Read | Access::ReadScattered | Access::ReadFinal => OFlags::RDONLY,
-        Access::ReadWrite => OFlags::RDWR,
-    }
+pub(super) fn open_flags(access: Access, direct: bool) -> OFlags {
+    let flags = if access == Access::ReadWrite { OFlags::RDWR } else { OFlags::RDONLY };
+    if direct { flags | OFlags::DIRECT } else { flags }
 }
 
 /// A path below the root. One that would lead out of it is refused: paths are built from numbers and checked names,

@@ -1,118 +1,158 @@
-//! A fixed small pool of threads behind a bounded queue. Threads are started when there is work that no idle one
-//! could take, and live as long as the pool.
+//! The one pool of threads of a process, for system calls that may block.
+//!
+//! Calls come through [`Lane`]s, one or two for each storage. Invariant: a lane can always run one call, and starts another only
+//! while it has fewer than half of the threads that are free. So a volume that hangs takes neither another's last thread, nor its share.
 
 use std::collections::VecDeque;
-use std::os::fd::OwnedFd;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use rustix::io::Errno;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 
-use super::operation::{Finished, Operation};
-use super::perform::perform;
-use super::{OPERATIONS_MAX, THREADS};
+/// The threads that lanes share. The pool exceeds this only by the one call that each lane can always run.
+const SHARED_THREADS: usize = 256;
 
-/// The pool. Dropping it lets the threads finish what is queued, and end.
-pub(super) struct Pool {
-    shared: Arc<Shared>,
-    slots: Arc<Semaphore>,
-}
+/// A thread without work exits after this.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-struct Shared {
-    queue: Mutex<Queue>,
-    arrived: Condvar,
-}
+type Call = Box<dyn FnOnce() + Send>;
 
-#[derive(Default)]
-struct Queue {
-    jobs: VecDeque<Job>,
+/// Calls that have a thread, or are about to get one.
+static RUNNING: AtomicUsize = AtomicUsize::new(0);
+static POOL: Mutex<Pool> = Mutex::new(Pool { ready: VecDeque::new(), threads: 0, idle: 0 });
+static ARRIVED: Condvar = Condvar::new();
+
+struct Pool {
+    ready: VecDeque<(Lane, Call)>,
     threads: usize,
     idle: usize,
-    closed: bool,
 }
 
-struct Job {
-    operation: Operation,
-    answer: oneshot::Sender<Finished>,
-    /// Kept until the operation is done: it bounds the queue. A close has none, since nobody can wait with it.
-    _slot: Option<OwnedSemaphorePermit>,
+/// A queue of calls, started in order.
+#[derive(Clone)]
+pub(super) struct Lane(Arc<Mutex<Calls>>);
+
+struct Calls {
+    threads_max: usize,
+    running: usize,
+    waiting: VecDeque<Call>,
 }
 
-impl Pool {
-    pub(super) fn new() -> Self {
-        let shared = Arc::new(Shared { queue: Mutex::default(), arrived: Condvar::new() });
-        Self { shared, slots: Arc::new(Semaphore::new(OPERATIONS_MAX)) }
+/// No call runs under a lock, so a panic leaves no state half changed.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Lane {
+    pub(super) fn new(threads_max: usize) -> Self {
+        Self(Arc::new(Mutex::new(Calls { threads_max, running: 0, waiting: VecDeque::new() })))
     }
 
-    /// Queues an operation, once there is room, and waits for its end. Dropped while it waits for room, the operation
-    /// never happens; dropped later, it does.
-    pub(super) async fn submit(&self, operation: Operation) -> Finished {
-        let slot = Arc::clone(&self.slots).acquire_owned().await.expect("the semaphore is never closed");
-        let (answer, finished) = oneshot::channel();
-        self.push(Job { operation, answer, _slot: Some(slot) })?;
-        finished.await.unwrap_or(Err(Errno::CANCELED))
+    /// Runs `call` on a thread, even if the future is dropped after its first poll.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        call: impl FnOnce() -> Result<T, Errno> + Send + 'static,
+    ) -> Result<T, Errno> {
+        let (answer, answered) = oneshot::channel();
+        self.spawn(move || drop(answer.send(call())));
+        answered.await.unwrap_or(Err(Errno::AGAIN))
     }
 
-    /// Closes a descriptor, some time.
-    pub(super) fn close(&self, fd: OwnedFd) {
-        let (answer, _) = oneshot::channel();
-        // If no thread can be started, the refused job closes the descriptor where it is dropped: here.
-        let _ = self.push(Job { operation: Operation::Close { fd }, answer, _slot: None });
+    /// Runs `call` on a thread, without waiting for it. If the process can start no thread at all, `call` is dropped.
+    pub(super) fn spawn(&self, call: impl FnOnce() + Send + 'static) {
+        lock(&self.0).waiting.push_back(Box::new(call));
+        self.start_waiting();
     }
 
-    fn push(&self, job: Job) -> Result<(), Errno> {
-        let mut queue = self.shared.lock();
-        if queue.idle <= queue.jobs.len() && queue.threads < THREADS {
-            let shared = Arc::clone(&self.shared);
-            let started =
-                std::thread::Builder::new().name("csnap-storage".into()).spawn(move || shared.work());
-            match started {
-                Ok(_) => queue.threads += 1,
-                Err(_) if queue.threads > 0 => {}
-                Err(_) => return Err(Errno::AGAIN),
+    fn start_waiting(&self) {
+        while let Some(call) = self.admit() {
+            let mut pool = lock(&POOL);
+            if pool.idle <= pool.ready.len() {
+                match std::thread::Builder::new().name("csnap-storage".into()).spawn(work) {
+                    Ok(_) => pool.threads += 1,
+                    Err(_) if pool.threads > 0 => {}
+                    Err(_) => {
+                        drop(pool);
+                        self.finish();
+                        continue;
+                    }
+                }
             }
-        }
-        queue.jobs.push_back(job);
-        drop(queue);
-        self.shared.arrived.notify_one();
-        Ok(())
-    }
-}
-
-impl Drop for Pool {
-    fn drop(&mut self) {
-        self.shared.lock().closed = true;
-        self.shared.arrived.notify_all();
-    }
-}
-
-impl Shared {
-    /// The queue. No operation runs under its lock, so that a panic cannot leave it half changed.
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().expect("nothing panics under this lock")
-    }
-
-    /// A thread's life.
-    fn work(&self) {
-        while let Some(Job { operation, answer, _slot }) = self.next() {
-            // Nobody waits for the answer of a dropped future.
-            let _ = answer.send(perform(operation));
+            pool.ready.push_back((self.clone(), call));
+            drop(pool);
+            ARRIVED.notify_one();
         }
     }
 
-    /// The next job; none when the pool is gone and the queue is empty.
-    fn next(&self) -> Option<Job> {
-        let mut queue = self.lock();
-        loop {
-            if let Some(job) = queue.jobs.pop_front() {
-                return Some(job);
-            }
-            if queue.closed {
-                return None;
-            }
-            queue.idle += 1;
-            queue = self.arrived.wait(queue).expect("nothing panics under this lock");
-            queue.idle -= 1;
+    /// The next call, if the lane may run another.
+    fn admit(&self) -> Option<Call> {
+        let mut calls = lock(&self.0);
+        let share = SHARED_THREADS.saturating_sub(RUNNING.load(Ordering::Relaxed)) / 2;
+        if calls.running >= share.clamp(1, calls.threads_max) {
+            return None;
         }
+        let call = calls.waiting.pop_front()?;
+        calls.running += 1;
+        RUNNING.fetch_add(1, Ordering::Relaxed);
+        Some(call)
+    }
+
+    fn finish(&self) {
+        lock(&self.0).running -= 1;
+        RUNNING.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn work() {
+    while let Some((lane, first)) = next_ready() {
+        let mut next = Some(first);
+        while let Some(call) = next {
+            call();
+            lane.finish();
+            next = lane.admit();
+            lane.start_waiting();
+        }
+    }
+}
+
+/// `None` when the calling thread is to exit.
+fn next_ready() -> Option<(Lane, Call)> {
+    let mut pool = lock(&POOL);
+    pool.idle += 1;
+    (pool, _) = ARRIVED
+        .wait_timeout_while(pool, IDLE_TIME_MAX, |pool| pool.ready.is_empty())
+        .unwrap_or_else(PoisonError::into_inner);
+    pool.idle -= 1;
+    let next = pool.ready.pop_front();
+    pool.threads -= usize::from(next.is_none());
+    next
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{RwLock, mpsc};
+
+    use super::*;
+
+    #[test]
+    fn lanes_that_hang_leave_threads_to_others() {
+        const LANES: usize = 30;
+        static DISK: RwLock<()> = RwLock::new(());
+        let hangs = DISK.write().expect("it is free");
+        let (done, finished) = mpsc::channel();
+        for lane in (0..LANES).map(|_| Lane::new(64)) {
+            for done in std::iter::repeat_n(done.clone(), 100) {
+                lane.spawn(move || done.send(DISK.read().is_ok()).expect("the test listens"));
+            }
+        }
+        let threads = lock(&POOL).threads;
+        Lane::new(64).spawn(move || done.send(false).expect("the test listens"));
+        let first = finished.recv_timeout(Duration::from_secs(20));
+        drop(hangs);
+        assert_eq!(first, Ok(false), "the healthy lane got a thread");
+        assert!(threads < SHARED_THREADS + 2 * LANES, "{threads} threads");
+        assert_eq!(finished.iter().count(), LANES * 100, "the calls that waited ran too");
     }
 }

@@ -1,9 +1,7 @@
 //! The system calls that make a network file system's client ask its server again. They block.
 //!
-//! [`PosixStorage`](super::PosixStorage) uses them in every lookup on a shared pool. Code that opens pool files itself calls them
-//! directly.
+//! [`PosixStorage`](super::PosixStorage) uses them in every lookup on a shared pool.
 
-use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
@@ -35,22 +33,8 @@ pub fn size(file: impl AsFd) -> Result<u64, Errno> {
     Ok(statx(&file, c"", flags, StatxFlags::BASIC_STATS)?.stx_size)
 }
 
-/// Runs `open`, which looks up `path`, so that it sees the names that other hosts have created or replaced.
-///
-/// # Errors
-/// Those of `open`.
-pub fn open<T>(path: &Path, open: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    if let Some(dir) = path.parent() {
-        refresh_path(dir);
-    }
-    match open() {
-        // The name was cached for a file that another host has replaced; the failure has dropped that entry.
-        Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => open(),
-        opened => opened,
-    }
-}
-
-fn refresh_path(dir: &Path) {
+/// Makes later lookups in the directory with this absolute path see what other hosts have created or replaced.
+pub(super) fn refresh_path(dir: &Path) {
     if refresh_dir(CWD, dir) == Err(Errno::NOENT)
         && let Some(parent) = dir.parent()
     {

@@ -15,8 +15,7 @@ use nix::libc;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-/// The run of a process: random bytes.
-type Run = [u8; 16];
+use crate::Run;
 
 /// Bytes that stand for runs. Those of nodes follow them.
 const RUNS: i64 = 1 << 56;
@@ -73,6 +72,13 @@ pub fn is_had_alone(file: &File) -> io::Result<bool> {
         flock(file, FlockOperation::Unlock)?;
     }
     Ok(!is_free)
+}
+
+/// Gives up whichever locks `head` holds.
+pub(super) fn unlock(head: &File) -> Result<(), Errno> {
+    fcntl(head, FcntlArg::F_OFD_SETLK(&mark(libc::F_UNLCK, None)))
+        .map_err(|errno| Errno::from_raw_os_error(errno as i32))?;
+    flock(head, FlockOperation::Unlock)
 }
 
 fn try_flock(file: &File, operation: FlockOperation) -> io::Result<bool> {

@@ -62,7 +62,13 @@ impl Cache {
                 stat.size_bytes = self.sizes.get(&file.inode()).copied().unwrap_or(stat.size_bytes);
             }
             // A node knows its own changes.
-            (Operation::Write { file, .. } | Operation::SetLen { file, .. }, _) => {
+            (
+                Operation::Write { file, .. }
+                | Operation::SetLen { file, .. }
+                | Operation::Extend { file, .. }
+                | Operation::SetByte { file, .. },
+                _,
+            ) => {
                 self.refresh_size(state, file.inode());
             }
             (

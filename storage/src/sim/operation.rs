@@ -6,7 +6,7 @@ use super::dir::DirData;
 use super::file::{FileData, assert_aligned};
 use super::state::{Node, State, failed};
 use super::storage::{SimDir, SimFile};
-use crate::{Access, Result, Stat};
+use crate::{Access, BLOCK_BYTES, Result, Stat};
 
 const EBADF: i32 = 9;
 
@@ -29,6 +29,8 @@ pub(super) enum Operation {
     Write { file: SimFile, offset: u64, data: Bytes },
     Sync { file: SimFile },
     SetLen { file: SimFile, len: u64 },
+    Extend { file: SimFile, len: u64 },
+    SetByte { file: SimFile, offset: u64, value: u8 },
     Reserve { file: SimFile, offset: u64, len: u64 },
     Punch { file: SimFile, offset: u64, len: u64 },
     TryLock { file: SimFile },
@@ -88,9 +90,9 @@ impl Operation {
             Self::Rename { .. } => OperationKind::Rename,
             Self::SyncDir { .. } => OperationKind::SyncDir,
             Self::Read { .. } | Self::NextData { .. } => OperationKind::Read,
-            Self::Write { .. } => OperationKind::Write,
+            Self::Write { .. } | Self::SetByte { .. } => OperationKind::Write,
             Self::Sync { .. } => OperationKind::Sync,
-            Self::SetLen { .. } => OperationKind::SetLen,
+            Self::SetLen { .. } | Self::Extend { .. } => OperationKind::SetLen,
             Self::Reserve { .. } => OperationKind::Reserve,
             Self::Punch { .. } => OperationKind::Punch,
             Self::TryLock { .. } => OperationKind::TryLock,
@@ -118,6 +120,8 @@ impl Operation {
             | Self::Write { file, .. }
             | Self::Sync { file }
             | Self::SetLen { file, .. }
+            | Self::Extend { file, .. }
+            | Self::SetByte { file, .. }
             | Self::Reserve { file, .. }
             | Self::Punch { file, .. }
             | Self::TryLock { file }
@@ -132,6 +136,7 @@ impl Operation {
             Self::Write { file, offset, data } => {
                 state.file(file.inode()).missing_blocks(*offset, data.len() as u64)
             }
+            Self::SetByte { file, offset, .. } => state.file(file.inode()).missing_blocks(*offset, 1),
             Self::Reserve { file, offset, len } if state.capabilities.reserve => {
                 state.file(file.inode()).missing_blocks(*offset, *len)
             }
@@ -145,7 +150,12 @@ impl Operation {
             assert_aligned(*offset, data.len());
             file.check_writable("write")?;
         }
-        if let Self::SetLen { file, .. } | Self::Reserve { file, .. } | Self::Punch { file, .. } = self {
+        if let Self::SetLen { file, .. }
+        | Self::Extend { file, .. }
+        | Self::SetByte { file, .. }
+        | Self::Reserve { file, .. }
+        | Self::Punch { file, .. } = self
+        {
             file.check_writable("change")?;
         }
         if let Self::TryLock { file } = self {
@@ -168,6 +178,19 @@ impl Operation {
             Self::Write { file, offset, data } => {
                 let seq = state.next_seq();
                 state.file_mut(file.inode()).write(seq, *offset, data, survives);
+                Ok(())
+            }
+            Self::Extend { file, len } => {
+                let (seq, size) = (state.next_seq(), state.file(file.inode()).size());
+                state.file_mut(file.inode()).set_len(seq, size.max(*len));
+                Ok(())
+            }
+            Self::SetByte { file, offset, value } => {
+                let (seq, start) = (state.next_seq(), offset - offset % BLOCK_BYTES as u64);
+                let mut block = state.file(file.inode()).read(start, BLOCK_BYTES).to_vec();
+                block.resize(BLOCK_BYTES, 0);
+                block[usize::try_from(offset - start).expect("within a block")] = *value;
+                state.file_mut(file.inode()).write(seq, start, &block.into(), survives);
                 Ok(())
             }
             Self::SetLen { file, len } => {

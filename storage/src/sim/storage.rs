@@ -13,7 +13,7 @@ use super::operation::{Answer, Operation};
 use super::world::{HandleId, Incarnation, Slot, World};
 use super::{Caching, SimNode};
 use crate::fresh::{self, HostCache};
-use crate::{Access, Capabilities, Result, Stat, Storage, StorageError};
+use crate::{Access, Capabilities, Result, Stat, Storage, StorageError, VolumeStorage, Writer};
 
 /// One node's storage, in one life of that node. After the node was killed, or the power was lost, its operations
 /// never complete: whoever waits for them is dead.
@@ -341,5 +341,45 @@ impl Storage for SimStorage {
             Answer::Count(bytes) => Ok(bytes),
             _ => unreachable!("the question is answered with a count"),
         }
+    }
+}
+
+/// Writes are whole blocks here, as guests of the simulation make them. Nothing is ever cached.
+impl VolumeStorage for SimStorage {
+    async fn extend(&self, file: &SimFile, len: u64) -> Result<()> {
+        self.unit(Operation::Extend { file: file.clone(), len }).await
+    }
+
+    async fn set_bytes_and_sync(&self, file: &SimFile, offsets: Vec<u64>, value: u8) -> Result<()> {
+        for offset in offsets {
+            self.unit(Operation::SetByte { file: file.clone(), offset, value }).await?;
+        }
+        let synced = self.sync(file).await;
+        if synced.is_err() {
+            self.forget_unwritten(file).await;
+        }
+        synced
+    }
+
+    async fn sync_with_length(&self, file: &SimFile) -> Result<()> {
+        self.extend(file, 0).await?;
+        self.sync(file).await
+    }
+
+    /// Takes time, and makes nothing durable.
+    async fn write_back(&self, file: &SimFile, _has_time: impl Fn() -> bool) -> Result<()> {
+        self.stat_file(file).await.map(drop)
+    }
+
+    async fn forget_unwritten(&self, file: &SimFile) {
+        let state = &mut self.world.borrow_mut().state;
+        if state.has_file(file.inode()) {
+            state.file_mut(file.inode()).forget_unwritten();
+        }
+    }
+
+    /// A killed node leaves no I/O in flight, so one of several writers needs no lock.
+    async fn try_lock_writer(&self, file: &SimFile, writer: &Writer) -> Result<bool> {
+        Ok(writer.is_one_of_several || self.try_lock(file).await?)
     }
 }

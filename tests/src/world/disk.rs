@@ -52,6 +52,9 @@ impl World {
             (Some(Process::Exporter(_)), OperationKind::Read, Some("head")) => slow.head_read,
             (Some(Process::Exporter(_)), OperationKind::Read, Some("store")) => slow.store_read,
             (Some(Process::Server(_)), OperationKind::Read, Some("head")) => slow.copy,
+            (Some(Process::Server(_)), OperationKind::Read, _) if path.contains("/pages-") => {
+                return slow.page_read;
+            }
             _ => 0,
         };
         if most > 0 && self.sim.rng.chance(0.3) { self.sim.rng.below(most) } else { 0 }

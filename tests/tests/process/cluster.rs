@@ -124,6 +124,11 @@ impl Cluster {
         Self { dir, nodes, wrapper, nbd: "127.0.0.1:0".to_owned(), disk: None, up: None, has_thin: false }
     }
 
+    /// Whether the volume `demo` is thin.
+    pub(crate) fn is_thin(&self) -> bool {
+        self.has_thin
+    }
+
     /// The file system of [`Cluster::start_on_disk`].
     pub(crate) fn disk(&self) -> &Disk {
         self.disk.as_ref().expect("it has one of its own")
@@ -136,6 +141,11 @@ impl Cluster {
         cluster.configure(changes);
         cluster.up();
         cluster
+    }
+
+    /// As [`Cluster::start_configured`], with I/O that strace can see.
+    pub(crate) fn start_traceable(nodes: u32, changes: &[(&str, &str)]) -> Self {
+        Self::start_configured(nodes, &[changes, &[("io = \"auto\"", "io = \"threads\"")]].concat())
     }
 
     /// Changes every node's configuration, for the next `up`.

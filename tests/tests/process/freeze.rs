@@ -116,7 +116,7 @@ fn assert_held(cluster: &Cluster, exporter: u32) {
 
 #[test]
 fn an_exporter_frozen_past_its_session_with_a_write_in_hand_keeps_its_volume_until_it_is_reaped() {
-    let cluster = Cluster::start_configured(2, &[SHORT_LEASE]);
+    let cluster = Cluster::start_traceable(2, &[SHORT_LEASE]);
     let mut held = Nbd::must_open(&cluster.socket(1), "demo");
     let exporter = cluster.pid("n1", "export_pid");
     freeze_with_writes_in_hand(&cluster, &mut held, exporter, 1);

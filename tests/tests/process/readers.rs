@@ -26,7 +26,7 @@ const FREEZES: u32 = 5;
 
 /// Two nodes: the guest writes at the first, the snapshot is read at the second. What the snapshot holds.
 fn start() -> (Cluster, Vec<u8>) {
-    prepare(Cluster::start(2))
+    prepare(Cluster::start_without_uring(2))
 }
 
 fn prepare(cluster: Cluster) -> (Cluster, Vec<u8>) {
@@ -146,7 +146,7 @@ fn blocked(cluster: &Cluster) -> Option<String> {
 /// Freezes a reader that locks while it reads the head; its writer waits, also for the next server, until the reader `goes`.
 fn hold_a_writer_up(case: &str, goes: impl FnOnce(&Cluster, &mut Nbd, u32, &[u8])) {
     let three = ("snapshot_reads = \"four-message\"", "snapshot_reads = \"three-message\"");
-    let (cluster, content) = prepare(Cluster::start_configured(2, &[three]));
+    let (cluster, content) = prepare(Cluster::start_traceable(2, &[three]));
     let mut reader = Nbd::must_open(&cluster.socket(2), "demo@a");
     let exporter = cluster.pid("n2", "export_pid");
     let calls = "pread64,preadv,preadv2";

@@ -29,7 +29,7 @@ struct Slow {
 
 impl Slow {
     fn new() -> Self {
-        let cluster = Cluster::start(1);
+        let cluster = Cluster::start_without_uring(1);
         let mut disk = Nbd::must_open(&cluster.socket(1), "demo");
         for offset in [0].into_iter().chain(FAR) {
             assert_eq!(disk.write(offset, &[3; 16 * BLOCK as usize]), 0);
@@ -79,16 +79,20 @@ impl Slow {
         waits.expect("it was waited for")
     }
 
-    /// Reads there, then warm data. Returns the first request if it was overtaken.
+    /// Reads there, then warm data twice. Returns the first request if it was overtaken both times.
     fn read_and_overtake(&mut self, offset: u64) -> Option<u64> {
-        let (cold, warm) = (self.read(offset), self.read(0));
-        let (first, error) = self.disk.reply();
-        assert_eq!((error, self.disk.data(BLOCK as usize).len()), (0, BLOCK as usize));
-        if first == cold {
-            // Asking whether it is there makes the kernel fetch it; a quick disk had done so before it answered.
-            self.answered_read(warm, "the read behind it");
+        let cold = self.read(offset);
+        for _ in 0..2 {
+            let warm = self.read(0);
+            let (first, error) = self.disk.reply();
+            assert_eq!((error, self.disk.data(BLOCK as usize).len()), (0, BLOCK as usize));
+            if first == cold {
+                // Asking whether it is there makes the kernel fetch it; a quick disk had done so before a thread was needed.
+                self.answered_read(warm, "the read behind it");
+                return None;
+            }
         }
-        (first == warm).then_some(cold)
+        Some(cold)
     }
 
     /// The next answer is to this request, and good.

@@ -50,7 +50,10 @@ impl Space {
         wait_until("the space is back", || used(cluster).abs_diff(self.used) * 100 <= self.used);
         let after = used(cluster);
         // Sums of what is at rest stay with it.
-        let usual = self.store_kib + self.store_kib / 1000 + 64;
+        let sums_kib = self.store_kib / 1000 + 64;
+        // So does ext4's index of a layer that was written at random: 12 bytes an extent, in blocks that may be half empty.
+        let index_kib = if cluster.is_thin() { BLOCKS * 12 * 2 / 1024 } else { 0 };
+        let usual = self.store_kib + sums_kib + index_kib;
         wait_until("the file system has it back", || store_on_disk(cluster) <= usual);
         let followed = deleted.elapsed();
         println!(

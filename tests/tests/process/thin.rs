@@ -21,7 +21,7 @@ fn snapshots_and_clones_keep_what_they_held() {
     let (first, second) = (filled(&cluster, "first", 24), filled(&cluster, "second", 24));
     cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&first)]);
     let shown = json(&cluster, &["volume", "show", "v"]);
-    assert_eq!((&shown["layout"], &shown["chunk_bytes"]), (&"thin".into(), &16384.into()));
+    assert_eq!((&shown["layout"], &shown["chunk_bytes"]), (&"thin".into(), &4096.into()));
     cluster.csnap(&["snapshot", "create", "v@a"]);
     cluster.csnap(&["clone", "v@a", "c"]);
     same(&cluster, "c", &first);
@@ -84,7 +84,7 @@ fn a_diff_goes_through_clones_of_clones() {
         chunks.iter().for_each(|chunk| assert_eq!(disk.write(chunk * CHUNK, &[7; BLOCK as usize]), 0));
         assert_eq!(disk.flush(), 0);
     };
-    cluster.csnap(&["volume", "create", "image", "--layout", "thin", "--size", "1M"]);
+    cluster.csnap(&["volume", "create", "image", "--layout", "thin", "--chunk", "16K", "--size", "1M"]);
     write("image", &[0, 63]);
     cluster.csnap(&["snapshot", "create", "image@v1"]);
     write("image", &[2]);

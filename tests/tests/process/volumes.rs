@@ -367,7 +367,7 @@ fn changes_cost_what_changed_and_a_killed_receive_goes_on_to_the_same_hash() {
     const SIZE: u64 = 200 * MIB;
     let (here, there) = (Cluster::start(1), Cluster::start(1));
     let image = filled(&here, "image", (SIZE / MIB) as usize);
-    here.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&image)]);
+    here.csnap(&["volume", "create", "v", "--layout", "thin", "--chunk", "16K", "--from", path(&image)]);
     here.csnap(&["snapshot", "create", "v@a"]);
     let (layouts, whole) = (["in-place", "thin"], sent(&here, "v@a"));
     for layout in layouts {

@@ -1,14 +1,11 @@
 //! Reads: answered at once where the export can, a large structured one piece by piece.
-//!
-//! Invariant: the data of a reply follows its header; while some of it waits for room ([`Connection`]'s body), nothing else
-//! is put into the output.
 
 use bytes::Bytes;
 use csnap_proto::blob::is_zero;
 
 use super::Connection;
 use crate::core::form::Tag;
-use crate::core::limits::{PIECE_BYTES, REPLY_ROOM_BYTES, WAITING_PART_BYTES, WHOLE_READ_BYTES};
+use crate::core::limits::{PIECE_BYTES, WAITING_PART_BYTES, WHOLE_READ_BYTES};
 use crate::core::reply::{self, Part};
 use crate::export::{Attempt, Export};
 use crate::shell::listen::Stream;
@@ -77,8 +74,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             self.put_hole(tag, part);
         } else {
             reply::data_header(&mut self.output, form, tag, part);
-            self.body = data;
-            self.pour_body();
+            self.bodies.push(&self.output, data);
         }
         if rest.offset < end {
             self.readings.push_back(rest);
@@ -88,15 +84,6 @@ impl<S: Stream, E: Export> Connection<S, E> {
     fn put_hole(&mut self, tag: Tag, part: Part) {
         self.spared += part.len;
         reply::hole(&mut self.output, self.terms.form, tag, part);
-    }
-
-    /// Moves as much of the body into the output as fits.
-    pub(super) fn pour_body(&mut self) {
-        if !self.body.is_empty() {
-            let room = self.output.room().saturating_sub(REPLY_ROOM_BYTES);
-            let poured = self.body.split_to(self.body.len().min(room));
-            self.output.put(&poured);
-        }
     }
 }
 

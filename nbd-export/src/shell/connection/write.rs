@@ -2,7 +2,7 @@
 //!
 //! Invariant: a large write is answered once, when its whole payload has arrived and no part of it waits.
 
-use bytes::Bytes;
+use csnap_storage::AlignedBuffer;
 
 use super::Connection;
 use crate::core::form::Tag;
@@ -18,6 +18,42 @@ pub(super) struct Receiving {
     write: WriteId,
     offset: u64,
     left: usize,
+    /// The next bytes, if the export could not take them at once.
+    part: Option<Part>,
+}
+
+/// Part of a large write, received straight into the buffer that the disk will read.
+pub(super) struct Part {
+    buffer: AlignedBuffer,
+    filled: usize,
+}
+
+impl Receiving {
+    pub(super) fn unfilled_part(&mut self) -> Option<&mut Part> {
+        self.part.as_mut().filter(|part| !part.is_full())
+    }
+
+    /// The longest part of at most `available` bytes that ends with the write, or where it may be cut.
+    fn next_len(&self, available: usize) -> usize {
+        let len = available.min(self.left).min(WAITING_PART_BYTES);
+        let cut = (self.offset + len as u64) / PIECE_ALIGN * PIECE_ALIGN;
+        let to_cut = usize::try_from(cut.saturating_sub(self.offset)).expect("below the payload");
+        if len < self.left { to_cut } else { len }
+    }
+}
+
+impl Part {
+    fn is_full(&self) -> bool {
+        self.filled == self.buffer.as_ref().len()
+    }
+
+    pub(super) fn free(&mut self) -> &mut [u8] {
+        &mut self.buffer.as_mut_slice()[self.filled..]
+    }
+
+    pub(super) fn commit(&mut self, count: usize) {
+        self.filled += count;
+    }
 }
 
 /// A large write until it is answered.
@@ -40,7 +76,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             let write = WriteId(self.next_write);
             self.next_write += 1;
             self.writes.insert(write, Parts { tag, fua, arrived: false, waiting: 0, failed: None });
-            self.receiving = Some(Receiving { write, offset: tag.offset, left: len });
+            self.receiving = Some(Receiving { write, offset: tag.offset, left: len, part: None });
             return true;
         }
         let Some(data) = self.input.filled().get(header..header + len) else { return false };
@@ -48,7 +84,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
         match attempt {
             Attempt::Done if fua => self.work.flush(tag),
             Attempt::Done => reply::done(&mut self.output, self.terms.form, tag),
-            Attempt::WouldBlock => self.work.write(tag, Bytes::copy_from_slice(data), fua),
+            Attempt::WouldBlock => self.work.write(tag, AlignedBuffer::copy_of(data).freeze(), fua),
             Attempt::Failed(error) => self.refuse(tag, &error),
         }
         self.input.consume(header + len);
@@ -57,34 +93,42 @@ impl<S: Stream, E: Export> Connection<S, E> {
 
     /// Writes what has arrived of a large write, up to where it may be cut.
     pub(super) fn receive_piece(&mut self) -> bool {
-        let Some(Receiving { write, offset, left }) = self.receiving else { return false };
-        let mut len = self.input.len().min(left).min(WAITING_PART_BYTES);
-        if len < left {
-            let cut = (offset + len as u64) / PIECE_ALIGN * PIECE_ALIGN;
-            len = cut.checked_sub(offset).map_or(0, |len| usize::try_from(len).expect("below the payload"));
-        }
-        if len == 0 {
-            return false;
-        }
+        let Some(receiving) = &mut self.receiving else { return false };
+        let (write, offset) = (receiving.write, receiving.offset);
         let parts = self.writes.get_mut(&write).expect("a write stays until it has arrived");
-        if parts.failed.is_none() {
-            let data = &self.input.filled()[..len];
-            match self.export.try_write(offset, data) {
-                Attempt::Done => {}
-                Attempt::WouldBlock => {
-                    parts.waiting += 1;
-                    self.work.write_part(write, offset, Bytes::copy_from_slice(data));
-                }
-                Attempt::Failed(error) => parts.failed = Some(error),
+        let len = if let Some(part) = &mut receiving.part {
+            let count = self.input.len().min(part.free().len());
+            part.free()[..count].copy_from_slice(&self.input.filled()[..count]);
+            part.commit(count);
+            self.input.consume(count);
+            let Some(Part { buffer, filled }) = receiving.part.take_if(|part| part.is_full()) else {
+                return false;
+            };
+            parts.waiting += 1;
+            self.work.write_part(write, offset, buffer.freeze());
+            filled
+        } else {
+            let len = receiving.next_len(self.input.len());
+            if len == 0 {
+                return false;
             }
-        }
-        self.input.consume(len);
-        if len == left {
+            match parts.failed.is_none().then(|| self.export.try_write(offset, &self.input.filled()[..len])) {
+                None | Some(Attempt::Done) => {}
+                Some(Attempt::Failed(error)) => parts.failed = Some(error),
+                Some(Attempt::WouldBlock) => {
+                    let buffer = AlignedBuffer::recycled(receiving.next_len(usize::MAX));
+                    receiving.part = Some(Part { buffer, filled: 0 });
+                    return true;
+                }
+            }
+            self.input.consume(len);
+            len
+        };
+        (receiving.offset, receiving.left) = (offset + len as u64, receiving.left - len);
+        if receiving.left == 0 {
             parts.arrived = true;
             self.receiving = None;
             self.finish_write(write);
-        } else {
-            self.receiving = Some(Receiving { write, offset: offset + len as u64, left: left - len });
         }
         true
     }

@@ -98,6 +98,14 @@ pub fn capabilities(dir: impl AsFd, direct: bool) -> io::Result<Capabilities> {
     Ok(capabilities)
 }
 
+/// The same for the directory at `path`.
+///
+/// # Errors
+/// As [`probe`].
+pub fn capabilities_at(path: &Path, direct: bool) -> io::Result<Capabilities> {
+    capabilities(std::fs::File::open(path)?, direct)
+}
+
 /// A name that no other probe uses. A pool may be created in a directory that has hidden files.
 fn temporary_name() -> String {
     format!(".csnap-probe-{:016x}", RandomState::new().hash_one(std::process::id()))

@@ -12,8 +12,8 @@ use rustix::io::Errno;
 
 use super::{Row, Verdict, temporary_name};
 use crate::posix::perform::{FILE_MODE, reserve};
-use crate::posix::{AlignedBuffer, uncached};
-use crate::{BLOCK_BYTES, Capabilities};
+use crate::posix::uncached;
+use crate::{AlignedBuffer, BLOCK_BYTES, Capabilities};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 

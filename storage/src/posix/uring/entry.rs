@@ -1,6 +1,6 @@
 //! One operation in the terms of the ring: what the kernel is told, and what its answer means.
 
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use io_uring::{opcode, squeue, types};
 use rustix::fs::{AtFlags, Statx, StatxFlags};
@@ -30,17 +30,16 @@ pub(super) fn statx_box(operation: &Operation) -> Option<StatxBox> {
     needed.then(|| Box::new(unsafe { std::mem::zeroed() }))
 }
 
-/// The entry of an operation's next step; none if it is not one for the ring. Its pointers lead into the heap memory
+/// The entry of an operation's next step. Its pointers lead into the heap memory
 /// of `operation` and into `statx`, which must both outlive the kernel's answer, and not be touched before it.
-pub(super) fn entry(operation: &mut Operation, statx: Option<&mut StatxBox>) -> Option<squeue::Entry> {
-    let entry = match operation {
+pub(super) fn entry(operation: &mut Operation, statx: Option<&mut StatxBox>) -> squeue::Entry {
+    match operation {
         Operation::Open { root, path, flags } => {
             opcode::OpenAt::new(types::Fd(root.as_raw_fd()), path.as_ptr())
                 .flags(flags.bits().cast_signed())
                 .mode(FILE_MODE.as_raw_mode())
                 .build()
         }
-        Operation::Close { fd } => opcode::Close::new(types::Fd(fd.as_raw_fd())).build(),
         Operation::MakeDir { root, path } => opcode::MkDirAt::new(types::Fd(root.as_raw_fd()), path.as_ptr())
             .mode(DIR_MODE.as_raw_mode())
             .build(),
@@ -59,10 +58,10 @@ pub(super) fn entry(operation: &mut Operation, statx: Option<&mut StatxBox>) -> 
             opcode::RenameAt::new(root, from.as_ptr(), root, to.as_ptr()).build()
         }
         Operation::StatPath { root, path } => {
-            statx_entry(root.as_raw_fd(), path.as_ptr(), AtFlags::empty(), statx?)
+            statx_entry(root.as_raw_fd(), path.as_ptr(), AtFlags::empty(), statx)
         }
         Operation::StatFile { file } => {
-            statx_entry(file.fd().as_raw_fd(), c"".as_ptr(), AtFlags::EMPTY_PATH, statx?)
+            statx_entry(file.fd().as_raw_fd(), c"".as_ptr(), AtFlags::EMPTY_PATH, statx)
         }
         Operation::Read(job) => {
             let (fd, position) = (types::Fd(job.file.fd().as_raw_fd()), job.position());
@@ -78,33 +77,12 @@ pub(super) fn entry(operation: &mut Operation, statx: Option<&mut StatxBox>) -> 
             opcode::Fsync::new(types::Fd(file.fd().as_raw_fd())).flags(types::FsyncFlags::DATASYNC).build()
         }
         Operation::SyncDir { dir } => opcode::Fsync::new(types::Fd(dir.fd().as_raw_fd())).build(),
-        Operation::Allocate { file, mode, offset, len } => {
-            opcode::Fallocate::new(types::Fd(file.fd().as_raw_fd()), *len)
-                .offset(*offset)
-                .mode(mode.bits().cast_signed())
-                .build()
-        }
-        Operation::WriteAndSync(_)
-        | Operation::SetLen { .. }
-        | Operation::Reserve { .. }
-        | Operation::RefreshDir { .. }
-        | Operation::RefreshSize { .. }
-        | Operation::OverwriteInPlace { .. }
-        | Operation::Probe { .. }
-        | Operation::NextData { .. }
-        | Operation::List { .. }
-        | Operation::Lock { .. }
-        | Operation::Space { .. }
-        | Operation::DeviceAt { .. }
-        | Operation::Device { .. } => return None,
-    };
-    Some(entry)
+    }
 }
 
 /// The opcodes that [`entry`] uses.
-pub(super) const OPCODES: [u8; 11] = [
+pub(super) const OPCODES: [u8; 9] = [
     opcode::OpenAt::CODE,
-    opcode::Close::CODE,
     opcode::MkDirAt::CODE,
     opcode::UnlinkAt::CODE,
     opcode::LinkAt::CODE,
@@ -113,7 +91,6 @@ pub(super) const OPCODES: [u8; 11] = [
     opcode::Read::CODE,
     opcode::Write::CODE,
     opcode::Fsync::CODE,
-    opcode::Fallocate::CODE,
 ];
 
 /// What `result`, the kernel's answer to the operation's last entry, means.
@@ -153,21 +130,13 @@ pub(super) fn step(operation: &mut Operation, statx: Option<&StatxBox>, result: 
     }
 }
 
-/// Takes an operation apart that is over. A descriptor that the kernel closed must not be closed again: the number
-/// may be another file's by now.
-pub(super) fn dispose(operation: Operation) {
-    if let Operation::Close { fd } = operation {
-        let _ = fd.into_raw_fd();
-    }
-}
-
 fn statx_entry(
     fd: i32,
     path: *const std::ffi::c_char,
     flags: AtFlags,
-    statx: &mut StatxBox,
+    statx: Option<&mut StatxBox>,
 ) -> squeue::Entry {
-    let answer: *mut Statx = &mut **statx;
+    let answer: *mut Statx = &mut **statx.expect("a stat has room for its answer");
     opcode::Statx::new(types::Fd(fd), path, answer.cast())
         .flags(flags.bits().cast_signed())
         .mask(StatxFlags::BASIC_STATS.bits())
@@ -184,15 +153,16 @@ mod tests {
 
     use super::*;
     use crate::posix::Backend;
-    use crate::posix::engine::Engine;
-    use crate::posix::file::PosixFile;
+    use crate::posix::engine::{Engine, Queue};
+    use crate::posix::file::{IoMode, PosixFile};
     use crate::posix::operation::ReadJob;
 
     #[test]
     fn no_sync_that_began_is_repeated() {
-        let engine = Arc::new(Engine::new(Backend::Threads).expect("threads are always to be had"));
+        let engine = Engine::new(Backend::Threads).expect("threads are always to be had");
         let opened = OwnedFd::from(std::fs::File::open("/dev/null").expect("it is there"));
-        let file = PosixFile::new(opened, "null", false, engine);
+        let mode = IoMode { direct: false, on_ring: false };
+        let file = PosixFile::new(opened, "null", mode, Arc::new(Queue::new(&engine, 1, 1)), None);
         let operations = |errno: Errno| {
             let repeated =
                 |mut operation| matches!(step(&mut operation, None, -errno.raw_os_error()), Step::Again);

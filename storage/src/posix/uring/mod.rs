@@ -1,52 +1,54 @@
-//! One io_uring for a storage: operations are submitted by whoever asks for them, and completed by a task that the
-//! ring's eventfd wakes, or on the spot if the kernel had the answer at once.
+//! An io_uring, and the task that drives it.
 //!
-//! This is the only module with `unsafe`. What it must guarantee: everything that an entry points to (buffers, paths,
-//! the answer of a `statx`, descriptors) is owned by the entry's [`InFlight`], which lives in the table until the
-//! kernel's answer arrived, whatever happens to the future that waits for it. So nothing is freed under the kernel,
-//! and the price is that the end of the runtime waits for I/O in flight ([`Reaper`]).
+//! Callers queue operations for the task. On a runtime with one thread the task runs after every other task that is ready, so one
+//! system call submits all that they have queued.
+//!
+//! This is the only module with `unsafe`. Everything that an entry points to (buffers, paths, the answer of a `statx`, descriptors)
+//! belongs to its [`InFlight`], which stays in the table until the kernel has answered, even if the caller's future is dropped. The
+//! price is that a runtime waits for I/O in flight when it ends.
 
 mod entry;
 
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::future::poll_fn;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::task::{Context, Poll};
 
 use io_uring::{IoUring, Probe};
-use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use self::entry::{OPCODES, StatxBox, Step};
-use super::OPERATIONS_MAX;
 use super::operation::{Finished, Operation};
 
-/// Entries of the submission queue: as many as can be in flight, so that one always has room. Closes, which nobody
-/// waits for, get as many places as operations. The completion queue is twice as long and so never overflows.
+/// The largest batch of submissions. More operations may be in flight: the kernel keeps completions that overflow their queue.
 const ENTRIES: u32 = 512;
-const IN_FLIGHT_MAX: usize = ENTRIES as usize;
-const _: () = assert!(IN_FLIGHT_MAX == 2 * OPERATIONS_MAX);
 
-/// The ring. Dropping it lets what is in flight finish.
+/// The kernel's workers, which do what cannot start without blocking. A hung volume holds at most
+/// [`VOLUME_OPERATIONS_MAX`](super::VOLUME_OPERATIONS_MAX) of them, so seven volumes of one ring can hang before another notices.
+const KERNEL_WORKERS_MAX: u32 = 512;
+
+/// Files that can be [`Pinned`] at once: one for each connection of an exporter.
+const PINS_MAX: u32 = 4096;
+
+/// The ring. Dropping it lets the operations in flight finish.
 pub(super) struct Ring {
-    shared: Arc<Shared>,
-    slots: Arc<Semaphore>,
+    queue: mpsc::UnboundedSender<InFlight>,
+    kernel: Arc<Mutex<Kernel>>,
 }
 
-struct Shared {
-    state: Mutex<State>,
-    /// Written by the kernel for every completion.
-    event: OwnedFd,
-}
-
-struct State {
+struct Kernel {
     ring: IoUring,
-    /// By the user data of its entry.
+    /// By the user data of their entries.
     in_flight: Vec<Option<InFlight>>,
     free: Vec<usize>,
-    /// Nobody reaps any more, or will soon not: nothing new is taken.
-    closed: bool,
+    /// Operations of the table whose next entry is not in the submission queue yet.
+    unsubmitted: Vec<usize>,
+    /// Unused slots of the ring's file table.
+    free_pins: Vec<u32>,
 }
 
 /// An operation that the kernel may be looking at.
@@ -54,220 +56,185 @@ struct InFlight {
     operation: Operation,
     statx: Option<StatxBox>,
     answer: oneshot::Sender<Finished>,
-    /// Bounds what is in flight; a close has none.
-    _slot: Option<OwnedSemaphorePermit>,
+    /// Bounds the operations of its storage.
+    _slot: OwnedSemaphorePermit,
 }
 
-/// Operations that are over, to be delivered when the ring is not locked: dropping a file may close it, on this ring.
-type Over = Vec<(InFlight, Finished)>;
+/// Keeps a file open, and so locked, even after the process has died: direct I/O of a dead process goes on, and the kernel closes
+/// the files in a ring's table only when the ring's last operation has ended.
+pub(super) struct Pinned {
+    kernel: Weak<Mutex<Kernel>>,
+    slot: u32,
+}
+
+fn lock(kernel: &Mutex<Kernel>) -> MutexGuard<'_, Kernel> {
+    kernel.lock().expect("nothing panics under this lock")
+}
 
 impl Ring {
-    /// A ring whose completions are reaped by a task on the current runtime.
+    /// A ring whose task runs on the current runtime.
     ///
     /// # Errors
     /// If the kernel has no io_uring, refuses it, or lacks an operation; or if there is no runtime.
     pub(super) fn new() -> Result<Self, Errno> {
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| Errno::NOSYS)?;
-        let ring = IoUring::new(ENTRIES).map_err(|error| errno_of(&error))?;
+        // The flag (Linux 5.19) spares a busy thread an interrupt for each completion.
+        let ring = IoUring::builder().setup_coop_taskrun().build(ENTRIES).or_else(|_| IoUring::new(ENTRIES));
+        let ring = ring.map_err(errno_of)?;
         let mut probe = Probe::new();
-        ring.submitter().register_probe(&mut probe).map_err(|error| errno_of(&error))?;
+        ring.submitter().register_probe(&mut probe).map_err(errno_of)?;
         if !OPCODES.iter().all(|opcode| probe.is_supported(*opcode)) {
             return Err(Errno::NOSYS);
         }
-        let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        ring.submitter().register_eventfd(event.as_raw_fd()).map_err(|error| errno_of(&error))?;
-        let watched = event.try_clone().map_err(|error| errno_of(&error))?;
+        ring.submitter().register_iowq_max_workers(&mut [KERNEL_WORKERS_MAX, 0]).map_err(errno_of)?;
+        let files_max = getrlimit(Resource::Nofile).current.and_then(|limit| u32::try_from(limit).ok());
+        let free_pins: Vec<u32> = (0..files_max.unwrap_or(u32::MAX).min(PINS_MAX)).collect();
+        ring.submitter().register_files(&vec![-1; free_pins.len()]).map_err(errno_of)?;
+        // SAFETY: `ring` keeps its descriptor open beyond this statement.
+        let watched =
+            unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) }.try_clone_to_owned().map_err(errno_of)?;
         // SAFETY: an `OwnedFd` is one open descriptor, the same for as long as the `AsyncFd` owns it.
         let watched = unsafe { AsyncFd::register_with_interest(watched, Interest::READABLE) };
-        let watched = watched.map_err(|refused| errno_of(&refused.into_parts().1))?;
+        let completions = watched.map_err(|refused| errno_of(refused.into_parts().1))?;
 
-        let state = State { ring, in_flight: Vec::new(), free: Vec::new(), closed: false };
-        let shared = Arc::new(Shared { state: Mutex::new(state), event });
-        let reaper = Reaper { shared: Arc::clone(&shared) };
-        runtime.spawn(async move { reaper.run(watched).await });
-        Ok(Self { shared, slots: Arc::new(Semaphore::new(OPERATIONS_MAX)) })
+        let (in_flight, free, unsubmitted) = Default::default();
+        let kernel = Arc::new(Mutex::new(Kernel { ring, in_flight, free, unsubmitted, free_pins }));
+        let (queue, queued) = mpsc::unbounded_channel();
+        let (batch, over) = Default::default();
+        let mut task = Task { kernel: Arc::clone(&kernel), queued, completions, batch, over };
+        runtime.spawn(poll_fn(move |context| task.poll(context)));
+        Ok(Self { queue, kernel })
     }
 
-    /// Does an operation, once there is room. Dropped while it waits for room, the operation never happens; dropped
-    /// later, it does.
-    pub(super) async fn submit(&self, operation: Operation) -> Finished {
-        let slot = Arc::clone(&self.slots).acquire_owned().await.expect("the semaphore is never closed");
+    /// Does an operation, even if the future is dropped after its first poll.
+    pub(super) async fn submit(&self, operation: Operation, slot: OwnedSemaphorePermit) -> Finished {
         let (answer, finished) = oneshot::channel();
         let statx = entry::statx_box(&operation);
-        let started = self.shared.start(InFlight { operation, statx, answer, _slot: Some(slot) });
-        deliver(started.map_err(|_refused| Errno::CANCELED)?);
+        self.queue.send(InFlight { operation, statx, answer, _slot: slot }).map_err(|_| Errno::CANCELED)?;
         finished.await.unwrap_or(Err(Errno::CANCELED))
     }
 
-    /// Closes a descriptor, some time; at once if the ring takes no more.
-    pub(super) fn close(&self, fd: OwnedFd) {
-        let (answer, _) = oneshot::channel();
-        let close = InFlight { operation: Operation::Close { fd }, statx: None, answer, _slot: None };
-        if let Ok(over) = self.shared.start(close) {
-            deliver(over);
-        }
+    pub(super) fn pin(&self, fd: BorrowedFd<'_>) -> Result<Pinned, Errno> {
+        let mut kernel = lock(&self.kernel);
+        let slot = *kernel.free_pins.last().ok_or(Errno::MFILE)?;
+        kernel.ring.submitter().register_files_update(slot, &[fd.as_raw_fd()]).map_err(errno_of)?;
+        kernel.free_pins.pop();
+        Ok(Pinned { kernel: Arc::downgrade(&self.kernel), slot })
     }
 }
 
-impl Ring {
-    /// Keeps a file open until the kernel is done with the last operation. When a process dies, its direct I/O goes on, and its
-    /// files are closed; but not those that are registered with a ring, which end with that.
-    pub(super) fn keep_open(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
-        let state = self.shared.lock();
-        state.ring.submitter().register_files(&[fd.as_raw_fd()]).map_err(|error| errno_of(&error))
-    }
-}
-
-impl Drop for Ring {
+impl Drop for Pinned {
     fn drop(&mut self) {
-        self.shared.lock().closed = true;
-        self.shared.wake_reaper();
+        let Some(kernel) = self.kernel.upgrade() else { return };
+        let mut kernel = lock(&kernel);
+        // If this fails, the next use of the slot replaces the file.
+        let _ = kernel.ring.submitter().register_files_update(self.slot, &[-1]);
+        kernel.free_pins.push(self.slot);
     }
 }
 
-/// Tells who waits, and drops what the operations owned.
-fn deliver(over: Over) {
-    for (InFlight { operation, answer, .. }, finished) in over {
-        entry::dispose(operation);
-        // Nobody waits for the answer of a dropped future.
-        let _ = answer.send(finished);
-    }
+struct Task {
+    kernel: Arc<Mutex<Kernel>>,
+    queued: mpsc::UnboundedReceiver<InFlight>,
+    completions: AsyncFd<OwnedFd>,
+    /// Both are empty between polls, and keep their memory.
+    batch: Vec<InFlight>,
+    over: Vec<(InFlight, Finished)>,
 }
 
-/// The task that takes completions. When it ends, for whatever reason, it has waited for all that is in flight: the
-/// runtime that it ran on may be the last to hold the memory that the kernel writes to.
-struct Reaper {
-    shared: Arc<Shared>,
-}
-
-impl Reaper {
-    async fn run(self, event: AsyncFd<OwnedFd>) {
-        loop {
-            let Ok(mut ready) = event.readable().await else { return };
-            // The counter is never read: each write to it is an edge of its own, and this forgets the edge before the
-            // queue is looked at.
+impl Task {
+    /// Submits what is queued and delivers what is complete. Ready when the [`Ring`] is gone and nothing is in flight.
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let is_closed = loop {
+            match self.queued.poll_recv_many(context, &mut self.batch, usize::MAX) {
+                Poll::Ready(0) => break true,
+                Poll::Ready(_) => {}
+                Poll::Pending => break false,
+            }
+        };
+        // Before the completion queue is read, so that a later completion wakes the task again.
+        while let Poll::Ready(Ok(mut ready)) = self.completions.poll_read_ready(context) {
             ready.clear_ready();
-            let (over, unsubmitted, done) = {
-                let mut state = self.shared.lock();
-                let over = state.reap();
-                (over, state.submit().is_err(), state.closed && state.is_idle())
-            };
-            deliver(over);
-            if done {
-                return;
-            }
-            if unsubmitted {
-                // The kernel is out of memory for requests: ask again as soon as others had their turn.
-                tokio::task::yield_now().await;
-                self.shared.wake_reaper();
-            }
+        }
+        let mut kernel = lock(&self.kernel);
+        self.batch.drain(..).for_each(|operation| kernel.insert(operation));
+        if !kernel.turn(0, &mut self.over) {
+            context.waker().wake_by_ref();
+        }
+        let is_idle = kernel.is_idle();
+        drop(kernel);
+        self.deliver();
+        if is_closed && is_idle { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Not under the lock: an operation may hold the last handle of a pinned file.
+    fn deliver(&mut self) {
+        for (InFlight { operation, answer, .. }, finished) in self.over.drain(..) {
+            drop(operation);
+            let _ = answer.send(finished);
         }
     }
 }
 
-impl Drop for Reaper {
+impl Drop for Task {
+    /// Waits for the kernel, which may still write to the memory of operations.
     fn drop(&mut self) {
-        let mut state = self.shared.lock();
-        state.closed = true;
-        let mut over = Over::new();
-        while !state.is_idle() {
-            // An error leaves the entries where they are; there is nothing to do but to try again.
-            let _ = state.ring.submit_and_wait(1);
-            over.append(&mut state.reap());
+        let mut kernel = lock(&self.kernel);
+        while !kernel.is_idle() {
+            kernel.turn(1, &mut self.over);
         }
-        drop(state);
-        deliver(over);
+        drop(kernel);
+        self.deliver();
     }
 }
 
-impl Shared {
-    /// The ring. Nothing of a caller runs under its lock.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics under this lock")
-    }
-
-    /// Gives an operation to the kernel, and takes what is complete. Hands it back if the ring is closed or full.
-    fn start(&self, operation: InFlight) -> Result<Over, Box<InFlight>> {
-        let mut state = self.lock();
-        state.start(operation)?;
-        if state.submit().is_err() {
-            self.wake_reaper();
-        }
-        Ok(state.reap())
-    }
-
-    fn wake_reaper(&self) {
-        // It fails only if the counter is at its end, and then the reaper is awake.
-        let _ = rustix::io::write(self.event.as_fd(), &1u64.to_ne_bytes());
-    }
-}
-
-impl State {
+impl Kernel {
     fn is_idle(&self) -> bool {
         self.free.len() == self.in_flight.len()
     }
 
-    fn start(&mut self, operation: InFlight) -> Result<(), Box<InFlight>> {
-        if self.closed || self.in_flight.len() - self.free.len() == IN_FLIGHT_MAX {
-            return Err(Box::new(operation));
-        }
+    fn insert(&mut self, operation: InFlight) {
         let index = self.free.pop().unwrap_or_else(|| {
             self.in_flight.push(None);
             self.in_flight.len() - 1
         });
         self.in_flight[index] = Some(operation);
-        self.push(index);
-        Ok(())
+        self.unsubmitted.push(index);
     }
 
-    /// Queues the next entry of an operation in the table.
-    fn push(&mut self, index: usize) {
-        let in_flight = self.in_flight[index].as_mut().expect("what is pushed is in the table");
-        let entry = entry::entry(&mut in_flight.operation, in_flight.statx.as_mut());
-        let entry = entry.expect("only operations for the ring are submitted").user_data(index as u64);
-        // SAFETY: the entry points into what the operation in the table owns on the heap; the table keeps it, unmoved
-        // on the heap and untouched, until the completion with this index is reaped.
-        let pushed = unsafe { self.ring.submission().push(&entry) };
-        pushed.expect("the queue has an entry for everything in flight");
-    }
-
-    /// Hands queued entries to the kernel.
-    fn submit(&mut self) -> Result<(), Errno> {
-        loop {
-            if self.ring.submission().is_empty() {
-                return Ok(());
-            }
-            match self.ring.submit() {
-                Ok(_) => return Ok(()),
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(errno_of(&error)),
-            }
+    /// Submits one batch, waits for `wanted` completions, and takes all that there are. `false` if another turn is due at once.
+    fn turn(&mut self, wanted: usize, over: &mut Vec<(InFlight, Finished)>) -> bool {
+        let mut queue = self.ring.submission();
+        let room = queue.capacity() - queue.len();
+        for index in self.unsubmitted.drain(..room.min(self.unsubmitted.len())) {
+            let in_flight = self.in_flight[index].as_mut().expect("it is in the table");
+            let entry = entry::entry(&mut in_flight.operation, in_flight.statx.as_mut());
+            // SAFETY: the entry points into heap memory that the operation in the table owns. Nothing moves or touches that memory
+            // until the completion with this index is taken.
+            unsafe { queue.push(&entry.user_data(index as u64)) }.expect("the queue has room");
         }
-    }
-
-    /// Takes completions; operations that go on are queued anew.
-    fn reap(&mut self) -> Over {
-        let mut over = Over::new();
-        loop {
-            let Some(completion) = self.ring.completion().next() else { return over };
+        let has_work = !queue.is_empty() || queue.cq_overflow();
+        drop(queue);
+        if has_work || wanted > 0 {
+            // After a failure the entries stay in the queue for the next turn.
+            let _ = self.ring.submit_and_wait(wanted);
+        }
+        for completion in self.ring.completion() {
             let index = usize::try_from(completion.user_data()).expect("we gave it an index");
             let in_flight = self.in_flight[index].as_mut().expect("each entry completes once");
             match entry::step(&mut in_flight.operation, in_flight.statx.as_ref(), completion.result()) {
-                Step::Again => {
-                    self.push(index);
-                    // A failure is made up for by the reaper's next turn.
-                    let _ = self.submit();
-                }
+                Step::Again => self.unsubmitted.push(index),
                 Step::Finished(finished) => {
-                    let in_flight = self.in_flight[index].take().expect("looked at above");
+                    over.push((self.in_flight[index].take().expect("it was just used"), finished));
                     self.free.push(index);
-                    over.push((in_flight, finished));
                 }
             }
         }
+        let queue = self.ring.submission();
+        self.unsubmitted.is_empty() && queue.is_empty() && !queue.cq_overflow()
     }
 }
 
-fn errno_of(error: &std::io::Error) -> Errno {
-    Errno::from_io_error(error).unwrap_or(Errno::IO)
+fn errno_of(error: std::io::Error) -> Errno {
+    super::error::errno_of(&error)
 }

@@ -2,9 +2,9 @@
 //! clone has of its parent, or what was sent.
 
 use bytes::Bytes;
-use csnap_client::core::{Input, Op, Request, RequestKey};
-use csnap_storage::sim::{SimFile, SimStorage};
-use csnap_storage::{Storage, StorageError};
+use csnap_client::core::{Input, IoFailure, Op, Request, RequestKey};
+use csnap_client::files::DataFile;
+use csnap_storage::sim::SimStorage;
 
 use super::{Ended, ExporterProc, Running};
 use crate::model::Stamp;
@@ -25,13 +25,13 @@ pub enum HeadWork {
 impl ExporterProc {
     pub(super) fn work_on_head(&mut self, sim: &mut Sim, number: u64, work: HeadWork) {
         let Some(attachment) = self.attachments.get_mut(&number) else { return };
-        let Some(head) = attachment.lock.clone().filter(|_| attachment.released.is_none()) else { return };
+        let Some(head) = attachment.files.head().filter(|_| attachment.released.is_none()) else { return };
         sim.note(|| format!("attachment {number} works on its head"));
-        let (storage, syncs) = (self.storage.clone(), !sim.plan.canaries.flat_without_sync);
+        let syncs = !sim.plan.canaries.flat_without_sync;
         self.tasks.spawn(async move {
             let result = match work {
-                HeadWork::Extend(size_bytes) => extend(&storage, &head, size_bytes).await,
-                HeadWork::Fill(content) => fill(&storage, &head, content, syncs).await,
+                HeadWork::Extend(size_bytes) => head.extend(size_bytes, false).await,
+                HeadWork::Fill(content) => fill(&head, content, syncs).await,
             };
             Ended::Head { attachment: number, result }
         });
@@ -49,36 +49,23 @@ impl ExporterProc {
         self.step(sim, number, Input::Request(Request { key, op, offset, len }));
     }
 
-    pub(super) fn on_head(&mut self, sim: &mut Sim, number: u64, result: Result<(), StorageError>) {
+    pub(super) fn on_head(&mut self, sim: &mut Sim, number: u64, result: Result<(), IoFailure>) {
         let Some(attachment) = self.attachments.get_mut(&number) else { return };
         match result {
             Ok(()) => attachment.head_works += 1,
             Err(error) => {
-                sim.note(|| format!("attachment {number} cannot work on its head: {error}"));
+                sim.note(|| format!("attachment {number} cannot work on its head: {error:?}"));
                 attachment.has_failed = true;
             }
         }
     }
 }
 
-async fn extend(storage: &SimStorage, head: &SimFile, size_bytes: u64) -> Result<(), StorageError> {
-    if storage.stat_file(head).await?.size_bytes < size_bytes {
-        storage.set_len(head, size_bytes).await?;
-        storage.sync(head).await?;
-    }
-    Ok(())
-}
-
-async fn fill(
-    storage: &SimStorage,
-    head: &SimFile,
-    content: Vec<u8>,
-    syncs: bool,
-) -> Result<(), StorageError> {
+async fn fill(head: &DataFile<SimStorage>, content: Vec<u8>, syncs: bool) -> Result<(), IoFailure> {
     for (piece, offset) in content.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
         if piece.iter().any(|byte| *byte != 0) {
-            storage.write(head, offset, Bytes::copy_from_slice(piece)).await?;
+            head.write(offset, Bytes::copy_from_slice(piece)).await?;
         }
     }
-    if syncs { storage.sync(head).await } else { Ok(()) }
+    if syncs { head.sync().await } else { Ok(()) }
 }

@@ -10,17 +10,19 @@ mod judge;
 mod link;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use bytes::Bytes;
 use csnap_client::core::{
     ClientCore, CoreConfig, Input, IoFailure, IoId, IoOp, Op, Output, Request, RequestError, RequestKey,
 };
+use csnap_client::files::{Caches, Files, Found, Job};
 use csnap_proto::message::local::FromAgent;
 use csnap_proto::message::volume::{Attach as Wanted, FromServer, Geometry};
-use csnap_proto::{InstanceId, Layer, RequestId, RequestToken, Target, Term, Time};
-use csnap_storage::StorageError;
-use csnap_storage::sim::{SimFile, SimStorage};
+use csnap_proto::{InstanceId, RequestId, RequestToken, Target, Term, Time};
+use csnap_storage::sim::SimStorage;
+use tokio::sync::watch;
 
+use self::files::IoHost;
 pub use self::head::HeadWork;
 use crate::model::Stamp;
 use crate::net::NetConn;
@@ -51,39 +53,11 @@ pub struct Attach {
     pub snapshot: Option<RequestToken>,
 }
 
-/// How an I/O ended.
-type IoResult = Result<Bytes, IoFailure>;
-
 enum Ended {
-    Opened {
-        attachment: u64,
-        head: Result<SimFile, StorageError>,
-    },
-    Locked {
-        attachment: u64,
-        head: SimFile,
-        locked: bool,
-    },
-    /// None, if it is not there.
-    Layer {
-        attachment: u64,
-        layer: Layer,
-        file: Result<Option<SimFile>, StorageError>,
-    },
-    Io {
-        attachment: u64,
-        io: IoId,
-        result: IoResult,
-    },
-    Fast {
-        attachment: u64,
-        request: RequestKey,
-        result: IoResult,
-    },
-    Head {
-        attachment: u64,
-        result: Result<(), StorageError>,
-    },
+    Opened { attachment: u64, result: Result<(), RequestError> },
+    Io { attachment: u64, io: IoId, op: Box<IoOp>, host: IoHost, result: Result<Found, IoFailure> },
+    Fast { attachment: u64, request: RequestKey, result: Result<(), IoFailure> },
+    Head { attachment: u64, result: Result<(), IoFailure> },
 }
 
 /// A request of a guest under way.
@@ -122,16 +96,11 @@ pub struct Attachment {
     /// Why it failed.
     pub error: Option<RequestError>,
     geometry: Option<Geometry>,
-    /// Locked as long as it lasts.
-    lock: Option<SimFile>,
-    /// What is written now.
-    head: Option<SimFile>,
-    /// That is this layer.
-    layer: Option<Layer>,
-    makes_layer: bool,
-    held: Vec<(IoId, IoOp)>,
+    files: Rc<Files<SimStorage>>,
+    /// Ticks while the head is being opened. Dropping it ends the attempts at the head's lock.
+    lock_timer: Option<watch::Sender<()>>,
+    started: Vec<(IoId, Job<SimStorage>, IoHost)>,
     requests: BTreeMap<RequestKey, Running>,
-    ios: BTreeMap<IoId, IoOp>,
     last_key: u64,
     fast: Option<bool>,
     fast_running: BTreeSet<RequestKey>,
@@ -290,7 +259,7 @@ impl ExporterProc {
                     self.on_ended(sim, ended);
                 }
             }
-            Event::Timer(timer) if timer >= LOCK_AGAIN => self.lock_again(timer - LOCK_AGAIN),
+            Event::Timer(timer) if timer >= LOCK_AGAIN => self.lock_again(sim, timer - LOCK_AGAIN),
             Event::Timer(timer) => self.seek(sim, timer - ASK_AGAIN),
             Event::Tick => {
                 let now = sim.clock(self.host);
@@ -341,13 +310,10 @@ impl ExporterProc {
             stage: Stage::Attaching,
             error: None,
             geometry: None,
-            lock: None,
-            head: None,
-            layer: None,
-            makes_layer: false,
-            held: Vec::new(),
+            files: self.new_files(sim),
+            lock_timer: None,
+            started: Vec::new(),
             requests: BTreeMap::new(),
-            ios: BTreeMap::new(),
             last_key: 0,
             fast: None,
             fast_running: BTreeSet::new(),
@@ -400,7 +366,8 @@ impl ExporterProc {
             Some(false) => attachment.core.known_unique(offset, len),
             None => false,
         };
-        let fast = fast && allowed && attachment.head.is_some() && matches!(op, Op::Write { fua: false });
+        let fast =
+            fast && allowed && attachment.files.written().is_some() && matches!(op, Op::Write { fua: false });
         if op == Op::Release {
             attachment.released = Some(key);
         }
@@ -422,6 +389,7 @@ impl ExporterProc {
         for output in out {
             self.carry_out(sim, number, output);
         }
+        self.perform_started(number);
     }
 
     fn carry_out(&mut self, sim: &mut Sim, number: u64, output: Output) {
@@ -429,9 +397,11 @@ impl ExporterProc {
         match output {
             // Nobody has volumes in turn here.
             Output::Wanted => {}
-            // Files are opened for each read.
-            Output::PlacesForgotten => {}
-            Output::Grown { .. } => sim.tally.reached("a volume grew under its guest"),
+            Output::PlacesForgotten => attachment.files.close_unwritten(),
+            Output::Grown { size_bytes } => {
+                sim.tally.reached("a volume grew under its guest");
+                attachment.files.set_size(size_bytes);
+            }
             Output::NeedServer { suspect } => {
                 attachment.wanted = Some(suspect);
                 self.seek(sim, number);
@@ -448,15 +418,18 @@ impl ExporterProc {
                 sim.close(self.id, conn);
             }
             Output::Attached { geometry, epoch } => {
-                attachment.layer = geometry.layer(epoch).filter(|_| attachment.is_writer());
+                if let Some(layer) = geometry.layer(epoch).filter(|_| attachment.is_writer()) {
+                    attachment.files.set_layer(layer);
+                }
                 self.open_head(sim, number, geometry);
             }
-            Output::NewLayer { layer } => (attachment.layer, attachment.head) = (Some(layer), None),
+            Output::NewLayer { layer } => attachment.files.set_layer(layer),
             Output::Ended(error) => {
                 sim.note(|| format!("attachment {number} ended: {error}"));
                 if attachment.stage != Stage::Released {
                     attachment.stage = Stage::Failed;
                 }
+                attachment.lock_timer = None;
                 attachment.note_end(sim, &error);
                 attachment.error = Some(error);
             }
@@ -511,7 +484,7 @@ impl ExporterProc {
             attachment.stage = Stage::Released;
             if attachment.is_copy {
                 // No guest takes it away, and its lock with it.
-                (attachment.lock, attachment.head) = (None, None);
+                attachment.files = Rc::new(Files::new(self.storage.clone(), Caches::none()));
             }
         }
     }

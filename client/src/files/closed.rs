@@ -1,0 +1,250 @@
+//! Data that no longer changes: closed layers, and the arenas of the snapshot store. Every read is compared with its checksums.
+//!
+//! If a checksum is missing or corrupt, the block is returned unverified. A bad checksum file never fails a read.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use bytes::Bytes;
+use csnap_proto::Layer;
+use csnap_proto::blob::is_zero;
+use csnap_proto::sums::{
+    ARENA_SUMS_AT, BLOCK_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, place_of,
+};
+use csnap_storage::{Access, StorageError, VolumeStorage};
+use tokio::sync::Semaphore;
+
+use super::cache::{FileId, OpenFiles};
+use super::merge::{self, Span};
+use super::{BlockRun, Caches, DataFile, Verified, as_len, lock, padded};
+use crate::core::IoFailure;
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+const PAGE: u64 = PAGE_BYTES as u64;
+
+/// The server writes a layer's checksums some time after the layer was closed. They are looked for at least once in this many reads.
+const READS_PER_LOOK_MAX: u64 = 1 << 16;
+
+/// Checksums are read again this often if their page is corrupt: a server may be writing others into it.
+const PAGE_READS: u32 = 3;
+
+/// For each file that is opened, this many are closed if they were deleted: more than one, so that they do not pile up.
+const SWEPT_PER_OPEN: usize = 2;
+
+/// Files that an attachment opens at once. A deep queue mostly waits for the same one.
+const OPENS_MAX: usize = 2;
+
+/// The closed files of one attachment.
+pub(super) struct ClosedFiles<S: VolumeStorage> {
+    storage: S,
+    verified: Verified,
+    open: Mutex<OpenFiles<Arc<ClosedFile<S>>>>,
+    opening: Semaphore,
+}
+
+impl<S: VolumeStorage> ClosedFiles<S> {
+    pub(super) fn new(storage: S, caches: Caches) -> Self {
+        let open = Mutex::new(OpenFiles::new(caches.open_files));
+        Self { storage, verified: caches.verified, open, opening: Semaphore::new(OPENS_MAX) }
+    }
+
+    pub(super) fn if_open(&self, id: FileId) -> Option<Arc<ClosedFile<S>>> {
+        lock(&self.open).get(id)
+    }
+
+    pub(super) async fn get(&self, id: FileId) -> Result<Arc<ClosedFile<S>>, IoFailure> {
+        match self.if_open(id) {
+            Some(file) => Ok(file),
+            None => Box::pin(self.open(id)).await,
+        }
+    }
+
+    async fn open(&self, id: FileId) -> Result<Arc<ClosedFile<S>>, IoFailure> {
+        let _opening = self.opening.acquire().await;
+        if let Some(file) = self.if_open(id) {
+            return Ok(file);
+        }
+        let file = Arc::new(ClosedFile::open(&self.storage, id, self.verified).await?);
+        for _ in 0..SWEPT_PER_OPEN {
+            let Some(other) = lock(&self.open).next_in_turn() else { break };
+            if matches!(self.storage.stat(&other.path()).await, Err(StorageError::NotFound { .. })) {
+                lock(&self.open).remove(other);
+            }
+        }
+        lock(&self.open).insert(id, file.clone());
+        Ok(file)
+    }
+
+    pub(super) fn clear(&self) {
+        lock(&self.open).clear();
+    }
+}
+
+pub(super) struct ClosedFile<S: VolumeStorage> {
+    storage: S,
+    id: FileId,
+    data: DataFile<S>,
+    summer: Summer,
+    /// The file with the checksums, and where they begin in it.
+    sums: OnceLock<(S::File, u64)>,
+    verified: Verified,
+    unverified_reads: AtomicU64,
+    is_look_due: AtomicBool,
+}
+
+impl<S: VolumeStorage> ClosedFile<S> {
+    async fn open(storage: &S, id: FileId, verified: Verified) -> Result<Self, IoFailure> {
+        let (file, sums) = (storage.open_data(&id.path(), Access::Read).await?, OnceLock::new());
+        let mut data = DataFile::new(storage, file.clone(), id.path(), matches!(id, FileId::Layer(_)));
+        let summer = match id {
+            FileId::Layer(layer) => {
+                if layer == Layer::head(layer.volume) {
+                    data = data.with_written_map(layer.volume, false).await?;
+                }
+                Summer::of_layer(layer)
+            }
+            FileId::Arena(term, number) => {
+                // A shorter arena is of a release that wrote no checksums.
+                if storage.stat_file(&file).await?.size_bytes >= SUMMED_ARENA_BYTES {
+                    sums.get_or_init(|| (file, ARENA_SUMS_AT));
+                }
+                Summer::of_arena(term, number)
+            }
+        };
+        let (unverified_reads, is_look_due) = Default::default();
+        Ok(Self { storage: storage.clone(), id, data, summer, sums, verified, unverified_reads, is_look_due })
+    }
+
+    /// Fills `buf` from the cache; `false` if that would wait, or if the data needs a closer look.
+    pub(super) fn try_read(&self, offset: u64, buf: &mut [u8]) -> bool {
+        let Some((file, start)) = self.sums.get() else {
+            return !self.count_unverified_read() && self.data.try_read(offset, buf);
+        };
+        if !(offset | buf.len() as u64).is_multiple_of(BLOCK) || !self.data.try_read(offset, buf) {
+            return false;
+        }
+        let (first, read) =
+            (offset / BLOCK, |at, buf: &mut [u8]| self.storage.try_read(file, start + at, buf));
+        let sums = self.summer.sums(first, buf);
+        self.was_verified(first, &sums)
+            || self.compare(first, &sums, |at, buf| read(at, buf).map(drop)) == Some(None)
+    }
+
+    /// Exactly `len` bytes, as they were written.
+    pub(super) async fn read(
+        &self,
+        span: Option<&Span>,
+        offset: u64,
+        len: usize,
+    ) -> Result<Bytes, IoFailure> {
+        let skip = as_len(offset % BLOCK);
+        let (start, whole) = (offset - skip as u64, (skip + len).next_multiple_of(BLOCK_BYTES));
+        let content = merge::read(&self.data, span, start, whole).await?;
+        self.verify(start, &content).await?;
+        Ok(content.slice(skip..skip + len))
+    }
+
+    /// Fails if one of the whole blocks in `content`, which was read at `offset`, is damaged.
+    async fn verify(&self, offset: u64, content: &[u8]) -> Result<(), IoFailure> {
+        let Some((file, start)) = self.find_sums().await else { return Ok(()) };
+        let (first, sums) = (offset / BLOCK, self.summer.sums(offset / BLOCK, content));
+        if self.was_verified(first, &sums) {
+            return Ok(());
+        }
+        let pages = place_of(first).0 * PAGE..(place_of(first + sums.len() as u64 - 1).0 + 1) * PAGE;
+        let len = as_len(pages.end - pages.start);
+        for _ in 0..PAGE_READS {
+            let Ok(known) = self.storage.read(file, start + pages.start, len).await else { break };
+            let (known, saw_mismatch) = (padded(known, len), Cell::new(false));
+            let read = |at: u64, buf: &mut [u8]| {
+                // Only a mismatch makes the comparison ask for a whole page.
+                saw_mismatch.set(saw_mismatch.get() || buf.len() == PAGE_BYTES);
+                buf.copy_from_slice(&known[as_len(at - pages.start)..][..buf.len()]);
+                Some(())
+            };
+            if let Some(Some(block)) = self.compare(first, &sums, read) {
+                let (path, offset) = (self.data.path(), block * BLOCK);
+                return Err(IoFailure::Media(format!(
+                    "the medium damaged {path}: the {BLOCK} bytes at {offset} are not what was written there"
+                )));
+            }
+            if !saw_mismatch.get() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Blocks of an arena are reused, so an earlier checksum proves nothing there.
+    fn was_verified(&self, first: u64, sums: &[u32]) -> bool {
+        matches!(self.id, FileId::Layer(layer) if self.verified.has(layer.volume, first, sums))
+    }
+
+    /// The first damaged block, if any; `None` if `read` could not get the stored checksums.
+    fn compare(
+        &self,
+        first: u64,
+        sums: &[u32],
+        read: impl Fn(u64, &mut [u8]) -> Option<()>,
+    ) -> Option<Option<u64>> {
+        let damaged = self.summer.first_unlike(first, sums, |at, buf| read(at, buf).ok_or(())).ok()?;
+        if let (None, FileId::Layer(layer)) = (damaged, self.id) {
+            self.verified.keep(layer.volume, first, sums);
+        }
+        Some(damaged)
+    }
+
+    /// Whether it is time to look for the checksums: after the first read, the second, the fourth, and so on.
+    fn count_unverified_read(&self) -> bool {
+        let reads = self.unverified_reads.fetch_add(1, Ordering::Relaxed) + 1;
+        let is_due = reads.is_power_of_two() || reads.is_multiple_of(READS_PER_LOOK_MAX);
+        matches!(self.id, FileId::Layer(_))
+            && (self.is_look_due.fetch_or(is_due, Ordering::Relaxed) || is_due)
+    }
+
+    async fn find_sums(&self) -> Option<&(S::File, u64)> {
+        if let (None, FileId::Layer(layer)) = (self.sums.get(), self.id)
+            && self.count_unverified_read()
+        {
+            let found = Box::pin(self.storage.open_data(&layer.sums_path(), Access::ReadFinal)).await;
+            self.is_look_due.store(false, Ordering::Relaxed);
+            return found.ok().map(|file| self.sums.get_or_init(|| (file, 0)));
+        }
+        self.sums.get()
+    }
+
+    /// As [`DataFile::runs`], of a layer. A hole where data once was counts as data, so that a copy reads it and finds the damage.
+    pub(super) async fn runs(&self, bytes: Range<u64>, most: usize) -> Result<Vec<BlockRun>, IoFailure> {
+        let (mut at, mut runs) = (bytes.start, self.data.runs(bytes, most).await?);
+        let Some((sums, _)) = self.find_sums().await else { return Ok(runs) };
+        // Otherwise the checksum file shows no holes either, and all of it would be read.
+        if self.data.reports_holes().await {
+            for run in &mut runs {
+                let blocks = at.div_ceil(BLOCK)..(at + run.len).div_ceil(BLOCK);
+                if run.hole && self.were_zeros(sums, blocks).await != Ok(true) {
+                    *run = BlockRun::new(run.len, false);
+                }
+                at += run.len;
+            }
+        }
+        Ok(runs)
+    }
+
+    /// Whether all these blocks have the checksum of zeros.
+    async fn were_zeros(&self, sums: &S::File, mut blocks: Range<u64>) -> Result<bool, StorageError> {
+        while !blocks.is_empty() {
+            let (page, from) = place_of(blocks.start);
+            let end = blocks.end.min((page + 1) * SUMS_PER_PAGE);
+            let len = as_len(end - blocks.start) * size_of::<u32>();
+            if !is_zero(&self.storage.read(sums, page * PAGE + from as u64, len).await?) {
+                return Ok(false);
+            }
+            let next =
+                if end < blocks.end { self.storage.next_data(sums, (page + 1) * PAGE).await? } else { None };
+            blocks.start = next.map_or(blocks.end, |next| next / PAGE * SUMS_PER_PAGE);
+        }
+        Ok(true)
+    }
+}

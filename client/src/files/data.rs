@@ -1,0 +1,264 @@
+//! One open file of volume data: a head, a layer or an arena.
+//!
+//! Invariant: one sync of a file runs at a time, and none after one that failed. The kernel reports lost data once, to one of the
+//! syncs that run, and then treats the pages as clean, so any other sync would succeed over the loss.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use csnap_proto::message::volume::{Geometry, Head};
+use csnap_proto::{Layer, VolumeId};
+use csnap_storage::{Access, Identity, VolumeStorage, Writer};
+use tokio::sync::Mutex;
+
+use super::runs::{BlockRun, Extents, runs_of};
+use super::written::WrittenMap;
+use super::{origin, padded};
+use crate::core::{IoFailure, RequestError};
+
+/// See the module.
+pub struct DataFile<S: VolumeStorage> {
+    storage: S,
+    file: S::File,
+    path: String,
+    /// Bytes past its end read as zeros: it is a layer, which may be older than the volume's last growth.
+    is_padded: bool,
+    /// Of a head in a pool that keeps such maps.
+    written: Option<Box<WrittenMap<S>>>,
+    /// The first failure of a sync. Locked while a sync runs.
+    sync_failure: Mutex<Option<IoFailure>>,
+    /// Syncs that a request waits for. Background syncs hurry while there is one.
+    flushes: AtomicUsize,
+    cannot_punch: AtomicBool,
+    unchanged_extents: Extents,
+}
+
+/// Counts a flush for as long as it lives.
+struct Flush<'a>(&'a AtomicUsize);
+
+impl Drop for Flush<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl<S: VolumeStorage> DataFile<S> {
+    pub(super) fn new(storage: &S, file: S::File, path: String, is_padded: bool) -> Self {
+        let (sync_failure, flushes, cannot_punch, unchanged_extents) = Default::default();
+        let storage = storage.clone();
+        Self {
+            storage,
+            file,
+            path,
+            is_padded,
+            written: None,
+            sync_failure,
+            flushes,
+            cannot_punch,
+            unchanged_extents,
+        }
+    }
+
+    /// Opens the head that `geometry` names, without its lock.
+    ///
+    /// # Errors
+    /// It is missing, or is not the origin that was adopted.
+    pub async fn open_head(storage: &S, geometry: &Geometry, writes: bool) -> Result<Self, RequestError> {
+        let path =
+            geometry.head.adopted_path().map_or_else(|| Layer::head(geometry.volume).path(), str::to_owned);
+        let access = if writes { Access::ReadWrite } else { Access::Read };
+        let file = storage.open_data(&path, access).await.map_err(IoFailure::from)?;
+        if let Head::Adopted { device, inode, .. } = geometry.head {
+            origin::check(storage, geometry, (&file, &path), Identity { device, inode }).await?;
+            return Ok(Self::new(storage, file, path, false));
+        }
+        Ok(Self::new(storage, file, path, false).with_written_map(geometry.volume, writes).await?)
+    }
+
+    pub(super) async fn with_written_map(self, volume: VolumeId, writes: bool) -> Result<Self, IoFailure> {
+        let written = WrittenMap::open(&self.storage, &volume.written_map_path(), writes).await?;
+        Ok(Self { written: written.map(Box::new), ..self })
+    }
+
+    pub(super) fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// `false` if another process has the lock, or I/O of a dead one is still in flight.
+    pub(super) async fn try_lock(&self, writer: &Writer) -> Result<bool, IoFailure> {
+        // Trims ask for this where they cannot wait.
+        let can = self.storage.capabilities_of(&self.file).await;
+        self.cannot_punch.store(can.is_some_and(|can| !can.punch), Ordering::Relaxed);
+        Ok(self.storage.try_lock_writer(&self.file, writer).await?)
+    }
+
+    pub(super) async fn unlock(&self) {
+        // Closing the file releases the lock too, a moment later.
+        let _ = self.storage.unlock_writer(&self.file).await;
+    }
+
+    /// Whether a trim is known to free nothing.
+    pub fn ignores_trims(&self) -> bool {
+        self.cannot_punch.load(Ordering::Relaxed)
+    }
+
+    /// Fills `buf` from the cache; `false` if that would wait or fail.
+    pub fn try_read(&self, offset: u64, buf: &mut [u8]) -> bool {
+        let Some(count) = self.storage.try_read(&self.file, offset, buf) else { return false };
+        buf[count..].fill(0);
+        count == buf.len() || self.is_padded
+    }
+
+    pub(super) async fn read(&self, offset: u64, len: usize) -> Result<Bytes, IoFailure> {
+        let found = self.storage.read(&self.file, offset, len).await?;
+        if found.len() < len && !self.is_padded {
+            return Err(IoFailure::Media(format!("{} is shorter than its volume", self.path)));
+        }
+        Ok(padded(found, len))
+    }
+
+    /// Writes into the cache; `false` if that would wait.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub fn try_write(&self, offset: u64, data: &[u8]) -> Result<bool, IoFailure> {
+        let is_marked =
+            self.written.as_ref().is_none_or(|map| map.is_marked(&(offset..offset + data.len() as u64)));
+        Ok(is_marked && self.storage.try_write(&self.file, offset, data)?)
+    }
+
+    /// Writes `data` at `offset`; durable after [`Self::sync`].
+    ///
+    /// # Errors
+    /// The pool is full, or the storage failed.
+    pub async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoFailure> {
+        self.mark_written(&(offset..offset + data.len() as u64)).await?;
+        Ok(self.storage.write(&self.file, offset, data).await?)
+    }
+
+    /// Durably records that these bytes are about to be written.
+    async fn mark_written(&self, bytes: &Range<u64>) -> Result<(), IoFailure> {
+        match &self.written {
+            Some(map) if !map.is_marked(bytes) => Box::pin(map.mark(bytes)).await,
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) async fn discard(&self, bytes: Range<u64>) -> Result<(), IoFailure> {
+        Ok(self.storage.discard(&self.file, bytes).await?)
+    }
+
+    pub(super) async fn zero(&self, bytes: Range<u64>, may_punch: bool) -> Result<(), IoFailure> {
+        let Some(map) = self.written.as_ref().filter(|_| may_punch) else {
+            self.mark_written(&bytes).await?;
+            return Ok(self.storage.zero(&self.file, bytes, may_punch).await?);
+        };
+        // A region that was never written is zeros already.
+        for data in map.extents(bytes.clone()).await?.into_iter().filter(|data| data.start < bytes.end) {
+            self.storage.zero(&self.file, data.start..data.end.min(bytes.end), may_punch).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the file at least `size_bytes` long, durably. An adopted origin keeps the size that its owner gives it.
+    ///
+    /// # Errors
+    /// The storage takes no such file, or the origin is smaller.
+    pub async fn extend(&self, size_bytes: u64, is_adopted: bool) -> Result<(), IoFailure> {
+        let length = self.storage.stat_file(&self.file).await?.size_bytes;
+        if length < size_bytes && is_adopted {
+            return Err(IoFailure::Media(format!("{} has {length} bytes, not {size_bytes}", self.path)));
+        }
+        if length < size_bytes {
+            self.storage.extend(&self.file, size_bytes).await?;
+        }
+        // Also if it was long enough: the process that extended it may have died before its sync.
+        self.sync().await
+    }
+
+    /// Makes everything that was written before durable.
+    ///
+    /// # Errors
+    /// This sync failed, or an earlier one.
+    pub async fn sync(&self) -> Result<(), IoFailure> {
+        self.flushes.fetch_add(1, Ordering::Relaxed);
+        let _flush = Flush(&self.flushes);
+        self.as_only_sync(self.storage.sync(&self.file)).await
+    }
+
+    /// The same when no request waits for it.
+    pub(super) async fn sync_gently(&self) -> Result<(), IoFailure> {
+        self.as_only_sync(self.storage.sync_gently(&self.file, || self.has_time())).await
+    }
+
+    pub(super) async fn write_back(&self) -> Result<(), IoFailure> {
+        self.as_only_sync(self.storage.write_back(&self.file, || self.has_time())).await
+    }
+
+    pub(super) async fn sync_with_length(&self) -> Result<(), IoFailure> {
+        self.as_only_sync(self.storage.sync_with_length(&self.file)).await
+    }
+
+    fn has_time(&self) -> bool {
+        self.flushes.load(Ordering::Relaxed) == 0
+    }
+
+    async fn as_only_sync(
+        &self,
+        sync: impl Future<Output = csnap_storage::Result<()>>,
+    ) -> Result<(), IoFailure> {
+        let mut failure = self.sync_failure.lock().await;
+        if failure.is_none() {
+            *failure = sync.await.err().map(IoFailure::from);
+        }
+        failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// Another process took the kernel's one report of lost data, so every sync here must fail.
+    pub(crate) async fn fail_syncs(&self, why: &str) {
+        self.sync_failure.lock().await.get_or_insert(IoFailure::Media(format!("{}: {why}", self.path)));
+    }
+
+    /// Makes reads show what the storage has: data that a failed sync lost may still be in the cache.
+    pub(crate) async fn forget_unwritten(&self) {
+        self.storage.forget_unwritten(&self.file).await;
+    }
+
+    /// The space that the file is known to take, in bytes.
+    pub(crate) async fn allocated_bytes(&self) -> Result<u64, IoFailure> {
+        if self.storage.capabilities_of(&self.file).await.is_some_and(|can| can.allocation) {
+            return Ok(self.storage.stat_file(&self.file).await?.allocated_bytes);
+        }
+        let Some(map) = &self.written else { return Ok(0) };
+        Ok(map.extents(0..u64::MAX).await?.iter().map(|bytes| bytes.end - bytes.start).sum())
+    }
+
+    pub(super) async fn reports_holes(&self) -> bool {
+        self.storage.capabilities_of(&self.file).await.is_some_and(|can| can.holes)
+    }
+
+    /// At most `most` runs of data and holes from the start of `bytes`.
+    pub(crate) async fn runs(&self, bytes: Range<u64>, most: usize) -> Result<Vec<BlockRun>, IoFailure> {
+        Ok(runs_of(bytes.clone(), most, self.extents(bytes, most).await?))
+    }
+
+    /// The same for the reader of a snapshot, which asks only about chunks that have not changed since the snapshot.
+    pub(super) async fn runs_of_unchanged(
+        &self,
+        bytes: Range<u64>,
+        most: usize,
+    ) -> Result<Vec<BlockRun>, IoFailure> {
+        let extents =
+            self.unchanged_extents.get_or_search(bytes.clone(), most, |rest, most| self.extents(rest, most));
+        Ok(runs_of(bytes, most, extents.await?))
+    }
+
+    async fn extents(&self, bytes: Range<u64>, most: usize) -> Result<Vec<Range<u64>>, IoFailure> {
+        match &self.written {
+            _ if self.reports_holes().await => Ok(self.storage.extents(&self.file, bytes, most).await?),
+            Some(map) => map.extents(bytes).await,
+            None => Ok(std::iter::once(bytes.start..u64::MAX).collect()),
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Carries out the I/O that the core asks for.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use csnap_proto::message::volume::{Base, Place};
+use csnap_proto::{ChunkRange, Layer};
+use csnap_storage::{AlignedBuffer, VolumeStorage};
+use futures_util::future::join;
+
+use super::cache::FileId;
+use super::layer::ActiveLayer;
+use super::merge::{self, Span};
+use super::{BlockRun, DataFile, Files, as_len, padded};
+use crate::core::{Carry, Content, IoFailure, IoOp};
+
+/// Runs that are looked for in one place: as many as one NBD reply has.
+pub(crate) const RUNS_MAX: usize = 4096;
+
+/// What I/O needs besides the pool: a clone's in-place parent, which is read through the server, and this host's redo file.
+pub trait Host {
+    /// Exactly these bytes of the parent snapshot; zeros past its end.
+    fn read_base(&self, base: Base, bytes: Range<u64>) -> impl Future<Output = Result<Bytes, IoFailure>>;
+
+    /// The block status of the parent snapshot, from the start of `bytes`.
+    fn base_runs(
+        &self,
+        base: Base,
+        bytes: Range<u64>,
+    ) -> impl Future<Output = Result<Vec<BlockRun>, IoFailure>>;
+
+    /// Records that these chunks are in `layer`, so that the agent can tell the server if this process dies.
+    ///
+    /// # Errors
+    /// Nothing was recorded, and the write must fail.
+    fn record_copy_up(&self, layer: Layer, chunks: ChunkRange) -> Result<(), IoFailure>;
+
+    /// A sync failed, so the recorded chunks may be lost, and the agent's sync would not say so.
+    fn discard_records(&self);
+}
+
+/// The result of an I/O.
+#[derive(Debug)]
+pub enum Found {
+    /// It was a change or a sync.
+    Nothing,
+    /// As many bytes as it asked for.
+    Data(Bytes),
+    /// Block status from the start of its range; the runs may end before the range does.
+    Runs(Vec<BlockRun>),
+}
+
+/// An I/O, bound to the layer that was active when the core started it.
+pub struct Job<S: VolumeStorage> {
+    op: IoOp,
+    /// The buffer of its request, if it writes one.
+    data: Bytes,
+    /// `None` if the head was not open yet.
+    target: Option<Result<Target<S>, IoFailure>>,
+    pub(super) span: Option<Arc<Span>>,
+}
+
+impl<S: VolumeStorage> Job<S> {
+    /// What it does.
+    pub fn op(&self) -> IoOp {
+        self.op
+    }
+}
+
+enum Target<S: VolumeStorage> {
+    Head(Arc<DataFile<S>>),
+    Layer(Arc<ActiveLayer<S>>),
+}
+
+impl<S: VolumeStorage> Files<S> {
+    /// Call this in the order of the core's outputs, so that a later [`Self::set_layer`] does not affect the I/O.
+    pub fn job(&self, op: IoOp, data: Bytes) -> Job<S> {
+        Job { op, data, target: self.target(), span: None }
+    }
+
+    fn target(&self) -> Option<Result<Target<S>, IoFailure>> {
+        let state = self.state();
+        Some(match (state.head.as_ref()?, &state.layer) {
+            (Err(failure), _) => Err(failure.clone()),
+            (Ok(_), Some(layer)) => Ok(Target::Layer(layer.clone())),
+            (Ok(head), None) => Ok(Target::Head(head.clone())),
+        })
+    }
+
+    async fn file<'a>(&self, target: &'a Target<S>) -> Result<&'a DataFile<S>, IoFailure> {
+        match target {
+            Target::Head(head) => Ok(head),
+            Target::Layer(layer) => self.make_layer(layer).await,
+        }
+    }
+
+    /// Does the I/O. The future must be polled to its end.
+    ///
+    /// # Errors
+    /// The pool is full, the storage failed, or the data is damaged.
+    pub async fn perform(&self, job: Job<S>, host: &impl Host) -> Result<Found, IoFailure> {
+        let Job { op, data, mut target, span } = job;
+        let span = span.as_deref();
+        if target.is_none() {
+            self.is_settled.wait().await;
+            target = self.target();
+        }
+        let target = &target.expect("the head is open, or has failed")?;
+        // Rare and long operations are boxed, so that the future of a plain read or write stays small.
+        Ok(match op {
+            IoOp::HeadRead { offset, len, .. } => {
+                Found::Data(merge::read(self.file(target).await?, span, offset, as_len(len)).await?)
+            }
+            IoOp::HeadWrite { offset, .. } => {
+                self.file(target).await?.write(offset, data).await?;
+                Found::Nothing
+            }
+            IoOp::ReadZeros { len, .. } => Found::Data(padded(Bytes::new(), as_len(len))),
+            IoOp::LayerRead { layer, offset, len, .. } => {
+                Found::Data(self.read_closed(FileId::Layer(layer), span, offset, len).await?)
+            }
+            IoOp::StoreRead { location, skip, len, .. } => {
+                Found::Data(self.read_closed(location.into(), None, location.offset() + skip, len).await?)
+            }
+            IoOp::BaseRead { base, offset, len, .. } => {
+                Found::Data(Box::pin(host.read_base(base, offset..offset + len)).await?)
+            }
+            IoOp::Runs { place, offset, len, .. } => {
+                Found::Runs(Box::pin(self.runs(target, place, offset..offset + len, host)).await?)
+            }
+            _ => {
+                Box::pin(self.change(target, op, data, host)).await?;
+                Found::Nothing
+            }
+        })
+    }
+
+    async fn change(
+        &self,
+        target: &Target<S>,
+        op: IoOp,
+        data: Bytes,
+        host: &impl Host,
+    ) -> Result<(), IoFailure> {
+        match op {
+            IoOp::HeadPunch { offset, len, .. } => {
+                self.file(target).await?.discard(offset..offset + len).await
+            }
+            IoOp::HeadZero { offset, len, may_punch, .. } => {
+                self.file(target).await?.zero(offset..offset + len, may_punch).await
+            }
+            IoOp::Raise { layer, range, offset, len, buffer_at, content, before, after, .. } => {
+                assert!(
+                    matches!(target, Target::Layer(active) if active.id == layer),
+                    "a copy-up goes to the active layer"
+                );
+                let new = if content == Content::Data {
+                    data.slice(as_len(buffer_at)..as_len(buffer_at + len))
+                } else {
+                    data
+                };
+                self.copy_up(
+                    self.file(target).await?,
+                    offset..offset + len,
+                    (content, new),
+                    [before, after],
+                    host,
+                )
+                .await?;
+                host.record_copy_up(layer, range)
+            }
+            IoOp::HeadSync { .. } | IoOp::Writeback => self.sync(target, op, host).await,
+            _ => unreachable!("{op:?} changes no file"),
+        }
+    }
+
+    async fn read_closed(
+        &self,
+        id: FileId,
+        span: Option<&Span>,
+        offset: u64,
+        len: u64,
+    ) -> Result<Bytes, IoFailure> {
+        self.closed.get(id).await?.read(span, offset, as_len(len)).await
+    }
+
+    /// Writes `bytes` of a thin volume, together with the rest of their first and last chunk.
+    async fn copy_up(
+        &self,
+        layer: &DataFile<S>,
+        bytes: Range<u64>,
+        (content, new): (Content, Bytes),
+        [before, after]: [Carry; 2],
+        host: &impl Host,
+    ) -> Result<(), IoFailure> {
+        let start = bytes.start - before.len;
+        let (head, tail) = match before.len + after.len {
+            0 => (Ok(Bytes::new()), Ok(Bytes::new())),
+            _ => {
+                Box::pin(join(self.read_rest(before, start, host), self.read_rest(after, bytes.end, host)))
+                    .await
+            }
+        };
+        let (head, tail) = (head?, tail?);
+        match content {
+            Content::Data if head.is_empty() && tail.is_empty() => layer.write(start, new).await,
+            Content::Data => {
+                let mut whole = AlignedBuffer::recycled(head.len() + new.len() + tail.len());
+                let mut rest = whole.as_mut_slice();
+                for part in [head, new, tail] {
+                    rest.split_off_mut(..part.len()).expect("it has room for all").copy_from_slice(&part);
+                }
+                layer.write(start, whole.freeze()).await
+            }
+            Content::Zeros { may_punch } => {
+                for (offset, rest) in [(start, head), (bytes.end, tail)] {
+                    if !rest.is_empty() {
+                        layer.write(offset, rest).await?;
+                    }
+                }
+                Box::pin(layer.zero(bytes, may_punch)).await
+            }
+        }
+    }
+
+    async fn read_rest(&self, rest: Carry, offset: u64, host: &impl Host) -> Result<Bytes, IoFailure> {
+        match rest.place {
+            Place::Layer(layer) if rest.len > 0 => {
+                self.read_closed(FileId::Layer(layer), None, offset, rest.len).await
+            }
+            Place::Base(base) if rest.len > 0 => host.read_base(base, offset..offset + rest.len).await,
+            _ => Ok(padded(Bytes::new(), as_len(rest.len))),
+        }
+    }
+
+    async fn sync(&self, target: &Target<S>, op: IoOp, host: &impl Host) -> Result<(), IoFailure> {
+        let covers_other_writers = op != IoOp::Writeback && self.state().is_one_of_several;
+        let file = match target {
+            Target::Head(head) => Some(&**head),
+            Target::Layer(layer) if covers_other_writers => self.find_layer(layer).await?,
+            Target::Layer(layer) => layer.file.get().map(|file| &**file),
+        };
+        // Without a file, nothing was written in this epoch.
+        let Some(file) = file else { return Ok(()) };
+        let synced = match op {
+            IoOp::HeadSync { in_pieces: false } => file.sync().await,
+            IoOp::HeadSync { in_pieces: true } => file.sync_gently().await,
+            _ => file.write_back().await,
+        };
+        if synced.is_err() {
+            host.discard_records();
+            file.forget_unwritten().await;
+        }
+        synced
+    }
+
+    async fn runs(
+        &self,
+        target: &Target<S>,
+        place: Place,
+        bytes: Range<u64>,
+        host: &impl Host,
+    ) -> Result<Vec<BlockRun>, IoFailure> {
+        match place {
+            Place::Zero | Place::Store(_) => {
+                Ok(vec![BlockRun::new(bytes.end - bytes.start, place == Place::Zero)])
+            }
+            Place::Origin => self.file(target).await?.runs_of_unchanged(bytes, RUNS_MAX).await,
+            Place::Layer(layer) => self.closed.get(FileId::Layer(layer)).await?.runs(bytes, RUNS_MAX).await,
+            Place::Base(base) => host.base_runs(base, bytes).await,
+        }
+    }
+
+    /// Fills `out` from the cache with the bytes at `offset` of the volume, which lie in `place`; `false` if that would wait. Of the
+    /// store, `place` names their chunk, which begins `skip` bytes before them.
+    pub fn try_read(&self, place: Place, offset: u64, skip: u64, out: &mut [u8]) -> bool {
+        let (id, offset) = match place {
+            Place::Zero => {
+                out.fill(0);
+                return true;
+            }
+            Place::Layer(layer) if self.state().layer.as_ref().is_some_and(|active| active.id == layer) => {
+                return self.written().is_some_and(|file| file.try_read(offset, out));
+            }
+            Place::Layer(layer) => (FileId::Layer(layer), offset),
+            Place::Store(location) => (location.into(), location.offset() + skip),
+            Place::Origin | Place::Base(_) => return false,
+        };
+        self.closed.if_open(id).is_some_and(|file| file.try_read(offset, out))
+    }
+}

@@ -1,0 +1,123 @@
+//! Attaching: a session with the server, then the redo file, then the head and its lock.
+
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use csnap_proto::limits::CONNECTIONS_MAX;
+use csnap_proto::message::volume::{Attach, Geometry, Head};
+use csnap_proto::{Descriptors, InstanceId, Secret, SessionId, Target, VolumeId, redo};
+use csnap_storage::Writer;
+use csnap_storage::posix::boot_id;
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::Semaphore;
+
+use super::config::{ClientConfig, Reactor};
+use super::driver;
+use super::shared::Shared;
+use crate::core::{ClientCore, CoreConfig, RequestError};
+use crate::files::{Caches, Files, Verified};
+
+/// Pause between attempts at the lock of a head that another process still holds.
+const LOCK_PAUSE: Duration = Duration::from_millis(50);
+
+/// A layer has its data and its checksums open.
+const DESCRIPTORS_PER_LAYER: usize = 2;
+
+static CACHES: LazyLock<Caches> = LazyLock::new(|| {
+    let spare = Descriptors::new(getrlimit(Resource::Nofile).current).spare(CONNECTIONS_MAX);
+    let open_files = Semaphore::new((spare / DESCRIPTORS_PER_LAYER).min(Semaphore::MAX_PERMITS));
+    Caches { open_files: Arc::new(open_files), verified: Verified::PROCESS }
+});
+
+/// Gives the session back if the attach fails or is cancelled. Its last sync must not wait for a head that will never be opened.
+struct Unreleased(Option<Arc<Shared>>);
+
+impl Drop for Unreleased {
+    fn drop(&mut self) {
+        if let Some(shared) = self.0.take() {
+            shared.files.fail(&RequestError::Lost("the attach was cancelled".to_owned()));
+            shared.start_release();
+        }
+    }
+}
+
+pub(super) async fn attach(
+    reactor: &Reactor,
+    config: ClientConfig,
+    target: Target,
+    attach: Attach,
+) -> Result<(Arc<Shared>, Geometry), RequestError> {
+    let writes = target.snapshot.is_none();
+    let files = Files::new(config.open_pool(reactor).await?, CACHES.clone());
+    let shared = Arc::new(Shared::new(
+        ClientCore::new(core_config(&config, attach)?),
+        target,
+        &config,
+        reactor,
+        files,
+    ));
+    let mut unreleased = Unreleased(Some(shared.clone()));
+    reactor.runtime.spawn(driver::run(shared.clone(), config.source.clone(), config.serves.clone()));
+    let geometry = shared
+        .wait_for(|state| state.ended.clone().map(Err).or_else(|| state.attached.clone().map(Ok)))
+        .await?;
+    config.check_size(&geometry)?;
+    // One of several writers acknowledges nothing that the server has not recorded.
+    let needs_redo = writes && !shared.is_multi && matches!(geometry.head, Head::Thin { .. });
+    let was_lost = match config.redo.as_ref().filter(|_| needs_redo) {
+        Some(dir) => open_redo(&shared, dir, config.instance, geometry.volume)?,
+        None => false,
+    };
+    let writer =
+        Writer { run: config.instance.0, node: config.node.to_string(), is_one_of_several: shared.is_multi };
+    let pause = || async {
+        tracing::info!(target = %shared.target, "another process still has the volume's data file locked");
+        tokio::time::sleep(LOCK_PAUSE).await;
+        shared.lock().ended.clone().map_or(Ok(()), Err)
+    };
+    shared.files.open(&geometry, writes.then_some(&writer), pause).await?;
+    match shared.files.written().filter(|_| was_lost) {
+        Some(written) => written.fail_syncs("the storage lost writes made by the previous process").await,
+        None => shared.redo.forget_loss(),
+    }
+    unreleased.0 = None;
+    Ok((shared, geometry))
+}
+
+fn core_config(config: &ClientConfig, attach: Attach) -> Result<CoreConfig, RequestError> {
+    Ok(CoreConfig {
+        session: SessionId(draw()?),
+        secret: Secret(draw()?),
+        instance: config.instance,
+        node: config.node.clone(),
+        pid: std::process::id(),
+        attach,
+        unique_cache_bytes: config.unique_cache_bytes,
+        writeback_bytes: config.writeback_bytes,
+        canaries: config.canaries.clone(),
+    })
+}
+
+pub(super) fn draw() -> Result<[u8; 16], RequestError> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| RequestError::Media(format!("cannot get random bytes: {error}")))?;
+    Ok(bytes)
+}
+
+/// Begins the redo file; says whether writes of the last writer on this node were lost, and nobody was told.
+fn open_redo(
+    shared: &Shared,
+    dir: &Path,
+    instance: InstanceId,
+    volume: VolumeId,
+) -> Result<bool, RequestError> {
+    let opened = boot_id().map(|boot| dir.join(boot)).and_then(|dir| {
+        shared.redo.open(dir.join(redo::file_name(instance, volume)))?;
+        Ok(shared.redo.find_loss(dir.join(redo::lost_name(volume))))
+    });
+    let cannot =
+        |error| RequestError::Media(format!("cannot keep a redo file in {}: {error}", dir.display()));
+    opened.map_err(cannot)
+}

@@ -1,0 +1,287 @@
+//! What an export name means. Names are the server's, so it is asked at every opening.
+
+use csnap_client::{Moment, OperatorError, RequestError};
+use csnap_proto::limits::MULTI_BLOCK_BYTES;
+use csnap_proto::message::operate::{
+    OperatorReply, OperatorRequest, Refusal, RefusalKind, SnapshotInfo, VolumeInfo,
+};
+use csnap_proto::message::volume::{Geometry, Head};
+use csnap_proto::{ChunkSize, Epoch, MULTI, Name, SHARED, Target, VolumeId};
+use tokio::task::spawn_blocking;
+
+use super::name::{ExportName, SCRATCH};
+use super::volumes::Volumes;
+use crate::export::{ExportInfo, OpenError};
+
+/// What zeroing part of a chunk may copy and still count as quick, bytes.
+const CARRIED_BYTES_MAX: u64 = 64 << 10;
+
+/// The volume that the empty name means when there are several.
+const DEFAULT_NAME: &str = "demo";
+
+/// What a name means at one moment. Never used again for anything else.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Identity {
+    volume: VolumeId,
+    /// Absent for the head.
+    pub(super) snapshot: Option<Epoch>,
+}
+
+impl From<&Geometry> for Identity {
+    fn from(geometry: &Geometry) -> Self {
+        Self { volume: geometry.volume, snapshot: geometry.snapshot }
+    }
+}
+
+/// How an export is to be had.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// Alone, or as a reader.
+    Own,
+    /// As a writable view of a snapshot.
+    Scratch,
+    /// In turn with other exporters.
+    InTurn,
+    /// At the same time as other exporters.
+    Multi,
+}
+
+impl Volumes {
+    async fn ask(&self, request: OperatorRequest) -> Result<OperatorReply, OpenError> {
+        self.operator.lock().await.request(request).await.map_err(not_done)
+    }
+
+    pub(super) async fn volumes(&self) -> Result<Vec<VolumeInfo>, OpenError> {
+        let mut all: Vec<VolumeInfo> = Vec::new();
+        loop {
+            let after = all.last().map(|last| last.name.clone());
+            match self.ask(OperatorRequest::VolumeList { after }).await? {
+                OperatorReply::Volumes { rows, more } => {
+                    let ended = !more || rows.is_empty();
+                    all.extend(rows);
+                    if ended {
+                        return Ok(all);
+                    }
+                }
+                other => return Err(unexpected(&other)),
+            }
+        }
+    }
+
+    /// Some snapshots of a volume, or of all, behind `after`, by volume and age; and whether there are more.
+    async fn some_snapshots(
+        &self,
+        of: Option<&Name>,
+        after: Option<&SnapshotInfo>,
+    ) -> Result<(Vec<SnapshotInfo>, bool), OpenError> {
+        let after = after.map(|last| (last.target.volume.clone(), last.epoch));
+        match self.ask(OperatorRequest::SnapshotList { volume: of.cloned(), after }).await? {
+            OperatorReply::Snapshots { rows, more } => {
+                let more = more && !rows.is_empty();
+                Ok((rows, more))
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The first snapshots of a volume, or of all.
+    pub(super) async fn snapshots(
+        &self,
+        of: Option<&Name>,
+        rows_max: usize,
+    ) -> Result<Vec<SnapshotInfo>, OpenError> {
+        let (mut all, mut more) = (Vec::new(), true);
+        while more && all.len() < rows_max {
+            let rows;
+            (rows, more) = self.some_snapshots(of, all.last()).await?;
+            all.extend(rows);
+        }
+        all.truncate(rows_max);
+        Ok(all)
+    }
+
+    /// The youngest snapshot of a volume that was made by then.
+    async fn youngest_by(&self, volume: &Name, moment: Moment) -> Result<Target, OpenError> {
+        let youngest = moment.newest_of(self.snapshots(Some(volume), usize::MAX).await?);
+        youngest
+            .map(|snapshot| snapshot.target)
+            .ok_or_else(|| OpenError::NotFound(format!("{volume} has no snapshot that old")))
+    }
+
+    /// What an export name means, and how that is to be had.
+    pub(super) async fn resolve(&self, name: &str) -> Result<(Target, Mode), OpenError> {
+        let parsed = name
+            .parse()
+            .map_err(|why| OpenError::NotFound(format!("{name:?} is not a valid export name: {why}")))?;
+        let (of, mode) = match parsed {
+            ExportName::Scratch(of) => (*of, Mode::Scratch),
+            ExportName::InTurn(volume) => {
+                (ExportName::Target(Target { volume, snapshot: None }), Mode::InTurn)
+            }
+            ExportName::Multi(volume) => (ExportName::Target(Target { volume, snapshot: None }), Mode::Multi),
+            name => (name, Mode::Own),
+        };
+        let target = match of {
+            ExportName::Default => self.default().await?,
+            ExportName::Target(target) => target,
+            ExportName::Youngest { volume, by } => self.youngest_by(&volume, by).await?,
+            ExportName::Scratch(_) | ExportName::InTurn(_) | ExportName::Multi(_) => {
+                unreachable!("there are no views of views")
+            }
+        };
+        Ok((target, mode))
+    }
+
+    /// The only volume, or the one that is called so.
+    async fn default(&self) -> Result<Target, OpenError> {
+        let mut names = self.volumes().await?.into_iter().map(|volume| volume.name);
+        let default: Option<Name> = match (names.next(), names.next()) {
+            (None, _) => return Err(OpenError::NotFound("there is no volume yet".to_owned())),
+            (Some(only), None) => Some(only),
+            (Some(first), Some(second)) => [first, second].into_iter().chain(names).find(is_default),
+        };
+        let volume = default.ok_or_else(|| {
+            OpenError::NotFound(format!(
+                "there are several volumes, and none is called {DEFAULT_NAME}: name one"
+            ))
+        })?;
+        Ok(Target { volume, snapshot: None })
+    }
+
+    /// Whether FAST_ZERO is a promise that can be kept of such a volume. Chunks of an in-place volume that a snapshot shares are copied
+    /// before they are zeroed. Of a thin one no more than the rest of one at each end of the range, which is little where chunks are small.
+    pub(super) async fn zeroes_fast(&self, head: &Head, chunk: ChunkSize) -> bool {
+        if !matches!(head, Head::Thin { .. }) || chunk.bytes() > CARRIED_BYTES_MAX {
+            return false;
+        }
+        self.punches().await
+    }
+
+    /// Probes the pool, unless that was done. The process remembers the result, also for the day when the pool is too full for it.
+    pub(super) async fn punches(&self) -> bool {
+        let client = self.client.clone();
+        let probe = async || spawn_blocking(move || client.capabilities()).await?.map(|found| found.punch);
+        self.punches.get_or_try_init(probe).await.is_ok_and(|punches| *punches)
+    }
+
+    /// What the server knows by this name.
+    pub(super) async fn look_up(&self, target: &Target) -> Result<Found, OpenError> {
+        let request = match &target.snapshot {
+            None => OperatorRequest::VolumeShow { name: target.volume.clone() },
+            Some(_) => OperatorRequest::SnapshotShow { target: target.clone() },
+        };
+        match self.ask(request).await? {
+            OperatorReply::Volume(volume) => {
+                let identity = Identity { volume: volume.id, snapshot: None };
+                let zeroes_fast = self.zeroes_fast(&volume.head, volume.chunk).await;
+                let size_bytes = volume.size_bytes;
+                Ok(Found { identity, size_bytes, zeroes_fast })
+            }
+            OperatorReply::Snapshot(snapshot) => {
+                let identity = Identity { volume: snapshot.volume, snapshot: Some(snapshot.epoch) };
+                // A writable view of it may do so, and need not say so before it is there.
+                Ok(Found { identity, size_bytes: snapshot.size_bytes, zeroes_fast: false })
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// What a client must know of a volume that it does not attach yet.
+    pub(super) async fn geometry_of(&self, target: &Target) -> Result<Geometry, OpenError> {
+        match self.ask(OperatorRequest::VolumeShow { name: target.volume.clone() }).await? {
+            OperatorReply::Volume(volume) => Ok(volume.geometry()),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+fn is_default(name: &Name) -> bool {
+    name.as_str() == DEFAULT_NAME
+}
+
+pub(super) fn description(target: &Target) -> String {
+    if target.snapshot.is_some() { format!("snapshot of {}", target.volume) } else { "volume".to_owned() }
+}
+
+/// What the server says of a name.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Found {
+    pub(super) identity: Identity,
+    pub(super) size_bytes: u64,
+    pub(super) zeroes_fast: bool,
+}
+
+impl Found {
+    /// The description also says which one it is: whoever connects again can tell another one of the same name.
+    pub(super) fn describe(self, target: &Target) -> ExportInfo {
+        let Identity { volume, snapshot } = self.identity;
+        let epoch = snapshot.map(|epoch| format!("@{epoch}")).unwrap_or_default();
+        ExportInfo {
+            name: target.to_string(),
+            description: format!("{}, {}{epoch}", description(target), volume.file_name()),
+            size_bytes: self.size_bytes,
+            read_only: target.snapshot.is_some(),
+            block_min: 1,
+            block_preferred: 4096,
+            // All connections share one attachment, and its flush covers whatever was written through it.
+            multi_conn: true,
+            fast_zero: self.zeroes_fast,
+        }
+    }
+}
+
+impl Mode {
+    /// What stands behind the name of what is had like this.
+    pub(super) fn suffix(self) -> &'static str {
+        match self {
+            Self::Own => "",
+            Self::Scratch => SCRATCH,
+            Self::InTurn => SHARED,
+            Self::Multi => MULTI,
+        }
+    }
+
+    /// What is had like this, by its name.
+    pub(super) fn shown(self, of: &Target, info: ExportInfo) -> ExportInfo {
+        let (what, info) = match self {
+            Self::Own => return info,
+            Self::Scratch => ("writable view", ExportInfo { read_only: false, ..info }),
+            Self::InTurn => ("had in turn", info),
+            Self::Multi => ("with several writers", ExportInfo { block_min: MULTI_BLOCK_BYTES, ..info }),
+        };
+        ExportInfo {
+            name: format!("{of}{}", self.suffix()),
+            description: format!("{what}, {}", info.description),
+            ..info
+        }
+    }
+}
+
+pub(super) fn not_attached(error: RequestError) -> OpenError {
+    match error {
+        RequestError::Refused(refusal) => refused(&refusal),
+        error => OpenError::Refused(error.to_string()),
+    }
+}
+
+pub(super) fn not_done(error: OperatorError) -> OpenError {
+    match error {
+        OperatorError::Refused(refusal) => refused(&refusal),
+        OperatorError::Local(error) => OpenError::Refused(error.to_string()),
+    }
+}
+
+fn refused(refusal: &Refusal) -> OpenError {
+    match refusal.kind {
+        RefusalKind::NotFound => OpenError::NotFound(refusal.reason.clone()),
+        RefusalKind::Busy => OpenError::Busy(refusal.reason.clone()),
+        _ => OpenError::Refused(refusal.reason.clone()),
+    }
+}
+
+fn unexpected(reply: &OperatorReply) -> OpenError {
+    tracing::debug!(?reply, "unexpected reply");
+    OpenError::Refused(
+        "unexpected reply from the server; check that all nodes run the same version of csnap".to_owned(),
+    )
+}

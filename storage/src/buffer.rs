@@ -1,0 +1,123 @@
+//! Memory that direct I/O accepts: it starts at a multiple of [`BLOCK_BYTES`].
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use crate::BLOCK_BYTES;
+
+/// Smaller buffers are not recycled: the allocator clears them faster than a lock is taken.
+const RECYCLED_BYTES_MIN: usize = 64 << 10;
+
+/// Nor are larger ones, which are rare.
+const RECYCLED_BYTES_MAX: usize = 2 << 20;
+
+/// Memory that the process keeps for reuse: a queue of 32 requests of 1 MiB.
+const SPARE_BYTES_MAX: usize = 32 << 20;
+
+/// Unused buffers, oldest first. A fresh megabyte costs 256 page faults, which take longer than reading it from a fast disk.
+static SPARE: Mutex<VecDeque<Vec<u8>>> = Mutex::new(VecDeque::new());
+
+fn spare() -> MutexGuard<'static, VecDeque<Vec<u8>>> {
+    SPARE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Bytes at an aligned address. Data built in one is written to a shared pool without a copy.
+pub struct AlignedBuffer {
+    /// Longer than asked for, so that an aligned start lies in it.
+    memory: Vec<u8>,
+    start: usize,
+    len: usize,
+    is_recycled: bool,
+}
+
+impl AlignedBuffer {
+    /// `len` zero bytes.
+    #[must_use]
+    pub fn new(len: usize) -> Self {
+        Self::within(vec![0; len + BLOCK_BYTES], len, false)
+    }
+
+    /// `len` bytes that may hold data of an earlier request. The caller overwrites every byte that it passes on.
+    #[must_use]
+    pub fn recycled(len: usize) -> Self {
+        if !(RECYCLED_BYTES_MIN..=RECYCLED_BYTES_MAX).contains(&len) {
+            return Self::new(len);
+        }
+        let size = len.next_power_of_two() + BLOCK_BYTES;
+        let mut spare = spare();
+        let found = spare.iter().rposition(|memory| memory.len() == size).and_then(|at| spare.remove(at));
+        drop(spare);
+        Self::within(found.unwrap_or_else(|| vec![0; size]), len, true)
+    }
+
+    /// A copy of `data`.
+    #[must_use]
+    pub fn copy_of(data: &[u8]) -> Self {
+        let mut buffer = Self::recycled(data.len());
+        buffer.as_mut_slice().copy_from_slice(data);
+        buffer
+    }
+
+    fn within(memory: Vec<u8>, len: usize, is_recycled: bool) -> Self {
+        let start = memory.as_ptr().align_offset(BLOCK_BYTES);
+        assert!(start < BLOCK_BYTES, "a byte pointer can be aligned within a block");
+        Self { memory, start, len, is_recycled }
+    }
+
+    /// `len` zero bytes at any address, which is enough for the page cache.
+    #[cfg(feature = "shell")]
+    pub(crate) fn unaligned(len: usize) -> Self {
+        Self { memory: vec![0; len], start: 0, len, is_recycled: false }
+    }
+
+    /// Its bytes.
+    pub fn as_mut_slice(&mut self) -> &mut [u8] {
+        &mut self.memory[self.start..self.start + self.len]
+    }
+
+    /// Its bytes, to be shared. They stay where they are.
+    #[must_use]
+    pub fn freeze(self) -> Bytes {
+        Bytes::from_owner(self)
+    }
+}
+
+impl AsRef<[u8]> for AlignedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.memory[self.start..self.start + self.len]
+    }
+}
+
+impl Drop for AlignedBuffer {
+    fn drop(&mut self) {
+        if self.is_recycled {
+            let mut spare = spare();
+            spare.push_back(std::mem::take(&mut self.memory));
+            while spare.iter().map(Vec::len).sum::<usize>() > SPARE_BYTES_MAX {
+                spare.pop_front();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frozen_bytes_stay_aligned() {
+        for len in [1, 511, 4096, 100_000] {
+            let bytes = AlignedBuffer::copy_of(&vec![7; len]).freeze();
+            assert_eq!(bytes.as_ptr().align_offset(BLOCK_BYTES), 0);
+            assert_eq!(bytes, vec![7; len]);
+        }
+    }
+
+    #[test]
+    fn spare_memory_is_bounded() {
+        drop((0..40).map(|_| AlignedBuffer::recycled(1 << 20)).collect::<Vec<_>>());
+        assert!((1..=SPARE_BYTES_MAX).contains(&spare().iter().map(Vec::len).sum()));
+    }
+}
