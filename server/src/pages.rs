@@ -8,6 +8,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use csnap_proto::Term;
 use csnap_storage::StorageError;
+use futures_util::future::LocalBoxFuture;
 
 /// A file with pages: `term/<term>/pages-<number>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,3 +24,21 @@ pub const PAGE_FILE_BYTES: u64 = 64 << 20;
 
 /// Reads so many bytes at an offset of a file that nobody changes any more; waits for the medium.
 pub type ReadAt = Rc<dyn Fn(u64, usize) -> Result<Bytes, StorageError>>;
+
+/// The same without blocking.
+pub type ReadLater = Rc<dyn Fn(u64, usize) -> LocalBoxFuture<'static, Result<Bytes, StorageError>>>;
+
+/// An open file with pages.
+#[derive(Clone)]
+pub struct PageReader {
+    /// For programs that may wait, such as `csnap check`.
+    pub now: ReadAt,
+    /// For servers. Without it they use `now`.
+    pub later: Option<ReadLater>,
+}
+
+impl From<ReadAt> for PageReader {
+    fn from(now: ReadAt) -> Self {
+        Self { now, later: None }
+    }
+}

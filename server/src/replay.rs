@@ -3,9 +3,10 @@
 //! The terms read and write bytes; the state knows records. This is the seam between them.
 
 use csnap_proto::PoolId;
+use futures_util::future::LocalBoxFuture;
 
-use crate::pages::{PageFile, ReadAt};
-use crate::state::{Loader, MapMemory, Record, State};
+use crate::pages::{PageFile, PageReader, ReadAt};
+use crate::state::{Loader, MapMemory, Record, State, Wanted};
 use crate::term::{Corrupt, Replay};
 
 /// The state as a [`Replay`].
@@ -16,6 +17,8 @@ pub struct StateReplay {
     /// A checkpoint that is being read: large, and seldom there.
     loading: Option<Box<Loader>>,
     pieces: u64,
+    /// The pages of the next batch, if it was prepared.
+    prepared: Option<Wanted>,
 }
 
 impl StateReplay {
@@ -28,7 +31,14 @@ impl StateReplay {
     /// The same, with other bounds of what its maps have in memory.
     #[must_use]
     pub fn within(memory: MapMemory, pool: PoolId) -> Self {
-        Self { pool, memory, state: State::new(pool).within(memory), loading: None, pieces: 0 }
+        Self {
+            pool,
+            memory,
+            state: State::new(pool).within(memory),
+            loading: None,
+            pieces: 0,
+            prepared: None,
+        }
     }
 
     /// The state as far as it was read.
@@ -51,8 +61,12 @@ impl Replay for StateReplay {
     }
 
     fn page_file(&mut self, file: PageFile, read: ReadAt) {
+        self.page_reader(file, read.into());
+    }
+
+    fn page_reader(&mut self, file: PageFile, reader: PageReader) {
         if let Some(loader) = &mut self.loading {
-            loader.page_file(file, read);
+            loader.page_reader(file, reader);
         }
     }
 
@@ -76,7 +90,21 @@ impl Replay for StateReplay {
         }
     }
 
+    fn prepare<'a>(&'a mut self, body: &'a [u8]) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async {
+            let Some(Ok(records)) = self.state.has_page_files().then(|| Record::decode_batch(body)) else {
+                return;
+            };
+            let mut wanted = Wanted::default();
+            while self.state.attempt(&mut wanted, || self.state.rehearse(&records)).is_none() {
+                wanted.read().await;
+            }
+            self.prepared = Some(wanted);
+        })
+    }
+
     fn batch(&mut self, body: &[u8]) -> Result<(), Corrupt> {
+        let _prepared = self.prepared.take().map(|wanted| (wanted, self.state.forbid_blocking()));
         let records = Record::decode_batch(body).map_err(|corrupt| Corrupt::new(corrupt.what))?;
         let applied = records.iter().try_for_each(|record| self.state.apply(record));
         self.state.tidy();

@@ -5,6 +5,7 @@
 //! journal keeps its appends in the order in which they were begun.
 
 use std::future::ready;
+use std::pin::pin;
 use std::rc::Rc;
 
 use csnap_proto::limits::CHUNK_BYTES_MIN;
@@ -12,6 +13,7 @@ use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::sums::SUMMED_ARENA_BYTES;
 use csnap_proto::{Features, Layer, StoreExtent, Term, VolumeId};
 use csnap_storage::{Access, Capabilities, Storage, StorageError};
+use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 
 use crate::arena::arena_path;
@@ -177,6 +179,10 @@ impl<S: Storage> Workbench<S> {
                     Err(error) => Input::HeadNotRemoved { volume, reason: error.to_string() },
                 }
             }
+            Output::ReadPage { page } => {
+                page.run().await;
+                Input::PageRead
+            }
             Output::Sum { layer } => self.sum(layer, None).await,
             Output::SumWithin { layer, extents } => self.sum(layer, Some(extents)).await,
             Output::Bury { burial, gently_above } => {
@@ -229,7 +235,9 @@ impl<S: Storage> Workbench<S> {
     pub async fn checkpoint(&self, position: Position, state: &State) -> Result<bool, Fatal> {
         let Some(mut writer) = self.journal.begin_checkpoint(position).await? else { return Ok(false) };
         let mut files: Vec<OpenPages> = Vec::new();
-        for page in state.unwritten_pages(&writer.lasting().clone(), !writer.is_starved()) {
+        let lasting = writer.lasting().clone();
+        let mut unwritten = pin!(state.read_unwritten_pages(&lasting, !writer.is_starved()));
+        while let Some(page) = unwritten.next().await {
             let Some((id, offset)) = writer.page(page.bytes()).await? else { return Ok(false) };
             if files.last().is_none_or(|last| last.id() != id) {
                 files.push(state.begin_pages(id));
@@ -249,7 +257,7 @@ impl<S: Storage> Workbench<S> {
             return Ok(false);
         }
         for file in files {
-            file.read_with(pages::open(&self.storage, file.id()).await?);
+            file.read_by(pages::open_reader(&self.storage, file.id()).await?);
         }
         state.settle_pages();
         Ok(true)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use csnap_proto::{Epoch, FreeBatchId, Layer, SessionId, Time, VolumeId};
 
 use super::canary::Canary;
+use super::paging::Work;
 use super::punch::{PUNCH_SLICE_EXTENTS, Punching};
 use super::{BatchId, Out, Output, ServerCore};
 use crate::state::{Attached, Burial, Origin, Record, cost_of};
@@ -79,6 +80,7 @@ impl ServerCore {
         if self.now >= self.background.next_sweep {
             self.background.next_sweep = self.now.after(Duration::from_secs(1));
             self.sweep_operators();
+            self.pages.sweep();
             self.grants.space_came_back();
         }
     }
@@ -91,6 +93,8 @@ impl ServerCore {
         self.background.due = false;
         self.remove_doomed();
         self.reap_slice();
+        // Its turn is not over while it waits for pages.
+        self.background.due = self.pages.is_waiting(Work::Reclaim);
         self.free_confirmed();
         self.punch_slice(out);
         if !self.background.burying
@@ -110,6 +114,9 @@ impl ServerCore {
         let room = REMOVALS_AT_ONCE - self.background.removing.len();
         let removable: Vec<VolumeId> = self.waiting_for_removal().take(room).collect();
         for volume in removable {
+            if !self.has_pages_for(Work::RemoveFiles(volume), || self.removal_of(volume)) {
+                continue;
+            }
             self.background.removing.insert(volume);
             if self.state.removable_origin(volume) == Some(&Origin::Pool) {
                 let removal = self.removal_of(volume);
@@ -128,7 +135,7 @@ impl ServerCore {
         if self.now < self.background.next_search {
             return None;
         }
-        let found = self.next_burial(PUNCH_SLICE_EXTENTS);
+        let found = self.attempt(Work::Punch, || self.next_burial(PUNCH_SLICE_EXTENTS))?;
         if found.is_none() && !self.capabilities.punch {
             self.background.next_search = self.now.after(TICK);
         }
@@ -176,7 +183,12 @@ impl ServerCore {
     fn reap_slice(&mut self) {
         let mut budget = self.config.reap_slice_versions;
         for _ in 0..REAP_SLICE_RECORDS {
-            let Some(record) = self.state.next_reap(budget) else { return };
+            let next = || {
+                self.state
+                    .next_reap(budget)
+                    .inspect(|record| self.state.rehearse(std::slice::from_ref(record)))
+            };
+            let Some(record) = self.attempt(Work::Reclaim, next).flatten() else { return };
             match &record {
                 Record::Reaped { dead, .. } => {
                     // A search that found nothing used up the slice as well.
@@ -232,8 +244,13 @@ impl ServerCore {
             || self.waiting_for_removal().next().is_some()
             || self.state.awaited().any(|sessions| sessions.iter().all(will_confirm))
             || self.state.next_doomed().is_some()
-            || self.state.next_reap(1).is_some()
-            || self.next_burial(1).is_some()
+            || self.has_versions_to_reap()
+            || self.attempt(Work::ForeseeSpace, || self.next_burial(1).is_some()) != Some(false)
+    }
+
+    /// Only a volume that has some makes the search read a page.
+    pub(super) fn has_versions_to_reap(&self) -> bool {
+        self.if_in_memory(|| self.state.next_reap(1).is_some()) != Some(false)
     }
 
     /// Confirms in the name of sessions that did not: never, but for the tests of the tests.

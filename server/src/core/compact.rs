@@ -11,6 +11,7 @@ use csnap_proto::{StoreExtent, Time};
 
 use super::background::TICK;
 use super::canary::Canary;
+use super::paging::Work;
 use super::{Out, Output, ServerCore};
 use crate::state::{BLOCKS_PER_SLICE, MapCursor, Move, Record, Remnants};
 
@@ -93,11 +94,14 @@ impl ServerCore {
         }
         self.compaction.progress = self.now;
         // What it would move may be about to die, and what a delete frees should not wait for the readers of another volume.
-        if self.state.next_reap(1).is_some() {
+        if self.has_versions_to_reap() {
             self.compaction.next = self.now.after(TICK);
             return Stage::Searching(cursor);
         }
-        let Some(found) = self.state.remnants(cursor) else { return Stage::Removing };
+        let Some(found) = self.attempt(Work::Compact, || self.state.remnants(cursor)) else {
+            return Stage::Searching(cursor);
+        };
+        let Some(found) = found else { return Stage::Removing };
         if found.versions.is_empty() {
             self.compaction.next = self.now.after(TICK);
             return Stage::Searching(found.next);
@@ -122,6 +126,12 @@ impl ServerCore {
                 Stage::Searching(cursor)
             }
         }
+    }
+
+    pub(super) fn rehearse_moved(&self) {
+        let Stage::Copying(Remnants { volume, .. }, moves) = &self.compaction.stage else { return };
+        let moves = moves.iter().copied().filter(|one| self.state.keeps(*volume, one.version)).collect();
+        self.state.rehearse(&[Record::Moved { volume: *volume, moves }]);
     }
 
     pub(super) fn on_moved(&mut self, failed: Option<String>) {

@@ -172,8 +172,7 @@ impl ServerCore {
         if self.draining {
             return; // The peer asks the next server again.
         }
-        let Some(connection) = self.connections.get_mut(conn) else { return };
-        connection.heard = self.now;
+        let Some(connection) = self.connections.get(conn) else { return };
         let id = frame.id;
         if id == RequestId(0) {
             // Unnumbered requests would not count against the limit of unanswered ones.

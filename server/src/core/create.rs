@@ -27,6 +27,7 @@ pub(super) use self::in_hand::{Creates, Then};
 use self::in_hand::{Create, Drain, Phase, Sync};
 use super::canary::Canary;
 use super::operate::{Purpose, RequestKey};
+use super::paging::Work;
 use super::timing::CreateClock;
 use super::{ByVolume, ConnId, ServerCore, Task, TaskDone};
 use crate::state::{Record, Restoring};
@@ -156,7 +157,7 @@ impl ServerCore {
             if let Some(reason) = self.creates.failed_syncs.get(&volume) {
                 return Err(failed_sync(reason));
             }
-            if begun == Begun::AsAsked && of.has_blank_layer() {
+            if begun == Begun::AsAsked && self.if_in_memory(|| of.has_blank_layer()) == Some(true) {
                 Phase::Synced
             } else {
                 self.sync_for_create(volume);
@@ -286,11 +287,14 @@ impl ServerCore {
     }
 
     /// Once every volume is at rest and durable, this is the instant.
-    fn record_if_at_rest(&mut self, key: RequestKey) {
+    pub(super) fn record_if_at_rest(&mut self, key: RequestKey) {
         self.wait_for_presyncs(key);
         let Some(create) = self.creates.get(key).filter(|create| create.is_at_rest()) else { return };
         if let Err(refusal) = self.check_still_wanted(create) {
             return self.fail_create(key, refusal);
+        }
+        if !self.has_pages_for(Work::Snapshot(key), || self.rehearse_create(create)) {
+            return;
         }
         let (names, token, then) = (create.names.clone(), create.token, create.then);
         let mut made = Vec::new();
@@ -327,6 +331,36 @@ impl ServerCore {
         self.answer(key, Ok(reply));
         let settled_with = self.pipeline.mark();
         clock.into_iter().for_each(|clock| self.creates.timing.record(clock, self.now, settled_with));
+    }
+
+    fn rehearse_create(&self, Create { names, token, then, .. }: &Create) {
+        for (of, name) in names.iter().filter_map(|(volume, name)| Some((self.state.volume(*volume)?, name)))
+        {
+            let (volume, epoch, size_bytes) = (of.id, of.epoch, of.size_bytes);
+            self.state.look_at_current_epoch(volume);
+            let more = match (*then, of.restoring) {
+                (Then::Flatten, _) => vec![Record::SnapshotDelete { volume, epoch }],
+                (Then::RollBack { to }, _) => vec![Record::VolumeRollback { volume, to }],
+                (Then::Open { forget: true, .. }, Some(Restoring { kept, .. })) => {
+                    vec![
+                        Record::VolumeRestore { volume, restoring: None },
+                        Record::SnapshotDelete { volume, epoch: kept },
+                    ]
+                }
+                _ => continue,
+            };
+            let (mut rehearsal, name) = (self.state.rehearsal(), name.clone());
+            rehearsal.apply(&Record::SnapshotCreate {
+                volume,
+                epoch,
+                name,
+                size_bytes,
+                created: self.wall,
+                token: *token,
+            });
+            more.iter().for_each(|record| rehearsal.apply(record));
+            let _ = rehearsal.of(volume).own_bytes(volume, epoch);
+        }
     }
 
     /// One snapshot is shown; of several it would be more than a reply holds.

@@ -10,6 +10,7 @@ use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Epoch, Name, RequestId, Target, VolumeId};
 
+use super::paging::Work;
 use super::{ByVolume, ConnId, ServerCore};
 use crate::state::{Origin, Record, Session, Volume};
 
@@ -122,6 +123,23 @@ impl ServerCore {
         Ok(OperatorReply::Renamed(renamed))
     }
 
+    pub(super) fn rehearse_deletes(&self, targets: &[Target]) {
+        let (mut rehearsal, mut cost) = (self.state.rehearsal(), 0);
+        for (done, (volume, epoch)) in
+            targets.iter().map_while(|target| self.snapshot_id(target).ok()).enumerate()
+        {
+            cost += rehearsal.of(volume).cost_of_delete(volume, epoch);
+            if done > 0 && cost > COST_PER_REQUEST_MAX {
+                return;
+            }
+            if self.state.is_needed(volume, epoch) {
+                let _ = rehearsal.of(volume).own_bytes(volume, epoch);
+            } else {
+                rehearsal.apply(&Record::SnapshotDelete { volume, epoch });
+            }
+        }
+    }
+
     /// A snapshot without clones goes; whoever still reads it is told.
     pub(super) fn remove_snapshot(&mut self, volume: VolumeId, epoch: Epoch) {
         self.break_all_marks(volume);
@@ -136,7 +154,10 @@ impl ServerCore {
 
     /// In the background: something doomed that nobody needs any more.
     pub(super) fn remove_doomed(&mut self) {
-        match self.state.next_doomed() {
+        let next = self.state.next_doomed();
+        match next {
+            Some(_) if !self.has_pages_for(Work::DeferredDelete, || self.state.rehearse(next.as_slice())) => {
+            }
             Some(Record::SnapshotDelete { volume, epoch }) => self.remove_snapshot(volume, epoch),
             Some(Record::VolumeDelete { volume })
                 if self.creates.are_wanted(volume) || self.reader_of_adopted(volume).is_some() => {}

@@ -8,8 +8,9 @@ use std::time::Duration;
 use csnap_proto::{Epoch, Time, VolumeId};
 
 use super::operate::Purpose;
+use super::paging::Work;
 use super::{Output, ServerCore, Task, TaskDone};
-use crate::state::{Snapshot, Volume};
+use crate::state::{Record, Snapshot, Volume};
 
 /// What happens where there is no space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,7 +73,16 @@ impl ServerCore {
         if self.config.on_full == OnFull::Enospc || self.state.older_terms().next().is_some() {
             return false;
         }
-        let Some((volume, epoch)) = self.least_important(asking) else { return false };
+        let rehearse = |&(volume, epoch): &(VolumeId, Epoch)| {
+            self.state.rehearse(&[Record::SnapshotDelete { volume, epoch }])
+        };
+        // While pages are read, one may yet be found.
+        let Some(found) =
+            self.attempt(Work::DropSnapshot(asking), || self.least_important(asking).inspect(rehearse))
+        else {
+            return true;
+        };
+        let Some((volume, epoch)) = found else { return false };
         let Some(snapshot) = self.target(volume, epoch) else { return false };
         let priority = self.state.priority(volume, epoch);
         self.remove_snapshot(volume, epoch);

@@ -26,6 +26,7 @@ use csnap_proto::{
 
 use self::waiting::{QueryId, Waiting};
 use super::canary::Canary;
+use super::paging::Work;
 use super::{ConnId, CopyError, CopyId, CopyOut, Out, Output, ServerCore};
 use crate::state::{Kept, NeedSpace, Record, Sharing, SupersededRun};
 
@@ -103,10 +104,12 @@ impl Grants {
     }
 
     /// Whose copy-out is next, if there is a place for one. The last place is for a volume that has none.
-    fn next_volume(&self) -> Option<VolumeId> {
+    fn next_volume(&self, skipped: &BTreeSet<VolumeId>) -> Option<VolumeId> {
         let free = COPIES_IN_FLIGHT_MAX - self.jobs.len();
         let has = |volume| self.jobs.values().filter(|job| job.volume == volume).count();
-        let may_start = |volume| !self.stuck && has(volume) < COPIES_PER_VOLUME_MAX.min(free);
+        let may_start = |volume| {
+            !self.stuck && !skipped.contains(&volume) && has(volume) < COPIES_PER_VOLUME_MAX.min(free)
+        };
         self.waiting.next_volume(may_start)
     }
 
@@ -165,14 +168,17 @@ impl ServerCore {
         if self.draining {
             return;
         }
-        while let Some(volume) = self.grants.next_volume() {
+        let mut lack_pages = BTreeSet::new();
+        while let Some(volume) = self.grants.next_volume(&lack_pages) {
             let found = self.state.volume(volume).map(|v| (v.chunk, v.size_bytes, v.origin.clone()));
             let Some((chunk_size, size_bytes, origin)) = found else {
                 let chunks = self.grants.waiting.take(volume, usize::MAX, usize::MAX);
                 self.fail_for_media(volume, &chunks, "the volume no longer exists");
                 continue;
             };
-            let Some((mut chunks, shared_by)) = self.take_shared(volume, chunk_size) else { continue };
+            let Some((mut chunks, shared_by)) = self.take_shared(volume, chunk_size, &mut lack_pages) else {
+                continue;
+            };
             let Some(places) = self.find_places(volume, &mut chunks, chunk_size.blocks(), out) else {
                 return;
             };
@@ -190,14 +196,25 @@ impl ServerCore {
 
     /// Takes the next chunks of a volume, with the youngest snapshot, which shares them all. Others that no snapshot shares
     /// any more, for one was deleted while they waited, are granted as they are: their client may be overwriting them already.
-    fn take_shared(&mut self, volume: VolumeId, chunk_size: ChunkSize) -> Option<(Vec<Chunk>, Epoch)> {
+    fn take_shared(
+        &mut self,
+        volume: VolumeId,
+        chunk_size: ChunkSize,
+        lack_pages: &mut BTreeSet<VolumeId>,
+    ) -> Option<(Vec<Chunk>, Epoch)> {
         let most = usize::try_from(COPY_BYTES_MAX / chunk_size.bytes()).expect("far below 2^32").max(1);
         let taken = self.grants.waiting.take(volume, most, most.div_ceil(SHARES_PER_COPY));
         let is_shared = |chunk: &Chunk| {
             let runs = self.state.head_runs(volume, ChunkRange::one(*chunk));
             runs.iter().any(|(_, sharing)| *sharing != Sharing::Unique)
         };
-        let (shared, unique): (Vec<Chunk>, Vec<Chunk>) = taken.into_iter().partition(is_shared);
+        let parted = self
+            .attempt(Work::CopyOut(volume), || taken.iter().copied().partition::<Vec<Chunk>, _>(is_shared));
+        let Some((shared, unique)) = parted else {
+            self.grants.waiting.put_back(volume, &taken);
+            lack_pages.insert(volume);
+            return None;
+        };
         for chunk in unique {
             self.settle(volume, chunk, |_| {});
         }
@@ -309,36 +326,50 @@ impl ServerCore {
         self.grants.waiting.put_back(job.volume, &chunks);
     }
 
-    /// The old content is durable in the store: records where it is, gives the heads their new birth, and grants.
-    fn supersede(&mut self, job: &Job, zeros: &[ChunkRange]) {
-        let Some((blocks, birth)) = self.state.volume(job.volume).map(|v| (v.chunk.blocks(), v.epoch)) else {
-            return job.moves.iter().for_each(|&(_, extent)| self.state.unreserve(extent));
-        };
+    pub(super) fn rehearse_copied_out(&self, copy: CopyId, zeros: &[ChunkRange]) {
+        let Some(job) = self.grants.jobs.get(&copy) else { return };
+        self.state.rehearse(self.superseded_by(job, zeros, |_| {}).as_slice());
+    }
+
+    /// The record of a copy-out, unless it has nothing to say. `unused` gets the places that the record does not take.
+    fn superseded_by(
+        &self,
+        job: &Job,
+        zeros: &[ChunkRange],
+        mut unused: impl FnMut(StoreExtent),
+    ) -> Option<Record> {
+        let (blocks, birth) = self.state.volume(job.volume).map(|v| (v.chunk.blocks(), v.epoch))?;
         let mut runs: Vec<SupersededRun> = Vec::new();
         for &(range, extent) in &job.moves {
             for (run, sharing) in self.state.head_runs(job.volume, range) {
                 for chunk in run.chunks() {
                     let place = extent.at.plus(block_offset(range, chunk, blocks));
                     let zero = zeros.iter().any(|z| z.contains(chunk));
-                    match sharing {
-                        Sharing::Shared { birth: old_birth } if zero => {
-                            push_run(&mut runs, chunk, old_birth, Kept::Zero, blocks);
-                        }
-                        Sharing::Shared { birth: old_birth } => {
-                            push_run(&mut runs, chunk, old_birth, Kept::Store(place), blocks);
-                        }
-                        Sharing::Unique => {}
+                    if let Sharing::Shared { birth: old_birth } = sharing {
+                        push_run(
+                            &mut runs,
+                            chunk,
+                            old_birth,
+                            if zero { Kept::Zero } else { Kept::Store(place) },
+                            blocks,
+                        );
                     }
                     if zero || sharing == Sharing::Unique {
-                        self.state.unreserve(StoreExtent { at: place, blocks });
+                        unused(StoreExtent { at: place, blocks });
                     }
                 }
             }
         }
+        (!runs.is_empty()).then_some(Record::Superseded { volume: job.volume, birth, runs })
+    }
+
+    /// The old content is durable in the store: records where it is, gives the heads their new birth, and grants.
+    fn supersede(&mut self, job: &Job, zeros: &[ChunkRange]) {
+        let mut unused = Vec::new();
+        let record = self.superseded_by(job, zeros, |place| unused.push(place));
+        unused.into_iter().for_each(|place| self.state.unreserve(place));
+        record.into_iter().for_each(|record| self.record(record));
         let made_unique: Vec<ChunkRange> = job.moves.iter().map(|&(run, _)| run).collect();
-        if !runs.is_empty() {
-            self.record(Record::Superseded { volume: job.volume, birth, runs });
-        }
         self.break_marks(job.volume, &made_unique);
         for chunk in made_unique.into_iter().flat_map(ChunkRange::chunks) {
             self.settle(job.volume, chunk, |_| {});
@@ -414,17 +445,22 @@ impl ServerCore {
     fn grant(&mut self, query: Query) {
         let epoch = self.state.volume(query.volume).map_or(Epoch(0), |v| v.epoch);
         let all_unique = self.is_all_unique(query.volume);
-        let pages: BTreeSet<u64> = if all_unique {
-            BTreeSet::new()
-        } else {
-            let pages = |r: &ChunkRange| r.first.0 / CHUNKS_PER_PAGE..=(r.end().0 - 1) / CHUNKS_PER_PAGE;
-            query.ranges.iter().flat_map(pages).collect()
-        };
-        let unique = |page| self.locks.mask(query.volume, self.state.unique_page(query.volume, page));
-        let pages = pages.into_iter().map(unique).collect();
+        let pages = if all_unique { BTreeSet::new() } else { pages_of(&query.ranges) };
+        // The client asks again about chunks that the answer leaves out, and that query waits for the map.
+        let unique = |page| self.if_in_memory(|| self.state.unique_page(query.volume, page));
+        let pages =
+            pages.into_iter().filter_map(unique).map(|page| self.locks.mask(query.volume, page)).collect();
         let grant = FromServer::WriteOk { epoch, no_space: query.no_space, all_unique, pages };
         self.send(query.conn, query.id, grant);
     }
+}
+
+/// The map ranges in which these chunks lie.
+pub(super) fn pages_of(ranges: &[ChunkRange]) -> BTreeSet<u64> {
+    ranges
+        .iter()
+        .flat_map(|range| range.first.0 / CHUNKS_PER_PAGE..range.end().0.div_ceil(CHUNKS_PER_PAGE))
+        .collect()
 }
 
 /// Blocks between the start of `run`'s place and that of `chunk` in it.

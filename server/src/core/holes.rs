@@ -3,11 +3,12 @@
 //! What is still to be looked at only this server knows. If it ends first, or writers outrun it for long, those versions go on counting
 //! as whole chunks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use csnap_proto::{ChunkRange, Epoch, VolumeId};
 
 use super::operate::Purpose;
+use super::paging::Work;
 use super::{ServerCore, Task, TaskDone};
 use crate::state::{LayerVersions, RaisedRun, Record, runs_of};
 
@@ -42,21 +43,28 @@ impl ServerCore {
         if self.holes.under_way.is_some() || self.holes.waiting.is_empty() {
             return;
         }
-        let among = self.state.take_superseded(&mut self.holes.waiting);
+        let slice = || self.state.superseded_by(self.holes.waiting.iter().copied());
+        let Some((among, chunks)) = self.attempt(Work::FindHoles, slice) else { return };
+        RaisedRun::drop_chunks(&mut self.holes.waiting, chunks);
         self.holes.under_way = Some(among.clone());
         self.start_task(Purpose::FindHoles, Task::FindHoles { among });
     }
 
-    pub(super) fn on_holes_found(&mut self, done: TaskDone) {
+    pub(super) fn on_holes_found(&mut self, done: &TaskDone) {
         self.holes.under_way = None;
-        let TaskDone::Holes(holes) = done else { return };
-        for LayerVersions { layer, birth, mut chunks, .. } in holes {
-            chunks.sort_unstable();
-            chunks.dedup();
-            if !chunks.is_empty() && self.state.volume(layer.volume).is_some() {
-                let ranges = runs_of(chunks.into_iter()).collect();
-                self.record(Record::HolesFound { volume: layer.volume, birth, ranges });
-            }
-        }
+        self.records_of_holes(done).into_iter().for_each(|record| self.record(record));
+    }
+
+    pub(super) fn records_of_holes(&self, done: &TaskDone) -> Vec<Record> {
+        let TaskDone::Holes(holes) = done else { return Vec::new() };
+        let record = |LayerVersions { layer, birth, chunks, .. }: &LayerVersions| {
+            let ranges = runs_of(BTreeSet::from_iter(chunks.iter().copied()).into_iter()).collect();
+            Record::HolesFound { volume: layer.volume, birth: *birth, ranges }
+        };
+        holes
+            .iter()
+            .filter(|of| !of.chunks.is_empty() && self.state.volume(of.layer.volume).is_some())
+            .map(record)
+            .collect()
     }
 }

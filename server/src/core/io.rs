@@ -1,6 +1,7 @@
 //! What goes into a [`ServerCore`](super::ServerCore), and what comes out, in the order in which it must be done.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use csnap_proto::message::operate::{ProbeStep, Refusal};
 use csnap_proto::message::volume::{FromServer, ToServer};
@@ -9,7 +10,7 @@ use csnap_storage::Identity;
 
 use super::closing::CloseReason;
 use crate::extents::Extents;
-use crate::state::{Burial, LayerVersions, Move, Origin, State};
+use crate::state::{Burial, LayerVersions, Move, Origin, PageRead, State};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
@@ -299,6 +300,8 @@ pub enum Input {
         /// Its number.
         conn: ConnId,
     },
+    /// An [`Output::ReadPage`] ended.
+    PageRead,
 }
 
 /// What is to be done, in the order given.
@@ -420,6 +423,11 @@ pub enum Output {
         layer: Layer,
         /// Nobody reads anything else of it.
         extents: Extents,
+    },
+    /// Read a page of the map, report [`Input::PageRead`].
+    ReadPage {
+        /// Takes the result.
+        page: Rc<PageRead>,
     },
 }
 

@@ -73,26 +73,24 @@ impl ServerCore {
         Ok(())
     }
 
-    fn are_inside(&self, volume: VolumeId, ranges: &[ChunkRange]) -> bool {
+    pub(super) fn are_inside(&self, volume: VolumeId, ranges: &[ChunkRange]) -> bool {
         let chunks = self.state.volume(volume).map_or(0, |v| v.chunks());
         ranges.iter().all(|range| range.end().0 <= chunks)
     }
 
     /// A snapshot gets a clone. If all of it lies on the head of an in-place volume that nobody has, that gets thin: then clones read it
     /// without a message.
-    pub(super) fn make_thin_if_idle(&mut self, volume: VolumeId, snapshot: Epoch) {
-        let Some(of) = self.state.volume(volume) else { return };
+    pub(super) fn conversion_to_thin(&self, volume: VolumeId, snapshot: Epoch) -> Option<Record> {
+        let of = self.state.volume(volume)?;
         let is_idle = self.state.writer_of(volume).is_none()
             && of.restoring.is_none()
             && !self.grants.concern(volume)
             && !self.creates.change_who_has(volume);
-        if is_idle
+        let converts = is_idle
             && of.origin == Origin::Pool
             && of.layers_from().is_none()
-            && of.is_unchanged_since(snapshot)
-        {
-            self.record(Record::VolumeThin { volume, from: of.epoch, parent: None });
-        }
+            && of.is_unchanged_since(snapshot);
+        converts.then_some(Record::VolumeThin { volume, from: of.epoch, parent: None })
     }
 
     pub(super) fn on_buried(&mut self, burial: Burial, failed: Option<String>) {

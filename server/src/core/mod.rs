@@ -37,6 +37,7 @@ mod marks;
 mod operate;
 mod origins;
 mod over;
+mod paging;
 mod punch;
 mod read;
 mod restore;
@@ -79,7 +80,8 @@ use self::locks::Locks;
 use self::marks::Marks;
 use self::operate::Operations;
 use self::over::Over;
-use crate::state::{Record, State};
+use self::paging::PageWaits;
+use crate::state::{Record, State, Wanted};
 
 /// Of free space there is little below this, unless somebody says otherwise, bytes.
 const LOW_BYTES: u64 = 1 << 30;
@@ -136,6 +138,7 @@ pub struct ServerCore {
     pipeline: Pipeline,
     connections: Connections,
     over: Over,
+    pages: PageWaits,
     in_turn: InTurn,
     borrowed: Borrowed,
     grants: Grants,
@@ -180,6 +183,7 @@ impl ServerCore {
             pipeline: Pipeline::default(),
             connections: Connections::default(),
             over: Over::default(),
+            pages: PageWaits::default(),
             in_turn: InTurn::default(),
             borrowed: Borrowed::default(),
             grants: Grants::default(),
@@ -213,11 +217,19 @@ impl ServerCore {
     pub fn step(&mut self, now: Time, wall: WallMillis, input: Input, out: Out) {
         self.now = now;
         self.wall = wall;
-        if self.exiting {
-            return;
+        if let Input::Frame { conn, .. } = &input
+            && let Some(connection) = self.connections.get_mut(*conn).filter(|_| !self.draining)
+        {
+            connection.heard = now;
         }
-        self.pipeline.part();
+        let _no_blocking = self.state.forbid_blocking();
+        self.take_in(input, Wanted::default(), out);
+    }
+
+    fn handle(&mut self, input: Input, out: Out) {
         match input {
+            _ if self.exiting => {}
+            Input::PageRead => self.pages.on_page_read(),
             Input::Accepted { conn } => self.on_accepted(conn, true, out),
             Input::AcceptedUnauthenticated { conn } => self.on_accepted(conn, false, out),
             Input::Authenticated { conn } => self.on_authenticated(conn),
@@ -226,7 +238,7 @@ impl ServerCore {
             Input::Appended { batch } => self.pipeline.appended(batch, out),
             Input::Gate { batch, open: true } => {
                 self.pipeline.gate_open(batch, out);
-                self.creates.timing.settle(batch, now);
+                self.creates.timing.settle(batch, self.now);
             }
             Input::Gate { open: false, .. } => self.exit(Exit::Deposed, out),
             Input::CopiedOut { copy, result } => self.on_copied_out(copy, result),
@@ -253,6 +265,8 @@ impl ServerCore {
         if self.exiting {
             return;
         }
+        let _no_blocking = self.state.forbid_blocking();
+        self.resume_suspended(out);
         self.state.tidy();
         self.start_what_gathered(out);
         if self.state.damage().is_some() {
@@ -272,6 +286,7 @@ impl ServerCore {
         self.compact(out);
         self.work_in_background(out);
         self.start_tasks(out);
+        self.pages.end_turn(out);
         if self.draining && self.is_quiet() {
             self.exit(Exit::Drained, out);
             return;

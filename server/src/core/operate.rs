@@ -174,12 +174,7 @@ impl ServerCore {
             R::Probe { id, step } => {
                 return self.start_task(Purpose::Probe { key }, Task::Probe { id, step });
             }
-            R::SpaceUnreclaimable { name } => self.unreclaimable_of(&name),
             R::VolumePublish { name } => self.publish_volume(&name),
-            R::VolumeList { after } => Ok(self.list_volumes(after.as_ref())),
-            R::VolumeShow { name } => {
-                self.volume_id(&name).map(|id| OperatorReply::Volume(self.volume_info(id)))
-            }
             R::VolumeRename { from, to } => self.rename_volume(&from, to),
             R::VolumeResize { name, size_bytes } => self.resize_volume(key, &name, size_bytes),
             R::VolumeBorrow { target } => self.borrow_volume(&target),
@@ -198,11 +193,6 @@ impl ServerCore {
             R::PoolUpgrade(features) => return self.on_upgrade(key, features),
             R::VolumeRestored { name, forget } => self.on_volume_restored(key, &name, forget),
             R::VolumeDelete { name } => self.delete_volume(&name),
-            R::SnapshotList { volume, after } => self.list_snapshots(volume, after),
-            R::SnapshotShow { target } => {
-                self.snapshot_id(&target).map(|(v, e)| OperatorReply::Snapshot(self.snapshot_info(v, e)))
-            }
-            R::Diff { from, to, after } => self.diff(&from, &to, after),
             R::SnapshotRename { target, to } => self.rename_snapshot(&target, to),
             R::SnapshotDelete { target, force } => self.delete_snapshot(&target, force),
             R::SnapshotsDelete { targets, force } => self.delete_snapshots(&targets, force),
@@ -213,17 +203,11 @@ impl ServerCore {
             R::VolumeFlatten { volume, is_copied } => return self.on_volume_flatten(key, volume, is_copied),
             R::VolumeGrow { volume, size_bytes } => self.grow_volume(volume, size_bytes),
             R::SnapshotPriority { target, priority } => self.snapshot_priority(&target, priority),
-            R::SnapshotsWeigh { targets } => self.weigh(&targets),
-            R::SpaceHeld { name } => {
-                self.held_by_snapshots(&name, Epoch::FIRST, None).map(|page| OperatorReply::Held(page.rows))
-            }
-            R::SpaceHeldFrom { name, from, with } => {
-                self.held_by_snapshots(&name, from, with).map(OperatorReply::HeldPage)
-            }
             R::SnapshotHash { volume, epoch, hash } => self.snapshot_hash(volume, epoch, hash),
             R::VolumeRollback { target, identity, keep, token } => {
                 return self.on_volume_rollback(key, &target, identity, keep, token);
             }
+            query => self.query(&query).expect("every other request is a query"),
         };
         self.answer(key, result);
     }
@@ -277,6 +261,19 @@ impl ServerCore {
         }
     }
 
+    pub(super) fn rehearse_task_end(&self, task: TaskId, done: &TaskDone) {
+        match self.operations.tasks.get(&task) {
+            Some(Purpose::FindHoles) => self.state.rehearse(&self.records_of_holes(done)),
+            Some(Purpose::CreateVolume {
+                volume: NewVolume { layout: NewLayout::Clone(parent, epoch), .. },
+                ..
+            }) => {
+                self.state.rehearse(self.conversion_to_thin(*parent, *epoch).as_slice());
+            }
+            _ => {}
+        }
+    }
+
     pub(super) fn on_task_ended(&mut self, task: TaskId, done: TaskDone) {
         match self.operations.tasks.remove(&task) {
             None => {}
@@ -291,7 +288,7 @@ impl ServerCore {
                 other => unreachable!("a probe does not end with {other:?}"),
             },
             Some(Purpose::WatchSpace) => self.on_space_seen(&done),
-            Some(Purpose::FindHoles) => self.on_holes_found(done),
+            Some(Purpose::FindHoles) => self.on_holes_found(&done),
             Some(Purpose::CreateVolume { key, volume }) => {
                 let result = match done {
                     TaskDone::Failed(refusal) => Err(refusal),
@@ -380,7 +377,7 @@ impl ServerCore {
         }
         // A writable view is gone soon, and changes nobody's layout.
         if let (NewLayout::Clone(parent, epoch), None) = (volume.layout, volume.importer) {
-            self.make_thin_if_idle(parent, epoch);
+            self.conversion_to_thin(parent, epoch).into_iter().for_each(|record| self.record(record));
         }
         self.record(Record::VolumeCreate {
             id: volume.id,

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use csnap_proto::message::operate::{
     Attachment, BirthCursor, Changes, HELD_REASONS_MAX, HELD_ROWS_MAX, HeldPage, HeldSpace, OperatorReply,
-    PAGE_ROWS_MAX, Refusal, RefusalKind, ServerStatus, SnapshotInfo, VolumeInfo,
+    OperatorRequest, PAGE_ROWS_MAX, Refusal, RefusalKind, ServerStatus, SnapshotInfo, VolumeInfo,
 };
 use csnap_proto::message::volume::Head;
 use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
@@ -48,6 +48,31 @@ impl<T: Serialize> Page<T> {
 }
 
 impl ServerCore {
+    /// The answer to a request that only looks at the state; `None` for any other.
+    pub(super) fn query(&self, request: &OperatorRequest) -> Option<Result<OperatorReply, Refusal>> {
+        use OperatorRequest as R;
+        Some(match request {
+            R::VolumeList { after } => Ok(self.list_volumes(after.as_ref())),
+            R::VolumeShow { name } => {
+                self.volume_id(name).map(|id| OperatorReply::Volume(self.volume_info(id)))
+            }
+            R::SnapshotList { volume, after } => self.list_snapshots(volume.clone(), after.clone()),
+            R::SnapshotShow { target } => {
+                self.snapshot_id(target).map(|(v, e)| OperatorReply::Snapshot(self.snapshot_info(v, e)))
+            }
+            R::Diff { from, to, after } => self.diff(from, to, *after),
+            R::SnapshotsWeigh { targets } => self.weigh(targets),
+            R::SpaceHeld { name } => {
+                self.held_by_snapshots(name, Epoch::FIRST, None).map(|page| OperatorReply::Held(page.rows))
+            }
+            R::SpaceHeldFrom { name, from, with } => {
+                self.held_by_snapshots(name, *from, *with).map(OperatorReply::HeldPage)
+            }
+            R::SpaceUnreclaimable { name } => self.unreclaimable_of(name),
+            _ => return None,
+        })
+    }
+
     /// Where the content of a volume is, as the wire says it.
     pub(super) fn head_of(&self, volume: &Volume) -> Head {
         match (&volume.origin, volume.layers_from()) {

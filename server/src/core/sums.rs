@@ -6,6 +6,7 @@ use std::time::Duration;
 use csnap_proto::{Epoch, Layer, Time};
 
 use super::canary::Canary;
+use super::paging::Work;
 use super::{Out, Output, ServerCore};
 use crate::extents::Extents;
 use crate::state::Record;
@@ -52,6 +53,12 @@ impl ServerCore {
         };
         if layer.epoch == Epoch::BEFORE_ALL {
             return Some(Output::Sum { layer });
+        }
+        if !self
+            .has_pages_for(Work::Checksums, || self.state.list_layer(layer, page, &mut Extents::default()))
+        {
+            self.summing.listing = (page > 0).then_some((layer, page, extents));
+            return None;
         }
         let Some(next) = self.state.list_layer(layer, page, &mut extents) else {
             return Some(Output::SumWithin { layer, extents });

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use csnap_proto::message::operate::{OperatorReply, Refusal};
 use csnap_proto::{Epoch, Name, VolumeId};
 
+use super::paging::Work;
 use super::{ByVolume, ServerCore};
 use crate::state::LayerCount;
 
@@ -36,8 +37,11 @@ impl ServerCore {
 
     /// Goes on with the count, if one is under way.
     pub(super) fn count_layers(&mut self) {
-        if let Some(count) = self.usage.counting.take_if(|count| self.state.count_layers(count)) {
-            self.usage.layer_bytes = count.bytes;
+        let Some(mut count) = self.usage.counting else { return };
+        match self.attempt(Work::CountLayers, || self.state.count_layers(&mut count)) {
+            Some(true) => (self.usage.counting, self.usage.layer_bytes) = (None, count.bytes),
+            Some(false) => self.usage.counting = Some(count),
+            None => {}
         }
     }
 

@@ -1,11 +1,11 @@
 //! What a server authenticates its clients with, and which origins it adopts.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use csnap_proto::Term;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_storage::posix::directory;
 use csnap_storage::{BLOCK_BYTES, Storage, StorageError};
 use csnap_transport::handshake::{Credentials, PoolSecret, SECRET_FILE};
 use csnap_transport::{Tls, TlsConfig};
@@ -32,7 +32,7 @@ pub(super) async fn credentials<S: Storage>(
     if let Some(tls) = &access.tls {
         return Ok(Some(Credentials::Tls(Tls::load(tls).map_err(anyhow::Error::msg)?)));
     }
-    hide_secret(&dir.join(SECRET_FILE));
+    hide_secret(dir.to_owned());
     read_secret(&pool.storage).await
 }
 
@@ -70,17 +70,14 @@ pub(super) async fn create_secret<S: Storage>(pool: &Pool<S>, term: Term) -> any
 }
 
 /// A pool that was restored without its permissions would show the secret to every user.
-fn hide_secret(path: &Path) {
-    let path = path.to_owned();
+fn hide_secret(pool: PathBuf) {
     tokio::task::spawn_blocking(move || {
-        let Some(mode) =
-            path.metadata().ok().map(|file| file.permissions().mode()).filter(|mode| mode & 0o007 != 0)
-        else {
-            return;
-        };
-        let hidden = std::fs::set_permissions(&path, PermissionsExt::from_mode(mode & 0o770));
+        let Some(hidden) = directory::hide(&pool, SECRET_FILE) else { return };
         let now = hidden.map_or_else(|error| format!("and still can ({error})"), |()| "until now".to_owned());
-        tracing::warn!("other users could read {} {now}; run chmod -R o= on the pool", path.display());
+        tracing::warn!(
+            "other users could read {}/{SECRET_FILE} {now}; run chmod -R o= on the pool",
+            pool.display()
+        );
     });
 }
 

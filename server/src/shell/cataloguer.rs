@@ -15,7 +15,7 @@ use crate::catalogue::{self, Catalogue, IndexPage, Version, VolumeEntry};
 use crate::core::ServerCore;
 use crate::origin;
 use crate::sidefile::{self, Draft};
-use crate::state::{Origin, State};
+use crate::state::{Origin, State, Wanted};
 use crate::sums::remove;
 use crate::term::Journal;
 use crate::term::names::CATALOGUE;
@@ -174,9 +174,16 @@ impl<S: Storage> Cataloguer<S> {
     }
 
     /// One slice of work on the state, after the other tasks had their turn.
-    async fn look<T>(&self, slice: impl FnOnce(&State) -> T) -> T {
+    async fn look<T>(&self, slice: impl Fn(&State) -> T) -> T {
         self.breath.take().await;
-        slice(self.core.borrow().state())
+        let mut wanted = Wanted::default();
+        loop {
+            let attempt = |state: &State| state.attempt(&mut wanted, || slice(state));
+            if let Some(found) = { attempt }(self.core.borrow().state()) {
+                return found;
+            }
+            wanted.read().await;
+        }
     }
 
     async fn gather(&self) -> Catalogue {

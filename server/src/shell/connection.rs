@@ -15,9 +15,9 @@ use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::limits::{FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_transport::handshake::{self, Admitted, Credentials};
-use csnap_transport::{ReadHalf, Stream, Unreached, WriteHalf};
+use csnap_transport::{ReadHalf, Stream, Unreached, WriteHalf, frames};
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_local};
@@ -179,20 +179,18 @@ async fn receive(
     events: mpsc::Sender<Input>,
 ) -> Result<(), CloseReason> {
     loop {
-        match decoder.next::<ToServer>().map_err(CloseReason::Garbled)? {
-            Some(frame) => {
-                if frame.message.is_answered() {
-                    let Ok(permit) = outgoing.permits.acquire().await else { return Ok(()) };
-                    permit.forget();
-                }
-                if events.send(Input::Frame { conn, frame }).await.is_err() {
-                    return Ok(());
-                }
+        let frame: Frame<ToServer> = match frames::expect(&mut socket, &mut decoder).await {
+            Ok(frame) => frame,
+            Err(error) => {
+                return error.downcast().map_or(Ok(()), |garbled| Err(CloseReason::Garbled(garbled)));
             }
-            None => match socket.read_buf(decoder.buffer()).await {
-                Ok(0) | Err(_) => return Ok(()),
-                Ok(_) => {}
-            },
+        };
+        if frame.message.is_answered() {
+            let Ok(permit) = outgoing.permits.acquire().await else { return Ok(()) };
+            permit.forget();
+        }
+        if events.send(Input::Frame { conn, frame }).await.is_err() {
+            return Ok(());
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The connection to the agent: orders come in, news goes out. When it closes, the agent is gone, and so is the server.
 
 use std::cell::RefCell;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -12,7 +13,8 @@ use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::message::volume::NO_TERM;
 use csnap_proto::{Frame, RequestId, Term};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use csnap_transport::frames;
+use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
@@ -94,13 +96,12 @@ async fn speak(mut socket: OwnedWriteHalf, mut news: mpsc::UnboundedReceiver<ToA
 async fn listen(mut socket: OwnedReadHalf, link: Link, orders: mpsc::UnboundedSender<Order>) {
     let mut decoder = FrameDecoder::default();
     loop {
-        let message = match decoder.next::<FromAgent>() {
-            Ok(Some(frame)) => frame.message,
-            Ok(None) => match socket.read_buf(decoder.buffer()).await {
-                Ok(0) | Err(_) => return,
-                Ok(_) => continue,
-            },
-            Err(error) => return tracing::error!(%error, "protocol error on the connection to the agent"),
+        let message = match frames::expect(&mut socket, &mut decoder).await {
+            Ok(frame) => frame.message,
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                return tracing::error!(%error, "protocol error on the connection to the agent");
+            }
+            Err(_) => return,
         };
         let order = match message {
             FromAgent::Ping => {

@@ -28,7 +28,7 @@ impl State {
         Ok(())
     }
 
-    fn change(&mut self, record: &Record) -> Result<(), Corrupt> {
+    pub(super) fn change(&mut self, record: &Record) -> Result<(), Corrupt> {
         match record {
             Record::PoolInit { pool } if *pool == self.pool => Ok(()),
             Record::PoolInit { .. } => Err(Corrupt::new("the journal is of another pool")),

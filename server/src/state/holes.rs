@@ -27,6 +27,18 @@ pub(crate) struct RaisedRun {
     pub(crate) range: ChunkRange,
 }
 
+impl RaisedRun {
+    /// Takes so many chunks off the front of `runs`.
+    pub(crate) fn drop_chunks(runs: &mut VecDeque<Self>, mut chunks: u64) {
+        while let Some(run) = runs.pop_front_if(|run| run.range.count <= chunks) {
+            chunks -= run.range.count;
+        }
+        if let Some(Self { range, .. }) = runs.front_mut() {
+            *range = ChunkRange { first: Chunk(range.first.0 + chunks), count: range.count - chunks };
+        }
+    }
+}
+
 /// Versions of one birth that stayed in their layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayerVersions {
@@ -41,17 +53,15 @@ pub struct LayerVersions {
 }
 
 impl State {
-    /// Takes a slice off the front of `raised`: the versions that it left behind, and that count as taking space.
-    pub(crate) fn take_superseded(&self, raised: &mut VecDeque<RaisedRun>) -> Vec<LayerVersions> {
+    /// Looks at a slice from the front of `raised`. Returns the versions that it left behind and that count as taking space, and the
+    /// number of chunks in the slice.
+    pub(crate) fn superseded_by(&self, raised: impl Iterator<Item = RaisedRun>) -> (Vec<LayerVersions>, u64) {
         let mut found: BTreeMap<(VolumeId, Epoch), LayerVersions> = BTreeMap::new();
-        let read = self.paging.read_since();
-        for _ in 0..CHUNKS_PER_SLICE {
-            let Some(run) = raised.pop_front() else { break };
-            let ChunkRange { first, count } = run.range;
-            if count > 1 {
-                let range = ChunkRange { first: Chunk(first.0 + 1), count: count - 1 };
-                raised.push_front(RaisedRun { range, ..run });
-            }
+        let (read, mut chunks) = (self.paging.read_since(), 0);
+        for (run, first) in
+            raised.flat_map(|run| run.range.chunks().map(move |chunk| (run, chunk))).take(CHUNKS_PER_SLICE)
+        {
+            chunks += 1;
             if let Some(volume) = self.volume(run.volume)
                 && let Some(layers) = &volume.layers
                 && let Some((birth, Kept::Layer)) = volume.map.version_before(first, run.epoch)
@@ -64,7 +74,7 @@ impl State {
                 break;
             }
         }
-        found.into_values().collect()
+        (found.into_values().collect(), chunks)
     }
 
     pub(super) fn apply_holes(

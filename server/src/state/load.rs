@@ -24,7 +24,7 @@ use super::session::Session;
 use super::stretches::Stretches;
 use super::volume::{EPOCH_MAX, Volume};
 use super::{Corrupt, State};
-use crate::pages::{PageFile, ReadAt};
+use crate::pages::{PageFile, PageReader, ReadAt};
 
 /// More versions than any disk has chunks.
 const STORED_MAX: u64 = 1 << 48;
@@ -67,7 +67,12 @@ impl Loader {
 
     /// A file with pages that the pieces refer to.
     pub fn page_file(&mut self, id: PageFile, read: ReadAt) {
-        self.files.insert(id, OpenFile::new(id, Some(read), &self.paging));
+        self.page_reader(id, read.into());
+    }
+
+    /// The same, for a state that must not block.
+    pub fn page_reader(&mut self, id: PageFile, reader: PageReader) {
+        self.files.insert(id, OpenFile::new(id, Some(reader), &self.paging));
     }
 
     /// The next piece.

@@ -16,6 +16,7 @@
 mod allocated;
 mod apply;
 mod arena;
+mod attempt;
 mod births;
 #[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "the shell writes the catalogue"))]
 mod catalogue;
@@ -58,6 +59,8 @@ use csnap_proto::message::volume::UniquePage;
 use csnap_proto::units::{Chunk, ChunkRange, Layer, Location, StoreExtent};
 
 pub(crate) use allocated::LayerCount;
+pub use attempt::PageRead;
+pub(crate) use attempt::{PAGE_READS_MAX, Wanted};
 pub use checkpoint::PIECE_BYTES_MAX;
 pub(crate) use compact::BLOCKS_PER_SLICE;
 pub use compact::{MapCursor, Remnants};

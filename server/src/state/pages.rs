@@ -2,7 +2,7 @@
 //!
 //! A page is a branch of a sorted map as a checkpoint wrote it, and is named by its hash. So reading it gives one thing only,
 //! whenever that is, or fails: to whoever asks the state it is as if all of it were in memory. What fails reads as empty and is
-//! noted: nothing that was decided after that may leave the process ([`State::damage`]).
+//! noted: nothing that was decided after that may leave the process ([`State::damage`]). Servers never wait for a read: see `attempt`.
 //!
 //! Invariant: whoever shares a [`Page`] has the same entries. So what a checkpoint learns, which works on a clone, the state that goes on
 //! knows too; and a branch that changes parts with its page first.
@@ -10,13 +10,15 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
 
+use super::attempt::{Attempt, PageRead, Wanted};
 use super::volume::Volume;
 use super::{Corrupt, State};
-use crate::pages::{PAGE_FILE_BYTES, PageFile, ReadAt};
+use crate::pages::{PAGE_FILE_BYTES, PageFile, PageReader, ReadAt};
 
 /// However little memory there is, a checkpoint is worth its while when so much changed, bytes. Less in unit tests.
 const CHANGED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 8 << 20 };
@@ -61,12 +63,15 @@ pub(super) struct Paging {
     /// Checkpoints that counted.
     settled: Cell<u64>,
     /// What changed since the last checkpoint was begun, bytes: it must stay.
-    changed: Cell<u64>,
+    pub(super) changed: Cell<u64>,
     /// What changed before that and is being written, bytes: it must stay, too.
     writing: Cell<u64>,
-    /// Pages that were read.
+    /// Pages that were read, or that an attempt wanted.
     reads: Cell<u64>,
     damage: RefCell<Option<Corrupt>>,
+    pub(super) has_files: Cell<bool>,
+    pub(super) attempt: RefCell<Option<Attempt>>,
+    pub(super) must_not_block: Cell<bool>,
 }
 
 impl Paging {
@@ -85,12 +90,13 @@ impl Paging {
 pub(super) struct OpenFile {
     id: PageFile,
     /// There is one as soon as a checkpoint counts that refers to it.
-    read: OnceCell<ReadAt>,
+    read: OnceCell<PageReader>,
     paging: Rc<Paging>,
 }
 
 impl OpenFile {
-    pub(super) fn new(id: PageFile, read: Option<ReadAt>, paging: &Rc<Paging>) -> Rc<Self> {
+    pub(super) fn new(id: PageFile, read: Option<PageReader>, paging: &Rc<Paging>) -> Rc<Self> {
+        paging.has_files.set(true);
         let read = read.map(OnceCell::from).unwrap_or_default();
         Rc::new(Self { id, read, paging: Rc::clone(paging) })
     }
@@ -118,13 +124,22 @@ pub(super) struct Place {
     pub(super) hash: PageHash,
     /// These bytes were written here, or looked through: where the hash is right nothing of them need be checked again.
     is_known: Cell<bool>,
+    /// While a [`Wanted`] names it.
+    wanted: RefCell<Weak<PageRead>>,
 }
 
 impl Place {
     /// As a checkpoint says; `None` if that cannot be.
     pub(super) fn new(file: &Rc<OpenFile>, offset: u64, bytes: u64, hash: PageHash) -> Option<Self> {
         let is_bounded = bytes <= PAGE_BYTES_MAX && offset.checked_add(bytes).is_some();
-        is_bounded.then(|| Self { file: Rc::clone(file), offset, bytes, hash, is_known: Cell::new(false) })
+        is_bounded.then(|| Self {
+            file: Rc::clone(file),
+            offset,
+            bytes,
+            hash,
+            is_known: Cell::new(false),
+            wanted: RefCell::default(),
+        })
     }
 
     pub(super) fn file(&self) -> PageFile {
@@ -133,9 +148,44 @@ impl Place {
 
     fn read(&self) -> Result<Bytes, String> {
         let length = usize::try_from(self.bytes).expect("bounded");
-        let read = self.file.read.get().ok_or("the page was never written")?;
-        let bytes = read(self.offset, length).map_err(|error| error.to_string())?;
+        let (reader, paging) = (self.file.read.get().ok_or("the page was never written")?, &self.file.paging);
+        let arrived = self.wanted.borrow().upgrade().and_then(|read| read.result.get().cloned());
+        let read = arrived.unwrap_or_else(|| {
+            debug_assert!(
+                reader.later.is_none() || !paging.must_not_block.get(),
+                "a page is read that no attempt has wanted"
+            );
+            paging.reads.set(paging.reads.get() + 1);
+            (reader.now)(self.offset, length)
+        });
+        let bytes = read.map_err(|error| error.to_string())?;
         if hash(&bytes) == self.hash { Ok(bytes) } else { Err("checksum mismatch".to_owned()) }
+    }
+
+    /// `false` if an attempt runs and must wait for this page, which it then wants.
+    fn is_available(&self, is_in_memory: bool) -> bool {
+        let (paging, key) = (&self.file.paging, (self.file.id, self.offset));
+        let mut attempt = paging.attempt.borrow_mut();
+        let (Some(attempt), Some(PageReader { later: Some(later), .. })) =
+            (attempt.as_mut(), self.file.read.get())
+        else {
+            return true;
+        };
+        if is_in_memory && !attempt.wanted.0.contains_key(&key) {
+            return true;
+        }
+        // Work in slices counts the same pages in each attempt, so that a retry does not go further and further.
+        paging.reads.set(paging.reads.get() + u64::from(attempt.seen.insert(key)));
+        let read = attempt.wanted.0.entry(key).or_insert_with(|| {
+            let (len, (result, is_queued)) =
+                (usize::try_from(self.bytes).expect("bounded"), Default::default());
+            let known = self.wanted.borrow().upgrade();
+            known.unwrap_or_else(|| Rc::new(PageRead { key, len, read: Rc::clone(later), result, is_queued }))
+        });
+        self.wanted.replace(Rc::downgrade(read));
+        let is_available = is_in_memory || read.result.get().is_some();
+        attempt.has_missed |= !is_available;
+        is_available
     }
 
     fn note(&self, what: &str) {
@@ -190,15 +240,18 @@ impl Page {
         self.0.next.borrow().clone().or_else(|| self.0.now.borrow().clone())
     }
 
+    /// See [`Place::is_available`].
+    pub(super) fn is_available(&self, is_in_memory: bool) -> bool {
+        self.0.now.borrow().as_ref().is_none_or(|place| place.is_available(is_in_memory))
+    }
+
     /// Hands its bytes to `unpack`, and whether they are known: else they may be anything. What cannot be read, or unpacked, is
     /// noted.
     pub(super) fn read<T>(&self, unpack: impl FnOnce(&Bytes, bool) -> Option<T>) -> Option<T> {
-        let place = self.0.now.borrow().clone()?;
+        let place = self.0.now.borrow().clone().filter(|place| place.is_available(false))?;
         let unpacked = place.read().and_then(|bytes| {
             unpack(&bytes, place.is_known.get()).ok_or_else(|| "invalid page format".to_owned())
         });
-        let reads = &place.file.paging.reads;
-        reads.set(reads.get() + 1);
         place.is_known.set(unpacked.is_ok());
         unpacked.map_err(|what| place.note(&what)).ok()
     }
@@ -269,7 +322,14 @@ impl Unwritten {
     /// It lies there, as soon as the checkpoint counts.
     pub fn put(self, file: &OpenPages, offset: u64) {
         let (bytes, hash) = (self.bytes.len() as u64, hash(&self.bytes));
-        let place = Place { file: Rc::clone(&file.0), offset, bytes, hash, is_known: Cell::new(true) };
+        let place = Place {
+            file: Rc::clone(&file.0),
+            offset,
+            bytes,
+            hash,
+            is_known: Cell::new(true),
+            wanted: RefCell::default(),
+        };
         self.page.0.next.replace(Some(Rc::new(place)));
     }
 }
@@ -287,7 +347,12 @@ impl OpenPages {
 
     /// All of it is written, and read so from now on.
     pub fn read_with(&self, read: ReadAt) {
-        drop(self.0.read.set(read));
+        self.read_by(read.into());
+    }
+
+    /// The same, for a state that must not block.
+    pub fn read_by(&self, reader: PageReader) {
+        drop(self.0.read.set(reader));
     }
 }
 
@@ -297,6 +362,12 @@ pub(super) type Files = BTreeMap<PageFile, Rc<OpenFile>>;
 /// Files with pages, and how much of each is needed, bytes.
 pub(super) type Needed = BTreeMap<PageFile, u64>;
 
+/// A branch that a checkpoint has to write.
+pub(super) trait ToWrite {
+    /// Reads the page that the branch was, if it is not in memory. `None` if that fails, which is noted.
+    fn pack(&self) -> Option<Unwritten>;
+}
+
 /// A sorted map, whatever is in it, as whoever keeps pages sees it.
 pub(super) trait Paged {
     /// From now on what it gains is counted there.
@@ -305,8 +376,10 @@ pub(super) trait Paged {
     fn is_paged(&self, whole_bytes_max: u64) -> bool;
     /// Adds what it needs of files; returns what no file has of it, bytes.
     fn count(&self, needed: &mut Needed) -> u64;
+    /// Whether a file has ever had a part of it.
+    fn has_pages(&self) -> bool;
     /// Pages that no file has, or one that is to be left.
-    fn unwritten(&self, leave: Rc<BTreeSet<PageFile>>) -> Box<dyn Iterator<Item = Unwritten> + '_>;
+    fn unwritten(&self, leave: Rc<BTreeSet<PageFile>>) -> Box<dyn Iterator<Item = &dyn ToWrite> + '_>;
     /// A checkpoint begins; the one before may have come to nothing.
     fn begin(&self);
     /// The checkpoint that was being written counts.
@@ -335,6 +408,31 @@ impl State {
     /// Begins a checkpoint: pages that have to be written for it, where only those files last that are given with their lengths; and where
     /// there is `room`, so many others that there are never many files, nor hollow ones.
     pub fn unwritten_pages(&self, lasting: &Needed, room: bool) -> impl Iterator<Item = Unwritten> + '_ {
+        self.branches_to_write(lasting, room).filter_map(ToWrite::pack)
+    }
+
+    /// The same without blocking.
+    pub(crate) fn read_unwritten_pages(
+        &self,
+        lasting: &Needed,
+        room: bool,
+    ) -> impl Stream<Item = Unwritten> + '_ {
+        stream::iter(self.branches_to_write(lasting, room)).filter_map(|branch| async {
+            let mut wanted = Wanted::default();
+            loop {
+                match self.attempt(&mut wanted, || branch.pack()) {
+                    Some(packed) => return packed,
+                    None => wanted.read().await,
+                }
+            }
+        })
+    }
+
+    fn branches_to_write<'a>(
+        &'a self,
+        lasting: &Needed,
+        room: bool,
+    ) -> impl Iterator<Item = &'a dyn ToWrite> + use<'a> {
         let Paging { changed, writing, .. } = &*self.paging;
         writing.set(writing.get() + changed.take());
         self.paged_maps().for_each(|map| map.begin());

@@ -42,7 +42,7 @@ pub(crate) fn cost_of(run: &DeadRun) -> u64 {
 /// Pages of births that are counted anew in one slice: each has up to 512 chunks.
 const PAGES_PER_COUNT: usize = if cfg!(test) { 1 } else { 16 };
 
-/// Pages of the map that one slice reads from the pool, about: guests wait for them, and so does what applies the slice.
+/// Pages of the map that one slice reads from the pool, about. They stay in memory until the slice is applied.
 pub(super) const READS_PER_SLICE_MAX: u64 = 16;
 
 /// Neighbouring chunks joined.
@@ -131,7 +131,6 @@ impl Volume {
         let mut next = begun;
         let pages = self.map.births().pages(begun, last);
         for (looked, (page, chunks)) in pages.enumerate() {
-            // Guests wait while something is read.
             if looked == PAGES_PER_SLICE_MAX || (looked > 0 && read() > READS_PER_SLICE_MAX) {
                 return Some(self.reaped(snapshot, dead, next, batch));
             }
@@ -250,7 +249,7 @@ impl Volume {
     }
 
     /// Takes the versions of a run out of the map; where they are kept.
-    fn reap_run(&mut self, run: &DeadRun) -> Result<Vec<Kept>, Corrupt> {
+    pub(super) fn reap_run(&mut self, run: &DeadRun) -> Result<Vec<Kept>, Corrupt> {
         if self.lineage.left_in(run.birth).is_some() {
             return run.range.chunks().map(|chunk| self.take_left(chunk, run.birth)).collect();
         }

@@ -268,14 +268,16 @@ pub async fn load<S: Storage, R: Replay>(
                 has_pages = true;
                 let files = pages::decode(frame.body.clone()).ok_or_else(|| broken("no list of files"))?;
                 for file in files.into_keys() {
-                    let read = pages::open(&pool.storage, file).await.map_err(|error| match error {
-                        StorageError::NotFound { path } => {
-                            Corrupt::at("pages of the map, which the newest checkpoint names, are gone", path)
-                                .into()
-                        }
-                        error => TermError::from(error),
-                    })?;
-                    replay.page_file(file, read);
+                    let read =
+                        pages::open_reader(&pool.storage, file).await.map_err(|error| match error {
+                            StorageError::NotFound { path } => Corrupt::at(
+                                "pages of the map, which the newest checkpoint names, are gone",
+                                path,
+                            )
+                            .into(),
+                            error => TermError::from(error),
+                        })?;
+                    replay.page_reader(file, read);
                 }
             }
             Kind::Piece => {

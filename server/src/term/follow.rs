@@ -185,7 +185,7 @@ impl<S: Storage, R: Replay> Follower<S, R> {
                     &cursor,
                 ));
             };
-            self.apply(cursor, frame)?;
+            self.apply(cursor, frame).await?;
         }
     }
 
@@ -294,18 +294,19 @@ impl<S: Storage, R: Replay> Follower<S, R> {
                 return Ok(());
             }
             let Some(frame) = reader.next().await? else { return Ok(()) };
-            self.apply(cursor, frame)?;
+            self.apply(cursor, frame).await?;
             if let Some(pause) = &self.pause {
                 pause().await;
             }
         }
     }
 
-    fn apply(&mut self, before: Cursor, frame: Frame) -> Result<(), Corrupt> {
+    async fn apply(&mut self, before: Cursor, frame: Frame) -> Result<(), Corrupt> {
         let at = self.at.as_mut().expect("callers reach a term first");
         let place = || frame.place.to_string();
         match frame.kind {
             Kind::Batch if frame.sequence >= at.from.0 => {
+                self.replay.prepare(&frame.body).await;
                 self.replay.batch(&frame.body).map_err(|corrupt| corrupt.or_at(place))?;
                 at.applied = Some(frame.hash);
             }
@@ -315,6 +316,7 @@ impl<S: Storage, R: Replay> Follower<S, R> {
                 let is_new =
                     |carried: &Carried| frame.sequence >= at.from.0 && at.applied != Some(carried.hash);
                 if let Some(carried) = seal.carried.filter(is_new) {
+                    self.replay.prepare(&carried.body).await;
                     self.replay.batch(&carried.body).map_err(|corrupt| corrupt.or_at(place))?;
                     at.applied = Some(carried.hash);
                 }

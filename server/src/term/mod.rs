@@ -46,8 +46,9 @@ pub(crate) mod wait;
 
 use csnap_proto::Term;
 use csnap_storage::StorageError;
+use futures_util::future::LocalBoxFuture;
 
-use crate::pages::{PageFile, ReadAt};
+use crate::pages::{PageFile, PageReader, ReadAt};
 
 pub use checkpoint::CheckpointWriter;
 pub use follow::{Followed, Follower};
@@ -67,10 +68,18 @@ pub trait Replay {
     fn begin_checkpoint(&mut self);
     /// A file with pages that the pieces refer to, and how to read it.
     fn page_file(&mut self, _file: PageFile, _read: ReadAt) {}
+    /// The same, for a replay that must not block.
+    fn page_reader(&mut self, file: PageFile, reader: PageReader) {
+        self.page_file(file, reader.now);
+    }
     /// One piece, as it was given to [`CheckpointWriter::piece`].
     fn piece(&mut self, bytes: &[u8]) -> Result<(), Corrupt>;
     /// That was the last piece.
     fn end_checkpoint(&mut self) -> Result<(), Corrupt>;
+    /// Reads whatever [`Self::batch`], which is called next with the same `body`, would have to wait for.
+    fn prepare<'a>(&'a mut self, _body: &'a [u8]) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
     /// One batch, as it was given to [`Journal::append`].
     fn batch(&mut self, body: &[u8]) -> Result<(), Corrupt>;
 }

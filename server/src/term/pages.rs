@@ -24,7 +24,7 @@ use super::names;
 use super::pool::Pool;
 use super::reader::read_frame;
 use super::seal::CheckpointName;
-use crate::pages::{PAGE_FILE_BYTES, PageFile, ReadAt};
+use crate::pages::{PAGE_FILE_BYTES, PageFile, PageReader, ReadAt, ReadLater};
 
 /// Pages are written together in so many bytes: guests wait while so many are packed.
 const TOGETHER_BYTES: usize = 256 << 10;
@@ -69,8 +69,21 @@ pub(super) async fn named_by<S: Storage>(
 
 /// Opens a file to be read, of a checkpoint that is whole.
 pub async fn open<S: Storage>(storage: &S, file: PageFile) -> Result<ReadAt, StorageError> {
-    let (storage, file) = (storage.clone(), storage.open(&names::pages(file), Access::ReadFinal).await?);
-    Ok(Rc::new(move |offset, bytes| storage.read_now(&file, offset, bytes)))
+    Ok(open_reader(storage, file).await?.now)
+}
+
+/// The same, for reads that do not block as well.
+pub async fn open_reader<S: Storage>(storage: &S, file: PageFile) -> Result<PageReader, StorageError> {
+    let open = Rc::new((storage.clone(), storage.open(&names::pages(file), Access::ReadFinal).await?));
+    let same = Rc::clone(&open);
+    let later: ReadLater = Rc::new(move |offset, bytes| {
+        let open = Rc::clone(&same);
+        Box::pin(async move { open.0.read(&open.1, offset, bytes).await })
+    });
+    Ok(PageReader {
+        now: Rc::new(move |offset, bytes| open.0.read_now(&open.1, offset, bytes)),
+        later: Some(later),
+    })
 }
 
 /// The new files of a checkpoint.

@@ -129,6 +129,7 @@ impl Desk {
                 };
                 return Some(Input::TaskEnded { task, done });
             }
+            Output::ReadPage { .. } => unreachable!("the desk has no files"),
             Output::Punch { extents } => {
                 self.held.growth_fails = false;
                 return Some(Input::Punched { extents });

@@ -64,7 +64,13 @@ pub(super) struct Leaves<K, V> {
 impl<K: Copy, V> Clone for Leaves<K, V> {
     fn clone(&self) -> Self {
         let (branches, paging) = (self.branches.clone(), self.paging.clone());
-        Self { branches, open_max: self.open_max, paging, ..Self::default() }
+        Self {
+            branches,
+            resident: self.resident.share(),
+            opened: Opened::default(),
+            open_max: self.open_max,
+            paging,
+        }
     }
 }
 
@@ -87,10 +93,12 @@ impl<K: Packed + Ord, V: Packed> Leaves<K, V> {
         self.pack_first_opened();
     }
 
-    /// A branch to look at: from now on it is in memory.
-    fn look<'a>(&self, (filed, slot): (K, &'a Slot<K, V>)) -> &'a Slot<K, V> {
-        slot.load().into_iter().for_each(|bytes| self.resident.came(filed, bytes));
-        slot
+    /// A branch to look at: from now on it is in memory. `None` in an attempt that must wait for it, to which the map ends there.
+    fn look<'a>(resident: &Resident<K>, (filed, slot): (K, &'a Slot<K, V>)) -> Option<&'a Slot<K, V>> {
+        slot.is_available().then(|| {
+            slot.load().into_iter().for_each(|bytes| resident.came(filed, bytes));
+            slot
+        })
     }
 
     /// The branch that `key` belongs to, to be changed, and the key that it is filed under.
@@ -99,8 +107,11 @@ impl<K: Packed + Ord, V: Packed> Leaves<K, V> {
         resident: &mut Resident<K>,
         key: K,
     ) -> Option<(K, &'a mut Slot<K, V>)> {
+        if resident.has_pages() {
+            // Before a rehearsal makes the slot its own, so that the real change finds it in memory.
+            Self::look(resident, branches.at(key)?)?;
+        }
         let (filed, slot) = branches.at_mut(key)?;
-        slot.load().into_iter().for_each(|bytes| resident.came(filed, bytes));
         if slot.begin_change() {
             resident.changed(filed);
         }
@@ -121,26 +132,31 @@ impl<K: Packed + Ord, V: Packed> Leaves<K, V> {
     }
 
     pub(super) fn get(&self, key: K) -> Option<V> {
-        self.look(self.branches.at(key)?).get(key)
+        Self::look(&self.resident, self.branches.at(key)?)?.get(key)
     }
 
     /// The last entry before `key`.
     pub(super) fn last_before(&self, key: K) -> Option<(K, V)> {
         // The branch's filing key may lie before its first entry: then the answer is on the branch before.
-        self.branches.before(key).find_map(|filed| self.look(filed).last_before(key))
+        self.branches
+            .before(key)
+            .map_while(|filed| Self::look(&self.resident, filed))
+            .find_map(|slot| slot.last_before(key))
     }
 
     /// Entries from `key` on, ascending.
     pub(super) fn from(&self, key: K) -> impl Iterator<Item = (K, V)> + '_ {
-        let first = self.branches.at(key).map(|filed| self.look(filed).from(key));
+        let first = self.branches.at(key).map(|filed| Self::look(&self.resident, filed));
         // Most callers want the first entry or two: the branches after are looked for only when they are reached.
         let later = std::iter::once_with(move || self.branches.after(key));
-        first.into_iter().flatten().chain(later.flatten().flat_map(|filed| self.look(filed).iter()))
+        let later = later.take(usize::from(!matches!(first, Some(None)))).flatten();
+        let later = later.map_while(|filed| Self::look(&self.resident, filed)).flat_map(Slot::iter);
+        first.flatten().map(|slot| slot.from(key)).into_iter().flatten().chain(later)
     }
 
     /// All entries, ascending.
     pub(super) fn iter(&self) -> impl Iterator<Item = (K, V)> + '_ {
-        self.branches.iter().flat_map(|filed| self.look(filed).iter())
+        self.branches.iter().map_while(|filed| Self::look(&self.resident, filed)).flat_map(Slot::iter)
     }
 
     /// All leaves as they are packed, many together.
@@ -198,6 +214,9 @@ impl<K: Packed + Ord, V: Packed> Leaves<K, V> {
     pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
         self.pack_first_opened();
         let Some((filed, slot)) = Self::find_mut(&mut self.branches, &mut self.resident, key) else {
+            if self.branches.at(key).is_some() {
+                return None; // A rehearsal lacks the page.
+            }
             self.file(K::FIRST, Branch::default(), Page::default());
             return self.insert(key, value);
         };

@@ -10,10 +10,16 @@ use super::packed::{Packed, push_number, take_number};
 use super::slot::Slot;
 use super::{Leaves, PACKED_TOGETHER_BYTES};
 use crate::pages::PageFile;
-use crate::state::pages::{Files, Needed, Page, PageHash, Paged, Paging, Place, Unwritten};
+use crate::state::pages::{Files, Needed, Page, PageHash, Paged, Paging, Place, ToWrite, Unwritten};
 
 /// What a branch takes in memory that only a file has: its place in the map, and where it lies.
 const SLOT_BYTES: usize = 256;
+
+impl<K: Packed + Ord, V: Packed> ToWrite for Slot<K, V> {
+    fn pack(&self) -> Option<Unwritten> {
+        Some(Unwritten::new(&self.page, self.to_page()?))
+    }
+}
 
 impl<K: Packed + Ord, V: Packed> Paged for Leaves<K, V> {
     fn count_in(&mut self, paging: &Rc<Paging>) {
@@ -28,6 +34,10 @@ impl<K: Packed + Ord, V: Packed> Paged for Leaves<K, V> {
         })
     }
 
+    fn has_pages(&self) -> bool {
+        self.resident.has_pages()
+    }
+
     fn count(&self, needed: &mut Needed) -> u64 {
         let mut new = 0;
         for slot in self.branches.values() {
@@ -39,11 +49,11 @@ impl<K: Packed + Ord, V: Packed> Paged for Leaves<K, V> {
         new
     }
 
-    fn unwritten(&self, leave: Rc<BTreeSet<PageFile>>) -> Box<dyn Iterator<Item = Unwritten> + '_> {
+    fn unwritten(&self, leave: Rc<BTreeSet<PageFile>>) -> Box<dyn Iterator<Item = &dyn ToWrite> + '_> {
         let unwritten =
             move |slot: &&Slot<K, V>| slot.page.place().is_none_or(|place| leave.contains(&place.file()));
         let slots = self.branches.values().filter(unwritten);
-        Box::new(slots.filter_map(|slot| Some(Unwritten::new(&slot.page, slot.to_page()?))))
+        Box::new(slots.map(|slot| slot as &dyn ToWrite))
     }
 
     fn begin(&self) {
@@ -51,6 +61,7 @@ impl<K: Packed + Ord, V: Packed> Paged for Leaves<K, V> {
     }
 
     fn settle(&self) {
+        self.resident.note_pages();
         self.branches.values().for_each(Slot::settle);
     }
 
@@ -118,6 +129,7 @@ impl<K: Packed + Ord, V: Packed> Paged for Leaves<K, V> {
 impl<K: Packed + Ord, V: Packed> Leaves<K, V> {
     /// Adds the pages of a row behind all others. The bytes may be anything: false if they are no such row.
     pub(in crate::state) fn load_directory(&mut self, mut row: &[u8], files: &Files) -> bool {
+        self.resident.note_pages();
         let mut before = K::FIRST;
         while !row.is_empty() {
             let Some((key, place)) = take_page(&mut row, before, files) else { return false };
@@ -207,7 +219,7 @@ mod tests {
             let (open, files) = (self.state.begin_pages(id), Rc::clone(&self.files));
             let mut file = Vec::new();
             map.begin();
-            for page in map.unwritten(Rc::default()) {
+            for page in map.unwritten(Rc::default()).filter_map(ToWrite::pack) {
                 let offset = file.len() as u64;
                 file.extend_from_slice(page.bytes());
                 page.put(&open, offset);

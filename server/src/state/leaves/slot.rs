@@ -59,7 +59,8 @@ impl<K: Packed + Ord, V: Packed> Slot<K, V> {
         self.written()?.read(Branch::from_page)
     }
 
-    /// What is there but for changes. Where it cannot be read that is noted, and it is empty.
+    /// What is there but for changes. Where it cannot be read that is noted, and it is empty. In an attempt, a slot that is not a
+    /// rehearsal's own must be [available](Self::is_available): it would stay empty.
     pub(super) fn base(&self) -> &Branch<K, V> {
         self.marks.used.set(true);
         self.branch.get_or_init(|| {
@@ -67,6 +68,11 @@ impl<K: Packed + Ord, V: Packed> Slot<K, V> {
             self.written().into_iter().for_each(|page| page.may_go(branch.bytes()));
             Arc::new(branch)
         })
+    }
+
+    /// `false` if an attempt runs and must wait for its page.
+    pub(super) fn is_available(&self) -> bool {
+        self.written().is_none_or(|page| page.is_available(self.here().is_some()))
     }
 
     /// Brings it to memory, if it is not there; returns what it takes there if that is to be noted, bytes.

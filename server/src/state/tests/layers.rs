@@ -272,9 +272,9 @@ impl Pool {
     }
 
     fn find_holes(&mut self) {
-        for LayerVersions { layer, birth, mut chunks, .. } in
-            self.world.state.take_superseded(&mut self.raised)
-        {
+        let (found, looked_at) = self.world.state.superseded_by(self.raised.iter().copied());
+        RaisedRun::drop_chunks(&mut self.raised, looked_at);
+        for LayerVersions { layer, birth, mut chunks, .. } in found {
             // Also where there is none: nothing but counts may depend on it.
             chunks.retain(|chunk| !self.files.contains_key(&(layer, chunk.0)) || chunk.0 % 16 == 15);
             let ranges: Vec<_> = BTreeSet::from_iter(chunks).into_iter().map(ChunkRange::one).collect();
