@@ -46,9 +46,8 @@ impl ChunkSize {
     /// 4 KiB.
     pub const MIN: Self = Self(log2(CHUNK_BYTES_MIN));
 
-    /// 16 KiB: of thin volumes, unless something else is asked for. A small write to a shared chunk copies the rest of it, and
-    /// each chunk that was written since the first snapshot takes a place in the map.
-    pub const THIN: Self = Self(log2(16 << 10));
+    /// The default for thin volumes, 4 KiB: a guest's smallest usual write is then a whole chunk, and needs no read.
+    pub const THIN: Self = Self(log2(4 << 10));
 
     /// From a number of bytes; `None` if that is not an allowed chunk size.
     #[must_use]
