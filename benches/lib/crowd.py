@@ -5,7 +5,7 @@ import re
 import statistics
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -31,10 +31,13 @@ class Crowd:
         command += [f"--iodepth={DEPTH}", f"--size={size_mib}M", "--randrepeat=0", "--gtod_reduce=1", "--time_based"]
         command += [f"--ramp_time={RAMP_MS}ms", f"--runtime={round(seconds * 1000)}ms"]
         command += [option for uri in self.uris for option in ("--name=guest", f"--uri={uri}")]
-        threads = kib = 0
+        threads = workers = kib = 0
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as fio:
             while True:
-                threads, kib = max(threads, self.total("status", "Threads")), max(kib, self.total("smaps_rollup", "Pss"))
+                names = self.thread_names()
+                of_kernel = sum(name.startswith("iou-") for name in names)
+                threads, workers = max(threads, len(names) - of_kernel), max(workers, of_kernel)
+                kib = max(kib, self.total("smaps_rollup", "Pss"))
                 try:
                     output, _ = fio.communicate(timeout=0.5)
                     break
@@ -43,7 +46,16 @@ class Crowd:
         if fio.returncode:
             raise SystemExit(f"fio failed with {GUESTS} guests")
         rates = [job["read"]["iops"] for job in json.loads(output[output.index("{") :])["jobs"]]
-        return {"figure": sum(rates), "slowest": min(rates) / statistics.mean(rates), "threads": threads, "mib": kib / 1024}
+        slowest = min(rates) / statistics.mean(rates)
+        return {"figure": sum(rates), "slowest": slowest, "threads": threads, "workers": workers, "mib": kib / 1024}
+
+    def thread_names(self) -> list[str]:
+        names = []
+        for pid in self.pids:
+            for task in Path(f"/proc/{pid}/task").iterdir():
+                with suppress(OSError):  # It has just ended.
+                    names.append((task / "comm").read_text())
+        return names
 
     def total(self, file: str, key: str) -> int:
         texts = (Path(f"/proc/{pid}/{file}").read_text() for pid in self.pids)
