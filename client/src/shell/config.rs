@@ -17,7 +17,7 @@ use crate::core::{Canaries, IoFailure, RequestError, UNIQUE_CACHE_BYTES, WRITEBA
 pub enum Sharing {
     /// With nobody.
     Alone,
-    /// One node at a time: see [`Volume::wanted`].
+    /// One node at a time: see [`Volume::wanted`](super::Volume::wanted).
     InTurn,
     /// Several nodes at the same time, as a disk that they all see: what is over on one is read by all, and is durable with a
     /// flush on any. Changes are of whole blocks of 4 KiB.
