@@ -221,6 +221,11 @@ pub trait Exports: Send + Sync + 'static {
     /// What is attached.
     type Export: Export;
 
+    /// Whether most reads are answered from memory. A busy unix socket is then polled, and its connection stays on the runtime that accepted it.
+    fn is_cached(&self) -> bool {
+        false
+    }
+
     /// All of them, in the order to show.
     fn list(&self) -> impl Future<Output = Result<Vec<Listed>, OpenError>> + Send;
 

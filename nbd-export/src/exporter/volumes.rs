@@ -276,6 +276,10 @@ impl Volumes {
 impl Exports for Volumes {
     type Export = VolumeExport;
 
+    fn is_cached(&self) -> bool {
+        !self.client.shared
+    }
+
     async fn list(&self) -> Result<Vec<Listed>, OpenError> {
         let volumes = self.volumes().await?;
         let mut targets: Vec<Target> =

@@ -3,7 +3,7 @@
 //! - [`listen`]: unix and TCP listeners with their options;
 //! - [`mod@serve`]: accepts, bounds the number of connections, ends them in order;
 //! - [`negotiate`]: one connection until it has its export; [`connection`]: from then on;
-//! - `unix`: a socket without needless wake-ups; [`Guard`]: what a network is let in by;
+//! - `unix`, `moderated`, `polling`: fewer wake-ups on a unix socket; [`Guard`]: what a network is let in by;
 //! - [`work`]: the requests of a connection that wait.
 //!
 //! One task a connection reads *everything that has arrived*, does each request at once where the export can, and sends
@@ -11,7 +11,9 @@
 
 pub mod connection;
 pub mod listen;
+mod moderated;
 pub mod negotiate;
+mod polling;
 mod seats;
 mod secure;
 pub mod serve;

@@ -18,6 +18,7 @@ use tracing::{Instrument, debug, info, info_span, warn};
 
 use super::connection::{Connection, End};
 use super::listen::{Accepted, Listener, Stream};
+use super::moderated::Moderated;
 use super::negotiate::{NegotiateError, Negotiated, negotiate};
 use super::seats::Seats;
 use super::secure::Guard;
@@ -157,7 +158,10 @@ impl<X: Exports, V: Exports> Door<X, V> {
             Err(why) => return warn!("user {uid} is refused: {why}"),
         };
         let peer = info_span!("peer", uid, pid = peer.pid());
-        let Ok(socket) = UnixSocket::new(stream) else { return };
+        let Ok(socket) = stream.into_std().and_then(UnixSocket::new) else { return };
+        if self.exports.is_cached() {
+            return serve_one(Moderated::new(socket), &*self.exports, stopped).instrument(peer).await;
+        }
         // If that fails, so does the connection's first read.
         serve_plain(socket, |socket| drop(socket.watch(0)), &*self.exports, stopped).instrument(peer).await;
     }

@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 const WATCHED_WRITES: u32 = 64;
 
 /// For one task, which polls for reading again after each write.
+#[derive(Debug)]
 pub(super) struct UnixSocket {
     /// `None` if it could not be registered; it is closed then.
     socket: Option<AsyncFd<UnixStream>>,
@@ -22,8 +23,13 @@ pub(super) struct UnixSocket {
 }
 
 impl UnixSocket {
-    pub(super) fn new(stream: tokio::net::UnixStream) -> io::Result<Self> {
-        Ok(Self { socket: Some(register(stream.into_std()?, Interest::READABLE)?), watched_writes: 0 })
+    /// `stream` must be non-blocking.
+    pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
+        Ok(Self { socket: Some(register(stream, Interest::READABLE)?), watched_writes: 0 })
+    }
+
+    pub(super) fn into_std(self) -> io::Result<UnixStream> {
+        Ok(self.socket.ok_or(io::ErrorKind::NotConnected)?.into_inner())
     }
 
     /// Has the current runtime watch the socket, for room too during the next `writes`.
@@ -34,7 +40,7 @@ impl UnixSocket {
         Ok(())
     }
 
-    fn socket(&self) -> io::Result<&AsyncFd<UnixStream>> {
+    pub(super) fn socket(&self) -> io::Result<&AsyncFd<UnixStream>> {
         Ok(self.socket.as_ref().ok_or(io::ErrorKind::NotConnected)?)
     }
 
