@@ -69,6 +69,7 @@ impl World {
         let struck = self.sim.disks[disk].faults_struck();
         self.sim.disks[disk].complete(id);
         if disk == POOL && kind == OperationKind::Sync && self.sim.disks[disk].faults_struck() > struck {
+            self.sim.note(|| format!("a sync of {path} fails"));
             let now = self.sim.instant();
             if let Some(volume) = self.sim.model.volume_of_head(path) {
                 self.sim.model.volumes[volume].sync_failed(now);

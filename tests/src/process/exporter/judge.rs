@@ -98,7 +98,14 @@ impl Attachment {
 
     pub(super) fn note_end(&mut self, sim: &mut Sim, error: &RequestError) {
         match error {
-            RequestError::Media(_) => sim.tally.reached("a head's sync failed and poisoned its attachment"),
+            RequestError::Media(_) => {
+                sim.tally.reached("a head's sync failed and poisoned its attachment");
+                // Writes that ended between the failure and its report were never flushed either.
+                if self.is_writer() && !self.is_copy {
+                    let now = sim.instant();
+                    sim.model.volumes[self.what.volume].sync_failed(now);
+                }
+            }
             RequestError::Lost(_) if self.may_be_lost(sim) => {
                 sim.tally.reached("a reader's snapshot was deleted by force");
             }
