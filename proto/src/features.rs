@@ -18,11 +18,18 @@ pub enum Feature {
     Catalogue = 2,
     /// The journal may say that a volume has adopted another origin.
     Readopt = 3,
+    /// The journal may hold schedules, holds, limits and the history, and sessions may pass from one process to another.
+    Policies = 4,
 }
 
 impl Feature {
-    const ALL: &[Self] =
-        &[Self::WrittenRegionMaps, Self::AuthenticatedClients, Self::Catalogue, Self::Readopt];
+    const ALL: &[Self] = &[
+        Self::WrittenRegionMaps,
+        Self::AuthenticatedClients,
+        Self::Catalogue,
+        Self::Readopt,
+        Self::Policies,
+    ];
 
     /// Its name in `pool.toml`.
     #[must_use]
@@ -32,6 +39,7 @@ impl Feature {
             Self::AuthenticatedClients => "authenticated-clients",
             Self::Catalogue => "catalogue",
             Self::Readopt => "readopt",
+            Self::Policies => "policies",
         }
     }
 

@@ -58,6 +58,8 @@ pub use explain::explain;
 #[cfg(feature = "shell")]
 pub use hall::{Hall, Place};
 #[cfg(feature = "shell")]
+pub use pem::expiry;
+#[cfg(feature = "shell")]
 pub use port::free_port;
 pub use strangers::{HANDSHAKES_MAX, Source, Strangers, Ticket};
 #[cfg(feature = "shell")]

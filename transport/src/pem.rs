@@ -92,6 +92,15 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     }
 }
 
+/// When the first certificate in a file expires, in seconds since 1970.
+///
+/// # Errors
+/// One line for people.
+pub fn expiry(path: &Path) -> Result<i64, String> {
+    let first = stated(&certificates(path)?[0]).map_err(|why| format!("{}: {why}", path.display()))?;
+    Ok(first.not_after)
+}
+
 /// The key of a file that others may not read.
 pub(crate) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let at = path.display();

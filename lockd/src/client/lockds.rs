@@ -75,7 +75,13 @@ impl Lockds {
     /// remembered for the next life: then our own group says so again.
     #[must_use]
     pub fn moved_to(&self, addresses: Vec<SocketAddr>) -> Self {
-        Self::new(addresses.into_iter().map(Address::Tcp).collect(), self.tls.clone())
+        self.at(addresses.into_iter().map(Address::Tcp).collect())
+    }
+
+    /// Lockds of any cluster at other addresses, reached with the same certificate.
+    #[must_use]
+    pub fn at(&self, addresses: Vec<Address>) -> Self {
+        Self::new(addresses, self.tls.clone())
     }
 
     /// The cluster, once it is known.

@@ -69,10 +69,18 @@ pub enum WishKind {
     SetPriority {
         /// Which node.
         node: Name,
-        /// Its priority.
+        /// Its priority, or [`PRIORITY_AUTO`].
         priority: u32,
     },
+    /// To `node`'s agent: replace your exporter. An older agent cannot read a description with this in it.
+    RestartExporter {
+        /// Which node.
+        node: Name,
+    },
 }
+
+/// In place of a priority: the configured one, lowered while the node is overloaded. An older agent would take it for a number.
+pub const PRIORITY_AUTO: u32 = u32::MAX;
 
 /// What an agent publishes of its node to the others, in postcard, as its lockd member description.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,7 +191,7 @@ pub enum ToAgent {
     SetPriority {
         /// Which node.
         node: Name,
-        /// 0 for never; higher is rather.
+        /// 0 for never; a higher one is preferred; or [`PRIORITY_AUTO`].
         priority: u32,
     },
     /// Plan: the server moves to `node`. → [`FromAgent::Done`] once it serves there.
@@ -214,6 +222,49 @@ pub enum ToAgent {
     ExporterSupports(Features),
     /// What do the binaries of the live nodes understand? → [`FromAgent::Supported`].
     Supported,
+    /// → [`FromAgent::Details`].
+    Details,
+    /// Starts the installed binary as `node`'s exporter, in place of the running one. → [`FromAgent::Done`] or [`FromAgent::Failed`].
+    RestartExporter {
+        /// Which node.
+        node: Name,
+    },
+    /// The exporter that was to replace the running one gives up, and exits. → [`FromAgent::Done`].
+    TakeOverFailed {
+        /// One line, at most [`FAILURE_BYTES_MAX`].
+        reason: String,
+    },
+}
+
+/// What an agent publishes behind its [`NodeFeatures`]. That of an older agent reads as the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeDetails {
+    /// The version of the agent's binary.
+    pub version: String,
+    /// The priority follows the load.
+    pub is_priority_auto: bool,
+    /// How the last [`WishKind::RestartExporter`] ended, with the number of that request.
+    pub restart: Option<(u64, Result<(), String>)>,
+}
+
+/// The changes of the server that an agent has seen since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Takeovers {
+    /// How many.
+    pub count: u64,
+    /// The sum of their durations, each from when the agent learnt that the old server was gone until it knew the new one.
+    pub total_micros: u64,
+    /// The duration of the last one.
+    pub last_micros: u64,
+}
+
+/// What an agent knows beyond its [`AgentStatus`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentDetails {
+    /// The live nodes as last heard of, this one first.
+    pub nodes: Vec<(Name, NodeFeatures, NodeDetails)>,
+    /// See [`Takeovers`].
+    pub takeovers: Takeovers,
 }
 
 /// What the binaries of a node understand. An agent publishes it behind its [`NodeInfo`], where older agents ignore it.
@@ -324,6 +375,8 @@ pub enum FromAgent {
     },
     /// Answer to [`ToAgent::Supported`].
     Supported(Vec<(Name, NodeFeatures)>),
+    /// Answer to [`ToAgent::Details`].
+    Details(AgentDetails),
 }
 
 /// Longest `host:port` or URI in these messages, bytes: a unix socket's URI carries a path.
@@ -338,7 +391,11 @@ impl Message for ToAgent {
     fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::ServerHello { tcp } if tcp.len() > SERVER_ADDRESS_BYTES_MAX => Err("length of an address"),
-            Self::ServerFailed { reason } if reason.len() > FAILURE_BYTES_MAX => Err("length of a reason"),
+            Self::ServerFailed { reason } | Self::TakeOverFailed { reason }
+                if reason.len() > FAILURE_BYTES_MAX =>
+            {
+                Err("length of a reason")
+            }
             Self::ExporterHello { nbd, .. } if nbd.len() > ADDRESSES_MAX => Err("number of addresses"),
             Self::ExporterHello { nbd, .. } if nbd.iter().any(|uri| uri.len() > ADDRESS_BYTES_MAX) => {
                 Err("length of an address")

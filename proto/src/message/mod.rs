@@ -3,6 +3,7 @@
 pub mod local;
 pub mod lock;
 pub mod operate;
+pub mod policy;
 pub mod volume;
 
 /// Which conversation, and in which direction. A socket carries one pair; anything else on it is an error.

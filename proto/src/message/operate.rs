@@ -9,6 +9,7 @@ pub use self::reply::*;
 use crate::features::Features;
 use crate::ids::{Epoch, InstanceId, Name, RequestToken, SessionId, Target, Term, VolumeId};
 use crate::limits::{LOOKED_AT_MAX, PATH_BYTES_MAX, SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
+use crate::message::policy::PolicyRequest;
 use crate::message::volume::check_ranges;
 use crate::units::{ChunkRange, ChunkSize, WallMillis};
 
@@ -330,6 +331,8 @@ pub enum OperatorRequest {
     },
     /// Enables features of the pool. The asker has checked that every node supports them. → [`OperatorReply::Done`].
     PoolUpgrade(Features),
+    /// About schedules, holds, limits or the history. → [`OperatorReply::Policy`], or [`OperatorReply::Done`].
+    Policy(PolicyRequest),
 }
 
 /// What a server does to the test file of an [`OperatorRequest::Probe`], in blocks of 4 KiB.
@@ -367,6 +370,7 @@ impl OperatorRequest {
             {
                 Err("length of a path")
             }
+            Self::Policy(request) => request.check(),
             Self::Redo { raised, .. } => check_ranges(raised),
             Self::Reaped { looked_at, .. } if looked_at.len() > LOOKED_AT_MAX => Err("number of volumes"),
             Self::SnapshotsCreate { targets, .. } | Self::SnapshotsWeigh { targets }
@@ -386,6 +390,9 @@ impl OperatorRequest {
     /// Whether it changes durable state, so that its result is stored for resends.
     #[must_use]
     pub fn is_mutating(&self) -> bool {
+        if let Self::Policy(request) = self {
+            return request.is_mutating();
+        }
         !matches!(
             self,
             Self::VolumeList { .. }

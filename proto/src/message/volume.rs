@@ -401,6 +401,8 @@ pub enum FromServer {
     Claimed(Claim),
     /// Another writer waits for this claim. → [`ToServer::Unclaim`].
     Recall(Claim),
+    /// To a writer, unasked: the limit of its volume. Every connection starts without one.
+    Limit(super::policy::Limit),
 }
 
 pub(super) fn check_ranges(ranges: &[ChunkRange]) -> Result<(), &'static str> {
@@ -531,6 +533,7 @@ impl FromServer {
             Self::Committed => "Committed",
             Self::RollbackAdvice { .. } => "RollbackAdvice",
             Self::Wanted => "Wanted",
+            Self::Limit(_) => "Limit",
             Self::Claimed(_) => "Claimed",
             Self::Recall(_) => "Recall",
         }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
 
 /// Whether `pool` names a directory.
@@ -18,6 +18,30 @@ pub fn exists(pool: &Path) -> bool {
 pub fn create(pool: &Path) -> io::Result<()> {
     pool.parent().map_or(Ok(()), fs::create_dir_all)?;
     DirBuilder::new().recursive(true).mode(0o700).create(pool)
+}
+
+/// The user who owns a pool's directory.
+///
+/// # Errors
+/// As `stat(2)`.
+pub fn owner(pool: &Path) -> io::Result<u32> {
+    Ok(pool.metadata()?.uid())
+}
+
+/// Gives a pool and everything in it to a user and a group. The directory itself changes last, so an interrupted call can be repeated.
+///
+/// # Errors
+/// As `chown(2)`.
+pub fn give(pool: &Path, uid: u32, gid: u32) -> io::Result<()> {
+    for entry in fs::read_dir(pool)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            give(&entry.path(), uid, gid)?;
+        } else {
+            lchown(entry.path(), Some(uid), Some(gid))?;
+        }
+    }
+    std::os::unix::fs::chown(pool, Some(uid), Some(gid))
 }
 
 /// Takes all permissions for a file of the pool away from other users. `None` if they had none, or there is no such file.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{OperatorRequest, ProbeStep};
 use crate::ids::{Epoch, InstanceId, Name, PoolId, RequestToken, SessionId, Target, VolumeId};
 use crate::limits::REASON_BYTES_MAX;
+use crate::message::policy::PolicyReply;
 use crate::message::volume::{Geometry, Head, check_runs};
 use crate::units::{ChunkRange, ChunkSize, WallMillis};
 
@@ -265,6 +266,8 @@ pub enum OperatorReply {
     HeldPage(HeldPage),
     /// The first byte of the block that a [`ProbeStep::Read`] found, if any.
     Probed(Option<u8>),
+    /// Answer to an [`OperatorRequest::Policy`].
+    Policy(PolicyReply),
 }
 
 impl OperatorReply {
