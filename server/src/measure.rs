@@ -19,23 +19,25 @@ pub(crate) async fn measure<S: Storage>(storage: &S) -> Result<TaskDone, Storage
     let measure_file = |name: String| async move {
         let head = VolumeId::from_file_name(&name);
         if head.is_none() && !storage.capabilities().allocation {
-            return Ok((None, 0));
+            return Ok(None);
         }
         match allocated_bytes(storage, &format!("{}/{name}", names::HEADS), head).await {
-            Err(StorageError::NotFound { .. }) => Ok((None, 0)),
-            bytes => Ok((head, bytes?)),
+            Err(StorageError::NotFound { .. }) => Ok(None),
+            bytes => Ok(Some((name, bytes?))),
         }
     };
     let mut files =
         stream::iter(storage.list(names::HEADS).await?).map(measure_file).buffer_unordered(STATS_AT_ONCE);
-    let (mut heads, mut others_bytes) = (BTreeMap::new(), 0);
-    while let Some((head, bytes)) = files.try_next().await? {
-        match head {
-            Some(volume) => drop(heads.insert(volume, bytes)),
-            None => others_bytes += bytes,
+    let (mut heads, mut others) = (BTreeMap::new(), BTreeMap::new());
+    while let Some(file) = files.try_next().await? {
+        let Some((name, bytes)) = file else { continue };
+        let (stem, totals) =
+            name.split_once('.').map_or((&*name, &mut heads), |(stem, _)| (stem, &mut others));
+        if let Some(volume) = VolumeId::from_file_name(stem) {
+            *totals.entry(volume).or_default() += bytes;
         }
     }
-    Ok(TaskDone::FilesMeasured { free_bytes: storage.free_bytes().await?, heads, others_bytes })
+    Ok(TaskDone::FilesMeasured { free_bytes: storage.free_bytes().await?, heads, others })
 }
 
 async fn allocated_bytes<S: Storage>(

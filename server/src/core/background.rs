@@ -73,6 +73,7 @@ impl ServerCore {
     pub(super) fn on_tick(&mut self, out: Out) {
         self.drop_silent(out);
         self.expire_creates();
+        self.run_schedules();
         self.watch_space();
         self.background.failure.take_if(|failure| failure.retry_at <= self.now);
         self.background.due = true;
@@ -92,6 +93,7 @@ impl ServerCore {
         }
         self.background.due = false;
         self.remove_doomed();
+        self.prune_slice();
         self.reap_slice();
         // Its turn is not over while it waits for pages.
         self.background.due = self.pages.is_waiting(Work::Reclaim);

@@ -63,11 +63,17 @@ pub enum Canary {
     SkipHeadSync,
     /// Serve a connection that has not authenticated.
     TrustUnauthenticated,
+    /// Take a schedule's snapshots without recording that it has run.
+    ForgetRun,
+    /// Prune a snapshot as soon as enough newer ones exist, however little time has passed.
+    PruneByCountAlone,
+    /// Prune a snapshot that is open or held.
+    PruneOpenOrHeld,
 }
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 29] = [
+    pub const ALL: [(Self, &'static str); 32] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -97,6 +103,9 @@ impl Canary {
         (Self::UnlinkArenaUnrecorded, "unlink-arena-unrecorded"),
         (Self::SkipHeadSync, "skip-head-sync"),
         (Self::TrustUnauthenticated, "trust-unauthenticated"),
+        (Self::ForgetRun, "forget-run"),
+        (Self::PruneByCountAlone, "prune-by-count-alone"),
+        (Self::PruneOpenOrHeld, "prune-open-or-held"),
     ];
 }
 

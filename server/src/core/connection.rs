@@ -31,6 +31,8 @@ pub(super) struct Connection {
     /// Absent until it identified itself.
     pub(super) peer: Option<Peer>,
     pub(super) is_authenticated: bool,
+    /// Who the operator says it is, for the history.
+    pub(super) user: Option<String>,
     pub(super) heard: Time,
     /// Highest batch of freed locations that it was told to forget.
     pub(super) told: FreeBatchId,
@@ -118,7 +120,8 @@ impl ServerCore {
             out.push(Output::Close { conn, reason: full.then_some(CloseReason::TooMany) });
             return;
         }
-        let connection = Connection { peer: None, is_authenticated, heard: self.now, told: FreeBatchId(0) };
+        let connection =
+            Connection { peer: None, is_authenticated, user: None, heard: self.now, told: FreeBatchId(0) };
         self.connections.all.insert(conn, connection);
     }
 

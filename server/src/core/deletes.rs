@@ -10,6 +10,7 @@ use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Epoch, Name, RequestId, Target, VolumeId};
 
+use super::operate::RequestKey;
 use super::paging::Work;
 use super::{ByVolume, ConnId, ServerCore};
 use crate::state::{Origin, Record, Session, Volume};
@@ -74,6 +75,10 @@ impl ServerCore {
 
     pub(super) fn delete_snapshot(&mut self, target: &Target, force: bool) -> Result<OperatorReply, Refusal> {
         let (volume, epoch) = self.snapshot_id(target)?;
+        if self.is_held(volume, epoch) {
+            let reason = format!("{target} is held; run csnap snapshot release {target} first");
+            return Err(Refusal::new(RefusalKind::Busy, reason));
+        }
         let readers: Vec<String> = self
             .state
             .readers_of(volume, epoch)
@@ -105,22 +110,34 @@ impl ServerCore {
     /// One after another, in one batch of the journal; as many as nobody has to wait long for.
     pub(super) fn delete_snapshots(
         &mut self,
+        key: RequestKey,
         targets: &[Target],
         force: bool,
     ) -> Result<OperatorReply, Refusal> {
-        let mut renamed = Vec::new();
-        let mut cost = 0;
-        for (done, target) in (0..).zip(targets) {
-            let (volume, epoch) = self.snapshot_id(target)?;
-            cost += self.state.cost_of_delete(volume, epoch);
-            if done > 0 && cost > COST_PER_REQUEST_MAX {
-                return Ok(OperatorReply::Partly { done, renamed });
+        let (mut done, mut cost, mut renamed) = (0, 0, Vec::new());
+        let mut delete_some = || {
+            for target in targets {
+                let (volume, epoch) = self.snapshot_id(target)?;
+                cost += self.state.cost_of_delete(volume, epoch);
+                if done > 0 && cost > COST_PER_REQUEST_MAX {
+                    break;
+                }
+                if let OperatorReply::Snapshot(doomed) = self.delete_snapshot(target, force)? {
+                    renamed.push((target.clone(), doomed.target));
+                }
+                done += 1;
             }
-            if let OperatorReply::Snapshot(doomed) = self.delete_snapshot(target, force)? {
-                renamed.push((target.clone(), doomed.target));
+            Ok(())
+        };
+        let result = delete_some();
+        self.log_request(key, done as usize);
+        result.map(|()| {
+            if done as usize == targets.len() {
+                OperatorReply::Renamed(renamed)
+            } else {
+                OperatorReply::Partly { done, renamed }
             }
-        }
-        Ok(OperatorReply::Renamed(renamed))
+        })
     }
 
     pub(super) fn rehearse_deletes(&self, targets: &[Target]) {

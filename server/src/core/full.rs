@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use csnap_proto::message::policy::Actor;
 use csnap_proto::{Epoch, Time, VolumeId};
 
 use super::operate::Purpose;
@@ -86,6 +87,7 @@ impl ServerCore {
         let Some(snapshot) = self.target(volume, epoch) else { return false };
         let priority = self.state.priority(volume, epoch);
         self.remove_snapshot(volume, epoch);
+        self.log(Actor::FullPool, "snapshot delete", snapshot.to_string());
         self.pipeline.then(Output::Dropped { snapshot, priority });
         true
     }
@@ -123,10 +125,7 @@ impl ServerCore {
     }
 
     fn may_go(&self, volume: VolumeId, epoch: Epoch) -> bool {
-        let restoring = self.state.volume(volume).and_then(|volume| volume.restoring);
-        self.state.priority(volume, epoch) < PRIORITY_KEPT
-            && !self.state.is_needed(volume, epoch)
-            && restoring.is_none_or(|restoring| restoring.to != epoch && restoring.kept != epoch)
+        self.state.priority(volume, epoch) < PRIORITY_KEPT && self.may_delete_unasked(volume, epoch)
     }
 
     /// Whether what is deleted of a volume waits for somebody who is lost, or who reads what is gone.

@@ -176,8 +176,8 @@ pub enum TaskDone {
         free_bytes: u64,
         /// Bytes that each head takes.
         heads: BTreeMap<VolumeId, u64>,
-        /// Bytes that layers and checksums take; 0 where the storage does not report allocation.
-        others_bytes: u64,
+        /// Bytes that each volume's layers and checksums take; empty where the storage does not report allocation.
+        others: BTreeMap<VolumeId, u64>,
     },
     /// The byte that a [`Task::Probe`] read, if any.
     Probed(Option<u8>),

@@ -101,7 +101,7 @@ impl ServerCore {
 /// For people.
 pub(super) fn why_lent(of: &Volume, lender: &Session) -> String {
     format!(
-        "{} is suspended for a rollback; the guest on node {} (pid {}) is waiting for it",
+        "{} is suspended for a rollback or an exporter restart; the guest on node {} (pid {}) is waiting for it",
         of.name, lender.node, lender.pid
     )
 }

@@ -27,6 +27,7 @@ mod deletes;
 mod flatten;
 mod full;
 mod grant;
+mod history;
 mod holes;
 mod in_turn;
 mod io;
@@ -38,10 +39,13 @@ mod operate;
 mod origins;
 mod over;
 mod paging;
+mod policies;
 mod punch;
 mod read;
 mod restore;
+mod retention;
 mod rollback;
+mod schedules;
 mod session;
 mod show;
 mod sums;
@@ -153,6 +157,7 @@ pub struct ServerCore {
     compaction: compact::Compaction,
     watch: full::Watch,
     usage: usage::Usage,
+    scheduler: schedules::Scheduler,
     checkpoint_due: bool,
     draining: bool,
     exiting: bool,
@@ -198,11 +203,13 @@ impl ServerCore {
             compaction: compact::Compaction::default(),
             watch: full::Watch::default(),
             usage: usage::Usage::default(),
+            scheduler: schedules::Scheduler::default(),
             checkpoint_due: false,
             draining: false,
             exiting: false,
         };
         core.background.next_tick = now.after(background::TICK);
+        core.resume_clock();
         let node = core.config.node.clone();
         core.record(Record::TermBegin { term, node });
         core
@@ -213,7 +220,7 @@ impl ServerCore {
         self.capabilities = capabilities;
     }
 
-    /// Takes one event. `wall` is shown to people, and decides nothing.
+    /// Takes one event. `wall` is shown to people, and tells when schedules run.
     pub fn step(&mut self, now: Time, wall: WallMillis, input: Input, out: Out) {
         self.now = now;
         self.wall = wall;

@@ -16,6 +16,8 @@ use csnap_proto::{ChunkSize, Epoch, Features, Name, RequestId, Sequence, Session
 
 use super::canary::Canary;
 use super::create::Then;
+use super::history::Intent;
+use super::schedules::SCHEDULER;
 use super::{ConnId, Out, Output, ServerCore, Task, TaskDone, TaskId};
 use crate::state::{Attached, Origin, Record, Session};
 
@@ -79,6 +81,7 @@ enum NewLayout {
 #[derive(Debug, Default)]
 pub(super) struct Operations {
     in_hand: BTreeMap<RequestKey, Route>,
+    pub(super) intents: BTreeMap<RequestKey, Intent>,
     /// Asked for, under way or not.
     tasks: BTreeMap<TaskId, Purpose>,
     to_start: VecDeque<(TaskId, Task)>,
@@ -152,6 +155,7 @@ impl ServerCore {
                     "too many unacknowledged results in this session",
                 );
             }
+            self.operations.intents.extend(self.intent(conn, &request).map(|intent| (key, intent)));
         }
         self.dispatch(key, request);
     }
@@ -195,7 +199,7 @@ impl ServerCore {
             R::VolumeDelete { name } => self.delete_volume(&name),
             R::SnapshotRename { target, to } => self.rename_snapshot(&target, to),
             R::SnapshotDelete { target, force } => self.delete_snapshot(&target, force),
-            R::SnapshotsDelete { targets, force } => self.delete_snapshots(&targets, force),
+            R::SnapshotsDelete { targets, force } => self.delete_snapshots(key, &targets, force),
             R::Reaped { instance, looked_at } => self.on_reaped(instance, looked_at),
             R::ServerReaped { term } => self.on_server_reaped(term),
             R::Fence { whom } => self.fence(&whom),
@@ -207,6 +211,7 @@ impl ServerCore {
             R::VolumeRollback { target, identity, keep, token } => {
                 return self.on_volume_rollback(key, &target, identity, keep, token);
             }
+            R::Policy(request) => self.on_policy(key.session, request),
             query => self.query(&query).expect("every other request is a query"),
         };
         self.answer(key, result);
@@ -214,6 +219,13 @@ impl ServerCore {
 
     /// Records the result of a mutating request and sends it to whoever asked last.
     pub(super) fn answer(&mut self, key: RequestKey, result: Result<OperatorReply, Refusal>) {
+        if key.session == SCHEDULER {
+            return self.end_run(key.sequence.0, result.err());
+        }
+        self.log_request(
+            key,
+            if matches!(result, Err(_) | Ok(OperatorReply::MustCopy)) { 0 } else { usize::MAX },
+        );
         let Some(route) = self.operations.in_hand.remove(&key) else { return };
         // A peer that moves its lowest unanswered position back and forth gets answers, but nothing stored.
         let can_store = |session: &Session| session.can_store(1, route.lowest_unanswered);

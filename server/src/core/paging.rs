@@ -23,6 +23,7 @@ pub(super) enum Work {
     CopyOut(VolumeId),
     Snapshot(RequestKey),
     DeferredDelete,
+    Prune,
     Reclaim,
     Punch,
     RemoveFiles(VolumeId),
@@ -243,6 +244,7 @@ impl ServerCore {
             }
             R::SnapshotDelete { target, .. } => self.rehearse_deletes(std::slice::from_ref(target)),
             R::SnapshotsDelete { targets, .. } => self.rehearse_deletes(targets),
+            R::Policy(request) => drop(self.list_policies(request)),
             R::Redo { volume, epoch, raised, .. } => self.rehearse_copy_up(*volume, *epoch, raised),
             request => drop(self.query(request)),
         }

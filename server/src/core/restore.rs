@@ -193,7 +193,7 @@ impl ServerCore {
         let Some(epoch) = kept.filter(|kept| forget && self.state.snapshot(volume, *kept).is_some()) else {
             return;
         };
-        if self.state.readers_of(volume, epoch).next().is_none() && !self.state.is_needed(volume, epoch) {
+        if self.state.readers_of(volume, epoch).next().is_none() && self.may_delete_unasked(volume, epoch) {
             self.break_all_marks(volume);
             self.record(Record::SnapshotDelete { volume, epoch });
         }

@@ -10,7 +10,7 @@ use csnap_proto::limits::{MULTI_BLOCK_BYTES, SESSIONS_MAX, WRITERS_MAX};
 use csnap_proto::message::operate::{Fenced, OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::{Attach, Forget, FromServer, Geometry, Identify, IdentifyOk};
 use csnap_proto::{
-    Epoch, FreeBatchId, InstanceId, MULTI, Name, RequestId, SessionId, Target, Term, VolumeId,
+    Epoch, Feature, FreeBatchId, InstanceId, MULTI, Name, RequestId, SessionId, Target, Term, VolumeId,
 };
 
 use super::connection::Peer;
@@ -64,6 +64,7 @@ impl ServerCore {
             }
             self.open_session(&peer);
         }
+        self.inherit_session(&peer);
         if attached.locks().is_some() {
             self.expect_upload(peer.session);
         }
@@ -206,6 +207,21 @@ impl ServerCore {
         });
     }
 
+    /// An exporter that replaces another resumes its sessions that do no I/O. They must not end when the old process does.
+    fn inherit_session(&mut self, peer: &Peer) {
+        let is_another_process = |known: &Session| known.instance != peer.instance && known.node == peer.node;
+        if peer.attached.may_be_inherited()
+            && self.features.has(Feature::Policies)
+            && self.state.session(peer.session).is_some_and(is_another_process)
+        {
+            self.record(Record::SessionInherited {
+                session: peer.session,
+                instance: peer.instance,
+                pid: peer.pid,
+            });
+        }
+    }
+
     /// Operators' sessions are recorded with their first change: asking leaves no trace.
     pub(super) fn open_operator_session(&mut self, peer: &Peer) -> Result<(), Refusal> {
         if self.state.session(peer.session).is_some() {
@@ -246,6 +262,7 @@ impl ServerCore {
         let advice_follows = answer.advice_follows;
         let gone = attached.snapshot().is_some() && answer.geometry.is_none();
         self.send(conn, id, FromServer::IdentifyOk(answer));
+        attached.writes().into_iter().for_each(|volume| self.tell_limit(conn, volume));
         match attached.writes() {
             Some(volume) if advice_follows => self.advise_newcomer(volume, conn),
             // Not a refusal: the session still has to say that it forgot what it knew of the store.

@@ -47,6 +47,13 @@ impl<T: Serialize> Page<T> {
     }
 }
 
+/// The first rows, as many as one reply carries.
+pub(super) fn page_of<T: Serialize>(mut rows: impl Iterator<Item = T>) -> Vec<T> {
+    let mut page = Page::new();
+    rows.all(|row| page.take(row));
+    page.rows
+}
+
 impl ServerCore {
     /// The answer to a request that only looks at the state; `None` for any other.
     pub(super) fn query(&self, request: &OperatorRequest) -> Option<Result<OperatorReply, Refusal>> {
@@ -306,10 +313,10 @@ impl ServerCore {
     pub(super) fn answer_status(&mut self, key: RequestKey, done: TaskDone) {
         let result = match done {
             TaskDone::Measured { free_bytes, heads_bytes } => Ok(self.status(free_bytes, heads_bytes)),
-            TaskDone::FilesMeasured { free_bytes, heads, others_bytes } => {
-                self.usage.heads = heads;
-                let heads_bytes =
-                    self.usage.heads.values().sum::<u64>() + others_bytes + self.unmeasured_bytes();
+            TaskDone::FilesMeasured { free_bytes, heads, others } => {
+                let measured_bytes: u64 = heads.values().chain(others.values()).sum();
+                (self.usage.heads, self.usage.others) = (heads, others);
+                let heads_bytes = measured_bytes + self.unmeasured_bytes();
                 Ok(self.status(free_bytes, heads_bytes))
             }
             TaskDone::Failed(refusal) => Err(refusal),

@@ -10,13 +10,15 @@ use csnap_proto::{Epoch, Name, VolumeId};
 
 use super::paging::Work;
 use super::{ByVolume, ServerCore};
-use crate::state::LayerCount;
+use crate::state::{LayerCount, Volume};
 
 /// What the last measurement found.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     /// Bytes of each head file.
     pub(super) heads: ByVolume<u64>,
+    /// Bytes of each volume's other files.
+    pub(super) others: ByVolume<u64>,
     /// The count of layers that is under way.
     counting: Option<LayerCount>,
     /// The result of the last complete count.
@@ -33,6 +35,19 @@ impl ServerCore {
         self.usage.counting.get_or_insert_default();
         self.count_layers();
         self.usage.layer_bytes.max(self.usage.counting.map_or(0, |count| count.bytes))
+    }
+
+    /// The space of a volume and its snapshots. A thin volume's snapshots lie in its files; where layers are not measured, the size of
+    /// what they replaced stands in for them.
+    pub(super) fn used_by(&self, volume: &Volume) -> u64 {
+        let files: u64 =
+            [&self.usage.heads, &self.usage.others].iter().filter_map(|of| of.get(&volume.id)).sum();
+        files
+            + if volume.is_layered() && self.capabilities.allocation {
+                0
+            } else {
+                self.state.store_bytes(volume.id)
+            }
     }
 
     /// Goes on with the count, if one is under way.

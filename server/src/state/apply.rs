@@ -22,6 +22,7 @@ impl State {
     pub fn apply(&mut self, record: &Record) -> Result<(), Corrupt> {
         record.check()?;
         self.change(record)?;
+        self.update_policies_after(record);
         if let Some(volume) = record.volume() {
             self.note_pending(volume);
         }
@@ -93,7 +94,9 @@ impl State {
             Record::InheritanceTaken { volume, ranges, next } => {
                 self.any_volume_mut(*volume)?.take_inheritance(ranges, *next)
             }
+            Record::Policy(record) => self.apply_policy(record),
             Record::FreesConfirmed { .. }
+            | Record::SessionInherited { .. }
             | Record::SessionOpen { .. }
             | Record::SessionEnd { .. }
             | Record::Result { .. } => self.apply_session(record),
@@ -292,6 +295,14 @@ impl State {
                 let session =
                     Session { id, secret, instance, node, pid, attached, opened, confirmed, results };
                 self.sessions.open(session)
+            }
+            Record::SessionInherited { session, instance, pid } => {
+                let session = self.sessions.get_mut(*session)?;
+                if !session.attached.may_be_inherited() {
+                    return Err(Corrupt::new("a session with I/O passed to another process"));
+                }
+                (session.instance, session.pid) = (*instance, *pid);
+                Ok(())
             }
             Record::SessionEnd { session } => {
                 self.sessions.end(*session)?;

@@ -9,7 +9,7 @@
 //! Order of rows: the header; servers; arenas, each with what is taken of it; for each volume its row, whether it is thin, what it is
 //! being rolled back to, whether it is doomed, where it was rolled back, deleted snapshots, snapshots with their fates and aliases, its maps
 //! (or head births and versions), dead places; sessions with their results; batches of frees, each followed by whom it waits for;
-//! the end, with the digest of everything before. `Loader` is the way back.
+//! the policies; the end, with the digest of everything before. `Loader` is the way back.
 
 use csnap_proto::ids::{
     Epoch, FreeBatchId, InstanceId, Name, PoolId, Secret, Sequence, SessionId, Term, VolumeId,
@@ -18,7 +18,6 @@ use csnap_proto::message::operate::ContentHash;
 use csnap_proto::units::{Chunk, ChunkSize, StoreExtent, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use super::State;
 use super::arena::{Arena, GROUP_BLOCKS, GroupBits, Mark};
 use super::dead::DeadPage;
 use super::free::Frees;
@@ -29,6 +28,7 @@ use super::record::{Attached, Kept, Origin, Restoring};
 use super::session::{Session, StoredResult};
 use super::stretches::End;
 use super::volume::{Fate, Reaping, Snapshot, Volume};
+use super::{PolicyRecord, State};
 
 /// Largest piece of a checkpoint, bytes.
 pub const PIECE_BYTES_MAX: usize = 256 << 10;
@@ -155,6 +155,8 @@ pub(super) enum Row {
     Aliases {
         aliases: Vec<(End, Epoch, Epoch)>,
     },
+    /// One of the records that rebuild the policies.
+    Policy(PolicyRecord),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -234,7 +236,8 @@ impl Row {
             Self::Result { .. } => (4, 1),
             Self::Freed { .. } => (5, 0),
             Self::Waiting { .. } => (5, 1),
-            Self::End { .. } => (6, 0),
+            Self::Policy(_) => (6, 0),
+            Self::End { .. } => (7, 0),
         }
     }
 }
@@ -302,6 +305,7 @@ impl State {
             .chain(volumes)
             .chain(sessions)
             .chain(free_rows(&space.frees))
+            .chain(self.policies.records().map(Row::Policy))
     }
 }
 

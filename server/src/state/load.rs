@@ -19,7 +19,7 @@ use super::lineage::Lineage;
 use super::map::ChunkMap;
 use super::pages::{Files, MapMemory, OpenFile, Paging};
 use super::parts::Tally;
-use super::record::{Kept, Origin, origin_is_bounded, result_is_bounded};
+use super::record::{Kept, Origin, Record, origin_is_bounded, result_is_bounded};
 use super::session::Session;
 use super::stretches::Stretches;
 use super::volume::{EPOCH_MAX, Volume};
@@ -188,6 +188,7 @@ impl Loader {
                 }
                 return state.space.frees.load_waiting(batch, &sessions);
             }
+            Row::Policy(record) => return self.state()?.apply(&Record::Policy(record)),
             Row::End { .. } => self.ended = true,
         }
         Ok(())

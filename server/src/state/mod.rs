@@ -38,6 +38,7 @@ mod map;
 mod pages;
 mod parts;
 mod pending;
+mod policies;
 mod reap;
 mod record;
 mod session;
@@ -70,6 +71,7 @@ pub use layers::Burial;
 pub use load::Loader;
 pub use map::Sharing;
 pub use pages::{MapMemory, OpenPages, Unwritten};
+pub use policies::{Clock, Policies, PolicyRecord, Schedule, Stamp};
 pub(crate) use reap::{cost_of, runs_of};
 pub use record::{
     Attached, DeadRun, Kept, Move, Origin, RECORD_BYTES_MAX, RESULT_BYTES_MAX, RUNS_PER_RECORD_MAX, Record,
@@ -104,6 +106,7 @@ pub struct State {
     clones: BTreeSet<(VolumeId, Epoch, VolumeId)>,
     sessions: session::Sessions,
     space: space::Space,
+    policies: Rc<Policies>,
     pending: pending::Pending,
     paging: Rc<pages::Paging>,
 }
@@ -119,6 +122,7 @@ impl State {
             clones: BTreeSet::new(),
             sessions: session::Sessions::default(),
             space: space::Space::new(),
+            policies: Rc::default(),
             pending: pending::Pending::default(),
             paging: Rc::default(),
         }

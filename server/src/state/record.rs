@@ -17,7 +17,7 @@ use csnap_proto::units::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::Corrupt;
+use super::{Corrupt, PolicyRecord};
 
 /// Largest encoded record, bytes: a superseding of [`CHUNKS_PER_MESSAGE_MAX`] scattered chunks takes 170 KiB.
 pub const RECORD_BYTES_MAX: usize = 256 << 10;
@@ -127,6 +127,12 @@ impl Attached {
             Self::Snapshot(volume, epoch) | Self::LockingSnapshot(volume, epoch) => Some((volume, epoch)),
             Self::Writer(_) | Self::Multi(_) | Self::Lender(_) | Self::Operator => None,
         }
+    }
+
+    /// Whether the session may pass to another process. One with I/O may not: its end is what vouches that the I/O is over.
+    #[must_use]
+    pub fn may_be_inherited(self) -> bool {
+        matches!(self, Self::Lender(_) | Self::Operator)
     }
 
     /// The volume that its reads keep others from writing.
@@ -502,6 +508,17 @@ pub enum Record {
         /// Adopted.
         origin: Origin,
     },
+    /// Only in a pool with [`Feature::Policies`](csnap_proto::Feature::Policies), as is the next.
+    Policy(PolicyRecord),
+    /// A session that does no I/O belongs to another process of its node, and no longer ends with the first.
+    SessionInherited {
+        /// Which.
+        session: SessionId,
+        /// Run of the process.
+        instance: InstanceId,
+        /// Process on that node, for people.
+        pid: u32,
+    },
 }
 
 impl Record {
@@ -549,6 +566,7 @@ impl Record {
                 extents.len() <= RUNS_PER_RECORD_MAX && extents.iter().copied().all(extent_fits_arena)
             }
             Self::Result { result, .. } => result_is_bounded(result),
+            Self::Policy(record) => record.is_bounded(),
             Self::Raised { ranges, .. }
             | Self::HolesFound { ranges, .. }
             | Self::InheritanceTaken { ranges, .. }
@@ -606,6 +624,8 @@ impl Record {
             Self::HolesFound { .. } => "HolesFound",
             Self::InheritanceTaken { .. } => "InheritanceTaken",
             Self::VolumeReadopt { .. } => "VolumeReadopt",
+            Self::Policy(_) => "Policy",
+            Self::SessionInherited { .. } => "SessionInherited",
         }
     }
 }
@@ -655,6 +675,8 @@ impl Record {
             | Self::Punched { .. }
             | Self::SessionOpen { .. }
             | Self::SessionEnd { .. }
+            | Self::SessionInherited { .. }
+            | Self::Policy(_)
             | Self::Result { .. } => None,
         }
     }

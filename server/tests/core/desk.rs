@@ -35,6 +35,7 @@ pub(crate) struct Held {
 pub(crate) struct Desk {
     pub(crate) core: ServerCore,
     now: Time,
+    pub(crate) wall: WallMillis,
     sent: Vec<(ConnId, Frame<FromServer>)>,
     /// With the reason that is logged.
     pub(crate) closed: BTreeMap<ConnId, Option<CloseReason>>,
@@ -62,10 +63,15 @@ impl Desk {
     }
 
     pub(crate) fn with(config: Config, term: Term, state: State) -> Self {
-        let core = ServerCore::new(term, config, state, Time(0), WallMillis(0));
+        Self::at(WallMillis(0), config, term, state)
+    }
+
+    pub(crate) fn at(wall: WallMillis, config: Config, term: Term, state: State) -> Self {
+        let core = ServerCore::new(term, config, state, Time(0), wall);
         let mut desk = Self {
             core,
             now: Time(0),
+            wall,
             sent: Vec::new(),
             closed: BTreeMap::new(),
             dropped: Vec::new(),
@@ -86,7 +92,7 @@ impl Desk {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             let mut out = Vec::new();
-            self.core.step(self.now, WallMillis(0), input, &mut out);
+            self.core.step(self.now, self.wall, input, &mut out);
             if inputs.is_empty() {
                 self.core.end_turn(&mut out);
             }

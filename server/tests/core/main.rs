@@ -20,6 +20,7 @@ mod put_off;
 mod reads;
 mod restores;
 mod rollbacks;
+mod schedules;
 mod sessions;
 mod together;
 mod words;

@@ -1,0 +1,109 @@
+//! Writes the history. An entry is recorded in the same step as its change, so a request that is sent again appears once.
+
+use csnap_proto::Feature;
+use csnap_proto::message::operate::{Fenced, OperatorRequest, Source};
+use csnap_proto::message::policy::{Actor, Event, OBJECT_BYTES_MAX, PolicyRequest};
+
+use super::operate::RequestKey;
+use super::{ConnId, ServerCore};
+use crate::state::{PolicyRecord, Record};
+
+/// The entries that a request in progress gets if it succeeds.
+#[derive(Debug)]
+pub(super) struct Intent {
+    actor: Actor,
+    action: &'static str,
+    objects: Vec<String>,
+}
+
+impl ServerCore {
+    /// `None` for a request that the history leaves out.
+    pub(super) fn intent(&self, conn: ConnId, request: &OperatorRequest) -> Option<Intent> {
+        let (action, objects) = self.describe(request)?;
+        let connection = self.connections.get(conn)?;
+        let peer = connection.peer.as_ref()?;
+        let actor = Actor::Operator { user: connection.user.clone(), node: peer.node.clone(), pid: peer.pid };
+        Some(Intent { actor, action, objects })
+    }
+
+    fn describe(&self, request: &OperatorRequest) -> Option<(&'static str, Vec<String>)> {
+        use {OperatorRequest as R, PolicyRequest as P};
+        let name_of = |volume| {
+            self.state.volume(volume).filter(|of| of.importer.is_none()).map(|of| of.name.to_string())
+        };
+        let (action, object) = match request {
+            R::SnapshotsCreate { targets, .. } => return Some(("snapshot create", texts(targets))),
+            R::SnapshotsDelete { targets, .. } => return Some(("snapshot delete", texts(targets))),
+            R::Policy(P::ScheduleSet { volumes, .. }) => return Some(("schedule set", texts(volumes))),
+            // A hidden volume appears when it is published, and a writable view never.
+            R::VolumeCreate {
+                source: Source::Import | Source::ImportThin | Source::Scratch { .. }, ..
+            } => return None,
+            R::VolumeCreate { name, source: Source::Clone { of }, .. } => ("clone", format!("{of} {name}")),
+            R::VolumeCreate { name, .. } | R::VolumePublish { name } => ("volume create", name.to_string()),
+            R::VolumeDelete { name } => ("volume delete", name_of(self.volume_id(name).ok()?)?),
+            R::VolumeRename { from, to } => ("volume rename", format!("{from} {to}")),
+            R::VolumeResize { name, size_bytes } => ("volume resize", format!("{name} --size {size_bytes}")),
+            R::VolumeGrow { volume, size_bytes } => {
+                ("volume resize", format!("{} --size {size_bytes}", name_of(*volume)?))
+            }
+            R::VolumeFlatten { volume, is_copied: true } => ("volume flatten", name_of(*volume)?),
+            R::VolumeReadopt { name, .. } => ("volume readopt", name.to_string()),
+            R::SnapshotCreate { target, .. } => ("snapshot create", target.to_string()),
+            R::SnapshotDelete { target, .. } => ("snapshot delete", target.to_string()),
+            R::SnapshotRename { target, to } => ("snapshot rename", format!("{target} {to}")),
+            R::SnapshotPriority { target, priority: Some(priority) } => {
+                ("snapshot priority", format!("{target} {priority}"))
+            }
+            // An incremental receive also blocks its volume this way, without `anew`.
+            R::VolumeRollback { target, .. } | R::VolumeRestore { target, anew: true, .. } => {
+                ("snapshot rollback", target.to_string())
+            }
+            R::VolumeReceived { target, .. } | R::VolumeReceivedAt { target, .. } => {
+                ("receive", target.to_string())
+            }
+            R::Fence { whom: Fenced::Node(node) } => ("node fence", node.to_string()),
+            R::Fence { whom: Fenced::Session(session) } => ("session fence", session.to_string()),
+            R::PoolUpgrade(_) => ("pool upgrade", String::new()),
+            R::Policy(P::ScheduleRemove { volume }) => ("schedule remove", volume.to_string()),
+            R::Policy(P::Hold { target, is_held: true }) => ("snapshot hold", target.to_string()),
+            R::Policy(P::Hold { target, is_held: false }) => ("snapshot release", target.to_string()),
+            R::Policy(P::Limit { volume, iops, bytes_per_second }) => {
+                let flag = |name, value: &Option<u64>| {
+                    value.map(|value| format!(" --{name} {value}")).unwrap_or_default()
+                };
+                (
+                    "volume limit",
+                    format!("{volume}{}{}", flag("iops", iops), flag("bandwidth", bytes_per_second)),
+                )
+            }
+            _ => return None,
+        };
+        Some((action, vec![object]))
+    }
+
+    /// Logs the first `done` objects of a request, unless that was done. A delete of several snapshots may stop halfway.
+    pub(super) fn log_request(&mut self, key: RequestKey, done: usize) {
+        if let Some(Intent { actor, action, objects }) = self.operations.intents.remove(&key) {
+            objects.into_iter().take(done).for_each(|object| self.log(actor.clone(), action, object));
+        }
+    }
+
+    pub(super) fn log(&mut self, actor: Actor, action: &str, object: String) {
+        debug_assert!(object.len() <= OBJECT_BYTES_MAX, "it has at most three names");
+        if self.features.has(Feature::Policies) {
+            let number = self.state.policies().last_event() + 1;
+            self.record(Record::Policy(PolicyRecord::Event(Event {
+                number,
+                at: self.wall,
+                actor,
+                action: action.to_owned(),
+                object,
+            })));
+        }
+    }
+}
+
+fn texts(items: &[impl ToString]) -> Vec<String> {
+    items.iter().map(ToString::to_string).collect()
+}

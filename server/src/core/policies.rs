@@ -1,0 +1,166 @@
+//! Answers requests about schedules, holds, limits and the history.
+
+use std::ops::Bound;
+
+use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
+use csnap_proto::message::policy::{Limit, Marked, Marks, PolicyReply, PolicyRequest, Usage};
+use csnap_proto::message::volume::FromServer;
+use csnap_proto::{Epoch, Feature, Name, RequestId, SessionId, Target, VolumeId};
+
+use super::show::page_of;
+use super::{ConnId, ServerCore};
+use crate::state::{PolicyRecord, Record};
+
+impl ServerCore {
+    pub(super) fn on_policy(
+        &mut self,
+        session: SessionId,
+        request: PolicyRequest,
+    ) -> Result<OperatorReply, Refusal> {
+        if request.is_mutating() {
+            self.require(Feature::Policies)?;
+        }
+        match request {
+            PolicyRequest::Introduce { user } => {
+                if let Some(connection) =
+                    self.connections.of_session(session).and_then(|conn| self.connections.get_mut(conn))
+                {
+                    connection.user = Some(user);
+                }
+            }
+            PolicyRequest::ScheduleSet { volumes, rule } => self.set_schedule(&volumes, rule)?,
+            PolicyRequest::ScheduleRemove { volume } => self.remove_schedule(&volume)?,
+            PolicyRequest::Hold { target, is_held } => self.hold(&target, is_held)?,
+            PolicyRequest::Verified { volume, epoch, is_damaged } => {
+                if self.state.snapshot(volume, epoch).is_some() && !self.state.is_doomed(volume, epoch) {
+                    self.mark(volume, epoch, |marks| Marks { is_damaged, ..marks });
+                }
+            }
+            PolicyRequest::Limit { volume, iops, bytes_per_second } => {
+                return Ok(OperatorReply::Policy(PolicyReply::Limit(self.set_limit(
+                    &volume,
+                    iops,
+                    bytes_per_second,
+                )?)));
+            }
+            list => {
+                return Ok(OperatorReply::Policy(
+                    self.list_policies(&list).expect("every other request is a list"),
+                ));
+            }
+        }
+        Ok(OperatorReply::Done)
+    }
+
+    /// The page that a request for a list asks for; `None` for any other request.
+    pub(super) fn list_policies(&self, request: &PolicyRequest) -> Option<PolicyReply> {
+        let policies = self.state.policies();
+        Some(match *request {
+            PolicyRequest::ScheduleList { after } => {
+                let rest = policies.schedules().range((Bound::Excluded(after), Bound::Unbounded));
+                PolicyReply::Schedules(page_of(
+                    rest.map(|(number, schedule)| self.schedule_info(*number, schedule)),
+                ))
+            }
+            PolicyRequest::MarkedList { after } => {
+                let rest = policies
+                    .marked()
+                    .range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+                PolicyReply::Marked(page_of(rest.filter_map(|(&snapshot, &marks)| {
+                    Some(Marked { snapshot, target: self.target(snapshot.0, snapshot.1)?, marks })
+                })))
+            }
+            PolicyRequest::UsageList { after } => {
+                let rest = self.state.volumes().filter(|volume| Some(volume.id) > after);
+                PolicyReply::Usage(page_of(rest.map(|volume| Usage {
+                    volume: volume.id,
+                    used_bytes: self.used_by(volume),
+                    limit: policies.limit(volume.id),
+                })))
+            }
+            PolicyRequest::History { after } => PolicyReply::History(page_of(
+                policies.history().into_iter().filter(|event| event.number > after).cloned(),
+            )),
+            _ => return None,
+        })
+    }
+
+    /// A volume that may get a schedule or a limit.
+    pub(super) fn settable_volume(&self, name: &Name) -> Result<VolumeId, Refusal> {
+        let volume = self.state.volume_by_name(name).filter(|volume| volume.importer.is_none());
+        let id = volume.ok_or_else(|| self.no_volume(name))?.id;
+        self.check_not_doomed(id).map(|()| id)
+    }
+
+    fn remove_schedule(&mut self, name: &Name) -> Result<(), Refusal> {
+        let volume = self.volume_id(name)?;
+        if self.state.policies().scheduled(volume).is_none() {
+            return Err(Refusal::new(
+                RefusalKind::NotFound,
+                format!("{name} has no schedule; see csnap schedule list"),
+            ));
+        }
+        self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
+        Ok(())
+    }
+
+    fn hold(&mut self, target: &Target, is_held: bool) -> Result<(), Refusal> {
+        let (volume, epoch) = self.snapshot_id(target)?;
+        if self.state.is_doomed(volume, epoch) {
+            return Err(self.goes_with_clones(target, volume, epoch));
+        }
+        self.mark(volume, epoch, |marks| Marks { is_held, ..marks });
+        Ok(())
+    }
+
+    fn mark(&mut self, volume: VolumeId, epoch: Epoch, change: impl Fn(Marks) -> Marks) {
+        let before = self.state.policies().marks(volume, epoch);
+        if change(before) != before {
+            self.record(Record::Policy(PolicyRecord::Marked(volume, epoch, change(before))));
+        }
+    }
+
+    pub(super) fn is_held(&self, volume: VolumeId, epoch: Epoch) -> bool {
+        self.state.policies().marks(volume, epoch).is_held
+    }
+
+    /// Whether the server may delete a snapshot on its own, as far as holds, clones and rollbacks go.
+    pub(super) fn may_delete_unasked(&self, volume: VolumeId, epoch: Epoch) -> bool {
+        let restoring = self.state.volume(volume).and_then(|volume| volume.restoring);
+        !self.is_held(volume, epoch)
+            && !self.state.is_needed(volume, epoch)
+            && restoring.is_none_or(|restoring| restoring.to != epoch && restoring.kept != epoch)
+    }
+
+    fn set_limit(
+        &mut self,
+        name: &Name,
+        iops: Option<u64>,
+        bytes_per_second: Option<u64>,
+    ) -> Result<Limit, Refusal> {
+        let volume = self.settable_volume(name)?;
+        let before = self.state.policies().limit(volume);
+        let limit = Limit {
+            iops: iops.unwrap_or(before.iops),
+            bytes_per_second: bytes_per_second.unwrap_or(before.bytes_per_second),
+        };
+        if limit != before {
+            self.record(Record::Policy(PolicyRecord::Limited(volume, limit)));
+            let writers: Vec<ConnId> = self
+                .state
+                .writers_of(volume)
+                .filter_map(|writer| self.connections.of_session(writer.id))
+                .collect();
+            writers.into_iter().for_each(|conn| self.send(conn, RequestId(0), FromServer::Limit(limit)));
+        }
+        Ok(limit)
+    }
+
+    /// Tells a writer that has just connected.
+    pub(super) fn tell_limit(&mut self, conn: ConnId, volume: VolumeId) {
+        let limit = self.state.policies().limit(volume);
+        if limit != Limit::NONE {
+            self.send(conn, RequestId(0), FromServer::Limit(limit));
+        }
+    }
+}

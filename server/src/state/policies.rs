@@ -1,0 +1,294 @@
+//! What operators have set for volumes and snapshots, and the history. Nothing here affects where data lies.
+//!
+//! Invariants: every volume and snapshot that is named here exists and is not marked for deletion. A volume is in at most one schedule,
+//! and has stamps only while it is in one. No schedule is empty.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::rc::Rc;
+
+use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
+use csnap_proto::message::policy::{Actor, Event, Limit, Marks, Rule};
+use csnap_proto::{Epoch, VolumeId, WallMillis};
+use serde::{Deserialize, Serialize};
+
+use super::{Corrupt, Record, State};
+
+/// Entries of the history that are kept. Those of schedules are counted apart, so that they do not push out what people did.
+const EVENTS_MAX: usize = 4096;
+const SCHEDULE_EVENTS_MAX: usize = 1024;
+
+/// A moment by two clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Clock {
+    /// The server's wall clock, which may jump.
+    pub wall: WallMillis,
+    /// How long servers have run schedules in this pool, by their monotonic clocks.
+    pub served_ms: u64,
+}
+
+/// Marks a snapshot as a schedule's own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamp {
+    /// When its run began.
+    pub taken: Clock,
+    /// Whether it is its volume's first of a day, of a week, and of a month.
+    pub is_first_of: [bool; 3],
+}
+
+/// Volumes that are snapshotted together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// Which.
+    pub volumes: BTreeSet<VolumeId>,
+    /// When, and what is kept.
+    pub rule: Rule,
+    /// When its last run began; before the first, when it was set.
+    pub last: Clock,
+    /// Whether `last` is a run.
+    pub has_run: bool,
+}
+
+/// One change of the policies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PolicyRecord {
+    /// A schedule with a new number exists. Its volumes leave any other, and keep their stamps.
+    Schedule(u64, Schedule),
+    /// A volume leaves its schedule, and loses its stamps.
+    Unscheduled(VolumeId),
+    /// The schedule with this number has run.
+    Ran(u64, Clock),
+    /// A schedule took this snapshot.
+    Stamped(VolumeId, Epoch, Stamp),
+    /// A snapshot's marks, from now on.
+    Marked(VolumeId, Epoch, Marks),
+    /// A volume's limit, from now on.
+    Limited(VolumeId, Limit),
+    /// Where the next server's clock continues from.
+    Clock(Clock),
+    /// The newest entry of the history.
+    Event(Event),
+}
+
+impl PolicyRecord {
+    pub(super) fn is_bounded(&self) -> bool {
+        match self {
+            Self::Schedule(_, Schedule { volumes, rule, .. }) => {
+                (1..=SNAPSHOTS_PER_CREATE_MAX).contains(&volumes.len()) && rule.is_valid()
+            }
+            Self::Event(event) => event.is_bounded(),
+            _ => true,
+        }
+    }
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub struct Policies {
+    schedules: BTreeMap<u64, Schedule>,
+    /// Each scheduled volume's schedule, and its stamps.
+    scheduled: BTreeMap<VolumeId, (u64, BTreeMap<Epoch, Stamp>)>,
+    marks: BTreeMap<(VolumeId, Epoch), Marks>,
+    limits: BTreeMap<VolumeId, Limit>,
+    clock: Option<Clock>,
+    events: VecDeque<Event>,
+    schedule_events: VecDeque<Event>,
+}
+
+impl Policies {
+    /// By number.
+    #[must_use]
+    pub fn schedules(&self) -> &BTreeMap<u64, Schedule> {
+        &self.schedules
+    }
+
+    /// A scheduled volume's rule, and the snapshots that are its schedule's own.
+    #[must_use]
+    pub fn scheduled(&self, volume: VolumeId) -> Option<(&Rule, &BTreeMap<Epoch, Stamp>)> {
+        let (number, stamps) = self.scheduled.get(&volume)?;
+        Some((&self.schedules[number].rule, stamps))
+    }
+
+    /// The first scheduled volume from this id on.
+    #[must_use]
+    pub fn next_scheduled(&self, from: Bound<VolumeId>) -> Option<VolumeId> {
+        self.scheduled.range((from, Bound::Unbounded)).next().map(|(volume, _)| *volume)
+    }
+
+    /// A snapshot's marks.
+    #[must_use]
+    pub fn marks(&self, volume: VolumeId, epoch: Epoch) -> Marks {
+        self.marks.get(&(volume, epoch)).copied().unwrap_or_default()
+    }
+
+    /// Every snapshot that has marks.
+    #[must_use]
+    pub fn marked(&self) -> &BTreeMap<(VolumeId, Epoch), Marks> {
+        &self.marks
+    }
+
+    /// A volume's limit.
+    #[must_use]
+    pub fn limit(&self, volume: VolumeId) -> Limit {
+        self.limits.get(&volume).copied().unwrap_or_default()
+    }
+
+    /// The last clock that was recorded.
+    #[must_use]
+    pub fn clock(&self) -> Option<Clock> {
+        self.clock
+    }
+
+    /// The history, oldest first.
+    #[must_use]
+    pub fn history(&self) -> Vec<&Event> {
+        let mut all: Vec<&Event> = self.events.iter().chain(&self.schedule_events).collect();
+        all.sort_by_key(|event| event.number);
+        all
+    }
+
+    /// The number of the history's newest entry; 0 if there is none.
+    #[must_use]
+    pub fn last_event(&self) -> u64 {
+        self.events
+            .back()
+            .into_iter()
+            .chain(self.schedule_events.back())
+            .map(|event| event.number)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Records that build the same from nothing, for a checkpoint.
+    pub(super) fn records(&self) -> impl Iterator<Item = PolicyRecord> + '_ {
+        let schedules =
+            self.schedules.iter().map(|(number, schedule)| PolicyRecord::Schedule(*number, schedule.clone()));
+        let stamps = self.scheduled.iter().flat_map(|(volume, (_, stamps))| {
+            stamps.iter().map(|(epoch, stamp)| PolicyRecord::Stamped(*volume, *epoch, *stamp))
+        });
+        schedules
+            .chain(stamps)
+            .chain(
+                self.marks
+                    .iter()
+                    .map(|(&(volume, epoch), marks)| PolicyRecord::Marked(volume, epoch, *marks)),
+            )
+            .chain(self.limits.iter().map(|(volume, limit)| PolicyRecord::Limited(*volume, *limit)))
+            .chain(self.clock.map(PolicyRecord::Clock))
+            .chain(self.history().into_iter().cloned().map(PolicyRecord::Event))
+    }
+
+    fn apply(&mut self, record: &PolicyRecord) {
+        match record {
+            PolicyRecord::Schedule(number, schedule) => {
+                for volume in &schedule.volumes {
+                    let stamps = self.unschedule(*volume);
+                    self.scheduled.insert(*volume, (*number, stamps));
+                }
+                self.schedules.insert(*number, schedule.clone());
+            }
+            PolicyRecord::Unscheduled(volume) => drop(self.unschedule(*volume)),
+            PolicyRecord::Ran(number, clock) => {
+                let schedule = self.schedules.get_mut(number).expect("the record was checked");
+                (schedule.last, schedule.has_run) = (*clock, true);
+            }
+            PolicyRecord::Stamped(volume, epoch, stamp) => {
+                self.scheduled.get_mut(volume).expect("the record was checked").1.insert(*epoch, *stamp);
+            }
+            PolicyRecord::Marked(volume, epoch, marks) => {
+                set_unless_default(&mut self.marks, (*volume, *epoch), *marks)
+            }
+            PolicyRecord::Limited(volume, limit) => set_unless_default(&mut self.limits, *volume, *limit),
+            PolicyRecord::Clock(clock) => self.clock = Some(*clock),
+            PolicyRecord::Event(event) => {
+                let (events, most) = match event.actor {
+                    Actor::Schedule => (&mut self.schedule_events, SCHEDULE_EVENTS_MAX),
+                    Actor::Operator { .. } | Actor::FullPool => (&mut self.events, EVENTS_MAX),
+                };
+                events.drain(..(events.len() + 1).saturating_sub(most));
+                events.push_back(event.clone());
+            }
+        }
+    }
+
+    /// Returns the volume's stamps.
+    fn unschedule(&mut self, volume: VolumeId) -> BTreeMap<Epoch, Stamp> {
+        let Some((number, stamps)) = self.scheduled.remove(&volume) else { return BTreeMap::new() };
+        let volumes = &mut self.schedules.get_mut(&number).expect("the index follows the schedules").volumes;
+        volumes.remove(&volume);
+        if volumes.is_empty() {
+            self.schedules.remove(&number);
+        }
+        stamps
+    }
+
+    fn unstamp(&mut self, volume: VolumeId, epoch: Epoch) {
+        if let Some((_, stamps)) = self.scheduled.get_mut(&volume) {
+            stamps.remove(&epoch);
+        }
+    }
+}
+
+fn set_unless_default<K: Ord, V: Default + PartialEq>(map: &mut BTreeMap<K, V>, key: K, value: V) {
+    if value == V::default() {
+        map.remove(&key);
+    } else {
+        map.insert(key, value);
+    }
+}
+
+impl State {
+    /// Schedules, marks, limits and the history.
+    #[must_use]
+    pub fn policies(&self) -> &Policies {
+        &self.policies
+    }
+
+    pub(super) fn apply_policy(&mut self, record: &PolicyRecord) -> Result<(), Corrupt> {
+        let has_volume = |id: &VolumeId| self.volume(*id).is_some_and(|volume| !volume.is_doomed());
+        let has_snapshot =
+            |volume, epoch| self.snapshot(volume, epoch).is_some() && !self.is_doomed(volume, epoch);
+        let Policies { schedules, scheduled, .. } = &*self.policies;
+        let fits = match record {
+            PolicyRecord::Schedule(number, schedule) => {
+                !schedules.contains_key(number) && schedule.volumes.iter().all(has_volume)
+            }
+            PolicyRecord::Unscheduled(volume) => scheduled.contains_key(volume),
+            PolicyRecord::Ran(number, _) => schedules.contains_key(number),
+            PolicyRecord::Stamped(volume, epoch, _) => {
+                scheduled.contains_key(volume) && has_snapshot(*volume, *epoch)
+            }
+            PolicyRecord::Marked(volume, epoch, _) => has_snapshot(*volume, *epoch),
+            PolicyRecord::Limited(volume, _) => has_volume(volume),
+            PolicyRecord::Clock(_) => true,
+            PolicyRecord::Event(event) => event.number > self.policies.last_event(),
+        };
+        if !fits {
+            return Err(Corrupt::new(
+                "a policy record that does not fit the volumes, snapshots or schedules",
+            ));
+        }
+        Rc::make_mut(&mut self.policies).apply(record);
+        Ok(())
+    }
+
+    /// Forgets what a record has deleted. A renamed snapshot is no longer its schedule's own.
+    pub(super) fn update_policies_after(&mut self, record: &Record) {
+        match *record {
+            Record::SnapshotRename { volume, epoch, .. } => {
+                Rc::make_mut(&mut self.policies).unstamp(volume, epoch)
+            }
+            Record::SnapshotDelete { volume, epoch } | Record::SnapshotDoom { volume, epoch, .. } => {
+                let policies = Rc::make_mut(&mut self.policies);
+                policies.unstamp(volume, epoch);
+                policies.marks.remove(&(volume, epoch));
+            }
+            Record::VolumeDelete { volume } | Record::VolumeDoom { volume, .. } => {
+                let policies = Rc::make_mut(&mut self.policies);
+                policies.unschedule(volume);
+                policies.limits.remove(&volume);
+            }
+            _ => {}
+        }
+    }
+}
