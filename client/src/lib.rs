@@ -21,5 +21,5 @@ pub use files::BlockRun;
 #[cfg(feature = "shell")]
 pub use shell::{
     Attempt, ClientConfig, DISK_THREADS_MAX, HELD_BYTES_MAX, LinkError, Loan, Moment, Operator,
-    OperatorError, Reactor, ServerSource, Sharing, SpareHead, Volume,
+    OperatorError, Reactor, ServerSource, SessionTicket, Sharing, SpareHead, Volume,
 };

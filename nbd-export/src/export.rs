@@ -10,8 +10,11 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+
+use crate::meter::Meter;
 
 /// What can be known of an export without attaching it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +126,7 @@ pub struct BlockExtent {
 }
 
 /// Which bytes of an export changed since something: what clients know as `qemu:dirty-bitmap:NAME`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Bitmap {
     /// Its name.
     pub name: String,
@@ -158,6 +161,19 @@ pub trait Export: Send + Sync + 'static {
     #[cfg(feature = "shell")]
     fn runtime(&self) -> Option<tokio::runtime::Handle> {
         None
+    }
+
+    /// Where its connections count their requests. By default they are not counted.
+    fn meter(&self) -> Option<&Meter> {
+        None
+    }
+
+    /// Asked before each read, write, trim or zeroing, with the bytes that it transfers. By default there is no limit.
+    ///
+    /// # Errors
+    /// The export is over its limit. The connection starts no request, and asks again within this time.
+    fn admit(&self, _bytes: u64) -> Result<(), Duration> {
+        Ok(())
     }
 
     /// Fills `out` from `offset` if that needs no waiting. After anything but `Done` the content of `out` is void.

@@ -2,6 +2,7 @@
 //!
 //! - [`export`]: the traits in front of which it stands, and the words they use;
 //! - [`core`]: the protocol as pure code: negotiation, requests, replies, errors, limits;
+//! - [`meter`]: counters of requests;
 //! - [`shell`]: sockets and tasks around it;
 //! - [`exporter`]: the daemon, with volumes and snapshots as exports.
 //!
@@ -15,6 +16,7 @@ pub mod core;
 pub mod export;
 #[cfg(feature = "shell")]
 pub mod exporter;
+pub mod meter;
 #[cfg(feature = "shell")]
 pub mod shell;
 
@@ -23,4 +25,4 @@ pub use export::{
     Exports, Listed, OpenError, Zeroing,
 };
 #[cfg(feature = "shell")]
-pub use exporter::{ExportConfig, LocalAccess, run, run_with, runtime};
+pub use exporter::{ExportConfig, LocalAccess, run, run_with, runtime, take_over};

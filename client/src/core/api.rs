@@ -414,6 +414,8 @@ pub enum Output {
     },
     /// Another one waits for the volume, which this one has in turn.
     Wanted,
+    /// The volume's limit from now on. Enforcing it is up to the caller.
+    Limit(csnap_proto::message::policy::Limit),
     /// Fast writes may begin: those to chunks that [`super::ClientCore::known_unique`] knows, or to any if `all_unique`.
     OpenFast {
         /// No chunk needs a look-up.

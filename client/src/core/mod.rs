@@ -86,6 +86,8 @@ pub struct ClientCore {
     ios: BTreeMap<IoId, IoFor>,
     unique: UniqueCache,
     all_unique: bool,
+    /// This connection has brought a limit.
+    has_limit: bool,
     fast: Fast,
     writes: Writes,
     /// Of the writer of a thin volume.
@@ -179,6 +181,7 @@ impl ClientCore {
             ios: BTreeMap::new(),
             unique,
             all_unique: false,
+            has_limit: false,
             fast: Fast::Closed,
             writes: Writes::default(),
             layers: None,
@@ -531,6 +534,10 @@ impl ClientCore {
             FromServer::Committed => self.on_committed(id, out),
             FromServer::SnapshotGone => self.fail(session::snapshot_gone(), out),
             FromServer::Wanted => out.push(Output::Wanted),
+            FromServer::Limit(limit) => {
+                self.has_limit = true;
+                out.push(Output::Limit(limit));
+            }
             FromServer::Claimed(claim) => self.on_claimed(claim),
             FromServer::Recall(claim) => self.on_recall(claim),
             FromServer::IdentifyOk(_) | FromServer::Operated(_) => {

@@ -299,6 +299,9 @@ impl ClientCore {
             }
         }
         self.be_ready(now, conn, term, lease, out);
+        if std::mem::take(&mut self.has_limit) {
+            out.push(Output::Limit(Default::default()));
+        }
         if ok.advice_follows {
             self.await_advice();
         }

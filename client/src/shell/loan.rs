@@ -1,11 +1,11 @@
-//! A writer's hold on its volume while an operator has that to roll it back.
+//! A writer's hold on its volume while it has released it: for a rollback, or for the exporter that replaces it.
 
 use std::convert::Infallible;
 
 use csnap_proto::message::volume::Attach;
 
 use super::config::ClientConfig;
-use super::operator::{Operator, OperatorError};
+use super::operator::{Operator, OperatorError, SessionTicket};
 use super::volume::Volume;
 
 /// A session that keeps everybody else from the volume. As every session it outlives servers, and ends with [`Self::end`], when this
@@ -24,6 +24,20 @@ impl Loan {
         let mut session = session.told_by(config.serves.clone()).attaching(lender);
         session.open().await?;
         Ok(Self(session))
+    }
+
+    /// Takes over the loan of the exporter that this process replaces. See [`Operator::inherit`].
+    ///
+    /// # Errors
+    /// The loan has ended.
+    pub async fn inherit(config: &ClientConfig, ticket: SessionTicket) -> Result<Self, OperatorError> {
+        Operator::inherit(config, ticket).await.map(Self)
+    }
+
+    /// For [`Self::inherit`].
+    #[must_use]
+    pub fn ticket(&self) -> SessionTicket {
+        self.0.ticket()
     }
 
     /// Shows servers that this process is there, until the future is dropped. That it was fenced [`Volume::take_back`] tells.

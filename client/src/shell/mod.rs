@@ -30,7 +30,7 @@ pub use config::{ClientConfig, Reactor, Sharing};
 pub use link::{LinkError, ServerSource};
 pub use loan::Loan;
 pub use moment::Moment;
-pub use operator::{Operator, OperatorError};
+pub use operator::{Operator, OperatorError, SessionTicket};
 pub use room::HELD_BYTES_MAX;
 pub use spare::SpareHead;
 pub use volume::{Attempt, Volume};

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
+use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
     Epoch, Frame, FrameDecoder, FreeBatchId, InstanceId, Name, RequestId, Secret, Sequence, SessionId, Term,
@@ -17,6 +18,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 
 use super::attach::draw;
+use super::config::ClientConfig;
 use super::link::{Connected, ServerSource};
 use crate::core::{Backoff, RequestError};
 
@@ -48,7 +50,11 @@ pub struct Operator {
     term: Term,
     /// Newest term that serves, as far as this process was told.
     serves: watch::Receiver<Term>,
+    user: Option<String>,
 }
+
+/// What another process of the node needs to go on with an [`Operator`]'s session: its id, its secret, and its last request's number.
+pub type SessionTicket = (SessionId, Secret, Sequence);
 
 /// An identified connection.
 #[derive(Debug)]
@@ -58,6 +64,7 @@ struct Line {
     last_id: RequestId,
     term: Term,
     lease: Duration,
+    is_introduced: bool,
 }
 
 impl Operator {
@@ -76,10 +83,45 @@ impl Operator {
             cached_epoch: None,
         };
         let (_, untold) = watch::channel(Term(0));
-        Ok(Self { source, identity, sequence: Sequence(0), line: None, term: Term(0), serves: untold })
+        Ok(Self {
+            source,
+            identity,
+            sequence: Sequence(0),
+            line: None,
+            term: Term(0),
+            serves: untold,
+            user: None,
+        })
     }
 
-    /// The same for a session that attaches something, and asks nothing.
+    /// Takes over the session of another process, which must have stopped using it. The session then ends with this process instead.
+    ///
+    /// # Errors
+    /// The session has ended.
+    pub async fn inherit(
+        config: &ClientConfig,
+        (session, secret, sequence): SessionTicket,
+    ) -> Result<Self, OperatorError> {
+        let mut this = Self::new(config.source.clone(), config.node.clone(), config.instance)?
+            .told_by(config.serves.clone());
+        this.identity = Identify { session, secret, cached_epoch: Some(Epoch::BEFORE_ALL), ..this.identity };
+        this.sequence = sequence;
+        this.connect().await.map(|()| this)
+    }
+
+    /// For [`Self::inherit`].
+    #[must_use]
+    pub fn ticket(&self) -> SessionTicket {
+        (self.identity.session, self.identity.secret, self.sequence)
+    }
+
+    /// Names the user that the history shows for this session's changes. Every server of the cluster must know
+    /// [`Feature::Policies`](csnap_proto::Feature::Policies).
+    pub fn introduce(&mut self, user: String) {
+        self.user = Some(user);
+    }
+
+    /// For a session that attaches something, and asks nothing.
     pub(super) fn attaching(mut self, attach: Attach) -> Self {
         self.identity.attach = attach;
         self
@@ -175,7 +217,7 @@ impl Operator {
         let term = line.term;
         let answer = tokio::select! {
             biased;
-            answer = line.exchange(message) => answer,
+            answer = line.introduce_and_exchange(self.user.as_deref(), message) => answer,
             error = superseded(&mut self.serves, term) => Err(error),
         };
         match answer {
@@ -205,6 +247,7 @@ impl Operator {
             decoder: FrameDecoder::default(),
             last_id: RequestId(0),
             lease: IDENTIFY_PATIENCE,
+            is_introduced: false,
         };
         let message = ToServer::Identify(self.identity.clone());
         let term = line.term;
@@ -246,6 +289,20 @@ impl Line {
         }
         self.term = frame.term;
         Ok(frame.message)
+    }
+
+    async fn introduce_and_exchange(
+        &mut self,
+        user: Option<&str>,
+        message: &ToServer,
+    ) -> io::Result<FromServer> {
+        if let Some(user) = user.filter(|_| !std::mem::replace(&mut self.is_introduced, true)) {
+            // The server takes a connection's requests in order, so this answer need not be waited for.
+            let request = OperatorRequest::Policy(PolicyRequest::Introduce { user: user.to_owned() });
+            self.send(&ToServer::Operate { sequence: Sequence(0), lowest_unanswered: Sequence(0), request })
+                .await?;
+        }
+        self.exchange(message).await
     }
 
     /// Sends and waits for the answer, renewing meanwhile; a server that leaves a Renew unanswered for half a lease is dead.

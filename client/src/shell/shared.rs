@@ -35,6 +35,8 @@ pub(super) struct Shared {
     pub(super) room: Room,
     /// As the core knows it.
     pub(super) size_bytes: AtomicU64,
+    /// The fields of the volume's `Limit`, which every request reads.
+    pub(super) limit: [AtomicU64; 2],
     /// It is one of several writers.
     pub(super) is_multi: bool,
     /// Nothing can be done from a cache: the pool is shared.
@@ -116,6 +118,7 @@ impl Shared {
             target,
             runtime: reactor.runtime.clone(),
             room: Room::new(),
+            limit: Default::default(),
             size_bytes: AtomicU64::new(0),
             files,
             base: BaseReader::new(config.clone(), reactor.clone()),
@@ -222,6 +225,10 @@ impl Shared {
                 self.files.close_unwritten();
                 let shared = self.clone();
                 self.runtime.spawn(async move { drop(shared.base.take().await) });
+            }
+            Output::Limit(limit) => {
+                self.limit[0].store(limit.iops, Ordering::Relaxed);
+                self.limit[1].store(limit.bytes_per_second, Ordering::Relaxed);
             }
             Output::Wanted => {
                 state.is_wanted = true;

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use csnap_proto::Target;
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE};
+use csnap_proto::message::policy::Limit;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
 use csnap_storage::posix::{Backend, PosixStorage};
 
@@ -131,6 +132,14 @@ impl Volume {
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.shared.size_bytes.load(Ordering::Acquire)
+    }
+
+    /// What an operator has limited the volume to. Exporters enforce it; this type does not.
+    #[must_use]
+    pub fn limit(&self) -> Limit {
+        let [iops, bytes_per_second] =
+            self.shared.limit.each_ref().map(|field| field.load(Ordering::Relaxed));
+        Limit { iops, bytes_per_second }
     }
 
     /// Waits until this attachment has heard that the volume has so many bytes, or is over.

@@ -16,7 +16,7 @@ const DEPTH: &str = "qemu:allocation-depth";
 const SHARED: &str = "csnap:shared";
 
 /// A context. On the wire it has a number: 1 for the first that a client selected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Context {
     /// Holes and zeros.
     Allocation,

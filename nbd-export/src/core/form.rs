@@ -3,7 +3,7 @@
 use super::wire::{EXTENDED_REQUEST_BYTES, REQUEST_BYTES};
 
 /// The form of a connection's messages; each has all that the one before it has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Form {
     /// An error number, and data in one piece.
     Simple,

@@ -62,7 +62,7 @@ impl Header {
 }
 
 /// What was negotiated, as far as it decides about requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Terms {
     /// Size of the export, bytes.
     pub size_bytes: u64,

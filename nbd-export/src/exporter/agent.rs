@@ -30,6 +30,20 @@ pub(super) async fn converse(agent: PathBuf, instance: InstanceId, nbd: Vec<Stri
     }
 }
 
+/// Has the agent declare this process dead when it ends. A successor needs that before it is the node's exporter.
+pub(super) async fn register(agent: &Path, instance: InstanceId) -> io::Result<()> {
+    match ask(agent, ToAgent::WriterHello { instance }).await? {
+        FromAgent::Failed { reason } => Err(io::Error::other(reason)),
+        _ => Ok(()),
+    }
+}
+
+async fn ask(agent: &Path, message: ToAgent) -> io::Result<FromAgent> {
+    let mut stream = UnixStream::connect(agent).await?;
+    say(&mut stream, RequestId(1), message).await?;
+    Ok(frames::expect(&mut stream, &mut FrameDecoder::default()).await?.message)
+}
+
 /// Talks to the agent until it is gone.
 async fn converse_once(
     agent: &Path,
@@ -38,10 +52,7 @@ async fn converse_once(
 ) -> io::Result<std::convert::Infallible> {
     let mut stream = UnixStream::connect(agent).await?;
     // On a connection of its own, because an older agent hangs up at this message.
-    let mut aside = UnixStream::connect(agent).await?;
-    say(&mut aside, RequestId(1), ToAgent::ExporterSupports(Features::KNOWN)).await?;
-    let _ = frames::expect::<FromAgent>(&mut aside, &mut FrameDecoder::default()).await;
-    drop(aside);
+    let _ = ask(agent, ToAgent::ExporterSupports(Features::KNOWN)).await;
     debug!("found the agent");
     let mut decoder = FrameDecoder::default();
     say(&mut stream, RequestId(0), hello).await?;

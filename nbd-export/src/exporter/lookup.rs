@@ -20,7 +20,7 @@ const CARRIED_BYTES_MAX: u64 = 64 << 10;
 const DEFAULT_NAME: &str = "demo";
 
 /// What a name means at one moment. Never used again for anything else.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(super) struct Identity {
     volume: VolumeId,
     /// Absent for the head.
@@ -34,7 +34,7 @@ impl From<&Geometry> for Identity {
 }
 
 /// How an export is to be had.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) enum Mode {
     /// Alone, or as a reader.
     Own,
@@ -184,6 +184,28 @@ impl Volumes {
             }
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// The name that a volume or snapshot has now. Most likely it is still `last`.
+    pub(super) async fn name_of(&self, identity: Identity, last: &Target) -> Result<Target, OpenError> {
+        if self.look_up(last).await.is_ok_and(|found| found.identity == identity) {
+            return Ok(last.clone());
+        }
+        let gone = || OpenError::NotFound(format!("{last} no longer exists"));
+        let volume = self
+            .volumes()
+            .await?
+            .into_iter()
+            .find(|volume| volume.id == identity.volume)
+            .ok_or_else(gone)?
+            .name;
+        let Some(epoch) = identity.snapshot else { return Ok(Target { volume, snapshot: None }) };
+        let snapshots = self.snapshots(Some(&volume), usize::MAX).await?;
+        snapshots
+            .into_iter()
+            .find(|snapshot| snapshot.epoch == epoch)
+            .map(|snapshot| snapshot.target)
+            .ok_or_else(gone)
     }
 
     /// What a client must know of a volume that it does not attach yet.

@@ -7,19 +7,26 @@
 //! - `bitmaps`: what changed in a snapshot since older ones; `name`, `lookup`: what a name asks for, and what it means now;
 //! - `single`: one volume for a child process;
 //! - `visitor`: what somebody sees who came over a network;
-//! - `agent`: what the node's agent is told.
+//! - `agent`: what the node's agent is told; `control`: the socket for commands and successors;
+//! - `stats`: counters; `throttle`: limits;
+//! - `handover`, `inherit`: how a successor takes over without a disconnect.
 //!
 //! It is started by the agent and outlives it: NBD connections last over the end of any agent, server or lockd, and
 //! requests wait meanwhile. It decides nothing about snapshots; that is the server's part.
 
 mod agent;
 mod bitmaps;
+mod control;
+mod handover;
+mod inherit;
 mod lookup;
 mod name;
 mod reactors;
 mod scratch;
 mod single;
+mod stats;
 mod tenancy;
+mod throttle;
 mod visitor;
 pub mod volume;
 pub mod volumes;
@@ -29,7 +36,9 @@ use std::fs::File;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use csnap_client::{ClientConfig, INLINE_WRITES_MAX, Operator, ServerSource};
@@ -37,16 +46,22 @@ use csnap_proto::access::Grant;
 use csnap_proto::{InstanceId, Name};
 use csnap_storage::posix::Backend;
 use csnap_transport::{Tls, TlsConfig};
-use tracing::info;
+use tokio::net::UnixListener;
+use tracing::{info, warn};
 
+use self::handover::{Offer, Sockets};
 pub use self::single::serve_volume;
+pub use self::stats::{ExportStats, ExporterStats, stats};
 use self::visitor::Visitor;
 use self::volumes::Volumes;
-use crate::shell::serve::serve_users;
+use crate::shell::serve::Server;
 use crate::shell::{Guard, Listener, Stop};
 
 /// Threads of the main runtime: one more than writes into the page cache can hold up.
 const WORKERS: usize = INLINE_WRITES_MAX + 1;
+
+/// A successor that has no server by then gives up, before it has disturbed any guest.
+const SERVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// What an exporter is started with.
 #[derive(Clone, Debug)]
@@ -122,14 +137,8 @@ pub async fn run_with(
         }
     };
     // Others must not begin to serve beside us: only a socket of our own would keep them away.
-    let _alone = if lent.is_empty() { None } else { Some(lock(&config.nbd_unix.with_extension("lock"))?) };
-    let mut listeners = listen(&config, lent, has_tcp)?;
-    if tls.is_none() && !listeners.iter().all(Listener::is_local) {
-        tracing::error!(
-            "not serving a socket passed in LISTEN_FDS: other hosts can reach it, and there is no [nbd_tls]"
-        );
-        listeners.retain(Listener::is_local);
-    }
+    let lock = if lent.is_empty() { None } else { Some(lock(&config.nbd_unix.with_extension("lock"))?) };
+    let listeners = listen(&config, lent, has_tcp)?;
     for listener in &listeners {
         if let (Listener::Unix(_, path), Some(group)) = (listener, local.unix_group) {
             std::os::unix::fs::chown(path, None, Some(group)).with_context(|| {
@@ -140,25 +149,103 @@ pub async fn run_with(
             })?;
         }
     }
-    let uri = |listener: &Listener| {
-        let is_secret = tls.is_some() && !listener.is_local();
-        listener.uri().map(|uri| if is_secret { uri.replacen("nbd:", "nbds:", 1) } else { uri })
-    };
-    let uris = listeners.iter().map(uri).collect::<Result<Vec<_>, _>>()?;
-    info!(?uris, "listening");
-
-    let instance = draw_instance()?;
-    let volumes = Arc::new(volumes(&config, instance, backend)?);
+    let control = csnap_transport::unix::bind(&control::path(&config.agent_sock));
+    let control = control
+        .inspect_err(|error| warn!("no control socket, so no metrics and no restart-exporter: {error}"))
+        .ok();
+    let volumes = Arc::new(volumes(&config, backend)?);
     let probed = Arc::clone(&volumes);
     tokio::spawn(async move { probed.punches().await });
-    let (behind, access) = (Arc::clone(&volumes), config.nbd_access);
-    let guard = tls.map(|tls| {
-        Guard::new(tls, move |caller| Arc::new(Visitor::new(Arc::clone(&behind), caller, &access)))
-    });
-    let told = tokio::spawn(agent::converse(config.agent_sock, instance, uris, Arc::clone(&volumes)));
-    serve_users(listeners, volumes, guard, local.tcp_users, shutdown).await;
-    told.abort();
+    let mut running = Running::new(&config, local, tls, volumes, Sockets { listeners, control, lock })?;
+    running.server.accept();
+    running.serve(config.agent_sock, shutdown).await;
     Ok(())
+}
+
+/// As [`run_with`], in place of the node's running exporter, whose sockets, connections and volumes this one gets. The pool must have
+/// [`Feature::Policies`](csnap_proto::Feature::Policies).
+///
+/// # Errors
+/// The takeover failed, and the running exporter serves on.
+pub async fn take_over(
+    config: ExportConfig,
+    local: LocalAccess,
+    backend: Backend,
+    shutdown: impl Future<Output = Stop>,
+) -> anyhow::Result<()> {
+    let tls = config.nbd_tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
+    let volumes = Arc::new(volumes(&config, backend)?);
+    agent::register(&config.agent_sock, volumes.client.instance).await.context("cannot reach the agent")?;
+    let warm_up = async { tokio::join!(volumes.volumes(), volumes.punches()).0 };
+    tokio::time::timeout(SERVER_WITHIN, warm_up)
+        .await
+        .ok()
+        .context("no server is available; see csnap status")??;
+    let (offer, sockets) = Offer::receive(&config.agent_sock).await?;
+    let mut running = Running::new(&config, local, tls, volumes, sockets)?;
+    offer.accept(&mut running).await?;
+    running.serve(config.agent_sock, shutdown).await;
+    Ok(())
+}
+
+/// An exporter that has its sockets.
+struct Running {
+    server: Server<Volumes, Visitor<Volumes>>,
+    volumes: Arc<Volumes>,
+    uris: Vec<String>,
+    control: Option<UnixListener>,
+    lock: Option<File>,
+}
+
+impl Running {
+    fn new(
+        config: &ExportConfig,
+        local: LocalAccess,
+        tls: Option<Tls>,
+        volumes: Arc<Volumes>,
+        sockets: Sockets,
+    ) -> anyhow::Result<Self> {
+        let Sockets { mut listeners, control, lock } = sockets;
+        if tls.is_none() && !listeners.iter().all(Listener::is_local) {
+            tracing::error!(
+                "not serving a socket passed in LISTEN_FDS or by the last exporter: other hosts can reach it, and there is no [nbd_tls]"
+            );
+            listeners.retain(Listener::is_local);
+        }
+        let uri = |listener: &Listener| {
+            listener.uri().map(|uri| if listener.is_local() { uri } else { uri.replacen("nbd:", "nbds:", 1) })
+        };
+        let uris = listeners.iter().map(uri).collect::<Result<Vec<_>, _>>()?;
+        let (behind, access) = (Arc::clone(&volumes), config.nbd_access.clone());
+        let guard = tls.map(|tls| {
+            Guard::new(tls, move |caller| Arc::new(Visitor::new(Arc::clone(&behind), caller, &access)))
+        });
+        let server = Server::new(listeners, Arc::clone(&volumes), guard, local.tcp_users);
+        Ok(Self { server, volumes, uris, control, lock })
+    }
+
+    /// Until `shutdown`, or until a successor has taken over.
+    async fn serve(mut self, agent_sock: PathBuf, shutdown: impl Future<Output = Stop>) {
+        info!(uris = ?self.uris, "listening");
+        let told = tokio::spawn(agent::converse(
+            agent_sock,
+            self.volumes.client.instance,
+            self.uris.clone(),
+            Arc::clone(&self.volumes),
+        ));
+        let mut shutdown = pin!(shutdown);
+        loop {
+            let successor = tokio::select! {
+                how = &mut shutdown => break self.server.stop(how).await,
+                successor = control::next_successor(self.control.as_ref(), &self.volumes) => successor,
+            };
+            match Box::pin(handover::give(successor, &mut self)).await {
+                Ok(()) => break,
+                Err(error) => warn!("serving on, because the handover failed: {error:#}"),
+            }
+        }
+        told.abort();
+    }
 }
 
 /// Held for as long as the process lives.
@@ -188,7 +275,8 @@ fn listen(config: &ExportConfig, lent: Vec<Listener>, has_tcp: bool) -> anyhow::
     Ok(listeners)
 }
 
-fn volumes(config: &ExportConfig, instance: InstanceId, backend: Backend) -> anyhow::Result<Volumes> {
+fn volumes(config: &ExportConfig, backend: Backend) -> anyhow::Result<Volumes> {
+    let instance = draw_instance()?;
     let source = ServerSource::Agents(vec![config.agent_sock.clone()]);
     let operator = Operator::new(source.clone(), config.node.clone(), instance)?;
     let mut client = ClientConfig::new(source, config.pool.clone(), config.node.clone(), instance);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use csnap_client::{ClientConfig, Operator, OperatorError};
+use csnap_client::{ClientConfig, Operator, OperatorError, SessionTicket};
 use csnap_proto::message::operate::{OperatorRequest, Source};
 use csnap_proto::{ChunkSize, Name, Target};
 use tokio::sync::{OnceCell, oneshot};
@@ -14,14 +14,23 @@ use tokio::sync::{OnceCell, oneshot};
 use super::lookup::Identity;
 
 /// The view of one snapshot, for as long as somebody holds it.
-#[derive(Debug, Default)]
-pub(super) struct View(OnceCell<Scratch>);
+#[derive(Debug)]
+pub(super) struct View(Identity, OnceCell<Scratch>);
+
+/// A view, as the exporter's successor is told of it.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub(super) struct HandedView {
+    snapshot: Identity,
+    clone: Name,
+    session: SessionTicket,
+}
 
 #[derive(Debug)]
 struct Scratch {
     clone: Name,
-    /// Dropped with the view: then its session ends.
-    _held: oneshot::Sender<()>,
+    session: SessionTicket,
+    /// Dropped with the view: then the clone is deleted, and its session ends. A message leaves both to another process.
+    held: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 /// The views that there are, by their snapshots.
@@ -35,53 +44,86 @@ impl Views {
         views.retain(|_, view| view.strong_count() > 0);
         let known = views.get(&snapshot).and_then(Weak::upgrade);
         known.unwrap_or_else(|| {
-            let view = Arc::default();
+            let view = Arc::new(View(snapshot, OnceCell::new()));
             views.insert(snapshot, Arc::downgrade(&view));
             view
         })
+    }
+
+    /// Takes over a view of the exporter before this one.
+    pub(super) async fn inherit(
+        &self,
+        handed: &HandedView,
+        client: &ClientConfig,
+    ) -> Result<Arc<View>, OperatorError> {
+        let operator = Operator::inherit(client, handed.session).await?;
+        let (held, gone) = oneshot::channel();
+        tokio::spawn(keep(operator, handed.clone.clone(), gone));
+        let scratch =
+            Scratch { clone: handed.clone.clone(), session: handed.session, held: Mutex::new(Some(held)) };
+        let view = Arc::new(View(handed.snapshot, OnceCell::from(scratch)));
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(handed.snapshot, Arc::downgrade(&view));
+        Ok(view)
     }
 }
 
 impl View {
     /// The name of its clone, which is made if nobody did yet.
     pub(super) async fn clone_of(&self, of: &Target, client: &ClientConfig) -> Result<&Name, OperatorError> {
-        let scratch = self.0.get_or_try_init(|| make(of.clone(), client)).await?;
+        let scratch = self.1.get_or_try_init(|| make(of.clone(), client)).await?;
         Ok(&scratch.clone)
+    }
+
+    pub(super) fn handed(&self) -> Option<HandedView> {
+        self.1.get().map(|scratch| HandedView {
+            snapshot: self.0,
+            clone: scratch.clone.clone(),
+            session: scratch.session,
+        })
+    }
+
+    /// Leaves the clone and its session to the successor.
+    pub(super) fn disown(&self) {
+        if let Some(held) = self
+            .1
+            .get()
+            .and_then(|scratch| scratch.held.lock().unwrap_or_else(PoisonError::into_inner).take())
+        {
+            let _ = held.send(());
+        }
     }
 }
 
 async fn make(of: Target, client: &ClientConfig) -> Result<Scratch, OperatorError> {
     let ClientConfig { source, node, instance, .. } = client;
-    let operator = Operator::new(source.clone(), node.clone(), *instance)?;
+    let mut operator = Operator::new(source.clone(), node.clone(), *instance)?;
     let clone = Name::new(format!("scratch-{}", operator.session())).expect("letters, digits and a hyphen");
     let (held, gone) = oneshot::channel();
     let (made, told) = oneshot::channel();
+    let (size_bytes, chunk, source, name) = (0, ChunkSize::THIN, Source::Scratch { of }, clone.clone());
     // By itself: whoever asked may give up at any time, and then nothing is to stay.
-    tokio::spawn(keep(operator, of, clone.clone(), made, gone));
-    told.await.expect("it answers before it ends")?;
-    Ok(Scratch { clone, _held: held })
+    tokio::spawn(async move {
+        let created = operator
+            .request(OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source })
+            .await;
+        let is_there = created.is_ok();
+        let _ = made.send(created.map(|_| operator.ticket()));
+        if is_there { keep(operator, name, gone).await } else { operator.close().await }
+    });
+    let session = told.await.expect("it answers before it ends")?;
+    Ok(Scratch { clone, session, held: Mutex::new(Some(held)) })
 }
 
-/// Makes a clone, and keeps it until nobody holds it any more.
-async fn keep(
-    mut operator: Operator,
-    of: Target,
-    name: Name,
-    made: oneshot::Sender<Result<(), OperatorError>>,
-    mut gone: oneshot::Receiver<()>,
-) {
-    let (size_bytes, chunk, source) = (0, ChunkSize::THIN, Source::Scratch { of });
-    let create = OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source };
-    let created = operator.request(create).await.map(drop);
-    let is_there = created.is_ok();
-    if made.send(created).is_ok() && is_there {
-        tokio::select! {
-            _ = &mut gone => {}
-            Err(error) = operator.stay() => tracing::warn!("lost a writable view of a snapshot: {error}"),
-        }
+/// Keeps a clone until nobody holds it any more.
+async fn keep(mut operator: Operator, name: Name, gone: oneshot::Receiver<()>) {
+    tokio::select! {
+        disowned = gone => if disowned.is_ok() {
+            return;
+        },
+        Err(error) = operator.stay() => tracing::warn!("lost a writable view of a snapshot: {error}"),
     }
     // Whichever server there is by now hears of this, which it may not of the end of the session.
-    if is_there && let Err(error) = operator.request(OperatorRequest::VolumeDelete { name }).await {
+    if let Err(error) = operator.request(OperatorRequest::VolumeDelete { name }).await {
         tracing::warn!("cannot delete a writable view of a snapshot now; it will be deleted later: {error}");
     }
     operator.close().await;

@@ -17,7 +17,14 @@ pub async fn serve_volume(volume: Arc<Volume>, operator: Operator, stream: impl 
     let info = Found { identity: geometry.into(), size_bytes: geometry.size_bytes, zeroes_fast: false }
         .describe(&geometry.target);
     let (_never, stopped) = watch::channel(None);
-    let export = VolumeExport::new(Behind::Fixed(volume), None, Arc::new(Mutex::new(operator)), None, false);
+    let export = VolumeExport::new(
+        Behind::Fixed(volume),
+        None,
+        Arc::new(Mutex::new(operator)),
+        None,
+        false,
+        Arc::default(),
+    );
     serve_one(stream, &Single(info, Arc::new(export)), stopped).await;
 }
 

@@ -84,6 +84,23 @@ impl Tenancy {
         this
     }
 
+    /// Of a volume that the exporter before this one has released under `loan`. A rollback may come first.
+    pub(super) async fn inherited(
+        reactor: &Reactor,
+        config: ClientConfig,
+        geometry: Geometry,
+        mut loan: Loan,
+    ) -> Result<Arc<Self>, RequestError> {
+        let this = Self::new(reactor, config, geometry);
+        let taken = tokio::select! {
+            taken = this.take_back(this.geometry.size_bytes) => taken,
+            never = loan.stay() => match never {},
+        };
+        loan.end().await;
+        this.keep(&mut *this.has.write().await, taken?);
+        Ok(this)
+    }
+
     /// The volume in turn with others, once it is given, or soon; refused if somebody has it alone.
     pub(super) async fn in_turn(
         reactor: &Reactor,
@@ -187,6 +204,15 @@ impl Tenancy {
         }
     }
 
+    /// Asks for a volume that this process has a loan of, until it is given.
+    async fn take_back(&self, size_bytes: u64) -> Result<Arc<Volume>, RequestError> {
+        let ask = || async {
+            let opened = Volume::take_back_on(&self.reactor, self.config.clone(), &self.geometry).await;
+            self.judge(opened, size_bytes).await
+        };
+        self.take(ask).await
+    }
+
     /// Asks for it; whoever has it in turn hears of that.
     async fn ask(&self) -> Result<Asked, RequestError> {
         let opened = Volume::open_on(&self.reactor, self.config.clone(), self.geometry.target.clone()).await;
@@ -268,12 +294,8 @@ impl Tenancy {
         };
         let Some(mut has) = self.give_back(&volume).await else { return loan.end().await };
         tracing::info!(%target, "suspended for a rollback");
-        let ask = || async {
-            let opened = Volume::take_back_on(&self.reactor, self.config.clone(), &self.geometry).await;
-            self.judge(opened, volume.size_bytes()).await
-        };
         let taken = tokio::select! {
-            taken = self.take(ask) => Some(taken),
+            taken = self.take_back(volume.size_bytes()) => Some(taken),
             _ = here.changed() => None,
             never = loan.stay() => match never {},
         };

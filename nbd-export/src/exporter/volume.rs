@@ -3,20 +3,26 @@
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use csnap_client::{ErrnoClass, Operator, Reactor, RequestError, Volume};
+use csnap_proto::Target;
+use csnap_proto::message::policy::Limit;
 use csnap_proto::message::volume::Geometry;
-use csnap_proto::{MULTI, SHARED, Target};
 use csnap_transport::Complaints;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, RwLockReadGuard};
 
 use super::bitmaps;
+use super::lookup::Mode;
 use super::scratch::View;
+use super::stats::Tally;
 use super::tenancy::Tenancy;
+use super::throttle::Throttle;
 use crate::core::limits::CACHE_PIECE_BYTES;
 use crate::export::{Attempt, Bitmap, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, Zeroing};
+use crate::meter::Meter;
 
 /// Most of a range whose allocation is looked at for one request, bytes.
 const STATUS_BYTES_MAX: u64 = 1 << 30;
@@ -39,7 +45,9 @@ pub struct VolumeExport {
     /// FAST_ZERO is a promise that can be kept.
     zeroes_fast: bool,
     /// Goes with this, if it is one.
-    _view: Option<Arc<View>>,
+    view: Option<Arc<View>>,
+    tally: Arc<Tally>,
+    throttle: std::sync::Mutex<Throttle>,
 }
 
 /// What requests go to.
@@ -84,11 +92,23 @@ impl VolumeExport {
         operator: Arc<Mutex<Operator>>,
         view: Option<Arc<View>>,
         zeroes_fast: bool,
+        tally: Arc<Tally>,
     ) -> Self {
         let target = std::sync::Mutex::new(behind.geometry().target.clone());
         let (bitmaps, complaints) = (bitmaps::Known::new(operator), std::sync::Mutex::default());
         let size_bytes = AtomicU64::new(behind.geometry().size_bytes);
-        Self { behind, reactor, size_bytes, target, bitmaps, complaints, zeroes_fast, _view: view }
+        Self {
+            behind,
+            reactor,
+            size_bytes,
+            target,
+            bitmaps,
+            complaints,
+            zeroes_fast,
+            view,
+            tally,
+            throttle: Default::default(),
+        }
     }
 
     /// Somebody opened it under this name.
@@ -134,12 +154,27 @@ impl VolumeExport {
         }
     }
 
-    /// What stands behind the name of a volume that is had like this.
-    pub(super) fn suffix(&self) -> &'static str {
+    /// As it was called when it was opened last.
+    pub(super) fn target(&self) -> Target {
+        self.target.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn view(&self) -> Option<Arc<View>> {
+        self.view.clone()
+    }
+
+    /// The attachment of a volume with one writer, unless it has been given away.
+    pub(super) fn sole_writer(&self) -> Option<Arc<Volume>> {
+        let Behind::Tenancy(tenancy) = &self.behind else { return None };
+        tenancy.try_volume().map(|volume| Arc::clone(&volume))
+    }
+
+    /// How it is attached. A writable view is a volume of its own.
+    pub(super) fn mode(&self) -> Mode {
         match &self.behind {
-            Behind::Fixed(volume) if volume.is_multi() => MULTI,
-            Behind::Tenancy(volume) if volume.is_in_turn() => SHARED,
-            Behind::Fixed(_) | Behind::Tenancy(_) => "",
+            Behind::Fixed(volume) if volume.is_multi() => Mode::Multi,
+            Behind::Tenancy(volume) if volume.is_in_turn() => Mode::InTurn,
+            Behind::Fixed(_) | Behind::Tenancy(_) => Mode::Own,
         }
     }
 
@@ -162,9 +197,10 @@ impl VolumeExport {
     /// The result as the guest gets it. What a medium did operators are told as well: few guests say more than "I/O error".
     fn told<T>(&self, result: Result<T, RequestError>) -> Result<T, ExportError> {
         if let Err(RequestError::Media(reason)) = &result {
+            self.tally.on_failure(reason);
             let (unsaid, is_said) = self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next();
             if is_said {
-                let target = self.target.lock().unwrap_or_else(PoisonError::into_inner).to_string();
+                let target = self.target().to_string();
                 tracing::error!(target, reason, unsaid, "a request failed");
             }
         }
@@ -207,6 +243,21 @@ impl Export for VolumeExport {
 
     fn runtime(&self) -> Option<Handle> {
         self.reactor.as_ref().map(|reactor| reactor.runtime.clone())
+    }
+
+    fn meter(&self) -> Option<&Meter> {
+        Some(&self.tally.meter)
+    }
+
+    fn admit(&self, bytes: u64) -> Result<(), Duration> {
+        match self.attached().map(|volume| volume.limit()) {
+            None | Some(Limit::NONE) => Ok(()),
+            Some(limit) => self.throttle.lock().unwrap_or_else(PoisonError::into_inner).admit(
+                tokio::time::Instant::now(),
+                limit,
+                bytes,
+            ),
+        }
     }
 
     fn try_read(&self, offset: u64, out: &mut [u8]) -> Attempt {
@@ -276,7 +327,7 @@ impl Export for VolumeExport {
         len: u64,
         extents_max: usize,
     ) -> Result<Vec<ChangedExtent>, ExportError> {
-        let target = self.target.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let target = self.target();
         self.bitmaps.extents((self.geometry(), &target), bitmap, (offset, len), extents_max).await
     }
 
@@ -286,7 +337,7 @@ impl Export for VolumeExport {
         len: u64,
         extents_max: usize,
     ) -> Result<Vec<ChangedExtent>, ExportError> {
-        let target = self.target.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let target = self.target();
         self.bitmaps.since_last((self.geometry(), &target), (offset, len), extents_max).await
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use csnap_client::{ClientConfig, Operator, Reactor, Sharing, Volume};
+use csnap_client::{ClientConfig, Loan, Operator, Reactor, Sharing, Volume};
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::volume::Geometry;
 use csnap_proto::{Epoch, Target, Term};
@@ -26,6 +26,7 @@ use super::bitmaps;
 use super::lookup::{Found, Identity, Mode, description, not_attached, not_done};
 use super::reactors::Reactors;
 use super::scratch;
+use super::stats::Tallies;
 use super::tenancy::Tenancy;
 use super::volume::{Behind, VolumeExport};
 use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
@@ -46,7 +47,8 @@ pub struct Volumes {
     slots: Mutex<BTreeMap<Identity, Arc<tokio::sync::Mutex<Slot>>>>,
     /// What is attached, for reports; entries come and go with the slots'.
     attached: Mutex<BTreeMap<Identity, Reported>>,
-    scratches: scratch::Views,
+    pub(super) scratches: scratch::Views,
+    pub(super) tallies: Tallies,
     changed: Notify,
     /// Whether the pool's file system punches holes, once that could be probed.
     pub(super) punches: OnceCell<bool>,
@@ -88,6 +90,7 @@ impl Volumes {
             slots: Mutex::default(),
             attached: Mutex::default(),
             scratches: scratch::Views::default(),
+            tallies: Tallies::default(),
             changed: Notify::new(),
         }
     }
@@ -102,6 +105,10 @@ impl Volumes {
             waiting: reported.export.waiting(),
         };
         ClientReport::first_that_fit(attached.values().map(report))
+    }
+
+    pub(super) fn exports(&self) -> Vec<Arc<VolumeExport>> {
+        locked(&self.attached).values().map(|reported| Arc::clone(&reported.export)).collect()
     }
 
     /// A server serves under `term`: nobody waits for an older one any more.
@@ -123,11 +130,9 @@ impl Volumes {
     ) -> Result<Option<(ExportInfo, Arc<VolumeExport>)>, OpenError> {
         let Found { identity, size_bytes, .. } = self.look_up(target).await?;
         self.follow_growth(target, identity, size_bytes).await?;
-        let entered = Entered::new(self, identity);
-        let attached = self.attach(identity, (target, mode), view, entered.slot()).await?;
-        drop(entered);
-        let Some(export) = attached else { return Ok(None) };
-        self.changed.notify_one();
+        let Some(export) = self.attach_as(identity, (target, mode), view, &mut None, 1).await? else {
+            return Ok(None);
+        };
         let (size_bytes, zeroes_fast) = (export.size_bytes(), export.zeroes_fast());
         let found = Found { identity, size_bytes, zeroes_fast };
         Ok(Some((found.describe(target), export)))
@@ -179,12 +184,24 @@ impl Volumes {
         drop(slot);
     }
 
-    async fn open_behind(&self, reactor: &Reactor, target: &Target, mode: Mode) -> Result<Behind, OpenError> {
+    async fn open_behind(
+        &self,
+        reactor: &Reactor,
+        target: &Target,
+        mode: Mode,
+        loan: &mut Option<Loan>,
+    ) -> Result<Behind, OpenError> {
         let client = self.client.clone();
         let opened = match mode {
             Mode::InTurn => {
                 let geometry = self.geometry_of(target).await?;
                 Tenancy::in_turn(reactor, client, geometry, Arc::clone(&self.operator))
+                    .await
+                    .map(Behind::Tenancy)
+            }
+            Mode::Own if loan.is_some() => {
+                let geometry = self.geometry_of(target).await?;
+                Tenancy::inherited(reactor, client, geometry, loan.take().expect("just seen"))
                     .await
                     .map(Behind::Tenancy)
             }
@@ -203,19 +220,22 @@ impl Volumes {
         opened.map_err(not_attached)
     }
 
-    /// The slot's attachment, made under this name if need be; none if the name means something else by now.
-    async fn attach(
+    /// The attachment for so many more connections, made under this name if need be; none if the name means something else by now. It
+    /// takes the `loan` if it needs one.
+    pub(super) async fn attach_as(
         &self,
         identity: Identity,
         (target, mode): (&Target, Mode),
         view: Option<Arc<scratch::View>>,
-        slot: &tokio::sync::Mutex<Slot>,
+        loan: &mut Option<Loan>,
+        connections: u32,
     ) -> Result<Option<Arc<VolumeExport>>, OpenError> {
-        let mut slot = slot.lock().await;
+        let entered = Entered::new(self, identity);
+        let mut slot = entered.slot().lock().await;
         let export = match &slot.export {
-            Some(export) if target.snapshot.is_none() && export.suffix() != mode.suffix() => {
+            Some(export) if target.snapshot.is_none() && export.mode() != mode => {
                 // What one of them was promised the other would break.
-                let name = format!("{target}{}", export.suffix());
+                let name = format!("{target}{}", export.mode().suffix());
                 let reason = format!(
                     "{target} is already attached on this node as {name}; use that export name, or close \
                      those connections"
@@ -231,11 +251,11 @@ impl Volumes {
             },
             None => {
                 let reactor = self.reactors.assign().await.map_err(not_attached)?;
-                let behind = self.open_behind(&reactor, target, mode).await?;
+                let behind = self.open_behind(&reactor, target, mode, loan).await?;
                 let Geometry { head, chunk, .. } = behind.geometry();
                 let zeroes_fast = self.zeroes_fast(head, *chunk).await;
-                let export =
-                    VolumeExport::new(behind, Some(reactor), Arc::clone(&self.operator), view, zeroes_fast);
+                let (operator, tally) = (Arc::clone(&self.operator), self.tallies.of(target));
+                let export = VolumeExport::new(behind, Some(reactor), operator, view, zeroes_fast, tally);
                 if Identity::from(export.geometry()) != identity {
                     let _ = export.release().await; // Nothing was written through it.
                     return Ok(None);
@@ -246,10 +266,11 @@ impl Volumes {
         };
         export.is_called(target);
         slot.export = Some(Arc::clone(&export));
-        slot.connections += 1;
+        slot.connections += connections;
         let reported =
             Reported { target: target.clone(), export: Arc::clone(&export), connections: slot.connections };
         locked(&self.attached).insert(identity, reported);
+        self.changed.notify_one();
         Ok(Some(export))
     }
 

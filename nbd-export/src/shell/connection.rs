@@ -13,6 +13,7 @@
 
 mod bodies;
 mod credit;
+mod pace;
 mod read;
 mod write;
 
@@ -24,10 +25,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::ReadBuf;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::bodies::Bodies;
 use self::credit::Credit;
+use self::pace::Pace;
 use self::write::{Parts, Receiving};
 use super::listen::Stream;
 use super::work::{Change, Outcome, Reading, Work, WriteId};
@@ -94,6 +97,11 @@ pub struct Connection<S, E> {
     next_write: u64,
     work: Work<E>,
     credit: Credit,
+    pace: Pace,
+    /// The next request has been started, and waits in the input for its payload.
+    is_started: bool,
+    /// No further request is taken.
+    pausing: bool,
     /// The client may still say something.
     listening: bool,
     /// New requests get ESHUTDOWN.
@@ -130,6 +138,9 @@ impl<S: Stream, E: Export> Connection<S, E> {
             writes: BTreeMap::new(),
             next_write: 0,
             credit: Credit::default(),
+            pace: Pace::default(),
+            is_started: false,
+            pausing: false,
             listening: true,
             refusing: false,
             flushed: true,
@@ -138,12 +149,24 @@ impl<S: Stream, E: Export> Connection<S, E> {
 
     /// Serves until the client leaves or `shutdown` says so. What was accepted by then is finished, except for a client
     /// that is not there any more.
-    pub async fn run(mut self, shutdown: &mut Stopped) -> End {
+    pub async fn run(self, shutdown: &mut Stopped) -> End {
+        self.run_until_paused(shutdown, None).await.err().expect("it is never paused")
+    }
+
+    /// As [`Self::run`]. While `pause` is true no new request is taken. Once all others are answered, returns the stream, the terms, and the
+    /// input that is left.
+    pub(super) async fn run_until_paused(
+        mut self,
+        shutdown: &mut Stopped,
+        pause: Option<watch::Receiver<bool>>,
+    ) -> Result<(S, Terms, Vec<u8>), End> {
         let end = tokio::select! {
             biased;
-            _ = shutdown.wait_for(Option::is_some) => End::ShutDown,
-            end = self.serve() => end,
+            _ = shutdown.wait_for(Option::is_some) => Some(End::ShutDown),
+            end = self.serve_until_paused(pause) => end,
         };
+        let Some(end) = end else { return Ok((self.stream, self.terms, self.input.filled().to_vec())) };
+        self.pausing = false;
         let patience = match &end {
             End::Disconnected => Some(DRAIN_TIME_MAX),
             End::ShutDown => Some(SHUTDOWN_DRAIN_TIME_MAX),
@@ -155,7 +178,41 @@ impl<S: Stream, E: Export> Connection<S, E> {
             let _ = timeout(patience, self.drain()).await;
         }
         self.work.abort().await;
-        end
+        Err(end)
+    }
+
+    async fn serve_until_paused(&mut self, pause: Option<watch::Receiver<bool>>) -> Option<End> {
+        let Some(mut pause) = pause else { return Some(self.serve().await) };
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = async { pause.wait_for(|is_paused| *is_paused).await.map(drop) } => {}
+                end = self.serve() => return Some(end),
+            }
+            self.pausing = true;
+            tokio::select! {
+                biased;
+                _ = pause.wait_for(|is_paused| !is_paused) => {}
+                settled = self.settle() => return settled.err(),
+            }
+            self.pausing = false;
+        }
+    }
+
+    /// Goes on until the stream stands between two requests, and between two replies.
+    async fn settle(&mut self) -> Result<(), End> {
+        loop {
+            self.handle()?;
+            if self.is_answered() && self.receiving.is_none() && self.skipping.is_none() {
+                return Ok(());
+            }
+            poll_fn(|cx| self.poll_progress(cx)).await?;
+        }
+    }
+
+    /// Every request that has arrived whole and was taken has its reply sent.
+    fn is_answered(&self) -> bool {
+        self.work.is_idle() && self.readings.is_empty() && self.unsent_bytes() == 0 && self.flushed
     }
 
     async fn serve(&mut self) -> End {
@@ -180,7 +237,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
         self.listening = false;
         loop {
             self.handle()?;
-            if self.work.is_idle() && self.readings.is_empty() && self.unsent_bytes() == 0 && self.flushed {
+            if self.is_answered() {
                 // A farewell, where there is one.
                 return Ok(poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx)).await?);
             }
@@ -190,7 +247,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
 
     /// Collects finished requests, sends, receives: whatever is possible now. Ready as soon as anything was.
     fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
-        let mut moved = false;
+        let mut moved = self.pace.poll_due(cx);
         self.work.advance(cx);
         while self.may_reply()
             && let Some(outcome) = self.work.take_outcome()
@@ -283,7 +340,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             } else if self.receiving.is_some() {
                 self.receive_piece()
             } else {
-                self.take_request()?
+                !self.pausing && self.take_request()?
             };
             if !moved {
                 break;
@@ -300,6 +357,15 @@ impl<S: Stream, E: Export> Connection<S, E> {
             return Err(End::Violation("a request without its magic"));
         };
         let verdict = if self.refusing { turn_away(&header, form) } else { judge(&header, &self.terms) };
+        // A connection that is closing finishes its requests without regard to the limit.
+        self.is_started = self.is_started || self.pace.start(&*self.export, &verdict, self.listening);
+        let is_taken = self.is_started && self.take_judged(verdict)?;
+        self.is_started &= !is_taken;
+        Ok(is_taken)
+    }
+
+    fn take_judged(&mut self, verdict: Verdict) -> Result<bool, End> {
+        let header_bytes = self.terms.form.request_bytes();
         match verdict {
             Verdict::Disconnect if self.listening => return Err(End::Disconnected),
             Verdict::Disconnect => return Ok(false),
@@ -339,8 +405,11 @@ impl<S: Stream, E: Export> Connection<S, E> {
             Command::BlockStatus { one } => {
                 self.work.status(tag, len, one, (1..=self.terms.contexts).collect());
             }
-            Command::Read { .. } if len == 0 => reply::no_data(&mut self.output, form, tag),
-            _ if len == 0 => reply::done(&mut self.output, form, tag),
+            Command::Read { .. } if len == 0 => {
+                reply::no_data(&mut self.output, form, tag);
+                self.finish(tag, false);
+            }
+            _ if len == 0 => self.confirm(tag),
             Command::Read { whole } => {
                 let reading = Reading { tag, offset: tag.offset, end: tag.offset + len };
                 if whole { self.read_whole(reading) } else { self.read_piece(reading) }
@@ -366,24 +435,38 @@ impl<S: Stream, E: Export> Connection<S, E> {
         let (tag, problem) = (skipping.tag, skipping.problem);
         self.skipping = None;
         reply::error(&mut self.output, self.terms.form, tag, errno(problem), problem.message());
+        self.finish(tag, true);
         true
+    }
+
+    /// Answers with success, and no data.
+    fn confirm(&mut self, tag: Tag) {
+        reply::done(&mut self.output, self.terms.form, tag);
+        self.finish(tag, false);
+    }
+
+    /// To be called after the last reply to each request.
+    fn finish(&mut self, tag: Tag, has_failed: bool) {
+        self.pace.finish(&*self.export, tag.cookie, has_failed);
     }
 
     /// Answers with an export's failure.
     fn refuse(&mut self, tag: Tag, error: &ExportError) {
         let number = errno(Problem::Export(error.kind));
         reply::error(&mut self.output, self.terms.form, tag, number, &error.message);
+        self.finish(tag, true);
     }
 
     fn on_outcome(&mut self, outcome: Outcome) {
         match outcome {
             Outcome::Read(reading, Ok(data)) => self.on_read(reading, data),
             Outcome::Read(Reading { tag, .. }, Err(error)) => self.refuse(tag, &error),
-            Outcome::Done(tag, Ok(())) => reply::done(&mut self.output, self.terms.form, tag),
+            Outcome::Done(tag, Ok(())) => self.confirm(tag),
             Outcome::Done(tag, Err(error)) => self.refuse(tag, &error),
             Outcome::Part(write, result) => self.on_part(write, result),
             Outcome::Status(tag, Ok(extents)) => {
                 reply::block_status(&mut self.output, self.terms.form, tag, &extents);
+                self.finish(tag, false);
             }
             Outcome::Status(tag, Err(error)) => self.refuse(tag, &error),
         }

@@ -13,7 +13,7 @@
 )]
 
 use std::io::{self, IoSlice, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -111,6 +111,13 @@ impl Moderated {
         Self { mode: Some(Mode::Watched(stream)), unread_max: 0, window }
     }
 
+    pub(super) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        match self.mode.as_ref()? {
+            Mode::Watched(stream) => stream.socket().ok().map(AsFd::as_fd),
+            Mode::Paused(paused) => Some(paused.socket.as_fd()),
+        }
+    }
+
     /// The socket, back in the reactor.
     fn watched(&mut self) -> io::Result<Pin<&mut UnixSocket>> {
         if let Some(Mode::Paused(paused)) = self.mode.take_if(|mode| matches!(mode, Mode::Paused(_))) {
@@ -150,11 +157,7 @@ impl Moderated {
 
     fn has_backlog(&mut self) -> bool {
         if self.unread_max >= BACKLOG_BYTES {
-            self.unread_max = match &self.mode {
-                Some(Mode::Watched(stream)) => stream.socket().map_or(0, unread_bytes),
-                Some(Mode::Paused(paused)) => unread_bytes(&paused.socket),
-                None => 0,
-            };
+            self.unread_max = self.descriptor().as_ref().map_or(0, unread_bytes);
         }
         self.unread_max >= BACKLOG_BYTES
     }

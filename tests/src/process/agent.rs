@@ -260,6 +260,9 @@ impl AgentProc {
                 let id = sim.spawn(self.host, Spawn::Server { agent: self.id });
                 return Some(Input::ServerSpawned(Ok(pid_of(id))));
             }
+            Output::SpawnSuccessor | Output::MeasureLoad { .. } => {
+                unreachable!("no simulated operator asks for this")
+            }
             Output::SpawnExporter => {
                 let id = sim.spawn(self.host, Spawn::Exporter);
                 return Some(Input::ExporterSpawned(Ok(pid_of(id))));

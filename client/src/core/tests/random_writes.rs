@@ -150,8 +150,11 @@ impl World {
                 }
                 Output::Send { conn, frame } => self.on_send(conn, frame),
                 Output::Disconnect { .. } => self.drop_connection(),
-                Output::Attached { .. } | Output::Wanted | Output::Grown { .. } | Output::PlacesForgotten => {
-                }
+                Output::Attached { .. }
+                | Output::Wanted
+                | Output::Limit(_)
+                | Output::Grown { .. }
+                | Output::PlacesForgotten => {}
                 Output::Ended(error) => panic!("ended: {error}"),
                 Output::OpenFast { .. } => {
                     assert!(!self.answered, "fast writes while stopped");

@@ -49,6 +49,8 @@ impl<S: Stream, E: Export> Connection<S, E> {
                 }
                 if rest.offset < end {
                     self.readings.push_front(rest);
+                } else {
+                    self.finish(tag, false);
                 }
                 true
             }
@@ -78,6 +80,8 @@ impl<S: Stream, E: Export> Connection<S, E> {
         }
         if rest.offset < end {
             self.readings.push_back(rest);
+        } else {
+            self.finish(tag, false);
         }
     }
 

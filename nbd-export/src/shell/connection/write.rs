@@ -7,7 +7,6 @@ use csnap_storage::AlignedBuffer;
 use super::Connection;
 use crate::core::form::Tag;
 use crate::core::limits::{PIECE_ALIGN, PIECE_BYTES, WAITING_PART_BYTES};
-use crate::core::reply;
 use crate::core::request::Request;
 use crate::export::{Attempt, Export, ExportError};
 use crate::shell::listen::Stream;
@@ -83,7 +82,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
         let attempt = if len == 0 { Attempt::Done } else { self.export.try_write(tag.offset, data) };
         match attempt {
             Attempt::Done if fua => self.work.flush(tag),
-            Attempt::Done => reply::done(&mut self.output, self.terms.form, tag),
+            Attempt::Done => self.confirm(tag),
             Attempt::WouldBlock => self.work.write(tag, AlignedBuffer::copy_of(data).freeze(), fua),
             Attempt::Failed(error) => self.refuse(tag, &error),
         }
@@ -153,7 +152,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
         match failed {
             Some(error) => self.refuse(tag, &error),
             None if fua => self.work.flush(tag),
-            None => reply::done(&mut self.output, self.terms.form, tag),
+            None => self.confirm(tag),
         }
     }
 }

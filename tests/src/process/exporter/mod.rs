@@ -396,7 +396,7 @@ impl ExporterProc {
         let Some(attachment) = self.attachments.get_mut(&number) else { return };
         match output {
             // Nobody has volumes in turn here.
-            Output::Wanted => {}
+            Output::Wanted | Output::Limit(_) => {}
             Output::PlacesForgotten => attachment.files.close_unwritten(),
             Output::Grown { size_bytes } => {
                 sim.tally.reached("a volume grew under its guest");

@@ -1,0 +1,133 @@
+//! The exporter's control socket, beside the agent's, for root and the exporter's own user.
+//!
+//! A message is two lengths (32 bits, little-endian), that much JSON, and that many raw bytes. A descriptor may travel with the lengths.
+//! The two ends may be of different releases, so a new field needs a default, and none may change its meaning.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::timeout;
+
+use super::volumes::Volumes;
+
+/// The longest part of a message: the counters of some ten thousand exports.
+const PART_BYTES_MAX: usize = 64 << 20;
+
+/// Peers are served one at a time, so a silent one is dropped after this.
+const PEER_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The first message on a connection.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// → [`ExporterStats`](super::ExporterStats).
+    Stats,
+    /// See [`super::handover`].
+    TakeOver,
+}
+
+pub(super) fn path(agent_sock: &Path) -> PathBuf {
+    agent_sock.with_extension("ctl")
+}
+
+/// Answers requests for the counters until a successor connects. Waits for ever without a listener.
+pub(super) async fn next_successor(listener: Option<&UnixListener>, volumes: &Volumes) -> Line {
+    let Some(listener) = listener else { return std::future::pending().await };
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(PEER_TIME_MAX).await;
+            continue;
+        };
+        if !stream
+            .peer_cred()
+            .is_ok_and(|peer| [0, rustix::process::geteuid().as_raw()].contains(&peer.uid()))
+        {
+            continue;
+        }
+        let mut line = Line(stream);
+        match timeout(PEER_TIME_MAX, line.receive()).await {
+            Ok(Ok(Request::TakeOver)) => return line,
+            Ok(Ok(Request::Stats)) => drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.read())).await),
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+}
+
+/// One connection. It is of no use after a call was dropped halfway.
+#[derive(Debug)]
+pub(super) struct Line(UnixStream);
+
+impl Line {
+    pub(super) async fn connect(agent_sock: &Path) -> io::Result<Self> {
+        UnixStream::connect(path(agent_sock)).await.map(Self)
+    }
+
+    pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        self.send_with(message, &[], None).await
+    }
+
+    pub(super) async fn send_with(
+        &mut self,
+        message: &impl Serialize,
+        raw: &[u8],
+        descriptor: Option<BorrowedFd<'_>>,
+    ) -> io::Result<()> {
+        let json = serde_json::to_vec(message)?;
+        let length = |part: &[u8]| u32::try_from(part.len()).map(u32::to_le_bytes).map_err(io::Error::other);
+        let bytes = [&length(&json)?[..], &length(raw)?, &json, raw].concat();
+        let send = || {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+            let mut ancillary = SendAncillaryBuffer::new(&mut space);
+            if descriptor.is_some() {
+                assert!(
+                    ancillary.push(SendAncillaryMessage::ScmRights(descriptor.as_slice())),
+                    "there is room for one"
+                );
+            }
+            Ok(rustix::net::sendmsg(&self.0, &[IoSlice::new(&bytes)], &mut ancillary, SendFlags::NOSIGNAL)?)
+        };
+        let sent = self.0.async_io(Interest::WRITABLE, send).await?;
+        self.0.write_all(&bytes[sent..]).await
+    }
+
+    pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        Ok(self.receive_with().await?.0)
+    }
+
+    pub(super) async fn receive_with<T: DeserializeOwned>(
+        &mut self,
+    ) -> io::Result<(T, Vec<u8>, Option<OwnedFd>)> {
+        let mut lengths = [[0; 4]; 2];
+        let receive = || {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+            let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+            let into = &mut [IoSliceMut::new(lengths.as_flattened_mut())];
+            let count = rustix::net::recvmsg(&self.0, into, &mut ancillary, RecvFlags::CMSG_CLOEXEC)?.bytes;
+            let descriptor = ancillary.drain().find_map(|message| match message {
+                RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+                _ => None,
+            });
+            Ok((count, descriptor))
+        };
+        let (count, descriptor) = self.0.async_io(Interest::READABLE, receive).await?;
+        self.0.read_exact(&mut lengths.as_flattened_mut()[count..]).await?;
+        let lengths = lengths.map(|length| u32::from_le_bytes(length) as usize);
+        if lengths.iter().any(|length| *length > PART_BYTES_MAX) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
+        }
+        let [mut json, mut raw] = lengths.map(|length| vec![0; length]);
+        self.0.read_exact(&mut json).await?;
+        self.0.read_exact(&mut raw).await?;
+        Ok((serde_json::from_slice(&json)?, raw, descriptor))
+    }
+}

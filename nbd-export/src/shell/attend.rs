@@ -1,0 +1,133 @@
+//! Runs one connection from its export on, until it ends or is parked for a handover.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+use csnap_transport::Stream as Socket;
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::{Instrument, debug, info, warn};
+
+use super::Stopped;
+use super::connection::{Connection, End};
+use super::listen::Stream;
+use super::moderated::Moderated;
+use super::negotiate::{NegotiateError, Negotiated};
+use super::unix::UnixSocket;
+use crate::core::context::Context;
+use crate::core::handshake::Close;
+use crate::core::request::Terms;
+use crate::core::window::Window;
+use crate::export::{Export, Exports};
+
+/// What a connection has negotiated.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Agreed {
+    /// The export's name, for the log.
+    name: String,
+    terms: Terms,
+    contexts: Vec<Context>,
+}
+
+/// A connection between two requests: every earlier one is answered, and every reply sent.
+#[derive(Debug)]
+pub(crate) struct Parked {
+    pub(crate) socket: OwnedFd,
+    pub(crate) agreed: Agreed,
+    /// What has arrived of the next requests.
+    pub(crate) input: Vec<u8>,
+}
+
+/// A connection that is ready for requests, less its socket.
+pub(super) struct Opened<E> {
+    pub(super) agreed: Agreed,
+    pub(super) input: Vec<u8>,
+    pub(super) export: Arc<E>,
+}
+
+impl<E> Opened<E> {
+    /// Logs how the negotiation ended.
+    pub(super) fn after(negotiated: Result<Negotiated<E>, NegotiateError>, input: Window) -> Option<Self> {
+        match negotiated {
+            Ok(Negotiated::Attached(attached)) => {
+                info!(export = attached.info.name, form = ?attached.terms.form, "attached");
+                let agreed =
+                    Agreed { name: attached.info.name, terms: attached.terms, contexts: attached.contexts };
+                return Some(Self { agreed, input: input.filled().to_vec(), export: attached.export });
+            }
+            Ok(Negotiated::StartTls(_)) => unreachable!("it was not offered"),
+            Err(why @ (NegotiateError::Closed(Close::Violation(_)) | NegotiateError::TimedOut)) => {
+                warn!("connection closed: {why}")
+            }
+            Err(why) => debug!("connection closed: {why}"),
+        }
+        None
+    }
+}
+
+/// What depends on the type of a stream.
+pub(super) struct Kind<S> {
+    /// Called on the export's runtime, if that is another.
+    on_move: fn(&mut S),
+    /// The socket, if it holds all the state of the stream.
+    descriptor: fn(&S) -> Option<BorrowedFd<'_>>,
+}
+
+impl<S> Kind<S> {
+    pub(super) const OTHER: Self = Self { on_move: |_| {}, descriptor: |_| None };
+}
+
+/// If the move fails, so does the connection's first read.
+pub(super) const UNIX: Kind<UnixSocket> = Kind {
+    on_move: |socket| drop(socket.watch(0)),
+    descriptor: |socket| socket.socket().ok().map(AsFd::as_fd),
+};
+
+pub(super) const MODERATED: Kind<Moderated> = Kind { on_move: |_| {}, descriptor: Moderated::descriptor };
+
+/// If the move fails, the socket works as before, and each request costs one more wake-up.
+pub(super) const TCP: Kind<Socket> = Kind {
+    on_move: |socket| drop(socket.move_to_current_runtime()),
+    descriptor: |socket| if let Socket::Tcp(plain) = socket { Some(plain.as_fd()) } else { None },
+};
+
+/// Releases the export when the connection ends. If `pause` becomes true, returns the connection and its export instead.
+pub(super) async fn attend<X: Exports, S: Stream>(
+    (mut stream, kind): (S, Kind<S>),
+    Opened { mut agreed, input, export }: Opened<X::Export>,
+    exports: &X,
+    mut stopped: Stopped,
+    pause: Option<watch::Receiver<bool>>,
+) -> Option<(Parked, Arc<X::Export>)> {
+    let (name, runtime, served) = (agreed.name.clone(), export.runtime(), Arc::clone(&export));
+    let is_moved = runtime.is_some();
+    let transmit = async move {
+        if is_moved {
+            (kind.on_move)(&mut stream);
+        }
+        let connection = Connection::new(stream, agreed.terms, agreed.contexts.clone(), served, &input);
+        drop(input);
+        let (stream, terms, input) = connection.run_until_paused(&mut stopped, pause).await?;
+        let socket = (kind.descriptor)(&stream)
+            .ok_or(std::io::Error::from(std::io::ErrorKind::NotConnected))?
+            .try_clone_to_owned()?;
+        agreed.terms = terms;
+        Ok(Parked { socket, agreed, input })
+    };
+    // The set aborts its task if this future is dropped.
+    let mut task = JoinSet::new();
+    task.spawn_on(transmit.in_current_span(), &runtime.unwrap_or_else(Handle::current));
+    let end = match task.join_next().await.expect("it has a task") {
+        Ok(Ok(parked)) => return Some((parked, export)),
+        Ok(Err(end)) => end,
+        Err(panic) => End::Inside(panic),
+    };
+    exports.release(export).await;
+    match end {
+        End::Violation(_) | End::Stalled | End::Inside(_) => warn!(export = name, "connection closed: {end}"),
+        _ => info!(export = name, "connection closed: {end}"),
+    }
+    None
+}
