@@ -75,6 +75,10 @@ pub struct NodeConfig {
     /// An operator certificate may attach everything. Needs `[nbd_tls]`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nbd_access: BTreeMap<Name, Vec<Grant>>,
+    /// `HOST:PORT` on which the agent serves Prometheus metrics over HTTP, at `/metrics`. There is no TLS and no authentication: anyone who
+    /// reaches the address can read the names and the activity of the volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics_listen: Option<SocketAddr>,
     /// Absolute paths of the directories below which `volume create --origin` may adopt files and devices. If
     /// unset, there is no limit. The active server enforces it, so use the same value on every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -292,6 +296,7 @@ impl NodeConfig {
             nbd_unix_group: None,
             nbd_tcp: None,
             nbd_tcp_users: None,
+            metrics_listen: None,
             origin_dirs: None,
             nbd_tls: None,
             nbd_access: BTreeMap::new(),

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use csnap_proto::message::local::{
-    AgentStatus, FromAgent, NodeInfo, NodeStatus, ServerAddress, ServerState, ToAgent, WishKind,
+    AgentDetails, AgentStatus, FromAgent, NodeInfo, NodeStatus, ServerAddress, ServerState, ToAgent, WishKind,
 };
 use csnap_proto::{Name, RequestId, Term, Time};
 
@@ -120,6 +120,22 @@ impl AgentCore {
             (_, ToAgent::MoveServer { node }) => {
                 self.on_wish(now, WishKind::MoveServer { node }, conn, id, out);
             }
+            (_, ToAgent::RestartExporter { node }) => {
+                self.on_wish(now, WishKind::RestartExporter { node }, conn, id, out);
+            }
+            (_, ToAgent::TakeOverFailed { reason }) => {
+                self.replacement.on_failed(peer.process, reason);
+                out.push(Output::Send { conn, id, message: FromAgent::Done });
+            }
+            (_, ToAgent::Details) => {
+                let own = (self.config.node.clone(), self.node_features(), self.node_details());
+                let nodes = std::iter::once(own).chain(self.members.details()).collect();
+                out.push(Output::Send {
+                    conn,
+                    id,
+                    message: FromAgent::Details(AgentDetails { nodes, takeovers: self.takeovers }),
+                });
+            }
             (_, ToAgent::Pool) => {
                 let path = self.config.pool.clone();
                 out.push(Output::Send { conn, id, message: FromAgent::Pool { path } });
@@ -140,7 +156,10 @@ impl AgentCore {
                 out.push(Output::Send { conn, id, message });
             }
             (_, ToAgent::ExporterSupports(features)) => {
-                if is_exporter || self.exporter.process().is_none() {
+                if is_exporter
+                    || self.exporter.process().is_none()
+                    || self.replacement.is_successor(peer.process)
+                {
                     self.exporter_supports = Some((peer.process, features));
                 }
                 out.push(Output::Send { conn, id, message: FromAgent::Done });
@@ -182,6 +201,12 @@ impl AgentCore {
         nbd: Vec<String>,
         out: &mut Vec<Output>,
     ) {
+        if self.replacement.is_successor(run.process) {
+            if let Some(old) = self.exporter.replace(now, run.process) {
+                self.reaping.expect_writer(old);
+            }
+            self.replacement.end(Ok(()), out);
+        }
         if !self.exporter.on_hello(now, conn, run, nbd, out) {
             self.refuse_exporter(conn, run, out);
             return;
@@ -218,7 +243,7 @@ impl AgentCore {
         let refused = self.why_refused(&what).or_else(|| {
             let taken = self.wishes.ask(now, what, conn, id);
             (!taken).then(|| {
-                "too many move or priority requests are pending on this node; try again in a few seconds"
+                "too many move, priority or restart requests are pending on this node; try again in a few seconds"
                     .to_owned()
             })
         });
@@ -229,7 +254,9 @@ impl AgentCore {
 
     /// Why a wish cannot come true, as far as is known at once.
     fn why_refused(&self, what: &WishKind) -> Option<String> {
-        let (WishKind::MoveServer { node } | WishKind::SetPriority { node, .. }) = what;
+        let (WishKind::MoveServer { node }
+        | WishKind::SetPriority { node, .. }
+        | WishKind::RestartExporter { node }) = what;
         if *node == self.config.node {
             return match what {
                 WishKind::MoveServer { .. } if self.priority == 0 => Some(never_serves(node)),
@@ -259,6 +286,9 @@ impl AgentCore {
                     None => format!("see the log of {node}"),
                 };
                 format!("timed out moving the server to {node}; {server}; {why}")
+            }
+            WishKind::RestartExporter { node } => {
+                format!("timed out restarting the exporter of node {node}; see its agent's log")
             }
             WishKind::SetPriority { node, .. } => {
                 format!("timed out setting the priority of node {node}; see its agent's log")

@@ -155,6 +155,15 @@ impl Exporter {
         true
     }
 
+    /// A successor has taken over, and is about to say hello. Returns the old exporter's run, unless that has ended already.
+    pub(super) fn replace(&mut self, now: Time, successor: Process) -> Option<ClientRun> {
+        let old = self.run();
+        if !matches!(self.state, State::Stopping { .. } | State::Stopped) {
+            self.state = State::Up(Up { process: successor, since: now, instance: None, conn: None });
+        }
+        old
+    }
+
     /// It says what is attached. False: an earlier connection of it does, or it is on its way out.
     pub(super) fn on_report(&mut self, conn: ConnId, clients: Vec<ClientReport>) -> bool {
         if self.conn() != Some(conn) {

@@ -131,6 +131,10 @@ pub enum Input {
     LockdUnreached(String),
     /// Why this node and the server do not accept each other; `None` once they do.
     ServerRefused(Option<String>),
+    /// Answer to [`Output::SpawnSuccessor`].
+    SuccessorSpawned(Result<Process, String>),
+    /// Answer to [`Output::MeasureLoad`]: how busy the processors were since the last one, in percent.
+    Load(u8),
 }
 
 /// What is to be done, in order.
@@ -215,6 +219,13 @@ pub enum Output {
         node: Name,
         /// Numeric address of its server.
         tcp: String,
+    },
+    /// Start an exporter that takes over from the running one; answered in the same turn.
+    SpawnSuccessor,
+    /// Measure the load. An answer is optional.
+    MeasureLoad {
+        /// The process whose work does not count.
+        without: Option<Process>,
     },
 }
 

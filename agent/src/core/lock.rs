@@ -2,11 +2,12 @@
 
 use csnap_lockd::client::{ClientEvent, ClientOutput, Identity, LockClient};
 use csnap_proto::limits::MEMBER_INFO_BYTES_MAX;
-use csnap_proto::message::local::{LockdInfo, NodeFeatures, NodeInfo};
+use csnap_proto::message::local::{LockdInfo, NodeDetails, NodeFeatures, NodeInfo};
 use csnap_proto::message::lock::{LockEvent, LockOp, LockReply, LockView, Watched};
 use csnap_proto::{Features, Term, Time};
 
 use super::anointing::Anointed;
+use super::members::Description;
 use super::{AgentCore, Output};
 
 /// How far a look at something that lockd keeps is. An event says when a look is out of date; one that is asked for and
@@ -129,7 +130,7 @@ impl AgentCore {
 
     pub(super) fn on_identity(&mut self, now: Time, identity: Identity, out: &mut Vec<Output>) {
         if self.client.is_over() && self.stopping.is_none() {
-            let info = encode((self.node_info(), self.node_features()));
+            let info = encode(self.description());
             self.feed_client(now, |client, out| client.restart(now, identity, info, out), out);
         }
     }
@@ -240,6 +241,18 @@ impl AgentCore {
         NodeFeatures { agent: Features::KNOWN, exporter }
     }
 
+    pub(super) fn node_details(&self) -> NodeDetails {
+        NodeDetails {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            is_priority_auto: self.load.is_some(),
+            restart: self.replacement.outcome.clone(),
+        }
+    }
+
+    fn description(&self) -> Description {
+        (self.node_info(), self.node_features(), self.node_details())
+    }
+
     /// Lists the members, if that is due.
     pub(super) fn list_members(&mut self, now: Time, out: &mut Vec<Output>) {
         if self.client.has_room() && self.members.look.take_on() {
@@ -249,7 +262,7 @@ impl AgentCore {
 
     /// Tells what changed of this node, one description at a time: while lockd is away only the last one waits.
     pub(super) fn publish_node(&mut self, now: Time, out: &mut Vec<Output>) {
-        let info = (self.node_info(), self.node_features());
+        let info = self.description();
         let may = !self.anointing.is_away() && !self.publishing && self.client.has_room();
         if !may || self.published.as_ref() == Some(&info) {
             return;
@@ -260,13 +273,16 @@ impl AgentCore {
     }
 }
 
-/// The description as bytes that lockd takes: addresses that do not fit are left out, they are for people.
-pub(super) fn encode(mut description: (NodeInfo, NodeFeatures)) -> Vec<u8> {
+/// The description as bytes that lockd takes: addresses, and then a failure's reason, are cut to fit. Both are for people.
+pub(super) fn encode(mut description: Description) -> Vec<u8> {
     loop {
         let bytes = postcard::to_stdvec(&description).expect("a description encodes");
         if bytes.len() <= MEMBER_INFO_BYTES_MAX {
             return bytes;
         }
-        assert!(description.0.nbd.pop().is_some(), "without addresses a description is short");
+        if description.0.nbd.pop().is_none() {
+            let reason = description.2.restart.as_mut().and_then(|(_, result)| result.as_mut().err());
+            assert!(reason.and_then(String::pop).is_some(), "without these texts a description is short");
+        }
     }
 }

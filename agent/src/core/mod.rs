@@ -9,7 +9,7 @@
 //! - `child`: the server child; `attempts`: its takeovers that failed; `exporter`: the node's exporter;
 //! - `reaping`: the dead, to be declared to the server; `declaration`: how one is declared;
 //! - `seekers`: clients that wait for a socket; `wishes`: operators' requests to other nodes;
-//! - `moves`: what changes by plan;
+//! - `moves`: what changes by plan; `load`: the automatic priority; `replacement`: a new exporter in place of the running one;
 //! - `io`: what goes in and comes out;
 //! - `conversation`: what is said on the agent's socket; `saved`: what a later life of the agent must know.
 //!
@@ -27,10 +27,12 @@ mod conversation;
 mod declaration;
 mod exporter;
 mod io;
+mod load;
 mod lock;
 mod members;
 mod moves;
 mod reaping;
+mod replacement;
 mod saved;
 mod seekers;
 #[cfg(test)]
@@ -40,7 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use csnap_lockd::client::{ClientInput, LockClient};
-use csnap_proto::message::local::{FromAgent, LockdInfo, NodeFeatures, NodeInfo, ServerAddress, ServerState};
+use csnap_proto::message::local::{FromAgent, LockdInfo, ServerAddress, ServerState, Takeovers};
 use csnap_proto::{Features, RequestId, Term, Time};
 
 pub use self::admission::{Coherence, PoolProbe};
@@ -58,8 +60,10 @@ use self::attempts::Attempts;
 use self::child::Child;
 use self::conversation::Peer;
 use self::exporter::Exporter;
-use self::members::Members;
+use self::load::Load;
+use self::members::{Description, Members};
 use self::reaping::Reaping;
+use self::replacement::Replacement;
 use self::seekers::Seekers;
 use self::wishes::Wishes;
 
@@ -75,6 +79,11 @@ pub struct AgentCore {
     config: CoreConfig,
     client: LockClient,
     priority: u32,
+    load: Option<Load>,
+    replacement: Replacement,
+    takeovers: Takeovers,
+    /// Since when no server is known.
+    vacant_since: Option<Time>,
     admission: Admission,
     anointing: Anointing,
     members: Members,
@@ -101,7 +110,7 @@ pub struct AgentCore {
     /// What an exporter said that it understands.
     exporter_supports: Option<(Process, Features)>,
     /// What the others know of us, as far as it was handed to the client.
-    published: Option<(NodeInfo, NodeFeatures)>,
+    published: Option<Description>,
     /// It is not answered yet.
     publishing: bool,
     /// Who waits for a status, and until when a report of the exporter is waited for.
@@ -132,6 +141,8 @@ impl AgentCore {
             Input::Gone { conn } => self.on_gone(conn, out),
             Input::ServerSpawned(result) => self.child.spawned(now, result, out),
             Input::ExporterSpawned(result) => self.exporter.spawned(now, result, out),
+            Input::SuccessorSpawned(result) => self.replacement.on_spawned(result, out),
+            Input::Load(percent) => self.on_load(percent, out),
             Input::Ended(process) => self.on_ended(now, process, out),
             Input::ServerConnect { ticket, made } => self.seekers.on_connect(now, ticket, made, out),
             Input::Probed { term, alive } => self.seekers.on_probe(now, term, alive),
@@ -161,6 +172,8 @@ impl AgentCore {
             self.seekers.next_deadline(self.known.as_ref()),
             self.wishes.next_deadline(),
             self.reaping.next_deadline(self.known.as_ref()),
+            self.replacement.next_deadline(),
+            self.load.as_ref().map(|load| load.next_sample),
             failback,
             statuses,
             self.stopping.filter(|_| !self.stopped),
@@ -198,6 +211,7 @@ impl AgentCore {
         }
         self.feed_client(now, |client, out| client.step(now, ClientInput::Tick, out), out);
         self.plan_moves(now, out);
+        self.replace_exporter(now, out);
         self.pursue_lock(now, out);
         self.list_members(now, out);
         self.publish_node(now, out);
@@ -206,6 +220,7 @@ impl AgentCore {
         self.seekers.tick(now, self.known.as_ref(), out);
         self.settle_wishes(now, out);
         self.reaping.tick(now, self.known.as_ref(), out);
+        self.sample_load(now, out);
         self.answer_statuses(now, out);
         self.save_changes(out);
         self.settle_stop(now, out);
@@ -243,7 +258,7 @@ impl AgentCore {
 
     /// An exporter may be started.
     fn may_export(&self) -> bool {
-        self.admission.is_admitted() && self.stopping.is_none()
+        self.admission.is_admitted() && self.stopping.is_none() && !self.replacement.is_under_way()
     }
 
     /// Nobody serves, and no other node is ready to.
@@ -281,9 +296,19 @@ impl AgentCore {
             // Ours, and not serving any more: the lock is on its way back.
             self.known.take_if(|address| address.node == *me);
         }
-        let Some(term) = self.known.as_ref().map(|known| known.term).filter(|term| *term > self.told) else {
+        let Some(term) = self.known.as_ref().map(|known| known.term) else {
+            self.vacant_since.get_or_insert(now);
             return;
         };
+        let last_micros = now.0.saturating_sub(self.vacant_since.take().unwrap_or(now).0);
+        if term <= self.told {
+            return;
+        }
+        if self.told > Term(0) {
+            let Takeovers { count, total_micros, .. } = self.takeovers;
+            self.takeovers =
+                Takeovers { count: count + 1, total_micros: total_micros + last_micros, last_micros };
+        }
         (self.told, self.told_at) = (term, now);
         if let Some(conn) = self.exporter.conn() {
             out.push(Output::tell(conn, FromAgent::ServerReady { term }));
@@ -303,6 +328,7 @@ impl AgentCore {
         if let Some(run) = self.exporter.on_exit(now, process, out) {
             self.reaping.add(Dead::Client(run));
         }
+        self.replacement.on_exit(process, out);
         self.reaping.on_ended(process);
         self.refused.remove(&process);
     }

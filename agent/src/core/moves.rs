@@ -1,7 +1,7 @@
 //! What changes by plan: the server goes to a better node, or to where an operator or the end of this agent sends it;
 //! priorities are set. The parent starts a move here; the anointing carries it out.
 
-use csnap_proto::message::local::{Wish, WishKind};
+use csnap_proto::message::local::{PRIORITY_AUTO, Wish, WishKind};
 use csnap_proto::{SessionId, Time};
 
 use super::anointing::{Reign, Succession};
@@ -47,7 +47,7 @@ impl AgentCore {
     }
 
     /// Every wish that is published, our own included.
-    fn all_wishes(&self) -> Vec<(SessionId, Wish)> {
+    pub(super) fn all_wishes(&self) -> Vec<(SessionId, Wish)> {
         let own = self.client.identity().session;
         let mine = self.wishes.published().into_iter().map(|wish| (own, wish));
         mine.chain(self.members.wishes().map(|(session, wish)| (session, wish.clone()))).collect()
@@ -67,22 +67,40 @@ impl AgentCore {
         None
     }
 
-    fn wish_fulfilled(&self, what: &WishKind) -> bool {
-        match what {
+    /// The priority as an operator would set it.
+    pub(super) fn chosen_priority(&self) -> u32 {
+        if self.load.is_some() { PRIORITY_AUTO } else { self.priority }
+    }
+
+    fn outcome_of(&self, wish: &Wish) -> Option<Result<(), String>> {
+        let is_done = match &wish.what {
             WishKind::MoveServer { node } => self.known.as_ref().is_some_and(|known| known.node == *node),
             WishKind::SetPriority { node, priority } if *node == self.config.node => {
-                self.priority == *priority
+                self.chosen_priority() == *priority
             }
             WishKind::SetPriority { node, priority } => {
-                self.members.find(node).is_some_and(|peer| peer.info.priority == *priority)
+                let peer = self.members.find(node)?;
+                *priority == if peer.details.is_priority_auto { PRIORITY_AUTO } else { peer.info.priority }
             }
-        }
+            WishKind::RestartExporter { node } => {
+                let last = if *node == self.config.node {
+                    &self.replacement.outcome
+                } else {
+                    &self.members.find(node)?.details.restart
+                };
+                let (_, result) = last.clone().filter(|(request, _)| *request == wish.number)?;
+                return Some(
+                    result.map_err(|why| format!("cannot restart the exporter of node {node}: {why}")),
+                );
+            }
+        };
+        is_done.then_some(Ok(()))
     }
 
     pub(super) fn settle_wishes(&mut self, now: Time, out: &mut Vec<Output>) {
         self.act_on_priority_wishes(out);
         let mut wishes = std::mem::take(&mut self.wishes);
-        wishes.settle(now, |what| self.wish_fulfilled(what), |what| self.why_not(what), out);
+        wishes.settle(now, |wish| self.outcome_of(wish), |what| self.why_not(what), out);
         self.wishes = wishes;
     }
 
@@ -94,8 +112,9 @@ impl AgentCore {
                 && node == self.config.node
                 && self.wishes.take_on(session, &wish)
             {
-                out.push(Output::Note(format!("node priority is now {priority}")));
-                self.priority = priority;
+                self.load = (priority == PRIORITY_AUTO).then(Default::default);
+                self.priority = if self.load.is_some() { self.config.priority } else { priority };
+                out.push(Output::Note(format!("node priority is now {}", self.priority)));
             }
         }
     }

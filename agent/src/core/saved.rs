@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use csnap_lockd::client::{ClientConfig, Identity, LockClient};
+use csnap_proto::message::local::PRIORITY_AUTO;
 use csnap_proto::{EventNumber, Secret, SessionId, Term, Time};
 use serde::{Deserialize, Serialize};
 
@@ -84,8 +85,13 @@ impl AgentCore {
         };
         leftovers.extend(alive.map(|run| Output::Watch(run.process)));
         dead.into_iter().for_each(|run| reaping.add(Dead::Client(run)));
+        let chosen = saved.as_ref().and_then(|saved| saved.priority);
         Self {
-            priority: saved.as_ref().and_then(|saved| saved.priority).unwrap_or(config.priority),
+            priority: chosen.filter(|chosen| *chosen != PRIORITY_AUTO).unwrap_or(config.priority),
+            load: (chosen == Some(PRIORITY_AUTO)).then(Default::default),
+            replacement: Default::default(),
+            takeovers: Default::default(),
+            vacant_since: None,
             config,
             client,
             admission: Admission::default(),
@@ -126,7 +132,7 @@ impl AgentCore {
             session,
             secret,
             last_event: self.client.last_event(),
-            priority: (self.priority != self.config.priority).then_some(self.priority),
+            priority: Some(self.chosen_priority()).filter(|chosen| *chosen != self.config.priority),
             exporter: self.exporter.run(),
             writers: self.reaping.writers().clone(),
             servers: child.into_iter().chain(self.reaping.expected()).collect(),

@@ -1,4 +1,4 @@
-//! What operators ask an agent for and another one must do: moving the server, setting a priority.
+//! What operators ask an agent for and another one must do: moving the server, setting a priority, replacing an exporter.
 //!
 //! The asking agent publishes the wish in its member description and waits until lockd shows it fulfilled; the agent
 //! whom it concerns acts on it, once. Nothing has to be connected to anything but lockd, and a wish whose asker dies
@@ -10,6 +10,7 @@ use std::time::Duration;
 use csnap_proto::message::local::{FromAgent, WISHES_MAX, Wish, WishKind};
 use csnap_proto::{RequestId, SessionId, Time};
 
+use super::replacement::REPLACE_WITHIN;
 use super::{ConnId, Output};
 
 /// A wish that nobody fulfilled by then is given up: a move takes milliseconds, a drain at most two seconds.
@@ -40,8 +41,10 @@ impl Wishes {
         }
         // Grows over restarts of the agent too, which may keep its session.
         self.number = now.0.max(self.number + 1);
+        let work =
+            if matches!(what, WishKind::RestartExporter { .. }) { REPLACE_WITHIN } else { Duration::ZERO };
         let wish = Wish { number: self.number, what };
-        self.asked.push(Asked { wish, conn, id, until: now.after(GIVE_UP_AFTER) });
+        self.asked.push(Asked { wish, conn, id, until: now.after(GIVE_UP_AFTER + work) });
         true
     }
 
@@ -50,17 +53,17 @@ impl Wishes {
         self.asked.iter().map(|asked| asked.wish.clone()).collect()
     }
 
-    /// Answers those that are fulfilled, and those that waited too long with `why_not`.
+    /// Answers those that have an outcome, and those that waited too long with `why_not`.
     pub(super) fn settle(
         &mut self,
         now: Time,
-        fulfilled: impl Fn(&WishKind) -> bool,
+        outcome: impl Fn(&Wish) -> Option<Result<(), String>>,
         why_not: impl Fn(&WishKind) -> String,
         out: &mut Vec<Output>,
     ) {
         self.asked.retain(|Asked { wish, conn, id, until }| {
-            let message = if fulfilled(&wish.what) {
-                FromAgent::Done
+            let message = if let Some(outcome) = outcome(wish) {
+                outcome.map_or_else(|reason| FromAgent::Failed { reason }, |()| FromAgent::Done)
             } else if *until <= now {
                 FromAgent::Failed { reason: why_not(&wish.what) }
             } else {

@@ -9,6 +9,7 @@ mod declare;
 mod dialer;
 #[cfg(feature = "etcd")]
 mod etcd;
+mod load;
 mod lockd;
 mod pool;
 mod probe;
@@ -49,7 +50,7 @@ const EVENTS_MAX: usize = 1024;
 pub struct Programs {
     /// The server child.
     pub server: Vec<OsString>,
-    /// The exporter.
+    /// The exporter. With `--take-over` appended, it must replace the one that runs.
     pub exporter: Vec<OsString>,
 }
 
@@ -145,6 +146,7 @@ struct Agent {
     coherence: coherence::Tester,
     declarer: declare::Declarer,
     saver: state::Saver,
+    load: load::LoadMeter,
     stopped: bool,
 }
 
@@ -201,6 +203,7 @@ impl Agent {
             ),
             dialer,
             saver,
+            load: load::LoadMeter::default(),
             events,
             stopped: false,
         })
@@ -294,6 +297,11 @@ impl Agent {
                     self.children.spawn(&self.programs.exporter, Sockets::Taken),
                 )));
             }
+            Output::SpawnSuccessor => {
+                let program = [&self.programs.exporter[..], &["--take-over".into()]].concat();
+                return Ok(Some(Input::SuccessorSpawned(self.children.spawn(&program, Sockets::Left))));
+            }
+            Output::MeasureLoad { without } => return Ok(self.load.measure(without).map(Input::Load)),
             Output::Kill(process) => self.children.signal(process, rustix::process::Signal::KILL),
             Output::Terminate(process) => self.children.signal(process, rustix::process::Signal::TERM),
             Output::Watch(process) => self.children.watch(process),

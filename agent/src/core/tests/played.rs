@@ -61,6 +61,7 @@ impl World {
             Output::Send { conn, id, message } => self.deliver(n, conn, id, message),
             Output::Close { conn, .. } => self.nodes[n].closed.push(conn),
             Output::SpawnServer => self.spawn_server(n),
+            Output::SpawnSuccessor | Output::MeasureLoad { .. } => unreachable!("no test here asks for this"),
             Output::SpawnExporter => {
                 let process = self.process();
                 self.nodes[n].exporter = Some(process);
