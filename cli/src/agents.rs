@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use csnap_proto::frame::FrameDecoder;
-use csnap_proto::message::local::{AgentStatus, FromAgent, NodeFeatures, ServerState, ToAgent};
-use csnap_proto::{Frame, Name, RequestId, Term};
+use csnap_proto::message::local::{AgentDetails, AgentStatus, FromAgent, NodeFeatures, ServerState, ToAgent};
+use csnap_proto::{Feature, Frame, Name, RequestId, Term};
 use csnap_transport::frames;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
+
+use crate::failure::{Code, Failure, fail};
 
 /// An agent answers within 100 ms; one that takes this long is frozen.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
@@ -39,7 +41,7 @@ pub(crate) fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
         } else {
             "run csnap up there, or pass --dir"
         };
-        anyhow::anyhow!("cannot read {}: {error}; {cure}", dir.display())
+        Failure(code_for(cure), format!("cannot read {}: {error}; {cure}", dir.display()))
     })?;
     let mut found = Vec::new();
     if dir.join("agent.sock").exists() {
@@ -61,7 +63,7 @@ pub(crate) fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
         }
     }
     if found.is_empty() {
-        bail!("no agent found under {}: run csnap up there, or pass --dir", dir.display());
+        fail!(Unavailable, "no agent found under {}: run csnap up there, or pass --dir", dir.display());
     }
     found.sort_by_key(|agent| {
         let name = agent.node.as_ref().map(Name::as_str).unwrap_or_default().to_owned();
@@ -119,7 +121,14 @@ pub(crate) async fn any(dir: &Path) -> anyhow::Result<(PathBuf, AgentStatus)> {
     }
     let last = last.context("no agent")?;
     let cure = cure_for(&last);
-    bail!("no agent under {} is responding: {last:#}; {cure}", dir.display())
+    bail!(Failure(
+        code_for(cure),
+        format!("no agent under {} is responding: {last:#}; {cure}", dir.display())
+    ))
+}
+
+fn code_for(cure: &str) -> Code {
+    if cure == WHO_MAY { Code::Denied } else { Code::Unavailable }
 }
 
 /// What to do about an agent that gives this error for a status.
@@ -146,9 +155,40 @@ pub(crate) async fn supported(socket: &Path) -> anyhow::Result<Vec<(Name, NodeFe
     }
 }
 
+/// An agent of an older release hangs up at this question.
+pub(crate) async fn details(socket: &Path) -> anyhow::Result<AgentDetails> {
+    match ask(socket, ToAgent::Details, ANSWER_WITHIN).await? {
+        FromAgent::Details(details) => Ok(details),
+        _ => bail!("unexpected reply from the agent at {}", socket.display()),
+    }
+}
+
+/// Fails while any agent, and so any server, is of a release before [`Feature::Policies`].
+pub(crate) async fn require_current(socket: &Path) -> anyhow::Result<()> {
+    let older = match details(socket).await {
+        Ok(details) => details
+            .nodes
+            .into_iter()
+            .find(|(_, features, _)| !features.agent.has(Feature::Policies))
+            .map(|(node, ..)| node),
+        Err(_) => Some(status(socket).await?.node),
+    };
+    match older {
+        Some(node) => fail!(
+            Unavailable,
+            "the agent of {node} is of an older release; upgrade and restart it, then try again"
+        ),
+        None => Ok(()),
+    }
+}
+
 /// A request that is done or not.
 pub(crate) async fn wish(socket: &Path, wish: ToAgent) -> anyhow::Result<()> {
-    match ask(socket, wish, WISH_WITHIN).await? {
+    wish_within(socket, wish, WISH_WITHIN).await
+}
+
+pub(crate) async fn wish_within(socket: &Path, wish: ToAgent, patience: Duration) -> anyhow::Result<()> {
+    match ask(socket, wish, patience).await? {
         FromAgent::Done => Ok(()),
         FromAgent::Failed { reason } => bail!("{reason}"),
         _ => bail!("unexpected reply from the agent at {}", socket.display()),

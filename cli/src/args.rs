@@ -1,9 +1,12 @@
 //! The command line, as clap reads it. Names are fixed: users and scripts rely on them.
 
 mod attach;
+mod cluster;
 pub(crate) mod kv;
 pub(crate) mod lock;
 mod lockd;
+mod node;
+mod schedule;
 mod snapshot;
 mod volume;
 
@@ -17,11 +20,16 @@ use clap::{Args, Parser, Subcommand};
 use csnap_proto::Name;
 
 pub(crate) use self::attach::{Attach, AttachUse, DeviceShape};
+pub(crate) use self::cluster::{Cluster, Config};
 pub(crate) use self::lockd::{Lockd, LockdAction, LockdUse, Whom};
+pub(crate) use self::node::{Node, Priority};
+pub(crate) use self::schedule::Schedule;
 pub(crate) use self::snapshot::Snapshot;
 pub(crate) use self::volume::{Layout, NewSize, Volume, VolumeCreate};
+use crate::failure::{Code, Failure};
 use crate::hosts::{self, Hosts};
 use crate::names::{Named, Span};
+use crate::{installed, output};
 
 /// Most nodes that `csnap up` runs on one machine.
 const NODES_MAX: i64 = 16;
@@ -34,14 +42,25 @@ const NBD_DEFAULT: &str = "127.0.0.1:10809";
 #[command(name = "csnap", version, propagate_version = true, max_term_width = 100)]
 pub(crate) struct Cli {
     /// Directory with the agents' sockets, such as the data directory of `csnap up`. For `csnap cert`, the
-    /// directory of the certificate authority.
-    #[arg(long, global = true, env = "CSNAP_DIR", default_value = "./csnap-data")]
-    pub(crate) dir: PathBuf,
-    /// Print JSON instead of text.
+    /// directory of the certificate authority. The default is ./csnap-data, or /run/csnap on an installed node where that
+    /// does not exist.
+    #[arg(long, global = true, env = "CSNAP_DIR")]
+    dir: Option<PathBuf>,
+    /// Print results and errors as JSON.
     #[arg(long, global = true)]
     pub(crate) json: bool,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+impl Cli {
+    pub(crate) fn dir(&self) -> PathBuf {
+        match (&self.dir, &self.command) {
+            (Some(dir), _) => dir.clone(),
+            (None, Command::Up(_) | Command::Cert(_)) => installed::LOCAL_DIR.into(),
+            (None, _) => installed::default_dir(),
+        }
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -50,6 +69,12 @@ pub(crate) enum Command {
     ///
     /// Creates the directory given by --dir if needed, with a pool and a 1 GiB volume named `demo`.
     Up(Up),
+    /// Set up a cluster of several hosts.
+    #[command(subcommand)]
+    Cluster(Cluster),
+    /// Check configuration files.
+    #[command(subcommand)]
+    Config(Config),
     /// Manage the group of lock daemons, or run one with --config.
     ///
     /// lockd is the replicated lock service that elects the server. The subcommands need no agent, and can be
@@ -72,6 +97,9 @@ pub(crate) enum Command {
     /// VOL@-36h, or VOL@2026-11-20T10:00Z.
     #[command(subcommand)]
     Snapshot(Snapshot),
+    /// Take snapshots at an interval, and delete the old ones.
+    #[command(subcommand)]
+    Schedule(Schedule),
     /// Create a writable clone of a snapshot.
     ///
     /// The clone is a thin volume and is ready at once. The snapshot is kept as long as the clone depends on
@@ -83,6 +111,9 @@ pub(crate) enum Command {
         source: Named,
         /// Name of the new volume.
         name: Name,
+        /// Succeed without a change if a volume of that name exists.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Show how much space snapshots use.
     Du {
@@ -166,7 +197,7 @@ pub(crate) enum Command {
     Qemu(crate::commands::guest::QemuDisk),
     /// Print the libvirt disk element that gives a guest a volume or snapshot.
     Libvirt(crate::commands::guest::LibvirtDisk),
-    /// List nodes, set their priority, and fence them.
+    /// List nodes, set their priority, replace their exporter, and fence them.
     #[command(subcommand)]
     Node(Node),
     /// List and create lockspaces, and migrate them between lockd groups.
@@ -190,6 +221,26 @@ pub(crate) enum Command {
         #[arg(long)]
         watch: bool,
     },
+    /// Report each problem of the cluster on one line, with its cure.
+    ///
+    /// Exits with status 0 when all is well, 1 on a warning, and 2 when service is down.
+    Health,
+    /// Print the metrics of the cluster and of this host, in Prometheus's text format.
+    Metrics,
+    /// Show the live activity of the volumes that this host exports; q quits.
+    Top,
+    /// Show who created, changed, deleted, rolled back or fenced what.
+    ///
+    /// The pool keeps the last 4096 entries of operators, and the last 1024 of schedules.
+    History,
+    /// Print a script that completes csnap's commands in a shell.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages into a directory.
+    #[command(hide = true)]
+    Manpages { to: PathBuf },
     /// Check the consistency of a pool that is not in use.
     ///
     /// Stop the agents on all nodes first. Exits with status 1 if the pool is damaged.
@@ -248,6 +299,9 @@ pub(crate) struct Daemon {
     /// Host names that the agent has resolved.
     #[arg(long, hide = true)]
     pub(crate) resolved: Option<Hosts>,
+    /// Replace the node's running exporter.
+    #[arg(long, hide = true)]
+    pub(crate) take_over: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -261,6 +315,9 @@ pub(crate) enum Pool {
         /// Allow several hosts to use the pool. All I/O then bypasses the page cache.
         #[arg(long)]
         shared: bool,
+        /// Succeed without a change if the directory holds a pool.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Test whether a directory's file system can hold a pool.
     ///
@@ -275,36 +332,6 @@ pub(crate) enum Pool {
     /// Refused while an agent or exporter of an older release runs. Older releases cannot use the pool afterwards.
     /// Guests are not interrupted.
     Upgrade,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Node {
-    /// List nodes.
-    List,
-    /// Set a node's priority in the election of the server.
-    ///
-    /// Overrides `priority` in agent.toml, and persists across restarts of the node's agent.
-    Priority {
-        /// Name of the node.
-        node: Name,
-        /// 0 to 1000000. The highest priority is preferred, and a node with 0 never serves. `auto` is not
-        /// implemented yet.
-        #[arg(value_parser = parse_priority)]
-        priority: Priority,
-    },
-    /// Declare a lost node fenced, and release its attachments.
-    ///
-    /// First make sure that the node can neither read nor write the pool: csnap does not check this, and a
-    /// node that still writes corrupts volumes. The command also releases the space held for the node's
-    /// earlier servers (unused parts of their arenas, and files of deleted volumes). It is refused while any
-    /// process of the node is connected, and for one client lease after a server takeover.
-    Fence {
-        /// Name of the lost node.
-        node: Name,
-        /// Confirm that the node is powered off or cut off from the storage. Required.
-        #[arg(long)]
-        fenced: bool,
-    },
 }
 
 /// Two things under one name: a daemon with `--config`, an operator's command without.
@@ -336,7 +363,12 @@ impl Server {
         match (&self.config, &self.action) {
             (Some(config), None) => {
                 let (config, supervisor_pid) = (config.clone(), self.supervisor_pid);
-                Ok(ServerUse::Daemon(Daemon { config, supervisor_pid, resolved: self.resolved.clone() }))
+                Ok(ServerUse::Daemon(Daemon {
+                    config,
+                    supervisor_pid,
+                    resolved: self.resolved.clone(),
+                    take_over: false,
+                }))
             }
             (None, Some(action)) => Ok(ServerUse::Action(action.clone())),
             (Some(_), Some(_)) => Err("csnap server takes --config or a command, not both"),
@@ -356,25 +388,10 @@ pub(crate) enum ServerAction {
     },
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Priority {
-    Auto,
-    Fixed(u32),
-}
-
-fn parse_priority(text: &str) -> Result<Priority, String> {
-    if text == "auto" {
-        return Ok(Priority::Auto);
-    }
-    let max = csnap_agent::config::PRIORITY_MAX;
-    let number = text.parse().ok().filter(|number| *number <= max);
-    number
-        .map(Priority::Fixed)
-        .ok_or_else(|| format!("the priority must be a number from 0 to {max}, or auto"))
-}
-
 /// Reads the command line. Help goes to stdout with status 0; anything wrong is one line on stderr with status 2.
 pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
+    let arguments: Vec<_> = arguments.into_iter().collect();
+    let json = arguments.iter().take_while(|word| *word != "--").any(|word| word == "--json");
     let cli = Cli::try_parse_from(arguments).and_then(check);
     cli.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp
@@ -385,7 +402,7 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli
             ExitCode::from(if error.use_stderr() { 2 } else { 0 })
         }
         _ => {
-            eprintln!("{}", one_line(&error));
+            output::error(json, &Failure(Code::Usage, one_line(&error)).into());
             ExitCode::from(2)
         }
     })
@@ -416,7 +433,7 @@ fn one_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let words: Vec<_> =
         text.lines().take_while(|line| !line.is_empty()).flat_map(str::split_whitespace).collect();
-    format!("csnap: {}; see csnap --help", words.join(" ").trim_start_matches("error: "))
+    format!("{}; see csnap --help", words.join(" ").trim_start_matches("error: "))
 }
 
 #[cfg(test)]
@@ -510,7 +527,7 @@ mod tests {
     fn global_options_stand_before_or_after_the_command() {
         for line in ["csnap --json --dir d volume list", "csnap volume list --dir d --json"] {
             let cli = cli(line).expect(line);
-            assert!(cli.json && cli.dir == std::path::Path::new("d"), "{line}");
+            assert!(cli.json && cli.dir() == std::path::Path::new("d"), "{line}");
         }
     }
 
@@ -547,7 +564,7 @@ mod tests {
             "csnap frobnicate",
         ] {
             let text = one_line(&cli(line).expect_err(line));
-            assert!(text.starts_with("csnap: ") && text.lines().count() == 1, "{text}");
+            assert!(text.ends_with("; see csnap --help") && text.lines().count() == 1, "{text}");
         }
     }
 }

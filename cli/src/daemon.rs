@@ -11,6 +11,7 @@ use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::Stop;
 use csnap_nbd_export::{ExportConfig, LocalAccess};
+use csnap_proto::message::local::{FAILURE_BYTES_MAX, ToAgent};
 use csnap_server::shell::{ServerAccess, ServerConfig};
 use csnap_storage::posix::Backend;
 use csnap_transport::Account;
@@ -19,7 +20,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::Daemon;
 use crate::hosts::Hosts;
-use crate::{output, pool, supervisor};
+use crate::monitor::{Site, endpoint};
+use crate::{agents, output, pool, supervisor};
 
 /// How long a snapshot create waits for the writer to drain.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
@@ -47,7 +49,10 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
         server: program("server", &daemon.config, Some(std::process::id()), &hosts)?,
         exporter: program("export", &daemon.config, daemon.supervisor_pid, &hosts)?,
     };
-    block_on(async { csnap_agent::shell::run(config, programs, shutdown()?).await })
+    if let Some(address) = config.metrics_listen {
+        endpoint::start(address, Site::of_node(&config, &daemon.config)?)?;
+    }
+    block_on(async { csnap_agent::shell::run(config, programs, ready_until(shutdown()?)).await })
 }
 
 /// `csnap server --config`
@@ -85,7 +90,7 @@ fn backend(io: Io) -> Backend {
 pub(crate) fn lockd(daemon: &Daemon) -> anyhow::Result<()> {
     let (text, _) = read(daemon)?;
     let config = LockdConfig::parse(&text, &daemon.config)?;
-    block_on(async { csnap_lockd::shell::run(config, shutdown()?).await })
+    block_on(async { csnap_lockd::shell::run(config, ready_until(shutdown()?)).await })
 }
 
 /// `csnap export`
@@ -94,6 +99,21 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
     // for that. Without the right to say so it is no different than it was.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let (config, _) = begin(daemon)?;
+    let agent = config.agent_sock.clone();
+    let result = run_exporter(config, daemon.take_over);
+    if daemon.take_over
+        && let Err(error) = &result
+    {
+        let mut reason = output::one_line(error);
+        reason.truncate(reason.floor_char_boundary(FAILURE_BYTES_MAX));
+        // Without the reason, the agent still learns of the exit.
+        let _ =
+            block_on(agents::wish_within(&agent, ToAgent::TakeOverFailed { reason }, agents::ANSWER_WITHIN));
+    }
+    result
+}
+
+fn run_exporter(config: NodeConfig, takes_over: bool) -> anyhow::Result<()> {
     let (local, backend) = (local_access(&config)?, backend(config.io));
     let runtime = csnap_nbd_export::runtime().context("cannot start")?;
     let pool_shared = runtime.block_on(pool::open(&config.pool))?.toml.shared;
@@ -111,8 +131,14 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
         writeback_bytes: config.writeback_bytes,
         locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
     };
-    let result = runtime
-        .block_on(async { csnap_nbd_export::run_with(config, local, backend, exporter_stop()?).await });
+    let result = runtime.block_on(async {
+        if takes_over {
+            pool::require_policies(&config.agent_sock).await?;
+            csnap_nbd_export::take_over(config, local, backend, exporter_stop()?).await
+        } else {
+            csnap_nbd_export::run_with(config, local, backend, exporter_stop()?).await
+        }
+    });
     runtime.shutdown_background();
     result
 }
@@ -132,7 +158,7 @@ fn read(daemon: &Daemon) -> anyhow::Result<(String, Hosts)> {
     Ok((hosts.resolve_in(&text, &daemon.config)?, hosts))
 }
 
-fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
+pub(crate) fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
     let mut access = LocalAccess::default();
     let group = config.nbd_unix_group.as_ref().map(Account::gid).transpose();
     access.unix_group = group.map_err(anyhow::Error::msg).context("nbd_unix_group")?;
@@ -183,7 +209,7 @@ fn program(
     Ok(words)
 }
 
-fn block_on(daemon: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+pub(crate) fn block_on(daemon: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
     let result = runtime.block_on(daemon);
@@ -191,8 +217,16 @@ fn block_on(daemon: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<
     result
 }
 
+/// Tells systemd that the daemon is ready when it begins to wait for `shutdown`: by then its sockets listen.
+async fn ready_until(shutdown: impl Future<Output = ()>) {
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!("cannot notify systemd: {error}");
+    }
+    shutdown.await;
+}
+
 /// Done at the first SIGTERM or SIGINT.
-fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
+pub(crate) fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {

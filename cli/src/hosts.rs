@@ -20,6 +20,7 @@ pub(crate) struct Hosts(BTreeMap<String, IpAddr>);
 struct Addresses {
     server_listen: Option<Spanned<String>>,
     nbd_tcp: Option<Spanned<String>>,
+    metrics_listen: Option<Spanned<String>>,
     peer_listen: Option<Spanned<String>>,
     lockd: Vec<Spanned<String>>,
     listen: Vec<Spanned<String>>,
@@ -32,7 +33,9 @@ impl Hosts {
     /// The text of a configuration file with numbers in place of host names. Whatever else is wrong with it is left to its parser.
     pub(crate) fn resolve_in(&mut self, text: &str, path: &Path) -> anyhow::Result<String> {
         let found: Addresses = toml::from_str(text).unwrap_or_default();
-        let single = [found.server_listen, found.nbd_tcp, found.peer_listen].into_iter().flatten();
+        let single = [found.server_listen, found.nbd_tcp, found.metrics_listen, found.peer_listen]
+            .into_iter()
+            .flatten();
         let lists = [found.lockd, found.listen, found.peers, found.etcd.unwrap_or_default().endpoints];
         let mut values: Vec<_> = single.chain(lists.into_iter().flatten()).collect();
         values.sort_by_key(|value| std::cmp::Reverse(value.span().start));

@@ -17,7 +17,9 @@ use csnap_proto::Name;
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, Tls, TlsConfig, Unreached};
 use serde::Deserialize;
 
+use crate::failure::{Code, Failure, fail};
 use crate::hosts::{self, Hosts};
+use crate::installed::Installed;
 
 /// Most lockds that a command tries: a group, and as many addresses that are stale.
 const LOCKDS_MAX: usize = 32;
@@ -57,7 +59,7 @@ pub(crate) struct In {
 
 /// The way to the lockds: those that are given if there are any, else those that `dir` tells of. At least one, none twice.
 pub(crate) fn find(dir: &Path, given: &At) -> anyhow::Result<Lockds> {
-    over(addresses(dir, given)?)
+    Ok(Lockds::new(addresses(dir, given)?, own_certificate(dir)?))
 }
 
 fn addresses(dir: &Path, given: &At) -> anyhow::Result<Vec<Address>> {
@@ -68,28 +70,32 @@ fn addresses(dir: &Path, given: &At) -> anyhow::Result<Vec<Address>> {
     let mut seen = BTreeSet::new();
     let found: Vec<_> = found.into_iter().filter(|address| seen.insert(address.clone())).collect();
     match found.len() {
-        0 => bail!("no lockd found under {}: run csnap up there, or pass --dir or --lockd", dir.display()),
+        0 => fail!(
+            Unavailable,
+            "no lockd found under {}: run csnap up there, or pass --dir or --lockd",
+            dir.display()
+        ),
         1..=LOCKDS_MAX => Ok(found),
         count => bail!("found {count} lockds, more than the limit of {LOCKDS_MAX}; select some with --lockd"),
     }
 }
 
-/// The way to lockds at these addresses: with the certificate that the environment names, if it names one.
-pub(crate) fn over(addresses: Vec<Address>) -> anyhow::Result<Lockds> {
-    let Some(path) = std::env::var_os(TLS_VARIABLE).map(PathBuf::from) else {
-        return Ok(Lockds::new(addresses, None));
-    };
-    let at = || format!("{} ({TLS_VARIABLE})", path.display());
-    let text = std::fs::read_to_string(&path).with_context(at)?;
-    let file: TlsFile =
-        toml::from_str(&text).map_err(|error| anyhow::anyhow!("{}: {}", at(), error.message()))?;
-    let tls = file
-        .tls
-        .check("tls")
-        .and_then(|()| Tls::load(&file.tls))
-        .map_err(anyhow::Error::msg)
-        .with_context(at)?;
-    Ok(Lockds::new(addresses, Some(tls)))
+/// The certificate that the environment names; or else the operator's of an installed node, if this user may read its key.
+fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
+    match std::env::var_os(TLS_VARIABLE).map(PathBuf::from) {
+        Some(path) => {
+            load_tls(&path).map(Some).with_context(|| format!("{} ({TLS_VARIABLE})", path.display()))
+        }
+        None => {
+            Ok(Installed::running_in(dir).and_then(|node| load_tls(&node.config.join("operator.toml")).ok()))
+        }
+    }
+}
+
+fn load_tls(path: &Path) -> anyhow::Result<Tls> {
+    let file: TlsFile = toml::from_str(&std::fs::read_to_string(path)?)
+        .map_err(|error| anyhow::anyhow!("{}", error.message()))?;
+    file.tls.check("tls").and_then(|()| Tls::load(&file.tls)).map_err(anyhow::Error::msg)
 }
 
 #[derive(Deserialize)]
@@ -105,7 +111,9 @@ pub(crate) fn shown(addresses: &[Address]) -> String {
 /// None of them is reached, for the reason that names each.
 pub(crate) fn nobody(lockds: &Lockds, why: &Unreached) -> anyhow::Error {
     match why {
-        Unreached::Away(why) => anyhow::anyhow!("no lockd answers: {why}; check that lockd is running"),
+        Unreached::Away(why) => {
+            Failure(Code::Unavailable, format!("no lockd answers: {why}; check that lockd is running")).into()
+        }
         // A daemon has it in its configuration; where a command has it, only the environment says.
         Unreached::Refused(why) if lockds.caller().is_none() && why.contains("[tls]") => {
             anyhow::anyhow!(
@@ -116,13 +124,20 @@ pub(crate) fn nobody(lockds: &Lockds, why: &Unreached) -> anyhow::Error {
     }
 }
 
-/// The lockds below, then what the agents below were told.
-fn found_under(dir: &Path) -> anyhow::Result<Vec<Address>> {
+/// Where the daemons that belong to `dir` may have their files: in it, below it, and in an installed node's configuration directory.
+pub(crate) fn config_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(dir)
         .with_context(|| format!("cannot read {}: run csnap up there, or pass --lockd", dir.display()))?;
     let mut dirs: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     dirs.sort_by_key(|path| (path.as_os_str().len(), path.clone()));
     dirs.insert(0, dir.to_path_buf());
+    dirs.extend(Installed::running_in(dir).map(|node| node.config));
+    Ok(dirs)
+}
+
+/// The lockds below, then what the agents below were told.
+fn found_under(dir: &Path) -> anyhow::Result<Vec<Address>> {
+    let dirs = config_dirs(dir)?;
     // Of those that have a socket, where else they listen: nobody is asked twice.
     let (mut found, mut also) = (Vec::new(), BTreeSet::new());
     for dir in &dirs {
@@ -158,7 +173,7 @@ fn socket_in(dir: &Path) -> Option<Address> {
 }
 
 /// The text of a file of ours, if there is one.
-fn read(path: &Path) -> Option<String> {
+pub(crate) fn read(path: &Path) -> Option<String> {
     let metadata = std::fs::metadata(path).ok()?;
     let ours = metadata.is_file() && metadata.len() <= FILE_BYTES_MAX;
     ours.then(|| std::fs::read_to_string(path).ok()).flatten()

@@ -5,14 +5,18 @@
 mod agents;
 mod args;
 mod binary;
+mod cluster;
 mod commands;
 mod daemon;
 mod device;
+mod failure;
 mod group;
 mod hosts;
 mod image;
+mod installed;
 mod lock;
 mod lockds;
+mod monitor;
 mod names;
 mod operator;
 mod output;
@@ -25,7 +29,7 @@ mod up;
 
 use std::process::ExitCode;
 
-use args::{AttachUse, Command, LockdUse, ServerUse};
+use args::{AttachUse, Cluster, Command, LockdUse, ServerUse};
 
 fn main() -> ExitCode {
     // The test build unwinds, and would go on without a task that panicked. It must end as the release build does.
@@ -41,13 +45,19 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
+    let dir = cli.dir();
     let result = match cli.command {
-        Command::Up(up) => up::run(&cli.dir, up),
+        Command::Up(up) => up::run(&dir, up),
+        Command::Cluster(Cluster::Supervise { root }) => cluster::supervise(&root),
+        Command::Health => match commands::block_on(monitor::health::run(&dir, cli.json)) {
+            Ok(status) => return status,
+            Err(error) => Err(error),
+        },
         Command::Lockd(lockd) => match lockd.usage() {
             Ok(LockdUse::Daemon(daemon)) => {
                 daemon::lockd(&daemon).inspect_err(|error| daemon::tell_up("", error))
             }
-            Ok(LockdUse::Action(_)) | Err(_) => commands::run(&cli.dir, cli.json, Command::Lockd(lockd)),
+            Ok(LockdUse::Action(_)) | Err(_) => commands::run(&dir, cli.json, Command::Lockd(lockd)),
         },
         Command::Agent(daemon) => daemon::agent(&daemon).inspect_err(|error| daemon::tell_up("", error)),
         Command::Export(daemon) => {
@@ -57,20 +67,20 @@ fn main() -> ExitCode {
             Ok(ServerUse::Daemon(daemon)) => {
                 daemon::server(&daemon).inspect_err(|error| daemon::tell_up("server: ", error))
             }
-            Ok(ServerUse::Action(_)) | Err(_) => commands::run(&cli.dir, cli.json, Command::Server(server)),
+            Ok(ServerUse::Action(_)) | Err(_) => commands::run(&dir, cli.json, Command::Server(server)),
         },
         Command::Attach(attach) => match attach.usage() {
             Ok(AttachUse::Keep(remote, device)) => device::keep(remote, device, attach.shape),
-            _ => commands::run(&cli.dir, cli.json, Command::Attach(attach)),
+            _ => commands::run(&dir, cli.json, Command::Attach(attach)),
         },
-        Command::Lock(lock) => return lock::run(&cli.dir, cli.json, lock),
-        Command::Kv(kv) => return lock::run_kv(&cli.dir, cli.json, kv),
-        command => commands::run(&cli.dir, cli.json, command),
+        Command::Lock(lock) => return lock::run(&dir, cli.json, lock),
+        Command::Kv(kv) => return lock::run_kv(&dir, cli.json, kv),
+        command => commands::run(&dir, cli.json, command),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            output::error(&error);
+            output::error(cli.json, &error);
             ExitCode::from(1)
         }
     }

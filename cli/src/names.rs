@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use csnap_client::Moment;
 use csnap_proto::message::operate::SnapshotInfo;
 use csnap_proto::{Name, Target};
 
 use crate::commands::snapshot::utc;
+use crate::failure::fail;
 use crate::operator::Session;
 use crate::output;
 
@@ -51,11 +52,13 @@ impl Which {
                 output::note(format_args!("{volume}@{text} is {target}"));
                 Ok(target)
             }
-            (None, Self::Called(name)) => bail!("{volume}@{name} does not exist; see csnap snapshot list"),
+            (None, Self::Called(name)) => {
+                fail!(NotFound, "{volume}@{name} does not exist; see csnap snapshot list")
+            }
             (None, Self::By(_, text)) => {
                 let oldest = snapshots.iter().map(|snapshot| snapshot.created).min();
                 let oldest = oldest.map(|created| format!("; its oldest was taken at {}", utc(created)));
-                bail!("{volume} has no snapshot as old as {text}{}", oldest.unwrap_or_default())
+                fail!(NotFound, "{volume} has no snapshot as old as {text}{}", oldest.unwrap_or_default())
             }
         }
     }

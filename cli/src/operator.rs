@@ -1,17 +1,20 @@
 //! A command's conversation with the server, through any agent under the directory.
 
+mod policy;
+
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use csnap_client::{Operator, OperatorError, ServerSource};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo, VolumeInfo};
-use csnap_proto::{InstanceId, Name, Term};
+use csnap_proto::{InstanceId, Name, Target, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::agents;
+use crate::failure::fail;
 
 /// A failover is a pause; one that lasts this long needs somebody to look at it.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -30,6 +33,7 @@ pub(crate) struct Session {
     pub(crate) instance: InstanceId,
     /// The newest term that serves.
     pub(crate) serves: watch::Receiver<Term>,
+    has_policies: Option<bool>,
 }
 
 /// Sixteen random bytes.
@@ -47,6 +51,12 @@ impl Session {
         Self::new(all, agent, status.node)
     }
 
+    /// Through any of these nodes' agents; for its own part on the first.
+    pub(crate) fn through_any(agents: &[(Name, PathBuf)]) -> anyhow::Result<Self> {
+        let (node, agent) = agents.first().context("no agent is responding")?.clone();
+        Self::new(agents.iter().map(|(_, socket)| socket.clone()).collect(), agent, node)
+    }
+
     /// Through this agent.
     pub(crate) fn through(agent: PathBuf, node: Name) -> anyhow::Result<Self> {
         Self::new(vec![agent.clone()], agent, node)
@@ -57,16 +67,21 @@ impl Session {
         let source = ServerSource::Agents(all);
         let serves = agents::serving_term(agent.clone());
         let operator = Operator::new(source, node.clone(), instance)?.told_by(serves.clone());
-        Ok(Self { operator, agent, node, instance, serves })
+        Ok(Self { operator, agent, node, instance, serves, has_policies: None })
     }
 
     /// One request; waits over failovers, and says what for.
     pub(crate) async fn request(&mut self, request: OperatorRequest) -> anyhow::Result<OperatorReply> {
+        if request.is_mutating() {
+            // Introduces the user, for the history.
+            self.has_policies().await;
+        }
         patiently(&self.agent, self.operator.request(request)).await
     }
 
     /// How long a request took, once there was a server to ask.
     pub(crate) async fn timed(&mut self, request: OperatorRequest) -> anyhow::Result<Duration> {
+        self.has_policies().await;
         patiently(&self.agent, self.operator.connect()).await?;
         let asked = Instant::now();
         self.request(request).await?;
@@ -96,6 +111,14 @@ impl Session {
     pub(crate) async fn volume(&mut self, name: &Name) -> anyhow::Result<VolumeInfo> {
         match self.request(OperatorRequest::VolumeShow { name: name.clone() }).await? {
             OperatorReply::Volume(volume) => Ok(volume),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// One snapshot.
+    pub(crate) async fn snapshot(&mut self, target: Target) -> anyhow::Result<SnapshotInfo> {
+        match self.request(OperatorRequest::SnapshotShow { target }).await? {
+            OperatorReply::Snapshot(snapshot) => Ok(snapshot),
             other => Err(unexpected(&other)),
         }
     }
@@ -136,6 +159,14 @@ impl Session {
     }
 }
 
+/// One request that answers nothing but that it is done, in a session of its own.
+pub(crate) async fn done(dir: &Path, request: OperatorRequest) -> anyhow::Result<()> {
+    let mut session = Session::open(dir).await?;
+    session.done(request).await?;
+    session.close().await;
+    Ok(())
+}
+
 /// The server answered another question than the one that was asked.
 pub(crate) fn unexpected(_reply: &OperatorReply) -> anyhow::Error {
     anyhow::anyhow!("unexpected reply from the server; check that all nodes run the same version of csnap")
@@ -161,11 +192,15 @@ async fn patiently<T>(
     };
     match answer {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(OperatorError::Refused(refusal))) => bail!("{}", refusal.reason),
+        Ok(Err(OperatorError::Refused(refusal))) => Err(refusal.into()),
         Ok(Err(error)) => Err(error.into()),
         Err(_) => {
             let why = vacancy(agent).await.unwrap_or_else(|| "the server is not responding".to_owned());
-            bail!("no server available after {} s: {why}; see csnap status and the logs", PATIENCE.as_secs())
+            fail!(
+                Unavailable,
+                "no server available after {} s: {why}; see csnap status and the logs",
+                PATIENCE.as_secs()
+            )
         }
     }
 }

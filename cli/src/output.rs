@@ -2,9 +2,24 @@
 
 use std::io::{IsTerminal, Write};
 
+use crate::failure::code_of;
+
 /// One line: what, and the causes that led to it.
-pub(crate) fn error(error: &anyhow::Error) {
-    note(one_line(error));
+pub(crate) fn error(json: bool, error: &anyhow::Error) {
+    if json {
+        let _ = writeln!(
+            std::io::stderr(),
+            "{}",
+            serde_json::json!({ "code": code_of(error), "message": one_line(error) })
+        );
+    } else {
+        note(one_line(error));
+    }
+}
+
+/// What a command did, for scripts. People see nothing when such a command succeeds.
+pub(crate) fn done(json: bool, what: &serde_json::Value) -> anyhow::Result<()> {
+    if json { self::json(what) } else { Ok(()) }
 }
 
 pub(crate) fn one_line(error: &anyhow::Error) -> String {

@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use csnap_proto::message::local::{FromAgent, ToAgent};
-use csnap_proto::{ChunkSize, PoolId};
+use csnap_proto::{ChunkSize, Feature, PoolId};
 use csnap_server::term::{Pool, PoolToml};
 use csnap_storage::posix::probe::{self, Report};
 use csnap_storage::posix::{Backend, PosixStorage, directory};
 
 use crate::agents;
 use crate::args::Layout;
+use crate::failure::fail;
 use crate::operator::draw;
 
 /// Smallest unit of I/O past the page cache, bytes.
@@ -62,6 +63,15 @@ pub(crate) async fn path_of(agent: &Path) -> anyhow::Result<PathBuf> {
     }
 }
 
+/// Fails unless the pool of this agent's node has [`Feature::Policies`].
+pub(crate) async fn require_policies(agent: &Path) -> anyhow::Result<()> {
+    ensure!(
+        open(&path_of(agent).await?).await?.toml.features.has(Feature::Policies),
+        "the pool lacks the feature \"policies\"; run csnap pool upgrade"
+    );
+    Ok(())
+}
+
 /// Chunk size of a new volume: `wanted`, or the pool's own, or the one of thin volumes. Its size is checked on the way.
 pub(crate) async fn chunk_for(
     agent: &Path,
@@ -87,7 +97,8 @@ pub(crate) fn size_for(shared: bool, length: u64) -> u64 {
 pub(crate) fn check_size(shared: bool, size_bytes: u64) -> anyhow::Result<()> {
     if shared && !size_bytes.is_multiple_of(SECTOR_BYTES) {
         let next = size_bytes.next_multiple_of(SECTOR_BYTES);
-        bail!(
+        fail!(
+            Invalid,
             "in a shared pool the volume size must be a multiple of {SECTOR_BYTES} bytes; the next valid \
              size is {next}"
         );

@@ -29,6 +29,7 @@ pub(crate) enum KvAction {
     /// Set a key's value, and print its new version.
     Put(KvPut),
     /// Delete a key.
+    #[command(visible_alias = "rm")]
     Delete {
         /// Key to delete.
         #[arg(value_parser = parse_key)]
@@ -36,8 +37,12 @@ pub(crate) enum KvAction {
         /// Delete only if the key has this version.
         #[arg(long, value_name = "VERSION")]
         if_version: Option<u64>,
+        /// Succeed if the key does not exist.
+        #[arg(long, conflicts_with = "if_version")]
+        if_exists: bool,
     },
     /// List keys in order.
+    #[command(visible_alias = "ls")]
     List {
         /// List only the keys with this prefix.
         #[arg(default_value = "", value_parser = parse_prefix)]

@@ -77,6 +77,7 @@ pub(crate) enum LockAction {
         value: NewValue,
     },
     /// List locks.
+    #[command(visible_alias = "ls")]
     List {
         /// List only orphans: persistent locks with no session, whether idle or abandoned.
         #[arg(long)]

@@ -36,7 +36,7 @@ impl Lockd {
         match (&self.config, &self.action) {
             (Some(config), None) => {
                 let (config, supervisor_pid) = (config.clone(), self.supervisor_pid);
-                Ok(LockdUse::Daemon(Daemon { config, supervisor_pid, resolved: None }))
+                Ok(LockdUse::Daemon(Daemon { config, supervisor_pid, resolved: None, take_over: false }))
             }
             (None, Some(action)) => Ok(LockdUse::Action(action.clone())),
             (Some(_), Some(_)) => Err("csnap lockd takes --config or a command, not both"),
@@ -63,6 +63,7 @@ pub(crate) enum LockdAction {
         at: At,
     },
     /// Remove a replica from the group.
+    #[command(visible_alias = "rm")]
     Remove {
         /// Node name, or replica number from `csnap lockd show`.
         replica: Whom,

@@ -16,8 +16,13 @@ pub(crate) enum Snapshot {
         /// Snapshots to create, as VOL@SNAP; at most 1024. A snapshot name must not contain `..`.
         #[arg(required = true, value_parser = names::new_snapshot)]
         targets: Vec<Target>,
+        /// Succeed without a change if all the snapshots exist. If only some do, the command still fails, because the others
+        /// could not capture the same instant.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// List snapshots.
+    #[command(visible_alias = "ls")]
     List {
         /// List only the snapshots of this volume.
         volume: Option<Name>,
@@ -33,6 +38,7 @@ pub(crate) enum Snapshot {
     /// Snapshots are deleted in order. The command stops at the first one that is refused; the earlier ones
     /// stay deleted. Space is reclaimed in the background. A snapshot that has clones is renamed to
     /// SNAP.deleted-N, which frees its name, and is removed with its last clone.
+    #[command(visible_alias = "rm")]
     Delete {
         /// VOL@SNAP, or VOL@OLDER..SNAP for both snapshots and all between them.
         #[arg(required = true, value_name = "VOL@SNAP")]
@@ -43,6 +49,23 @@ pub(crate) enum Snapshot {
         /// Delete nothing; print how much space deleting all the given snapshots would free.
         #[arg(long)]
         dry_run: bool,
+        /// Skip a snapshot or range that does not exist.
+        #[arg(long)]
+        if_exists: bool,
+    },
+    /// Protect snapshots from deletion.
+    ///
+    /// No schedule, full pool or `snapshot delete` removes a held snapshot until `csnap snapshot release`.
+    Hold {
+        /// Snapshots to hold, as VOL@SNAP.
+        #[arg(required = true, value_parser = Named::snapshot)]
+        targets: Vec<Named>,
+    },
+    /// Remove the hold of snapshots.
+    Release {
+        /// Snapshots to release, as VOL@SNAP.
+        #[arg(required = true, value_parser = Named::snapshot)]
+        targets: Vec<Named>,
     },
     /// Read snapshots and compare each with its recorded BLAKE3 hash.
     ///

@@ -12,7 +12,13 @@ pub(crate) enum Volume {
     /// Create a volume: empty, copied from an image or snapshot, or on an existing device.
     Create(VolumeCreate),
     /// List volumes.
+    #[command(visible_alias = "ls")]
     List,
+    /// Draw volumes with their snapshots, and the clones of those.
+    Tree {
+        /// Draw only this volume and what descends from it.
+        name: Option<Name>,
+    },
     /// Show the properties of a volume.
     Show {
         /// Volume to show.
@@ -46,9 +52,27 @@ pub(crate) enum Volume {
     ///
     /// If the only snapshots left are deleted ones that clones still depend on, the volume is removed with
     /// the last of those clones. An adopted origin (--origin) is left untouched.
+    #[command(visible_alias = "rm")]
     Delete {
         /// Volume to delete.
         name: Name,
+        /// Succeed if the volume does not exist.
+        #[arg(long)]
+        if_exists: bool,
+    },
+    /// Limit the requests and bytes per second of a volume, or show its limits.
+    ///
+    /// A change applies at once to a running guest. Requests over the limit wait; none fails. Each node that exports the
+    /// volume applies the limit by itself. The volume's snapshots and clones are not limited.
+    Limit {
+        /// Volume to limit.
+        name: Name,
+        /// Most reads, writes, trims and zeroings per second; 0 removes the limit.
+        #[arg(long, value_name = "N")]
+        iops: Option<u64>,
+        /// Most bytes read and written per second, such as 100M; 0 removes the limit.
+        #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth)]
+        bandwidth: Option<u64>,
     },
     /// Make a clone independent of its parent by copying the data that they share.
     ///
@@ -102,6 +126,9 @@ pub(crate) struct VolumeCreate {
     /// every check, also for --origin. Always use it for a disk that an untrusted guest has written.
     #[arg(long, value_enum, requires = "source")]
     pub(crate) format: Option<Format>,
+    /// Succeed without a change if a volume of that name exists, whatever its size and contents.
+    #[arg(long)]
+    pub(crate) if_not_exists: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -134,6 +161,10 @@ fn parse_new_size(text: &str) -> Result<NewSize, String> {
 fn parse_size(text: &str) -> Result<u64, String> {
     let bytes = crate::size::parse(text)?;
     if bytes == 0 { Err("the size must be greater than 0".to_owned()) } else { Ok(bytes) }
+}
+
+fn parse_bandwidth(text: &str) -> Result<u64, String> {
+    crate::size::parse(text.trim_end().strip_suffix("/s").unwrap_or(text))
 }
 
 fn parse_chunk(text: &str) -> Result<ChunkSize, String> {

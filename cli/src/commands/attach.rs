@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::args::{Attach, AttachUse, DeviceShape};
 use crate::device::Remote;
+use crate::failure::fail;
 use crate::operator::Session;
 use crate::{agents, device, output};
 
@@ -29,22 +30,25 @@ pub(crate) async fn run(dir: &Path, json: bool, attach: &Attach) -> anyhow::Resu
             let uri = locate(dir, &target.resolve(dir).await?, suffix).await?.swap_remove(0);
             let block_size = if attach.multi { MULTI_BLOCK_BYTES } else { attach.shape.block_size };
             connect(
+                json,
                 uri.parse().map_err(anyhow::Error::msg)?,
                 device,
                 DeviceShape { block_size, ..attach.shape },
             )
             .await
         }
-        AttachUse::ConnectTo(remote, device) => connect(remote.clone(), device, attach.shape).await,
+        AttachUse::ConnectTo(remote, device) => connect(json, remote.clone(), device, attach.shape).await,
         AttachUse::List => device::list(json),
         AttachUse::Keep(..) => bail!("internal error: this command was dispatched to the wrong handler"),
     }
 }
 
 /// On a thread that may wait, so that ^C still ends the command.
-async fn connect(remote: Remote, device: &Path, shape: DeviceShape) -> anyhow::Result<()> {
+async fn connect(json: bool, remote: Remote, device: &Path, shape: DeviceShape) -> anyhow::Result<()> {
+    let attached = json!({ "attached": device.to_string_lossy(), "uri": remote.to_string() });
     let device = device.to_owned();
-    tokio::task::spawn_blocking(move || device::attach(&remote, &device, shape)).await?
+    tokio::task::spawn_blocking(move || device::attach(&remote, &device, shape)).await??;
+    output::done(json, &attached)
 }
 
 /// Where this node's exporter has it, with `suffix` behind its name: at least one URI, the nearest first.
@@ -61,7 +65,11 @@ pub(super) async fn locate(dir: &Path, target: &Target, suffix: &str) -> anyhow:
     let bases = own.map(|node| node.info.nbd).unwrap_or_default();
     let uris: Vec<_> = bases.iter().map(|base| uri(base, &format!("{target}{suffix}"))).collect();
     if uris.is_empty() {
-        bail!("no exporter is running on node {}; see csnap status and the node's log", status.node);
+        fail!(
+            Unavailable,
+            "no exporter is running on node {}; see csnap status and the node's log",
+            status.node
+        );
     }
     Ok(uris)
 }

@@ -13,25 +13,26 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use csnap_proto::{Caller, Name, Principal, Role};
 use csnap_transport::issue::{Authority, Issued, Validity, make_authority};
 use serde_json::json;
 
+use crate::failure::fail;
 use crate::output;
 
 /// Ten years: the authority is exchanged by hand.
-const AUTHORITY_DAYS: u32 = 3650;
+pub(crate) const AUTHORITY_DAYS: u32 = 3650;
 
 /// Two years.
-const CERTIFICATE_DAYS: u32 = 730;
+pub(crate) const CERTIFICATE_DAYS: u32 = 730;
 
 /// Longest that anything is valid: what the dates of certificates can say is far beyond.
 const DAYS_MAX: i64 = 36_500;
 
 /// Of a key: nobody but its owner.
-const KEY_MODE: u32 = 0o600;
+pub(crate) const KEY_MODE: u32 = 0o600;
 
 /// Of a certificate, which everybody may see.
 const CERTIFICATE_MODE: u32 = 0o644;
@@ -89,7 +90,11 @@ pub(crate) struct Wanted {
 /// Makes what is wanted; `dir` is the authority's.
 pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
     let (role, wanted) = match cert {
-        Cert::Ca { path, cluster, days } => return authority(&path, json, &cluster, days),
+        Cert::Ca { path, cluster, days } => {
+            create_authority(&path, &cluster, days)?;
+            let files = Files::new(&path, "ca");
+            return output::done(json, &json!({ "ca": files.cert, "key": files.key }));
+        }
         Cert::Revoke { role, name } => return revoke(dir, json, &format!("{role}-{name}")),
         Cert::Node(wanted) => (Role::Node, wanted),
         Cert::Lockd(wanted) => (Role::Lockd, wanted),
@@ -98,9 +103,8 @@ pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
     };
     let (ca, authority) = load_authority(dir)?;
     let files = Files::new(dir, &format!("{role}-{}", wanted.name));
-    let valid = validity(wanted.days);
     if wanted.renew {
-        let renewed = authority.renew(&files.cert, &files.key, &wanted.host, valid);
+        let renewed = authority.renew(&files.cert, &files.key, &wanted.host, validity(wanted.days));
         let renewed = renewed.map_err(anyhow::Error::msg)?;
         // The old certificate stays valid and has the same key, so a revocation must name it too.
         let replaced = std::fs::read_to_string(files.replaced()).unwrap_or_default()
@@ -108,19 +112,32 @@ pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
         replace(&files.replaced(), &replaced)?;
         replace(&files.cert, &renewed)?;
     } else {
-        files.check_absent("use another name, or --renew")?;
-        let principal =
-            Principal { cluster: authority.cluster().clone(), caller: Caller { role, name: wanted.name } };
-        let issued = authority.issue(&principal, &wanted.host, valid);
-        files.write(&issued.map_err(anyhow::Error::msg)?)?;
+        issue(dir, role, wanted.name, &wanted.host, wanted.days)?;
     }
     show(&ca.cert, &files, json)
+}
+
+/// Makes a new certificate, and keeps it in the authority's directory.
+pub(crate) fn issue(
+    dir: &Path,
+    role: Role,
+    name: Name,
+    hosts: &[String],
+    days: u32,
+) -> anyhow::Result<Issued> {
+    let ((_, authority), files) = (load_authority(dir)?, Files::new(dir, &format!("{role}-{name}")));
+    files.check_absent("use another name, or --renew")?;
+    let principal = Principal { cluster: authority.cluster().clone(), caller: Caller { role, name } };
+    let issued = authority.issue(&principal, hosts, validity(days)).map_err(anyhow::Error::msg)?;
+    files.write(&issued)?;
+    Ok(issued)
 }
 
 fn load_authority(dir: &Path) -> anyhow::Result<(Files, Authority)> {
     let ca = Files::new(dir, "ca");
     if !ca.cert.exists() {
-        bail!(
+        fail!(
+            NotFound,
             "{} has no ca.pem: create it with csnap cert ca DIR, or pass the CA's directory with --dir",
             dir.display()
         );
@@ -156,12 +173,11 @@ fn revoke(dir: &Path, json: bool, name: &str) -> anyhow::Result<()> {
     }
 }
 
-fn authority(dir: &Path, json: bool, cluster: &Name, days: u32) -> anyhow::Result<()> {
+pub(crate) fn create_authority(dir: &Path, cluster: &Name, days: u32) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let files = Files::new(dir, "ca");
     files.check_absent("use another directory")?;
-    files.write(&make_authority(cluster, validity(days)).map_err(anyhow::Error::msg)?)?;
-    if json { output::json(&json!({ "ca": files.cert, "key": files.key })) } else { Ok(()) }
+    files.write(&make_authority(cluster, validity(days)).map_err(anyhow::Error::msg)?)
 }
 
 #[expect(clippy::disallowed_methods, reason = "certificates are dated by the wall clock")]
@@ -202,7 +218,7 @@ impl Files {
 
     fn check_absent(&self, instead: &str) -> anyhow::Result<()> {
         match [&self.cert, &self.key].into_iter().find(|path| path.exists()) {
-            Some(path) => bail!("{} already exists: {instead}", path.display()),
+            Some(path) => fail!(Exists, "{} already exists: {instead}", path.display()),
             None => Ok(()),
         }
     }
@@ -220,7 +236,7 @@ impl Files {
 }
 
 /// Writes a file that is not there yet.
-fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+pub(crate) fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let file = File::options().write(true).create_new(true).mode(mode).open(path);
     let written = file.and_then(|mut file| {
         file.write_all(text.as_bytes())?;
@@ -230,7 +246,7 @@ fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
 }
 
 /// Puts a file in the place of one, whole or not at all.
-fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
+pub(crate) fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
     let new = PathBuf::from(format!("{}.new", path.display()));
     match std::fs::remove_file(&new) {
         Err(error) if error.kind() != ErrorKind::NotFound => {

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use csnap_server::check::{CheckReport, Finding, Wanted, check};
 use csnap_storage::{Storage, StorageError};
 use serde_json::{Value, json};
 
 use super::content::progress;
+use crate::failure::fail;
 use crate::{output, pool, size};
 
 /// Findings that are shown; a damaged pool can have millions.
@@ -43,7 +44,8 @@ pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> an
         0 => Ok(()),
         damaged => {
             let places = counted(damaged as u64, "place");
-            bail!(
+            fail!(
+                Damaged,
                 "pool {} is damaged in {places}; restore it from a backup, or see csnap salvage",
                 path.display()
             )

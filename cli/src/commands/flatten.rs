@@ -16,6 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::content::{PIECES_AT_ONCE, client_config, pieces, progress, without};
 use super::{diff, resize, rollback};
+use crate::failure::fail;
 use crate::operator::Session;
 use crate::{agents, size};
 
@@ -107,7 +108,8 @@ async fn check_space(session: &mut Session, head: &SpareHead, shared: &[(u64, u6
     let needed = all.saturating_sub(head.allocated_bytes().await?);
     let free = rollback::free_bytes(session).await?;
     if needed > free {
-        bail!(
+        fail!(
+            NoSpace,
             "flattening needs {}, but the pool has only {} free; add space",
             size::show(needed),
             size::show(free)

@@ -9,6 +9,7 @@ use csnap_transport::Address;
 use serde_json::{Value, json};
 
 use crate::args::{LockdAction, Whom};
+use crate::failure::fail;
 use crate::group::{self, Gathered};
 use crate::{lockds, output};
 
@@ -59,7 +60,7 @@ async fn add(lockds: &Lockds, new: &Whom) -> anyhow::Result<String> {
         )
     })?;
     let others: Vec<_> = lockds.addresses().iter().filter(|known| **known != address).cloned().collect();
-    let others = if others.is_empty() { lockds.clone() } else { lockds::over(others)? };
+    let others = if others.is_empty() { lockds.clone() } else { lockds.at(others) };
     group::request(&others, GroupRequest::Add { replica: own.replica, node, address: peer }).await
 }
 
@@ -86,7 +87,7 @@ async fn find(lockds: &Lockds, whom: &Whom, what: &str) -> anyhow::Result<Replic
             let names: Vec<_> = members().map(name).collect();
             match names.is_empty() {
                 true => bail!("the lockds that responded do not belong to a group yet; see csnap lockd show"),
-                false => bail!("the group has no replica {whom}; it has {}", names.join(", ")),
+                false => fail!(NotFound, "the group has no replica {whom}; it has {}", names.join(", ")),
             }
         }
         _ => {
@@ -127,12 +128,18 @@ fn state(gathered: &Gathered, one: &ReplicaView) -> &'static str {
 /// One line: the leader, how many voters are up, and each replica that is not following.
 pub(crate) fn summary(gathered: &Gathered) -> String {
     let replicas = gathered.replicas();
-    let voters = replicas.iter().filter(|one| one.voter && gathered.is_member(one.replica));
     let leader = gathered.leader().map_or("no leader".into(), |leader| format!("leader {}", name(&leader)));
     let others = replicas.iter().filter(|one| !matches!(state(gathered, one), "leads" | "follows"));
     let others: String = others.map(|one| format!(", {} {}", name(one), state(gathered, one))).collect();
-    let up = voters.clone().filter(|one| one.reached).count();
-    format!("{leader}, {up} of {} voters up{others}", voters.count())
+    let (up, all) = voters(gathered);
+    format!("{leader}, {up} of {all} voters up{others}")
+}
+
+/// How many voters are up, and how many there are.
+pub(crate) fn voters(gathered: &Gathered) -> (usize, usize) {
+    let replicas = gathered.replicas();
+    let voters = replicas.iter().filter(|one| one.voter && gathered.is_member(one.replica));
+    (voters.clone().filter(|one| one.reached).count(), voters.count())
 }
 
 pub(crate) fn as_json(gathered: &Gathered) -> Value {

@@ -14,6 +14,7 @@ use csnap_proto::message::lock::{SpaceReply, SpaceRequest, SpaceState, SpaceView
 use csnap_proto::{MigrationId, Name, Term};
 use serde_json::{Value, json};
 
+use crate::failure::fail;
 use crate::lockds::At;
 use crate::operator::draw;
 use crate::{group, lockds, output};
@@ -34,11 +35,15 @@ pub(crate) struct Lockspaces {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// List the group's lockspaces.
+    #[command(visible_alias = "ls")]
     List,
     /// Create a lockspace.
     Create {
         /// Name of the new lockspace.
         name: Name,
+        /// Succeed without a change if the group has a lockspace of that name, in any state.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Migrate a lockspace, with its sessions, locks and keys, to another lockd group.
     Migrate {
@@ -73,14 +78,16 @@ enum Action {
 
 pub(crate) async fn run(dir: &Path, json: bool, command: Lockspaces) -> anyhow::Result<()> {
     let lockds = &lockds::find(dir, &command.at)?;
-    let done = |said: Value| if json { output::json(&said) } else { Ok(()) };
+    let done = |said: Value| output::done(json, &said);
     match command.action {
         Action::List => {
             let all = list(lockds).await?;
             if json { output::json(&all.iter().map(as_json).collect()) } else { output::print(&table(&all)) }
         }
-        Action::Create { name } => {
-            ask_done(lockds, SpaceRequest::Create { name: name.clone() }).await?;
+        Action::Create { name, if_not_exists } => {
+            if !if_not_exists || list(lockds).await?.iter().all(|space| space.name != name) {
+                ask_done(lockds, SpaceRequest::Create { name: name.clone() }).await?;
+            }
             done(json!({ "name": name }))
         }
         Action::Migrate { name, to } => migrate(lockds, json, name, to).await,
@@ -122,10 +129,11 @@ async fn migrate(lockds: &Lockds, json: bool, name: Name, to: Vec<SocketAddr>) -
         bail!("--to has {} addresses; give at most {GROUP_ADDRESSES_MAX}", to.len());
     }
     // Before anybody is kept from their locks.
-    let destination = lockds::over(to.iter().copied().map(Into::into).collect())?;
+    let destination = lockds.at(to.iter().copied().map(Into::into).collect());
     let there = list(&destination).await.context("the destination")?;
     if let Some(known) = there.iter().find(|space| space.name == name).filter(|space| !may_come(space)) {
-        bail!(
+        fail!(
+            Exists,
             "the destination already has a lockspace {name} ({}); migrate or discard it first, or use \
              another group",
             state(known)
@@ -171,7 +179,7 @@ async fn came_by(lockds: &Lockds, name: &Name) -> anyhow::Result<MigrationId> {
     match all.iter().find(|space| space.name == *name).map(|space| &space.state) {
         Some(SpaceState::Imported { migration } | SpaceState::Importing { migration, .. }) => Ok(*migration),
         Some(_) => bail!("lockspace {name} is not being migrated to this group; see csnap lockspace list"),
-        None => bail!("this group has no lockspace {name}; see csnap lockspace list"),
+        None => fail!(NotFound, "this group has no lockspace {name}; see csnap lockspace list"),
     }
 }
 

@@ -4,21 +4,26 @@ mod attach;
 mod backup;
 pub(crate) mod cert;
 mod check;
+pub(crate) mod config;
 pub(crate) mod content;
 mod diff;
 mod du;
 mod flatten;
 pub(crate) mod guest;
+mod history;
 mod import;
+mod lineage;
 pub(crate) mod lockd;
 pub(crate) mod lockspace;
+mod manual;
 mod node;
 mod origin;
-mod pool;
+pub(crate) mod pool;
 mod receive;
 mod resize;
 mod rollback;
 mod salvage;
+pub(crate) mod schedule;
 mod send;
 mod server;
 pub(crate) mod snapshot;
@@ -33,18 +38,24 @@ pub(crate) use attach::uri as attach_uri;
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use serde_json::json;
 
-use crate::args::{Command, LockdUse, ServerUse};
-use crate::device;
+use crate::args::{Command, Config, LockdUse, ServerUse};
+use crate::{cluster, device, monitor, output};
 
 /// Runs a command other than `up` and the daemons.
 pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<()> {
+    block_on(dispatch(dir, json, command))
+}
+
+/// Until it is done, or Ctrl-C.
+pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     // Two threads: an import reads its file while the volume's own tasks go on.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.context("cannot start")?;
     let result = runtime.block_on(async {
         tokio::select! {
-            result = dispatch(dir, json, command) => result,
+            result = command => result,
             _ = tokio::signal::ctrl_c() => bail!("interrupted; the request may still complete"),
         }
     });
@@ -57,6 +68,14 @@ async fn dispatch(dir: &Path, json: bool, command: Command) -> anyhow::Result<()
     match command {
         Command::Volume(volume) => volume::run(dir, json, volume).await,
         Command::Snapshot(snapshot) => snapshot::run(dir, json, snapshot).await,
+        Command::Schedule(schedule) => schedule::run(dir, json, schedule).await,
+        Command::History => history::run(dir, json).await,
+        Command::Metrics => monitor::metrics::run(dir).await,
+        Command::Top => monitor::top::run(dir, json).await,
+        Command::Cluster(command) => cluster::run(dir, json, command).await,
+        Command::Config(Config::Check { file }) => config::run(&file, json),
+        Command::Completions { shell } => manual::completions(shell),
+        Command::Manpages { to } => manual::pages(&to),
         Command::Du { volume, why } => du::run(dir, json, volume, why).await,
         Command::Scrub { volume } => verify::scrub(dir, json, volume).await,
         Command::Attach(attach) => attach::run(dir, json, &attach).await,
@@ -80,23 +99,26 @@ async fn dispatch(dir: &Path, json: bool, command: Command) -> anyhow::Result<()
         Command::Backup { snapshot, file } => {
             backup::run(dir, json, snapshot.resolve(dir).await?, &file).await
         }
-        Command::Clone { source, name } => volume::clone(dir, json, source.resolve(dir).await?, name).await,
+        Command::Clone { source, name, if_not_exists } => {
+            volume::clone(dir, json, &source, name, if_not_exists).await
+        }
         Command::Send { what, rate, resume } => send::run(dir, what, rate, resume).await,
-        Command::Receive { name, layout, resumable } => receive::run(dir, name, layout, resumable).await,
+        Command::Receive { name, layout, resumable } => {
+            receive::run(dir, json, name, layout, resumable).await
+        }
         Command::Diff { from, to } => {
             diff::run(dir, json, from.resolve(dir).await?, to.resolve(dir).await?).await
         }
-        Command::Detach { device } => tokio::task::spawn_blocking(move || device::detach(&device)).await?,
-        Command::Lock(_) | Command::Kv(_) => {
+        Command::Detach { device } => {
+            let detached = json!({ "detached": device.to_string_lossy() });
+            tokio::task::spawn_blocking(move || device::detach(&device)).await??;
+            output::done(json, &detached)
+        }
+        Command::Lock(_) | Command::Kv(_) | Command::Health => {
             bail!("internal error: this command was dispatched to the wrong handler")
         }
         Command::Up(_) | Command::Agent(_) | Command::Export(_) => {
             bail!("a daemon is not a command")
         }
     }
-}
-
-/// A command whose name is taken and whose work is not built.
-fn not_yet<T>(what: &str) -> anyhow::Result<T> {
-    bail!("{what}: not implemented in this version")
 }

@@ -1,16 +1,19 @@
 //! `csnap node …`
 
 use std::path::Path;
+use std::time::Duration;
 
-use anyhow::bail;
-use csnap_proto::Name;
-use csnap_proto::message::local::ToAgent;
+use csnap_proto::message::local::{PRIORITY_AUTO, ToAgent};
 use csnap_proto::message::operate::{Fenced, OperatorRequest};
+use serde_json::json;
 
-use super::{not_yet, status};
+use super::status;
 use crate::args::{Node, Priority};
-use crate::operator::Session;
-use crate::{agents, output};
+use crate::failure::fail;
+use crate::{agents, operator, output};
+
+/// Longer than an agent waits for the new exporter.
+const RESTART_WITHIN: Duration = Duration::from_secs(70);
 
 pub(crate) async fn run(dir: &Path, json: bool, command: Node) -> anyhow::Result<()> {
     match command {
@@ -22,23 +25,32 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Node) -> anyhow::Result
                 output::print(&(gathered.nodes_table() + &gathered.troubles()))
             }
         }
-        Node::Fence { node, fenced: false } => bail!(
+        Node::Fence { node, fenced: false } => fail!(
+            Invalid,
             "node {node} was not fenced: a lost node may still write to the pool; power it off or revoke \
              its storage access, then add --fenced"
         ),
-        Node::Fence { node, fenced: true } => fence(dir, node).await,
-        Node::Priority { priority: Priority::Auto, .. } => not_yet("node priority auto"),
-        Node::Priority { node, priority: Priority::Fixed(priority) } => {
+        Node::Fence { node, fenced: true } => {
+            operator::done(dir, OperatorRequest::Fence { whom: Fenced::Node(node.clone()) }).await?;
+            output::done(json, &json!({ "fenced": node }))
+        }
+        Node::Priority { node, priority } => {
             let (socket, _) = agents::any(dir).await?;
-            agents::wish(&socket, ToAgent::SetPriority { node, priority }).await
+            let (priority, shown) = match priority {
+                Priority::Fixed(priority) => (priority, json!(priority)),
+                Priority::Auto => {
+                    agents::require_current(&socket).await.map(|()| (PRIORITY_AUTO, json!("auto")))?
+                }
+            };
+            agents::wish(&socket, ToAgent::SetPriority { node: node.clone(), priority }).await?;
+            output::done(json, &json!({ "node": node, "priority": shown }))
+        }
+        Node::RestartExporter { node } => {
+            let (socket, _) = agents::any(dir).await?;
+            agents::require_current(&socket).await?;
+            agents::wish_within(&socket, ToAgent::RestartExporter { node: node.clone() }, RESTART_WITHIN)
+                .await?;
+            output::done(json, &json!({ "restarted_exporter": node }))
         }
     }
-}
-
-/// The operator vouches for the node: its sessions end.
-async fn fence(dir: &Path, node: Name) -> anyhow::Result<()> {
-    let mut session = Session::open(dir).await?;
-    session.done(OperatorRequest::Fence { whom: Fenced::Node(node) }).await?;
-    session.close().await;
-    Ok(())
 }

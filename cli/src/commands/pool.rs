@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use csnap_proto::Features;
 use csnap_proto::message::operate::OperatorRequest;
+use csnap_proto::{Features, PoolId};
 use csnap_server::term::create_pool;
 use csnap_storage::posix::probe::{Mount, Report, Row, Verdict};
 use csnap_storage::posix::{PosixOptions, PosixStorage};
@@ -16,8 +16,16 @@ use crate::{agents, output, pool};
 
 pub(crate) async fn run(dir: &Path, json: bool, command: Pool) -> anyhow::Result<()> {
     match command {
-        Pool::Create { path, shared } => {
-            create(&path, shared, json).await.with_context(|| format!("pool {}", path.display()))
+        Pool::Create { path, shared, if_not_exists } => {
+            let present = if if_not_exists { pool::open(&path).await.ok() } else { None };
+            let (id, shared) = match &present {
+                Some(pool) => (pool.id(), pool.toml.shared),
+                None => (create(&path, shared).await?, shared),
+            };
+            output::done(
+                json,
+                &json!({ "id": id.to_string(), "shared": shared, "changed": present.is_none() }),
+            )
         }
         Pool::Probe { path } => probe(&path, json).await,
         Pool::Upgrade => upgrade(dir, json).await,
@@ -54,7 +62,11 @@ async fn upgrade(dir: &Path, json: bool) -> anyhow::Result<()> {
     }
 }
 
-async fn create(path: &Path, shared: bool, json: bool) -> anyhow::Result<()> {
+pub(crate) async fn create(path: &Path, shared: bool) -> anyhow::Result<PoolId> {
+    create_in(path, shared).await.with_context(|| format!("pool {}", path.display()))
+}
+
+async fn create_in(path: &Path, shared: bool) -> anyhow::Result<PoolId> {
     pool::create_directory(path)?;
     let (wanted, report) = pool::plan(path, shared)?;
     let storage = PosixStorage::open(path, PosixOptions { shared, ..PosixOptions::default() })?;
@@ -71,7 +83,7 @@ async fn create(path: &Path, shared: bool, json: bool) -> anyhow::Result<()> {
     if !shared && report.mount.is_networked() {
         eprintln!("csnap: only one host may use this pool; for several hosts, create it with --shared");
     }
-    if json { output::json(&json!({ "id": made.id().to_string(), "shared": shared })) } else { Ok(()) }
+    Ok(made.id())
 }
 
 async fn probe(path: &Path, json: bool) -> anyhow::Result<()> {

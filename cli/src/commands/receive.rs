@@ -17,6 +17,7 @@ use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo
 use csnap_proto::{Name, RequestToken, Target, WallMillis};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
+use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::content::{
@@ -27,17 +28,24 @@ use super::resize::{data_between, resize};
 use super::rollback::{Blocked, block};
 use super::stream::{Header, Identity, Item, Reader, What};
 use crate::args::Layout;
+use crate::failure::fail;
 use crate::operator::{Session, unexpected};
-use crate::{agents, pool};
+use crate::{agents, output, pool};
 
 /// What the reading of standard input brings, and how it ended.
 type Items = mpsc::Receiver<anyhow::Result<Item>>;
 
-pub(crate) async fn run(dir: &Path, name: Name, layout: Layout, resumable: bool) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    dir: &Path,
+    json: bool,
+    name: Name,
+    layout: Layout,
+    resumable: bool,
+) -> anyhow::Result<()> {
     let (items, mut queue) = mpsc::channel(PIECES_AT_ONCE);
     tokio::task::spawn_blocking(move || read(&items));
     let Some(What::Header(header)) = queue.recv().await.transpose()?.map(|item| item.what) else {
-        bail!("the stream is damaged: the header is missing");
+        fail!(Damaged, "the stream is damaged: the header is missing");
     };
     let mut session = Session::open(dir).await?;
     // Before anything exists that our death would leave behind.
@@ -45,7 +53,7 @@ pub(crate) async fn run(dir: &Path, name: Name, layout: Layout, resumable: bool)
     let config = client_config(&session).await?;
     pool::check_size(config.shared, header.size_bytes)?;
     if !(1..=VOLUME_BYTES_MAX).contains(&header.size_bytes) {
-        bail!("the stream is damaged: invalid volume size of {} bytes", header.size_bytes);
+        fail!(Damaged, "the stream is damaged: invalid volume size of {} bytes", header.size_bytes);
     }
     let received = match &header.since {
         None if resumable => receive_resumably(&mut session, &config, &name, &header, layout, queue).await,
@@ -53,7 +61,11 @@ pub(crate) async fn run(dir: &Path, name: Name, layout: Layout, resumable: bool)
         Some(since) => receive_next(&mut session, &config, &name, &header, since, queue).await,
     };
     session.close().await;
-    received
+    received?;
+    output::done(
+        json,
+        &json!({ "received": format!("{name}@{}", header.snapshot.name), "incremental": header.since.is_some() }),
+    )
 }
 
 fn read(items: &mpsc::Sender<anyhow::Result<Item>>) {
@@ -127,7 +139,10 @@ async fn receive_resumably(
         finish(session, name, &empty, None).await?;
     }
     if !has(session, name, &empty).await? {
-        bail!("volume {name} already exists and has no interrupted receive to resume; choose another name");
+        fail!(
+            Exists,
+            "volume {name} already exists and has no interrupted receive to resume; choose another name"
+        );
     }
     receive_next(session, config, name, header, &empty, items).await?;
     let target = Target { volume: name.clone(), snapshot: Some(empty.name) };
@@ -282,7 +297,7 @@ async fn apply(
     while let Some((offset, length)) = applied.try_next().await? {
         let end = end_of(brought);
         match brought.last_mut() {
-            _ if offset < end => bail!("the stream is damaged: records are out of order"),
+            _ if offset < end => fail!(Damaged, "the stream is damaged: records are out of order"),
             Some((_, last)) if offset == end => *last += length,
             _ => brought.push((offset, length)),
         }
@@ -294,10 +309,10 @@ async fn apply_one(volume: &Volume, item: Item, before: Before) -> anyhow::Resul
     let (offset, length) = match item.what {
         What::Data { offset } => (offset, item.content.len() as u64),
         What::Zeros { offset, length } | What::Known { offset, length, .. } => (offset, length),
-        What::Header(_) | What::End => bail!("the stream is damaged: it has a second header"),
+        What::Header(_) | What::End => fail!(Damaged, "the stream is damaged: it has a second header"),
     };
     if length > PIECE_BYTES || offset.saturating_add(length) > volume.size_bytes() {
-        bail!("the stream is damaged: invalid record of {length} bytes at offset {offset}");
+        fail!(Damaged, "the stream is damaged: invalid record of {length} bytes at offset {offset}");
     }
     match item.what {
         What::Known { hash, .. } => {

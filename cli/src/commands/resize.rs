@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::bail;
 use csnap_client::{ClientConfig, SpareHead, Volume};
 use csnap_proto::blob::is_zero;
 use csnap_proto::limits::{CHUNK_BYTES_MIN, VOLUME_BYTES_MAX};
@@ -13,6 +12,7 @@ use csnap_proto::{Name, Target};
 
 use super::content::{client_config, pieces};
 use crate::args::NewSize;
+use crate::failure::fail;
 use crate::operator::Session;
 use crate::{agents, pool, size};
 
@@ -22,7 +22,8 @@ const CUT_BYTES: u64 = 1 << 30;
 /// Looked at for data at once, bytes.
 const LOOK_BYTES: u64 = 1 << 40;
 
-pub(crate) async fn run(dir: &Path, name: Name, size: NewSize, force: bool) -> anyhow::Result<()> {
+/// Returns the old and the new size.
+pub(crate) async fn run(dir: &Path, name: Name, size: NewSize, force: bool) -> anyhow::Result<(u64, u64)> {
     let mut session = Session::open(dir).await?;
     // Before anything is attached that our death would leave behind.
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
@@ -34,7 +35,8 @@ pub(crate) async fn run(dir: &Path, name: Name, size: NewSize, force: bool) -> a
         NewSize::Minus(by) => volume.size_bytes.checked_sub(by),
     };
     let Some(size_bytes) = size_bytes.filter(|size| (1..=VOLUME_BYTES_MAX).contains(size)) else {
-        bail!(
+        fail!(
+            Invalid,
             "{name} has {}, and the new size must be between 1 and {VOLUME_BYTES_MAX} bytes",
             size::show(volume.size_bytes)
         );
@@ -46,7 +48,9 @@ pub(crate) async fn run(dir: &Path, name: Name, size: NewSize, force: bool) -> a
         resize(&mut session, &config, name, size_bytes, force).await
     };
     session.close().await;
-    resized.inspect(|()| size::warn_if_unaligned(size_bytes))
+    resized?;
+    size::warn_if_unaligned(size_bytes);
+    Ok((volume.size_bytes, size_bytes))
 }
 
 async fn grow(
@@ -59,7 +63,8 @@ async fn grow(
     let writer = volume.attached.iter().find(|attachment| attachment.snapshot.is_none());
     // Its writer's direct I/O may be in whole blocks.
     if writer.is_some() && config.shared && !size_bytes.is_multiple_of(CHUNK_BYTES_MIN) {
-        bail!(
+        fail!(
+            Invalid,
             "{name} is attached and in a shared pool, so its size must be a multiple of 4K; choose such a \
              size, or detach it first"
         );
@@ -106,7 +111,8 @@ async fn cut(volume: &Arc<Volume>, size_bytes: u64, force: bool) -> anyhow::Resu
     let bytes: u64 = data.iter().map(|(_, length)| length).sum();
     if !force && !are_zeros(volume, &data).await? {
         let name = &volume.target().volume;
-        bail!(
+        fail!(
+            Invalid,
             "shrinking would discard {} of data in {name}; take a snapshot if you need the data, then use \
              --force",
             size::show(bytes)

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use super::content::{Before, client_config, copy};
 use super::diff;
 use super::resize;
+use crate::failure::fail;
 use crate::operator::{Session, draw, unexpected};
 use crate::{agents, size};
 
@@ -28,11 +29,12 @@ const BORROW_ASKS_MAX: u32 = 2000;
 /// Pause before it is asked again.
 const BORROW_PAUSE: Duration = Duration::from_millis(5);
 
-pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
+/// Returns the snapshot that undoes it, unless that was deleted after an interruption.
+pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<Option<Target>> {
     let mut session = Session::open(dir).await?;
-    if roll_back_at_once(&mut session, &target).await? {
+    if let Some(kept) = roll_back_at_once(&mut session, &target).await? {
         session.close().await;
-        return Ok(());
+        return Ok(Some(kept));
     }
     // Before anything is blocked that our death would leave behind.
     agents::wish(&session.agent, ToAgent::WriterHello { instance: session.instance }).await?;
@@ -62,8 +64,9 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
     if let Some(kept) = kept.as_ref().filter(|_| is_lent && restored.is_ok()) {
         warn_of_guest("", &kept.target);
     }
-    restored.with_context(|| {
-        let undo = kept.map(|kept| format!(", or undo it with csnap snapshot rollback {}", kept.target));
+    let kept = kept.map(|kept| kept.target);
+    restored.map(|()| kept.clone()).with_context(|| {
+        let undo = kept.map(|kept| format!(", or undo it with csnap snapshot rollback {kept}"));
         let name = &target.volume;
         format!(
             "{name} is partially rolled back; run the same command again to finish{}",
@@ -72,10 +75,9 @@ pub(crate) async fn run(dir: &Path, target: Target) -> anyhow::Result<()> {
     })
 }
 
-/// Has the server roll a thin volume back; `false` if it has to be copied.
-async fn roll_back_at_once(session: &mut Session, target: &Target) -> anyhow::Result<bool> {
-    let reply = session.request(OperatorRequest::SnapshotShow { target: target.clone() }).await?;
-    let OperatorReply::Snapshot(to) = reply else { return Err(unexpected(&reply)) };
+/// Has the server roll a thin volume back, and returns the snapshot that undoes it; `None` if it has to be copied.
+async fn roll_back_at_once(session: &mut Session, target: &Target) -> anyhow::Result<Option<Target>> {
+    let to = session.snapshot(target.clone()).await?;
     let (keep, token) = (name_of(OffsetDateTime::now_utc())?, RequestToken(draw()?));
     let request = OperatorRequest::VolumeRollback {
         target: target.clone(),
@@ -85,7 +87,7 @@ async fn roll_back_at_once(session: &mut Session, target: &Target) -> anyhow::Re
     };
     let kept = match session.request(request).await? {
         OperatorReply::Snapshot(kept) => kept.target,
-        OperatorReply::MustCopy => return Ok(false),
+        OperatorReply::MustCopy => return Ok(None),
         other => return Err(unexpected(&other)),
     };
     let name = &target.volume;
@@ -95,7 +97,7 @@ async fn roll_back_at_once(session: &mut Session, target: &Target) -> anyhow::Re
     {
         warn_of_guest(&format!(" on node {} (pid {})", writer.node, writer.pid), &kept);
     }
-    Ok(true)
+    Ok(Some(kept))
 }
 
 /// `kept` has what the guest remembers.
@@ -117,7 +119,8 @@ async fn borrow(session: &mut Session, to: &Volume) -> anyhow::Result<(Blocked, 
                 (asks, refused) = (asks + 1, None);
                 sleep(BORROW_PAUSE).await;
             }
-            OperatorReply::Asked => bail!(
+            OperatorReply::Asked => fail!(
+                Busy,
                 "cannot roll back {}: the attached client did not release it (the client is hung, or is not \
                  an exporter); check csnap status, or detach the volume",
                 target.volume
@@ -166,7 +169,8 @@ async fn check_space(session: &mut Session, changed: &Changed) -> anyhow::Result
     let (needed, free) = (changed.bytes(), free_bytes(session).await?);
     if needed > free {
         let (needed, free) = (size::show(needed), size::show(free));
-        bail!(
+        fail!(
+            NoSpace,
             "the rollback needs up to {needed} to preserve the current contents, but the pool has only \
              {free} free; delete snapshots, or add space"
         );

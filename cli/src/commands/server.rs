@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use csnap_proto::message::local::ToAgent;
+use serde_json::json;
 
 use super::status;
 use crate::args::ServerAction;
@@ -16,7 +17,8 @@ pub(crate) async fn run(dir: &Path, json: bool, action: ServerAction) -> anyhow:
         }
         ServerAction::Move { node } => {
             let (socket, _) = agents::any(dir).await?;
-            agents::wish(&socket, ToAgent::MoveServer { node }).await
+            agents::wish(&socket, ToAgent::MoveServer { node: node.clone() }).await?;
+            output::done(json, &json!({ "moved_to": node }))
         }
     }
 }

@@ -1,8 +1,8 @@
 //! `csnap status`: everything that the agents and the server know, also when some or all of them are away.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use csnap_proto::Name;
@@ -14,7 +14,7 @@ use csnap_storage::FREE_BYTES_UNKNOWN;
 use serde_json::{Value, json};
 
 use super::{lockd, volume};
-use crate::operator::Session;
+use crate::operator::{Session, unexpected};
 use crate::{agents, group, lockds, output, size};
 
 /// A server that serves answers within this; status does not wait for one that is being replaced.
@@ -26,18 +26,22 @@ const WATCH_EVERY: Duration = Duration::from_secs(1);
 /// What everybody said.
 pub(crate) struct Gathered {
     /// What an agent knows of lockd.
-    lockd: Option<LockdInfo>,
+    pub(crate) lockd: Option<LockdInfo>,
     /// What the lockds that are found say themselves.
-    lockds: Option<group::Gathered>,
+    pub(crate) lockds: Option<group::Gathered>,
     /// Every node that is up or has a directory; none: down.
-    nodes: BTreeMap<Name, Option<NodeInfo>>,
-    server: Option<ServerAddress>,
+    pub(crate) nodes: BTreeMap<Name, Option<NodeInfo>>,
+    /// The agents that answered, with their sockets.
+    pub(crate) answered: Vec<(Name, PathBuf)>,
+    /// Nodes whose priority follows their load.
+    auto: BTreeSet<Name>,
+    pub(crate) server: Option<ServerAddress>,
     vacancy: Option<String>,
     /// Why this user may ask no agent, if so. Then nothing is known of the nodes.
     denial: Option<String>,
     clients: Vec<(Name, ClientReport)>,
-    pool: Option<ServerStatus>,
-    volumes: Option<Vec<VolumeInfo>>,
+    pub(crate) pool: Option<ServerStatus>,
+    pub(crate) volumes: Option<Vec<VolumeInfo>>,
 }
 
 pub(crate) async fn run(dir: &Path, json: bool, watch: bool) -> anyhow::Result<()> {
@@ -45,7 +49,7 @@ pub(crate) async fn run(dir: &Path, json: bool, watch: bool) -> anyhow::Result<(
         let (mut gathered, lockds) = tokio::join!(gather(dir), ask_lockds(dir));
         if let Ok(gathered) = &mut gathered {
             gathered.lockds = lockds;
-            gathered.ask_server(dir).await;
+            gathered.ask_server().await;
         }
         let gathered = gathered?;
         if json {
@@ -73,17 +77,31 @@ async fn ask_lockds(dir: &Path) -> Option<group::Gathered> {
 
 /// Asks every agent under `dir`, all at once. An agent knows itself best; of the others it says what lockd told it.
 pub(crate) async fn gather(dir: &Path) -> anyhow::Result<Gathered> {
-    let sockets = agents::find(dir)?;
+    let mut gathered = gather_from(agents::find(dir)?).await?;
+    if let Some((_, socket)) = gathered.answered.first() {
+        let nodes = agents::details(socket).await.into_iter().flat_map(|details| details.nodes);
+        gathered.auto =
+            nodes.filter(|(_, _, details)| details.is_priority_auto).map(|(node, ..)| node).collect();
+    }
+    Ok(gathered)
+}
+
+pub(crate) async fn gather_from(sockets: Vec<agents::AgentSocket>) -> anyhow::Result<Gathered> {
     let mut nodes: BTreeMap<_, _> =
         sockets.iter().filter_map(|socket| Some((socket.node.clone()?, None))).collect();
     let asked: Vec<_> = sockets
         .into_iter()
-        .map(|socket| tokio::spawn(async move { agents::status(&socket.path).await }))
+        .map(|socket| {
+            tokio::spawn(async move { anyhow::Ok((agents::status(&socket.path).await?, socket.path)) })
+        })
         .collect();
-    let (mut statuses, mut silence, mut denial) = (Vec::new(), None, None);
+    let (mut statuses, mut answered, mut silence, mut denial) = (Vec::new(), Vec::new(), None, None);
     for answer in asked {
         match answer.await? {
-            Ok(status) => statuses.push(status),
+            Ok((status, socket)) => {
+                answered.push((status.node.clone(), socket));
+                statuses.push(status);
+            }
             Err(error) if agents::cure_for(&error) == agents::WHO_MAY => {
                 denial = Some(format!("cannot ask the agent: {error:#}; {}", agents::WHO_MAY));
             }
@@ -106,6 +124,8 @@ pub(crate) async fn gather(dir: &Path) -> anyhow::Result<Gathered> {
         lockd: statuses.iter().find_map(|status| status.lockd.clone()),
         lockds: None,
         nodes,
+        answered,
+        auto: BTreeSet::new(),
         server: newest_server(&statuses),
         vacancy: statuses
             .iter()
@@ -137,21 +157,26 @@ fn newest_server(statuses: &[AgentStatus]) -> Option<ServerAddress> {
 }
 
 impl Gathered {
-    async fn ask_server(&mut self, dir: &Path) {
+    async fn ask_server(&mut self) {
         if self.server.as_ref().is_none_or(|server| server.state != ServerState::Ready) {
             return;
         }
         let asking = async {
-            let mut session = Session::open(dir).await.ok()?;
-            let OperatorReply::Status(status) = session.request(OperatorRequest::Status).await.ok()? else {
-                return None;
-            };
-            let volumes = session.volumes().await.ok()?;
+            let mut session = Session::through_any(&self.answered)?;
+            self.ask_through(&mut session).await?;
             session.close().await;
-            Some((*status, volumes))
+            anyhow::Ok(())
         };
-        let answer = tokio::time::timeout(SERVER_WITHIN, asking).await.ok().flatten();
-        (self.pool, self.volumes) = answer.unzip();
+        // Without an answer the pool is shown as unknown.
+        let _ = tokio::time::timeout(SERVER_WITHIN, asking).await;
+    }
+
+    /// Asks the server for the pool and the volumes.
+    pub(crate) async fn ask_through(&mut self, session: &mut Session) -> anyhow::Result<()> {
+        let reply = session.request(OperatorRequest::Status).await?;
+        let OperatorReply::Status(status) = reply else { return Err(unexpected(&reply)) };
+        (self.volumes, self.pool) = (Some(session.volumes().await?), Some(*status));
+        Ok(())
     }
 
     fn json(&self) -> Value {
@@ -203,6 +228,7 @@ impl Gathered {
                 "id": id,
                 "state": if info.is_some() { "up" } else { "down" },
                 "priority": info.map(|info| info.priority),
+                "priority_auto": self.auto.contains(id),
                 "standby_ready": info.map(|info| info.standby_ready),
                 "trouble": info.and_then(|info| info.trouble.as_ref()),
                 "agent_pid": info.map(|info| info.agent_pid),
@@ -260,7 +286,7 @@ impl Gathered {
     }
 
     /// An agent that is a moment behind says so although another one knows better.
-    fn why_vacant(&self) -> Option<&str> {
+    pub(crate) fn why_vacant(&self) -> Option<&str> {
         match self.server_state() {
             "serving" => None,
             // The server's own agent knows that it is gone, and the others do not yet.
@@ -296,7 +322,7 @@ impl Gathered {
             vec![
                 id.to_string(),
                 if info.is_some() { "up" } else { "down" }.to_owned(),
-                of(|info| Some(info.priority)),
+                of(|info| Some(info.priority)) + if self.auto.contains(id) { "(auto)" } else { "" },
                 server.to_owned(),
                 of(|info| Some(info.agent_pid)),
                 of(|info| info.server_pid),
@@ -308,7 +334,8 @@ impl Gathered {
         output::table(&headings, &self.in_order().map(row).collect::<Vec<_>>())
     }
 
-    fn text(&self) -> String {
+    /// The lines about lockd, the server and the pool.
+    pub(crate) fn summary(&self) -> String {
         let lockd = self.lockd_line();
         let pool = match &self.pool {
             Some(pool) => {
@@ -329,9 +356,13 @@ impl Gathered {
                 format!("pool    unknown (the server did not answer within {} s)\n", SERVER_WITHIN.as_secs())
             }
         };
-        let server = format!("server  {}", self.server_line());
+        format!("{lockd}server  {}{pool}", self.server_line())
+    }
+
+    fn text(&self) -> String {
         format!(
-            "{lockd}{server}{pool}\n{}{}\n{}{}",
+            "{}\n{}{}\n{}{}",
+            self.summary(),
             self.nodes_table(),
             self.troubles(),
             self.volumes_table(),
@@ -374,7 +405,7 @@ impl Gathered {
     }
 }
 
-fn free_bytes(pool: &ServerStatus) -> Option<u64> {
+pub(crate) fn free_bytes(pool: &ServerStatus) -> Option<u64> {
     Some(pool.free_bytes).filter(|bytes| *bytes != FREE_BYTES_UNKNOWN)
 }
 

@@ -15,6 +15,7 @@ use csnap_proto::{ChunkSize, Name, RequestToken, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use super::content::PIECE_BYTES;
+use crate::failure::fail;
 
 const MAGIC: [u8; 8] = *b"csnapsnd";
 
@@ -114,7 +115,7 @@ impl<R: Read> Reader<R> {
         let (mut magic, mut version) = ([0; 8], [0; 4]);
         from.read_exact(&mut magic).context("the input is empty or too short")?;
         if magic != MAGIC {
-            bail!("the input is not a csnap send stream");
+            fail!(Invalid, "the input is not a csnap send stream");
         }
         from.read_exact(&mut version).context("the input is too short")?;
         let version = u32::from_le_bytes(version);
@@ -130,14 +131,14 @@ impl<R: Read> Reader<R> {
         self.from.read_exact(&mut length).context("the input is truncated")?;
         let length = usize::try_from(u32::from_le_bytes(length))?;
         if length > ITEM_BYTES_MAX {
-            bail!("the input is damaged: invalid record of {length} bytes");
+            fail!(Damaged, "the input is damaged: invalid record of {length} bytes");
         }
         let mut body = vec![0; length];
         self.from.read_exact(&mut body).context("the input is truncated")?;
         self.from.read_exact(&mut hash).context("the input is truncated")?;
         self.hash = next_hash(self.hash, &body);
         if self.hash != hash {
-            bail!("the input is damaged: hash mismatch");
+            fail!(Damaged, "the input is damaged: hash mismatch");
         }
         let body = Bytes::from(body);
         let (mut what, content) = postcard::take_from_bytes(&body).context("the input is damaged")?;

@@ -5,19 +5,22 @@
 //!
 //! Of a snapshot that follows an older one of its volume only what changed is read: the rest lies where it has just been read.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use csnap_client::{ClientConfig, RequestError, Volume};
 use csnap_proto::Name;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{ContentHash, OperatorReply, OperatorRequest, RefusalKind, SnapshotInfo};
+use csnap_proto::message::policy::PolicyRequest;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 
 use super::content::{PIECES_AT_ONCE, client_config, pieces, progress};
 use super::diff;
 use super::tree::HashTree;
+use crate::failure::fail;
 use crate::names::Named;
 use crate::operator::{Session, unexpected};
 use crate::{agents, output};
@@ -52,11 +55,7 @@ pub(crate) async fn run(dir: &Path, json: bool, targets: Vec<Named>) -> anyhow::
     let mut session = Session::open(dir).await?;
     let mut snapshots = Vec::new();
     for named in targets {
-        let target = named.resolve(dir).await?;
-        match session.request(OperatorRequest::SnapshotShow { target }).await? {
-            OperatorReply::Snapshot(snapshot) => snapshots.push(snapshot),
-            other => return Err(unexpected(&other)),
-        }
+        snapshots.push(session.snapshot(named.resolve(dir).await?).await?);
     }
     verify(session, json, snapshots).await
 }
@@ -73,7 +72,15 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
     let config = client_config(&session).await?;
     let (count, mut bad) = (snapshots.len(), 0);
     let mut before = None;
+    let marked: BTreeSet<_> = session
+        .marked()
+        .await?
+        .into_iter()
+        .filter(|marked| marked.marks.is_damaged)
+        .map(|marked| marked.snapshot)
+        .collect();
     for snapshot in snapshots {
+        let (volume, epoch) = (snapshot.volume, snapshot.epoch);
         let carried = carry_over(&mut session, before.take(), &snapshot).await;
         let tree = carried.unwrap_or_else(|| HashTree::new(snapshot.size_bytes));
         let mut reading = Reading { snapshot, tree, read_bytes: 0 };
@@ -81,7 +88,12 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
         let (target, read) = (reading.snapshot.target.to_string(), reading.read_bytes);
         // What was read wrongly, maybe only this once, must not become the hash of a snapshot that has none yet.
         before = (!matches!(verdict, Verdict::Damaged { .. })).then_some(reading);
-        bad += usize::from(matches!(verdict, Verdict::Damaged { .. } | Verdict::Unreadable(_)));
+        let is_damaged = matches!(verdict, Verdict::Damaged { .. } | Verdict::Unreadable(_));
+        bad += usize::from(is_damaged);
+        if is_damaged != marked.contains(&(volume, epoch)) {
+            // For `csnap health`. A pool that is not upgraded refuses it, and the verdict stands all the same.
+            let _ = session.policy(PolicyRequest::Verified { volume, epoch, is_damaged }).await;
+        }
         let (hash, text) = match verdict {
             Verdict::First(hash) => (Some(hash), "read for the first time".to_owned()),
             Verdict::Same(hash) => (Some(hash), "as before".to_owned()),
@@ -100,7 +112,8 @@ async fn verify(mut session: Session, json: bool, snapshots: Vec<SnapshotInfo>) 
     }
     session.close().await;
     if bad > 0 {
-        bail!(
+        fail!(
+            Damaged,
             "{bad} of {count} snapshots are damaged or cannot be read; restore the ones that you need from \
              a backup"
         );
@@ -128,7 +141,7 @@ pub(super) async fn against_recorded(
         let target = reading.snapshot.target.clone();
         match look(session, &config, &mut reading).await? {
             Verdict::First(_) | Verdict::Same(_) => verified += 1,
-            Verdict::Damaged { .. } => bail!("{target} does not match its recorded hash"),
+            Verdict::Damaged { .. } => fail!(Damaged, "{target} does not match its recorded hash"),
             Verdict::Unreadable(error) => return Err(error.context(format!("cannot read {target}"))),
             Verdict::Gone => continue,
         }

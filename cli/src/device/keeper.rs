@@ -14,6 +14,7 @@ use super::negotiate::{self, Export};
 use super::netlink::{Connect, Driver};
 use super::{Device, Kept, Remote};
 use crate::args::DeviceShape;
+use crate::failure::fail;
 
 /// What it says when the device is there.
 pub(super) const CONNECTED: &str = "connected\n";
@@ -52,7 +53,7 @@ pub(crate) fn keep(remote: &Remote, path: &Path, shape: DeviceShape) -> anyhow::
     let mut driver = Driver::open()?;
     if device.is_connected() {
         let by = device.keeper().map(|kept| format!(" to {}", kept.uri)).unwrap_or_default();
-        bail!("{} is already connected{by}", path.display());
+        fail!(Busy, "{} is already connected{by}", path.display());
     }
     let kept = Kept { pid: std::process::id(), uri: remote.uri().to_owned() };
     let (sockets, export) = connect_all(remote, shape.connections)?;

@@ -25,6 +25,7 @@ pub(crate) use keeper::keep;
 pub(crate) use remote::Remote;
 
 use crate::args::DeviceShape;
+use crate::failure::fail;
 use crate::output;
 use netlink::Driver;
 
@@ -139,14 +140,14 @@ fn may_configure_devices() -> bool {
 pub(crate) fn detach(path: &Path) -> anyhow::Result<()> {
     let device = Device::at(path)?;
     if !device.is_connected() {
-        bail!("{} is not connected", path.display());
+        fail!(NotFound, "{} is not connected", path.display());
     }
     let held = std::fs::File::options().read(true).custom_flags(exclusively()).open(path);
     if held.is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy) {
-        bail!("{} is in use: unmount it first", path.display());
+        fail!(Busy, "{} is in use: unmount it first", path.display());
     }
     if let Some(pid) = device.user() {
-        bail!("{} is open in process {pid}: stop that process first", path.display());
+        fail!(Busy, "{} is open in process {pid}: stop that process first", path.display());
     }
     let keeper = device.keeper();
     Driver::open()?.disconnect(device.0).with_context(|| format!("cannot disconnect {}", path.display()))?;

@@ -6,12 +6,13 @@ use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use csnap_proto::limits::VALUE_BLOCK_BYTES_MAX;
 use csnap_proto::message::lock::ValueChange;
 use serde_json::{Value, json};
 
 use crate::args::lock::NewValue;
+use crate::failure::fail;
 
 /// Characters of a value that a line for people shows.
 const SHOWN_MAX: usize = 64;
@@ -69,7 +70,7 @@ pub(super) fn read(path: &Path, most: usize, what: &str) -> anyhow::Result<Vec<u
     };
     taken.with_context(|| shown.clone())?;
     if bytes.len() > most {
-        bail!("{shown} exceeds the limit of {most} bytes for {what}");
+        fail!(Invalid, "{shown} exceeds the limit of {most} bytes for {what}");
     }
     Ok(bytes)
 }
@@ -78,7 +79,7 @@ pub(super) fn read(path: &Path, most: usize, what: &str) -> anyhow::Result<Vec<u
 pub(super) fn given(value: &OsStr, most: usize, what: &str) -> anyhow::Result<Vec<u8>> {
     let bytes = value.as_bytes();
     if bytes.len() > most {
-        bail!("the value has {} bytes; the limit for {what} is {most}", bytes.len());
+        fail!(Invalid, "the value has {} bytes; the limit for {what} is {most}", bytes.len());
     }
     Ok(bytes.to_vec())
 }

@@ -12,6 +12,7 @@ use super::bytes::{self, quoted, shown};
 use super::run;
 use super::session::{LEASE, Place, Session, unexpected};
 use crate::args::kv::KvPut;
+use crate::failure::{Code, Failure, fail};
 use crate::output;
 
 /// `csnap kv get`
@@ -19,7 +20,7 @@ pub(super) async fn get(place: &Place, json: bool, key: String) -> anyhow::Resul
     match once(place, "get", KeyOp::Get { key: key.clone() }).await? {
         KeyReply::Found(Some(view)) if json => output::json(&key_json(&view)),
         KeyReply::Found(Some(view)) => output::bytes(&view.value),
-        KeyReply::Found(None) => bail!("{} does not exist", shown(&key)),
+        KeyReply::Found(None) => fail!(NotFound, "{} does not exist", shown(&key)),
         reply => Err(unexpected(&LockReply::Key(reply))),
     }
 }
@@ -43,7 +44,7 @@ pub(super) async fn put(place: &Place, json: bool, put: KvPut) -> anyhow::Result
     match once(place, "put", op).await? {
         KeyReply::Done { version } if json => output::json(&json!({ "key": put.key, "version": version.0 }))?,
         KeyReply::Done { version } => output::print(&format!("version {version}\n"))?,
-        KeyReply::Conflict { version } => bail!(conflict(&put.key, expect, version)),
+        KeyReply::Conflict { version } => bail!(refusal(&put.key, expect, version)),
         reply => return Err(unexpected(&LockReply::Key(reply))),
     }
     Ok(0)
@@ -55,13 +56,15 @@ pub(super) async fn delete(
     json: bool,
     key: String,
     if_version: Option<u64>,
+    if_exists: bool,
 ) -> anyhow::Result<()> {
     let expect = if_version.map_or(Expect::Any, |version| Expect::Version(Revision(version)));
     match once(place, "delete", KeyOp::Delete { key: key.clone(), expect }).await? {
         KeyReply::Done { version } if json => output::json(&json!({ "key": key, "revision": version.0 })),
         KeyReply::Done { .. } => Ok(()),
-        KeyReply::Found(_) => bail!("{} does not exist", shown(&key)),
-        KeyReply::Conflict { version } => bail!(conflict(&key, expect, version)),
+        KeyReply::Found(_) if if_exists => output::done(json, &json!({ "key": key, "revision": null })),
+        KeyReply::Found(_) => fail!(NotFound, "{} does not exist", shown(&key)),
+        KeyReply::Conflict { version } => bail!(refusal(&key, expect, version)),
         reply => Err(unexpected(&LockReply::Key(reply))),
     }
 }
@@ -124,6 +127,10 @@ async fn once(place: &Place, verb: &str, op: KeyOp) -> anyhow::Result<KeyReply> 
         LockReply::Key(reply) => Ok(reply),
         reply => Err(unexpected(&reply)),
     }
+}
+
+fn refusal(key: &str, expect: Expect, version: Option<Revision>) -> Failure {
+    Failure(if version.is_some() { Code::Exists } else { Code::NotFound }, conflict(key, expect, version))
 }
 
 /// Why a key was not changed.

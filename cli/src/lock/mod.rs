@@ -24,6 +24,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use serde_json::json;
 
 use self::owned::Request;
 use self::session::Place;
@@ -36,18 +37,18 @@ use crate::{lockds, output};
 pub(crate) fn run(dir: &Path, json: bool, lock: Lock) -> ExitCode {
     // A command of the user's has statuses of its own: csnap's failures must not look like them.
     let is_run = matches!(lock.action, LockAction::Run(_) | LockAction::Guard(_) | LockAction::Exec { .. });
-    ended(block_on(dispatch(dir, json, lock)), if is_run { run::FAILED } else { 1 })
+    ended(json, block_on(dispatch(dir, json, lock)), if is_run { run::FAILED } else { 1 })
 }
 
 /// `csnap kv …`
 pub(crate) fn run_kv(dir: &Path, json: bool, kv: Kv) -> ExitCode {
     let is_run = matches!(&kv.action, KvAction::Put(put) if put.ephemeral);
-    ended(block_on(dispatch_kv(dir, json, kv)), if is_run { run::FAILED } else { 1 })
+    ended(json, block_on(dispatch_kv(dir, json, kv)), if is_run { run::FAILED } else { 1 })
 }
 
-fn ended(result: anyhow::Result<u8>, failed: u8) -> ExitCode {
+fn ended(json: bool, result: anyhow::Result<u8>, failed: u8) -> ExitCode {
     ExitCode::from(result.unwrap_or_else(|error| {
-        output::error(&error);
+        output::error(json, &error);
         failed
     }))
 }
@@ -77,7 +78,11 @@ async fn dispatch(dir: &Path, json: bool, Lock { at, space, action }: Lock) -> a
         LockAction::Convert { name, mode, owned: owner, value, patience } => {
             owned(name, owner).convert(mode, &value, &patience).await?;
         }
-        LockAction::Release { name, owned: owner, value } => owned(name, owner).release(&value).await?,
+        LockAction::Release { name, owned: owner, value } => {
+            let released = json!({ "released": name });
+            owned(name, owner).release(&value).await?;
+            output::done(json, &released)?;
+        }
         LockAction::List { orphans } => show::list(place, json, orphans).await?,
         LockAction::Show { name } => show::show(place, json, name).await?,
         LockAction::Watch(LockWatch { name, key, prefix, members: _ }) => {
@@ -95,7 +100,9 @@ async fn dispatch_kv(dir: &Path, json: bool, Kv { at, space, action }: Kv) -> an
     match action {
         KvAction::Get { key } => kv::get(place, json, key).await?,
         KvAction::Put(put) => return kv::put(place, json, put).await,
-        KvAction::Delete { key, if_version } => kv::delete(place, json, key, if_version).await?,
+        KvAction::Delete { key, if_version, if_exists } => {
+            kv::delete(place, json, key, if_version, if_exists).await?
+        }
         KvAction::List { prefix } => kv::list(place, json, prefix).await?,
         KvAction::Watch(KvWatch { key, prefix }) => {
             let what =

@@ -19,6 +19,7 @@ use super::session::{LEASE, Place, Session, unexpected};
 use super::show::value_json;
 use super::who::{in_the_way, mode_name};
 use crate::args::lock::{NewValue, Owned, Patience};
+use crate::failure::fail;
 use crate::output;
 
 /// Between two looks at what an earlier life of the owner waits for.
@@ -85,7 +86,7 @@ impl Request<'_> {
                 }
                 // An earlier command waited for it and died: its session ends, or it is granted, and adopted.
                 Some(_) if patience.no_wait || until.is_reached() => {
-                    bail!(self.not_free(session).await?);
+                    fail!(Busy, "{}", self.not_free(session).await?);
                 }
                 Some(_) => tokio::select! {
                     () = tokio::time::sleep(LOOK_AGAIN) => {}
@@ -98,7 +99,7 @@ impl Request<'_> {
         let op = LockOp::Lock { resource, mode, flags: flags(patience), owner };
         match obtain(session, op, until, interrupts).await? {
             Obtained::Granted(lock, value) => Ok(Taken { lock, value, adopted: false }),
-            Obtained::NotFree => bail!(self.not_free(session).await?),
+            Obtained::NotFree => fail!(Busy, "{}", self.not_free(session).await?),
             Obtained::Interrupted(_) => bail!(INTERRUPTED),
         }
     }
@@ -120,7 +121,7 @@ impl Request<'_> {
             let op = LockOp::Convert { lock: had.lock, mode, flags: flags(patience), value: change };
             match obtain(&mut session, op, Until::new(patience), &mut interrupts).await? {
                 Obtained::Granted(lock, value) => anyhow::Ok((lock, value)),
-                Obtained::NotFree => bail!(self.not_free(&session).await?),
+                Obtained::NotFree => fail!(Busy, "{}", self.not_free(&session).await?),
                 Obtained::Interrupted(_) => bail!(INTERRUPTED),
             }
         };
@@ -172,7 +173,7 @@ impl Request<'_> {
             Some(LockRow { lock, mode: Some(_), .. }) => {
                 granted(session.ask(LockOp::Adopt { lock, owner: file.owner }).await?)
             }
-            _ => bail!("the owner in {} has no lock on {}", file.path(), self.name),
+            _ => fail!(NotFound, "the owner in {} has no lock on {}", file.path(), self.name),
         }
     }
 

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::layout::{LockdDir, NodeDir};
-use super::tell_once;
+use super::{log, tell_once};
 use crate::{binary, daemon, output};
 
 /// A child that stays up this long starts again without waiting when it ends.
@@ -31,11 +31,11 @@ const FAILURES_HOPELESS: u32 = 6;
 const STOP_WITHIN: Duration = Duration::from_secs(4);
 
 /// What is run.
-pub(super) struct Program {
-    name: String,
-    daemon: &'static str,
-    config: PathBuf,
-    log: PathBuf,
+pub(crate) struct Program {
+    pub(crate) name: String,
+    pub(crate) daemon: &'static str,
+    pub(crate) config: PathBuf,
+    pub(crate) log: PathBuf,
 }
 
 impl Program {
@@ -85,7 +85,7 @@ async fn relay(name: String, errors: ChildStdout) {
 }
 
 /// A daemon that is kept running until it is asked to stop.
-pub(super) struct Supervised {
+pub(crate) struct Supervised {
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
     /// How often in a row it has ended soon after its start.
@@ -93,7 +93,8 @@ pub(super) struct Supervised {
 }
 
 impl Supervised {
-    pub(super) fn start(program: Program) -> Self {
+    pub(crate) fn start(program: Program) -> Self {
+        tokio::spawn(log::keep_bounded(program.log.clone()));
         let ((stop, stopping), failures) = (watch::channel(false), Arc::default());
         Self { stop, task: tokio::spawn(keep(program, stopping, Arc::clone(&failures))), failures }
     }

@@ -5,10 +5,11 @@
 //! data; killed at any moment, it leaves nothing running (every child is tied to it) and nothing that the next `up`
 //! does not clean.
 
-mod child;
+pub(crate) mod child;
 mod first;
 mod grow;
 mod layout;
+mod log;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,7 +25,7 @@ use child::{Program, Supervised};
 use layout::Layout;
 
 /// An exporter that has not ended by then is left to end with us.
-const EXPORTERS_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const EXPORTERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Most messages that are remembered as told; then all may be told again.
 const TOLD_MAX: usize = 256;
@@ -105,7 +106,7 @@ async fn stop_exporters(layout: &Layout) {
     }
 }
 
-async fn stop_all(children: Vec<Supervised>) {
+pub(crate) async fn stop_all(children: Vec<Supervised>) {
     children.iter().for_each(Supervised::ask_to_stop);
     for child in children {
         child.stopped().await;

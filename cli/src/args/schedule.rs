@@ -1,0 +1,63 @@
+//! The command line of `csnap schedule`.
+
+use clap::builder::RangedI64ValueParser;
+use clap::{Subcommand, value_parser};
+use csnap_proto::message::policy::{EVERY_MS, KEEP_MAX};
+use csnap_proto::{Name, quantity};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Schedule {
+    /// Snapshot volumes at an interval, and delete the old snapshots.
+    ///
+    /// The volumes are snapshotted at one instant, as VOL@auto-DATE-TIME. A volume has at most one schedule: this command
+    /// replaces an earlier one, and applies the new counts to the snapshots that it took. Intervals, days, weeks and months
+    /// are aligned to UTC, and weeks begin on Monday. A snapshot stays while any count covers it, and while it is attached,
+    /// cloned or held.
+    Set {
+        /// Volumes to snapshot together; at most 1024.
+        #[arg(required = true)]
+        volumes: Vec<Name>,
+        /// The interval, such as 15m, 1h or 1d; from 1s to 366d.
+        #[arg(long, value_name = "DURATION", value_parser = parse_every)]
+        every: u64,
+        /// Keep the newest N snapshots; 1 to 10000.
+        #[arg(long, value_name = "N", value_parser = count(1))]
+        keep: u32,
+        /// Also keep the first snapshot of each of the last N days.
+        #[arg(long, value_name = "N", default_value_t = 0, value_parser = count(0))]
+        keep_daily: u32,
+        /// Also keep the first snapshot of each of the last N weeks.
+        #[arg(long, value_name = "N", default_value_t = 0, value_parser = count(0))]
+        keep_weekly: u32,
+        /// Also keep the first snapshot of each of the last N months.
+        #[arg(long, value_name = "N", default_value_t = 0, value_parser = count(0))]
+        keep_monthly: u32,
+    },
+    /// List schedules, with their last and next runs.
+    #[command(visible_alias = "ls")]
+    List,
+    /// Take volumes out of their schedules.
+    ///
+    /// Their snapshots stay, and no later schedule deletes them.
+    #[command(visible_alias = "rm")]
+    Remove {
+        /// Volumes to stop snapshotting.
+        #[arg(required = true)]
+        volumes: Vec<Name>,
+        /// Skip a volume that has no schedule.
+        #[arg(long)]
+        if_exists: bool,
+    },
+}
+
+fn count(least: i64) -> RangedI64ValueParser<u32> {
+    value_parser!(u32).range(least..=i64::from(KEEP_MAX))
+}
+
+/// Milliseconds.
+fn parse_every(text: &str) -> Result<u64, String> {
+    let millis = u64::try_from(quantity::duration(text)?.as_millis()).ok();
+    millis
+        .filter(|millis| EVERY_MS.contains(millis))
+        .ok_or_else(|| "the interval must be from 1s to 366d".to_owned())
+}

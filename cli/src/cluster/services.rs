@@ -1,0 +1,190 @@
+//! Starts an installed node's daemons: through systemd, or under a supervisor of our own where there is none.
+
+use std::fs::{DirBuilder, File};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::Context;
+use csnap_proto::message::local::ToAgent;
+use csnap_transport::Account;
+use tokio::time::{Instant, sleep};
+
+use super::install::write_unless_present;
+use crate::failure::fail;
+use crate::installed::Installed;
+use crate::up::child::{Program, Supervised};
+use crate::{agents, binary, daemon, lockds, output, up};
+
+/// As in `packaging/csnap.sysusers`.
+const USER: &str = "csnap";
+pub(super) const NBD_GROUP: &str = "csnap-nbd";
+
+/// The package's own files, for a binary that was installed without the package.
+const SYSUSERS: &str = include_str!("../../../packaging/csnap.sysusers");
+const UNITS: [(&str, &str); 2] = [
+    ("csnap-lockd.service", include_str!("../../../packaging/csnap-lockd.service")),
+    ("csnap-agent.service", include_str!("../../../packaging/csnap-agent.service")),
+];
+const PACKAGED_BINARY: &str = "/usr/bin/csnap";
+
+const STARTS_WITHIN: Duration = Duration::from_secs(10);
+
+pub(super) enum Manager {
+    Systemd,
+    /// With the root of the installation.
+    Supervisor(PathBuf),
+}
+
+impl Manager {
+    pub(super) fn choose(root: Option<&Path>) -> anyhow::Result<Self> {
+        if root.is_some() || !sd_notify::booted().unwrap_or(false) {
+            return Ok(Self::Supervisor(std::path::absolute(root.unwrap_or(Path::new("/")))?));
+        }
+        let binary = binary::path()?;
+        if binary
+            .ancestors()
+            .any(|path| path.metadata().is_ok_and(|found| found.permissions().mode() & 0o001 == 0))
+        {
+            fail!(
+                Denied,
+                "the user {USER} cannot run {}; copy it to /usr/local/bin, and run that copy",
+                binary.display()
+            );
+        }
+        Ok(Self::Systemd)
+    }
+
+    pub(super) fn root(&self) -> &Path {
+        match self {
+            Self::Systemd => Path::new("/"),
+            Self::Supervisor(root) => root,
+        }
+    }
+
+    /// The user and the group that the daemons run as, created if need be. `None` if they run as the caller.
+    pub(super) fn account(&self) -> anyhow::Result<Option<(u32, u32)>> {
+        let Self::Systemd = self else { return Ok(None) };
+        let lines = SYSUSERS.lines().filter(|line| !line.starts_with('#'));
+        must_run(Command::new("systemd-sysusers").arg("--inline").args(lines))?;
+        let account = Account::Name(USER.to_owned());
+        account.uid().and_then(|uid| Ok(Some((uid, account.gid()?)))).map_err(anyhow::Error::msg)
+    }
+
+    /// Starts those that do not run yet, and says how.
+    pub(super) async fn start(&self, daemons: &[&str], pool: &str) -> anyhow::Result<String> {
+        match self {
+            Self::Systemd => start_units(daemons, pool).map(|()| "with systemd".to_owned()),
+            Self::Supervisor(root) => start_supervisor(root).await,
+        }
+    }
+}
+
+fn start_units(daemons: &[&str], pool: &str) -> anyhow::Result<()> {
+    let dir = Path::new("/etc/systemd/system");
+    let quoted =
+        |text: &str| format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%"));
+    for (name, text) in UNITS.iter().filter(|(name, _)| !Path::new("/lib/systemd/system").join(name).exists())
+    {
+        write_unless_present(
+            &dir.join(name),
+            &text.replace(PACKAGED_BINARY, &quoted(&binary::path()?.to_string_lossy())),
+            0o644,
+            None,
+        )?;
+    }
+    let drop_ins = dir.join("csnap-agent.service.d");
+    std::fs::create_dir_all(&drop_ins)?;
+    write_unless_present(
+        &drop_ins.join("pool.conf"),
+        &format!("[Unit]\nRequiresMountsFor={}\n", quoted(pool)),
+        0o644,
+        None,
+    )?;
+    must_run(Command::new("systemctl").arg("daemon-reload"))?;
+    must_run(
+        Command::new("systemctl")
+            .args(["enable", "--now"])
+            .args(daemons.iter().map(|daemon| format!("csnap-{daemon}"))),
+    )
+}
+
+fn must_run(command: &mut Command) -> anyhow::Result<()> {
+    let program = command.get_program().display().to_string();
+    let output = command.output().with_context(|| format!("cannot run {program}"))?;
+    anyhow::ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+async fn start_supervisor(root: &Path) -> anyhow::Result<String> {
+    let layout = Installed::under(root);
+    for (dir, mode) in [(&layout.run, 0o755), (&layout.state, 0o700), (&layout.logs, 0o750)] {
+        dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(mode)
+            .create(dir)
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+    }
+    // A second supervisor exits at once.
+    let mut supervisor = Command::new(binary::path()?);
+    supervisor
+        .args(["cluster", "supervise"])
+        .arg(root)
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    tokio::process::Command::from(supervisor).spawn().context("cannot start the supervisor")?;
+    let (until, pid_file) = (
+        Instant::now() + STARTS_WITHIN,
+        output::quoted(&layout.run.join("supervisor.pid").to_string_lossy()),
+    );
+    loop {
+        let lockd_listens = !layout.config.join("lockd.toml").exists()
+            || lockds::read(&layout.state.join("lockd/address")).is_some();
+        if lockd_listens && agents::status(&layout.run.join("agent.sock")).await.is_ok() {
+            return Ok(format!("in the background, until the next reboot or kill $(cat {pid_file})"));
+        }
+        if Instant::now() > until {
+            fail!(
+                Unavailable,
+                "the daemons did not start, and are being retried; see the logs in {}, or stop them with kill $(cat {pid_file})",
+                layout.logs.display()
+            );
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Keeps the daemons running until SIGTERM, as `csnap up` does.
+pub(crate) fn supervise(root: &Path) -> anyhow::Result<()> {
+    // It fails only if this process has left its terminal already.
+    let _ = rustix::process::setsid();
+    let layout = Installed::under(root);
+    let mut pid_file = File::options().append(true).create(true).open(layout.run.join("supervisor.pid"))?;
+    pid_file.try_lock().context("another supervisor is running")?;
+    pid_file.set_len(0)?;
+    writeln!(pid_file, "{}", std::process::id())?;
+    daemon::block_on(async {
+        let shutdown = daemon::shutdown()?;
+        let start = |daemon: &'static str| {
+            let config = layout.config.join(format!("{daemon}.toml"));
+            let log = layout.logs.join(format!("{daemon}.log"));
+            Vec::from_iter(
+                config
+                    .exists()
+                    .then(|| Supervised::start(Program { name: daemon.to_owned(), daemon, config, log })),
+            )
+        };
+        let (lockd, agent) = (start("lockd"), start("agent"));
+        shutdown.await;
+        let _ =
+            agents::ask(&layout.run.join("agent.sock"), ToAgent::StopExporter, up::EXPORTERS_WITHIN).await;
+        up::stop_all(agent).await;
+        up::stop_all(lockd).await;
+        Ok(())
+    })
+}

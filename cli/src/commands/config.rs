@@ -1,0 +1,84 @@
+//! `csnap config check`: what a daemon checks of its file at startup, without the daemon.
+
+use std::io::Read;
+use std::path::Path;
+
+use anyhow::Context;
+use csnap_agent::NodeConfig;
+use csnap_lockd::shell::LockdConfig;
+use csnap_proto::{Caller, Role};
+use csnap_storage::posix::directory;
+use csnap_transport::{Tls, TlsConfig};
+use serde_json::json;
+
+use crate::failure::{Code, Failure, fail};
+use crate::hosts::Hosts;
+use crate::{daemon, output};
+
+/// The longest configuration file or bundle.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+pub(crate) fn run(file: &Path, json: bool) -> anyhow::Result<()> {
+    let daemon = check(file)?;
+    if json {
+        output::json(&json!({ "file": file.display().to_string(), "daemon": daemon, "valid": true }))
+    } else {
+        output::print(&format!("{}: valid for csnap {daemon}\n", file.display()))
+    }
+}
+
+/// Returns the daemon that the file is for.
+pub(crate) fn check(file: &Path) -> anyhow::Result<&'static str> {
+    let text = read(file)?;
+    let has_key =
+        |key: &str| text.lines().any(|line| line.split_once('=').is_some_and(|(name, _)| name.trim() == key));
+    let is_lockd = (has_key("listen") || has_key("dir")) && !has_key("pool");
+    let checked = Hosts::default()
+        .resolve_in(&text, file)
+        .and_then(|text| if is_lockd { check_lockd(&text, file) } else { check_agent(&text, file) });
+    checked.map_err(|error| Failure(Code::Invalid, output::one_line(&error)).into())
+}
+
+/// A small text file.
+pub(crate) fn read(file: &Path) -> anyhow::Result<String> {
+    let mut text = String::new();
+    let read =
+        std::fs::File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
+    if read.with_context(|| format!("cannot read {}", file.display()))? as u64 > FILE_BYTES_MAX {
+        fail!(Invalid, "{} is longer than the limit of {FILE_BYTES_MAX} bytes", file.display());
+    }
+    Ok(text)
+}
+
+fn check_lockd(text: &str, file: &Path) -> anyhow::Result<&'static str> {
+    let config = LockdConfig::parse(text, file)?;
+    check_certificate(config.tls.as_ref(), |own| own.role == Role::Lockd)
+        .with_context(|| format!("{}: [tls]", file.display()))?;
+    Ok("lockd")
+}
+
+fn check_agent(text: &str, file: &Path) -> anyhow::Result<&'static str> {
+    let (config, at) = (NodeConfig::parse(text, file)?, file.display());
+    daemon::local_access(&config).with_context(|| at.to_string())?;
+    check_certificate(config.tls.as_ref(), |own| own.role == Role::Node && own.name == config.node)
+        .with_context(|| format!("{at}: [tls]"))?;
+    check_certificate(config.nbd_tls.as_ref(), |_| true).with_context(|| format!("{at}: [nbd_tls]"))?;
+    if config.etcd.is_some() && !cfg!(feature = "etcd") {
+        fail!(Invalid, "{at}: this csnap was built without etcd; build it with --features etcd");
+    }
+    if !directory::exists(&config.pool) {
+        output::note(format_args!("warning: the pool {} does not exist on this host", config.pool.display()));
+    }
+    Ok("agent")
+}
+
+fn check_certificate(config: Option<&TlsConfig>, fits: impl Fn(&Caller) -> bool) -> anyhow::Result<()> {
+    let Some(config) = config else { return Ok(()) };
+    let own = Tls::load(config).map_err(anyhow::Error::msg)?.own().caller;
+    anyhow::ensure!(
+        fits(&own),
+        "{} is for {own}, not for this daemon; see csnap cert",
+        config.cert.display()
+    );
+    Ok(())
+}

@@ -1,0 +1,86 @@
+//! `csnap volume tree`: volumes, their snapshots, and the clones of those.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use csnap_proto::message::volume::Head;
+use csnap_proto::{Name, Target};
+use serde_json::json;
+
+use super::snapshot::utc;
+use super::volume::layout_of;
+use crate::operator::Session;
+use crate::{output, size};
+
+/// A volume or snapshot, with what the tree says of it.
+type Entry = (Target, String);
+
+pub(crate) async fn run(dir: &Path, json: bool, root: Option<Name>) -> anyhow::Result<()> {
+    let mut session = Session::open(dir).await?;
+    if let Some(name) = &root {
+        session.volume(name).await?;
+    }
+    let (volumes, snapshots) = (session.volumes().await?, session.snapshots(None).await?);
+    session.close().await;
+
+    let mut children: BTreeMap<Option<Target>, Vec<Entry>> = BTreeMap::new();
+    for volume in &volumes {
+        let parent = if let Head::Thin { clone_of, .. } = &volume.head { clone_of.clone() } else { None };
+        let is_root = root.as_ref().map_or(parent.is_none(), |root| *root == volume.name);
+        if is_root || parent.is_some() {
+            let entry = (
+                Target { volume: volume.name.clone(), snapshot: None },
+                format!("{} {}", size::show(volume.size_bytes), layout_of(volume)),
+            );
+            children.entry(parent.filter(|_| !is_root)).or_default().push(entry);
+        }
+    }
+    for snapshot in snapshots {
+        let volume = Target { volume: snapshot.target.volume.clone(), snapshot: None };
+        children.entry(Some(volume)).or_default().push((snapshot.target, utc(snapshot.created)));
+    }
+
+    let lines = walk(&children);
+    if json {
+        return output::json(&lines.map(|line| json!({ "name": line.entry.0.to_string(), "parent": line.parent.map(Target::to_string), "depth": line.depth })).collect());
+    }
+    lines.into_iter().try_for_each(|Line { entry: (target, about), branches, .. }| {
+        let name =
+            target.snapshot.as_ref().map_or_else(|| target.to_string(), |snapshot| format!("@{snapshot}"));
+        output::print(&format!("{branches}{name}  {about}\n"))
+    })
+}
+
+struct Line<'a> {
+    entry: &'a Entry,
+    parent: Option<&'a Target>,
+    depth: usize,
+    /// What is drawn before the name.
+    branches: String,
+}
+
+/// Depth first. Clones nest to any depth, so there is no recursion, and the JSON is flat.
+fn walk(children: &BTreeMap<Option<Target>, Vec<Entry>>) -> impl Iterator<Item = Line<'_>> {
+    let below =
+        |parent: Option<&Target>| children.get(&parent.cloned()).map_or(&[][..], Vec::as_slice).iter();
+    let mut path = vec![(None, below(None))];
+    std::iter::from_fn(move || {
+        loop {
+            let (parent, siblings) = path.last_mut()?;
+            let (parent, Some(entry)) = (*parent, siblings.next()) else {
+                path.pop();
+                continue;
+            };
+            let depth = path.len() - 1;
+            let branch = |level: usize| match (level == depth, path[level].1.len() > 0) {
+                (true, true) => "├─ ",
+                (true, false) => "└─ ",
+                (false, true) => "│  ",
+                (false, false) => "   ",
+            };
+            let branches = (1..=depth).map(branch).collect();
+            path.push((Some(&entry.0), below(Some(&entry.0))));
+            return Some(Line { entry, parent, depth, branches });
+        }
+    })
+}

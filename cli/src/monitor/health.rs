@@ -1,0 +1,335 @@
+//! `csnap health`: what is wrong, and the cure for each problem.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use csnap_proto::message::local::NodeInfo;
+use csnap_proto::message::operate::VolumeInfo;
+use csnap_proto::message::policy::ScheduleInfo;
+use serde::Serialize;
+use serde_json::json;
+
+use super::{Observation, Site};
+use crate::commands::{lockd, schedule, status};
+use crate::{output, size};
+
+/// A cluster without a server gets this long to finish a failover before it counts as down.
+const FAILOVER_WITHIN: Duration = Duration::from_secs(3);
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
+
+/// A pool is nearly full with less than this share of its space, or fewer than this many bytes, free.
+const FREE_PERCENT_MIN: u64 = 10;
+const FREE_BYTES_MIN: u64 = 1 << 30;
+
+const DAY_SECONDS: i64 = 86_400;
+const CERTIFICATE_DAYS_MIN: i64 = 30;
+
+/// A request that the storage failed is reported for this long.
+const FAILURE_SECONDS: u64 = 900;
+
+/// Its number is the exit status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Severity {
+    Ok = 0,
+    Warning = 1,
+    Down = 2,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Problem {
+    pub(super) check: &'static str,
+    pub(super) severity: Severity,
+    pub(super) message: String,
+    cure: String,
+}
+
+/// What a check finds: the severity, what is wrong, and the cure.
+type Finding = (Severity, String, String);
+
+type Check = fn(&Observation) -> Vec<Finding>;
+
+/// Scripts and alert rules use these names.
+pub(super) const CHECKS: [(&str, Check); 11] = [
+    ("server", server),
+    ("standby", standby),
+    ("quorum", quorum),
+    ("nodes", nodes),
+    ("exporter", exporter),
+    ("writers", writers),
+    ("space", space),
+    ("damage", damage),
+    ("certificates", certificates),
+    ("schedules", schedules),
+    ("versions", versions),
+];
+
+pub(crate) async fn run(dir: &Path, json: bool) -> anyhow::Result<ExitCode> {
+    let problems = match look(dir).await {
+        Ok(seen) => problems(&seen),
+        Err(error) => vec![Problem {
+            check: "server",
+            severity: Severity::Down,
+            message: output::one_line(&error),
+            cure: "start the agent".to_owned(),
+        }],
+    };
+    let worst = problems.iter().map(|problem| problem.severity).max().unwrap_or(Severity::Ok);
+    if json {
+        output::json(&json!({ "status": worst, "problems": problems }))?;
+    } else if problems.is_empty() {
+        output::print("ok\n")?;
+    } else {
+        output::print(
+            &problems
+                .iter()
+                .map(|problem| format!("{}; {}\n", problem.line(), problem.cure))
+                .collect::<String>(),
+        )?;
+    }
+    Ok(ExitCode::from(worst as u8))
+}
+
+async fn look(dir: &Path) -> anyhow::Result<Observation> {
+    let (site, until) = (Site::under(dir)?, tokio::time::Instant::now() + FAILOVER_WITHIN);
+    loop {
+        let seen = site.observe().await?;
+        if seen.cluster.pool.is_some() || seen.local.is_empty() || tokio::time::Instant::now() >= until {
+            return Ok(seen);
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+}
+
+impl Problem {
+    pub(super) fn line(&self) -> String {
+        let severity = if self.severity == Severity::Down { "DOWN" } else { "WARNING" };
+        format!("{severity} {}: {}", self.check, self.message.replace(char::is_control, " "))
+    }
+}
+
+/// The worst first.
+pub(super) fn problems(seen: &Observation) -> Vec<Problem> {
+    let found = CHECKS.into_iter().flat_map(|(check, find)| {
+        find(seen).into_iter().map(move |(severity, message, cure)| Problem {
+            check,
+            severity,
+            message,
+            cure,
+        })
+    });
+    let mut found: Vec<Problem> = found.collect();
+    found.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    found
+}
+
+fn warning(message: impl Into<String>, cure: impl Into<String>) -> Finding {
+    (Severity::Warning, message.into(), cure.into())
+}
+
+fn server(seen: &Observation) -> Vec<Finding> {
+    let (message, cure) = match seen.cluster.why_vacant() {
+        Some(why) => (format!("no server: {why}"), "see csnap status and the agents' logs"),
+        None if seen.cluster.pool.is_none() => (
+            "the server does not answer".to_owned(),
+            "check its node's storage, or run csnap server move NODE",
+        ),
+        None => return Vec::new(),
+    };
+    vec![(Severity::Down, message, cure.to_owned())]
+}
+
+pub(super) fn standbys(seen: &Observation) -> usize {
+    let serving = seen.cluster.server.as_ref().map(|server| &server.node);
+    let is_ready = |(node, info): &(_, &Option<NodeInfo>)| {
+        Some(*node) != serving && info.as_ref().is_some_and(|info| info.standby_ready && info.priority > 0)
+    };
+    seen.cluster.nodes.iter().filter(is_ready).count()
+}
+
+fn standby(seen: &Observation) -> Vec<Finding> {
+    let Some(server) = &seen.cluster.server else { return Vec::new() };
+    // One node whose server no other host can reach was never meant to have a standby.
+    let is_alone = seen.cluster.nodes.len() == 1
+        && server.tcp.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
+    let cure = "start another node's agent, and give it a priority above 0";
+    Vec::from_iter(
+        (!is_alone && standbys(seen) == 0)
+            .then(|| warning(format!("no standby can take over from {}", server.node), cure)),
+    )
+}
+
+fn quorum(seen: &Observation) -> Vec<Finding> {
+    let lost = "lockd has no quorum, so no server can take over";
+    let restore = "start a majority of the lockds; see csnap lockd show";
+    Vec::from_iter(match &seen.cluster.lockds {
+        Some(lockds)
+            if lockds.leader().is_none() || 2 * lockd::voters(lockds).0 <= lockd::voters(lockds).1 =>
+        {
+            Some(warning(format!("{lost}: {}", lockd::summary(lockds)), restore))
+        }
+        Some(lockds) if lockd::voters(lockds).0 < lockd::voters(lockds).1 => Some(warning(
+            format!("a lockd is down: {}", lockd::summary(lockds)),
+            "start it, or run csnap lockd remove NODE",
+        )),
+        None if seen.cluster.lockd.is_none() && !seen.local.is_empty() => Some(warning(lost, restore)),
+        _ => None,
+    })
+}
+
+fn nodes(seen: &Observation) -> Vec<Finding> {
+    let nodes = seen.cluster.nodes.iter().filter(|_| !seen.local.is_empty());
+    let finding = |(node, info): (_, &Option<NodeInfo>)| match info {
+        None => Some(warning(format!("node {node} is down"), "start its agent")),
+        Some(info) => info
+            .trouble
+            .as_ref()
+            .map(|trouble| warning(format!("node {node}: {trouble}"), "see its agent's log")),
+    };
+    nodes.filter_map(finding).collect()
+}
+
+fn exporter(seen: &Observation) -> Vec<Finding> {
+    let up: Vec<_> =
+        seen.cluster.nodes.iter().filter_map(|(node, info)| Some((node, info.as_ref()?))).collect();
+    let without: Vec<_> = up.iter().filter(|(_, info)| info.nbd.is_empty()).collect();
+    let severity = if without.len() == up.len() { Severity::Down } else { Severity::Warning };
+    without
+        .iter()
+        .map(|(node, _)| (severity, format!("node {node} has no exporter"), "see its agent's log".to_owned()))
+        .collect()
+}
+
+fn writers(seen: &Observation) -> Vec<Finding> {
+    let finding = |volume: &VolumeInfo| {
+        let lost =
+            volume.attached.iter().find(|attachment| attachment.snapshot.is_none() && !attachment.present)?;
+        let cure = format!(
+            "start that node's agent, or power the node off and run csnap node fence {} --fenced",
+            lost.node
+        );
+        Some(warning(format!("the writer of {} on node {} is lost", volume.name, lost.node), cure))
+    };
+    seen.cluster.volumes.iter().flatten().filter_map(finding).collect()
+}
+
+fn space(seen: &Observation) -> Vec<Finding> {
+    let Some((pool, free)) =
+        seen.cluster.pool.as_ref().and_then(|pool| Some((pool, status::free_bytes(pool)?)))
+    else {
+        return Vec::new();
+    };
+    let is_low = free < FREE_BYTES_MIN.max(free.saturating_add(pool.used_bytes) / 100 * FREE_PERCENT_MIN);
+    let message =
+        format!("the pool is nearly full: {} free, {} used", size::show(free), size::show(pool.used_bytes));
+    Vec::from_iter(is_low.then(|| warning(message, "add space, or delete snapshots; see csnap du --why")))
+}
+
+fn damage(seen: &Observation) -> Vec<Finding> {
+    let damaged = seen.marked.iter().filter(|marked| marked.marks.is_damaged);
+    let mut found: Vec<_> = damaged
+        .map(|marked| {
+            warning(
+                format!("{} is damaged", marked.target),
+                "check the storage; restore the snapshot from a backup, or delete it",
+            )
+        })
+        .collect();
+    for node in &seen.local {
+        for export in node.exporter.iter().flat_map(|exporter| &exporter.exports) {
+            if let Some((seconds, why)) =
+                export.last_failure.as_ref().filter(|(seconds, _)| *seconds < FAILURE_SECONDS)
+            {
+                found.push(warning(
+                    format!(
+                        "a request to {} on node {} failed {seconds} s ago: {why}",
+                        export.target, node.name
+                    ),
+                    "check the storage, and run csnap scrub",
+                ));
+            }
+        }
+    }
+    found
+}
+
+fn certificates(seen: &Observation) -> Vec<Finding> {
+    let renew = "renew it with csnap cert ROLE NAME --renew, and copy it here";
+    let finding = |(file, expiry): (&PathBuf, &Result<i64, String>)| match expiry
+        .as_ref()
+        .map(|expiry| (expiry - seen.now).div_euclid(DAY_SECONDS))
+    {
+        Err(why) => Some(warning(why, "restore the certificate")),
+        Ok(..0) => Some(warning(format!("{} has expired", file.display()), renew)),
+        Ok(days @ ..CERTIFICATE_DAYS_MIN) => {
+            Some(warning(format!("{} expires in {days} days", file.display()), renew))
+        }
+        Ok(_) => None,
+    };
+    seen.certificates.iter().filter_map(finding).collect()
+}
+
+fn schedules(seen: &Observation) -> Vec<Finding> {
+    let finding = |of: &ScheduleInfo| {
+        let why = of.missed_because.as_ref()?;
+        Some(warning(
+            format!("the schedule of {} has missed a run: {why}", schedule::volumes_of(of)),
+            "remove the cause, and the run is repeated",
+        ))
+    };
+    seen.schedules.iter().filter_map(finding).collect()
+}
+
+fn versions(seen: &Observation) -> Vec<Finding> {
+    let mut found = BTreeSet::new();
+    let finish = "install the same version everywhere, and restart the agents";
+    for node in &seen.local {
+        let Some([(_, own_features, own), others @ ..]) =
+            node.details.as_ref().map(|details| &details.nodes[..])
+        else {
+            found.insert(warning(format!("the agent of {} is of an older release", node.name), finish));
+            continue;
+        };
+        let restart = |node| format!("run csnap node restart-exporter {node}");
+        for (other, features, details) in others {
+            if (features.agent, &details.version) != (own_features.agent, &own.version) {
+                let (first, second) = (other.min(&node.name), other.max(&node.name));
+                found.insert(warning(format!("nodes {first} and {second} run different versions"), finish));
+            } else if features.exporter != features.agent {
+                found.insert(warning(
+                    format!("the exporter of {other} is of another version than its agent"),
+                    restart(other),
+                ));
+            }
+        }
+        let info = seen.cluster.nodes.get(&node.name).and_then(Option::as_ref);
+        if own_features.exporter != own_features.agent
+            || node.exporter.as_ref().is_some_and(|exporter| exporter.version != own.version)
+        {
+            found.insert(warning(
+                format!("the exporter of {} is of another version than its agent", node.name),
+                restart(&node.name),
+            ));
+        } else if info.and_then(|info| info.export_pid).is_some_and(runs_replaced_binary) {
+            found.insert(warning(
+                format!("the exporter of {} runs a binary that has been replaced", node.name),
+                restart(&node.name),
+            ));
+        }
+        if info.is_some_and(|info| runs_replaced_binary(info.agent_pid)) {
+            found.insert(warning(
+                format!("the agent of {} runs a binary that has been replaced", node.name),
+                "restart the agent",
+            ));
+        }
+    }
+    found.into_iter().collect()
+}
+
+fn runs_replaced_binary(pid: u32) -> bool {
+    std::fs::read_link(format!("/proc/{pid}/exe"))
+        .is_ok_and(|path| path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)"))
+}

@@ -1,0 +1,263 @@
+//! An observation in Prometheus's text format. `docs/monitoring.md` lists the metrics.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use csnap_nbd_export::meter::Counts;
+use csnap_proto::Name;
+use prometheus::TextEncoder;
+use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
+
+use super::{LocalNode, Observation, Site, health};
+use crate::commands::{lockd, status};
+use crate::output;
+
+pub(crate) async fn run(dir: &Path) -> anyhow::Result<()> {
+    output::print(&text(&Site::under(dir)?.observe().await?)?)
+}
+
+pub(super) fn text(seen: &Observation) -> anyhow::Result<String> {
+    let mut all = Families::default();
+    all.add_cluster(seen);
+    all.add_pool(seen);
+    all.add_health(seen);
+    seen.local.iter().for_each(|node| all.add_node(node));
+    let family = |(name, (help, kind, metrics)): (&str, (&str, _, _))| {
+        let mut family = MetricFamily::default();
+        family.set_name(format!("csnap_{name}"));
+        family.set_help(help.to_owned());
+        family.set_field_type(kind);
+        family.set_metric(metrics);
+        family
+    };
+    Ok(TextEncoder::new().encode_to_string(&all.0.into_iter().map(family).collect::<Vec<_>>())?)
+}
+
+type Labels<'a> = &'a [(&'a str, &'a str)];
+
+/// By name, without the prefix.
+#[derive(Default)]
+struct Families(BTreeMap<&'static str, (&'static str, MetricType, Vec<Metric>)>);
+
+impl Families {
+    fn add_cluster(&mut self, seen: &Observation) {
+        let cluster = &seen.cluster;
+        self.gauge("server_up", "Whether a server answers.", &[], flag(cluster.pool.is_some()));
+        self.gauge("standby_servers", "Nodes that could take over.", &[], health::standbys(seen) as f64);
+        if let Some(server) = &cluster.server {
+            self.gauge(
+                "server_term",
+                "The server's term, which grows with each takeover.",
+                &[],
+                server.term.0 as f64,
+            );
+        }
+        for (node, info) in &cluster.nodes {
+            let labels = &[("node", node.as_str())];
+            self.gauge("node_up", "Whether the node's agent is up.", labels, flag(info.is_some()));
+            self.gauge(
+                "node_serving",
+                "Whether the node has the server.",
+                labels,
+                flag(cluster.server.as_ref().is_some_and(|server| server.node == *node)),
+            );
+            if let Some(info) = info {
+                self.gauge(
+                    "node_priority",
+                    "The node's priority in the election of the server.",
+                    labels,
+                    info.priority.into(),
+                );
+            }
+        }
+        let has_leader =
+            cluster.lockds.as_ref().map_or(cluster.lockd.is_some(), |lockds| lockds.leader().is_some());
+        self.gauge("lockd_has_leader", "Whether the lock service has a leader.", &[], flag(has_leader));
+        if let Some(lockds) = &cluster.lockds {
+            let (up, voters) = lockd::voters(lockds);
+            self.gauge("lockd_voters", "Voting lockd replicas.", &[], voters as f64);
+            self.gauge("lockd_voters_up", "Voting lockd replicas that answer.", &[], up as f64);
+            let term = lockds.views().map(|view| view.replica_term.0).max().unwrap_or(0);
+            self.gauge("lockd_term", "lockd's term, which grows with each election.", &[], term as f64);
+        }
+    }
+
+    fn add_pool(&mut self, seen: &Observation) {
+        let Some(pool) = &seen.cluster.pool else { return };
+        self.gauge("pool_used_bytes", "Space that volumes and snapshots take.", &[], pool.used_bytes as f64);
+        self.gauge("pool_held_bytes", "Freed space that cannot be reused yet.", &[], pool.held_bytes as f64);
+        if let Some(free) = status::free_bytes(pool) {
+            self.gauge("pool_free_bytes", "Free space of the pool's storage.", &[], free as f64);
+        }
+        for volume in seen.cluster.volumes.iter().flatten() {
+            let labels = &[("volume", volume.name.as_str())];
+            self.gauge("volume_size_bytes", "The volume's size.", labels, volume.size_bytes as f64);
+            self.gauge("volume_snapshots", "The volume's snapshots.", labels, volume.snapshots as f64);
+            self.gauge(
+                "volume_snapshot_bytes",
+                "Space that only the volume's snapshots hold.",
+                labels,
+                volume.store_bytes as f64,
+            );
+            if let Some(usage) = seen.usage.get(&volume.id) {
+                self.gauge(
+                    "volume_used_bytes",
+                    "Space that the volume and its snapshots take.",
+                    labels,
+                    usage.used_bytes as f64,
+                );
+            }
+        }
+        for (schedule, at) in
+            seen.schedules.iter().filter_map(|schedule| Some((schedule, schedule.last_run?)))
+        {
+            for volume in &schedule.volumes {
+                self.gauge(
+                    "schedule_last_run_timestamp_seconds",
+                    "When the volume's schedule last ran.",
+                    &[("volume", volume.as_str())],
+                    at.0 as f64 / 1e3,
+                );
+            }
+        }
+    }
+
+    fn add_health(&mut self, seen: &Observation) {
+        for (check, find) in health::CHECKS {
+            let worst = find(seen).into_iter().map(|(severity, ..)| severity as u8).max().unwrap_or(0);
+            self.gauge(
+                "health",
+                "The result of a check of csnap health: 0 is well, 1 a warning, 2 down.",
+                &[("check", check)],
+                worst.into(),
+            );
+        }
+        for (file, expiry) in seen
+            .certificates
+            .iter()
+            .filter_map(|(file, expiry)| Some((file.to_string_lossy(), expiry.as_ref().ok()?)))
+        {
+            self.gauge(
+                "certificate_expiry_timestamp_seconds",
+                "When a certificate of this host expires.",
+                &[("file", &file)],
+                *expiry as f64,
+            );
+        }
+    }
+
+    fn add_node(&mut self, LocalNode { name, details, exporter }: &LocalNode) {
+        let node = ("node", name.as_str());
+        if let Some(takeovers) = details.as_ref().map(|details| details.takeovers) {
+            self.counter(
+                "takeovers_total",
+                "Changes of the server that the node has seen.",
+                &[node],
+                takeovers.count as f64,
+            );
+            self.counter(
+                "takeover_seconds_total",
+                "Time that the node knew no server during takeovers.",
+                &[node],
+                seconds(takeovers.total_micros),
+            );
+            self.gauge(
+                "last_takeover_seconds",
+                "The same for the last takeover.",
+                &[node],
+                seconds(takeovers.last_micros),
+            );
+        }
+        for export in exporter.iter().flat_map(|exporter| &exporter.exports) {
+            let snapshot = ("snapshot", export.target.snapshot.as_ref().map_or("", Name::as_str));
+            for counts in &export.counts {
+                let labels = &[
+                    node,
+                    ("operation", &counts.operation),
+                    snapshot,
+                    ("volume", export.target.volume.as_str()),
+                ];
+                self.counter(
+                    "requests_total",
+                    "NBD requests that were answered.",
+                    labels,
+                    counts.requests as f64,
+                );
+                self.counter(
+                    "request_errors_total",
+                    "NBD requests that failed.",
+                    labels,
+                    counts.errors as f64,
+                );
+                self.counter(
+                    "request_bytes_total",
+                    "The lengths of the NBD requests that succeeded.",
+                    labels,
+                    counts.bytes as f64,
+                );
+                self.add(
+                    "request_duration_seconds",
+                    "Latency of NBD requests in the exporter.",
+                    MetricType::HISTOGRAM,
+                    labels,
+                )
+                .set_histogram(histogram(counts));
+            }
+        }
+    }
+
+    fn gauge(&mut self, name: &'static str, help: &'static str, labels: Labels, value: f64) {
+        let mut gauge = Gauge::default();
+        gauge.set_value(value);
+        self.add(name, help, MetricType::GAUGE, labels).set_gauge(gauge);
+    }
+
+    fn counter(&mut self, name: &'static str, help: &'static str, labels: Labels, value: f64) {
+        let mut counter = Counter::default();
+        counter.set_value(value);
+        self.add(name, help, MetricType::COUNTER, labels).set_counter(counter);
+    }
+
+    /// Labels without a value are left out.
+    fn add(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+        kind: MetricType,
+        labels: Labels,
+    ) -> &mut Metric {
+        let pair = |(name, value): &(&str, &str)| {
+            let mut pair = LabelPair::default();
+            pair.set_name((*name).to_owned());
+            pair.set_value((*value).to_owned());
+            pair
+        };
+        let (_, _, metrics) = self.0.entry(name).or_insert((help, kind, Vec::new()));
+        metrics.push(Metric::from_label(
+            labels.iter().filter(|(_, value)| !value.is_empty()).map(pair).collect(),
+        ));
+        metrics.last_mut().expect("just pushed")
+    }
+}
+
+fn histogram(counts: &Counts) -> Histogram {
+    let bucket = |&(micros, count): &(u64, u64)| {
+        let mut bucket = Bucket::default();
+        bucket.set_upper_bound(seconds(micros));
+        bucket.set_cumulative_count(count);
+        bucket
+    };
+    let mut histogram = Histogram::default();
+    histogram.set_bucket(counts.within.iter().map(bucket).collect());
+    histogram.set_sample_count(counts.requests);
+    histogram.set_sample_sum(seconds(counts.micros));
+    histogram
+}
+
+fn seconds(micros: u64) -> f64 {
+    micros as f64 / 1e6
+}
+
+fn flag(is_set: bool) -> f64 {
+    u8::from(is_set).into()
+}

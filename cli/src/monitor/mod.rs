@@ -1,0 +1,165 @@
+//! `csnap health`, `csnap metrics` and `csnap top`: three views of one [`Observation`].
+
+pub(crate) mod endpoint;
+pub(crate) mod health;
+pub(crate) mod metrics;
+pub(crate) mod top;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use csnap_agent::NodeConfig;
+use csnap_lockd::client::Lockds;
+use csnap_nbd_export::exporter::{ExporterStats, stats};
+use csnap_proto::message::local::{AgentDetails, FromAgent, ToAgent};
+use csnap_proto::message::policy::{Marked, ScheduleInfo, Usage};
+use csnap_proto::{Name, VolumeId};
+use csnap_transport::{Tls, TlsConfig};
+use futures_util::future::join_all;
+use serde::Deserialize;
+use tokio::time::timeout;
+
+use crate::agents::{self, AgentSocket};
+use crate::commands::status::{self, Gathered};
+use crate::operator::Session;
+use crate::{group, lockds};
+
+/// For all questions to the server. Prometheus gives a scrape 10 s.
+const SERVER_WITHIN: Duration = Duration::from_secs(6);
+
+/// Whom to ask.
+#[derive(Clone)]
+pub(crate) struct Site {
+    agents: Vec<AgentSocket>,
+    lockds: Option<Lockds>,
+    certificates: BTreeSet<PathBuf>,
+}
+
+/// One look at the cluster. Whoever did not answer is left out.
+pub(crate) struct Observation {
+    cluster: Gathered,
+    /// The nodes of this host.
+    local: Vec<LocalNode>,
+    schedules: Vec<ScheduleInfo>,
+    marked: Vec<Marked>,
+    usage: BTreeMap<VolumeId, Usage>,
+    /// This host's certificates, with their expiry in seconds since 1970.
+    certificates: BTreeMap<PathBuf, Result<i64, String>>,
+    now: i64,
+}
+
+struct LocalNode {
+    name: Name,
+    details: Option<AgentDetails>,
+    exporter: Option<ExporterStats>,
+}
+
+/// The tables that `agent.toml`, `lockd.toml` and `operator.toml` may have.
+#[derive(Deserialize)]
+struct TlsTables {
+    tls: Option<TlsConfig>,
+    nbd_tls: Option<TlsConfig>,
+}
+
+impl Site {
+    pub(crate) fn under(dir: &Path) -> anyhow::Result<Self> {
+        let lockds = lockds::find(dir, &lockds::At::from_environment()).ok();
+        Ok(Self {
+            agents: agents::find(dir)?,
+            lockds,
+            certificates: certificates_in(&lockds::config_dirs(dir).unwrap_or_default()),
+        })
+    }
+
+    /// As the agent with this configuration, read from `file`, sees it.
+    pub(crate) fn of_node(config: &NodeConfig, file: &Path) -> anyhow::Result<Self> {
+        let tls = config.tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
+        let mut certificates = certificates_in(file.parent().map(Path::to_owned).as_slice());
+        certificates.extend(files_of([config.tls.clone(), config.nbd_tls.clone()]));
+        Ok(Self {
+            agents: vec![AgentSocket { path: config.agent_sock.clone(), node: Some(config.node.clone()) }],
+            lockds: (!config.lockd.is_empty()).then(|| Lockds::new(config.lockd.clone(), tls)),
+            certificates,
+        })
+    }
+
+    pub(crate) async fn observe(&self) -> anyhow::Result<Observation> {
+        let lockds = async {
+            Some(group::gather(self.lockds.as_ref()?).await).filter(|gathered| !gathered.is_empty())
+        };
+        let (cluster, lockds) = tokio::join!(status::gather_from(self.agents.clone()), lockds);
+        let mut cluster = cluster?;
+        cluster.lockds = lockds;
+        let mut certificates = self.certificates.clone();
+        let mut local = Vec::new();
+        for (node, tls) in
+            join_all(cluster.answered.iter().map(|(name, socket)| ask_node(name, socket))).await
+        {
+            local.push(node);
+            certificates.extend(tls);
+        }
+        let certificates =
+            certificates.into_iter().map(|file| (file.clone(), csnap_transport::expiry(&file))).collect();
+        #[expect(clippy::disallowed_methods, reason = "certificates expire by the wall clock")]
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs()
+            .cast_signed();
+        let mut seen = Observation {
+            cluster,
+            local,
+            schedules: Vec::new(),
+            marked: Vec::new(),
+            usage: BTreeMap::new(),
+            certificates,
+            now,
+        };
+        // A server that does not answer leaves `pool` empty, which the views report.
+        let _ = timeout(SERVER_WITHIN, seen.ask_server()).await;
+        Ok(seen)
+    }
+}
+
+impl Observation {
+    async fn ask_server(&mut self) -> anyhow::Result<()> {
+        if self.cluster.why_vacant().is_some() || self.cluster.answered.is_empty() {
+            return Ok(());
+        }
+        let mut session = Session::through_any(&self.cluster.answered)?;
+        self.cluster.ask_through(&mut session).await?;
+        if session.has_policies().await {
+            (self.schedules, self.marked, self.usage) =
+                (session.schedules().await?, session.marked().await?, session.usage().await?);
+        }
+        session.close().await;
+        Ok(())
+    }
+}
+
+/// Also returns the certificates that the agent uses.
+async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
+    let access = agents::ask(socket, ToAgent::ServerAccess, agents::ANSWER_WITHIN);
+    let (details, exporter, access) = tokio::join!(agents::details(socket), exporter_stats(socket), access);
+    let tls = match access {
+        Ok(FromAgent::ServerAccess { tls: Some(tls), .. }) => vec![tls.ca.into(), tls.cert.into()],
+        _ => Vec::new(),
+    };
+    (LocalNode { name: name.clone(), details: details.ok(), exporter }, tls)
+}
+
+async fn exporter_stats(agent: &Path) -> Option<ExporterStats> {
+    timeout(agents::ANSWER_WITHIN, stats(agent)).await.ok()?.ok()
+}
+
+fn certificates_in(dirs: &[PathBuf]) -> BTreeSet<PathBuf> {
+    let files =
+        dirs.iter().flat_map(|dir| ["agent.toml", "lockd.toml", "operator.toml"].map(|name| dir.join(name)));
+    let tables = files.filter_map(|file| toml::from_str::<TlsTables>(&lockds::read(&file)?).ok());
+    tables.flat_map(|tables| files_of([tables.tls, tables.nbd_tls])).collect()
+}
+
+fn files_of(tables: [Option<TlsConfig>; 2]) -> impl Iterator<Item = PathBuf> {
+    tables.into_iter().flatten().flat_map(|tls| [tls.ca, tls.cert])
+}
