@@ -35,7 +35,7 @@ fn images(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 #[test]
 fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
-    for archive in ["pool-2", "pool-3"] {
+    for archive in ["pool-2", "pool-3", "pool-3-policies"] {
         let (mut cluster, dir) = opened(archive);
         let salvaged = dir.join("salvaged");
         cluster.csnap(&["salvage", "--pool", path(&cluster.data().join("pool")), "--to", path(&salvaged)]);
@@ -57,6 +57,16 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
         put(&cluster, "clone", 0, &[1; 4096]);
         cluster.csnap(&["scrub"]);
     }
+}
+
+#[test]
+fn golden_policies_are_read() {
+    let (mut cluster, _) = opened("pool-3-policies");
+    cluster.up();
+    assert_eq!(json(&cluster, &["snapshot", "show", "plain@a"])["held"], true);
+    assert_eq!(json(&cluster, &["schedule", "list"])[0]["keep_weekly"], 3);
+    assert_eq!(json(&cluster, &["volume", "limit", "clone"])["iops"], 5000);
+    assert!(cluster.csnap(&["history"]).contains("snapshot rollback thin@a"));
 }
 
 #[test]
@@ -82,7 +92,7 @@ fn a_new_kind_of_record_waits_for_pool_upgrade() {
     cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
     assert!(cluster.refused(1, &["volume", "readopt", "v"]).contains("\"readopt\"; run csnap pool upgrade"));
     assert!(std::fs::read(&settings).unwrap() == before, "the last release can still open the pool");
-    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 3);
+    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 4);
     cluster.csnap(&["volume", "readopt", "v"]);
     assert!(cluster.csnap(&["pool", "upgrade"]).contains("already"));
 }

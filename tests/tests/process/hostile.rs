@@ -464,9 +464,8 @@ fn what_cannot_be_done_says_so_and_does_nothing() {
     };
     let before = shown();
     for (arguments, why) in [
-        (&["node", "priority", "n1", "auto"][..], "not implemented"),
         // This number is beyond any that a kernel has.
-        (&["detach", "/dev/nbd4000000"], "is not connected"),
+        (&["detach", "/dev/nbd4000000"][..], "is not connected"),
         (&["attach", "v", "/dev/sda"], "is not an NBD device"),
     ] {
         let line = cluster.refused(1, arguments);

@@ -146,6 +146,11 @@ impl Nbd {
         data
     }
 
+    /// The rest of a payload that was sent in part.
+    pub(crate) fn send_rest(&mut self, payload: &[u8]) {
+        self.stream.write_all(payload).expect("the connection holds");
+    }
+
     /// As [`Nbd::send`], while the exporter may go.
     pub(crate) fn try_send(
         &mut self,

@@ -1,0 +1,138 @@
+//! `csnap cluster init`, `install` and `add`, with a network namespace for each host. `tests/package` does the same under systemd.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::clients::outcome;
+use super::cluster::{binary, is_alive, signal, wait_until};
+use super::namespaces::Network;
+use super::scripts::words;
+use super::writer::Writer;
+
+const HOSTS: [(&str, u32); 4] = [("n1", 1), ("n2", 2), ("n3", 3), ("n4", 4)];
+
+struct Hosts {
+    dir: tempfile::TempDir,
+    network: Network,
+}
+
+impl Hosts {
+    fn run_dir(&self, host: &str) -> PathBuf {
+        self.dir.path().join(host).join("run/csnap")
+    }
+
+    fn csnap(&self, host: &str, line: &str) -> Result<String, String> {
+        let mut command = self.network.command(host, &binary());
+        outcome(command.current_dir(self.dir.path()).env("CSNAP_DIR", self.run_dir(host)).args(words(line)))
+    }
+
+    fn status(&self, host: &str) -> Value {
+        serde_json::from_str(&self.csnap(host, "--json status").unwrap()).unwrap()
+    }
+
+    fn install(&self, host: &str) {
+        self.csnap(host, &format!("cluster install ca/{host}.bundle --root {host}")).unwrap();
+    }
+
+    fn wait_for_nodes(&self, host: &str, count: usize) {
+        wait_until(&format!("{host} sees {count} nodes"), || {
+            let status = self.status(host);
+            let ready = status["nodes"].as_array().unwrap().iter().filter(|node| node["nbd"][0].is_string());
+            ready.count() == count && status["pool"].is_object()
+        });
+    }
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        let pid = |(host, _): &(&str, u32)| {
+            std::fs::read_to_string(self.run_dir(host).join("supervisor.pid")).ok()?.trim().parse().ok()
+        };
+        let supervisors: Vec<u32> = HOSTS.iter().filter_map(pid).collect();
+        supervisors.iter().for_each(|pid| signal(*pid, "TERM"));
+        wait_until("the supervisors have ended", || !supervisors.iter().copied().any(is_alive));
+    }
+}
+
+#[test]
+fn init_and_install_give_a_cluster_with_tls_that_survives_its_server() {
+    let hosts = Hosts { dir: tempfile::tempdir().unwrap(), network: Network::new("install", &HOSTS) };
+    hosts.csnap("n1", "cluster init --pool pool --out ca n1=10.77.0.1 n2=10.77.0.2 n3=10.77.0.3").unwrap();
+    let refused = hosts.csnap("n1", "cluster install ca/n2.bundle --root n1").unwrap_err();
+    assert!(refused.contains("10.77.0.2") && !hosts.dir.path().join("n1").exists(), "{refused}");
+    ["n1", "n2", "n3", "n1"].into_iter().for_each(|host| hosts.install(host));
+    hosts.wait_for_nodes("n1", 3);
+    hosts.csnap("n1", "cluster add n4=10.77.0.4").unwrap();
+    hosts.install("n4");
+    hosts.wait_for_nodes("n4", 4);
+
+    hosts.csnap("n2", "volume create guest --size 4M").unwrap();
+    let guest = Writer::start(&hosts.run_dir("n4").join("nbd.sock"), "guest", 1024);
+    for turn in 0..3 {
+        hosts.csnap("n3", &format!("snapshot create guest@s{turn}")).unwrap();
+        let server = hosts.status("n3")["server"].take();
+        signal(server["pid"].as_u64().unwrap() as u32, "KILL");
+        wait_until("another server serves", || {
+            let next = hosts.status("n3")["server"].take();
+            next["term"].as_u64() > server["term"].as_u64()
+                && next["pid"].is_u64()
+                && next["state"] == "serving"
+        });
+        guest.wait_for(200);
+    }
+    hosts.csnap("n1", "node restart-exporter n4").unwrap();
+    guest.stop_and_verify();
+
+    assert!(hosts.csnap("n4", "lockd show").unwrap().contains("3 of 3 voters up"));
+    let stranger = hosts.csnap("n4", "--dir . lockd show --lockd 10.77.0.1:7000").unwrap_err();
+    assert!(stranger.contains("[tls]"), "{stranger}");
+    for secret in [
+        "ca/ca.key",
+        "ca/n1.bundle",
+        "n1/etc/csnap/node-n1.key",
+        "n1/etc/csnap/operator-n1.key",
+        "n1/run/csnap/nbd.sock",
+        "pool",
+    ] {
+        assert_eq!(
+            hosts.dir.path().join(secret).metadata().unwrap().permissions().mode() & 0o007,
+            0,
+            "{secret}"
+        );
+    }
+    for daemon in ["agent", "lockd"] {
+        assert!(
+            hosts.csnap("n1", &format!("config check n1/etc/csnap/{daemon}.toml")).unwrap().contains(daemon)
+        );
+    }
+}
+
+#[test]
+fn bad_arguments_and_files_are_refused_and_leave_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let csnap = |line: &str| outcome(Command::new(binary()).current_dir(&dir).args(words(line)));
+    let file = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+    let agent = "node = \"n1\"\npool = \"/nowhere\"\nlockd = [\"127.0.0.1:1\"]\n";
+    file("typo.toml", &format!("{agent}priorty = 5\n"));
+    for (line, why) in [
+        ("cluster init --pool pool --out ca n1", "NAME=ADDRESS"),
+        ("cluster init --pool pool --out ca n1=127.0.0.1:7000", "no port"),
+        ("cluster init --pool pool --out ca n1=0.0.0.0", "not the address of one host"),
+        ("cluster init --pool pool --out ca n1=127.0.0.1 n1=127.0.0.2", "conflicts"),
+        ("cluster init --pool pool --out ca n1=127.0.0.1 n2=127.0.0.1", "conflicts"),
+        ("cluster init --pool pool --out pool/ca n1=127.0.0.1", "outside the pool"),
+        ("cluster init --pool unmounted/pool --out ca n1=127.0.0.1", "mount"),
+        ("cluster init --pool pool --out . n1=127.0.0.1", "not empty"),
+        ("cluster add n4=127.0.0.4", "--out"),
+        ("cluster install typo.toml --root root", "not a bundle"),
+        ("cluster install /dev/zero --root root", "limit"),
+        ("config check typo.toml", "priorty"),
+    ] {
+        let error = csnap(line).expect_err(line);
+        assert!(error.contains(why) && error.lines().count() == 1, "{line}: {error}");
+        assert_eq!(dir.path().read_dir().unwrap().count(), 1, "{line}");
+    }
+}
