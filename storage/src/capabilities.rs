@@ -17,16 +17,25 @@ pub struct Capabilities {
     pub zero: bool,
     /// [`Storage::next_data`](crate::Storage::next_data) skips holes. Otherwise all of a file counts as data.
     pub holes: bool,
-    /// [`Stat::allocated_bytes`](crate::Stat::allocated_bytes) leaves out holes. Otherwise it is the size of the file.
+    /// [`Stat::allocated_bytes`](crate::Stat::allocated_bytes) leaves out holes. Otherwise it is only an upper bound, such as the size of the file.
     pub allocation: bool,
     /// [`Storage::free_bytes`](crate::Storage::free_bytes) is a real figure. Otherwise it is [`FREE_BYTES_UNKNOWN`].
     pub free_space: bool,
+    /// [`Storage::fence`](crate::Storage::fence) works, and takes the place of file locks, which then exclude only within a process.
+    pub fence: bool,
 }
 
 impl Capabilities {
     /// A local file system such as ext4 or XFS.
-    pub const ALL: Self =
-        Self { reserve: true, punch: true, zero: true, holes: true, allocation: true, free_space: true };
+    pub const ALL: Self = Self {
+        reserve: true,
+        punch: true,
+        zero: true,
+        holes: true,
+        allocation: true,
+        free_space: true,
+        fence: false,
+    };
 
     /// The least that a pool can run on.
     pub const NONE: Self = Self {
@@ -36,6 +45,7 @@ impl Capabilities {
         holes: false,
         allocation: false,
         free_space: false,
+        fence: false,
     };
 
     /// What is safe to assume of a storage that could not be probed, for instance because it is full: operations that do no harm

@@ -23,7 +23,11 @@ mod capabilities;
 mod fresh;
 mod give_back;
 #[cfg(feature = "shell")]
+pub mod pool;
+#[cfg(feature = "shell")]
 pub mod posix;
+#[cfg(feature = "shell")]
+pub mod rados;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod volume;
@@ -37,6 +41,13 @@ pub use volume::{NO_MORE_DATA, Run, VolumeStorage, Writer, zeros};
 /// The unit of journal, gate and store I/O: every offset and length that is written is a multiple of it, so that direct
 /// I/O works on every device, bytes.
 pub const BLOCK_BYTES: usize = 4096;
+
+/// Whether a storage that cannot reserve space takes writes to this file even when it is full. The server's terms lie there, without
+/// which nothing could be deleted.
+#[cfg(feature = "shell")]
+fn is_urgent(path: &str) -> bool {
+    path.starts_with("term/")
+}
 
 /// Why an operation did not happen. `path` is relative to the root.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -133,6 +144,17 @@ impl Identity {
     pub fn is_still(self, adopted: Self) -> bool {
         self.inode == adopted.inode && (self.inode != 0 || self.device == adopted.device)
     }
+}
+
+/// What became of a process that is to be [fenced](Storage::fence).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// It may still run.
+    Lost,
+    /// It has exited, and its last writes may still be on their way.
+    Dead,
+    /// It has exited with no write in flight. Only its registration is left to remove.
+    Finished,
 }
 
 /// Bytes by name. Handles are cheap to clone; dropping the last one closes the file.
@@ -243,4 +265,46 @@ pub trait Storage: Clone + 'static {
     }
     /// Bytes that the file system would still take, or [`FREE_BYTES_UNKNOWN`].
     fn free_bytes(&self) -> impl Future<Output = Result<u64>>;
+    /// Frees files that have lost their last name, where a crash or an open handle has left that undone.
+    fn collect_garbage(&self) -> impl Future<Output = Result<()>> {
+        async { Ok(()) }
+    }
+
+    /// Makes this process known as `run`, so that it can be fenced. It must do so before anything is recorded in that name.
+    fn register(&self, _run: Run) -> impl Future<Output = Result<()>> {
+        async { Ok(()) }
+    }
+    /// Has the storage refuse a registered process. Only with [`Capabilities::fence`].
+    ///
+    /// A fence does not reach all parts of a storage at once. It holds for a byte range from the moment that a process which has since
+    /// called [`Self::learn_fences`] reads or writes there.
+    fn fence(&self, _run: Run, _fate: Fate) -> impl Future<Output = Result<()>> {
+        async {
+            Err(StorageError::Io {
+                path: String::new(),
+                what: "fence",
+                errno: 95,
+                reason: "not supported".to_owned(),
+            })
+        }
+    }
+    /// Learns of every fence so far. A process calls it before it touches files that a fenced one may have written.
+    fn learn_fences(&self) -> impl Future<Output = Result<()>> {
+        async { Ok(()) }
+    }
+    /// Makes the fences that this process knows hold for all of a file, for the sake of processes that do not know them.
+    fn enforce_fences(&self, _file: &Self::File) -> impl Future<Output = Result<()>> {
+        async { Ok(()) }
+    }
+
+    /// Tells those who [listen](Self::listen) that the pool has changed. They may miss it.
+    fn announce(&self) {}
+    /// Begins to listen, and returns whether announcements arrive at present.
+    fn listen(&self) -> bool {
+        false
+    }
+    /// Returns when something was announced since it last returned, or may have been.
+    fn announcement(&self) -> impl Future<Output = ()> {
+        std::future::pending()
+    }
 }

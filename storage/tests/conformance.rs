@@ -1,5 +1,5 @@
-//! What every storage promises, asked of every storage: both POSIX backends, buffered and direct, and the simulated
-//! disk.
+//! What every storage promises, asked of every storage: both POSIX backends, buffered and direct, the simulated
+//! disk, and RADOS. The tests of that are ignored unless `./test --systems rados` runs them, with a Ceph pool in `CSNAP_RADOS`.
 
 #![allow(missing_docs, reason = "test functions are named for what they show")]
 #![allow(clippy::unwrap_used, reason = "a test")]
@@ -7,9 +7,12 @@
 use std::future::Future;
 
 use bytes::Bytes;
+use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use csnap_storage::sim::{SimDisk, SimNode, SimStorage, executor};
+use csnap_storage::written::REGION_BYTES;
 use csnap_storage::{Access, BLOCK_BYTES, Result, Storage, StorageError, VolumeStorage, Writer};
+use futures_util::future::join_all;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -78,7 +81,9 @@ async fn sizes_are_sparse(storage: impl Storage) -> Result<()> {
     storage.write(&file, 1 << 39, blocks(1, 1)).await?;
     let stat = storage.stat("f").await?;
     assert_eq!(stat.size_bytes, 1 << 40);
-    assert!(stat.allocated_bytes < 1 << 20, "{} bytes allocated", stat.allocated_bytes);
+    // Without the capability it is an upper bound, which may count whole regions.
+    let most = if storage.capabilities().allocation { (1 << 20) - 1 } else { REGION_BYTES };
+    assert!(stat.allocated_bytes <= most, "{} bytes allocated", stat.allocated_bytes);
     assert!(!stat.is_dir);
     assert_eq!(storage.stat_file(&file).await?, stat);
     assert_eq!(storage.read(&file, 1 << 38, 10).await?, vec![0; 10]);
@@ -123,7 +128,7 @@ async fn reserving_takes_space_and_punching_gives_it_back(storage: impl Storage)
     storage.reserve(&file, 0, 1 << 19).await?;
     let stat = storage.stat_file(&file).await?;
     assert_eq!(stat.size_bytes, 1 << 20);
-    assert!(stat.allocated_bytes >= 1 << 19);
+    assert!(stat.allocated_bytes >= 1 << 19 || !storage.capabilities().reserve);
     assert_eq!(storage.read(&file, 0, 1 << 19).await?, vec![0; 1 << 19]);
     storage.write(&file, 0, blocks(1, 4)).await?;
     storage.punch(&file, BLOCK, 2 * BLOCK).await?;
@@ -132,7 +137,7 @@ async fn reserving_takes_space_and_punching_gives_it_back(storage: impl Storage)
     storage.punch(&file, 0, 1 << 20).await?;
     let stat = storage.stat_file(&file).await?;
     assert_eq!(stat.size_bytes, 1 << 20);
-    assert!(stat.allocated_bytes < 1 << 19);
+    assert!(stat.allocated_bytes < 1 << 19 || !storage.capabilities().allocation);
     Ok(())
 }
 
@@ -289,7 +294,7 @@ async fn zeroing_and_discarding_stay_within_their_range(storage: impl VolumeStor
 }
 
 async fn extents_cover_all_data(storage: impl VolumeStorage) -> Result<()> {
-    let (file, places) = (storage.create_data("f").await?, [1 << 20, 1 << 29]);
+    let (file, places) = (storage.create_data("f").await?, [5 << 20, 1 << 29]);
     storage.extend(&file, 1 << 30).await?;
     for place in places {
         storage.write(&file, place, blocks(1, 2)).await?;
@@ -324,6 +329,52 @@ async fn a_writer_keeps_out_the_next_one_of_its_node(storage: impl VolumeStorage
     Ok(())
 }
 
+async fn of_racing_creates_and_links_one_wins(storage: impl Storage) -> Result<()> {
+    storage.create("f").await?;
+    let creates = join_all((0..8).map(|_| async { storage.create("created").await.map(drop) })).await;
+    let links = join_all((0..8).map(|_| storage.link("f", "linked"))).await;
+    for race in [creates, links] {
+        assert_eq!(
+            race.iter().filter(|result| matches!(result, Err(StorageError::Exists { .. }))).count(),
+            7,
+            "{race:?}"
+        );
+    }
+    Ok(())
+}
+
+async fn a_directory_moves_with_its_files_but_not_over_others(storage: impl Storage) -> Result<()> {
+    for dir in ["a", "b"] {
+        storage.create_dir(dir).await?;
+        storage.write(&storage.create(&format!("{dir}/{dir}")).await?, 0, blocks(1, 1)).await?;
+    }
+    assert!(storage.rename("a", "b").await.is_err());
+    storage.rename("a", "c").await?;
+    assert_eq!([storage.list("").await?, storage.list("c").await?], [&["b", "c"][..], &["a"]]);
+    assert_eq!(storage.stat("c/a").await?.size_bytes, BLOCK);
+    Ok(())
+}
+
+async fn a_huge_sparse_file_is_punched_cut_and_removed_at_once(storage: impl Storage) -> Result<()> {
+    const EDGE: u64 = 1 << 42;
+    let file = storage.create("f").await?;
+    for at in [REGION_BYTES, EDGE, 2 * EDGE] {
+        storage.write(&file, at - BLOCK, blocks(1, 2)).await?;
+    }
+    storage.punch(&file, REGION_BYTES, EDGE - REGION_BYTES).await?;
+    storage.set_len(&file, 2 * EDGE - BLOCK).await?;
+    storage.set_len(&file, 3 * EDGE).await?;
+    for (at, expected) in [(REGION_BYTES, [1, 0]), (EDGE, [0, 1]), (2 * EDGE, [0, 0])] {
+        assert!(
+            storage.read(&file, at - BLOCK, 2 * BLOCK_BYTES).await?
+                == expected.map(|byte| blocks(byte, 1)).concat(),
+            "at {at}"
+        );
+    }
+    drop(file);
+    storage.unlink("f").await
+}
+
 /// Ways to ask a promise of a kind of storage.
 mod on {
     use super::*;
@@ -353,6 +404,22 @@ mod on {
         posix(PosixOptions { shared: true, backend: Backend::Uring }, promise);
     }
 
+    /// In a namespace of its own.
+    pub(super) fn rados<F: Future<Output = Result<()>>>(promise: impl FnOnce(PoolStorage) -> F) {
+        let name = tempfile::NamedTempFile::new().unwrap();
+        let location = format!(
+            "{}/{}",
+            std::env::var("CSNAP_RADOS").unwrap(),
+            name.path().file_name().unwrap().display()
+        );
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            promise(PoolStorage::open(location.as_ref(), PosixOptions::default()).await.unwrap())
+                .await
+                .unwrap();
+        });
+    }
+
     pub(super) fn simulated<F: Future<Output = Result<()>>>(promise: impl FnOnce(SimStorage) -> F) {
         executor::run(promise(SimDisk::new(1).storage(SimNode(1)))).unwrap();
     }
@@ -360,16 +427,22 @@ mod on {
 
 /// One module of tests for a kind of storage, with a test for each promise.
 macro_rules! conformance {
-    ($kind:ident; $($promise:ident)*) => {
+    ($kind:ident, $is_ignored:meta; $($promise:ident)*) => {
         mod $kind {
             $(#[test]
+            #[cfg_attr($is_ignored, ignore = "needs an outside system")]
             fn $promise() {
                 super::on::$kind(|storage| super::$promise(storage));
             })*
         }
     };
     ($kind:ident) => {
-        conformance! { $kind;
+        conformance!($kind, false);
+    };
+    ($kind:ident, $is_ignored:meta) => {
+        conformance! { $kind, $is_ignored;
+            of_racing_creates_and_links_one_wins a_directory_moves_with_its_files_but_not_over_others
+            a_huge_sparse_file_is_punched_cut_and_removed_at_once
             create_is_exclusive what_was_written_is_read reads_need_no_alignment reads_end_at_the_end_of_the_file
             sizes_are_sparse data_is_found_between_holes cut_off_content_does_not_come_back reserving_takes_space_and_punching_gives_it_back
             reserving_does_not_grow_the_file links_are_exclusive_and_share_content rename_replaces
@@ -388,3 +461,4 @@ conformance!(threads_shared);
 conformance!(uring);
 conformance!(uring_shared);
 conformance!(simulated);
+conformance!(rados, true);

@@ -20,6 +20,14 @@ pub fn create(pool: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(pool)
 }
 
+/// Whether a file that exists lies in a pool's directory.
+///
+/// # Errors
+/// As `realpath(3)`.
+pub fn contains(pool: &Path, file: &Path) -> io::Result<bool> {
+    Ok(file.canonicalize()?.starts_with(pool.canonicalize()?))
+}
+
 /// The user who owns a pool's directory.
 ///
 /// # Errors

@@ -5,7 +5,7 @@ use rustix::io::Errno;
 use crate::StorageError;
 
 /// What `errno` of the system call `what` on `path` means to a caller.
-pub(super) fn storage_error(path: &str, what: &'static str, errno: Errno) -> StorageError {
+pub(crate) fn storage_error(path: &str, what: &'static str, errno: Errno) -> StorageError {
     let path = path.to_owned();
     match errno {
         Errno::NOENT => StorageError::NotFound { path },

@@ -16,7 +16,7 @@
 mod data;
 pub mod directory;
 mod engine;
-mod error;
+pub(crate) mod error;
 mod file;
 mod identity;
 #[cfg(any(test, feature = "sim"))]
@@ -33,6 +33,7 @@ mod uring;
 pub mod writers;
 
 pub use self::data::INLINE_WRITES_MAX;
+pub(crate) use self::data::RangeLocks;
 pub use self::engine::Engine;
 pub use self::file::{PosixDir, PosixFile};
 pub use self::identity::identity_of;

@@ -166,20 +166,28 @@ impl FileData {
     /// A sync that failed: everything up to `upto` is gone at once, or stays readable and is never written.
     pub(super) fn sync_failed(&mut self, upto: u64, rng: &mut Rng) {
         let dropped = rng.chance(0.5);
-        self.unsynced.retain(|_, list| {
-            Unsynced::fail(list, upto, dropped);
-            !list.is_empty()
-        });
+        self.take_back(|list| Unsynced::fail(list, upto, dropped));
         // The size is metadata of the journalled kind: it stays, and stays undurable.
         Unsynced::fail(&mut self.size_unsynced, upto, false);
     }
 
     /// The cache drops what a failed sync left there: from now on nodes read what the medium has.
     pub(super) fn forget_unwritten(&mut self) {
+        self.take_back(|list| list.retain(|u| !u.poisoned));
+    }
+
+    /// Lets `lose` remove unsynced contents. Where a lost punch brings data back, that data takes space again.
+    fn take_back(&mut self, lose: impl Fn(&mut Vec<Unsynced<Bytes>>)) {
+        let touched: Vec<u64> = self.unsynced.keys().copied().collect();
         self.unsynced.retain(|_, list| {
-            list.retain(|u| !u.poisoned);
+            lose(list);
             !list.is_empty()
         });
+        for sector in touched {
+            if self.sector(sector).iter().any(|byte| *byte != 0) {
+                self.allocated.insert(sector * SECTOR / BLOCK..sector * SECTOR / BLOCK + 1);
+            }
+        }
     }
 
     /// Whether a power loss would leave it as it is.

@@ -45,6 +45,9 @@
 //!
 //! **Stale caches** ([`SimDisk::set_caching`]): a node remembers missing names, listings and sizes until its storage refreshes them.
 //!
+//! **Fencing** ([`Capabilities::fence`]): the writes that a killed node had in flight arrive at any later time, unless a fence has
+//! reached their file by then.
+//!
 //! **Time** is the harness's. In immediate mode an operation is done when it is first polled. In stepped mode it is
 //! in flight until the harness completes it, in any order: [`SimDisk::pending`], [`SimDisk::complete`],
 //! [`SimDisk::complete_next`].
@@ -57,6 +60,7 @@ mod crash;
 mod dir;
 pub mod executor;
 mod faults;
+mod fences;
 mod file;
 mod operation;
 mod ranges;
@@ -168,6 +172,18 @@ impl SimDisk {
     #[must_use]
     pub fn faults_struck(&self) -> u64 {
         self.0.borrow().faults.struck
+    }
+
+    /// The nodes that were fenced.
+    #[must_use]
+    pub fn fenced(&self) -> Vec<SimNode> {
+        self.0.borrow().fences.fenced.keys().copied().collect()
+    }
+
+    /// Late writes that a fence has kept out.
+    #[must_use]
+    pub fn late_writes_refused(&self) -> u64 {
+        self.0.borrow().fences.refused
     }
 
     /// Operations submitted since the disk was made.

@@ -6,7 +6,7 @@ use super::dir::DirData;
 use super::file::{FileData, assert_aligned};
 use super::state::{Node, State, failed};
 use super::storage::{SimDir, SimFile};
-use crate::{Access, BLOCK_BYTES, Result, Stat};
+use crate::{Access, BLOCK_BYTES, Result, Run, Stat};
 
 const EBADF: i32 = 9;
 
@@ -36,6 +36,8 @@ pub(super) enum Operation {
     TryLock { file: SimFile },
     Unlock { file: SimFile },
     FreeBytes,
+    Fence { run: Run },
+    LearnFences,
 }
 
 /// What an operation answers.
@@ -95,7 +97,7 @@ impl Operation {
             Self::SetLen { .. } | Self::Extend { .. } => OperationKind::SetLen,
             Self::Reserve { .. } => OperationKind::Reserve,
             Self::Punch { .. } => OperationKind::Punch,
-            Self::TryLock { .. } => OperationKind::TryLock,
+            Self::TryLock { .. } | Self::Fence { .. } | Self::LearnFences => OperationKind::TryLock,
             Self::Unlock { .. } => OperationKind::Unlock,
             Self::FreeBytes => OperationKind::FreeBytes,
         }
@@ -114,6 +116,13 @@ impl Operation {
             | Self::OpenDir { path } => path,
             Self::SyncDir { dir } => dir.path(),
             Self::Link { to, .. } | Self::Rename { to, .. } => to,
+            _ => self.file().map_or("", SimFile::path),
+        }
+    }
+
+    /// The open file that it is about.
+    pub(super) fn file(&self) -> Option<&SimFile> {
+        match self {
             Self::StatFile { file }
             | Self::Read { file, .. }
             | Self::NextData { file, .. }
@@ -125,8 +134,8 @@ impl Operation {
             | Self::Reserve { file, .. }
             | Self::Punch { file, .. }
             | Self::TryLock { file }
-            | Self::Unlock { file } => file.path(),
-            Self::FreeBytes => "",
+            | Self::Unlock { file } => Some(file),
+            _ => None,
         }
     }
 

@@ -13,7 +13,7 @@ use super::operation::{Answer, Operation};
 use super::world::{HandleId, Incarnation, Slot, World};
 use super::{Caching, SimNode};
 use crate::fresh::{self, HostCache};
-use crate::{Access, Capabilities, Result, Stat, Storage, StorageError, VolumeStorage, Writer};
+use crate::{Access, Capabilities, Fate, Result, Run, Stat, Storage, StorageError, VolumeStorage, Writer};
 
 /// One node's storage, in one life of that node. After the node was killed, or the power was lost, its operations
 /// never complete: whoever waits for them is dead.
@@ -341,6 +341,24 @@ impl Storage for SimStorage {
             Answer::Count(bytes) => Ok(bytes),
             _ => unreachable!("the question is answered with a count"),
         }
+    }
+
+    /// Takes no time.
+    async fn register(&self, run: Run) -> Result<()> {
+        self.world.borrow_mut().fences.registered.insert(run, self.node);
+        Ok(())
+    }
+
+    async fn fence(&self, run: Run, fate: Fate) -> Result<()> {
+        if fate == Fate::Finished { Ok(()) } else { self.unit(Operation::Fence { run }).await }
+    }
+
+    async fn learn_fences(&self) -> Result<()> {
+        if self.capabilities().fence { self.unit(Operation::LearnFences).await } else { Ok(()) }
+    }
+
+    async fn enforce_fences(&self, file: &SimFile) -> Result<()> {
+        self.read(file, 0, 1).await.map(drop)
     }
 }
 

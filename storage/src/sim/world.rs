@@ -9,6 +9,7 @@ use std::task::Waker;
 use super::cache::{Cache, Caching};
 use super::dir::{DirData, Inode};
 use super::faults::{EIO, Faults};
+use super::fences::{Fences, LateWrite};
 use super::operation::{Answer, Operation};
 use super::rng::Rng;
 use super::state::{State, failed};
@@ -60,6 +61,7 @@ pub(super) struct World {
     pub(super) me: Weak<RefCell<World>>,
     pub(super) state: State,
     pub(super) faults: Faults,
+    pub(super) fences: Fences,
     pub(super) stepped: bool,
     pub(super) in_flight: BTreeMap<OperationId, InFlight>,
     /// Operations submitted since the disk was made.
@@ -79,6 +81,7 @@ impl World {
                 me: me.clone(),
                 state,
                 faults: Faults::default(),
+                fences: Fences::default(),
                 stepped: false,
                 in_flight: BTreeMap::new(),
                 submitted: 0,
@@ -119,6 +122,7 @@ impl World {
         let done = self.in_flight.remove(&id)?;
         let answer = self.perform(done.node, &done.operation, done.submitted_at);
         done.slot.borrow_mut().answer = Some(answer);
+        self.fences.deliver_some(&mut self.state, done.operation.file().map(SimFile::inode), &mut self.rng);
         Some(done)
     }
 
@@ -129,7 +133,20 @@ impl World {
             self.in_flight.iter().filter(|(_, op)| op.node == node).map(|(id, _)| *id).collect();
         let stopped: Vec<_> = ids.iter().filter_map(|id| self.in_flight.remove(id)).collect();
         for in_flight in &stopped {
-            self.perform_in_part(&in_flight.operation);
+            match &in_flight.operation {
+                Operation::Write { file, offset, data } if self.state.capabilities.fence => {
+                    self.fences.late.push(LateWrite {
+                        node,
+                        file: file.inode(),
+                        offset: *offset,
+                        data: data.clone(),
+                    });
+                }
+                operation if operation.file().is_none_or(|file| self.admits(node, file)) => {
+                    self.perform_in_part(operation)
+                }
+                _ => {}
+            }
         }
         *self.nodes.entry(node).or_default() += 1;
         let Self { handles, locks, .. } = self;
@@ -141,6 +158,7 @@ impl World {
     /// Ends every node's life, as by [`Self::kill`], but for what is in flight: its effects are left to the power
     /// loss.
     pub(super) fn kill_all(&mut self) -> Vec<InFlight> {
+        self.fences.late.clear();
         self.handles.clear();
         self.caches.clear();
         self.locks.clear();
@@ -175,7 +193,22 @@ impl World {
         state
     }
 
+    fn admits(&mut self, node: SimNode, file: &SimFile) -> bool {
+        !self.state.capabilities.fence || self.fences.admit(node, file.inode())
+    }
+
     fn perform(&mut self, node: SimNode, operation: &Operation, submitted_at: u64) -> Result<Answer> {
+        // As in RADOS, a sync or a lock does not reach the data.
+        let reaches_data = !matches!(
+            operation,
+            Operation::Sync { .. }
+                | Operation::TryLock { .. }
+                | Operation::Unlock { .. }
+                | Operation::StatFile { .. }
+        );
+        if operation.file().is_some_and(|file| reaches_data && !self.admits(node, file)) {
+            return Err(failed(operation.path(), "I/O", EIO, "this node is fenced"));
+        }
         if self.state.caching == Caching::Coherent {
             return self.ask_disk(node, operation, submitted_at);
         }
@@ -250,6 +283,14 @@ impl World {
                 if self.locks.get(&file.inode()) == Some(&file.handle()) {
                     self.locks.remove(&file.inode());
                 }
+                Ok(Answer::Unit)
+            }
+            Operation::Fence { run } => {
+                self.fences.fence(*run);
+                Ok(Answer::Unit)
+            }
+            Operation::LearnFences => {
+                self.fences.learn(node);
                 Ok(Answer::Unit)
             }
             Operation::FreeBytes if !self.state.capabilities.free_space => {

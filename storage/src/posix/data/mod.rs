@@ -24,7 +24,7 @@ use rustix::io::Errno;
 
 use self::cached::PageCache;
 pub use self::pace::INLINE_WRITES_MAX;
-use self::ranges::RangeLocks;
+pub(crate) use self::ranges::RangeLocks;
 use super::error::errno_of;
 use super::uring::Pinned;
 use super::{PosixFile, PosixStorage, forget_unwritten, perform, uncached, writers};

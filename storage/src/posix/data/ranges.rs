@@ -12,7 +12,7 @@ use crate::BLOCK_BYTES;
 
 /// First come, first served among overlapping ranges.
 #[derive(Default)]
-pub(super) struct RangeLocks(Mutex<Claims>);
+pub(crate) struct RangeLocks(Mutex<Claims>);
 
 #[derive(Default)]
 struct Claims {
@@ -28,7 +28,7 @@ struct Claim {
 }
 
 /// Holds its range, or its place in the line, until it is dropped.
-pub(super) struct RangeGuard<'a> {
+pub(crate) struct RangeGuard<'a> {
     locks: &'a RangeLocks,
     ticket: u64,
 }
@@ -59,7 +59,7 @@ impl RangeLocks {
         !self.claims().list.iter().any(|claim| claim.overlaps(&blocks))
     }
 
-    pub(super) async fn lock(&self, bytes: &Range<u64>) -> RangeGuard<'_> {
+    pub(crate) async fn lock(&self, bytes: &Range<u64>) -> RangeGuard<'_> {
         let blocks = blocks_of(bytes);
         let guard = {
             let mut claims = self.claims();

@@ -52,6 +52,11 @@ pub struct Report {
 }
 
 impl Report {
+    /// Of a storage that is no file system.
+    pub(crate) fn of_driver(kind: &str, rows: Vec<Row>, capabilities: Capabilities) -> Self {
+        Self { mount: Mount { kind: kind.to_owned(), options: Vec::new() }, rows, capabilities }
+    }
+
     /// Why the file system cannot hold the pool, with the cure; `None` if it can.
     #[must_use]
     pub fn refusal(&self) -> Option<String> {

@@ -16,7 +16,7 @@ const GLUSTER_CURE: &str =
 pub struct Mount {
     /// Its type, as `mount` prints it.
     pub kind: String,
-    options: Vec<String>,
+    pub(super) options: Vec<String>,
 }
 
 impl Mount {

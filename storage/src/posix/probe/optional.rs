@@ -53,7 +53,7 @@ pub(super) fn test(dir: impl AsFd, direct: bool) -> io::Result<Capabilities> {
     write_pattern(&file)?;
     let zero = zeroes_one_block(&file, FallocateFlags::ZERO_RANGE, 3)?;
     let free_space = fstatvfs(&dir)?.f_blocks > 0;
-    Ok(Capabilities { reserve, punch, zero, holes, allocation, free_space })
+    Ok(Capabilities { reserve, punch, zero, holes, allocation, free_space, fence: false })
 }
 
 fn write_pattern(file: &File) -> io::Result<()> {
