@@ -1,6 +1,8 @@
 //! A node's one configuration file, `agent.toml`: the agent, the server and the exporter of the node each read from it
 //! what they need. It is read once, at start; unknown keys are refused.
 
+mod fence;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,6 +13,7 @@ use csnap_proto::{ClusterId, Name, quantity};
 use csnap_transport::{Account, Address, SOCKET_PATH_BYTES_MAX, TlsConfig, check_listen};
 use serde::{Deserialize, Serialize};
 
+pub use self::fence::{FenceConfig, Parameter};
 use crate::core::Failback;
 use crate::etcd::EtcdConfig;
 
@@ -27,7 +30,7 @@ pub const PRIORITY_MAX: u32 = 1_000_000;
 pub struct NodeConfig {
     /// Name of the node, unique in the cluster. Keep it for the life of the pool.
     pub node: Name,
-    /// Absolute path of the pool's directory on this node.
+    /// Absolute path of the pool's directory on this node, or `rados://[USER@]CEPH_POOL/NAME`.
     pub pool: PathBuf,
     /// List of lockd addresses, each `HOST:PORT` or `unix:/PATH`. At least one is required, unless
     /// `[etcd]` is set. Without `[tls]`, only loopback addresses and unix sockets are allowed.
@@ -142,6 +145,10 @@ pub struct NodeConfig {
     /// only lockds on this host can be used, and connections to servers are authenticated by the pool's secret. As with any TOML table, put it after the plain keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
+    /// Tables `[fence.NODE]`, the same on every node, that let the server power a lost node off. Each has the key `agent`, such as
+    /// `"fence_ipmilan"`, and that program's parameters. A RADOS pool needs none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub fence: BTreeMap<Name, FenceConfig>,
 }
 
 /// How files are read and written.
@@ -316,6 +323,7 @@ impl NodeConfig {
             writeback_bytes: default_writeback_bytes(),
             snapshot_reads: SnapshotReads::default(),
             tls: None,
+            fence: BTreeMap::new(),
         }
     }
 
@@ -331,7 +339,10 @@ impl NodeConfig {
         toml::from_str(text).map_err(|error| {
             let line = error.span().map(|span| text[..span.start.min(text.len())].lines().count().max(1));
             let line = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-            ConfigError { path: path.display().to_string(), what: format!("{line}{}", error.message()) }
+            let is_below_tls = error.message().contains("expected one of `ca`");
+            let hint =
+                if is_below_tls { "; keys of the node must stand above the first [table]" } else { "" };
+            ConfigError { path: path.display().to_string(), what: format!("{line}{}{hint}", error.message()) }
         })
     }
 
@@ -346,7 +357,9 @@ impl NodeConfig {
         .chain(self.origin_dirs.iter().flatten().map(|dir| ("each of origin_dirs", dir)))
         {
             let text = path.to_str().ok_or_else(|| format!("{key} must be UTF-8"))?;
-            if !path.is_absolute() || text.len() > PATH_BYTES_MAX {
+            // The driver checks the rest of an address.
+            let is_address = key == "pool" && text.starts_with("rados:");
+            if !(path.is_absolute() || is_address) || text.len() > PATH_BYTES_MAX {
                 return Err(format!("{key} must be an absolute path of at most {PATH_BYTES_MAX} bytes"));
             }
         }
@@ -385,6 +398,20 @@ impl NodeConfig {
         if self.nbd_tls.is_none() && !self.nbd_access.is_empty() {
             return Err("[nbd_access] needs [nbd_tls], because clients are identified by their certificates"
                 .to_owned());
+        }
+        for (node, fence) in &self.fence {
+            fence.check().map_err(|what| format!("[fence.{node}]: {what}"))?;
+        }
+        let listens = [("server_listen", Some(self.server_listen)), ("nbd_tcp", self.nbd_tcp)];
+        let is_same = |at: SocketAddr| {
+            self.metrics_listen.is_some_and(|own| {
+                at.port() != 0
+                    && own.port() == at.port()
+                    && (own.ip() == at.ip() || own.ip().is_unspecified() || at.ip().is_unspecified())
+            })
+        };
+        if let Some((key, _)) = listens.into_iter().find(|(_, at)| at.is_some_and(is_same)) {
+            return Err(format!("metrics_listen and {key} have the same port; change one of them"));
         }
         if self.priority > PRIORITY_MAX {
             return Err(format!("priority must be at most {PRIORITY_MAX}"));

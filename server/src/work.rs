@@ -12,7 +12,7 @@ use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::sums::SUMMED_ARENA_BYTES;
 use csnap_proto::{Features, Layer, StoreExtent, Term, VolumeId};
-use csnap_storage::{Access, Capabilities, Storage, StorageError};
+use csnap_storage::{Access, Capabilities, Fate, Run, Storage, StorageError};
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 
@@ -21,7 +21,7 @@ use crate::bury::{Pace, bury};
 use crate::check::lock_gate;
 use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
-use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone};
+use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone, run_of};
 use crate::extents::Extents;
 use crate::sidefile::Draft;
 use crate::state::{LayerVersions, OpenPages, Origin, State};
@@ -207,8 +207,15 @@ impl<S: Storage> Workbench<S> {
 
     /// Takes the lock on our own gate, which says to everybody on this host that we live. The kernel gives it up when
     /// the last I/O of this process is gone: direct I/O, as on a pool that hosts share, may land after the process.
+    /// On storage that can fence, registers instead, and learns of the fences of earlier servers.
     pub async fn show_life(&self) -> Result<Option<S::File>, StorageError> {
-        let gate = lock_gate(&self.pool, self.journal.term()).await?;
+        let (registered, learnt, gate) = futures_util::future::join3(
+            self.storage.register(run_of(self.journal.term())),
+            self.storage.learn_fences(),
+            lock_gate(&self.pool, self.journal.term()),
+        )
+        .await;
+        let gate = registered.and(learnt).and(gate)?;
         if let Some(gate) = gate.as_ref().filter(|_| self.pool.toml.shared) {
             self.storage.keep_open(gate)?;
         }
@@ -380,8 +387,29 @@ impl<S: Storage> Workbench<S> {
             Task::Probe { id, step } => coherence::perform(&self.storage, id, step).await,
             Task::MeasureFree => self.storage.free_bytes().await.map(|bytes| TaskDone::Free { bytes }),
             Task::FindHoles { among } => self.find_holes(among).await.map(TaskDone::Holes),
+            Task::Fence { runs, fate, layers } => {
+                self.fence(runs, fate, layers).await.map(|()| TaskDone::Done)
+            }
+            Task::PowerOff { .. } => {
+                Ok(TaskDone::Failed(Refusal::new(RefusalKind::Invalid, "no fence agent is configured")))
+            }
         };
         done.unwrap_or_else(|error| TaskDone::Failed(refusal(&error)))
+    }
+
+    async fn fence(&self, runs: Vec<Run>, fate: Fate, layers: Vec<Layer>) -> Result<(), StorageError> {
+        for run in runs {
+            self.storage.fence(run, fate).await?;
+        }
+        self.storage.learn_fences().await?;
+        for layer in layers {
+            // After this lookup, a fenced process cannot create the layer either.
+            match self.storage.open(&layer.path(), Access::Read).await {
+                Err(StorageError::NotFound { .. }) => {}
+                file => self.storage.enforce_fences(&file?).await?,
+            }
+        }
+        Ok(())
     }
 
     async fn find_holes(&self, among: Vec<LayerVersions>) -> Result<Vec<LayerVersions>, StorageError> {

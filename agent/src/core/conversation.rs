@@ -133,7 +133,11 @@ impl AgentCore {
                 out.push(Output::Send {
                     conn,
                     id,
-                    message: FromAgent::Details(AgentDetails { nodes, takeovers: self.takeovers }),
+                    message: FromAgent::Details(AgentDetails {
+                        nodes,
+                        takeovers: self.takeovers,
+                        lease_renewed_at: self.client.confirmed_at().map(|at| at.0),
+                    }),
                 });
             }
             (_, ToAgent::Pool) => {

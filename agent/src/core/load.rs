@@ -73,9 +73,8 @@ impl AgentCore {
         load.on_sample(percent, self.child.serving_term().is_some());
         let priority = load.priority(self.config.priority);
         if std::mem::replace(&mut self.priority, priority) != priority {
-            out.push(Output::Note(format!(
-                "the processors are {percent}% busy: node priority is now {priority}"
-            )));
+            let state = if load.is_overloaded { "is overloaded" } else { "is not overloaded" };
+            out.push(Output::Note(format!("the node {state}: its priority is now {priority}")));
         }
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use csnap_proto::Name;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, ProbeStep, RefusalKind};
+use csnap_storage::pool::{PoolFile, PoolStorage};
 use csnap_storage::posix::probe::Mount;
-use csnap_storage::posix::{Backend, PosixFile, PosixOptions, PosixStorage};
 use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError};
 use tokio::sync::Mutex;
 use tracing::{error, info, warn};
@@ -85,9 +85,7 @@ impl From<StorageError> for Stop {
 }
 
 async fn test(caller: &mut Caller, pool: &Path, tcp: &str) -> Result<(), Stop> {
-    let (dir, options) = (pool.to_owned(), PosixOptions { shared: true, backend: Backend::Threads });
-    let opened = tokio::task::spawn_blocking(move || PosixStorage::open(&dir, options)).await;
-    let storage = opened.map_err(|_| Stop::Interrupted)??;
+    let storage = super::pool::open(pool, true).await?;
     let id = u64::from_le_bytes(*draw().map_err(|_| Stop::Interrupted)?.first_chunk().expect("16 bytes"));
     let call = caller.call(tcp).await.map_err(|_| Stop::Interrupted)?;
     let mut peer = Peer { caller, call, tcp, id };
@@ -96,7 +94,7 @@ async fn test(caller: &mut Caller, pool: &Path, tcp: &str) -> Result<(), Stop> {
     result
 }
 
-async fn take_turns(storage: &PosixStorage, peer: &mut Peer<'_>) -> Result<(), Stop> {
+async fn take_turns(storage: &PoolStorage, peer: &mut Peer<'_>) -> Result<(), Stop> {
     let path = ProbeStep::path(peer.id);
     let _ = storage.stat(&path).await; // Caches that the name does not exist.
     peer.ask(ProbeStep::Create).await?;
@@ -119,7 +117,7 @@ async fn take_turns(storage: &PosixStorage, peer: &mut Peer<'_>) -> Result<(), S
     Ok(())
 }
 
-async fn read(storage: &PosixStorage, file: &PosixFile, block: u8) -> Result<Option<u8>, StorageError> {
+async fn read(storage: &PoolStorage, file: &PoolFile, block: u8) -> Result<Option<u8>, StorageError> {
     Ok(storage.read(file, u64::from(block) * BLOCK_BYTES as u64, BLOCK_BYTES).await?.first().copied())
 }
 

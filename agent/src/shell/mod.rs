@@ -50,7 +50,7 @@ const EVENTS_MAX: usize = 1024;
 pub struct Programs {
     /// The server child.
     pub server: Vec<OsString>,
-    /// The exporter. With `--take-over` appended, it must replace the one that runs.
+    /// The exporter. With `--take-over` and the agent's socket appended, it must replace the one that runs.
     pub exporter: Vec<OsString>,
 }
 
@@ -147,6 +147,7 @@ struct Agent {
     declarer: declare::Declarer,
     saver: state::Saver,
     load: load::LoadMeter,
+    agent_sock: std::path::PathBuf,
     stopped: bool,
 }
 
@@ -204,6 +205,7 @@ impl Agent {
             dialer,
             saver,
             load: load::LoadMeter::default(),
+            agent_sock: config.agent_sock.clone(),
             events,
             stopped: false,
         })
@@ -298,7 +300,9 @@ impl Agent {
                 )));
             }
             Output::SpawnSuccessor => {
-                let program = [&self.programs.exporter[..], &["--take-over".into()]].concat();
+                let program =
+                    [&self.programs.exporter[..], &["--take-over".into(), self.agent_sock.clone().into()]]
+                        .concat();
                 return Ok(Some(Input::SuccessorSpawned(self.children.spawn(&program, Sockets::Left))));
             }
             Output::MeasureLoad { without } => return Ok(self.load.measure(without).map(Input::Load)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap_proto::Term;
-use csnap_storage::posix::{Backend, Engine, PosixStorage};
+use csnap_storage::pool::PoolStorage;
 use csnap_storage::{Access, Storage, StorageError};
 use tokio::sync::Semaphore;
 
@@ -18,8 +18,8 @@ const SETTINGS_BYTES_MAX: usize = 64 << 10;
 const READ_AGAIN: Duration = Duration::from_secs(1);
 
 /// Opens the pool, with direct I/O if `shared`.
-pub(super) async fn open(pool: &Path, shared: bool) -> Result<PosixStorage, StorageError> {
-    PosixStorage::open_on(&Engine::new(Backend::Threads)?, pool, shared).await
+pub(super) async fn open(pool: &Path, shared: bool) -> Result<PoolStorage, StorageError> {
+    PoolStorage::open_briefly(pool, shared).await
 }
 
 /// `None` while `pool.toml` cannot be read. The server reports why.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use csnap_storage::pool::is_directory;
 use csnap_storage::posix::probe::{Verdict, probe};
 use tracing::{error, info, warn};
 
@@ -40,6 +41,10 @@ async fn probe_once(pool: &Path, dialer: &Dialer) -> Option<PoolProbe> {
     let settings = super::pool::settings(pool).await?;
     dialer.is_pool_old.store(!settings.contains_key("features"), Ordering::Relaxed);
     let shared = settings.get("shared")?.as_bool()?;
+    if !is_directory(pool) {
+        // `pool create` has tested it, and it has no mount options that could differ here.
+        return Some(PoolProbe::Accepted { shared });
+    }
     let pool = pool.to_owned();
     match tokio::task::spawn_blocking(move || probe(&pool, shared)).await.ok()? {
         Ok(report) => {

@@ -265,6 +265,8 @@ pub struct AgentDetails {
     pub nodes: Vec<(Name, NodeFeatures, NodeDetails)>,
     /// See [`Takeovers`].
     pub takeovers: Takeovers,
+    /// When the agent sent the last renewal that the lock service has confirmed, in microseconds of this host's `CLOCK_BOOTTIME`.
+    pub lease_renewed_at: Option<u64>,
 }
 
 /// What the binaries of a node understand. An agent publishes it behind its [`NodeInfo`], where older agents ignore it.

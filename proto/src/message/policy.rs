@@ -252,4 +252,6 @@ pub enum Actor {
     Schedule,
     /// The server, to free space in a full pool.
     FullPool,
+    /// The server, because a volume of a lost node was wanted.
+    Fencing,
 }

@@ -69,11 +69,13 @@ pub enum Canary {
     PruneByCountAlone,
     /// Prune a snapshot that is open or held.
     PruneOpenOrHeld,
+    /// End the sessions of a process before the storage has confirmed its fence.
+    FreeBeforeFence,
 }
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 32] = [
+    pub const ALL: [(Self, &'static str); 33] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -106,6 +108,7 @@ impl Canary {
         (Self::ForgetRun, "forget-run"),
         (Self::PruneByCountAlone, "prune-by-count-alone"),
         (Self::PruneOpenOrHeld, "prune-open-or-held"),
+        (Self::FreeBeforeFence, "free-before-fence"),
     ];
 }
 

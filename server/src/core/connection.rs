@@ -137,6 +137,14 @@ impl ServerCore {
         if let Some(connection) = self.connections.remove(conn) {
             self.grants.forget(conn);
             self.marks.forget(conn);
+            if let Some(session) = connection
+                .peer
+                .as_ref()
+                .map(|peer| peer.session)
+                .filter(|session| self.state.session(*session).is_some())
+            {
+                self.fencing.last_heard.insert(session, connection.heard);
+            }
             if let Some(peer) = connection.peer
                 && let Some(volume) = peer.attached.writes()
             {

@@ -455,10 +455,7 @@ impl ServerCore {
         if self.connections.of_session(writer.id).is_some() {
             format!("{who} did not drain in time; try again, or check that node's storage")
         } else {
-            format!(
-                "{who} is not reachable; to snapshot its volume, start that node's agent, or power the node \
-                 off and run csnap node fence NODE --fenced"
-            )
+            format!("{who} is not reachable; {}", self.cure_for_lost(&writer.node))
         }
     }
 

@@ -105,6 +105,20 @@ pub enum Task {
     Adopt(Adopt),
     /// Write `pool.toml` with these features.
     EnableFeatures(Features),
+    /// Has the storage fence processes, and learns of that. → [`TaskDone::Done`].
+    Fence {
+        /// Clients by their instance, and servers by [`run_of`](super::run_of).
+        runs: Vec<csnap_storage::Run>,
+        /// Of all of them.
+        fate: csnap_storage::Fate,
+        /// Files in which the fence must hold at once.
+        layers: Vec<Layer>,
+    },
+    /// Has a node's fence agent power it off, unless this server lacks a quorum. → [`TaskDone::Done`] once it is confirmed off.
+    PowerOff {
+        /// One of [`ServerCore::set_fence_agents`](super::ServerCore::set_fence_agents).
+        node: Name,
+    },
 }
 
 /// An origin that a volume is about to adopt.

@@ -24,6 +24,7 @@ mod compact;
 mod connection;
 mod create;
 mod deletes;
+mod fencing;
 mod flatten;
 mod full;
 mod grant;
@@ -63,6 +64,7 @@ use csnap_storage::Capabilities;
 
 pub use self::catalogue::CatalogueChanges;
 pub use self::closing::CloseReason;
+pub use self::fencing::run_of;
 pub use self::full::OnFull;
 pub use self::grant::COPIES_IN_FLIGHT_MAX;
 pub use self::io::{
@@ -158,6 +160,7 @@ pub struct ServerCore {
     watch: full::Watch,
     usage: usage::Usage,
     scheduler: schedules::Scheduler,
+    fencing: fencing::Fencing,
     checkpoint_due: bool,
     draining: bool,
     exiting: bool,
@@ -204,6 +207,7 @@ impl ServerCore {
             watch: full::Watch::default(),
             usage: usage::Usage::default(),
             scheduler: schedules::Scheduler::default(),
+            fencing: fencing::Fencing::default(),
             checkpoint_due: false,
             draining: false,
             exiting: false,
@@ -258,9 +262,7 @@ impl ServerCore {
             Input::HeadNotRemoved { volume, reason } => self.on_head_not_removed(volume, &reason),
             Input::Buried { burial, failed } => self.on_buried(burial, failed),
             Input::Summed { layer, failed } => self.on_summed(layer, failed),
-            Input::TermsDead { terms } => {
-                terms.into_iter().for_each(|term| drop(self.on_server_reaped(term)))
-            }
+            Input::TermsDead { terms } => self.end_terms(terms),
             Input::CheckpointDue => self.checkpoint_due = true,
             Input::Drain => self.draining = true,
             Input::Tick => self.on_tick(out),

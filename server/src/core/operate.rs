@@ -56,6 +56,7 @@ pub(super) enum Purpose {
     Upgrade { key: RequestKey, features: Features },
     Status { key: RequestKey },
     Probe { key: RequestKey },
+    Fence(super::fencing::Fence),
     WatchSpace,
     FindHoles,
 }
@@ -113,6 +114,20 @@ impl Operations {
     }
 }
 
+/// The volumes whose writers a request needs, or needs gone.
+fn volumes_wanted(request: &OperatorRequest) -> Vec<&Name> {
+    use OperatorRequest as R;
+    match request {
+        R::SnapshotsCreate { targets, .. } => targets.iter().map(|target| &target.volume).collect(),
+        R::SnapshotCreate { target, .. }
+        | R::VolumeBorrow { target }
+        | R::VolumeRestore { target, .. }
+        | R::VolumeRollback { target, .. } => vec![&target.volume],
+        R::VolumeDelete { name } => vec![name],
+        _ => Vec::new(),
+    }
+}
+
 impl ServerCore {
     pub(super) fn on_operate(
         &mut self,
@@ -157,6 +172,9 @@ impl ServerCore {
             }
             self.operations.intents.extend(self.intent(conn, &request).map(|intent| (key, intent)));
         }
+        let wanted: Vec<VolumeId> =
+            volumes_wanted(&request).into_iter().filter_map(|name| self.volume_id(name).ok()).collect();
+        wanted.into_iter().for_each(|volume| self.fence_lost_holders(volume, Some(&peer.node)));
         self.dispatch(key, request);
     }
 
@@ -200,9 +218,9 @@ impl ServerCore {
             R::SnapshotRename { target, to } => self.rename_snapshot(&target, to),
             R::SnapshotDelete { target, force } => self.delete_snapshot(&target, force),
             R::SnapshotsDelete { targets, force } => self.delete_snapshots(key, &targets, force),
-            R::Reaped { instance, looked_at } => self.on_reaped(instance, looked_at),
-            R::ServerReaped { term } => self.on_server_reaped(term),
-            R::Fence { whom } => self.fence(&whom),
+            R::Reaped { instance, looked_at } => return self.on_reaped(key, instance, looked_at),
+            R::ServerReaped { term } => return self.on_server_reaped(key, term),
+            R::Fence { whom } => return self.on_fence(key, &whom),
             R::Redo { writer, volume, epoch, raised } => self.on_redo(writer, volume, epoch, raised),
             R::VolumeFlatten { volume, is_copied } => return self.on_volume_flatten(key, volume, is_copied),
             R::VolumeGrow { volume, size_bytes } => self.grow_volume(volume, size_bytes),
@@ -299,6 +317,7 @@ impl ServerCore {
                 TaskDone::Probed(found) => self.answer(key, Ok(OperatorReply::Probed(found))),
                 other => unreachable!("a probe does not end with {other:?}"),
             },
+            Some(Purpose::Fence(fence)) => self.on_fenced(fence, done),
             Some(Purpose::WatchSpace) => self.on_space_seen(&done),
             Some(Purpose::FindHoles) => self.on_holes_found(&done),
             Some(Purpose::CreateVolume { key, volume }) => {

@@ -132,6 +132,7 @@ impl ServerCore {
     }
 
     fn begin_run(&mut self, number: u64, volumes: Vec<VolumeId>) {
+        volumes.iter().for_each(|volume| self.fence_lost_holders(*volume, None));
         let named = || volumes.iter().filter_map(|volume| self.state.volume(*volume));
         // The create would pause the other guests while it waits for this writer. After a takeover, writers are back in a moment.
         let lost = named().find_map(|volume| {

@@ -1,16 +1,16 @@
 //! Sessions: who may attach what, who comes back, who is gone for good.
 //!
 //! A session outlives its connections and its servers. It ends by its own Release, or because somebody *knows* that
-//! its process is dead with its I/O returned (the agent that reaped it), or because the operator vouches for a fenced
-//! node. A timeout ends nothing: an absent writer keeps its volume.
+//! its process is dead with its I/O returned (the agent that reaped it), or because it is
+//! [fenced](super::fencing). A timeout ends nothing: an absent writer keeps its volume.
 
 use std::collections::BTreeSet;
 
 use csnap_proto::limits::{MULTI_BLOCK_BYTES, SESSIONS_MAX, WRITERS_MAX};
-use csnap_proto::message::operate::{Fenced, OperatorReply, Refusal, RefusalKind};
+use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::{Attach, Forget, FromServer, Geometry, Identify, IdentifyOk};
 use csnap_proto::{
-    Epoch, Feature, FreeBatchId, InstanceId, MULTI, Name, RequestId, SessionId, Target, Term, VolumeId,
+    Epoch, Feature, FreeBatchId, InstanceId, MULTI, Name, RequestId, SessionId, Target, VolumeId,
 };
 
 use super::connection::Peer;
@@ -33,6 +33,13 @@ impl ServerCore {
             self.send(conn, id, FromServer::Refused(refusal));
             return self
                 .part_with(conn, Some(CloseReason::Unauthenticated("it sent no credentials".to_owned())));
+        }
+        if let Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name) = &identify.attach
+            && self.state.session(identify.session).is_none()
+            && identify.cached_epoch.is_none()
+            && let Ok(volume) = self.volume_id(name)
+        {
+            self.fence_lost_holders(volume, Some(&identify.node));
         }
         let attached = match self.admit(&identify) {
             Ok(attached) => attached,
@@ -181,17 +188,12 @@ impl ServerCore {
     }
 
     pub(super) fn held_by(&self, name: &str, holder: &Session) -> Refusal {
-        let present = self.connections.of_session(holder.id).is_some();
-        let (state, hint) = if present {
-            ("attached", "; detach it first")
-        } else {
-            (
-                "attached by a lost client",
-                "; start that node's agent, or power the node off and run csnap node fence NODE --fenced",
-            )
+        let (state, hint) = match self.connections.of_session(holder.id) {
+            Some(_) => ("attached", "detach it first".to_owned()),
+            None => ("attached by a lost client", self.cure_for_lost(&holder.node)),
         };
         let how = if matches!(holder.attached, Attached::Multi(_)) { MULTI } else { "" };
-        let reason = format!("{name}{how} is {state} on node {} (pid {}){hint}", holder.node, holder.pid);
+        let reason = format!("{name}{how} is {state} on node {} (pid {}); {hint}", holder.node, holder.pid);
         Refusal::new(RefusalKind::Busy, reason)
     }
 
@@ -329,17 +331,15 @@ impl ServerCore {
         self.part_with(conn, None);
     }
 
-    /// An agent saw the process dead, and had the locks of these volumes' heads. A head that it did not look at may still
-    /// get I/O of the dead: then nothing ends.
-    pub(super) fn on_reaped(
-        &mut self,
+    /// A head whose lock the agent has not had may still get I/O of the dead process.
+    pub(super) fn check_looked_at(
+        &self,
         instance: InstanceId,
         looked_at: Vec<VolumeId>,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Result<(), Refusal> {
         let looked_at: BTreeSet<VolumeId> = looked_at.into_iter().collect();
-        let sessions: Vec<(SessionId, Attached)> =
-            self.state.sessions().filter(|s| s.instance == instance).map(|s| (s.id, s.attached)).collect();
-        let mut written = sessions.iter().filter_map(|(_, attached)| attached.writes());
+        let mut written =
+            self.state.sessions().filter(|s| s.instance == instance).filter_map(|s| s.attached.writes());
         let unseen = written.find(|volume| !looked_at.contains(volume) && !self.goes_with_importer(*volume));
         if let Some(volume) = unseen {
             let shown = self.state.volume(volume).map_or_else(|| volume.to_string(), |v| v.name.to_string());
@@ -349,9 +349,7 @@ impl ServerCore {
             );
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
-        sessions.into_iter().for_each(|(session, _)| self.expel(session));
-        self.over.died(instance);
-        Ok(OperatorReply::Done)
+        Ok(())
     }
 
     /// A volume that is being imported is on no list, and ends with the sessions of its importer: nobody else will ever
@@ -362,7 +360,7 @@ impl ServerCore {
     }
 
     /// Ends a session that does not end itself, and its connection: nothing that it still says counts.
-    fn expel(&mut self, session: SessionId) {
+    pub(super) fn expel(&mut self, session: SessionId) {
         let conn = self.connections.of_session(session);
         self.end_session(session);
         if let Some(conn) = conn {
@@ -377,6 +375,7 @@ impl ServerCore {
         // durable alone, whoever asks again finds the others.
         self.pipeline.part();
         self.record(Record::SessionEnd { session });
+        self.fencing.last_heard.remove(&session);
         if attached != Attached::Operator {
             self.over.ended(session);
         }
@@ -408,64 +407,6 @@ impl ServerCore {
                 self.record(Record::VolumeDelete { volume });
             }
         }
-    }
-
-    /// The operator's word: whoever is named cannot write any more. Of a node, neither can the servers that ran there.
-    pub(super) fn fence(&mut self, whom: &Fenced) -> Result<OperatorReply, Refusal> {
-        let (sessions, terms): (Vec<SessionId>, Vec<Term>) = match whom {
-            Fenced::Session(session) => {
-                (self.state.session(*session).map(|s| s.id).into_iter().collect(), vec![])
-            }
-            Fenced::Node(node) => (
-                self.state.sessions().filter(|s| s.node == *node).map(|s| s.id).collect(),
-                self.state.older_servers().filter(|(_, at)| *at == node).map(|(term, _)| term).collect(),
-            ),
-        };
-        if sessions.is_empty() && terms.is_empty() {
-            let reason = "nothing to fence: the node has no attachments, and none of its servers holds \
-                          space; see csnap status";
-            return Err(Refusal::new(RefusalKind::NotFound, reason));
-        }
-        if let Fenced::Node(node) = whom {
-            self.check_lost(node)?;
-        }
-        sessions.into_iter().for_each(|session| self.expel(session));
-        terms.into_iter().for_each(|term| self.record(Record::TermDead { term }));
-        Ok(OperatorReply::Done)
-    }
-
-    /// A node that is heard of is not fenced: the operator means another one. Soon after a takeover nobody has been heard
-    /// of yet.
-    fn check_lost(&self, node: &Name) -> Result<(), Refusal> {
-        let is_connected = |s: &&Session| s.node == *node && self.connections.of_session(s.id).is_some();
-        if let Some(session) = self.state.sessions().find(is_connected) {
-            let reason = format!(
-                "cannot fence node {node}: it is still connected (pid {}); check the name in csnap status, \
-                 or power the node off",
-                session.pid
-            );
-            return Err(Refusal::new(RefusalKind::Busy, reason));
-        }
-        let known = self.began.after(self.config.client_lease);
-        if self.now < known {
-            let reason = format!(
-                "the server has just started, and node {node} may still reconnect; try again after the \
-                 client lease (client_lease_ms, 15 s by default)"
-            );
-            return Err(Refusal::new(RefusalKind::Busy, reason));
-        }
-        Ok(())
-    }
-
-    pub(super) fn on_server_reaped(&mut self, term: Term) -> Result<OperatorReply, Refusal> {
-        if term >= self.term {
-            return Err(Refusal::new(RefusalKind::Invalid, format!("term {term} is not an older one")));
-        }
-        if !self.state.is_term_dead(term) {
-            self.record(Record::TermDead { term });
-            self.grants.space_came_back();
-        }
-        Ok(OperatorReply::Done)
     }
 }
 

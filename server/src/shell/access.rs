@@ -1,15 +1,17 @@
 //! What a server authenticates its clients with, and which origins it adopts.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use csnap_proto::Term;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::{Name, Term};
 use csnap_storage::posix::directory;
 use csnap_storage::{BLOCK_BYTES, Storage, StorageError};
 use csnap_transport::handshake::{Credentials, PoolSecret, SECRET_FILE};
 use csnap_transport::{Tls, TlsConfig};
 
+use super::FenceAgent;
 use crate::sidefile::{self, Draft};
 use crate::term::{Pool, names};
 
@@ -21,6 +23,8 @@ pub struct ServerAccess {
     pub tls: Option<TlsConfig>,
     /// If set, only files and devices below these directories can be adopted.
     pub origin_dirs: Option<Vec<PathBuf>>,
+    /// How to power lost nodes off, where the storage cannot fence them.
+    pub fence_agents: BTreeMap<Name, FenceAgent>,
 }
 
 /// Loads the credentials while the server stands by. `None` if the pool has no secret yet.

@@ -12,22 +12,26 @@ mod closings;
 mod connection;
 mod failure;
 mod link;
+mod power;
 mod serve;
 mod standby;
 mod upkeep;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context;
 use csnap_proto::{Features, Name, Time, WallMillis};
+use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 pub use self::access::ServerAccess;
 use self::link::{Link, Order};
+pub use self::power::FenceAgent;
 use crate::core::{Config as CoreConfig, OnFull};
 use crate::replay::StateReplay;
 use crate::state::MapMemory;
@@ -41,7 +45,7 @@ const PROBE_AGAIN: Duration = Duration::from_secs(2);
 pub struct ServerConfig {
     /// Its node: for people, and what its term is recorded with.
     pub node: Name,
-    /// The pool's directory.
+    /// The pool's directory, or its `rados://` address.
     pub pool: PathBuf,
     /// Its agent's socket.
     pub agent_sock: PathBuf,
@@ -96,7 +100,7 @@ async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Res
     let served = async {
         let listener =
             listener.with_context(|| format!("cannot listen on {}; change server_listen", config.listen))?;
-        let pool = open_pool_at(&config.pool, config.backend).await;
+        let pool = open_any_pool(&config.pool, config.backend).await;
         let pool = pool.with_context(|| format!("cannot open the pool {}", config.pool.display()))?;
         let Err(error) = Box::pin(serve_pool(config, access, pool.clone(), listener, link, orders)).await
         else {
@@ -115,7 +119,7 @@ async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Res
 async fn serve_pool(
     config: &ServerConfig,
     access: &ServerAccess,
-    mut pool: Pool<PosixStorage>,
+    mut pool: Pool<PoolStorage>,
     listener: TcpListener,
     mut link: Link,
     orders: mpsc::UnboundedReceiver<Order>,
@@ -146,7 +150,8 @@ async fn serve_pool(
         listener,
         credentials,
         path: config.pool.to_string_lossy().into_owned(),
-        origin_dirs: access.origin_dirs.clone(),
+        access: Rc::new(access.clone()),
+        agent_sock: config.agent_sock.as_path().into(),
     };
     let core = CoreConfig {
         client_lease: config.client_lease,
@@ -159,7 +164,7 @@ async fn serve_pool(
 }
 
 /// Opens the pool in a directory as its own `pool.toml` wants it: buffered, or past this host's page cache where other
-/// hosts see it. Whoever reads a pool opens it here.
+/// hosts see it.
 ///
 /// # Errors
 /// It cannot be read, or is none.
@@ -169,6 +174,18 @@ pub async fn open_pool_at(path: &Path, backend: Backend) -> Result<Pool<PosixSto
         return Ok(pool);
     }
     open_pool(&PosixStorage::open(path, PosixOptions { backend, shared: true })?).await
+}
+
+/// As [`open_pool_at`], for a directory or a `rados://` address. Whoever reads a pool opens it here.
+///
+/// # Errors
+/// It cannot be read, or is none.
+pub async fn open_any_pool(location: &Path, backend: Backend) -> Result<Pool<PoolStorage>, PoolError> {
+    if !csnap_storage::pool::is_directory(location) {
+        return open_pool(&PoolStorage::open(location, PosixOptions::default()).await?).await;
+    }
+    let Pool { storage, toml, canaries } = open_pool_at(location, backend).await?;
+    Ok(Pool { storage: PoolStorage::Posix(storage), toml, canaries })
 }
 
 /// The machine's monotonic clock, which also counts while it is suspended.

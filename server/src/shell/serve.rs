@@ -3,18 +3,19 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::Path;
 use std::rc::Rc;
 
 use csnap_proto::limits::CONNECTIONS_MAX;
 use csnap_proto::message::local::ToAgent;
-use csnap_proto::{Descriptors, Term, Time};
-use csnap_storage::Storage;
+use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::{Descriptors, Name, Term, Time};
+use csnap_storage::{Fate, Storage};
 use csnap_transport::handshake::Credentials;
 use futures_util::future::LocalBoxFuture;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_local;
 use tokio::time::{Duration, sleep};
 
@@ -24,8 +25,10 @@ use super::cataloguer::Cataloguer;
 use super::closings::Closings;
 use super::connection::Connection;
 use super::link::{Link, Order};
-use super::upkeep::{PIECE_PAUSE, first_checkpoint_after, keep_segments, rest, write_checkpoint};
-use super::{access, now, wall};
+use super::upkeep::{
+    PIECE_PAUSE, announce, collect_garbage, first_checkpoint_after, keep_segments, rest, write_checkpoint,
+};
+use super::{ServerAccess, access, now, power, wall};
 use crate::copy::FILES_KEPT_OPEN_MAX;
 use crate::core::{CloseReason, Config, ConnId, Exit, Input, Output, ServerCore, Task, TaskDone};
 use crate::replay::StateReplay;
@@ -50,7 +53,8 @@ pub(super) struct Site {
     pub(super) credentials: Credentials,
     /// The pool's path on this node.
     pub(super) path: String,
-    pub(super) origin_dirs: Option<Vec<PathBuf>>,
+    pub(super) access: Rc<ServerAccess>,
+    pub(super) agent_sock: Rc<Path>,
 }
 
 /// Serves until deposed or drained.
@@ -67,6 +71,7 @@ pub(super) async fn serve<S: Storage>(
     journal.look_for_pile().await?;
     let mut core = ServerCore::new(term, config, state, now(), wall());
     core.set_features(pool.toml.features);
+    core.set_fence_agents(site.access.fence_agents.keys().cloned().collect());
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);
     let kept_open = descriptors.kept_open(FILES_KEPT_OPEN_MAX);
     let pause = Rc::new(|| Box::pin(sleep(PIECE_PAUSE)) as LocalBoxFuture<'static, ()>);
@@ -75,7 +80,12 @@ pub(super) async fn serve<S: Storage>(
     let connections_max = descriptors.connections(CONNECTIONS_MAX);
     let mut server = Server::new(core, &pool, bench, &site, connections_max, link.answers.clone());
     spawn_local(server.cataloguer.clone().run());
-    let mut keeper = spawn_local(keep_segments(pool.storage.clone(), journal, link.answers.clone()));
+    // Only in a directory can an operator delete it.
+    let has_ballast = csnap_storage::pool::is_directory(site.path.as_ref());
+    let mut keeper =
+        spawn_local(keep_segments(pool.storage.clone(), journal, link.answers.clone(), has_ballast));
+    spawn_local(announce(pool.storage.clone(), server.has_news.clone()));
+    spawn_local(collect_garbage(pool.storage.clone()));
     let _life = show_life(&server.bench).await?;
     link.tell(ToAgent::ServerServing { term });
     tracing::info!(%term, "serving");
@@ -135,7 +145,10 @@ struct Server<S: Storage> {
     cataloguer: Rc<Cataloguer<S>>,
     bench: Workbench<S>,
     credentials: Credentials,
-    origin_dirs: Option<Vec<PathBuf>>,
+    access: Rc<ServerAccess>,
+    agent_sock: Rc<Path>,
+    /// The journal has grown since standbys were last told.
+    has_news: Rc<Notify>,
     /// What commits wait for.
     answers: Rc<RefCell<Answers>>,
     connections: BTreeMap<ConnId, Connection>,
@@ -181,7 +194,9 @@ impl<S: Storage> Server<S> {
             core,
             bench,
             credentials: site.credentials.clone(),
-            origin_dirs: site.origin_dirs.clone(),
+            access: site.access.clone(),
+            agent_sock: site.agent_sock.clone(),
+            has_news: Rc::default(),
             answers,
             connections,
             connections_max,
@@ -257,6 +272,9 @@ impl<S: Storage> Server<S> {
 
     /// Starts the checkpoint that an append carried; its input is the core's.
     fn digest(&mut self, done: Done) -> Input {
+        if matches!(done.input, Input::Appended { .. }) {
+            self.has_news.notify_one();
+        }
         if let Some((position, state)) = done.checkpoint {
             let (bench, done) = (self.bench.clone(), self.done.clone());
             let (over, due) = (self.checkpointing.clone(), self.checkpoint_due.clone());
@@ -335,14 +353,15 @@ impl<S: Storage> Server<S> {
                     if commits {
                         answers.borrow_mut().begin(now());
                     }
-                    let (cataloguer, origin_dirs) = (self.cataloguer.clone(), self.origin_dirs.clone());
+                    let (cataloguer, access, agent) =
+                        (self.cataloguer.clone(), self.access.clone(), self.agent_sock.clone());
                     let marker =
                         matches!(output, Output::Append { .. }).then(|| cataloguer.marker_due()).flatten();
                     spawn_local(async move {
                         if let Some(generation) = marker {
                             cataloguer.mark(generation).await;
                         }
-                        let result = carry_out(&bench, output, origin_dirs).await.transpose();
+                        let result = carry_out(&bench, output, &access, &agent).await.transpose();
                         if commits {
                             answers.borrow_mut().end(now());
                         }
@@ -360,21 +379,52 @@ impl<S: Storage> Server<S> {
     }
 }
 
-/// Has the workbench carry an output out, unless that would adopt an origin that is not allowed.
+/// Has the workbench carry an output out, unless it is no matter of storage, or would adopt an origin that is not allowed.
 async fn carry_out<S: Storage>(
     bench: &Workbench<S>,
     output: Output,
-    origin_dirs: Option<Vec<PathBuf>>,
+    access: &ServerAccess,
+    agent: &Path,
 ) -> Result<Option<Done>, Fatal> {
-    if let Output::Start { task, what: Task::Adopt(adopt) } = &output
-        && let Err(refusal) = access::check_origin(adopt.path.clone(), origin_dirs).await
-    {
-        return Ok(Some(Done {
-            input: Input::TaskEnded { task: *task, done: TaskDone::Failed(refusal) },
-            checkpoint: None,
-        }));
+    let Output::Start { task, what } = &output else { return bench.carry_out(output).await };
+    let done = match what {
+        Task::Adopt(adopt) => access::check_origin(adopt.path.clone(), access.origin_dirs.clone())
+            .await
+            .err()
+            .map(TaskDone::Failed),
+        Task::PowerOff { node } => Some(power_off(bench, node, access, agent).await?),
+        Task::Fence { runs, fate: Fate::Lost, .. } => {
+            tracing::warn!(processes = runs.len(), "fencing the processes of a lost node");
+            None
+        }
+        _ => None,
+    };
+    match done {
+        Some(done) => Ok(Some(Done { input: Input::TaskEnded { task: *task, done }, checkpoint: None })),
+        None => bench.carry_out(output).await,
     }
-    bench.carry_out(output).await
+}
+
+/// Of two halves of a partition, only the server of the one with the quorum gets as far as the fence agent.
+async fn power_off<S: Storage>(
+    bench: &Workbench<S>,
+    node: &Name,
+    access: &ServerAccess,
+    agent: &Path,
+) -> Result<TaskDone, Fatal> {
+    let result = match power::confirm_quorum(agent).await {
+        Ok(()) if bench.journal().gate_open().await? => {
+            tracing::warn!(%node, "powering a lost node off");
+            access.fence_agents[node].power_off().await
+        }
+        Ok(()) => Err(anyhow::anyhow!("another server has taken over")),
+        Err(error) => Err(error),
+    };
+    let failure =
+        result.inspect_err(|error| tracing::error!(%node, "cannot fence a lost node: {error:#}")).err();
+    Ok(failure.map_or(TaskDone::Done, |error| {
+        TaskDone::Failed(Refusal::new(RefusalKind::Busy, format!("{error:#}")))
+    }))
 }
 
 /// Tells people of background work that failed, which nobody waits for.

@@ -23,6 +23,9 @@ const FOLLOW_EVERY: Duration = Duration::from_millis(50);
 const REST_PER_LOOK: u32 = 10;
 const FOLLOW_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
 
+/// Where the storage announces news, the standby still looks this often, because an announcement can be lost.
+const FOLLOW_UNTOLD_EVERY: Duration = Duration::from_secs(5);
+
 /// A look that fails (files vanish under a reader when a checkpoint supersedes them) is repeated; so many failures in a
 /// row are not that.
 const FAILURES_MAX: u32 = 100;
@@ -63,7 +66,7 @@ pub(super) async fn stand_by<S: Storage>(
         let order = tokio::select! {
             order = orders.recv() => order,
             _ = listener.accept() => continue, // Not serving: the client asks its agent again.
-            () = tokio::time::sleep(rest) => continue,
+            () = wait_for_news(&pool.storage, rest, failures == 0) => continue,
         };
         match order {
             Some(Order::Serve(term)) => {
@@ -75,6 +78,14 @@ pub(super) async fn stand_by<S: Storage>(
             }
             None => return Ok(None),
         }
+    }
+}
+
+/// Rests, and then waits for an announcement if the storage makes any.
+async fn wait_for_news<S: Storage>(storage: &S, rest: Duration, is_current: bool) {
+    tokio::time::sleep(rest).await;
+    if storage.listen() && is_current {
+        let _ = tokio::time::timeout(FOLLOW_UNTOLD_EVERY, storage.announcement()).await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use csnap_proto::Time;
 use csnap_storage::Storage;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Duration, sleep};
 
 use super::answers::Answers;
@@ -32,6 +32,29 @@ pub(super) const PIECE_PAUSE: Duration = Duration::from_millis(2);
 /// How long files stay that a checkpoint made superfluous: standbys, which look more often, read them to their ends, and load the
 /// checkpoint only if large maps have pages that go.
 const RECLAIM_AFTER: Duration = Duration::from_millis(200);
+
+/// Standbys are told of news at most this often.
+const ANNOUNCE_EVERY: Duration = Duration::from_millis(50);
+
+const COLLECT_EVERY: Duration = Duration::from_secs(5);
+
+/// Tells standbys that the journal has grown.
+pub(super) async fn announce<S: Storage>(storage: S, has_news: Rc<Notify>) {
+    loop {
+        has_news.notified().await;
+        storage.announce();
+        sleep(ANNOUNCE_EVERY).await;
+    }
+}
+
+pub(super) async fn collect_garbage<S: Storage>(storage: S) {
+    loop {
+        sleep(COLLECT_EVERY).await;
+        if let Err(error) = storage.collect_garbage().await {
+            tracing::warn!(%error, "cannot free the space of deleted files; will try again");
+        }
+    }
+}
 
 /// The rests of work that begins now: each piece took from the end of the last one.
 pub(super) fn rest() -> Rest {
@@ -100,6 +123,7 @@ pub(super) async fn keep_segments<S: Storage>(
     storage: S,
     journal: Journal<S>,
     answers: Rc<RefCell<Answers>>,
+    has_ballast: bool,
 ) -> Result<(), Fatal> {
     let begin = now().after(NEXT_SEGMENT_AFTER);
     let in_no_hurry = !journal.hurries() && journal.has_successors_segment().await?;
@@ -116,7 +140,7 @@ pub(super) async fn keep_segments<S: Storage>(
             sleep(RETRY_SEGMENT).await;
             continue;
         }
-        if let Err(error) = ballast::keep(&storage).await {
+        if has_ballast && let Err(error) = ballast::keep(&storage).await {
             tracing::warn!(%error, "cannot create the emergency ballast file for a full pool");
         }
         journal.segment_taken().await;

@@ -203,7 +203,9 @@ impl Policies {
             PolicyRecord::Event(event) => {
                 let (events, most) = match event.actor {
                     Actor::Schedule => (&mut self.schedule_events, SCHEDULE_EVENTS_MAX),
-                    Actor::Operator { .. } | Actor::FullPool => (&mut self.events, EVENTS_MAX),
+                    Actor::Operator { .. } | Actor::FullPool | Actor::Fencing => {
+                        (&mut self.events, EVENTS_MAX)
+                    }
                 };
                 events.drain(..(events.len() + 1).saturating_sub(most));
                 events.push_back(event.clone());

@@ -312,7 +312,16 @@ pub struct Refusal {
     pub reason: String,
 }
 
+/// How the reason of a refusal ends if the obstacle is a lost node that is being fenced.
+pub const FENCING: &str = "it is being fenced, so try again in a moment";
+
 impl Refusal {
+    /// Whether the same request may succeed once a fence is confirmed.
+    #[must_use]
+    pub fn is_for_fencing(&self) -> bool {
+        self.reason.ends_with(FENCING)
+    }
+
     /// A refusal with its reason, cut to what a message may carry.
     #[must_use]
     pub fn new(kind: RefusalKind, reason: impl Into<String>) -> Self {

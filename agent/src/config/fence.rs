@@ -1,0 +1,55 @@
+//! The `[fence.NODE]` tables of `agent.toml`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// How to power one node off.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FenceConfig {
+    /// The fence agent, such as `fence_ipmilan`.
+    pub agent: PathBuf,
+    /// Every other key.
+    #[serde(flatten)]
+    pub parameters: BTreeMap<String, Parameter>,
+}
+
+/// A value for a fence agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "a fence agent's parameter must be a string, an integer, true or false")]
+pub enum Parameter {
+    /// Passed as it is.
+    Text(String),
+    /// Passed in decimal.
+    Number(i64),
+    /// Passed as 1 or 0.
+    Switch(bool),
+}
+
+impl fmt::Display for Parameter {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Text(text) => text.fmt(formatter),
+            Self::Number(number) => number.fmt(formatter),
+            Self::Switch(is_on) => u8::from(*is_on).fmt(formatter),
+        }
+    }
+}
+
+impl FenceConfig {
+    /// Each parameter must stay one line of the agent's input.
+    pub(super) fn check(&self) -> Result<(), String> {
+        for (name, value) in &self.parameters {
+            if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c)) {
+                return Err(format!("{name:?} is not the name of a parameter"));
+            } else if name == "action" {
+                return Err("csnap chooses the action itself; remove that key".to_owned());
+            } else if value.to_string().contains(char::is_control) {
+                return Err(format!("{name} contains a line break or another control character"));
+            }
+        }
+        Ok(())
+    }
+}
