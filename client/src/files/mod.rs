@@ -61,6 +61,8 @@ pub enum Canary {
     TrustLength,
     /// Write to a new layer whose name is not durable.
     SkipDirectorySync,
+    /// Touch a volume without having learnt of fences, as with an old OSD map.
+    IgnoreFences,
 }
 
 /// See the module.
@@ -131,6 +133,10 @@ impl<S: VolumeStorage> Files<S> {
         pause: impl Fn() -> P,
     ) -> Result<(), RequestError> {
         let opened = async {
+            // The last writer may have been fenced, with writes on their way.
+            if self.canary != Some(Canary::IgnoreFences) {
+                self.storage.learn_fences().await.map_err(IoFailure::from)?;
+            }
             let head = Arc::new(DataFile::open_head(&self.storage, geometry, writer.is_some()).await?);
             if let Some(writer) = writer {
                 self.state().is_one_of_several = writer.is_one_of_several;

@@ -7,19 +7,22 @@ use std::time::Duration;
 use csnap_proto::limits::CONNECTIONS_MAX;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
 use csnap_proto::{Descriptors, InstanceId, Secret, SessionId, Target, VolumeId, redo};
-use csnap_storage::Writer;
 use csnap_storage::posix::boot_id;
+use csnap_storage::{Storage, Writer};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Semaphore;
 
 use super::config::{ClientConfig, Reactor};
 use super::driver;
 use super::shared::Shared;
-use crate::core::{ClientCore, CoreConfig, RequestError};
+use crate::core::{ClientCore, CoreConfig, IoFailure, RequestError};
 use crate::files::{Caches, Files, Verified};
 
 /// Pause between attempts at the lock of a head that another process still holds.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
+
+/// Pause between attempts while a fence is under way. The server gives up on a fence in time.
+const FENCE_PAUSE: Duration = Duration::from_millis(100);
 
 /// A layer has its data and its checksums open.
 const DESCRIPTORS_PER_LAYER: usize = 2;
@@ -42,14 +45,33 @@ impl Drop for Unreleased {
     }
 }
 
+/// Attaches, and waits while a lost holder of the volume is being fenced.
 pub(super) async fn attach(
     reactor: &Reactor,
     config: ClientConfig,
     target: Target,
     attach: Attach,
 ) -> Result<(Arc<Shared>, Geometry), RequestError> {
+    loop {
+        match attach_once(reactor, config.clone(), target.clone(), attach.clone()).await {
+            Err(RequestError::Refused(refusal)) if refusal.is_for_fencing() => {
+                tokio::time::sleep(FENCE_PAUSE).await
+            }
+            attached => return attached,
+        }
+    }
+}
+
+async fn attach_once(
+    reactor: &Reactor,
+    config: ClientConfig,
+    target: Target,
+    attach: Attach,
+) -> Result<(Arc<Shared>, Geometry), RequestError> {
     let writes = target.snapshot.is_none();
-    let files = Files::new(config.open_pool(reactor).await?, CACHES.clone());
+    let pool = config.open_pool(reactor).await?;
+    pool.register(config.instance.0).await.map_err(IoFailure::from)?;
+    let files = Files::new(pool, CACHES.clone());
     let shared = Arc::new(Shared::new(
         ClientCore::new(core_config(&config, attach)?),
         target,

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use csnap_proto::message::volume::Geometry;
 use csnap_proto::{InstanceId, Name, Term, redo};
 use csnap_storage::Capabilities;
-use csnap_storage::posix::{Backend, Engine, PosixStorage, probe};
+use csnap_storage::pool::{self, PoolStorage};
+use csnap_storage::posix::{Backend, Engine, probe};
+use csnap_storage::rados::RadosStorage;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -32,7 +34,7 @@ pub struct ClientConfig {
     /// The newest term that serves, as far as this process is told. Without such news a frozen server is waited for until it has left
     /// a Renew unanswered.
     pub serves: watch::Receiver<Term>,
-    /// The pool's directory on this node.
+    /// The pool's directory on this node, or its `rados://` address.
     pub pool: PathBuf,
     /// Several hosts use the pool: direct I/O.
     pub shared: bool,
@@ -85,12 +87,16 @@ impl ClientConfig {
     /// # Errors
     /// The probe could not run, as in a full pool.
     pub fn capabilities(&self) -> std::io::Result<Capabilities> {
-        probe::capabilities_at(&self.pool, self.shared)
+        if pool::is_directory(&self.pool) {
+            probe::capabilities_at(&self.pool, self.shared)
+        } else {
+            Ok(RadosStorage::CAPABILITIES)
+        }
     }
 
     /// Opens the pool for one volume.
-    pub(super) async fn open_pool(&self, reactor: &Reactor) -> Result<PosixStorage, RequestError> {
-        Ok(PosixStorage::open_on(&reactor.engine, &self.pool, self.shared).await.map_err(IoFailure::from)?)
+    pub(super) async fn open_pool(&self, reactor: &Reactor) -> Result<PoolStorage, RequestError> {
+        Ok(PoolStorage::open_on(&reactor.engine, &self.pool, self.shared).await.map_err(IoFailure::from)?)
     }
 
     /// Direct I/O cannot end a file within a sector.

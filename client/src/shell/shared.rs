@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Bytes, BytesMut};
 use csnap_proto::message::volume::{Base, Geometry};
 use csnap_proto::{ChunkRange, Layer, Target, Term, Time, frame};
-use csnap_storage::posix::PosixStorage;
+use csnap_storage::pool::PoolStorage;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
@@ -41,7 +41,7 @@ pub(super) struct Shared {
     pub(super) is_multi: bool,
     /// Nothing can be done from a cache: the pool is shared.
     pub(super) is_direct: bool,
-    pub(super) files: Files<PosixStorage>,
+    pub(super) files: Files<PoolStorage>,
     base: BaseReader,
     pub(super) redo: Redo,
     state: Mutex<State>,
@@ -86,7 +86,7 @@ struct Waiter {
 type Done = Result<Answer, RequestError>;
 
 /// An I/O that the core has started.
-type Io = (IoId, Job<PosixStorage>);
+type Io = (IoId, Job<PoolStorage>);
 
 impl Shared {
     pub(super) fn new(
@@ -94,7 +94,7 @@ impl Shared {
         target: Target,
         config: &ClientConfig,
         reactor: &Reactor,
-        files: Files<PosixStorage>,
+        files: Files<PoolStorage>,
     ) -> Self {
         let state = State {
             core,

@@ -7,7 +7,8 @@ use std::fmt;
 
 use bytes::Bytes;
 use csnap_proto::message::operate::VolumeInfo;
-use csnap_storage::posix::{Backend, PosixStorage};
+use csnap_storage::pool::PoolStorage;
+use csnap_storage::posix::Backend;
 
 use super::config::{ClientConfig, Reactor};
 use crate::core::RequestError;
@@ -15,7 +16,7 @@ use crate::files::DataFile;
 
 /// A head, open beside whoever writes its volume. See the module.
 pub struct SpareHead {
-    file: DataFile<PosixStorage>,
+    file: DataFile<PoolStorage>,
     is_adopted: bool,
 }
 

@@ -10,7 +10,8 @@ use csnap_proto::Target;
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE};
 use csnap_proto::message::policy::Limit;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
-use csnap_storage::posix::{Backend, PosixStorage};
+use csnap_storage::pool::PoolStorage;
+use csnap_storage::posix::Backend;
 
 use super::attach::attach;
 use super::config::{ClientConfig, Reactor, Sharing};
@@ -353,7 +354,7 @@ impl Volume {
         .await
     }
 
-    fn writable_head(&self) -> Result<Arc<DataFile<PosixStorage>>, RequestError> {
+    fn writable_head(&self) -> Result<Arc<DataFile<PoolStorage>>, RequestError> {
         match self.ended() {
             _ if self.is_read_only() => Err(RequestError::ReadOnly),
             Some(error) => Err(error),
