@@ -245,7 +245,7 @@ pub(crate) enum Command {
     ///
     /// Stop the agents on all nodes first. Exits with status 1 if the pool is damaged.
     Check {
-        /// The pool's directory.
+        /// The pool's directory, or its rados:// address.
         #[arg(long)]
         pool: PathBuf,
         /// Remove files that nothing refers to. Nothing is removed if the pool is damaged.
@@ -260,7 +260,7 @@ pub(crate) enum Command {
     /// Stop the agents on all nodes first. Writes VOL.raw and VOL@SNAP.raw, and reports each as exact, as a best
     /// effort, or as lost. The pool is not changed, and no file is overwritten.
     Salvage {
-        /// The pool's directory.
+        /// The pool's directory, or its rados:// address.
         #[arg(long)]
         pool: PathBuf,
         /// Directory for the images; created if needed.
@@ -278,6 +278,10 @@ pub(crate) struct Up {
     /// connect to it, unless `nbd_tcp_users` is set in the node's agent.toml.
     #[arg(long, default_value = NBD_DEFAULT, value_parser = parse_nbd)]
     pub(crate) nbd: NbdTcp,
+    /// Keep the volumes in this directory, or in Ceph at `rados://[USER@]CEPH_POOL/NAME`, instead of in DIR/pool. The pool is
+    /// created if needed, and remembered for later runs.
+    #[arg(long)]
+    pub(crate) pool: Option<PathBuf>,
 }
 
 /// Where `csnap up` listens for NBD over TCP, if anywhere.
@@ -299,20 +303,20 @@ pub(crate) struct Daemon {
     /// Host names that the agent has resolved.
     #[arg(long, hide = true)]
     pub(crate) resolved: Option<Hosts>,
-    /// Replace the node's running exporter.
+    /// Replace the running exporter of the agent with this socket, which is told of a failure even if the file is not valid.
     #[arg(long, hide = true)]
-    pub(crate) take_over: bool,
+    pub(crate) take_over: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Pool {
-    /// Create a pool in an empty directory.
+    /// Create a pool in an empty directory, or in Ceph.
     ///
     /// `csnap up` creates its own pool.
     Create {
-        /// The directory. Every node that uses the pool must mount it.
+        /// The directory, which every node that uses the pool must mount; or `rados://[USER@]CEPH_POOL/NAME`.
         path: PathBuf,
-        /// Allow several hosts to use the pool. All I/O then bypasses the page cache.
+        /// Allow several hosts to use the pool. All I/O then bypasses the page cache. A RADOS pool is always shared.
         #[arg(long)]
         shared: bool,
         /// Succeed without a change if the directory holds a pool.
@@ -324,7 +328,7 @@ pub(crate) enum Pool {
     /// Prints one row for each property that csnap uses: works; missing, and what csnap does instead; or fatal, and the cure.
     /// Exits with status 1 if a row is fatal. The tests use temporary files, and may run on a pool that is in use.
     Probe {
-        /// An existing directory, or a pool.
+        /// An existing directory, a pool, or a rados:// address.
         path: PathBuf,
     },
     /// Enable the features of this release in the running pool.
@@ -367,7 +371,7 @@ impl Server {
                     config,
                     supervisor_pid,
                     resolved: self.resolved.clone(),
-                    take_over: false,
+                    take_over: None,
                 }))
             }
             (None, Some(action)) => Ok(ServerUse::Action(action.clone())),

@@ -12,7 +12,7 @@ use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::Stop;
 use csnap_nbd_export::{ExportConfig, LocalAccess};
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, ToAgent};
-use csnap_server::shell::{ServerAccess, ServerConfig};
+use csnap_server::shell::{FenceAgent, ServerAccess, ServerConfig};
 use csnap_storage::posix::Backend;
 use csnap_transport::Account;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -44,6 +44,7 @@ pub(crate) fn tell_up(prefix: &str, error: &anyhow::Error) {
 pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     let (config, hosts) = begin(daemon)?;
     local_access(&config)?;
+    pool::check_address(&config.pool)?;
     let programs = Programs {
         // The server dies with its agent; the exporter does not, but with whoever supervises the agent.
         server: program("server", &daemon.config, Some(std::process::id()), &hosts)?,
@@ -60,6 +61,11 @@ pub(crate) fn server(daemon: &Daemon) -> anyhow::Result<()> {
     let (config, _) = begin(daemon)?;
     let mut access = ServerAccess::default();
     (access.tls, access.origin_dirs) = (config.tls, config.origin_dirs);
+    for (node, fence) in config.fence {
+        let parameters =
+            fence.parameters.into_iter().map(|(name, value)| (name, value.to_string())).collect();
+        access.fence_agents.insert(node, FenceAgent { program: fence.agent, parameters });
+    }
     let config = ServerConfig {
         node: config.node,
         pool: config.pool,
@@ -98,17 +104,13 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
     // A device of this machine may lie on a volume of ours: then the kernel frees memory by writing to us, and must not have us wait
     // for that. Without the right to say so it is no different than it was.
     let _ = rustix::process::configure_io_flusher_behavior(true);
-    let (config, _) = begin(daemon)?;
-    let agent = config.agent_sock.clone();
-    let result = run_exporter(config, daemon.take_over);
-    if daemon.take_over
-        && let Err(error) = &result
-    {
+    let result = begin(daemon).and_then(|(config, _)| run_exporter(config, daemon.take_over.is_some()));
+    if let (Some(agent), Err(error)) = (&daemon.take_over, &result) {
         let mut reason = output::one_line(error);
         reason.truncate(reason.floor_char_boundary(FAILURE_BYTES_MAX));
         // Without the reason, the agent still learns of the exit.
         let _ =
-            block_on(agents::wish_within(&agent, ToAgent::TakeOverFailed { reason }, agents::ANSWER_WITHIN));
+            block_on(agents::wish_within(agent, ToAgent::TakeOverFailed { reason }, agents::ANSWER_WITHIN));
     }
     result
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap_client::{Operator, OperatorError, ServerSource};
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo, VolumeInfo};
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, SnapshotInfo, VolumeInfo};
 use csnap_proto::{InstanceId, Name, Target, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,6 +21,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// After this long a person is told what is waited for.
 const TELL_AFTER: Duration = Duration::from_secs(3);
+
+/// Between attempts while a lost node is being fenced.
+const FENCE_PAUSE: Duration = Duration::from_millis(100);
 
 /// An operator's session with whichever server serves.
 pub(crate) struct Session {
@@ -70,13 +73,20 @@ impl Session {
         Ok(Self { operator, agent, node, instance, serves, has_policies: None })
     }
 
-    /// One request; waits over failovers, and says what for.
+    /// One request; waits over failovers and fences, and says what for.
     pub(crate) async fn request(&mut self, request: OperatorRequest) -> anyhow::Result<OperatorReply> {
         if request.is_mutating() {
             // Introduces the user, for the history.
             self.has_policies().await;
         }
-        patiently(&self.agent, self.operator.request(request)).await
+        loop {
+            match patiently(&self.agent, self.operator.request(request.clone())).await {
+                Err(error) if error.downcast_ref().is_some_and(Refusal::is_for_fencing) => {
+                    tokio::time::sleep(FENCE_PAUSE).await
+                }
+                answer => return answer,
+            }
+        }
     }
 
     /// How long a request took, once there was a server to ask.

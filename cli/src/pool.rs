@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{ChunkSize, Feature, PoolId};
-use csnap_server::term::{Pool, PoolToml};
+use csnap_server::term::{Pool, PoolToml, create_pool};
+use csnap_storage::pool::{PoolStorage, is_directory};
 use csnap_storage::posix::probe::{self, Report};
-use csnap_storage::posix::{Backend, PosixStorage, directory};
+use csnap_storage::posix::{Backend, PosixOptions, directory};
+use csnap_storage::rados::{self, Address, RadosStorage};
 
 use crate::agents;
 use crate::args::Layout;
@@ -18,40 +20,87 @@ use crate::operator::draw;
 const SECTOR_BYTES: u64 = 512;
 
 /// Opens the pool at `path`, past the page cache if it says that hosts share it.
-pub(crate) async fn open(path: &Path) -> anyhow::Result<Pool<PosixStorage>> {
-    // The storage's futures are of one thread.
-    let opening = csnap_server::shell::open_pool_at(path, Backend::Auto);
-    let opened = tokio::task::LocalSet::new().run_until(opening).await;
+pub(crate) async fn open(path: &Path) -> anyhow::Result<Pool<PoolStorage>> {
+    let opened = csnap_server::shell::open_any_pool(path, Backend::Auto).await;
     opened.with_context(|| format!("pool {}", path.display()))
 }
 
-/// Creates a pool's directory, closed to other users, unless it exists. Its parents get the usual mode.
-pub(crate) fn create_directory(path: &Path) -> anyhow::Result<()> {
-    directory::create(path).with_context(|| format!("cannot create {}", path.display()))
+/// Refuses a `rados://` address that is malformed, or that this host has no library for.
+pub(crate) fn check_address(path: &Path) -> anyhow::Result<()> {
+    match Address::of(path).map(|address| address.and_then(|_| rados::load_library())) {
+        Some(Err(why)) => fail!(Invalid, "pool {}: {why}", path.display()),
+        _ => Ok(()),
+    }
 }
 
-/// Refuses a value of `--pool` that is not a directory.
-pub(crate) fn expect_directory(path: &Path) -> anyhow::Result<()> {
-    ensure!(
-        directory::exists(path),
-        "{} is not a directory; --pool names the directory of a pool",
-        path.display()
-    );
-    Ok(())
+/// A directory as an absolute path, or an address as it is.
+pub(crate) fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
+    check_address(path)?;
+    Ok(if is_directory(path) { std::path::absolute(path)? } else { path.to_owned() })
 }
 
-/// Tests the file system of the directory `path`.
-pub(crate) fn probe(path: &Path, shared: bool) -> anyhow::Result<Report> {
-    probe::probe(path, shared).with_context(|| format!("cannot probe {}", path.display()))
+/// Whether a file that exists lies in the pool.
+pub(crate) fn contains(pool: &Path, file: &Path) -> anyhow::Result<bool> {
+    Ok(is_directory(pool) && directory::contains(pool, file)?)
 }
 
-/// The settings of a new pool in the directory `path`, and what its file system can do. Fails if it cannot hold the pool.
-pub(crate) fn plan(path: &Path, shared: bool) -> anyhow::Result<(PoolToml, Report)> {
-    let report = probe(path, shared)?;
+/// Opens the storage at `path` for a new pool. A directory is created, closed to other users. RADOS is always shared.
+pub(crate) async fn open_for_creation(path: &Path, shared: bool) -> anyhow::Result<PoolStorage> {
+    check_address(path)?;
+    if is_directory(path) {
+        directory::create(path).with_context(|| format!("cannot create {}", path.display()))?;
+    }
+    Ok(PoolStorage::open(path, PosixOptions { shared, ..PosixOptions::default() }).await?)
+}
+
+/// Creates a pool in `storage`, which lies at `path`, unless that cannot hold it. Also returns what the storage can do.
+pub(crate) async fn create(
+    storage: &PoolStorage,
+    path: &Path,
+    shared: bool,
+) -> anyhow::Result<(Pool<PoolStorage>, Report)> {
+    let shared = shared || !is_directory(path);
+    let report = probe(path, shared).await?;
     if let Some(why) = report.refusal() {
         bail!("{why}");
     }
-    Ok((PoolToml::for_storage(PoolId(draw()?), shared, report.capabilities), report))
+    if let PoolStorage::Rados(storage) = storage {
+        storage.prepare().await?;
+    }
+    Ok((
+        create_pool(storage, &PoolToml::for_storage(PoolId(draw()?), shared, report.capabilities)).await?,
+        report,
+    ))
+}
+
+/// Refuses a value of `--pool` that names nothing.
+pub(crate) fn expect_location(path: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !is_directory(path) || directory::exists(path),
+        "{} is not a directory; --pool names the directory of a pool",
+        path.display()
+    );
+    check_address(path)
+}
+
+/// In a directory, the lock of the server's gate tells the same.
+pub(crate) async fn expect_unused(storage: &PoolStorage, path: &Path) -> anyhow::Result<()> {
+    if let PoolStorage::Rados(storage) = storage
+        && storage.has_servers().await?
+    {
+        fail!(Busy, "pool {} is in use; stop the agents on all nodes first", path.display());
+    }
+    Ok(())
+}
+
+/// Tests the file system of the directory `path`, or the Ceph pool at that address.
+pub(crate) async fn probe(path: &Path, shared: bool) -> anyhow::Result<Report> {
+    check_address(path)?;
+    let probed = match Address::of(path).and_then(Result::ok) {
+        Some(address) => async { anyhow::Ok(RadosStorage::open(&address, 1).await?.report().await?) }.await,
+        None => probe::probe(path, shared).map_err(Into::into),
+    };
+    probed.with_context(|| format!("cannot probe {}", path.display()))
 }
 
 /// Where the pool of the node is whose agent listens here.

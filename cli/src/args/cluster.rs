@@ -13,7 +13,7 @@ pub(crate) enum Cluster {
     /// Run it once, on a host that has the shared file system mounted. The first three hosts run lockd; of fewer, only the first.
     /// Each bundle holds its host's private keys: copy it there securely, and install it with `csnap cluster install`.
     Init {
-        /// The pool's directory, the same on every host. It is created unless it is a shared pool already.
+        /// The pool's directory, the same on every host; or `rados://[USER@]CEPH_POOL/NAME`. It is created unless it is a shared pool already.
         #[arg(long, value_name = "PATH")]
         pool: PathBuf,
         /// Directory for the authority and the bundles. Keep it private, and keep it for `cluster add` and `cert`.
@@ -53,7 +53,7 @@ pub(crate) enum Cluster {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Config {
-    /// Check an agent.toml or a lockd.toml without starting anything.
+    /// Check an agent.toml, lockd.toml or operator.toml without starting anything.
     ///
     /// Checks keys and values, resolves host names, users and groups, and loads the certificates.
     Check {

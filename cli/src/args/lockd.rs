@@ -36,7 +36,7 @@ impl Lockd {
         match (&self.config, &self.action) {
             (Some(config), None) => {
                 let (config, supervisor_pid) = (config.clone(), self.supervisor_pid);
-                Ok(LockdUse::Daemon(Daemon { config, supervisor_pid, resolved: None, take_over: false }))
+                Ok(LockdUse::Daemon(Daemon { config, supervisor_pid, resolved: None, take_over: None }))
             }
             (None, Some(action)) => Ok(LockdUse::Action(action.clone())),
             (Some(_), Some(_)) => Err("csnap lockd takes --config or a command, not both"),

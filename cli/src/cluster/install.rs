@@ -10,6 +10,7 @@ use anyhow::Context;
 use csnap_agent::NodeConfig;
 use csnap_server::term::names;
 use csnap_storage::Storage;
+use csnap_storage::pool::is_directory;
 use csnap_storage::posix::directory;
 use serde_json::json;
 use toml::Value;
@@ -43,7 +44,7 @@ pub(super) async fn run(json: bool, bundle: &Path, root: Option<&Path>) -> anyho
     let is_unused = check_pool(pool, &bundle.cluster.pool_id).await?;
 
     let account = manager.account()?;
-    if let Some((uid, gid)) = account {
+    if let Some((uid, gid)) = account.filter(|_| is_directory(pool)) {
         give_pool(pool, is_unused, uid, gid)?;
     }
     std::fs::create_dir_all(&layout.config)
@@ -107,12 +108,16 @@ fn check_host(bundle: &Bundle, layout: &Installed) -> anyhow::Result<()> {
 
 /// Returns whether no server has ever run on the pool, which then has only the term that created it.
 async fn check_pool(path: &Path, id: &str) -> anyhow::Result<bool> {
-    let cure = "mount the shared file system at the same path as on the other hosts";
+    let cure = if is_directory(path) {
+        "mount the shared file system at the same path as on the other hosts"
+    } else {
+        "use the same Ceph cluster as the other hosts"
+    };
     let pool = pool::open(path).await.with_context(|| format!("cannot find the cluster's pool ({cure})"))?;
     if pool.id().to_string() != id {
         fail!(Invalid, "{} holds another pool than the cluster's; {cure}", path.display());
     }
-    if let Some(why) = pool::probe(path, true)?.refusal() {
+    if let Some(why) = pool::probe(path, true).await?.refusal() {
         fail!(Invalid, "this host cannot use the pool {}: {why}", path.display());
     }
     Ok(tokio::task::LocalSet::new().run_until(pool.storage.list(names::TERMS)).await?.len() <= 1)

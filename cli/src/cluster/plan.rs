@@ -29,7 +29,7 @@ struct Plan {
 
 pub(super) async fn init(json: bool, pool: &Path, out: &Path, hosts: Vec<Host>) -> anyhow::Result<()> {
     hosts.iter().enumerate().try_for_each(|(nth, host)| check_new(&hosts[..nth], host))?;
-    let pool = std::path::absolute(pool)?;
+    let pool = pool::absolute(pool)?;
     let Some(pool_text) = pool.to_str().filter(|text| !text.contains(char::is_control)) else {
         fail!(Invalid, "the pool's path must be UTF-8, without control characters");
     };
@@ -105,7 +105,7 @@ fn check_new(known: &[Host], new: &Host) -> anyhow::Result<()> {
 
 /// The id of the shared pool at `path`, which is created if need be.
 async fn shared_pool(path: &Path) -> anyhow::Result<String> {
-    if let Some(parent) = path.parent().filter(|parent| !directory::exists(parent)) {
+    if let Some(parent) = path.parent().filter(|parent| parent.is_absolute() && !directory::exists(parent)) {
         fail!(
             NotFound,
             "{} does not exist; mount the shared file system on this host first",
@@ -119,7 +119,7 @@ async fn shared_pool(path: &Path) -> anyhow::Result<String> {
             "the pool {} was created without --shared, so only one host can use it; choose a new directory",
             path.display()
         ),
-        Err(_) => Ok(commands::pool::create(path, true).await?.to_string()),
+        Err(_) => Ok(commands::pool::create(path, true).await?.0.to_string()),
     }
 }
 

@@ -95,14 +95,16 @@ fn start_units(daemons: &[&str], pool: &str) -> anyhow::Result<()> {
             None,
         )?;
     }
-    let drop_ins = dir.join("csnap-agent.service.d");
-    std::fs::create_dir_all(&drop_ins)?;
-    write_unless_present(
-        &drop_ins.join("pool.conf"),
-        &format!("[Unit]\nRequiresMountsFor={}\n", quoted(pool)),
-        0o644,
-        None,
-    )?;
+    if csnap_storage::pool::is_directory(pool.as_ref()) {
+        let drop_ins = dir.join("csnap-agent.service.d");
+        std::fs::create_dir_all(&drop_ins)?;
+        write_unless_present(
+            &drop_ins.join("pool.conf"),
+            &format!("[Unit]\nRequiresMountsFor={}\n", quoted(pool)),
+            0o644,
+            None,
+        )?;
+    }
     must_run(Command::new("systemctl").arg("daemon-reload"))?;
     must_run(
         Command::new("systemctl")

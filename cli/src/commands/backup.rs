@@ -15,6 +15,7 @@ use csnap_client::Volume;
 use csnap_proto::Target;
 use csnap_proto::blob::is_zero;
 use csnap_proto::message::local::ToAgent;
+use csnap_storage::pool::is_directory;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -54,11 +55,8 @@ pub(crate) async fn run(dir: &Path, json: bool, target: Target, file: &Path) -> 
     let is_origin = |origin: &str| Path::new(origin).canonicalize().is_ok_and(|origin| origin == path);
     let is_used =
         session.volumes().await?.iter().filter_map(|volume| volume.head.adopted_path()).any(is_origin);
-    ensure!(
-        !is_used && !path.starts_with(config.pool.canonicalize()?),
-        "{} belongs to the pool; choose another file",
-        file.display()
-    );
+    let is_inside = is_directory(&config.pool) && path.starts_with(config.pool.canonicalize()?);
+    ensure!(!is_used && !is_inside, "{} belongs to the pool; choose another file", file.display());
     // Open all the while, so that nobody deletes it.
     let snapshot = Volume::open(config, target.clone()).await?;
     let itself = diff::between(&mut session, &target, &target).await?;

@@ -16,8 +16,9 @@ const SHOWN_MAX: usize = 100;
 
 /// Verifies; a damaged pool is a failure.
 pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> anyhow::Result<()> {
-    pool::expect_directory(path)?;
+    pool::expect_location(path)?;
     let storage = pool::open(path).await?.storage;
+    pool::expect_unused(&storage, path).await?;
     let bar = progress(0);
     let on_read = |done, all| {
         bar.set_length(all);

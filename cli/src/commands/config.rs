@@ -7,13 +7,19 @@ use anyhow::Context;
 use csnap_agent::NodeConfig;
 use csnap_lockd::shell::LockdConfig;
 use csnap_proto::{Caller, Role};
-use csnap_storage::posix::directory;
 use csnap_transport::{Tls, TlsConfig};
 use serde_json::json;
 
 use crate::failure::{Code, Failure, fail};
 use crate::hosts::Hosts;
-use crate::{daemon, output};
+use crate::{daemon, output, pool};
+
+/// As in `operator.toml`.
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OnlyTls {
+    tls: TlsConfig,
+}
 
 /// The longest configuration file or bundle.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -33,13 +39,18 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<&'static str> {
     let has_key =
         |key: &str| text.lines().any(|line| line.split_once('=').is_some_and(|(name, _)| name.trim() == key));
     let is_lockd = (has_key("listen") || has_key("dir")) && !has_key("pool");
+    if let Ok(OnlyTls { tls }) = toml::from_str(&text) {
+        return check_certificate(Some(&tls), |_| true)
+            .map(|()| "commands")
+            .with_context(|| file.display().to_string());
+    }
     let checked = Hosts::default()
         .resolve_in(&text, file)
         .and_then(|text| if is_lockd { check_lockd(&text, file) } else { check_agent(&text, file) });
     checked.map_err(|error| Failure(Code::Invalid, output::one_line(&error)).into())
 }
 
-/// A small text file.
+/// A small text file, with the line ends of Unix.
 pub(crate) fn read(file: &Path) -> anyhow::Result<String> {
     let mut text = String::new();
     let read =
@@ -47,7 +58,7 @@ pub(crate) fn read(file: &Path) -> anyhow::Result<String> {
     if read.with_context(|| format!("cannot read {}", file.display()))? as u64 > FILE_BYTES_MAX {
         fail!(Invalid, "{} is longer than the limit of {FILE_BYTES_MAX} bytes", file.display());
     }
-    Ok(text)
+    Ok(text.replace("\r\n", "\n"))
 }
 
 fn check_lockd(text: &str, file: &Path) -> anyhow::Result<&'static str> {
@@ -66,7 +77,8 @@ fn check_agent(text: &str, file: &Path) -> anyhow::Result<&'static str> {
     if config.etcd.is_some() && !cfg!(feature = "etcd") {
         fail!(Invalid, "{at}: this csnap was built without etcd; build it with --features etcd");
     }
-    if !directory::exists(&config.pool) {
+    pool::check_address(&config.pool)?;
+    if pool::expect_location(&config.pool).is_err() {
         output::note(format_args!("warning: the pool {} does not exist on this host", config.pool.display()));
     }
     Ok("agent")

@@ -27,6 +27,7 @@ pub(crate) async fn run(dir: &Path, json: bool) -> anyhow::Result<()> {
                 format!("{node}:{pid}"),
             ),
             Actor::Schedule => ("(schedule)".to_owned(), "-".to_owned()),
+            Actor::Fencing => ("(automatic)".to_owned(), "-".to_owned()),
             Actor::FullPool => ("(full pool)".to_owned(), "-".to_owned()),
         };
         vec![utc(event.at), who, place, format!("{} {}", event.action, event.object)]
@@ -41,6 +42,7 @@ fn as_json(event: &Event) -> Value {
     let (by, user, node, pid) = match &event.actor {
         Actor::Operator { user, node, pid } => ("operator", user.as_ref(), Some(node), Some(pid)),
         Actor::Schedule => ("schedule", None, None, None),
+        Actor::Fencing => ("fencing", None, None, None),
         Actor::FullPool => ("full_pool", None, None, None),
     };
     json!({

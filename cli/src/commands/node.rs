@@ -46,8 +46,11 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Node) -> anyhow::Result
             output::done(json, &json!({ "node": node, "priority": shown }))
         }
         Node::RestartExporter { node } => {
-            let (socket, _) = agents::any(dir).await?;
+            let (socket, status) = agents::any(dir).await?;
             agents::require_current(&socket).await?;
+            if status.nodes.iter().all(|up| up.node != node) {
+                fail!(NotFound, "node {node} is not up; see csnap node list");
+            }
             agents::wish_within(&socket, ToAgent::RestartExporter { node: node.clone() }, RESTART_WITHIN)
                 .await?;
             output::done(json, &json!({ "restarted_exporter": node }))

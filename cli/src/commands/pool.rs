@@ -5,9 +5,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use csnap_proto::message::operate::OperatorRequest;
 use csnap_proto::{Features, PoolId};
-use csnap_server::term::create_pool;
 use csnap_storage::posix::probe::{Mount, Report, Row, Verdict};
-use csnap_storage::posix::{PosixOptions, PosixStorage};
 use serde_json::json;
 
 use crate::args::Pool;
@@ -20,7 +18,7 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Pool) -> anyhow::Result
             let present = if if_not_exists { pool::open(&path).await.ok() } else { None };
             let (id, shared) = match &present {
                 Some(pool) => (pool.id(), pool.toml.shared),
-                None => (create(&path, shared).await?, shared),
+                None => create(&path, shared).await?,
             };
             output::done(
                 json,
@@ -62,16 +60,11 @@ async fn upgrade(dir: &Path, json: bool) -> anyhow::Result<()> {
     }
 }
 
-pub(crate) async fn create(path: &Path, shared: bool) -> anyhow::Result<PoolId> {
-    create_in(path, shared).await.with_context(|| format!("pool {}", path.display()))
-}
-
-async fn create_in(path: &Path, shared: bool) -> anyhow::Result<PoolId> {
-    pool::create_directory(path)?;
-    let (wanted, report) = pool::plan(path, shared)?;
-    let storage = PosixStorage::open(path, PosixOptions { shared, ..PosixOptions::default() })?;
-    // The storage's futures are of one thread.
-    let made = tokio::task::LocalSet::new().run_until(create_pool(&storage, &wanted)).await?;
+/// Returns its id, and whether it is shared.
+pub(crate) async fn create(path: &Path, shared: bool) -> anyhow::Result<(PoolId, bool)> {
+    pool::check_address(path)?;
+    let created = async { pool::create(&pool::open_for_creation(path, shared).await?, path, shared).await };
+    let (made, report) = created.await.with_context(|| format!("pool {}", path.display()))?;
     for row in &report.rows {
         if let Verdict::Missing(instead) = &row.verdict {
             eprintln!("csnap: this file system lacks \"{}\": {instead}", row.property);
@@ -83,7 +76,7 @@ async fn create_in(path: &Path, shared: bool) -> anyhow::Result<PoolId> {
     if !shared && report.mount.is_networked() {
         eprintln!("csnap: only one host may use this pool; for several hosts, create it with --shared");
     }
-    Ok(made.id())
+    Ok((made.id(), made.toml.shared))
 }
 
 async fn probe(path: &Path, json: bool) -> anyhow::Result<()> {
@@ -91,7 +84,7 @@ async fn probe(path: &Path, json: bool) -> anyhow::Result<()> {
         Ok(pool) => pool.toml.shared,
         Err(_) => Mount::of(path).is_ok_and(|mount| mount.is_networked()),
     };
-    let report = pool::probe(path, shared)?;
+    let report = pool::probe(path, shared).await?;
     if json {
         output::json(&as_json(&report))?
     } else {

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use csnap_server::salvage::{Image, Salvage};
-use csnap_storage::posix::{PosixOptions, PosixStorage};
+use csnap_storage::pool::PoolStorage;
+use csnap_storage::posix::PosixOptions;
 use serde_json::json;
 
 use crate::{output, pool};
@@ -15,8 +16,10 @@ const FILE_NAME_BYTES_MAX: usize = 255;
 
 pub(crate) async fn run(pool: &Path, to: &Path, json: bool) -> anyhow::Result<()> {
     let in_pool = || format!("pool {}", pool.display());
-    crate::pool::expect_directory(pool)?;
-    let salvage = Salvage::open(&open(pool).await.with_context(in_pool)?).await.with_context(in_pool)?;
+    pool::expect_location(pool)?;
+    let storage = open(pool).await.with_context(in_pool)?;
+    pool::expect_unused(&storage, pool).await?;
+    let salvage = Salvage::open(&storage).await.with_context(in_pool)?;
     let images = salvage.images();
     ensure!(!images.is_empty(), "{} holds no volume", pool.display());
     std::fs::DirBuilder::new()
@@ -24,7 +27,7 @@ pub(crate) async fn run(pool: &Path, to: &Path, json: bool) -> anyhow::Result<()
         .mode(0o700)
         .create(to)
         .with_context(|| format!("cannot create {}", to.display()))?;
-    ensure!(!to.canonicalize()?.starts_with(pool.canonicalize()?), "--to must lie outside the pool");
+    ensure!(!pool::contains(pool, to)?, "--to must lie outside the pool");
     if let Some(file) =
         images.iter().map(|image| file_of(to, image)).find(|file| file.symlink_metadata().is_ok())
     {
@@ -54,9 +57,9 @@ pub(crate) async fn run(pool: &Path, to: &Path, json: bool) -> anyhow::Result<()
 }
 
 /// Also a pool whose `pool.toml` is lost.
-async fn open(path: &Path) -> anyhow::Result<PosixStorage> {
+async fn open(path: &Path) -> anyhow::Result<PoolStorage> {
     let Ok(pool) = pool::open(path).await else {
-        return Ok(PosixStorage::open(path, PosixOptions::default())?);
+        return Ok(PoolStorage::open(path, PosixOptions::default()).await?);
     };
     if pool.toml.maps_written_regions() {
         // Its file system may report holes that are none. If the probe cannot run, none are believed.
@@ -75,7 +78,7 @@ fn file_of(dir: &Path, image: &Image) -> PathBuf {
 }
 
 /// The file gets its name only when it is complete.
-async fn write(salvage: &Salvage<PosixStorage>, image: &Image, path: &Path) -> anyhow::Result<Vec<String>> {
+async fn write(salvage: &Salvage<PoolStorage>, image: &Image, path: &Path) -> anyhow::Result<Vec<String>> {
     let draft = tempfile::Builder::new()
         .prefix(".csnap-salvage-")
         .tempfile_in(path.parent().context("a file has a directory")?)?;

@@ -37,7 +37,16 @@ async fn set(session: &mut Session, json: bool, volumes: Vec<Name>, rule: Rule) 
         fail!(Invalid, "a schedule has at most {SNAPSHOTS_PER_CREATE_MAX} volumes, not {}", volumes.len());
     }
     let first = volumes[0].clone();
+    let mut shared = session.schedules().await?;
+    shared.retain(|schedule| schedule.volumes.iter().any(|name| volumes.contains(name)));
+    shared.iter_mut().for_each(|schedule| schedule.volumes.retain(|name| !volumes.contains(name)));
     session.policy(PolicyRequest::ScheduleSet { volumes, rule }).await?;
+    for left in shared.iter().filter(|schedule| !schedule.volumes.is_empty()) {
+        output::note(format_args!(
+            "the old schedule goes on for {}, no longer at one instant with these volumes",
+            volumes_of(left)
+        ));
+    }
     let set = session.schedules().await?.into_iter().find(|schedule| schedule.volumes.contains(&first));
     if json { output::json(&set.as_ref().map(as_json).into()) } else { show(false, set.as_slice()) }
 }

@@ -108,6 +108,14 @@ async fn create(dir: &Path, json: bool, targets: Vec<Target>, if_not_exists: boo
     let is_present = if_not_exists
         && took.as_ref().is_err_and(|error| code_of(error) == Code::Exists)
         && all_exist(&mut session, &targets).await?;
+    let is_partly =
+        if_not_exists && !is_present && took.as_ref().is_err_and(|error| code_of(error) == Code::Exists);
+    if is_partly {
+        fail!(
+            Exists,
+            "only some of the snapshots exist, and the others cannot capture the same instant; choose another name"
+        );
+    }
     let took_us = if is_present { 0 } else { u64::try_from(took?.as_micros())? };
     for target in targets.into_iter().filter(|_| json) {
         let mut made = as_json(&session.snapshot(target).await?);

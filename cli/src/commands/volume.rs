@@ -17,7 +17,7 @@ use crate::failure::{Code, fail, tolerate};
 use crate::image::Format;
 use crate::names::Named;
 use crate::operator::{self, Session, unexpected};
-use crate::{output, pool, size};
+use crate::{agents, output, pool, size};
 
 pub(crate) async fn run(dir: &Path, json: bool, command: Volume) -> anyhow::Result<()> {
     match command {
@@ -108,6 +108,9 @@ async fn create_unless_present(
         None => find(dir, name).await?,
     };
     if !json {
+        if !is_new {
+            output::note(format_args!("{name} exists already, and was not changed"));
+        }
         return show(false, &volume);
     }
     let mut shown = as_json(&volume);
@@ -127,6 +130,9 @@ async fn create(dir: &Path, create: &VolumeCreate) -> anyhow::Result<VolumeInfo>
             fail!(Invalid, "--origin adopts only raw images; use --from to convert another format")
         }
         (Some(origin), _) => {
+            if !csnap_storage::pool::is_directory(&pool::path_of(&agents::any(dir).await?.0).await?) {
+                fail!(Invalid, "a RADOS pool cannot adopt an origin; use --from to copy it");
+            }
             let Candidate { path, size_bytes, .. } = Candidate::examine(origin, create.format.is_some())?;
             request_create(dir, create, create.size.unwrap_or(size_bytes), Source::Adopt { path }).await?
         }

@@ -132,7 +132,7 @@ fn warning(message: impl Into<String>, cure: impl Into<String>) -> Finding {
 
 fn server(seen: &Observation) -> Vec<Finding> {
     let (message, cure) = match seen.cluster.why_vacant() {
-        Some(why) => (format!("no server: {why}"), "see csnap status and the agents' logs"),
+        Some(why) => (format!("no server: {why}"), "see the agents' logs"),
         None if seen.cluster.pool.is_none() => (
             "the server does not answer".to_owned(),
             "check its node's storage, or run csnap server move NODE",
@@ -164,7 +164,7 @@ fn standby(seen: &Observation) -> Vec<Finding> {
 
 fn quorum(seen: &Observation) -> Vec<Finding> {
     let lost = "lockd has no quorum, so no server can take over";
-    let restore = "start a majority of the lockds; see csnap lockd show";
+    let restore = "start a majority of the lockds, or all of them in a new cluster; see csnap lockd show";
     Vec::from_iter(match &seen.cluster.lockds {
         Some(lockds)
             if lockds.leader().is_none() || 2 * lockd::voters(lockds).0 <= lockd::voters(lockds).1 =>
@@ -277,7 +277,7 @@ fn schedules(seen: &Observation) -> Vec<Finding> {
         let why = of.missed_because.as_ref()?;
         Some(warning(
             format!("the schedule of {} has missed a run: {why}", schedule::volumes_of(of)),
-            "remove the cause, and the run is repeated",
+            "the run is then repeated",
         ))
     };
     seen.schedules.iter().filter_map(finding).collect()

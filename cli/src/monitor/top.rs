@@ -196,6 +196,9 @@ fn draw(frame: &mut Frame, seen: &Observation, activities: &Activities) {
     let name_width = u16::try_from(rows.iter().map(|row| row[0].len()).max().unwrap_or(0).clamp(6, 32))
         .expect("it was clamped");
     let widths: Vec<u16> = [name_width].into_iter().chain(COLUMNS.map(|(_, width)| width)).collect();
+    // A column that does not fit is left out: cut off, a number would read as another.
+    let fits = |count: &usize| widths[..*count].iter().map(|width| width + 1).sum::<u16>() <= below.width;
+    let widths = widths[..(1..=widths.len()).rfind(fits).unwrap_or(1)].to_vec();
     let table_width = widths.iter().map(|width| width + 1).sum();
     let [table, lines] =
         Layout::horizontal([Constraint::Length(table_width), Constraint::Fill(1)]).areas(below);

@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/up.lock            held by the `up` that runs here
 //! DIR/up.toml            ports that were chosen, and whether the first volume was made
-//! DIR/pool/              the pool
+//! DIR/pool/              the pool, unless --pool names another
 //! DIR/lockd<i>/          lockd.toml, lockd.sock, log, its data
 //! DIR/n<i>/              agent.toml, agent.sock, nbd.sock, state/, log
 //! DIR/nbd.sock           link to n1's
@@ -23,8 +23,7 @@ use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::listen::percent_encoded;
 use csnap_proto::{Name, Target};
-use csnap_server::term::{PoolError, create_pool, open_pool};
-use csnap_storage::posix::{PosixOptions, PosixStorage};
+use csnap_server::term::{PoolError, open_pool};
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, free_port};
 use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
@@ -76,11 +75,15 @@ struct Remembered {
     peer_ports: Vec<u16>,
     /// The first volume was made; if an operator deletes it, it stays deleted.
     first_volume_made: bool,
+    /// Unless it is `DIR/pool`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pool: Option<PathBuf>,
 }
 
 /// A prepared directory, held by this process.
 pub(super) struct Layout {
     dir: PathBuf,
+    pool: PathBuf,
     pub(super) lockds: Vec<LockdDir>,
     pub(super) nodes: Vec<NodeDir>,
     remembered: Remembered,
@@ -93,13 +96,14 @@ impl Layout {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
         let lock = take(&dir)?;
-        make_pool(&dir.join("pool")).await?;
         let mut remembered = read_remembered(&dir.join("up.toml"))?;
+        let pool = choose_pool(&dir, up.pool.as_deref(), &mut remembered)?;
+        make_pool(&pool).await?;
         // Held meanwhile, so that no lockd gets the exporter's port.
         let held = OptionFuture::from(up.nbd.0.map(hold_address)).await.transpose()?;
         let nbd = held.as_ref().map(TcpListener::local_addr).transpose()?;
         let lockds = choose_lockds(&dir, up.nodes, &mut remembered)?;
-        let mut layout = Self { dir, lockds, nodes: Vec::new(), remembered, _lock: lock };
+        let mut layout = Self { dir, pool, lockds, nodes: Vec::new(), remembered, _lock: lock };
         layout.write_lockds()?;
         for i in 1..=up.nodes {
             let node = layout.prepare_node(i, nbd.filter(|_| i == 1))?;
@@ -173,7 +177,7 @@ impl Layout {
         let dir = self.dir.join(node.as_str());
         make_dir(&dir)?;
         let path = dir.join("agent.toml");
-        let fresh = NodeConfig::new(node, self.dir.join("pool"), self.lockd_addresses(), &dir);
+        let fresh = NodeConfig::new(node, self.pool.clone(), self.lockd_addresses(), &dir);
         let config = match std::fs::read_to_string(&path) {
             Ok(text) => {
                 let found = NodeConfig::read(&Hosts::default().resolve_in(&text, &path)?, &path)?;
@@ -281,15 +285,30 @@ fn take(dir: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
+/// A directory keeps its pool: its agents' state and its lockd's terms belong to that one.
+fn choose_pool(dir: &Path, wanted: Option<&Path>, remembered: &mut Remembered) -> anyhow::Result<PathBuf> {
+    let own = dir.join("pool");
+    let known = remembered.pool.clone().or_else(|| (!remembered.lockd_ports.is_empty()).then(|| own.clone()));
+    let pool = wanted.map(crate::pool::absolute).transpose()?.or(known.clone()).unwrap_or(own.clone());
+    if let Some(known) = known.filter(|known| *known != pool) {
+        bail!(
+            "{} already uses the pool {}; omit --pool, or use another --dir",
+            dir.display(),
+            known.display()
+        );
+    }
+    remembered.pool = (pool != own).then(|| pool.clone());
+    Ok(pool)
+}
+
 /// Makes the pool, goes on with one that was begun, or sees that the one there is one that this version can use.
 async fn make_pool(path: &Path) -> anyhow::Result<()> {
-    crate::pool::create_directory(path)?;
     let made = async {
-        let storage = PosixStorage::open(path, PosixOptions::default())?;
+        let storage = crate::pool::open_for_creation(path, false).await?;
         if matches!(open_pool(&storage).await, Err(PoolError::NotAPool | PoolError::HalfMade)) {
-            match create_pool(&storage, &crate::pool::plan(path, false)?.0).await {
-                Ok(_) | Err(PoolError::Exists) => {}
-                Err(error) => return Err(error.into()),
+            match crate::pool::create(&storage, path, false).await {
+                Err(error) if error.downcast_ref() != Some(&PoolError::Exists) => return Err(error),
+                _ => {}
             }
         }
         anyhow::Ok(open_pool(&storage).await?)
