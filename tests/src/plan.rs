@@ -365,7 +365,9 @@ impl Plan {
         }
         let hosts = lockds.iter().map(|host| host.0 + 1).max().unwrap_or(0).max(nodes);
         let elections = if group.chance(0.1) { Timing::FAST } else { Timing::DEFAULT };
-        let (capabilities, caching) = Self::draw_storage(&mut Rng::new(seed ^ 0x7374_6f72_6167));
+        let (mut capabilities, caching) = Self::draw_storage(&mut Rng::new(seed ^ 0x7374_6f72_6167));
+        // Nothing orders the late writes of a dead node against those of the other writers of one volume, but their own cluster software.
+        capabilities.fence = pool.shared && multi.is_empty() && Rng::new(seed ^ 0x0066_656e_6365).chance(0.6);
         Self {
             seed,
             capabilities,

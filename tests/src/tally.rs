@@ -69,6 +69,9 @@ pub const STATES: &[&str] = &[
     "no lockd led",
     "a client gave up an operation that may have happened",
     "a dead exporter's redo file was read",
+    "a lost node was fenced by the storage",
+    "a running process was fenced",
+    "a fence kept a late write out",
     "a layer was punched, or removed",
     "content at rest was read, and had its sums",
 ];

@@ -123,6 +123,25 @@ fn canary_write_to_a_layer_whose_name_is_not_durable() {
     });
 }
 
+/// Storage that fences, and exporters that die or are lost with slow writes in flight.
+fn fencing(plan: Plan) -> Plan {
+    let mut plan = busy(plan, &[Fault::KillExporter, Fault::PauseExporter, Fault::HostCrash], 1_000_000);
+    (plan.pool.shared, plan.capabilities.fence, plan.slow.head_write) = (true, true, 200_000);
+    (plan.work.hot_blocks, plan.work.leave) = (8, 0.01);
+    plan
+}
+
+#[test]
+fn canary_hand_a_volume_over_before_the_fence_is_confirmed() {
+    is_caught(1, "free before the fence", &core(CoreCanary::FreeBeforeFence), fencing);
+}
+
+#[test]
+fn canary_touch_a_volume_with_an_older_osd_map() {
+    let canaries = Canaries { files: Some(csnap_client::files::Canary::IgnoreFences), ..Canaries::default() };
+    is_caught(14, "ignore fences", &canaries, fencing);
+}
+
 #[test]
 fn canary_say_during_reads() {
     is_caught(54, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {

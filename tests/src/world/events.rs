@@ -67,12 +67,30 @@ impl World {
 
     fn on_disk(&mut self, disk: usize, id: csnap_storage::sim::OperationId, kind: OperationKind, path: &str) {
         let struck = self.sim.disks[disk].faults_struck();
+        let refused = self.sim.disks[disk].late_writes_refused();
         self.sim.disks[disk].complete(id);
+        if self.sim.disks[disk].late_writes_refused() > refused {
+            self.sim.tally.reached("a fence kept a late write out");
+        }
+        if disk == POOL && kind == OperationKind::TryLock {
+            self.restart_the_fenced();
+        }
         if disk == POOL && kind == OperationKind::Sync && self.sim.disks[disk].faults_struck() > struck {
             self.sim.note(|| format!("a sync of {path} fails"));
             let now = self.sim.instant();
             if let Some(volume) = self.sim.model.volume_of_head(path) {
                 self.sim.model.volumes[volume].sync_failed(now);
+            }
+        }
+    }
+
+    /// A fenced process is of no more use, so somebody restarts it. What it had in flight arrives late.
+    fn restart_the_fenced(&mut self) {
+        for node in self.sim.disks[POOL].fenced() {
+            let proc = ProcId(u32::try_from(node.0).expect("nodes are processes"));
+            if self.sim.is_alive(proc) {
+                self.sim.tally.reached("a running process was fenced");
+                self.kill(proc, false);
             }
         }
     }

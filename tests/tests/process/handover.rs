@@ -95,7 +95,7 @@ fn the_old_exporter_serves_on_if_the_new_one_fails() {
     let config = cluster.data().join("n1/agent.toml");
     let text = std::fs::read_to_string(&config).unwrap();
     for (broken, why) in
-        [("pool = ", "the new exporter exited"), (&*text.replace("/pool\"", "/nowhere\""), "nowhere")]
+        [("pool = ", "agent.toml: line 1"), (&*text.replace("/pool\"", "/nowhere\""), "nowhere")]
     {
         std::fs::write(&config, broken).unwrap();
         let line = cluster.refused(1, &["node", "restart-exporter", "n1"]);

@@ -30,17 +30,18 @@ impl Hosts {
     }
 
     fn status(&self, host: &str) -> Value {
-        serde_json::from_str(&self.csnap(host, "--json status").unwrap()).unwrap()
+        serde_json::from_str(&self.csnap(host, "--json status").expect("it succeeds")).expect("JSON")
     }
 
     fn install(&self, host: &str) {
-        self.csnap(host, &format!("cluster install ca/{host}.bundle --root {host}")).unwrap();
+        self.csnap(host, &format!("cluster install ca/{host}.bundle --root {host}")).expect("it succeeds");
     }
 
     fn wait_for_nodes(&self, host: &str, count: usize) {
         wait_until(&format!("{host} sees {count} nodes"), || {
             let status = self.status(host);
-            let ready = status["nodes"].as_array().unwrap().iter().filter(|node| node["nbd"][0].is_string());
+            let ready =
+                status["nodes"].as_array().expect("a list").iter().filter(|node| node["nbd"][0].is_string());
             ready.count() == count && status["pool"].is_object()
         });
     }

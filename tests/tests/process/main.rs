@@ -21,6 +21,7 @@ mod data;
 mod descriptors;
 mod disk;
 mod failover;
+mod fence_agents;
 mod file_systems;
 mod five;
 mod flusher;

@@ -21,20 +21,21 @@ fn expect_health(cluster: &Cluster, expected: &[&str]) -> Value {
     let mut report = Value::Null;
     wait_until(&format!("health reports {expected:?}"), || {
         let output = cluster.run(&["--json", "health"]);
-        let now: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let now: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         if now != report {
             println!("{now}");
         }
         report = now;
         assert_eq!(
             report["status"],
-            ["ok", "warning", "down"][usize::try_from(output.status.code().unwrap()).unwrap()]
+            ["ok", "warning", "down"]
+                [usize::try_from(output.status.code().expect("an exit status")).expect("a small number")]
         );
         let mut checks: Vec<_> = report["problems"]
             .as_array()
-            .unwrap()
+            .expect("a file")
             .iter()
-            .map(|problem| problem["check"].as_str().unwrap())
+            .map(|problem| problem["check"].as_str().expect("text"))
             .collect();
         checks.retain(|check| *check != "space" || expected.contains(check));
         checks.dedup();
@@ -101,7 +102,7 @@ fn prometheus(program: &str) -> PathBuf {
 }
 
 fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    TcpListener::bind("127.0.0.1:0").expect("a free port").local_addr().expect("an address").to_string()
 }
 
 fn get(address: &str, request: &str) -> Option<String> {

@@ -14,7 +14,11 @@ use super::writer::Writer;
 
 fn snapshots(cluster: &Cluster, volume: &str) -> Vec<String> {
     let all = ask(cluster, &format!("snapshot list {volume}"));
-    all.as_array().unwrap().iter().map(|snapshot| snapshot["snapshot"].as_str().unwrap().to_owned()).collect()
+    all.as_array()
+        .expect("a list")
+        .iter()
+        .map(|snapshot| snapshot["snapshot"].as_str().expect("text").to_owned())
+        .collect()
 }
 
 #[test]

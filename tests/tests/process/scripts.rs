@@ -22,7 +22,7 @@ pub(crate) fn code(cluster: &Cluster, line: &str) -> String {
         serde_json::from_slice(&output.stderr).unwrap_or_else(|_| panic!("{line}: {output:?}"));
     assert_eq!(output.status.code(), Some(if error["code"] == "usage" { 2 } else { 1 }), "{line}");
     assert!(error["message"].as_str().is_some_and(|message| !message.is_empty()), "{line}: {error}");
-    error["code"].as_str().unwrap().to_owned()
+    error["code"].as_str().expect("text").to_owned()
 }
 
 #[test]

@@ -35,8 +35,9 @@ pub(crate) fn data_bytes(uri: &str) -> u64 {
 
 #[test]
 fn the_probe_finds_what_the_file_system_lacks() {
-    let report =
-        must(Command::new(binary()).args(["--json", "pool", "probe"]).arg(&mounts("CSNAP_MOUNTS")[0]));
+    let [mount, _] = mounts("CSNAP_MOUNTS");
+    let place = if mount.is_dir() { mount } else { mount.join("probe") };
+    let report = must(Command::new(binary()).args(["--json", "pool", "probe"]).arg(place));
     let report: Value = serde_json::from_str(&report).expect("JSON");
     let rows = report["properties"].as_array().expect("rows").iter();
     let missing = rows.filter(|row| row["result"] == "missing").filter_map(|row| row["property"].as_str());
@@ -80,10 +81,7 @@ fn a_volume_is_written_snapshotted_cloned_moved_grown_and_deleted() {
         }
         pair.csnap_soon(2, &format!("volume delete {volume}"));
     }
-    wait_until("the volumes' files are gone", || {
-        let files = std::fs::read_dir(pair.pool(pair.serving()).join("head")).expect("a directory");
-        files.count() == 0
-    });
+    wait_until("the volumes' files are gone", || pair.heads(pair.serving()).is_empty());
 }
 
 #[test]
@@ -216,8 +214,7 @@ fn a_sparse_volume_costs_what_was_written() {
         }
     }
     wait_until("the closed layers have checksums", || {
-        let files = std::fs::read_dir(pair.pool(1).join("head")).expect("a directory").flatten();
-        files.filter(|file| file.path().extension().is_some_and(|kind| kind == "sums")).count() == 2
+        pair.heads(1).iter().filter(|name| name.ends_with(".sums")).count() == 2
     });
     for volume in LAYOUTS {
         pair.csnap(2, &format!("clone {volume}@b flat-{volume}"));

@@ -8,6 +8,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
+use csnap_storage::Storage;
+use csnap_storage::pool::PoolStorage;
 use serde_json::Value;
 
 use super::cluster::{assert_sound, binary, is_alive, signal};
@@ -19,8 +21,11 @@ const LEASES: &str =
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The two mounts that this environment variable names.
+/// The two mounts that this environment variable names; or twice the Ceph pool, if there is one.
 pub(crate) fn mounts(variable: &str) -> [PathBuf; 2] {
+    if let Some(pool) = std::env::var_os("CSNAP_RADOS") {
+        return [pool.clone().into(), pool.into()];
+    }
     let both =
         std::env::var(variable).unwrap_or_else(|_| panic!("{variable} is not set: run ./test --systems"));
     let (first, second) = both.split_once(':').expect("DIR1:DIR2");
@@ -82,7 +87,8 @@ impl Pair {
             "lockd",
             &format!("node = \"n1\"\ndir = \"{home}/lockd/data\"\nlisten = [\"127.0.0.1:0\"]\nlisten_unix = \"{home}/lockd.sock\""),
         );
-        let is_default = |line: &&str| !settings.contains(line.split('=').next().expect("a key"));
+        let is_default =
+            |line: &&str| !settings.lines().any(|set| set.split('=').next() == line.split('=').next());
         let leases = LEASES.lines().filter(is_default).collect::<Vec<_>>().join("\n");
         for node in [1, 2] {
             let config = format!(
@@ -123,6 +129,16 @@ impl Pair {
     /// The pool as a node sees it.
     pub(crate) fn pool(&self, node: usize) -> &Path {
         &self.pools[node - 1]
+    }
+
+    /// The files of volumes, as a node sees them.
+    pub(crate) fn heads(&self, node: usize) -> Vec<String> {
+        let list = async { PoolStorage::open_briefly(self.pool(node), true).await?.list("head").await };
+        tokio::runtime::Builder::new_current_thread()
+            .build()
+            .expect("a runtime")
+            .block_on(list)
+            .expect("a directory")
     }
 
     /// A path for the test's own use.

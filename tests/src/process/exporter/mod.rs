@@ -19,7 +19,8 @@ use csnap_client::files::{Caches, Files, Found, Job};
 use csnap_proto::message::local::FromAgent;
 use csnap_proto::message::volume::{Attach as Wanted, FromServer, Geometry};
 use csnap_proto::{InstanceId, RequestId, RequestToken, Target, Term, Time};
-use csnap_storage::sim::SimStorage;
+use csnap_storage::Storage;
+use csnap_storage::sim::{SimStorage, executor};
 use tokio::sync::watch;
 
 use self::files::IoHost;
@@ -212,11 +213,13 @@ pub struct ExporterProc {
 
 impl ExporterProc {
     pub(super) fn start(sim: &mut Sim, id: ProcId, host: HostId) -> Self {
+        let (instance, storage) = (sim.draw_instance(), sim.pool(id));
+        executor::run(storage.register(instance.0)).expect("it takes no time, and does not fail");
         Self {
             id,
             host,
-            instance: sim.draw_instance(),
-            storage: sim.pool(id),
+            instance,
+            storage,
             tasks: Tasks::new(id, sim.ready.clone()),
             agent: None,
             attachments: BTreeMap::new(),

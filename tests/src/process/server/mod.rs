@@ -12,8 +12,8 @@ use std::rc::Rc;
 
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::message::volume::ToServer;
-use csnap_proto::{Frame, SessionId, Term, Time};
-use csnap_server::core::{BatchId, ConnId, Input, ServerCore};
+use csnap_proto::{Frame, SessionId, Term, Time, VolumeId};
+use csnap_server::core::{BatchId, ConnId, Input, ServerCore, TaskId};
 use csnap_server::replay::StateReplay;
 use csnap_server::state::{MapMemory, State};
 use csnap_server::term::{
@@ -90,6 +90,8 @@ struct Serving {
     _life: Option<SimFile>,
     /// Position of the journal behind each batch that it holds.
     appended: BTreeMap<BatchId, u64>,
+    /// The volumes that lost processes wrote, while those are being fenced.
+    fencing: BTreeMap<TaskId, Vec<VolumeId>>,
     /// What each look at the gate had behind it, and whether the gate was open when the look began.
     looks: BTreeMap<BatchId, (u64, bool)>,
 }

@@ -2,10 +2,11 @@
 
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Term, WallMillis};
-use csnap_server::core::{BatchId, Exit, Input, Output};
+use csnap_proto::{Term, VolumeId, WallMillis};
+use csnap_server::core::{BatchId, Exit, Input, Output, Task};
 use csnap_server::term::{Fatal, Journal, Position, Prepared, names};
 use csnap_server::work::Done;
+use csnap_storage::Fate;
 use csnap_storage::sim::SimStorage;
 
 use super::{Ended, LOOK_EVERY, LOOK_FOR_DEAD, LOOK_ROUND, Phase, ServerProc, Serving};
@@ -106,6 +107,22 @@ impl ServerProc {
                         sim.note(|| format!("term {} moves {moves:?}", serving.term));
                         sim.tally.reached("versions were moved out of a sparse arena");
                     }
+                    Output::Start { task, what: Task::Fence { runs, fate, .. } } => {
+                        sim.note(|| {
+                            format!("term {} fences {} processes: {fate:?}", serving.term, runs.len())
+                        });
+                        if *fate == Fate::Lost {
+                            let sessions = serving
+                                .core
+                                .state()
+                                .sessions()
+                                .filter(|session| runs.contains(&session.instance.0));
+                            serving.fencing.insert(
+                                *task,
+                                sessions.filter_map(|session| session.attached.writes()).collect(),
+                            );
+                        }
+                    }
                     Output::RemoveArena { .. } => sim.tally.reached("an empty arena was unlinked"),
                     Output::Punch { extents } => {
                         let term = serving.term;
@@ -134,6 +151,22 @@ impl ServerProc {
         let Some(Done { input, checkpoint }) = done else { return };
         if let Input::Appended { batch } = input {
             serving.appended.insert(batch, position.0);
+        }
+        if let Input::TaskEnded { task, .. } = &input
+            && let Some(volumes) = serving.fencing.remove(task)
+        {
+            sim.tally.reached("a lost node was fenced by the storage");
+            // Nobody waits for an agent that could tell what its redo files say.
+            let is_thin = |id: &VolumeId| {
+                volumes.contains(id)
+                    && serving.core.state().volume(*id).is_some_and(|volume| volume.is_layered())
+            };
+            let now = sim.instant();
+            sim.model
+                .volumes
+                .iter_mut()
+                .filter(|volume| volume.id.as_ref().is_some_and(is_thin))
+                .for_each(|volume| volume.power_lost(now));
         }
         if let Some((position, state)) = checkpoint {
             let bench = serving.bench.clone();

@@ -101,6 +101,7 @@ impl ServerProc {
             turn_is_due: false,
             checkpointing: false,
             appended: BTreeMap::new(),
+            fencing: BTreeMap::new(),
             looks: BTreeMap::new(),
         }));
         sim.note(|| format!("server {} serves as term {term}", self.id.0));

@@ -1,0 +1,68 @@
+//! Lost nodes of a file pool are powered off by a standard fence agent: Debian's `fence_dummy`, whose switch is a file.
+
+use std::path::PathBuf;
+
+use super::cluster::{Cluster, signal, wait_until};
+use super::nbd::Nbd;
+use super::scripts::ask;
+
+/// Three nodes, of which n3 has `demo` and is frozen. Also returns its switch, and its guest.
+fn with_a_lost_node(agent: &str) -> (Cluster, PathBuf, Nbd) {
+    let mut cluster = Cluster::start(3);
+    cluster.down();
+    let switch = cluster.scratch().join("the switch");
+    std::fs::write(&switch, "on").expect("a file");
+    cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
+    for node in ["n1", "n2", "n3"] {
+        let config = cluster.data().join(node).join("agent.toml");
+        let text = std::fs::read_to_string(&config).expect("a configuration");
+        std::fs::write(config, format!("{text}\n[fence.n3]\nagent = {agent}\nstatus_file = {switch:?}\n"))
+            .expect("a file");
+    }
+    cluster.up();
+    ask(&cluster, "server move n1");
+    let mut guest = Nbd::must_open(&cluster.socket(3), "demo");
+    assert_eq!((guest.write(0, &[3; 4096]), guest.flush()), (0, 0));
+    ["agent_pid", "server_pid", "export_pid"]
+        .map(|which| cluster.pid("n3", which))
+        .into_iter()
+        .for_each(|pid| signal(pid, "STOP"));
+    (cluster, switch, guest)
+}
+
+fn wait_for_refusal(cluster: &Cluster, why: &str) {
+    wait_until(&format!("the refusal says {why}"), || {
+        Nbd::open(&cluster.socket(2), "demo").err().expect("the volume is not free").message.contains(why)
+    });
+}
+
+#[test]
+fn only_the_side_with_a_quorum_powers_a_node_off_and_only_when_its_volume_is_wanted() {
+    let (cluster, switch, _guest) = with_a_lost_node("'fence_dummy'");
+    let lockds = cluster.status()["lockd"]["members"].take();
+    let lockds: Vec<_> =
+        lockds.as_array().unwrap()[1..].iter().map(|lockd| lockd["pid"].as_u64().unwrap() as u32).collect();
+    wait_until("the writer is lost", || ask(&cluster, "volume show demo")["attached"][0]["present"] == false);
+    lockds.iter().for_each(|pid| signal(*pid, "STOP"));
+    wait_for_refusal(&cluster, "cannot reach a majority");
+    assert_eq!(std::fs::read_to_string(&switch).unwrap(), "on");
+
+    lockds.iter().for_each(|pid| signal(*pid, "CONT"));
+    // The frozen exporter keeps its lock of the file, which a powered-off one would not. A snapshot does not need that.
+    wait_until("the snapshot is taken", || cluster.run(&["snapshot", "create", "demo@a"]).status.success());
+    assert_eq!(std::fs::read_to_string(&switch).unwrap(), "off");
+    assert_eq!(Nbd::must_open(&cluster.socket(2), "demo@a").read(0, 4096).unwrap(), [3; 4096]);
+    assert!(cluster.csnap(&["history"]).contains("node fence n3"));
+}
+
+#[test]
+fn an_agent_that_fails_or_does_not_confirm_frees_nothing() {
+    // `true` reports success for every action, and so says that the node is on.
+    for (agent, why) in [
+        ("'fence_dummy'\ntype = 'fail'\npower_timeout = 1", "fence_dummy ended with"),
+        ("'true'", "does not confirm"),
+    ] {
+        let (cluster, ..) = with_a_lost_node(agent);
+        wait_for_refusal(&cluster, why);
+    }
+}
