@@ -23,14 +23,19 @@ mod capabilities;
 mod fresh;
 mod give_back;
 #[cfg(feature = "shell")]
+mod handles;
+#[cfg(feature = "shell")]
 pub mod pool;
 #[cfg(feature = "shell")]
 pub mod posix;
 #[cfg(feature = "shell")]
 pub mod rados;
+pub mod replicated;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod volume;
+#[cfg(feature = "shell")]
+mod wait;
 pub mod written;
 
 pub use buffer::AlignedBuffer;
@@ -147,7 +152,7 @@ impl Identity {
 }
 
 /// What became of a process that is to be [fenced](Storage::fence).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Fate {
     /// It may still run.
     Lost,

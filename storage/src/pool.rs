@@ -1,4 +1,5 @@
-//! [`PoolStorage`]: whichever driver a pool's location calls for. A location is a directory, or `rados://CEPH_POOL/NAME` in its place.
+//! [`PoolStorage`]: whichever driver a pool's location calls for. A location is a directory, or `rados://CEPH_POOL/NAME` or
+//! `replicated://HOST:PORT,…` in its place.
 
 use std::ops::Range;
 use std::path::Path;
@@ -6,71 +7,118 @@ use std::path::Path;
 use bytes::Bytes;
 use rustix::io::Errno;
 
+use crate::posix::error::explained;
 use crate::posix::{self, Backend, Engine, PosixDir, PosixFile, PosixOptions, PosixStorage};
-use crate::rados::{Address, RadosFile, RadosStorage};
-use crate::{Access, Capabilities, Fate, Result, Run, Stat, Storage, StorageError, VolumeStorage, Writer};
+use crate::rados::{self, RadosFile, RadosStorage};
+use crate::replicated::{self, ReplicatedFile, ReplicatedStorage};
+use crate::{Access, Capabilities, Fate, Result, Run, Stat, Storage, VolumeStorage, Writer};
 
-/// See the module. Its futures are `Send`.
+/// See the module. Its futures are `Send`. A simulation has another driver for directories.
 #[derive(Clone)]
-pub enum PoolStorage {
+pub enum PoolStorage<D = PosixStorage> {
     /// A directory.
-    Posix(PosixStorage),
+    Directory(D),
     /// A namespace of a Ceph pool.
     Rados(RadosStorage),
+    /// A group of stores.
+    Replicated(ReplicatedStorage),
 }
 
 /// An open file of a [`PoolStorage`].
 #[derive(Clone)]
-pub struct PoolFile(Either<PosixFile, RadosFile>);
+pub struct PoolFile<F = PosixFile>(Of<F, RadosFile, ReplicatedFile>);
 
 /// An open directory of a [`PoolStorage`].
 #[derive(Clone)]
-pub struct PoolDir(Either<PosixDir, ()>);
+pub struct PoolDir<D = PosixDir>(Of<D, (), ()>);
 
 #[derive(Clone)]
-enum Either<P, R> {
-    Posix(P),
-    Rados(R),
+enum Of<A, B, C> {
+    Directory(A),
+    Rados(B),
+    Replicated(C),
+}
+
+/// What kind of place a pool's location names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "as in `PoolStorage`")]
+pub enum Location {
+    Directory,
+    Rados(rados::Address),
+    Replicated(replicated::Address),
+}
+
+impl Location {
+    /// Reads a location.
+    ///
+    /// # Errors
+    /// One line for people, if it is a malformed address.
+    pub fn of(location: &Path) -> std::result::Result<Self, String> {
+        let rados = rados::Address::of(location).map(|address| address.map(Self::Rados));
+        rados.or_else(|| Some(replicated::Address::of(location)?.map(Self::Replicated))).unwrap_or_else(
+            || match location.to_str().and_then(|text| text.split_once("://")) {
+                Some((scheme, _)) if !scheme.contains('/') => {
+                    Err(format!("{scheme}:// is unknown; a pool is a directory, rados:// or replicated://"))
+                }
+                _ => Ok(Self::Directory),
+            },
+        )
+    }
+
+    /// What the storage there can do; `None` for a directory, which must be probed.
+    #[must_use]
+    pub fn capabilities(&self) -> Option<Capabilities> {
+        match self {
+            Self::Directory => None,
+            Self::Rados(_) => Some(RadosStorage::CAPABILITIES),
+            Self::Replicated(_) => Some(ReplicatedStorage::CAPABILITIES),
+        }
+    }
 }
 
 /// Whether a location is a directory of this host, which it makes sense to create, resolve or examine.
 #[must_use]
 pub fn is_directory(location: &Path) -> bool {
-    Address::of(location).is_none()
-}
-
-fn address(location: &Path) -> Result<Option<Address>> {
-    let malformed = |reason| StorageError::Io {
-        path: "the address".to_owned(),
-        what: "parsing",
-        errno: Errno::INVAL.raw_os_error(),
-        reason,
-    };
-    Address::of(location).transpose().map_err(malformed)
+    Location::of(location) == Ok(Location::Directory)
 }
 
 impl PoolStorage {
+    /// `None` for a directory.
+    async fn connect(location: &Path, operations_max: usize) -> Result<Option<Self>> {
+        Ok(
+            match Location::of(location)
+                .map_err(|why| explained("the address", "parsing", Errno::INVAL, why))?
+            {
+                Location::Directory => None,
+                Location::Rados(address) => {
+                    Some(Self::Rados(RadosStorage::open(&address, operations_max).await?))
+                }
+                Location::Replicated(address) => {
+                    Some(Self::Replicated(ReplicatedStorage::open(&address).await?))
+                }
+            },
+        )
+    }
+
     /// Opens a location. `options` apply to a directory, whose opening blocks.
     ///
     /// # Errors
-    /// As [`PosixStorage::open`] and [`RadosStorage::open`].
+    /// As the driver's.
     pub async fn open(location: &Path, options: PosixOptions) -> Result<Self> {
-        match address(location)? {
-            Some(address) => RadosStorage::open(&address, posix::OPERATIONS_MAX).await.map(Self::Rados),
-            None => PosixStorage::open(location, options).map(Self::Posix),
+        match Self::connect(location, posix::OPERATIONS_MAX).await? {
+            Some(storage) => Ok(storage),
+            None => PosixStorage::open(location, options).map(Self::Directory),
         }
     }
 
     /// Opens a location for one volume, without blocking.
     ///
     /// # Errors
-    /// As [`PosixStorage::open_on`] and [`RadosStorage::open`].
+    /// As the driver's.
     pub async fn open_on(engine: &Engine, location: &Path, shared: bool) -> Result<Self> {
-        match address(location)? {
-            Some(address) => {
-                RadosStorage::open(&address, posix::VOLUME_OPERATIONS_MAX).await.map(Self::Rados)
-            }
-            None => PosixStorage::open_on(engine, location, shared).await.map(Self::Posix),
+        match Self::connect(location, posix::VOLUME_OPERATIONS_MAX).await? {
+            Some(storage) => Ok(storage),
+            None => PosixStorage::open_on(engine, location, shared).await.map(Self::Directory),
         }
     }
 
@@ -88,8 +136,8 @@ impl PoolStorage {
     /// As [`PosixStorage::probe`].
     pub async fn probe(&self) -> Result<()> {
         match self {
-            Self::Posix(storage) => storage.probe().await,
-            Self::Rados(_) => Ok(()),
+            Self::Directory(storage) => storage.probe().await,
+            Self::Rados(_) | Self::Replicated(_) => Ok(()),
         }
     }
 }
@@ -98,52 +146,57 @@ impl PoolStorage {
 macro_rules! with {
     ($this:ident, |$driver:ident| $call:expr) => {
         match $this {
-            PoolStorage::Posix($driver) => $call,
+            PoolStorage::Directory($driver) => $call,
             PoolStorage::Rados($driver) => $call,
+            PoolStorage::Replicated($driver) => $call,
         }
     };
     ($this:ident, $open:ident, |$driver:ident| $call:expr) => {
         match ($this, &$open.0) {
-            (PoolStorage::Posix($driver), Either::Posix($open)) => $call,
-            (PoolStorage::Rados($driver), Either::Rados($open)) => $call,
+            (PoolStorage::Directory($driver), Of::Directory($open)) => $call,
+            (PoolStorage::Rados($driver), Of::Rados($open)) => $call,
+            (PoolStorage::Replicated($driver), Of::Replicated($open)) => $call,
             _ => unreachable!("it was opened by another storage"),
         }
     };
 }
 
 /// Forwards asynchronous methods: those of the storage, those that open something, and those of an open file or directory. The
-/// futures of RADOS are large and its operations slow, so they are boxed, and do not enlarge those of a directory.
+/// futures of the network drivers are large and their operations slow, so they are boxed, and do not enlarge those of a directory.
 macro_rules! forward {
     ($($name:ident($($argument:ident: $kind:ty),*) -> $result:ty;)*) => {$(
         async fn $name(&self, $($argument: $kind),*) -> $result {
             match self {
-                Self::Posix(driver) => driver.$name($($argument),*).await,
+                Self::Directory(driver) => driver.$name($($argument),*).await,
                 Self::Rados(driver) => Box::pin(driver.$name($($argument),*)).await,
+                Self::Replicated(driver) => Box::pin(driver.$name($($argument),*)).await,
             }
         }
     )*};
-    (opening $($name:ident($($argument:ident: $kind:ty),*) -> $open:ident;)*) => {$(
-        async fn $name(&self, $($argument: $kind),*) -> Result<$open> {
+    (opening $($name:ident($($argument:ident: $kind:ty),*) -> $open:ident<$of:ty>;)*) => {$(
+        async fn $name(&self, $($argument: $kind),*) -> Result<$open<$of>> {
             Ok($open(match self {
-                Self::Posix(driver) => Either::Posix(driver.$name($($argument),*).await?),
-                Self::Rados(driver) => Either::Rados(Box::pin(driver.$name($($argument),*)).await?),
+                Self::Directory(driver) => Of::Directory(driver.$name($($argument),*).await?),
+                Self::Rados(driver) => Of::Rados(Box::pin(driver.$name($($argument),*)).await?),
+                Self::Replicated(driver) => Of::Replicated(Box::pin(driver.$name($($argument),*)).await?),
             }))
         }
     )*};
     (on $open:ty: $($name:ident($($argument:ident: $kind:ty),*) -> $result:ty;)*) => {$(
         async fn $name(&self, open: &$open, $($argument: $kind),*) -> $result {
             match (self, &open.0) {
-                (Self::Posix(driver), Either::Posix(open)) => driver.$name(open, $($argument),*).await,
-                (Self::Rados(driver), Either::Rados(open)) => Box::pin(driver.$name(open, $($argument),*)).await,
+                (Self::Directory(driver), Of::Directory(open)) => driver.$name(open, $($argument),*).await,
+                (Self::Rados(driver), Of::Rados(open)) => Box::pin(driver.$name(open, $($argument),*)).await,
+                (Self::Replicated(driver), Of::Replicated(open)) => Box::pin(driver.$name(open, $($argument),*)).await,
                 _ => unreachable!("it was opened by another storage"),
             }
         }
     )*};
 }
 
-impl Storage for PoolStorage {
-    type File = PoolFile;
-    type Dir = PoolDir;
+impl<D: Storage> Storage for PoolStorage<D> {
+    type File = PoolFile<D::File>;
+    type Dir = PoolDir<D::Dir>;
 
     forward! {
         create_dir(path: &str) -> Result<()>;
@@ -162,18 +215,18 @@ impl Storage for PoolStorage {
     }
 
     forward! { opening
-        open(path: &str, access: Access) -> PoolFile;
-        open_origin(path: &str) -> PoolFile;
-        create(path: &str) -> PoolFile;
-        open_dir(path: &str) -> PoolDir;
+        open(path: &str, access: Access) -> PoolFile<D::File>;
+        open_origin(path: &str) -> PoolFile<D::File>;
+        create(path: &str) -> PoolFile<D::File>;
+        open_dir(path: &str) -> PoolDir<D::Dir>;
     }
 
-    forward! { on PoolDir:
+    forward! { on Self::Dir:
         sync_dir() -> Result<()>;
         overwrite_in_place() -> ();
     }
 
-    forward! { on PoolFile:
+    forward! { on Self::File:
         stat_file() -> Result<Stat>;
         read(offset: u64, len: usize) -> Result<Bytes>;
         next_data(offset: u64) -> Result<Option<u64>>;
@@ -193,11 +246,11 @@ impl Storage for PoolStorage {
         with!(self, |driver| driver.capabilities())
     }
 
-    fn read_now(&self, file: &PoolFile, offset: u64, len: usize) -> Result<Bytes> {
+    fn read_now(&self, file: &Self::File, offset: u64, len: usize) -> Result<Bytes> {
         with!(self, file, |driver| driver.read_now(file, offset, len))
     }
 
-    fn keep_open(&self, file: &PoolFile) -> Result<()> {
+    fn keep_open(&self, file: &Self::File) -> Result<()> {
         with!(self, file, |driver| driver.keep_open(file))
     }
 
@@ -210,13 +263,13 @@ impl Storage for PoolStorage {
     }
 }
 
-impl VolumeStorage for PoolStorage {
+impl<D: VolumeStorage> VolumeStorage for PoolStorage<D> {
     forward! { opening
-        open_data(path: &str, access: Access) -> PoolFile;
-        create_data(path: &str) -> PoolFile;
+        open_data(path: &str, access: Access) -> PoolFile<D::File>;
+        create_data(path: &str) -> PoolFile<D::File>;
     }
 
-    forward! { on PoolFile:
+    forward! { on Self::File:
         capabilities_of() -> Option<Capabilities>;
         zero(bytes: Range<u64>, may_punch: bool) -> Result<()>;
         discard(bytes: Range<u64>) -> Result<()>;
@@ -232,11 +285,11 @@ impl VolumeStorage for PoolStorage {
         may_be_written(run: Option<Run>) -> Result<bool>;
     }
 
-    fn try_read(&self, file: &PoolFile, offset: u64, buf: &mut [u8]) -> Option<usize> {
+    fn try_read(&self, file: &Self::File, offset: u64, buf: &mut [u8]) -> Option<usize> {
         with!(self, file, |driver| driver.try_read(file, offset, buf))
     }
 
-    fn try_write(&self, file: &PoolFile, offset: u64, data: &[u8]) -> Result<bool> {
+    fn try_write(&self, file: &Self::File, offset: u64, data: &[u8]) -> Result<bool> {
         with!(self, file, |driver| driver.try_write(file, offset, data))
     }
 }

@@ -1,9 +1,10 @@
 //! What every storage promises, asked of every storage: both POSIX backends, buffered and direct, the simulated
-//! disk, and RADOS. The tests of that are ignored unless `./test --systems rados` runs them, with a Ceph pool in `CSNAP_RADOS`.
+//! disk, three stores, and RADOS. The tests of RADOS are ignored unless `./test --systems rados` runs them, with a Ceph pool in `CSNAP_RADOS`.
 
 #![allow(missing_docs, reason = "test functions are named for what they show")]
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+use std::collections::BTreeMap;
 use std::future::Future;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use csnap_storage::sim::{SimDisk, SimNode, SimStorage, executor};
 use csnap_storage::written::REGION_BYTES;
 use csnap_storage::{Access, BLOCK_BYTES, Result, Storage, StorageError, VolumeStorage, Writer};
+use csnap_store::shell::StoreConfig;
 use futures_util::future::join_all;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -420,6 +422,38 @@ mod on {
         });
     }
 
+    /// On three new stores, each in a thread of this process.
+    pub(super) fn replicated<F: Future<Output = Result<()>>>(promise: impl FnOnce(PoolStorage) -> F) {
+        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let port =
+            |node: &str| (node.parse().unwrap(), csnap_transport::free_port([127, 0, 0, 1].into()).unwrap());
+        let ports = ["n1", "n2", "n3"].map(port);
+        let replicas: BTreeMap<csnap_proto::Name, _> =
+            ports.into_iter().map(|(node, port)| (node, port.local_addr().unwrap())).collect();
+        let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        std::thread::scope(|scope| {
+            let (_running, stopped) = tokio::sync::watch::channel(());
+            for node in replicas.keys() {
+                let (config, mut stopped) = (
+                    StoreConfig::new(node.clone(), directory.path().join(node.as_str()), replicas.clone()),
+                    stopped.clone(),
+                );
+                let config = StoreConfig { journal_bytes: 64 << 20, ..config };
+                scope.spawn(move || {
+                    runtime()
+                        .block_on(csnap_store::shell::run(config, async { _ = stopped.changed().await }))
+                        .unwrap()
+                });
+            }
+            let location = csnap_storage::replicated::Address::location(replicas.values());
+            runtime().block_on(async {
+                promise(PoolStorage::open(location.as_ref(), PosixOptions::default()).await.unwrap())
+                    .await
+                    .unwrap()
+            });
+        });
+    }
+
     pub(super) fn simulated<F: Future<Output = Result<()>>>(promise: impl FnOnce(SimStorage) -> F) {
         executor::run(promise(SimDisk::new(1).storage(SimNode(1)))).unwrap();
     }
@@ -437,7 +471,7 @@ macro_rules! conformance {
         }
     };
     ($kind:ident) => {
-        conformance!($kind, false);
+        conformance!($kind, any());
     };
     ($kind:ident, $is_ignored:meta) => {
         conformance! { $kind, $is_ignored;
@@ -461,4 +495,5 @@ conformance!(threads_shared);
 conformance!(uring);
 conformance!(uring_shared);
 conformance!(simulated);
-conformance!(rados, true);
+conformance!(replicated);
+conformance!(rados, all());

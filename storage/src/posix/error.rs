@@ -23,6 +23,20 @@ pub(crate) fn storage_error(path: &str, what: &'static str, errno: Errno) -> Sto
     }
 }
 
+/// The reason of the error that a fenced process gets.
+pub(crate) const FENCED: &str =
+    "this process was fenced, because its node was lost; stop its guests, and restart it";
+
+/// An error with a better reason than the text of its errno.
+pub(crate) fn explained(
+    path: &str,
+    what: &'static str,
+    errno: Errno,
+    reason: impl Into<String>,
+) -> StorageError {
+    StorageError::Io { path: path.to_owned(), what, errno: errno.raw_os_error(), reason: reason.into() }
+}
+
 pub(super) fn errno_of(error: &std::io::Error) -> Errno {
     Errno::from_io_error(error).unwrap_or(Errno::IO)
 }

@@ -9,7 +9,8 @@ use rustix::io::Errno;
 use tokio::sync::{Mutex, oneshot};
 
 use super::ffi::{Handle, Librados, c_string, check, librados};
-use super::{Address, Outcome, explained, fence, file, news};
+use super::{Address, Outcome, explained, fence, news};
+use crate::handles::OpenFiles;
 
 /// Applied after Ceph's own configuration.
 const SETTINGS: [(&CStr, &CStr); 5] = [
@@ -34,7 +35,7 @@ pub(super) struct Connection {
     pub(super) own: String,
     /// For the thread that makes the calls to the monitors, which block.
     jobs: mpsc::Sender<Job>,
-    pub(super) files: file::OpenFiles,
+    pub(super) files: OpenFiles,
     pub(super) registered: fence::Registered,
     pub(super) news: news::News,
 }

@@ -7,10 +7,9 @@
 //! - a file that is being removed loses its size first. So zeros are returned for a missing object only after the size was found, and
 //!   a removed file is an error, never a hole.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -18,9 +17,10 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rustix::io::Errno;
 
 use super::operation::{Keys, Objects, Step};
-use super::{Outcome, decode, encode, lock, unless};
+use super::{Outcome, decode, encode, unless};
+use crate::NO_MORE_DATA;
+use crate::handles::Opened;
 use crate::posix::RangeLocks;
-use crate::{NO_MORE_DATA, Run};
 
 const OBJECT_BYTES: u64 = 4 << 20;
 
@@ -52,43 +52,7 @@ pub(super) struct Handle {
     /// As last seen.
     size: AtomicU64,
     changes: RangeLocks,
-    /// The lock of the file, if this handle has it. It excludes only the handles of this process.
-    pub(super) lock: Mutex<Option<Lock>>,
-}
-
-/// Held for a writer, or else by [`Storage::try_lock`](crate::Storage::try_lock).
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Lock(pub(super) Option<Run>);
-
-/// The handles of one process.
-#[derive(Default)]
-pub(super) struct OpenFiles(Mutex<Table>);
-
-#[derive(Default)]
-struct Table {
-    files: BTreeMap<u64, Vec<Weak<Handle>>>,
-    /// Handles since the closed ones were last forgotten.
-    added: usize,
-}
-
-impl OpenFiles {
-    fn add(&self, handle: &Arc<Handle>) {
-        let Table { files, added } = &mut *lock(&self.0);
-        *added += 1;
-        // Forgetting closed handles costs a constant for each that is opened.
-        if *added > files.len() {
-            *added = 0;
-            files.values_mut().for_each(|handles| handles.retain(|handle| handle.strong_count() > 0));
-            files.retain(|_, handles| !handles.is_empty());
-        }
-        files.entry(handle.id).or_default().push(Arc::downgrade(handle));
-    }
-
-    /// Calls `look` with the file's handles, while no other call runs.
-    pub(super) fn with<T>(&self, id: u64, look: impl FnOnce(Vec<Arc<Handle>>) -> T) -> T {
-        let Table { files, .. } = &*lock(&self.0);
-        look(files.get(&id).into_iter().flatten().filter_map(Weak::upgrade).collect())
-    }
+    pub(super) opened: Opened,
 }
 
 fn header_of(id: u64) -> String {
@@ -133,18 +97,16 @@ impl Objects {
     }
 
     pub(super) fn handle(&self, id: u64, path: &str, size: u64, may_write: bool, is_data: bool) -> RadosFile {
-        let (changes, lock) = Default::default();
-        let handle = Arc::new(Handle {
+        let (changes, opened) = (RangeLocks::default(), self.connection.files.open(id));
+        RadosFile(Arc::new(Handle {
             id,
             path: path.to_owned(),
             may_write,
             is_data,
             size: size.into(),
             changes,
-            lock,
-        });
-        self.connection.files.add(&handle);
-        RadosFile(handle)
+            opened,
+        }))
     }
 
     /// Fails with `ESTALE` if the file was removed.

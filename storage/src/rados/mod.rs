@@ -30,7 +30,7 @@ pub use self::address::Address;
 pub use self::file::RadosFile;
 pub use self::storage::RadosStorage;
 use crate::StorageError;
-use crate::posix::error::storage_error;
+use crate::posix::error::{FENCED, explained, storage_error};
 
 /// Loads librados, if that is not done yet.
 ///
@@ -48,12 +48,7 @@ const BLOCKLISTED: Errno = Errno::SHUTDOWN;
 
 fn error(path: &str, what: &'static str, errno: Errno) -> StorageError {
     match errno {
-        BLOCKLISTED => explained(
-            path,
-            what,
-            errno,
-            "this process was fenced, because its node was lost; stop its guests, and restart it",
-        ),
+        BLOCKLISTED => explained(path, what, errno, FENCED),
         Errno::PERM => explained(
             path,
             what,
@@ -62,10 +57,6 @@ fn error(path: &str, what: &'static str, errno: Errno) -> StorageError {
         ),
         errno => storage_error(path, what, errno),
     }
-}
-
-fn explained(path: &str, what: &'static str, errno: Errno, reason: impl Into<String>) -> StorageError {
-    StorageError::Io { path: path.to_owned(), what, errno: errno.raw_os_error(), reason: reason.into() }
 }
 
 /// `None` in place of this error.

@@ -1,9 +1,7 @@
 //! [`RadosStorage`] and its implementation of the storage traits.
 
 use std::ops::Range;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,10 +10,11 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::connection::Connection;
-use super::file::{Handle, Lock};
+use super::file::Handle;
 use super::names::Entry;
 use super::operation::Objects;
-use super::{Address, Outcome, RadosFile, error, explained, lock};
+use super::{Address, Outcome, RadosFile, error, explained};
+use crate::handles::Lock;
 use crate::{
     Access, Capabilities, FREE_BYTES_UNKNOWN, Fate, Identity, NO_MORE_DATA, Result, Run, Stat, Storage,
     VolumeStorage, Writer,
@@ -85,7 +84,7 @@ impl RadosStorage {
 
     /// Removes a file that has no name, unless this process has it open.
     async fn collect(&self, id: u64) -> Outcome<()> {
-        if self.objects.connection.files.with(id, |handles| handles.is_empty()) {
+        if !self.objects.connection.files.is_open(id) {
             self.objects.remove_file(id).await?;
             self.objects.forget_garbage(id).await?;
         }
@@ -98,21 +97,6 @@ impl RadosStorage {
             let _ = self.collect(id).await;
         }
     }
-
-    /// The locks of the other handles of a file are passed to `decide`.
-    fn with_other_locks<T>(&self, file: &RadosFile, decide: impl FnOnce(Vec<Lock>) -> T) -> T {
-        self.objects.connection.files.with(file.0.id, |handles| {
-            let others = handles.iter().filter(|handle| !Arc::ptr_eq(handle, &file.0));
-            decide(others.filter_map(|handle| *lock(&handle.lock)).collect())
-        })
-    }
-
-    fn take_lock(&self, file: &RadosFile, wanted: Lock) -> bool {
-        self.with_other_locks(file, |others| {
-            *lock(&file.0.lock) = others.is_empty().then_some(wanted);
-            others.is_empty()
-        })
-    }
 }
 
 fn at<T>(path: &str, what: &'static str, outcome: Outcome<T>) -> Result<T> {
@@ -121,15 +105,6 @@ fn at<T>(path: &str, what: &'static str, outcome: Outcome<T>) -> Result<T> {
 
 fn writable<'a>(file: &'a RadosFile, what: &'static str) -> Result<&'a Handle> {
     if file.0.may_write { Ok(&file.0) } else { Err(error(&file.0.path, what, Errno::BADF)) }
-}
-
-/// Wakes a thread that waits for one future.
-struct Unpark(std::thread::Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
 }
 
 impl Storage for RadosStorage {
@@ -213,14 +188,7 @@ impl Storage for RadosStorage {
     fn read_now(&self, file: &RadosFile, offset: u64, len: usize) -> Result<Bytes> {
         // With slots of its own: tasks of this very thread may be next in line for the others.
         let objects = Objects::new(self.objects.connection, 1);
-        let mut read = pin!(tokio::task::unconstrained(objects.read_file(&file.0, offset, len)));
-        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-        loop {
-            match read.as_mut().poll(&mut Context::from_waker(&waker)) {
-                Poll::Ready(outcome) => return at(&file.0.path, "read", outcome),
-                Poll::Pending => std::thread::park(),
-            }
-        }
+        at(&file.0.path, "read", crate::wait::block_on(objects.read_file(&file.0, offset, len)))
     }
 
     async fn next_data(&self, file: &RadosFile, offset: u64) -> Result<Option<u64>> {
@@ -262,11 +230,11 @@ impl Storage for RadosStorage {
     }
 
     async fn try_lock(&self, file: &RadosFile) -> Result<bool> {
-        Ok(self.take_lock(file, Lock(None)))
+        Ok(file.0.opened.try_lock(Lock(None)))
     }
 
     async fn unlock(&self, file: &RadosFile) -> Result<()> {
-        *lock(&file.0.lock) = None;
+        file.0.opened.unlock();
         Ok(())
     }
 
@@ -354,10 +322,10 @@ impl VolumeStorage for RadosStorage {
 
     /// The server admits a writer only after it has fenced a dead one, so there is no other process to wait for.
     async fn try_lock_writer(&self, file: &RadosFile, writer: &Writer) -> Result<bool> {
-        Ok(writer.is_one_of_several || self.take_lock(file, Lock(Some(writer.run))))
+        Ok(writer.is_one_of_several || file.0.opened.try_lock(Lock(Some(writer.run))))
     }
 
     async fn may_be_written(&self, file: &RadosFile, run: Option<Run>) -> Result<bool> {
-        Ok(self.with_other_locks(file, |others| others.iter().any(|Lock(holder)| *holder == run)))
+        Ok(file.0.opened.is_locked_as(Lock(run)))
     }
 }

@@ -107,14 +107,18 @@ impl FileData {
 
     /// Puts `data` at `offset`. Of its sectors only those are written that `survives` says, in order.
     pub(super) fn write(&mut self, seq: u64, offset: u64, data: &Bytes, mut survives: impl FnMut() -> bool) {
-        assert_aligned(offset, data.len());
-        let mut end = 0;
-        for index in 0..data.len() / SECTOR_BYTES {
-            if survives() {
-                let at = index * SECTOR_BYTES;
-                self.put(seq, offset / SECTOR + index as u64, data.slice(at..at + SECTOR_BYTES));
-                end = offset + (at + SECTOR_BYTES) as u64;
+        let (all, mut end) = (offset..offset + data.len() as u64, 0);
+        for sector in
+            (all.start / SECTOR..all.end.div_ceil(SECTOR)).filter(|_| !data.is_empty() && survives())
+        {
+            let part = all.start.max(sector * SECTOR)..all.end.min((sector + 1) * SECTOR);
+            let mut content = data.slice(to_usize(part.start - offset)..to_usize(part.end - offset));
+            if content.len() < SECTOR_BYTES {
+                let (old, at) = (self.sector(sector), to_usize(part.start % SECTOR));
+                content = [&old[..at], &content, &old[at + content.len()..]].concat().into();
             }
+            self.put(seq, sector, content);
+            end = part.end;
         }
         if end > offset {
             self.allocated.insert(offset / BLOCK..end.div_ceil(BLOCK));

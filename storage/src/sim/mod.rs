@@ -93,6 +93,14 @@ use crate::{Capabilities, Result, StorageError};
 /// The unit that a power loss keeps or loses whole, bytes: what a medium promises to write at once.
 pub const SECTOR_BYTES: usize = 512;
 
+/// Reads a file of a replicated pool, by id, offset and length. `None` if it was freed.
+pub type ReadAgreed = Box<dyn Fn(u64, u64, usize) -> Option<Bytes>>;
+
+thread_local! {
+    /// A simulation's only thread cannot wait for its stores. So it answers their driver's [`read_now`](crate::Storage::read_now) here.
+    pub static AGREED_FILES: RefCell<Option<ReadAgreed>> = const { RefCell::new(None) };
+}
+
 /// A node that has the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SimNode(pub u64);
@@ -156,6 +164,11 @@ impl SimDisk {
     /// Sets whether nodes cache names and sizes.
     pub fn set_caching(&self, caching: Caching) {
         self.0.borrow_mut().state.caching = caching;
+    }
+
+    /// Takes writes of any byte range from now on, as a page cache does. Otherwise they must be whole blocks.
+    pub fn set_buffered(&self) {
+        self.0.borrow_mut().state.is_buffered = true;
     }
 
     /// Puts a failure in wait.

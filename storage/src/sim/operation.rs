@@ -156,7 +156,9 @@ impl Operation {
     /// Refuses what cannot be done, before anything is changed.
     pub(super) fn check(&self, state: &State) -> Result<()> {
         if let Self::Write { file, offset, data } = self {
-            assert_aligned(*offset, data.len());
+            if !state.is_buffered {
+                assert_aligned(*offset, data.len());
+            }
             file.check_writable("write")?;
         }
         if let Self::SetLen { file, .. }

@@ -41,6 +41,8 @@ pub(super) struct State {
     pub(super) capacity_bytes: Option<u64>,
     pub(super) capabilities: Capabilities,
     pub(super) caching: Caching,
+    /// Writes need no alignment.
+    pub(super) is_buffered: bool,
 }
 
 impl State {
@@ -53,6 +55,7 @@ impl State {
             capacity_bytes: None,
             capabilities: Capabilities::ALL,
             caching: Caching::Coherent,
+            is_buffered: false,
         }
     }
 

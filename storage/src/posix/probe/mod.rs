@@ -53,7 +53,8 @@ pub struct Report {
 
 impl Report {
     /// Of a storage that is no file system.
-    pub(crate) fn of_driver(kind: &str, rows: Vec<Row>, capabilities: Capabilities) -> Self {
+    #[must_use]
+    pub fn of_driver(kind: &str, rows: Vec<Row>, capabilities: Capabilities) -> Self {
         Self { mount: Mount { kind: kind.to_owned(), options: Vec::new() }, rows, capabilities }
     }
 

@@ -1,0 +1,190 @@
+//! The thread that carries a session's calls. A process has one for each pool, and never renews the session: a process that was fenced
+//! must stay fenced.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use csnap_transport::{Tls, Unreached, WriteHalf};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::protocol::{Party, Query, Reply};
+use super::wire::{self, FRAME_BYTES_MAX};
+use super::{Action, Address, Link, Session};
+
+/// How long a process looks for the leader at first. Once it has found one, it waits for ever.
+const FIRST_CONTACT_WITHIN: Duration = Duration::from_secs(10);
+
+type Loader = Box<dyn FnOnce() -> Option<Tls> + Send>;
+
+static TLS: OnceLock<LazyLock<Option<Tls>, Loader>> = OnceLock::new();
+
+/// Says how to load the certificate that this process shows to stores, should it need one. Only the first call counts.
+pub fn use_tls(load: impl FnOnce() -> Option<Tls> + Send + 'static) {
+    let _ = TLS.set(LazyLock::new(Box::new(load)));
+}
+
+/// The certificate of [`use_tls`].
+#[must_use]
+pub fn tls() -> Option<&'static Tls> {
+    TLS.get()?.as_ref()
+}
+
+/// The process's session with this pool, made at the first call. The error is one line for people.
+pub(super) async fn session(address: &Address) -> Result<Arc<Session>, String> {
+    static ALL: tokio::sync::Mutex<BTreeMap<Address, Arc<Session>>> =
+        tokio::sync::Mutex::const_new(BTreeMap::new());
+    let mut all = ALL.lock().await;
+    if let Some(session) = all.get(address) {
+        return Ok(Arc::clone(session));
+    }
+    let mut id = [0; 16];
+    getrandom::fill(&mut id).map_err(|error| error.to_string())?;
+    let (session, (tell, told)) = (Arc::new(Session::new(u128::from_le_bytes(id))), oneshot::channel());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let (carried, wanted) = (Arc::clone(&session), address.clone());
+    let thread = move || match (runtime, wanted.resolve()) {
+        (Ok(runtime), Ok(replicas)) => runtime.block_on(run(carried, replicas, tell)),
+        (Err(error), _) => drop(tell.send(Err(error.to_string()))),
+        (_, Err(why)) => drop(tell.send(Err(why))),
+    };
+    std::thread::Builder::new()
+        .name("csnap-store".into())
+        .spawn(thread)
+        .map_err(|error| error.to_string())?;
+    told.await.expect("the thread answers")?;
+    all.insert(address.clone(), Arc::clone(&session));
+    Ok(session)
+}
+
+/// Ends only if the first contact fails.
+async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Sender<Result<(), String>>) {
+    let (refusals, count) = (Arc::new(Mutex::new(BTreeMap::new())), replicas.len());
+    let mut carrier = std::pin::pin!(carry(&session, replicas, &refusals));
+    let refused = || {
+        let refusals = refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        (
+            refusals.len(),
+            refusals.iter().next().map(|(address, why)| format!("the store at {address}: {why}")),
+        )
+    };
+    let all_refuse = async {
+        while refused().0 < count {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let is_found = tokio::select! {
+        () = &mut carrier => false,
+        () = all_refuse => false,
+        answer = timeout(FIRST_CONTACT_WITHIN, session.query(Query::FreeBytes)) => answer.is_ok(),
+    };
+    let why = || {
+        refused()
+            .1
+            .unwrap_or_else(|| "the stores do not answer, or have no quorum; see csnap store show".to_owned())
+    };
+    if tell.send(is_found.then_some(()).ok_or_else(why)).is_ok() && is_found {
+        carrier.await;
+    }
+}
+
+type Refusals = Arc<Mutex<BTreeMap<SocketAddr, String>>>;
+
+enum Event {
+    Connected(mpsc::UnboundedSender<Vec<u8>>),
+    Reply(Reply),
+}
+
+/// One connection: its tasks, what they report, and the queue of its frames, which the window bounds.
+struct Connection {
+    _task: JoinSet<()>,
+    events: mpsc::UnboundedReceiver<Event>,
+    frames: Option<mpsc::UnboundedSender<Vec<u8>>>,
+}
+
+async fn carry(session: &Arc<Session>, replicas: Vec<SocketAddr>, refusals: &Refusals) {
+    let (mut link, start) = (Link::new(Arc::clone(session), replicas), Instant::now());
+    let (mut connection, mut events) = (None::<Connection>, Vec::new());
+    loop {
+        while let Some(action) = link.poll(start.elapsed()) {
+            match action {
+                Action::Connect(address) => connection = Some(connect(address, session, refusals)),
+                Action::Close => connection = None,
+                Action::Send(requests) => {
+                    let mut frames = Vec::with_capacity(
+                        requests.iter().map(|request| request.call.bytes().min(1 << 16) + 64).sum(),
+                    );
+                    requests.iter().for_each(|request| wire::encode(request, &mut frames));
+                    let _ = connection
+                        .as_ref()
+                        .and_then(|open| open.frames.as_ref())
+                        .map(|queue| queue.send(frames));
+                }
+            }
+        }
+        let (deadline, is_open) = (link.deadline(), connection.is_some());
+        tokio::select! {
+            biased;
+            count = async { Some(connection.as_mut()?.events.recv_many(&mut events, 1024).await) }, if is_open => {
+                if count == Some(0) {
+                    connection = None;
+                    link.on_closed(start.elapsed());
+                }
+            }
+            () = session.submitted.notified() => {}
+            () = sleep_until(start + deadline.unwrap_or_default()), if deadline.is_some() => {}
+        }
+        let now = start.elapsed();
+        for event in events.drain(..) {
+            match event {
+                Event::Connected(frames) => {
+                    connection.iter_mut().for_each(|open| open.frames = Some(frames.clone()));
+                    link.on_connected();
+                }
+                Event::Reply(reply) => link.on_reply(now, reply),
+            }
+        }
+    }
+}
+
+fn connect(address: SocketAddr, session: &Session, refusals: &Refusals) -> Connection {
+    let ((report, events), mut task) = (mpsc::unbounded_channel(), JoinSet::new());
+    let (party, refusals) = (Party::Client(session.id()), Arc::clone(refusals));
+    task.spawn(async move {
+        let (mut reader, writer) = match wire::dial(address, tls(), party).await {
+            Ok(halves) => halves,
+            Err(Unreached::Away(_)) => return,
+            Err(Unreached::Refused(why)) => {
+                let known =
+                    refusals.lock().unwrap_or_else(PoisonError::into_inner).insert(address, why.clone());
+                if known.as_ref() != Some(&why) {
+                    tracing::warn!("the store at {address}: {why}");
+                }
+                return;
+            }
+        };
+        let (frames, queue) = mpsc::unbounded_channel();
+        let _ = report.send(Event::Connected(frames));
+        let read = async {
+            while let Ok((reply, _)) = reader.next(FRAME_BYTES_MAX).await {
+                let _ = report.send(Event::Reply(reply));
+            }
+        };
+        tokio::select! {
+            () = read => {}
+            () = write_all(writer, queue) => {}
+        }
+    });
+    Connection { _task: task, events, frames: None }
+}
+
+async fn write_all(mut writer: WriteHalf, mut queue: mpsc::UnboundedReceiver<Vec<u8>>) {
+    while let Some(frames) = queue.recv().await {
+        if wire::write(&mut writer, &frames).await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Finds the leader for a session, and follows it. Time is an argument, and I/O is the caller's.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Session;
+use super::protocol::{REPLICAS_MAX, Reply, Request};
+
+/// A leader says something four times a second. One that is silent for this long is frozen or cut off.
+const SILENCE_MAX: Duration = Duration::from_millis(750);
+
+/// The wait before the next replica is tried doubles from the first of these to the second.
+const PAUSE: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(80)];
+
+/// What the caller of [`Link::poll`] does.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Connects and says hello; then calls [`Link::on_connected`] or [`Link::on_closed`].
+    Connect(SocketAddr),
+    /// Sends these on the connection.
+    Send(Vec<Request>),
+    /// Drops the connection, or the attempt to make one, and reports nothing more of it.
+    Close,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Phase {
+    Resting {
+        until: Duration,
+    },
+    Connecting {
+        since: Duration,
+    },
+    /// Without an unanswered call, nothing is expected.
+    Connected {
+        expecting_since: Option<Duration>,
+    },
+    Redirected,
+}
+
+/// See the module.
+pub struct Link {
+    session: Arc<Session>,
+    /// The first is the present or next one.
+    replicas: VecDeque<SocketAddr>,
+    phase: Phase,
+    pause: Duration,
+}
+
+impl Link {
+    /// `replicas` must not be empty.
+    #[must_use]
+    pub fn new(session: Arc<Session>, replicas: Vec<SocketAddr>) -> Self {
+        assert!(!replicas.is_empty(), "a pool has a replica");
+        Self {
+            session,
+            replicas: replicas.into(),
+            phase: Phase::Resting { until: Duration::ZERO },
+            pause: PAUSE[0],
+        }
+    }
+
+    /// To be called until it returns `None`: after every event, after a new call, and at the [deadline](Self::deadline).
+    pub fn poll(&mut self, now: Duration) -> Option<Action> {
+        let is_due = self.deadline().is_some_and(|deadline| deadline <= now);
+        match &mut self.phase {
+            Phase::Resting { .. } if is_due => {
+                self.phase = Phase::Connecting { since: now };
+                Some(Action::Connect(self.replicas[0]))
+            }
+            Phase::Connecting { .. } | Phase::Connected { .. } if is_due => {
+                self.on_closed(now);
+                Some(Action::Close)
+            }
+            Phase::Redirected => {
+                self.rest(now);
+                Some(Action::Close)
+            }
+            Phase::Connected { expecting_since } => {
+                let requests = self.session.take_requests();
+                (!requests.is_empty()).then(|| {
+                    expecting_since.get_or_insert(now);
+                    Action::Send(requests)
+                })
+            }
+            Phase::Resting { .. } | Phase::Connecting { .. } => None,
+        }
+    }
+
+    /// When to poll at the latest.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Duration> {
+        match self.phase {
+            Phase::Resting { until } => (!self.session.is_idle()).then_some(until),
+            Phase::Connecting { since } => Some(since + SILENCE_MAX),
+            Phase::Connected { expecting_since } => expecting_since.map(|since| since + SILENCE_MAX),
+            Phase::Redirected => None,
+        }
+    }
+
+    /// The replica has accepted the session.
+    pub fn on_connected(&mut self) {
+        self.phase = Phase::Connected { expecting_since: None };
+    }
+
+    /// The connection broke, or could not be made.
+    pub fn on_closed(&mut self, now: Duration) {
+        self.replicas.rotate_left(1);
+        self.rest(now);
+    }
+
+    /// The replica said something.
+    pub fn on_reply(&mut self, now: Duration, reply: Reply) {
+        let Phase::Connected { expecting_since } = &mut self.phase else { return };
+        match reply {
+            Reply::Outcome(id, outcome) => {
+                self.session.answer(id, outcome);
+                self.pause = PAUSE[0];
+            }
+            Reply::Alive => {}
+            Reply::Redirect(leader) => {
+                self.replicas.rotate_left(1);
+                if let Some(leader) = leader {
+                    self.replicas.retain(|replica| *replica != leader);
+                    self.replicas.push_front(leader);
+                    self.replicas.truncate(4 * REPLICAS_MAX);
+                }
+                self.phase = Phase::Redirected;
+                return;
+            }
+        }
+        *expecting_since = (!self.session.is_idle()).then_some(now);
+    }
+
+    fn rest(&mut self, now: Duration) {
+        self.session.rewind();
+        self.phase = Phase::Resting { until: now + self.pause };
+        self.pause = PAUSE[1].min(2 * self.pause);
+    }
+}

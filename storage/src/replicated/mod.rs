@@ -1,0 +1,33 @@
+//! [`ReplicatedStorage`]: the storage traits on a group of `csnap store` daemons. `docs/internals/store.md` describes the other side.
+//!
+//! - [`protocol`]: requests and replies; [`wire`]: frames and connections;
+//! - [`Session`]: a process's calls in flight; [`Link`]: which replica it talks to, without I/O; `connection`: the thread that does that I/O;
+//! - `storage`: the traits.
+//!
+//! Invariants: every change is durable on a quorum when it returns, so a sync has nothing to do. Changes take effect once, in the order in
+//! which they were first polled. While there is no leader, calls wait. The futures are `Send`, and need no runtime.
+
+#[cfg(feature = "shell")]
+mod address;
+#[cfg(feature = "shell")]
+mod connection;
+#[cfg(feature = "shell")]
+mod link;
+pub mod protocol;
+#[cfg(feature = "shell")]
+mod session;
+#[cfg(feature = "shell")]
+mod storage;
+#[cfg(feature = "shell")]
+pub mod wire;
+
+#[cfg(feature = "shell")]
+pub use self::address::Address;
+#[cfg(feature = "shell")]
+pub use self::connection::{tls, use_tls};
+#[cfg(feature = "shell")]
+pub use self::link::{Action, Link};
+#[cfg(feature = "shell")]
+pub use self::session::Session;
+#[cfg(feature = "shell")]
+pub use self::storage::{ReplicatedFile, ReplicatedStorage};

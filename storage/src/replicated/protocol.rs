@@ -1,0 +1,232 @@
+//! What a client and the leader of the stores say to each other. [`Change`] and [`Outcome`] are also stored, so variants are only ever added.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{Fate, Run};
+
+/// Of this protocol and of those between stores.
+pub const VERSION: u32 = 1;
+
+/// Most replicas of a pool.
+pub const REPLICAS_MAX: usize = 9;
+
+/// Most bytes of one read or write.
+pub const PIECE_BYTES: usize = 256 << 10;
+
+/// The longest file that ext4 holds.
+pub const FILE_BYTES_MAX: u64 = (16 << 40) - 4096;
+
+/// Most ranges in an [`Answer::Extents`].
+pub const EXTENTS_MAX: u32 = 4096;
+
+/// A client has at most so many requests unanswered, with so many bytes to read or write.
+pub const WINDOW: (usize, usize) = (256, 4 << 20);
+
+/// Random, and the same for as long as the client's process runs.
+pub type SessionId = u128;
+
+/// The journal index of the entry that created the file.
+pub type FileId = u64;
+
+/// The first frame of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// [`VERSION`].
+    pub version: u32,
+    /// Who speaks.
+    pub party: Party,
+}
+
+/// Each has its own messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Party {
+    /// Sends [`Request`]s.
+    Client(SessionId),
+    /// Another store.
+    Peer,
+    /// The command line.
+    Operator,
+}
+
+/// The answer to a [`Hello`]. The error is one line for people.
+pub type Welcome = Result<(), String>;
+
+/// Goes through the journal. Paths are as in [`Storage`](crate::Storage).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the methods of `Storage`")]
+pub enum Change {
+    Create {
+        path: String,
+    },
+    CreateDir {
+        path: String,
+    },
+    Unlink {
+        path: String,
+    },
+    RemoveDir {
+        path: String,
+    },
+    Link {
+        from: String,
+        to: String,
+    },
+    Rename {
+        from: String,
+        to: String,
+    },
+    /// Removes a file that has no name.
+    Free {
+        file: FileId,
+    },
+    /// An urgent write may use the space that is held back so that a full pool can delete.
+    Write {
+        file: FileId,
+        offset: u64,
+        is_urgent: bool,
+        data: Bytes,
+    },
+    Punch {
+        file: FileId,
+        bytes: Range<u64>,
+    },
+    SetLen {
+        file: FileId,
+        len: u64,
+    },
+    Extend {
+        file: FileId,
+        len: u64,
+    },
+    Register {
+        run: Run,
+    },
+    Fence {
+        run: Run,
+        fate: Fate,
+    },
+}
+
+/// Is answered after a quorum has confirmed the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the methods of `Storage`")]
+pub enum Query {
+    Look {
+        path: String,
+    },
+    List {
+        path: String,
+    },
+    Stat {
+        file: FileId,
+    },
+    Read {
+        file: FileId,
+        offset: u64,
+        len: u32,
+    },
+    Extents {
+        file: FileId,
+        bytes: Range<u64>,
+        most: u32,
+    },
+    /// The files that have no name.
+    Orphans,
+    FreeBytes,
+}
+
+/// See [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Call {
+    /// The stores apply a session's changes in the order of their numbers, each once.
+    Change {
+        /// Counts from 1.
+        number: u64,
+        /// The client has the outcomes up to this number, so the stores can forget them.
+        answered: u64,
+        /// What to do.
+        change: Change,
+    },
+    /// Changes nothing.
+    Query(Query),
+}
+
+impl Call {
+    /// What it counts for in the [`WINDOW`].
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Change { change: Change::Write { data, .. }, .. } => data.len(),
+            Self::Query(Query::Read { len, .. }) => *len as usize,
+            _ => 0,
+        }
+    }
+}
+
+/// From a client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// The reply repeats it.
+    pub id: u64,
+    /// What is asked.
+    pub call: Call,
+}
+
+/// From a store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// To the request with this id.
+    Outcome(u64, Outcome),
+    /// It does not lead, and nothing more will be answered on this connection. The leader may be at this address.
+    Redirect(Option<SocketAddr>),
+    /// It still leads.
+    Alive,
+}
+
+/// What came of a call.
+pub type Outcome = Result<Answer, Refusal>;
+
+/// Of a call that succeeded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "named after their queries")]
+pub enum Answer {
+    Done,
+    File(FileId),
+    Directory,
+    /// This file has lost its last name.
+    Orphan(FileId),
+    Names(Vec<String>),
+    Stat {
+        size_bytes: u64,
+        allocated_bytes: u64,
+    },
+    Data(Bytes),
+    Extents(Vec<Range<u64>>),
+    Orphans(Vec<FileId>),
+    FreeBytes(u64),
+}
+
+/// Of a call that changed nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "named after their errors")]
+pub enum Refusal {
+    NotFound,
+    Exists,
+    IsDirectory,
+    NotDirectory,
+    NotEmpty,
+    Invalid,
+    TooLarge,
+    NoSpace,
+    /// The file was freed.
+    Stale,
+    Fenced,
+    /// The stores have forgotten the session.
+    SessionLost,
+    /// No replica has a copy with the right checksum.
+    Damaged,
+}
