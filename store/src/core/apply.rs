@@ -1,0 +1,240 @@
+//! Applies agreed entries to the main store in the background, and writes the checkpoints that let their journal space go.
+
+use csnap_storage::replicated::protocol::FileId;
+
+use super::overlay::cost_of;
+use super::writer::WINDOW_SEGMENTS;
+use super::{Canary, Life, Output, Store};
+use crate::disk::{Head, Job};
+
+/// A replica with anything to sync writes a checkpoint at least this often.
+const CHECKPOINT_TICKS: u64 = 80;
+
+/// Entries stay in memory for so many segments after they are applied: for followers that lag a little, and for slow reads.
+pub(super) const TRAILING_SEGMENTS: u64 = 2;
+
+/// The index of changed regions has at most one range for so many bytes of a segment.
+const BYTES_FOR_A_RANGE: u64 = 64;
+
+/// How far the main store had come at some moment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pin {
+    pub(super) index: u64,
+    /// The cost of everything that was applied until then.
+    bytes: u64,
+    /// The number of jobs that had ended.
+    pub(super) jobs: u64,
+}
+
+enum Checkpointing {
+    No,
+    /// It is encoded as of this entry, and waits until that is applied.
+    Waiting(Head, u64, bytes::Bytes),
+    Writing(Head, u64),
+}
+
+pub(super) struct Applier {
+    pub(super) applied: u64,
+    /// The entry and the head of the last checkpoint.
+    pub(super) synced: u64,
+    pub(super) head: Head,
+    /// See [`Head::whole_from`].
+    pub(super) whole_from: u64,
+    pub(super) drop_segments_before: u64,
+    /// The last entry of the journal at the start.
+    recovered: u64,
+    bytes: u64,
+    jobs: u64,
+    /// The job in flight ends at this entry, with this cost, and began at this tick.
+    in_flight: Option<(u64, u64, u64)>,
+    checkpointing: Checkpointing,
+    checkpointed_at: u64,
+}
+
+impl Applier {
+    pub(super) fn new(head: Head, index: u64, recovered: u64) -> Self {
+        Self {
+            applied: index,
+            synced: index,
+            whole_from: head.whole_from,
+            head,
+            drop_segments_before: 0,
+            recovered,
+            bytes: 0,
+            jobs: 0,
+            in_flight: None,
+            checkpointing: Checkpointing::No,
+            checkpointed_at: 0,
+        }
+    }
+
+    pub(super) fn pin(&self) -> Pin {
+        Pin { index: self.applied, bytes: self.bytes, jobs: self.jobs }
+    }
+
+    /// The cost of what was applied since.
+    pub(super) fn bytes_since(&self, pin: Pin) -> u64 {
+        self.bytes - pin.bytes
+    }
+
+    /// The journal has a new entry with this index, which cannot have been applied before.
+    pub(super) fn on_new_entry(&mut self, index: u64) {
+        self.recovered = self.recovered.min(index - 1);
+    }
+
+    /// Up to this entry, the main store may be ahead.
+    pub(super) fn replay_until(&self) -> u64 {
+        self.recovered.max(self.whole_from)
+    }
+
+    /// The last entry that it has begun to apply.
+    pub(super) fn begun(&self) -> u64 {
+        self.in_flight.map_or(self.applied, |(index, ..)| index)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_none()
+    }
+
+    /// Only entries count: the jobs of a resync can be long.
+    pub(super) fn busy_since(&self) -> Option<u64> {
+        self.in_flight.filter(|(_, bytes, _)| *bytes > 0).map(|(.., since)| since)
+    }
+
+    pub(super) fn is_checkpointing(&self) -> bool {
+        !matches!(self.checkpointing, Checkpointing::No)
+    }
+}
+
+impl Store {
+    /// Starts a job that changes the main store by something other than entries.
+    pub(super) fn change_main_store(&mut self, job: Job) {
+        assert!(self.applier.is_idle(), "one job at a time changes the main store");
+        self.applier.in_flight = Some((self.applier.applied, 0, self.ticks));
+        self.out.push(Output::Start(job));
+    }
+
+    pub(super) fn apply(&mut self) {
+        let (applied, trailing) = (self.applier.applied, self.segments(TRAILING_SEGMENTS));
+        let read = self.reads.oldest_pin();
+        self.overlay.drop_up_to(
+            read.into_iter().chain(self.mender.pin()).map(|pin| pin.index).fold(applied, u64::min),
+        );
+        self.raft.mut_store().trim(applied, trailing);
+        if !self.applier.is_idle()
+            || applied == self.state.index
+            || read.is_some_and(|pin| self.applier.bytes_since(pin) > trailing)
+        {
+            return;
+        }
+        let replay_until = self.applier.replay_until();
+        let is_replay = applied < replay_until;
+        let (mut last, mut effects, mut bytes) =
+            (if is_replay { self.state.index.min(replay_until) } else { self.state.index }, Vec::new(), 0);
+        for (index, (file, effect)) in self.overlay.after(applied) {
+            // The disk may do a job without yielding.
+            if index > last || bytes > self.segments(1) / 16 {
+                last = last.min(index - 1);
+                break;
+            }
+            bytes += cost_of(effect);
+            effects.push((*file, effect.clone()));
+        }
+        if effects.is_empty() {
+            self.applier.applied = last;
+            return self.go_on_reading();
+        }
+        self.applier.in_flight = Some((last, bytes, self.ticks));
+        self.out.push(Output::Start(Job::Apply { effects, is_replay }));
+    }
+
+    pub(super) fn on_applied(&mut self, damaged: Vec<(FileId, u64)>) {
+        let (index, bytes, _) = self.applier.in_flight.take().expect("it was asked for");
+        (self.applier.applied, self.applier.bytes) = (index, self.applier.bytes + bytes);
+        self.applier.jobs += 1;
+        self.on_mend_written();
+        for (file, block) in damaged {
+            self.on_damage(file, &[block]);
+        }
+    }
+
+    pub(super) fn is_all_synced(&self) -> bool {
+        let applier = &self.applier;
+        applier.is_idle()
+            && !applier.is_checkpointing()
+            && self.writer.is_idle()
+            && (applier.synced, applier.head.whole_from) == (self.state.index, applier.whole_from)
+    }
+
+    /// The oldest segment to keep: what any replica has not synced, as far as the journal's size allows, and at least `resume`.
+    fn first_segment(&self, resume: u64) -> u64 {
+        let (lagging, dropped) = (self.synced_everywhere(), self.raft.store().shape.dropped.0);
+        let wanted = if lagging < dropped { 0 } else { self.segment_after(lagging) };
+        let allowed =
+            (self.writer.next.segment + WINDOW_SEGMENTS + 1).saturating_sub(self.settings.sizes.segments);
+        wanted.max(allowed).max(self.applier.drop_segments_before).min(resume).max(self.applier.head.first)
+    }
+
+    pub(super) fn checkpoint(&mut self) {
+        let (applier, index) = (&self.applier, self.state.index);
+        if !applier.is_checkpointing() && self.life != Life::Showing {
+            let is_urgent = self.life == Life::Closing
+                || self.resync.is_some()
+                || self.backlog_bytes() >= self.segments(WINDOW_SEGMENTS / 2);
+            if is_urgent || self.ticks >= applier.checkpointed_at + CHECKPOINT_TICKS {
+                self.prepare_checkpoint(index);
+            }
+        }
+        let applied = if self.breaks(Canary::FreeBeforeSync) { index } else { self.applier.applied };
+        self.applier.checkpointing =
+            match std::mem::replace(&mut self.applier.checkpointing, Checkpointing::No) {
+                Checkpointing::Waiting(head, index, bytes) if index <= applied => {
+                    self.out.push(Output::Start(Job::Checkpoint(bytes)));
+                    Checkpointing::Writing(head, index)
+                }
+                other => other,
+            };
+    }
+
+    fn prepare_checkpoint(&mut self, index: u64) {
+        let (resume, whole_from) = (self.segment_after(index), self.applier.whole_from);
+        let (first, last) = (self.first_segment(resume), &self.applier.head);
+        self.applier.checkpointed_at = self.ticks;
+        if (index, first, resume, whole_from)
+            != (self.applier.synced, last.first, last.resume, last.whole_from)
+        {
+            let ranges_max = crate::len_of(0..self.segments(1) / BYTES_FOR_A_RANGE);
+            self.state.changed.trim(self.synced_everywhere(), ranges_max);
+            let mut shape = self.raft.store().shape.up_to(index);
+            shape.drop_before(first, index);
+            let head = Head { id: self.id(), hard: self.hard(), shape, first, resume, whole_from };
+            self.applier.checkpointing =
+                Checkpointing::Waiting(head.clone(), index, head.encode(&self.state));
+        }
+    }
+
+    /// Stores a state that a resync has brought the main store up to.
+    pub(super) fn write_checkpoint(&mut self, head: Head, state: &crate::state::State) {
+        self.out.push(Output::Start(Job::Checkpoint(head.encode(state))));
+        self.applier.checkpointing = Checkpointing::Writing(head, state.index);
+    }
+
+    pub(super) fn on_checkpointed(&mut self) {
+        let Checkpointing::Writing(head, index) =
+            std::mem::replace(&mut self.applier.checkpointing, Checkpointing::No)
+        else {
+            unreachable!("it was asked for");
+        };
+        if self.is_installing() {
+            return self.on_installed(head);
+        }
+        self.writer.slots = self.writer.slots.split_off(&head.first);
+        let is_caught_up = self.synced_everywhere() >= self.raft.store().first_recent();
+        let log = self.raft.mut_store();
+        log.shape.drop_before(head.first, index);
+        if is_caught_up {
+            log.forget_loaded();
+        }
+        (self.applier.head, self.applier.synced) = (head, index);
+    }
+}

@@ -1,0 +1,222 @@
+//! The leader's clients. A change waits for room in the journal, and then for the quorum. A query waits until a majority has confirmed
+//! the leader, which takes one round of heartbeats for all queries that came before it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use csnap_storage::replicated::protocol::{
+    Answer, Call, Change, EXTENTS_MAX, Outcome, PIECE_BYTES, Query, Refusal, Reply, Request, SessionId,
+};
+
+use super::log::cost;
+use super::{Canary, ConnId, Output, Store};
+use crate::state::{Command, Named};
+
+/// Writes are refused when less than so many segments are free: ordinary ones, and urgent ones. What is on its way still fits.
+const RESERVE_SEGMENTS: [u64; 2] = [32, 8];
+
+/// A client within the last so many ticks makes the store busy.
+const BUSY_TICKS: u64 = 8;
+
+/// Whom to answer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Asker {
+    conn: ConnId,
+    id: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Clients {
+    /// A client that was redirected is no longer here.
+    sessions: BTreeMap<ConnId, SessionId>,
+    waiting: VecDeque<(Asker, Command)>,
+    /// By index; with the outcome, once it is agreed.
+    proposed: VecDeque<(u64, Asker, Option<Outcome>)>,
+    unconfirmed: Vec<(Asker, Query)>,
+    /// The queries of the round under way.
+    confirming: Vec<(Asker, Query)>,
+    round: u64,
+    last_request: Option<u64>,
+}
+
+impl Clients {
+    pub(super) fn add(&mut self, conn: ConnId, session: SessionId) {
+        self.sessions.insert(conn, session);
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.sessions.len()
+    }
+
+    /// It sends everything again.
+    pub(super) fn remove(&mut self, conn: ConnId) {
+        self.sessions.remove(&conn);
+        self.waiting.retain(|(asker, _)| asker.conn != conn);
+        self.unconfirmed.retain(|(asker, _)| asker.conn != conn);
+    }
+
+    pub(super) fn on_outcome(&mut self, index: u64, outcome: Option<Outcome>) {
+        if let Ok(at) = self.proposed.binary_search_by_key(&index, |(index, ..)| *index) {
+            self.proposed[at].2 = outcome;
+        }
+    }
+}
+
+impl Store {
+    pub(super) fn is_busy(&self) -> bool {
+        self.clients.last_request.is_some_and(|tick| self.ticks < tick + BUSY_TICKS)
+    }
+
+    /// What ordinary writes may still use.
+    pub(super) fn usable_bytes(&self) -> u64 {
+        self.quorum_free_bytes().saturating_sub(self.segments(RESERVE_SEGMENTS[0]))
+    }
+
+    pub(super) fn on_request(&mut self, conn: ConnId, Request { id, call }: Request) {
+        let Some(&session) = self.clients.sessions.get(&conn) else { return };
+        if !self.leads() {
+            return self.redirect(conn);
+        }
+        let asker = Asker { conn, id };
+        match call {
+            _ if call.bytes() > PIECE_BYTES => self.answer(asker, Err(Refusal::Invalid)),
+            Call::Change { number, answered, change } => {
+                self.clients.last_request = Some(self.ticks);
+                self.clients
+                    .waiting
+                    .push_back((asker, Command::Change { session, number, answered, change: Some(change) }));
+            }
+            Call::Query(query) if self.breaks(Canary::ReadWhenDeposed) => self.on_query(asker, query),
+            Call::Query(query) => self.clients.unconfirmed.push((asker, query)),
+        }
+    }
+
+    pub(super) fn answer(&mut self, Asker { conn, id }: Asker, outcome: Outcome) {
+        if self.clients.sessions.contains_key(&conn) {
+            self.out.push(Output::Reply { conn, reply: Reply::Outcome(id, outcome) });
+        }
+    }
+
+    pub(super) fn is_connected(&self, asker: Asker) -> bool {
+        self.clients.sessions.contains_key(&asker.conn)
+    }
+
+    pub(super) fn reassure_clients(&mut self) {
+        if self.leads() {
+            self.out.extend(
+                self.clients.sessions.keys().map(|conn| Output::Reply { conn: *conn, reply: Reply::Alive }),
+            );
+        }
+    }
+
+    fn redirect(&mut self, conn: ConnId) {
+        let leader = self.address_of(self.raft.raft.leader_id);
+        self.clients.sessions.remove(&conn);
+        self.out.push(Output::Reply { conn, reply: Reply::Redirect(leader) });
+    }
+
+    pub(super) fn redirect_clients(&mut self) {
+        for conn in Vec::from_iter(self.clients.sessions.keys().copied()) {
+            self.redirect(conn);
+        }
+        self.clients = Clients { round: self.clients.round, ..Clients::default() };
+        self.on_group_change_abandoned();
+    }
+
+    pub(super) fn propose_changes(&mut self) {
+        if self.clients.waiting.is_empty() || !self.can_propose() {
+            return;
+        }
+        let (free_bytes, mut room) = (self.quorum_free_bytes(), self.room_bytes());
+        let has_space = RESERVE_SEGMENTS.map(|count| free_bytes >= self.segments(count));
+        let (mut askers, mut commands) = (Vec::new(), Vec::new());
+        while let Some((asker, mut command)) = self.clients.waiting.pop_front_if(|_| room > 0) {
+            room = room.saturating_sub(cost(&[]));
+            if let Command::Change { change, .. } = &mut command
+                && let Some(Change::Write { is_urgent, data, .. }) = change
+            {
+                room = room.saturating_sub(data.len() as u64);
+                if !has_space[usize::from(*is_urgent)] {
+                    *change = None;
+                }
+            }
+            askers.push(asker);
+            commands.push(command);
+        }
+        if !commands.is_empty() {
+            let is_write = |command: &Command| {
+                matches!(command, Command::Change { change: Some(Change::Write { .. }), .. })
+            };
+            let assumed = |command| {
+                (self.breaks(Canary::AnswerBeforeQuorum) && is_write(command)).then_some(Ok(Answer::Done))
+            };
+            let outcomes: Vec<_> = commands.iter().map(assumed).collect();
+            let first = self.propose(commands).expect("a leader takes proposals");
+            self.clients.proposed.extend(
+                (first..).zip(askers).zip(outcomes).map(|((index, asker), outcome)| (index, asker, outcome)),
+            );
+        }
+    }
+
+    pub(super) fn answer_changes(&mut self) {
+        if self.clients.proposed.is_empty() {
+            return;
+        }
+        let (safe, agreed) = (self.quorum_index(), self.state.index);
+        let is_due = |(index, _, outcome): &mut (u64, _, Option<_>)| {
+            *index <= safe && (*index <= agreed || outcome.is_some())
+        };
+        while let Some((_, asker, outcome)) = self.clients.proposed.pop_front_if(is_due) {
+            match outcome {
+                Some(outcome) => self.answer(asker, outcome),
+                // Out of turn. A new connection begins with the change that is missing.
+                None if self.is_connected(asker) => self.redirect(asker.conn),
+                None => {}
+            }
+        }
+    }
+
+    pub(super) fn begin_confirming(&mut self) {
+        let clients = &mut self.clients;
+        if clients.confirming.is_empty() && !clients.unconfirmed.is_empty() {
+            clients.confirming = std::mem::take(&mut clients.unconfirmed);
+            clients.round += 1;
+            self.raft.read_index(clients.round.to_le_bytes().to_vec());
+        }
+    }
+
+    /// The index that Raft names does not matter: whatever anybody was told, this leader has in its state.
+    pub(super) fn on_confirmed(&mut self, round: &[u8]) {
+        if round == self.clients.round.to_le_bytes() {
+            for (asker, query) in std::mem::take(&mut self.clients.confirming) {
+                self.on_query(asker, query);
+            }
+        }
+    }
+
+    fn on_query(&mut self, asker: Asker, query: Query) {
+        let Some(&session) = self.clients.sessions.get(&asker.conn) else { return };
+        let names = &self.state.names;
+        let outcome = match query {
+            _ if self.state.is_fenced(session) => Err(Refusal::Fenced),
+            Query::Look { path } => names.look(&path).map(|named| match named {
+                Named::Directory => Answer::Directory,
+                Named::File(file) => Answer::File(file),
+            }),
+            Query::List { path } => names.list(&path).map(Answer::Names),
+            Query::Orphans => Ok(Answer::Orphans(names.orphans())),
+            Query::FreeBytes => Ok(Answer::FreeBytes(self.usable_bytes())),
+            Query::Stat { file } => return self.examine(asker, file, None),
+            Query::Extents { file, bytes, most } => {
+                return self.examine(asker, file, Some((bytes, most.min(EXTENTS_MAX) as usize)));
+            }
+            Query::Read { file, offset, len } => match names.size(file) {
+                Ok(size) if offset < size && len > 0 => {
+                    self.clients.last_request = Some(self.ticks);
+                    return self.read_for_client(asker, file, offset..offset + u64::from(len));
+                }
+                size => size.map(|_| Answer::Data(bytes::Bytes::new())),
+            },
+        };
+        self.answer(asker, outcome);
+    }
+}

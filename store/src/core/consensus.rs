@@ -1,0 +1,317 @@
+//! Raft, by the `raft` library: elections, the order of entries, and what a majority has.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raft::eraftpb::{self, ConfChange, ConfChangeType, Message, MessageType};
+use raft::{Config, INVALID_ID, RawNode, Ready, StateRole};
+
+use super::log::Log;
+use super::writer::Batch;
+use super::{Canary, Store};
+use crate::ReplicaId;
+use crate::message::{Body, Entry, RaftMessage};
+use crate::state::{Command, Members};
+
+const HEARTBEAT_TICKS: usize = 2;
+
+/// A follower that hears no leader for a time between these calls an election. A leader that hears no majority steps down.
+pub(super) const ELECTION_TICKS: [usize; 2] = [10, 20];
+
+/// A leader whose own journal is stuck for this long lets another one lead.
+const STUCK_TICKS: u64 = 80;
+
+/// Of the appends on their way to one follower: the bytes of each, and their number.
+const APPEND_BYTES: u64 = 256 << 10;
+const APPENDS_MAX: usize = 24;
+
+#[derive(Default)]
+pub(super) struct Consensus {
+    /// The term in which this replica serves clients.
+    pub(super) led_term: Option<u64>,
+    last_batch: u64,
+    promised: (u64, ReplicaId),
+    /// Messages that must wait until this batch is durable.
+    held: VecDeque<(u64, Message)>,
+    elections: u64,
+}
+
+pub(super) fn start(id: ReplicaId, log: Log, applied: u64) -> RawNode<Log> {
+    let config = Config {
+        id,
+        applied,
+        heartbeat_tick: HEARTBEAT_TICKS,
+        election_tick: ELECTION_TICKS[0],
+        min_election_tick: ELECTION_TICKS[0],
+        max_election_tick: ELECTION_TICKS[1] + 1,
+        max_size_per_msg: APPEND_BYTES,
+        max_inflight_msgs: APPENDS_MAX,
+        check_quorum: true,
+        pre_vote: true,
+        // Followers learn what is agreed with the next append or heartbeat.
+        skip_bcast_commit: true,
+        ..Config::default()
+    };
+    RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))
+        .expect("the settings and the log are sound")
+}
+
+impl Store {
+    pub(super) fn is_raft_leader(&self) -> bool {
+        self.raft.raft.state == StateRole::Leader
+    }
+
+    pub(super) fn last_index(&self) -> u64 {
+        self.raft.raft.raft_log.last_index()
+    }
+
+    pub(super) fn tick_consensus(&mut self) {
+        if self.is_raft_leader()
+            && self.writer.busy_since().is_some_and(|since| self.ticks > since + STUCK_TICKS)
+        {
+            self.hand_over();
+        }
+        let raft = &mut self.raft.raft;
+        // The library requires a new leader's log to be durable. A sole voter would win before it is.
+        if raft.state == StateRole::Leader || self.writer.batches().next().is_none() {
+            raft.tick();
+        } else {
+            raft.election_elapsed = raft.randomized_election_timeout().min(raft.election_elapsed + 1);
+        }
+        self.consensus.elections += u64::from(raft.election_elapsed == 0);
+        self.draw_election_timeout();
+    }
+
+    /// In place of the library's own draw, which no seed would repeat.
+    pub(super) fn draw_election_timeout(&mut self) {
+        let from = [self.settings.seed, self.id(), self.raft.raft.term, self.consensus.elections];
+        let mixed = from
+            .into_iter()
+            .fold(0, |sum: u64, part| (sum ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31));
+        let more = usize::from(mixed.to_le_bytes()[3]) % (ELECTION_TICKS[1] - ELECTION_TICKS[0] + 1);
+        self.raft.raft.set_randomized_election_timeout(ELECTION_TICKS[0] + more);
+    }
+
+    pub(super) fn on_raft(&mut self, from: ReplicaId, message: RaftMessage) {
+        if !self.takes_part() || message.to != self.id() {
+            return;
+        }
+        let Some(message) = message.checked(from, self.last_index()) else { return };
+        // The leader sends them again. With nothing agreed to apply, waiting would not make room.
+        let is_full = self.room_bytes() == 0 && self.state.index > self.applier.synced;
+        let is_early = message.msg_type == MessageType::MsgTimeoutNow
+            && (!self.writer.is_idle() || self.life != super::Life::Running);
+        if !(is_early || is_full && !message.entries.is_empty()) {
+            // An error means that the sender is no member.
+            let _ = self.raft.step(message);
+            self.draw_election_timeout();
+            self.note_role();
+        }
+    }
+
+    /// Appends commands to the leader's journal. Returns the index of the first, or `None` while the lead is being handed over.
+    pub(super) fn propose(&mut self, commands: Vec<Command>) -> Option<u64> {
+        let entry = |command: Command| {
+            let changes_group = matches!(command, Command::Group(_));
+            eraftpb::Entry::from(&Entry { index: 0, term: 0, changes_group, command: command.encode() })
+        };
+        let (first, entries) = (self.last_index() + 1, commands.into_iter().map(entry).collect());
+        let message =
+            Message { msg_type: MessageType::MsgPropose, from: self.id(), entries, ..Message::default() };
+        self.raft.raft.step(message).ok().map(|()| first)
+    }
+
+    pub(super) fn can_propose(&self) -> bool {
+        self.leads() && self.raft.raft.lead_transferee.is_none()
+    }
+
+    /// Has the voter with the longest journal take the lead, of those that are well.
+    pub(super) fn hand_over(&mut self) {
+        let others = self.state.members.voters().filter(|id| *id != self.id() && self.is_well(*id));
+        if let Some(best) = others.max_by_key(|id| self.matched(*id)).filter(|_| self.is_raft_leader()) {
+            self.raft.raft.ping();
+            self.raft.transfer_leader(best);
+        }
+    }
+
+    pub(super) fn step_down(&mut self) {
+        let term = self.raft.raft.term;
+        self.raft.raft.become_follower(term, INVALID_ID);
+        self.draw_election_timeout();
+        self.note_role();
+    }
+
+    /// The last entry that the leader knows a replica to have in its journal.
+    pub(super) fn matched(&self, id: ReplicaId) -> u64 {
+        self.raft.raft.prs().get(id).map_or(0, |progress| progress.matched)
+    }
+
+    pub(super) fn resume_appends(&mut self) {
+        let behind: Vec<_> = self
+            .state
+            .members
+            .ids()
+            .map(|(id, _)| id)
+            .filter(|id| *id != self.id() && self.matched(*id) < self.last_index())
+            .collect();
+        if self.is_raft_leader() {
+            behind.into_iter().for_each(|id| self.raft.raft.send_append(id));
+        }
+    }
+
+    /// Tells the leader what this replica has, although no append has asked. Every leader has all agreed entries.
+    pub(super) fn claim_agreed(&mut self) {
+        let (raft, index) = (&self.raft.raft, self.state.index);
+        let claim = Message {
+            msg_type: MessageType::MsgAppendResponse,
+            to: raft.leader_id,
+            term: raft.term,
+            index,
+            commit: index,
+            ..Message::default()
+        };
+        self.send_after(vec![claim], self.writer.last_batch());
+    }
+
+    pub(super) fn run_consensus(&mut self) {
+        loop {
+            self.note_role();
+            self.propose_changes();
+            self.begin_confirming();
+            if !self.raft.has_ready() || self.failure.is_some() {
+                return;
+            }
+            let ready = self.raft.ready();
+            self.carry_out(ready);
+        }
+    }
+
+    fn note_role(&mut self) {
+        if self.consensus.led_term.is_some_and(|term| !self.is_raft_leader() || term != self.raft.raft.term) {
+            self.consensus.led_term = None;
+            self.note("this replica no longer leads");
+            self.redirect_clients();
+        }
+    }
+
+    fn carry_out(&mut self, mut ready: Ready) {
+        let (batch, promised) = (ready.number(), (self.raft.raft.term, self.raft.raft.vote));
+        if ready.must_sync() {
+            let is_promise = std::mem::replace(&mut self.consensus.promised, promised) != promised;
+            self.writer.push(ready.entries().iter().map(Entry::from), batch, is_promise);
+        }
+        ready.entries().first().into_iter().for_each(|first| self.applier.on_new_entry(first.index));
+        ready.take_entries().into_iter().for_each(|entry| self.raft.mut_store().append(entry));
+        let (agreed, confirmed) = (ready.take_committed_entries(), ready.take_read_states());
+        let (at_once, after) = (ready.take_messages(), ready.take_persisted_messages());
+        self.raft.advance_append_async(ready);
+        self.consensus.last_batch = batch;
+        self.on_durable();
+
+        // A leader sends entries while it writes them itself, and a follower answers heartbeats while its disk is busy.
+        let (heartbeats, after): (Vec<_>, Vec<_>) =
+            after.into_iter().partition(|message| message.msg_type == MessageType::MsgHeartbeatResponse);
+        if !at_once.is_empty() || !heartbeats.is_empty() {
+            let last_promise = self.writer.batches().rfind(|(_, is_promise)| *is_promise);
+            self.send_after(at_once, last_promise);
+            self.send_after(heartbeats, last_promise);
+        }
+        self.send_after(after, self.writer.last_batch());
+        for entry in &agreed {
+            if self.failure.is_none() {
+                self.on_agreed(entry.into());
+                self.raft.advance_apply_to(entry.index);
+            }
+        }
+        confirmed.iter().for_each(|state| self.on_confirmed(&state.request_ctx));
+    }
+
+    /// Tells Raft what has become durable, and sends what waited for that.
+    pub(super) fn on_durable(&mut self) {
+        let durable = self.writer.batches().next().map_or(self.consensus.last_batch, |(batch, _)| batch - 1);
+        self.raft.on_persist_ready(durable);
+        let (due, held) =
+            std::mem::take(&mut self.consensus.held).into_iter().partition(|(batch, _)| *batch <= durable);
+        self.consensus.held = held;
+        self.send_after(Vec::from_iter(VecDeque::into_iter(due).map(|(_, message)| message)), None);
+    }
+
+    fn send_after(&mut self, messages: Vec<Message>, batch: Option<Batch>) {
+        for message in messages {
+            match (batch, RaftMessage::of(&message)) {
+                (Some((batch, _)), _) => self.consensus.held.push_back((batch, message)),
+                (None, Some(raft)) => self.send(message.to, Body::Raft(raft)),
+                (None, None) => {}
+            }
+        }
+    }
+
+    fn on_agreed(&mut self, entry: Entry) {
+        let command = Command::decode(&entry.command);
+        if command.is_none() && entry.command != Bytes::new() {
+            return self.fail(format!("entry {} is from a newer csnap; upgrade this one", entry.index));
+        }
+        (self.state.index, self.state.term) = (entry.index, entry.term);
+        if self.is_raft_leader() && entry.term == self.raft.raft.term && !self.leads() {
+            self.consensus.led_term = Some(entry.term);
+            self.note(format!("this replica leads in term {}", entry.term));
+            self.report();
+        }
+        let mut is_effective = false;
+        match command {
+            Some(Command::Change { session, number, answered, change }) => {
+                let applied = self.state.apply(session, number, answered, change);
+                is_effective = applied.is_new && matches!(applied.outcome, Some(Ok(_)));
+                applied
+                    .effect
+                    .into_iter()
+                    .for_each(|(file, effect)| self.overlay.push(entry.index, file, effect));
+                self.clients.on_outcome(entry.index, applied.outcome);
+            }
+            Some(Command::Group(change)) => {
+                let outcome = self.state.members.changed(&change).map(|members| self.set_members(members));
+                self.on_group_changed(&change, outcome);
+            }
+            None => {}
+        }
+        #[cfg(feature = "canary")]
+        self.out.push(super::Output::Agreed { entry, is_effective });
+        let _ = is_effective;
+    }
+
+    fn set_members(&mut self, members: Members) {
+        let before = std::mem::replace(&mut self.state.members, members);
+        let after = &self.state.members;
+        let removed = before
+            .ids()
+            .filter(|(id, _)| after.with_id(*id).is_none())
+            .map(|(id, _)| (id, ConfChangeType::RemoveNode));
+        let kind = |is_voter| if is_voter { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode };
+        let added = after
+            .ids()
+            .filter(|member| before.ids().all(|old| old != *member))
+            .map(|(id, is_voter)| (id, kind(is_voter)));
+        for (node_id, change_type) in removed.chain(added) {
+            let change = ConfChange { change_type, node_id, ..ConfChange::default() };
+            self.raft.apply_conf_change(&change).expect("the members are valid");
+        }
+        if self.is_raft_leader() && self.state.members.with_id(self.id()).is_none() {
+            self.step_down();
+        }
+    }
+
+    /// The last entry that as many replicas have as the quorum asks for.
+    pub(super) fn quorum_index(&self) -> u64 {
+        if self.breaks(Canary::AnswerBeforeQuorum) {
+            return self.last_index();
+        }
+        let mut matched: Vec<u64> = self.state.members.ids().map(|(id, _)| self.matched(id)).collect();
+        matched.sort_unstable_by(|a, b| b.cmp(a));
+        matched.get(self.quorum() - 1).map_or(0, |index| self.state.index.min(*index))
+    }
+
+    pub(super) fn quorum(&self) -> usize {
+        let members = &self.state.members;
+        self.settings.quorum.min(members.ids().count()).max(members.voters().count() / 2 + 1)
+    }
+}

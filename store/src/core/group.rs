@@ -1,0 +1,279 @@
+//! What replicas know of each other, from their reports; and how the group is founded and kept up.
+//!
+//! The leader makes every change of the members that needs no operator: it takes in a node's new disk in place of the old one, and makes
+//! it a voter once it has caught up.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use csnap_proto::Name;
+use csnap_storage::replicated::protocol::REPLICAS_MAX;
+
+use super::{ConnId, Life, Output, REPORT_TICKS, Store};
+use crate::ReplicaId;
+use crate::disk::Job;
+use crate::message::{Body, Replica, Report, Response};
+use crate::state::{Command, GroupChange, Member, Members, State};
+
+/// A replica that is silent for this long is away.
+const AWAY_TICKS: u64 = 4 * REPORT_TICKS;
+
+/// A replica that lacks no more entries than this has caught up.
+pub(super) const CLOSE_ENTRIES: u64 = 4096;
+
+pub(super) struct Heard {
+    pub(super) id: ReplicaId,
+    pub(super) group: u64,
+    pub(super) replica: Replica,
+    pub(super) is_behind: bool,
+    tick: u64,
+}
+
+pub(super) struct Group {
+    /// The last report of each node.
+    pub(super) heard: BTreeMap<Name, Heard>,
+    free_bytes: u64,
+    is_measuring: bool,
+    pub(super) copied_bytes: u64,
+    /// The operator who waits for the change that is under way.
+    operator: Option<(ConnId, GroupChange)>,
+}
+
+impl Group {
+    pub(super) fn new(free_bytes: u64) -> Self {
+        Self { heard: BTreeMap::new(), free_bytes, is_measuring: false, copied_bytes: 0, operator: None }
+    }
+
+    pub(super) fn on_measured(&mut self, free_bytes: u64) {
+        (self.free_bytes, self.is_measuring) = (free_bytes, false);
+    }
+}
+
+impl Store {
+    pub(super) fn heard_of(&self, id: ReplicaId) -> Option<&Heard> {
+        self.group.heard.values().find(|heard| heard.id == id)
+    }
+
+    pub(super) fn is_recent(&self, heard: &Heard) -> bool {
+        self.ticks < heard.tick + AWAY_TICKS
+    }
+
+    /// Whether a replica runs, and has a working disk.
+    pub(super) fn is_well(&self, id: ReplicaId) -> bool {
+        let is_well = |heard: &Heard| self.is_recent(heard) && heard.replica.failure.is_none();
+        if id == self.id() { self.failure.is_none() } else { self.heard_of(id).is_some_and(is_well) }
+    }
+
+    pub(super) fn address_of(&self, id: ReplicaId) -> Option<SocketAddr> {
+        let heard = self.heard_of(id).map(|heard| heard.replica.address);
+        heard.or_else(|| self.state.members.with_id(id).map(|(_, member)| member.address))
+    }
+
+    /// The last entry that every member has synced. What a silent member has is unknown, so it counts as nothing.
+    pub(super) fn synced_everywhere(&self) -> u64 {
+        let others = self.state.members.ids().filter(|(id, _)| *id != self.id());
+        others
+            .map(|(id, _)| self.heard_of(id).map_or(0, |heard| heard.replica.synced))
+            .fold(self.state.index, u64::min)
+    }
+
+    /// The space that a quorum of the replicas has.
+    pub(super) fn quorum_free_bytes(&self) -> u64 {
+        let others =
+            self.state.members.voters().filter(|id| self.is_well(*id)).filter_map(|id| self.heard_of(id));
+        let mut free: Vec<u64> =
+            others.map(|heard| heard.replica.free_bytes).chain([self.group.free_bytes]).collect();
+        free.sort_unstable_by(|a, b| b.cmp(a));
+        free[self.quorum().min(free.len()) - 1]
+    }
+
+    pub(super) fn replica(&self) -> Replica {
+        Replica {
+            node: self.settings.node.clone(),
+            address: self.settings.address,
+            pid: self.settings.pid,
+            dir: self.settings.dir.clone(),
+            agreed: self.state.index,
+            synced: self.applier.synced,
+            free_bytes: self.group.free_bytes,
+            failure: self.failure.clone(),
+            resync: self.resync.as_ref().map(super::resync::Resync::progress),
+            copied_bytes: self.group.copied_bytes,
+            repaired_blocks: self.mender.repaired_blocks,
+            lost_blocks: self.mender.lost_blocks,
+        }
+    }
+
+    pub(super) fn report(&mut self) {
+        if self.failure.is_none()
+            && self.life == Life::Running
+            && !std::mem::replace(&mut self.group.is_measuring, true)
+        {
+            self.out.push(Output::Start(Job::Measure));
+        }
+        // A node may have moved, so every address is tried that it is known by.
+        let members = self.state.members.0.iter().map(|(node, member)| (member.address, node));
+        let heard = self
+            .group
+            .heard
+            .iter()
+            .filter(|(_, heard)| self.is_recent(heard))
+            .map(|(node, heard)| (heard.replica.address, node));
+        let all =
+            members.chain(self.settings.replicas.iter().map(|(node, address)| (*address, node))).chain(heard);
+        let others: BTreeMap<_, _> = all
+            .filter(|(_, node)| **node != self.settings.node)
+            .map(|(address, node)| (address, node.clone()))
+            .collect();
+        let (raft, dropped) = (&self.raft.raft, self.raft.store().shape.dropped.0);
+        let (replica, leads) = (self.replica(), self.is_raft_leader().then_some((raft.term, dropped)));
+        let report = |(address, node): (SocketAddr, Name)| {
+            let your_id = self.state.members.0.get(&node).and_then(|member| member.id);
+            let you_are_behind = leads.is_some()
+                && your_id
+                    .and_then(|id| raft.prs().get(id))
+                    .is_some_and(|progress| progress.next_idx <= dropped);
+            (address, Report { replica: replica.clone(), leads, your_id, you_are_behind })
+        };
+        for (address, report) in others.into_iter().map(report).collect::<Vec<_>>() {
+            self.send_to(address, Body::Report(Box::new(report)));
+        }
+    }
+
+    pub(super) fn on_report(
+        &mut self,
+        group: u64,
+        from: ReplicaId,
+        Report { replica, leads, your_id, you_are_behind }: Report,
+    ) {
+        if replica.node == self.settings.node || from == 0 {
+            return;
+        }
+        let (is_well, is_ours) = (replica.failure.is_none(), group == self.state.group);
+        let is_behind = replica.resync.is_some() || group == 0;
+        if self.group.heard.len() >= 4 * REPLICAS_MAX {
+            self.group.heard.retain(|node, _| self.state.members.0.contains_key(node));
+        }
+        self.group
+            .heard
+            .insert(replica.node.clone(), Heard { id: from, group, replica, is_behind, tick: self.ticks });
+        if your_id != Some(self.id()) || !is_well || is_behind {
+            return;
+        }
+        match leads {
+            // Before the first election there is no leader to copy from.
+            _ if self.state.group == 0 && (leads.is_some() || !self.has_good_source()) => {
+                self.resync_from(from)
+            }
+            Some((term, dropped))
+                if is_ours
+                    && you_are_behind
+                    && self.takes_part()
+                    && (term, from) == (self.raft.raft.term, self.raft.raft.leader_id) =>
+            {
+                if self.state.index >= dropped { self.claim_agreed() } else { self.resync_from(from) }
+            }
+            _ => {}
+        }
+    }
+
+    fn has_good_source(&self) -> bool {
+        self.resync.as_ref().is_some_and(|resync| self.is_well(resync.source()))
+    }
+
+    pub(super) fn on_unreachable(&mut self, address: SocketAddr) {
+        let ids: Vec<_> = self
+            .state
+            .members
+            .ids()
+            .map(|(id, _)| id)
+            .filter(|id| self.address_of(*id) == Some(address))
+            .collect();
+        ids.into_iter().for_each(|id| self.raft.report_unreachable(id));
+    }
+
+    /// The first of the configured replicas founds the group, and only if all of them are empty: one that was wiped must not.
+    pub(super) fn found_group(&mut self) {
+        let (settings, heard) = (&self.settings, &self.group.heard);
+        if self.state.group != 0
+            || self.resync.is_some()
+            || self.ticks < 2 * REPORT_TICKS
+            || settings.replicas.keys().next() != Some(&settings.node)
+            || heard.values().any(|heard| heard.group != 0 && self.is_recent(heard))
+        {
+            return;
+        }
+        let member = |(node, address): (&Name, &SocketAddr)| {
+            let id = if *node == settings.node {
+                self.id()
+            } else {
+                heard.get(node).filter(|heard| self.is_recent(heard))?.id
+            };
+            Some((node.clone(), Member { address: *address, id: Some(id), is_voter: true }))
+        };
+        if let Some(members) = settings
+            .replicas
+            .iter()
+            .map(member)
+            .collect::<Option<_>>()
+            .map(Members)
+            .filter(Members::are_valid)
+        {
+            self.install(State::founded(settings.seed.max(1), members));
+        }
+    }
+
+    pub(super) fn can_change_group(&self) -> bool {
+        self.can_propose() && !self.raft.raft.has_pending_conf()
+    }
+
+    pub(super) fn look_after_members(&mut self) {
+        if !self.can_change_group() {
+            return;
+        }
+        let needed = |(node, member): (&Name, &Member)| {
+            let (id, address) = if *node == self.settings.node {
+                (self.id(), self.settings.address)
+            } else {
+                let heard =
+                    self.group.heard.get(node).filter(|heard| {
+                        self.is_well(heard.id) && [0, self.state.group].contains(&heard.group)
+                    })?;
+                (heard.id, heard.replica.address)
+            };
+            if (member.id, member.address) != (Some(id), address) {
+                return Some(GroupChange::Update { node: node.clone(), id, address });
+            }
+            let has_caught_up = self.matched(id) > 0 && self.matched(id) + CLOSE_ENTRIES >= self.state.index;
+            (!member.is_voter && has_caught_up).then_some(GroupChange::Promote { id })
+        };
+        let mut changes = self.state.members.0.iter().filter_map(needed);
+        if let Some(change) = changes.find(|change| self.state.members.changed(change).is_ok()) {
+            self.propose(vec![Command::Group(change)]);
+        }
+    }
+
+    pub(super) fn change_group(&mut self, conn: ConnId, change: GroupChange) {
+        self.propose(vec![Command::Group(change.clone())]);
+        self.group.operator = Some((conn, change));
+    }
+
+    pub(super) fn on_group_changed(&mut self, change: &GroupChange, outcome: Result<(), String>) {
+        if outcome.is_ok() && self.leads() {
+            self.note(super::orders::describe_group_change(change, &self.state.members));
+            self.report();
+        }
+        if let Some((conn, _)) = self.group.operator.take_if(|(_, wanted)| wanted == change) {
+            self.out.push(Output::Respond {
+                conn,
+                response: outcome.map_or_else(Response::Refused, |()| Response::Done),
+            });
+        }
+    }
+
+    pub(super) fn on_group_change_abandoned(&mut self) {
+        self.out.extend(
+            self.group.operator.take().map(|(conn, _)| Output::Respond { conn, response: Response::Again }),
+        );
+    }
+}

@@ -1,0 +1,217 @@
+//! The journal as Raft reads it. Recent entries are in memory. Older ones are loaded, a segment at a time, for a replica that catches up.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, VecDeque};
+
+use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::{Error, GetEntriesContext, RaftState, StorageError};
+
+use crate::disk::journal::{Hard, Scanned};
+use crate::disk::{Head, Shape};
+use crate::message;
+use crate::state::State;
+
+/// Loaded segments that are kept: one each for two replicas that catch up.
+const LOADED_MAX: usize = 2;
+
+/// Replaced entries that are kept for `csnap store journal`.
+const INVALID_MAX: usize = 8;
+
+/// What an entry costs in memory, about.
+pub(super) fn cost(command: &[u8]) -> u64 {
+    command.len() as u64 + 256
+}
+
+/// See the module.
+pub(super) struct Log {
+    /// As of the start.
+    initial: RaftState,
+    pub(super) shape: Shape,
+    last: u64,
+    /// Up to `last`, without gaps, with their cost.
+    recent: VecDeque<Entry>,
+    recent_bytes: u64,
+    loaded: VecDeque<Vec<Entry>>,
+    /// An entry that Raft has asked for in vain.
+    pub(super) wanted: Cell<Option<u64>>,
+    pub(super) invalid: VecDeque<message::Entry>,
+}
+
+/// Notes that the entries from `index` on have `value`.
+fn begin_run(runs: &mut BTreeMap<u64, u64>, index: u64, value: u64) {
+    while runs.last_key_value().is_some_and(|(start, _)| *start >= index) {
+        runs.pop_last();
+    }
+    if runs.last_key_value().is_none_or(|(_, last)| *last != value) {
+        runs.insert(index, value);
+    }
+}
+
+fn run_at(runs: &BTreeMap<u64, u64>, index: u64) -> Option<u64> {
+    runs.range(..=index).next_back().map(|(_, value)| *value)
+}
+
+impl Shape {
+    /// Drops the entries of the segments before `first`, as far as they are not after `index`.
+    pub(super) fn drop_before(&mut self, first: u64, index: u64) {
+        let kept =
+            self.places.iter().find(|(_, segment)| **segment >= first).map_or(u64::MAX, |(start, _)| *start);
+        let last = index.min(kept - 1);
+        if last > self.dropped.0 {
+            self.dropped = (last, run_at(&self.terms, last).expect("a kept entry has a term"));
+            for runs in [&mut self.terms, &mut self.places] {
+                let start = runs.range(..=last + 1).next_back().map_or(0, |(start, _)| *start);
+                *runs = runs.split_off(&start);
+            }
+        }
+    }
+
+    /// The same without the entries after `index`.
+    pub(super) fn up_to(&self, index: u64) -> Self {
+        let cut =
+            |runs: &BTreeMap<u64, u64>| runs.range(..=index).map(|(start, value)| (*start, *value)).collect();
+        Self { dropped: self.dropped, terms: cut(&self.terms), places: cut(&self.places) }
+    }
+}
+
+impl Log {
+    pub(super) fn new(head: &Head, state: &State, journal: Scanned) -> Self {
+        let Hard { term, vote, commit } = journal.hard;
+        let hard = HardState { term, vote, commit: commit.max(state.index), ..HardState::default() };
+        let learners = state.members.ids().filter_map(|(id, is_voter)| (!is_voter).then_some(id));
+        let mut log = Self {
+            initial: RaftState::new(hard, ConfState::from((state.members.voters(), learners))),
+            shape: head.shape.clone(),
+            last: state.index,
+            recent: VecDeque::new(),
+            recent_bytes: 0,
+            loaded: VecDeque::new(),
+            wanted: Cell::new(None),
+            invalid: VecDeque::new(),
+        };
+        for (segment, entry) in &journal.entries {
+            log.place(entry.index, *segment);
+            log.append(entry.into());
+        }
+        log
+    }
+
+    /// It replaces the entries from its index on.
+    pub(super) fn append(&mut self, entry: Entry) {
+        while let Some(replaced) = self.recent.pop_back_if(|last| last.index >= entry.index) {
+            self.recent_bytes -= cost(&replaced.data);
+            self.invalid.push_front((&replaced).into());
+            self.invalid.truncate(INVALID_MAX);
+        }
+        begin_run(&mut self.shape.terms, entry.index, entry.term);
+        (self.last, self.recent_bytes) = (entry.index, self.recent_bytes + cost(&entry.data));
+        self.recent.push_back(entry);
+    }
+
+    /// The entries from `index` on go into this segment.
+    pub(super) fn place(&mut self, index: u64, segment: u64) {
+        begin_run(&mut self.shape.places, index, segment);
+    }
+
+    pub(super) fn segment_of(&self, index: u64) -> Option<u64> {
+        run_at(&self.shape.places, index)
+    }
+
+    /// Forgets entries up to `applied`, until `bytes_max` are left.
+    pub(super) fn trim(&mut self, applied: u64, bytes_max: u64) {
+        while let Some(old) =
+            self.recent.pop_front_if(|entry| entry.index <= applied && self.recent_bytes > bytes_max)
+        {
+            self.recent_bytes -= cost(&old.data);
+        }
+    }
+
+    pub(super) fn recent(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.recent.iter()
+    }
+
+    /// Keeps those of a segment's entries that still count and that memory lacks. Returns whether `wanted` is among them.
+    pub(super) fn keep_loaded(&mut self, segment: u64, entries: &[message::Entry], wanted: u64) -> bool {
+        let counts = |entry: &&message::Entry| {
+            entry.index < self.first_recent() && self.segment_of(entry.index) == Some(segment)
+        };
+        let entries: Vec<Entry> = entries.iter().filter(counts).map(Entry::from).collect();
+        let has_wanted = entries.iter().any(|entry| entry.index == wanted);
+        self.loaded.push_front(entries);
+        self.loaded.truncate(LOADED_MAX);
+        has_wanted
+    }
+
+    pub(super) fn forget_loaded(&mut self) {
+        self.loaded.clear();
+    }
+
+    pub(super) fn first_recent(&self) -> u64 {
+        self.last + 1 - self.recent.len() as u64
+    }
+}
+
+/// At least one, and no more than fit in `bytes_max`.
+fn limited<'a>(entries: impl Iterator<Item = &'a Entry>, high: u64, bytes_max: u64) -> Vec<Entry> {
+    let mut bytes = 0;
+    let fits = |entry: &&Entry| {
+        let is_first = bytes == 0;
+        bytes += cost(&entry.data);
+        entry.index < high && (is_first || bytes <= bytes_max)
+    };
+    entries.take_while(fits).cloned().collect()
+}
+
+impl raft::Storage for Log {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        Ok(self.initial.clone())
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        _: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        let (bytes_max, skip) = (max_size.into().unwrap_or(u64::MAX), |first: u64| crate::len_of(first..low));
+        if low <= self.shape.dropped.0 {
+            return Err(Error::Store(StorageError::Compacted));
+        }
+        if low >= self.first_recent() {
+            return Ok(limited(self.recent.range(skip(self.first_recent())..), high, bytes_max));
+        }
+        let loaded = self.loaded.iter().find_map(|entries| {
+            let first = entries.first().filter(|first| first.index <= low)?;
+            entries.get(skip(first.index)..).filter(|rest| !rest.is_empty())
+        });
+        // Only appends to other replicas reach back this far, and they can wait.
+        loaded.map(|entries| limited(entries.iter(), high, bytes_max)).ok_or_else(|| {
+            self.wanted.set(Some(low));
+            Error::Store(StorageError::LogTemporarilyUnavailable)
+        })
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        match self.shape.dropped {
+            (dropped, term) if index == dropped => Ok(term),
+            (dropped, _) if index < dropped => Err(Error::Store(StorageError::Compacted)),
+            _ => run_at(&self.shape.terms, index)
+                .filter(|_| index <= self.last)
+                .ok_or(Error::Store(StorageError::Unavailable)),
+        }
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.shape.dropped.0 + 1)
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.last)
+    }
+
+    /// A replica that is too far behind fetches what it lacks by itself; see `resync`.
+    fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
+        Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
+    }
+}

@@ -1,0 +1,304 @@
+//! Reads of the main store, for clients, other replicas and the scrub.
+//!
+//! A read begins at a [`Pin`]. When the disk answers, every entry that was not applied at the pin is laid over the answer. So the result
+//! is exactly the state as of that moment, whatever was being applied meanwhile.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use bytes::Bytes;
+use csnap_storage::replicated::protocol::{Answer, FILE_BYTES_MAX, FileId, Refusal};
+use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA};
+
+use super::apply::Pin;
+use super::clients::Asker;
+use super::overlay::{lay_over, overlap};
+use super::{Canary, ConnId, Output, Store};
+use crate::disk::{Blocks, Job, READ_BYTES_MAX, sum_of};
+use crate::message::{Body, Piece, Response};
+use crate::{BLOCK, ReplicaId, blocks_around, len_of};
+
+/// The bytes of the reads that are on the disk at once.
+const READING_BYTES_MAX: u64 = 8 << 20;
+
+/// Fetches beyond so many waiting reads are put off.
+const QUEUE_MAX: usize = 4096;
+
+#[derive(Debug)]
+enum Reader {
+    /// With the bytes that it wants.
+    Client(Asker, Range<u64>),
+    Peer(ReplicaId, u64),
+    Scrub(ConnId),
+}
+
+#[derive(Debug)]
+struct Read {
+    reader: Reader,
+    file: FileId,
+    /// Whole blocks.
+    bytes: Range<u64>,
+}
+
+impl Read {
+    fn cost(&self) -> u64 {
+        (self.bytes.end - self.bytes.start).min(READ_BYTES_MAX)
+    }
+}
+
+struct Examination {
+    asker: Asker,
+    file: FileId,
+    extents: Option<(Range<u64>, usize)>,
+}
+
+#[derive(Default)]
+pub(super) struct Reads {
+    last_id: u64,
+    queue: VecDeque<Read>,
+    /// By id, each with the tick of its start.
+    on_disk: BTreeMap<u64, (Read, Pin, u64)>,
+    on_disk_bytes: u64,
+    /// They begin again once this entry is applied.
+    unsettled: VecDeque<(u64, Read)>,
+    /// They begin again when a block was repaired, or given up.
+    damaged: Vec<Read>,
+    /// They begin once this entry is applied, because the overlay knows nothing of allocation.
+    examinations: VecDeque<(u64, Examination)>,
+    examining: BTreeMap<u64, (Asker, FileId)>,
+}
+
+impl Reads {
+    pub(super) fn oldest_pin(&self) -> Option<Pin> {
+        self.on_disk.values().next().map(|(_, pin, _)| *pin)
+    }
+
+    pub(super) fn busy_since(&self) -> Option<u64> {
+        self.on_disk.values().next().map(|(.., since)| *since)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.on_disk.is_empty() && self.examining.is_empty()
+    }
+
+    pub(super) fn retry_damaged(&mut self) {
+        self.queue.extend(self.damaged.drain(..));
+    }
+}
+
+fn are_blocks(bytes: &Range<u64>) -> bool {
+    bytes.start <= bytes.end && bytes.end <= FILE_BYTES_MAX && *bytes == blocks_around(bytes)
+}
+
+impl Piece {
+    /// Whether a correct replica could have sent it for these bytes.
+    pub(super) fn answers(&self, asked: &Range<u64>) -> bool {
+        let follow = |at: u64, (offset, data): &(u64, Bytes)| {
+            let run = *offset..offset.checked_add(data.len() as u64)?;
+            (at <= run.start && are_blocks(&run)).then_some(run.end)
+        };
+        are_blocks(&self.bytes)
+            && self.bytes.start == asked.start
+            && (asked.start + 1..=asked.end).contains(&self.bytes.end)
+            && self.runs.iter().try_fold(asked.start, follow).is_some_and(|end| end <= self.bytes.end)
+    }
+}
+
+/// The blocks that are not zeros, or are damaged.
+fn runs_of(Blocks { start, data, damaged }: &Blocks) -> Vec<(u64, Bytes)> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for (at, block) in (0..).step_by(BLOCK_BYTES).zip(data.chunks(BLOCK_BYTES)) {
+        match runs.last_mut() {
+            _ if *block == [0; BLOCK_BYTES] && !damaged.contains(&(start + at as u64)) => {}
+            Some(run) if run.end == at => run.end += BLOCK_BYTES,
+            _ => runs.push(at..at + BLOCK_BYTES),
+        }
+    }
+    runs.into_iter().map(|run| (start + run.start as u64, data.slice(run))).collect()
+}
+
+impl Store {
+    pub(super) fn read_for_client(&mut self, asker: Asker, file: FileId, wanted: Range<u64>) {
+        let bytes = blocks_around(&(wanted.start..wanted.end.min(FILE_BYTES_MAX)));
+        self.reads.queue.push_back(Read { reader: Reader::Client(asker, wanted), file, bytes });
+    }
+
+    pub(super) fn on_fetch(
+        &mut self,
+        from: ReplicaId,
+        id: u64,
+        file: FileId,
+        bytes: Range<u64>,
+        at_least: u64,
+    ) {
+        if self.state.members.with_id(from).is_some() {
+            self.read_piece(Read { reader: Reader::Peer(from, id), file, bytes }, at_least);
+        }
+    }
+
+    pub(super) fn read_for_scrub(&mut self, conn: ConnId, file: FileId, bytes: Range<u64>, at_least: u64) {
+        self.read_piece(Read { reader: Reader::Scrub(conn), file, bytes }, at_least);
+    }
+
+    /// The search for data does not see the overlay, so the main store itself must have `at_least`.
+    fn read_piece(&mut self, read: Read, at_least: u64) {
+        let is_able = self.takes_part() && self.resync.is_none() && are_blocks(&read.bytes);
+        if is_able
+            && at_least <= self.state.index
+            && self.reads.queue.len() + self.reads.unsettled.len() < QUEUE_MAX
+        {
+            if at_least <= self.applier.applied {
+                self.reads.queue.push_back(read);
+            } else {
+                self.reads.unsettled.push_back((self.state.index, read));
+            }
+        } else {
+            self.put_off(&read.reader);
+        }
+    }
+
+    fn put_off(&mut self, reader: &Reader) {
+        match *reader {
+            Reader::Peer(to, id) => self.send(to, Body::Fetched { id, piece: None, is_busy: false }),
+            Reader::Scrub(conn) => self.out.push(Output::Respond { conn, response: Response::Again }),
+            // It was redirected when this replica lost the lead.
+            Reader::Client(..) => {}
+        }
+    }
+
+    pub(super) fn examine(&mut self, asker: Asker, file: FileId, extents: Option<(Range<u64>, usize)>) {
+        let is_changing = !self.overlay.touching(file, &(0..FILE_BYTES_MAX), self.applier.applied).is_empty();
+        let examination = Examination { asker, file, extents };
+        if is_changing {
+            self.reads.examinations.push_back((self.state.index, examination));
+        } else {
+            self.reads.examinations.push_front((0, examination));
+        }
+    }
+
+    pub(super) fn go_on_reading(&mut self) {
+        let applied = self.applier.applied;
+        while let Some((_, read)) = self.reads.unsettled.pop_front_if(|(index, _)| *index <= applied) {
+            self.reads.queue.push_front(read);
+        }
+        while let Some((_, Examination { asker, file, extents })) =
+            self.reads.examinations.pop_front_if(|(index, _)| *index <= applied)
+        {
+            self.reads.last_id += 1;
+            self.reads.examining.insert(self.reads.last_id, (asker, file));
+            let extents = extents.map(|(bytes, most)| (bytes.start.min(FILE_BYTES_MAX)..bytes.end, most));
+            self.out.push(Output::Start(Job::Examine { id: self.reads.last_id, file, extents }));
+        }
+        while let Some(read) = self.reads.queue.pop_front_if(|_| self.reads.on_disk_bytes < READING_BYTES_MAX)
+        {
+            if self.resync.is_some()
+                || matches!(read.reader, Reader::Client(asker, _) if !self.is_connected(asker))
+            {
+                self.put_off(&read.reader);
+                continue;
+            }
+            self.reads.last_id += 1;
+            self.reads.on_disk_bytes += read.cost();
+            self.out.push(Output::Start(Job::Read {
+                id: self.reads.last_id,
+                file: read.file,
+                bytes: read.bytes.clone(),
+            }));
+            self.reads.on_disk.insert(self.reads.last_id, (read, self.applier.pin(), self.ticks));
+        }
+    }
+
+    pub(super) fn on_examined(&mut self, id: u64, answer: Option<Answer>) {
+        let (asker, file) = self.reads.examining.remove(&id).expect("it was asked for");
+        let outcome = match (self.state.names.size(file), answer) {
+            (Err(refusal), _) => Err(refusal),
+            (Ok(size_bytes), Some(Answer::Stat { allocated_bytes, .. })) => {
+                Ok(Answer::Stat { size_bytes, allocated_bytes })
+            }
+            (Ok(size), Some(Answer::Extents(extents))) => {
+                let within = |extent: Range<u64>| if extent.start < size { extent } else { NO_MORE_DATA };
+                let mut extents: Vec<_> = extents.into_iter().map(within).collect();
+                extents.dedup();
+                Ok(Answer::Extents(extents))
+            }
+            (Ok(_), _) => return self.on_missing(file),
+        };
+        self.answer(asker, outcome);
+    }
+
+    /// After a crash or a resync, a file may be gone before this replica has come to the entry that frees it.
+    fn on_missing(&mut self, file: FileId) {
+        if self.state.index >= self.applier.replay_until() {
+            self.fail(format!("file {file} of the main store is missing; remove everything in the directory, including .replica, to get a full copy"));
+        }
+    }
+
+    pub(super) fn on_read(&mut self, id: u64, blocks: Option<Blocks>) {
+        let (read, pin, _) = self.reads.on_disk.remove(&id).expect("it was asked for");
+        self.reads.on_disk_bytes -= read.cost();
+        let size = self.state.names.size(read.file);
+        let mut blocks = match blocks {
+            Some(blocks) if size.is_ok() => blocks,
+            None if size.is_ok() && read.file <= pin.index => {
+                self.put_off(&read.reader);
+                return self.on_missing(read.file);
+            }
+            None if size.is_ok() => return self.reads.unsettled.push_back((self.state.index, read)),
+            // The entry that frees it will reach the other replica too.
+            _ => Blocks { start: read.bytes.end, data: Bytes::new(), damaged: Vec::new() },
+        };
+        let found = blocks.start..blocks.start + blocks.data.len() as u64;
+        let effects = if self.breaks(Canary::SkipOverlay) {
+            Vec::new()
+        } else {
+            self.overlay.touching(read.file, &found, pin.index)
+        };
+        let covered = |block: u64| {
+            effects.iter().map(move |effect| len_of(overlap(&effect.bytes(), &(block..block + BLOCK)))).max()
+        };
+        blocks.damaged.retain(|block| covered(*block) != Some(BLOCK_BYTES));
+        // A block that was being changed in part may have been read without its checksum.
+        if blocks.damaged.iter().any(|block| covered(*block).is_some_and(|len| len > 0)) {
+            return self.reads.unsettled.push_back((self.state.index, read));
+        }
+        if !effects.is_empty() {
+            let mut data = blocks.data.to_vec();
+            lay_over(&mut data, blocks.start, &effects);
+            blocks.data = data.into();
+        }
+        if !blocks.damaged.is_empty()
+            && (self.state.index < self.applier.replay_until() && !self.leads()
+                || self.mender.may_have_raced(pin))
+        {
+            return if matches!(read.reader, Reader::Client(..)) {
+                self.reads.queue.push_back(read)
+            } else {
+                self.put_off(&read.reader)
+            };
+        }
+        let are_lost = self.on_damage(read.file, &blocks.damaged);
+        let index = self.state.index.max(self.applier.whole_from);
+        let piece =
+            |runs| Piece { bytes: read.bytes.start..found.end, runs, damaged: blocks.damaged.clone(), index };
+        match (&read.reader, size) {
+            (Reader::Client(asker, _), Err(refusal)) => self.answer(*asker, Err(refusal)),
+            (Reader::Client(asker, wanted), Ok(size)) if blocks.damaged.is_empty() => {
+                let wanted = len_of(blocks.start..wanted.start)
+                    ..len_of(blocks.start..wanted.end.min(size).max(wanted.start));
+                self.answer(*asker, Ok(Answer::Data(blocks.data.slice(wanted))));
+            }
+            (Reader::Client(asker, _), _) if are_lost => self.answer(*asker, Err(Refusal::Damaged)),
+            (Reader::Client(..), _) => self.reads.damaged.push(read),
+            (Reader::Peer(to, id), _) => self.send(
+                *to,
+                Body::Fetched { id: *id, piece: Some(piece(runs_of(&blocks))), is_busy: self.is_busy() },
+            ),
+            (Reader::Scrub(conn), _) => {
+                let sums =
+                    (blocks.start..).step_by(BLOCK_BYTES).zip(blocks.data.chunks(BLOCK_BYTES).map(sum_of));
+                let response = Response::Sums(piece(Vec::new()), sums.filter(|(_, sum)| *sum != 0).collect());
+                self.out.push(Output::Respond { conn: *conn, response });
+            }
+        }
+    }
+}

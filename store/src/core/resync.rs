@@ -1,0 +1,272 @@
+//! Brings a replica up to date that the journal cannot: a new one, or one that was away for too long.
+//!
+//! It gets another replica's state, copies the ranges that differ, and then takes that state for its own. Until then it remains a sound
+//! replica as of its old entry, because content that is too new does no harm. So it may be interrupted at any point, and keeps its vote.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use csnap_storage::replicated::protocol::FileId;
+
+use super::consensus::{self, Consensus};
+use super::{Life, Store, apply, log, writer};
+use crate::disk::journal::{Hard, Position, Scanned};
+use crate::disk::{Head, Job, READ_BYTES_MAX, Shape};
+use crate::message::{self, Body, NUMBER_MAX, Piece};
+use crate::state::State;
+use crate::{ReplicaId, encode};
+
+/// What has not been answered after this long is asked again.
+const PATIENCE_TICKS: u64 = 80;
+
+/// One round asks for at most so many ranges, with so many bytes of data.
+const ROUND: (usize, u64) = (256, 4 << 20);
+
+/// See the module.
+pub(super) struct Resync {
+    source: ReplicaId,
+    /// The replica's own last agreed entry. If the journal brings another, the resync is needless.
+    since: u64,
+    /// The tick at which to ask next.
+    ask_at: u64,
+    copying: Option<Box<Copying>>,
+}
+
+struct Copying {
+    state: State,
+    phase: Phase,
+    left: VecDeque<(FileId, Range<u64>)>,
+    asked: BTreeMap<u64, (FileId, Range<u64>)>,
+    fetched: Vec<(FileId, Piece)>,
+    asked_at: u64,
+    progress: message::Resync,
+    /// The newest entry that a piece may include.
+    newest: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// A checkpoint must first say that the main store is no longer whole.
+    Preparing,
+    Fetching,
+    Installing,
+}
+
+impl Resync {
+    pub(super) fn source(&self) -> ReplicaId {
+        self.source
+    }
+
+    pub(super) fn progress(&self) -> message::Resync {
+        self.copying.as_ref().map(|copying| copying.progress).unwrap_or_default()
+    }
+}
+
+impl Store {
+    pub(super) fn is_installing(&self) -> bool {
+        self.resync
+            .iter()
+            .flat_map(|resync| &resync.copying)
+            .any(|copying| copying.phase == Phase::Installing)
+    }
+
+    /// Begins a resync, or goes on with another source.
+    pub(super) fn resync_from(&mut self, source: ReplicaId) {
+        if self.failure.is_none() && self.life == Life::Running {
+            self.mender.abandon();
+            self.resync
+                .get_or_insert(Resync { source, since: self.state.index, ask_at: 0, copying: None })
+                .source = source;
+        }
+    }
+
+    /// The founder's first state needs no copy.
+    pub(super) fn install(&mut self, state: State) {
+        self.resync_from(self.id());
+        self.begin_copy(state);
+    }
+
+    pub(super) fn on_ask_state(&mut self, from: ReplicaId) {
+        if self.state.members.with_id(from).is_some() {
+            self.send(from, Body::State(encode(&self.state)));
+        }
+    }
+
+    pub(super) fn on_state(&mut self, from: ReplicaId, bytes: &[u8]) {
+        let is_sound = |state: &State| {
+            state.group != 0
+                && [0, state.group].contains(&self.state.group)
+                && state.members.are_valid()
+                && state.index.max(state.term) <= NUMBER_MAX
+        };
+        if self.resync.as_ref().is_some_and(|resync| resync.source == from && resync.copying.is_none())
+            && let Some(state) = postcard::from_bytes(bytes).ok().filter(is_sound)
+        {
+            self.begin_copy(state);
+        }
+    }
+
+    fn begin_copy(&mut self, state: State) {
+        let Some(resync) = self.resync.as_mut().filter(|resync| state.index > resync.since) else { return };
+        let (left, is_full) =
+            (VecDeque::from(state.differences(resync.since)), !state.changed.covers(resync.since));
+        let total_bytes = left.iter().map(|(file, bytes)| weight(&state, *file, bytes)).sum();
+        let progress = message::Resync { is_full, done_bytes: 0, total_bytes };
+        let (asked, fetched, newest) = (BTreeMap::new(), Vec::new(), state.index);
+        self.applier.whole_from = self.applier.whole_from.max(state.index);
+        resync.ask_at = 0;
+        resync.copying = Some(Box::new(Copying {
+            state,
+            phase: Phase::Preparing,
+            left,
+            asked,
+            fetched,
+            asked_at: 0,
+            progress,
+            newest,
+        }));
+        if total_bytes > 0 {
+            self.note(format!(
+                "resyncing {} {total_bytes} bytes",
+                if is_full { "in full, up to" } else { "the changed regions," }
+            ));
+        }
+    }
+
+    pub(super) fn on_resync_fetched(&mut self, id: u64, piece: Option<Piece>, is_busy: bool) {
+        let Some(Resync { copying: Some(copying), ask_at, .. }) = &mut self.resync else { return };
+        let Some((file, bytes)) = copying.asked.remove(&id) else { return };
+        let piece = piece.filter(|piece| piece.answers(&bytes));
+        let rest = piece.as_ref().map_or(bytes.start, |piece| piece.bytes.end)..bytes.end;
+        if !rest.is_empty() {
+            copying.left.push_front((file, rest));
+        }
+        if copying.asked.is_empty() {
+            // Beside clients, a resync rests for as long as it has worked.
+            let pause = if is_busy || piece.is_none() { 1 + self.ticks - copying.asked_at } else { 0 };
+            *ask_at = self.ticks + pause;
+        }
+        if let Some(piece) = piece {
+            copying.progress.done_bytes += weight(&copying.state, file, &piece.bytes);
+            copying.newest = copying.newest.max(piece.index.min(NUMBER_MAX));
+            self.group.copied_bytes += piece.runs.iter().map(|(_, data)| data.len() as u64).sum::<u64>();
+            let damaged = piece.damaged.clone();
+            copying.fetched.push((file, piece));
+            self.on_damage(file, &damaged);
+        }
+    }
+
+    pub(super) fn go_on_resyncing(&mut self) {
+        if self.is_installing() {
+            return;
+        }
+        let (index, may_resync) = (self.state.index, self.life == Life::Running && !self.is_raft_leader());
+        let Some(mut resync) = self.resync.take().filter(|resync| may_resync && resync.since == index) else {
+            return;
+        };
+        let is_due = self.ticks >= resync.ask_at;
+        match &mut resync.copying {
+            None if is_due => {
+                resync.ask_at = self.ticks + PATIENCE_TICKS;
+                self.send(resync.source, Body::AskState);
+            }
+            None => {}
+            // The journal has that entry after all. Dropping it could take back what this replica has acknowledged.
+            Some(copying) if self.raft.raft.raft_log.match_term(copying.state.index, copying.state.term) => {
+                self.raft.raft.raft_log.maybe_commit(copying.state.index, copying.state.term);
+                return;
+            }
+            Some(copying)
+                if copying.phase == Phase::Preparing && !(self.is_all_synced() && self.reads.is_idle()) => {}
+            Some(copying) if copying.phase == Phase::Preparing => {
+                copying.phase = Phase::Fetching;
+                self.change_main_store(Job::Keep(
+                    copying.state.names.sizes().map(|(file, _)| file).collect(),
+                ));
+            }
+            Some(copying) => {
+                if is_due {
+                    copying.left.extend(std::mem::take(&mut copying.asked).into_values());
+                }
+                if copying.asked.is_empty() && !copying.fetched.is_empty() && self.applier.is_idle() {
+                    self.change_main_store(Job::Patch(std::mem::take(&mut copying.fetched)));
+                }
+                if copying.asked.is_empty() && copying.fetched.is_empty() {
+                    if copying.left.is_empty() && self.is_all_synced() {
+                        self.begin_install(copying);
+                    } else if is_due && !copying.left.is_empty() {
+                        resync.ask_at = self.ticks + PATIENCE_TICKS;
+                        self.ask_round(resync.source, copying);
+                    }
+                }
+            }
+        }
+        self.resync = Some(resync);
+    }
+
+    fn ask_round(&mut self, source: ReplicaId, copying: &mut Copying) {
+        let mut room = ROUND.1;
+        copying.asked_at = self.ticks;
+        while let Some((file, bytes)) =
+            copying.left.pop_front_if(|_| room > 0 && copying.asked.len() < ROUND.0)
+        {
+            room = room.saturating_sub((bytes.end - bytes.start).min(READ_BYTES_MAX));
+            self.mender.last_id += 1;
+            copying.asked.insert(self.mender.last_id, (file, bytes.clone()));
+            self.send(
+                source,
+                Body::Fetch { id: self.mender.last_id, file, bytes, at_least: copying.state.index },
+            );
+        }
+    }
+
+    fn begin_install(&mut self, copying: &mut Copying) {
+        let (State { index, term, .. }, own) = (&copying.state, self.hard());
+        let hard = Hard {
+            term: own.term.max(*term),
+            vote: if own.term < *term { 0 } else { own.vote },
+            commit: *index,
+        };
+        // No record of the old journal counts any more.
+        let segment = self.writer.next.segment + 1;
+        let (shape, whole_from) = (
+            Shape { dropped: (*index, *term), ..Shape::default() },
+            copying.newest.max(self.applier.whole_from),
+        );
+        copying.phase = Phase::Installing;
+        self.write_checkpoint(
+            Head { id: self.id(), hard, shape, first: segment, resume: segment, whole_from },
+            &copying.state,
+        );
+    }
+
+    /// Goes on as after a restart.
+    pub(super) fn on_installed(&mut self, head: Head) {
+        let Copying { state, progress, .. } =
+            *self.resync.take().and_then(|resync| resync.copying).expect("it is installing");
+        let journal = Scanned {
+            hard: head.hard,
+            next: Position { segment: head.resume, ..Position::default() },
+            ..Scanned::default()
+        };
+        self.writer = writer::Writer::new(&journal, state.index);
+        self.raft = consensus::start(head.id, log::Log::new(&head, &state, journal), state.index);
+        self.consensus = Consensus::default();
+        self.applier = apply::Applier::new(head, state.index, state.index);
+        self.overlay.drop_up_to(state.index);
+        self.mender.restart();
+        self.state = state;
+        self.draw_election_timeout();
+        self.note(format!(
+            "{} as of entry {}",
+            if progress.total_bytes > 0 { "resynced" } else { "joined the group" },
+            self.state.index
+        ));
+        self.report();
+    }
+}
+
+/// What a range counts for in the progress.
+fn weight(state: &State, file: FileId, bytes: &Range<u64>) -> u64 {
+    bytes.end.min(state.names.size(file).unwrap_or(0)).saturating_sub(bytes.start)
+}

@@ -1,0 +1,184 @@
+//! Writes the journal, one record at a time. Whatever arrives meanwhile goes into the next.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::log::cost;
+use super::{Output, Store};
+use crate::disk::Job;
+use crate::disk::journal::{self, Hard, Position, Scanned};
+use crate::message::Entry;
+
+/// A replica takes no entries while so many segments lie after its checkpoint. That bounds its memory, and its recovery.
+pub(super) const WINDOW_SEGMENTS: u64 = 6;
+
+/// See the module.
+pub(super) struct Writer {
+    pub(super) next: Position,
+    /// The file of each segment that is kept.
+    pub(super) slots: BTreeMap<u64, u64>,
+    /// The last entry that has a segment.
+    placed: u64,
+    queue: VecDeque<Queued>,
+    queued_bytes: u64,
+    in_flight: Option<InFlight>,
+    /// The entry for whose sake a segment is being loaded.
+    loading: Option<u64>,
+}
+
+/// The number of one of Raft's batches, and whether it has a new term or vote.
+pub(super) type Batch = (u64, bool);
+
+enum Queued {
+    Entry(Entry),
+    End(Batch),
+}
+
+struct InFlight {
+    since: u64,
+    batches: Vec<Batch>,
+}
+
+impl Writer {
+    pub(super) fn new(journal: &Scanned, last: u64) -> Self {
+        let (next, slots) = (journal.next, journal.slots.clone());
+        Self {
+            next,
+            slots,
+            placed: last,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            in_flight: None,
+            loading: None,
+        }
+    }
+
+    pub(super) fn push(&mut self, entries: impl Iterator<Item = Entry>, batch: u64, is_promise: bool) {
+        for entry in entries {
+            self.queued_bytes += cost(&entry.command);
+            self.queue.push_back(Queued::Entry(entry));
+        }
+        self.queue.push_back(Queued::End((batch, is_promise)));
+    }
+
+    /// Raft's batches that are not durable yet, oldest first.
+    pub(super) fn batches(&self) -> impl DoubleEndedIterator<Item = Batch> {
+        let in_flight = self.in_flight.iter().flat_map(|record| record.batches.iter().copied());
+        in_flight.chain(
+            self.queue
+                .iter()
+                .filter_map(|queued| if let Queued::End(batch) = queued { Some(*batch) } else { None }),
+        )
+    }
+
+    pub(super) fn last_batch(&self) -> Option<Batch> {
+        self.batches().next_back()
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_none() && self.queue.is_empty() && self.loading.is_none()
+    }
+
+    pub(super) fn busy_since(&self) -> Option<u64> {
+        self.in_flight.as_ref().map(|record| record.since)
+    }
+}
+
+impl Store {
+    pub(super) fn hard(&self) -> Hard {
+        Hard { term: self.raft.raft.term, vote: self.raft.raft.vote, commit: self.state.index }
+    }
+
+    /// The segment with the entry after `index`, or the one that will have it.
+    pub(super) fn segment_after(&self, index: u64) -> u64 {
+        let found = self.raft.store().segment_of(index + 1).filter(|_| index < self.writer.placed);
+        found.unwrap_or(self.writer.next.segment)
+    }
+
+    /// The bytes of the journal after the checkpoint, with those that are still queued.
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        let Writer { next, queued_bytes, .. } = &self.writer;
+        self.segments(next.segment - self.applier.head.resume)
+            + next.offset.min(self.segments(1))
+            + queued_bytes
+    }
+
+    /// The bytes of entries that it can take now.
+    pub(super) fn room_bytes(&self) -> u64 {
+        self.segments(WINDOW_SEGMENTS).saturating_sub(self.backlog_bytes())
+    }
+
+    pub(super) fn write_journal(&mut self) {
+        self.load_wanted();
+        if self.writer.in_flight.is_some() || self.writer.queue.is_empty() {
+            return;
+        }
+        let (hard, id, segment_bytes) = (self.hard(), self.id(), self.segments(1));
+        let (writer, log) = (&mut self.writer, self.raft.mut_store());
+        let (mut entries, mut batches, mut bytes) = (Vec::<Entry>::new(), Vec::new(), 0);
+        while let Some(queued) =
+            writer.queue.pop_front_if(|next| matches!(next, Queued::End(_)) || bytes < segment_bytes / 8)
+        {
+            match queued {
+                Queued::End(batch) => batches.push(batch),
+                Queued::Entry(entry) => {
+                    bytes += cost(&entry.command);
+                    entries.truncate(entries.partition_point(|earlier| earlier.index < entry.index));
+                    entries.push(entry);
+                }
+            }
+        }
+        writer.queued_bytes -= bytes;
+        let body = journal::body(hard, &entries);
+        let (len, at) = (journal::record_bytes(&body) as u64, &mut writer.next);
+        if at.offset > 0 && at.offset + len > segment_bytes {
+            (at.segment, at.offset) = (at.segment + 1, 0);
+        }
+        if !writer.slots.contains_key(&at.segment) {
+            // The same few files are overwritten while nobody lags, which spares the file system all allocation.
+            let mut used: Vec<u64> = writer.slots.values().copied().collect();
+            used.sort_unstable();
+            let free = used.iter().zip(0..).take_while(|(slot, expected)| **slot == *expected).count();
+            writer.slots.insert(at.segment, free as u64);
+        }
+        if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
+            log.place(first.index, at.segment);
+            writer.placed = last.index;
+        }
+        let job = Job::Append {
+            slot: writer.slots[&at.segment],
+            offset: at.offset,
+            record: journal::record(id, *at, &body),
+        };
+        (at.offset, at.number) = (at.offset + len, at.number + 1);
+        writer.in_flight = Some(InFlight { since: self.ticks, batches });
+        self.out.push(Output::Start(job));
+    }
+
+    pub(super) fn on_appended(&mut self) {
+        self.writer.in_flight = None;
+        self.on_durable();
+    }
+
+    fn load_wanted(&mut self) {
+        let log = self.raft.store();
+        if self.writer.loading.is_none()
+            && let Some(index) = log.wanted.take().filter(|index| *index > log.shape.dropped.0)
+            && let Some((segment, slot)) =
+                log.segment_of(index).and_then(|segment| self.writer.slots.get_key_value(&segment))
+        {
+            self.writer.loading = Some(index);
+            self.out.push(Output::Start(Job::Load { slot: *slot, segment: *segment }));
+        }
+    }
+
+    pub(super) fn on_loaded(&mut self, segment: u64, entries: &[Entry]) {
+        let (wanted, log) = (self.writer.loading.take().expect("it was asked for"), self.raft.mut_store());
+        log.wanted.set(None);
+        if !log.keep_loaded(segment, entries, wanted) && wanted > log.shape.dropped.0 {
+            // Nothing of this replica depends on it. The other one gets the changed regions instead.
+            self.note(format!("segment {segment} of the journal is damaged, and is dropped"));
+            self.applier.drop_segments_before = segment + 1;
+        }
+        self.resume_appends();
+    }
+}

@@ -1,0 +1,251 @@
+//! A replica's directory, and the jobs that the core has done in it.
+//!
+//! ```text
+//! .replica/checkpoint   the state as of the last entry that is synced in the main store
+//! .replica/journal/N    preallocated files, each of which holds one segment at a time
+//! .replica/files/ID     the main store; .replica/sums/ID has a checksum for each block
+//! .replica/ballast      space that is given up when the disk fills
+//! pool.toml, head/, …   after a clean stop only: links that make this an ordinary pool
+//! ```
+
+mod checkpoint;
+mod files;
+pub mod journal;
+mod view;
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+use csnap_storage::replicated::protocol::{Answer, FileId};
+use csnap_storage::{Access, StorageError, VolumeStorage};
+
+pub use self::checkpoint::{Checkpoint, Head, Shape};
+use self::files::Main;
+pub(crate) use self::files::READ_BYTES_MAX;
+pub use self::files::{Blocks, sum_of};
+use self::journal::Scanned;
+use crate::ReplicaId;
+use crate::message::{Entry, Piece};
+use crate::state::{Effect, Names, PRIVATE, State};
+
+/// The ballast has the size of so many segments: more than a replica can have left to apply.
+const BALLAST_SEGMENTS: u64 = 16;
+
+/// Why a replica cannot use its directory.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages say it")]
+pub enum DiskError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error("{0} is damaged; remove everything in the directory, including .replica, to get a full copy")]
+    Damaged(&'static str),
+    #[error("the replica was written by a newer csnap; upgrade this one")]
+    Newer,
+    #[error("the directory contains {0}, but no replica; choose an empty one")]
+    Foreign(String),
+    #[error("another store is using the directory")]
+    InUse,
+}
+
+type Result<T> = std::result::Result<T, DiskError>;
+
+/// The size of the journal.
+#[derive(Clone, Copy, Debug)]
+pub struct Sizes {
+    /// Every other bound of a store is a multiple of this.
+    pub segment_bytes: u64,
+    /// So many are preallocated, and kept for a replica that is away.
+    pub segments: u64,
+}
+
+/// What the core asks for. It never has two jobs in flight that change the same thing.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "the variants explain their fields")]
+pub enum Job {
+    /// Writes a record into a journal file, and syncs it.
+    Append { slot: u64, offset: u64, record: Bytes },
+    /// Reads the entries of a segment.
+    Load { slot: u64, segment: u64 },
+    /// Applies effects in order. In a replay the main store may already have them, whole or in part.
+    Apply { effects: Vec<(FileId, Effect)>, is_replay: bool },
+    /// Writes what another replica has sent.
+    Patch(Vec<(FileId, Piece)>),
+    /// Leaves the main store with exactly these files.
+    Keep(BTreeSet<FileId>),
+    /// Reads whole blocks: all of a short range, or the first data of a long one.
+    Read { id: u64, file: FileId, bytes: Range<u64> },
+    /// Finds a file's extents in a range, or else its allocated bytes.
+    Examine { id: u64, file: FileId, extents: Option<(Range<u64>, usize)> },
+    /// Syncs the main store, and then stores this checkpoint.
+    Checkpoint(Bytes),
+    /// Makes the directory an ordinary pool with these names.
+    Show(Names),
+    /// Measures the free space, and drops or restores the ballast.
+    Measure,
+}
+
+/// What came of a job.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "named after their jobs")]
+pub enum Done {
+    Appended,
+    /// Without entries if the file has been reused.
+    Loaded {
+        segment: u64,
+        entries: Vec<Entry>,
+    },
+    /// Also for `Patch` and `Keep`. With the blocks that were found damaged.
+    Applied(Vec<(FileId, u64)>),
+    /// `None` if there is no such file.
+    Read {
+        id: u64,
+        blocks: Option<Blocks>,
+    },
+    Examined {
+        id: u64,
+        answer: Option<Answer>,
+    },
+    Checkpointed,
+    Shown,
+    Measured(u64),
+    Failed(DiskError),
+}
+
+/// What a directory holds when it is opened.
+#[derive(Debug)]
+pub struct Recovered {
+    /// The last one.
+    pub checkpoint: Checkpoint,
+    /// What follows it.
+    pub journal: Scanned,
+    /// With the ballast given up, if need be.
+    pub free_bytes: u64,
+}
+
+/// See the module.
+pub struct Disk<S: VolumeStorage> {
+    storage: S,
+    id: ReplicaId,
+    sizes: Sizes,
+    slots: journal::Slots<S>,
+    main: Main<S>,
+    has_ballast: Cell<bool>,
+    _lock: S::File,
+}
+
+fn private(name: impl std::fmt::Display) -> String {
+    format!("{PRIVATE}/{name}")
+}
+
+/// `None` in place of "not found".
+fn if_found<T>(result: csnap_storage::Result<T>) -> csnap_storage::Result<Option<T>> {
+    match result {
+        Err(StorageError::NotFound { .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+async fn open_or_create<S: VolumeStorage>(storage: &S, path: &str) -> csnap_storage::Result<S::File> {
+    match if_found(storage.open(path, Access::ReadWrite).await)? {
+        Some(file) => Ok(file),
+        None => storage.create(path).await,
+    }
+}
+
+async fn sync_dir<S: VolumeStorage>(storage: &S, path: &str) -> csnap_storage::Result<()> {
+    storage.sync_dir(&storage.open_dir(path).await?).await
+}
+
+impl<S: VolumeStorage> Disk<S> {
+    /// Opens a directory. An empty one becomes a replica with the id `new_id`.
+    ///
+    /// # Errors
+    /// If the replica cannot be used.
+    pub async fn open(storage: S, new_id: ReplicaId, sizes: Sizes) -> Result<(Self, Recovered)> {
+        let names = storage.list("").await?;
+        let is_new = if_found(storage.stat(&private(checkpoint::FILE)).await)?.is_none();
+        if let Some(name) = names.into_iter().find(|name| is_new && name != PRIVATE && name != "lost+found") {
+            return Err(DiskError::Foreign(name));
+        }
+        for dir in [PRIVATE.to_owned(), private(journal::DIR), private(files::FILES), private(files::SUMS)] {
+            match storage.create_dir(&dir).await {
+                Ok(()) | Err(StorageError::Exists { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let lock = open_or_create(&storage, &private("lock")).await?;
+        if !storage.try_lock(&lock).await? {
+            return Err(DiskError::InUse);
+        }
+        storage.keep_open(&lock)?;
+        if is_new {
+            checkpoint::write(&storage, Head { id: new_id, ..Head::default() }.encode(&State::default()))
+                .await?;
+        }
+        // The last process may have died before it synced these.
+        sync_dir(&storage, "").await?;
+        sync_dir(&storage, PRIVATE).await?;
+
+        let checkpoint = checkpoint::read(&storage).await?;
+        view::hide(&storage, &checkpoint.state.names).await?;
+        let has_ballast = if_found(storage.stat(&private("ballast")).await)?.is_some().into();
+        let (slots, main) =
+            (journal::Slots::new(storage.clone(), sizes.segment_bytes), Main::new(storage.clone()));
+        let disk = Self { storage, id: checkpoint.head.id, sizes, slots, main, has_ballast, _lock: lock };
+        disk.slots.preallocate(sizes.segments).await?;
+        let free_bytes = disk.measure().await?;
+        let journal = disk.slots.scan(&checkpoint).await?;
+        Ok((disk, Recovered { checkpoint, journal, free_bytes }))
+    }
+
+    /// Does a job.
+    pub async fn perform(&self, job: Job) -> Done {
+        self.try_perform(job).await.unwrap_or_else(Done::Failed)
+    }
+
+    async fn try_perform(&self, job: Job) -> Result<Done> {
+        Ok(match job {
+            Job::Append { slot, offset, record } => {
+                self.slots.append(slot, offset, record).await.map(|()| Done::Appended)?
+            }
+            Job::Load { slot, segment } => {
+                Done::Loaded { segment, entries: self.slots.load(self.id, slot, segment).await? }
+            }
+            Job::Apply { effects, is_replay } => Done::Applied(self.main.apply(effects, is_replay).await?),
+            Job::Patch(pieces) => self.main.patch(pieces).await.map(|()| Done::Applied(Vec::new()))?,
+            Job::Keep(files) => self.main.keep(&files).await.map(|()| Done::Applied(Vec::new()))?,
+            Job::Read { id, file, bytes } => Done::Read { id, blocks: self.main.read(file, bytes).await? },
+            Job::Examine { id, file, extents } => {
+                Done::Examined { id, answer: self.main.examine(file, extents).await? }
+            }
+            Job::Checkpoint(bytes) => {
+                self.main.sync().await?;
+                checkpoint::write(&self.storage, bytes).await.map(|()| Done::Checkpointed)?
+            }
+            Job::Show(names) => {
+                self.main.set_sizes(names.sizes().collect::<BTreeMap<_, _>>()).await?;
+                view::show(&self.storage, &names).await.map(|()| Done::Shown)?
+            }
+            Job::Measure => Done::Measured(self.measure().await?),
+        })
+    }
+
+    async fn measure(&self) -> Result<u64> {
+        let (path, ballast) = (private("ballast"), BALLAST_SEGMENTS * self.sizes.segment_bytes);
+        let free_bytes = self.storage.free_bytes().await?;
+        if self.has_ballast.get() && free_bytes < ballast / 2 {
+            if_found(self.storage.unlink(&path).await)?;
+            sync_dir(&self.storage, PRIVATE).await?;
+        } else if !self.has_ballast.get() && free_bytes > 4 * ballast {
+            let file = open_or_create(&self.storage, &path).await?;
+            self.storage.set_len(&file, ballast).await?;
+            self.storage.reserve(&file, 0, ballast).await?;
+        } else {
+            return Ok(free_bytes);
+        }
+        self.has_ballast.set(!self.has_ballast.get());
+        Ok(self.storage.free_bytes().await?)
+    }
+}

@@ -1,0 +1,334 @@
+//! What stores say to each other, and to the command line.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use bytes::Bytes;
+use csnap_proto::Name;
+use csnap_storage::replicated::protocol::FileId;
+use raft::eraftpb::{self, EntryType, MessageType};
+use serde::{Deserialize, Serialize};
+
+use crate::ReplicaId;
+
+/// No honest index or term gets here, so sums of them do not overflow.
+pub(crate) const NUMBER_MAX: u64 = 1 << 60;
+
+/// From one store to another. It may be lost.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Envelope {
+    /// See [`State::group`](crate::state::State::group).
+    pub group: u64,
+    /// The sender.
+    pub from: ReplicaId,
+    /// What it says.
+    pub body: Body,
+}
+
+/// See [`Envelope`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the variants explain their fields")]
+pub enum Body {
+    Raft(RaftMessage),
+    /// Four times a second, to every other store.
+    Report(Box<Report>),
+    /// The sender begins a resync.
+    AskState,
+    /// An encoded [`State`](crate::state::State).
+    State(Bytes),
+    /// Asks for the first data in whole blocks of a file, as of entry `at_least` or later.
+    Fetch {
+        id: u64,
+        file: FileId,
+        bytes: Range<u64>,
+        at_least: u64,
+    },
+    /// `None` means "not now". `is_busy` says that the sender also serves clients.
+    Fetched {
+        id: u64,
+        piece: Option<Piece>,
+        is_busy: bool,
+    },
+}
+
+/// The content of whole blocks of a file.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Piece {
+    /// What it covers.
+    pub bytes: Range<u64>,
+    /// By offset, in order. The rest is zeros.
+    pub runs: Vec<(u64, Bytes)>,
+    /// The offsets of blocks whose checksums are wrong.
+    pub damaged: Vec<u64>,
+    /// No byte is newer than this entry.
+    pub index: u64,
+}
+
+/// How a store is doing.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Report {
+    /// What operators see of it.
+    pub replica: Replica,
+    /// It leads in this term, and its journal begins after this entry.
+    pub leads: Option<(u64, u64)>,
+    /// The disk that the sender's group has for the receiver's node.
+    pub your_id: Option<ReplicaId>,
+    /// The leader's journal no longer has the entry that it would send the receiver next.
+    pub you_are_behind: bool,
+}
+
+/// See [`Report`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "as they say")]
+pub struct Replica {
+    pub node: Name,
+    pub address: SocketAddr,
+    pub pid: u32,
+    pub dir: String,
+    /// The last entry that it knows a majority to have.
+    pub agreed: u64,
+    /// The last entry that is synced in its main store.
+    pub synced: u64,
+    pub free_bytes: u64,
+    /// Why its disk is of no use.
+    pub failure: Option<String>,
+    pub resync: Option<Resync>,
+    /// Since it started: bytes that resyncs copied, and blocks with a wrong checksum that were repaired or could not be.
+    pub copied_bytes: u64,
+    pub repaired_blocks: u64,
+    pub lost_blocks: u64,
+}
+
+/// The progress of a resync.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Resync {
+    /// It copies everything, and not only the changed regions.
+    pub is_full: bool,
+    /// Of the total.
+    pub done_bytes: u64,
+    /// The ranges to copy, with their holes.
+    pub total_bytes: u64,
+}
+
+/// From the command line.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the subcommands of `csnap store`")]
+pub enum Order {
+    Show,
+    Journal {
+        count: u32,
+    },
+    Add {
+        node: Name,
+        address: SocketAddr,
+    },
+    Remove {
+        node: Name,
+    },
+    Move {
+        node: Name,
+    },
+    /// The files that have a name.
+    Files,
+    /// As [`Body::Fetch`], for the checksums alone. The replica repairs the damage that it finds.
+    Sums {
+        file: FileId,
+        bytes: Range<u64>,
+        at_least: u64,
+    },
+}
+
+/// To an [`Order`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "named after their orders")]
+pub enum Response {
+    Done,
+    /// Ask again, and ask who leads first.
+    Again,
+    /// One line for people.
+    Refused(String),
+    View(View),
+    Journal(Vec<JournalRow>),
+    /// Each with one of its names, and its size.
+    Files(Vec<(FileId, String, u64)>),
+    /// The piece has no runs. The checksums are by offset, without the blocks of zeros.
+    Sums(Piece, Vec<(u64, u32)>),
+}
+
+/// The group as one replica sees it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "as they say")]
+pub struct View {
+    pub seen_by: Name,
+    pub leader: Option<Name>,
+    pub term: u64,
+    /// So many replicas must have a write before it is answered.
+    pub quorum: usize,
+    pub members: Vec<MemberView>,
+    /// The processes that are connected to it as clients.
+    pub clients: usize,
+}
+
+/// See [`View`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MemberView {
+    /// Its name.
+    pub node: Name,
+    /// Where it listens.
+    pub address: SocketAddr,
+    /// What it does.
+    pub role: Role,
+    /// The entries that it lacks.
+    pub lag_entries: u64,
+    /// What it last said of itself.
+    pub replica: Option<Replica>,
+}
+
+/// See [`MemberView`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// It serves the clients.
+    Leader,
+    /// It counts for the quorum.
+    Follower,
+    /// It is getting what it lacks.
+    Resyncing,
+    /// It is silent, or its disk has failed.
+    Away,
+}
+
+/// One entry of a replica's journal.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "as they say")]
+pub struct JournalRow {
+    pub index: u64,
+    pub term: u64,
+    pub state: EntryState,
+    pub operation: String,
+}
+
+/// The life of an entry, in the terms of journal-based replication. "Committed" is more than Raft means by it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum EntryState {
+    /// It is only in the journal.
+    Uncommitted,
+    /// It is being applied to the main store.
+    InProgress,
+    /// It is applied there.
+    WaitingForSync,
+    /// It is synced there, so this replica no longer needs it.
+    Committed,
+    /// A new leader has replaced it. It is never applied.
+    Invalid,
+}
+
+/// An entry in a message or on the disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Its place.
+    pub index: u64,
+    /// That of the leader that made it.
+    pub term: u64,
+    /// Raft allows one uncommitted change of the group at a time.
+    pub changes_group: bool,
+    /// An encoded [`Command`](crate::state::Command), or nothing.
+    pub command: Bytes,
+}
+
+impl From<&eraftpb::Entry> for Entry {
+    fn from(entry: &eraftpb::Entry) -> Self {
+        let changes_group = entry.entry_type == EntryType::EntryConfChange;
+        let command = if changes_group { &entry.context } else { &entry.data }.clone();
+        Self { index: entry.index, term: entry.term, changes_group, command }
+    }
+}
+
+impl From<&Entry> for eraftpb::Entry {
+    /// The library would parse the data of a change of the group, so that goes into the context.
+    fn from(entry: &Entry) -> Self {
+        let (plain, command) =
+            (Self { index: entry.index, term: entry.term, ..Self::default() }, entry.command.clone());
+        if entry.changes_group {
+            Self { entry_type: EntryType::EntryConfChange, context: command, ..plain }
+        } else {
+            Self { data: command, ..plain }
+        }
+    }
+}
+
+/// The kinds of the library's messages that stores exchange. A message has the position here.
+const KINDS: [MessageType; 9] = [
+    MessageType::MsgAppend,
+    MessageType::MsgAppendResponse,
+    MessageType::MsgHeartbeat,
+    MessageType::MsgHeartbeatResponse,
+    MessageType::MsgRequestPreVote,
+    MessageType::MsgRequestPreVoteResponse,
+    MessageType::MsgRequestVote,
+    MessageType::MsgRequestVoteResponse,
+    MessageType::MsgTimeoutNow,
+];
+
+/// The fields of the library's message that those kinds use.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RaftMessage {
+    kind: usize,
+    pub(crate) to: ReplicaId,
+    /// Term, index, log term, commit, commit term and reject hint.
+    numbers: [u64; 6],
+    reject: bool,
+    context: Bytes,
+    entries: Vec<Entry>,
+}
+
+impl RaftMessage {
+    pub(crate) fn of(message: &eraftpb::Message) -> Option<Self> {
+        let eraftpb::Message { to, term, index, log_term, commit, commit_term, reject, reject_hint, .. } =
+            *message;
+        Some(Self {
+            kind: KINDS.iter().position(|kind| *kind == message.msg_type)?,
+            to,
+            numbers: [term, index, log_term, commit, commit_term, reject_hint],
+            reject,
+            context: message.context.clone(),
+            entries: message.entries.iter().map(Entry::from).collect(),
+        })
+    }
+
+    /// `None` for what no correct replica sends to one whose journal ends at `last`. The library would panic at some of that.
+    pub(crate) fn checked(self, from: ReplicaId, last: u64) -> Option<eraftpb::Message> {
+        let (msg_type, [term, index, log_term, commit, commit_term, reject_hint]) =
+            (*KINDS.get(self.kind)?, self.numbers);
+        let follow = |(index, before), entry: &Entry| {
+            (entry.index == index + 1 && (before..=term).contains(&entry.term))
+                .then_some((entry.index, entry.term))
+        };
+        let is_sound = term > 0
+            && self.numbers.iter().all(|number| *number <= NUMBER_MAX)
+            && match msg_type {
+                MessageType::MsgAppend => {
+                    log_term > 0 && self.entries.iter().try_fold((index, log_term), follow).is_some()
+                }
+                MessageType::MsgAppendResponse => self.reject || index <= last,
+                MessageType::MsgHeartbeat => commit <= last,
+                _ => true,
+            };
+        is_sound.then(|| eraftpb::Message {
+            msg_type,
+            from,
+            to: self.to,
+            term,
+            index,
+            log_term,
+            commit,
+            commit_term,
+            reject: self.reject,
+            reject_hint,
+            context: self.context,
+            entries: self.entries.iter().map(eraftpb::Entry::from).collect(),
+            ..eraftpb::Message::default()
+        })
+    }
+}

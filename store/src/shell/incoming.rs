@@ -1,0 +1,237 @@
+//! Connections to this store: who may say what, and how much memory all of it may take.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use csnap_proto::{Caller, Role};
+use csnap_storage::replicated::protocol::{Hello, PIECE_BYTES, Party, Request, VERSION, Welcome};
+use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader};
+use csnap_transport::users::LocalPeer;
+use csnap_transport::{Complaints, Hall, Stream, Tls, WriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::spawn_local;
+use tokio::time::timeout;
+use tracing::warn;
+
+use crate::core::{ConnId, Input};
+use crate::message::{Body, Envelope, Order, Response};
+
+const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+
+/// A client that takes no reply for this long is dropped, so that its share of the memory returns.
+const WRITE_WITHIN: Duration = Duration::from_secs(2);
+
+/// The memory of all requests from their arrival until their replies are sent, and that of other stores' messages until the core has them.
+const CLIENT_BYTES: usize = 32 << 20;
+const PEER_BYTES: usize = 8 << 20;
+
+/// What a request counts for besides its data. It also bounds the frames without data.
+const REQUEST_BYTES: usize = 1024;
+
+pub(super) type Memory = Option<OwnedSemaphorePermit>;
+
+pub(super) enum Event {
+    Opened(ConnId, Connection),
+    Input(Input, Memory),
+}
+
+/// The sending side of a client's or an operator's connection.
+pub(super) struct Connection {
+    queue: mpsc::UnboundedSender<(Vec<u8>, Vec<Memory>)>,
+    /// By request.
+    unanswered: BTreeMap<u64, Memory>,
+    unsent: (Vec<u8>, Vec<Memory>),
+}
+
+impl Connection {
+    pub(super) fn hold(&mut self, request: u64, memory: Memory) {
+        self.unanswered.insert(request, memory);
+    }
+
+    pub(super) fn push(&mut self, request: Option<u64>, message: &impl serde::Serialize) {
+        wire::encode(message, &mut self.unsent.0);
+        self.unsent.1.extend(request.and_then(|request| self.unanswered.remove(&request)));
+    }
+
+    pub(super) fn flush(&mut self) {
+        if !self.unsent.0.is_empty() {
+            let _ = self.queue.send(std::mem::take(&mut self.unsent));
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Door {
+    tls: Option<Tls>,
+    events: mpsc::Sender<Event>,
+    client_memory: Arc<Semaphore>,
+    peer_memory: Arc<Semaphore>,
+}
+
+pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, events: mpsc::Sender<Event>) {
+    let door = Door {
+        tls,
+        events,
+        client_memory: Semaphore::new(CLIENT_BYTES).into(),
+        peer_memory: Semaphore::new(PEER_BYTES).into(),
+    };
+    let (hall, complaints) =
+        (Hall::default(), std::rc::Rc::new(std::cell::RefCell::new(Complaints::default())));
+    for conn in 0.. {
+        let Ok((stream, from)) = listener.accept().await else {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            continue;
+        };
+        let (door, complaints, (mut place, _)) =
+            (door.clone(), complaints.clone(), hall.enter(from.ip().into()));
+        spawn_local(async move {
+            let admitted = tokio::select! {
+                admitted = timeout(HANDSHAKE_WITHIN, door.admit(stream)) => admitted,
+                () = place.lost() => return,
+            };
+            drop(place);
+            match admitted {
+                Ok(Ok(Some((party, caller, reader, writer)))) => {
+                    door.serve(conn, party, caller, reader, writer).await
+                }
+                Ok(Err(why)) if complaints.borrow_mut().next().1 => warn!("refused {from}: {why}"),
+                _ => {}
+            }
+        });
+    }
+}
+
+impl Door {
+    /// `None` if the other side went away. Without TLS there is no caller, and the user may do everything.
+    async fn admit(
+        &self,
+        stream: TcpStream,
+    ) -> Result<Option<(Party, Option<Caller>, Reader, WriteHalf)>, String> {
+        if stream.set_nodelay(true).is_err() || !matches!(stream.peek(&mut [0]).await, Ok(1)) {
+            return Ok(None);
+        }
+        let (stream, caller, is_trusted) = match &self.tls {
+            Some(tls) => tls.accept(stream).await.map(|(stream, caller)| (stream, Some(caller), true))?,
+            None => match LocalPeer::of(&stream).await {
+                Ok(peer) => (Stream::Tcp(stream), None, peer.is_root_or_us()),
+                Err(_) => return Ok(None),
+            },
+        };
+        let (mut reader, mut writer) = Reader::of(stream);
+        let Ok((Hello { version, party }, _)) = reader.next(REQUEST_BYTES).await else { return Ok(None) };
+        let welcome: Welcome = match caller.as_ref().map(|caller| caller.role) {
+            _ if !is_trusted => Err("only root and the store's own user may connect".to_owned()),
+            _ if version != VERSION => Err(format!(
+                "it speaks version {VERSION} of the protocol, not {version}; run the same csnap everywhere"
+            )),
+            None | Some(Role::Node) => Ok(()),
+            Some(Role::Operator) if party != Party::Peer => Ok(()),
+            Some(role) => Err(format!("a certificate with the role {role} has no access")),
+        };
+        let _ = wire::send(&mut writer, &welcome).await;
+        welcome.map(|()| Some((party, caller, reader, writer)))
+    }
+
+    async fn serve(
+        &self,
+        conn: ConnId,
+        party: Party,
+        caller: Option<Caller>,
+        reader: Reader,
+        writer: WriteHalf,
+    ) {
+        if party == Party::Peer {
+            let _ = self.read_peer(reader, caller).await;
+            return drop(writer);
+        }
+        let (queue, unsent) = mpsc::unbounded_channel();
+        let refusals = queue.downgrade();
+        let _ = self
+            .events
+            .send(Event::Opened(
+                conn,
+                Connection { queue, unanswered: BTreeMap::new(), unsent: Default::default() },
+            ))
+            .await;
+        let read = async {
+            match party {
+                Party::Client(session) => {
+                    self.tell(Input::Client { conn, session }, None).await;
+                    self.read_client(conn, reader).await
+                }
+                _ => self.read_operator(conn, reader, caller, refusals).await,
+            }
+        };
+        tokio::select! {
+            _ = read => {}
+            () = write(writer, unsent) => {}
+        }
+        self.tell(Input::Closed { conn }, None).await;
+    }
+
+    async fn tell(&self, input: Input, memory: Memory) {
+        let _ = self.events.send(Event::Input(input, memory)).await;
+    }
+
+    async fn read_client(&self, conn: ConnId, mut reader: Reader) -> io::Result<()> {
+        loop {
+            let (request, _): (Request, _) = reader.next(PIECE_BYTES + REQUEST_BYTES).await?;
+            let memory =
+                take(&self.client_memory, request.call.bytes().min(PIECE_BYTES) + REQUEST_BYTES).await;
+            self.tell(Input::Request { conn, request }, memory).await;
+        }
+    }
+
+    async fn read_peer(&self, mut reader: Reader, caller: Option<Caller>) -> io::Result<()> {
+        loop {
+            let (envelope, len): (Envelope, _) = reader.next(FRAME_BYTES_MAX).await?;
+            // A report is what gives a disk a node's place in the group.
+            if matches!((&envelope.body, &caller), (Body::Report(report), Some(caller)) if report.replica.node != caller.name)
+            {
+                return Ok(());
+            }
+            self.tell(Input::Peer(envelope), take(&self.peer_memory, len.min(PEER_BYTES)).await).await;
+        }
+    }
+
+    async fn read_operator(
+        &self,
+        conn: ConnId,
+        mut reader: Reader,
+        caller: Option<Caller>,
+        refusals: mpsc::WeakUnboundedSender<(Vec<u8>, Vec<Memory>)>,
+    ) -> io::Result<()> {
+        loop {
+            let (order, _) = reader.next(REQUEST_BYTES).await?;
+            let changes_group =
+                matches!(order, Order::Add { .. } | Order::Remove { .. } | Order::Move { .. });
+            if changes_group && caller.as_ref().is_some_and(|caller| caller.role != Role::Operator) {
+                let mut frame = Vec::new();
+                wire::encode(
+                    &Response::Refused("this needs an operator's certificate".to_owned()),
+                    &mut frame,
+                );
+                let _ = refusals.upgrade().map(|queue| queue.send((frame, Vec::new())));
+            } else {
+                self.tell(Input::Order { conn, order }, None).await;
+            }
+        }
+    }
+}
+
+async fn take(memory: &Arc<Semaphore>, bytes: usize) -> Memory {
+    Arc::clone(memory).acquire_many_owned(u32::try_from(bytes).expect("it is bounded")).await.ok()
+}
+
+async fn write(mut writer: WriteHalf, mut unsent: mpsc::UnboundedReceiver<(Vec<u8>, Vec<Memory>)>) {
+    while let Some((frames, _memory)) = unsent.recv().await {
+        for part in frames.chunks(PIECE_BYTES) {
+            if !matches!(timeout(WRITE_WITHIN, wire::write(&mut writer, part)).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+}

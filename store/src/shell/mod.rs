@@ -1,0 +1,246 @@
+//! The daemon: one thread that runs the core, its jobs and its connections.
+
+mod config;
+mod incoming;
+mod peers;
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use csnap_storage::Storage;
+use csnap_storage::posix::{PosixOptions, PosixStorage};
+use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, Reply};
+use csnap_transport::Tls;
+use futures_util::StreamExt;
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use futures_util::stream::FuturesUnordered;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::task::{LocalSet, spawn_local};
+use tokio::time::{Instant, MissedTickBehavior};
+use tracing::{error, info};
+
+pub use self::config::{Quorum, StoreConfig};
+use self::incoming::{Connection, Event};
+use self::peers::Peers;
+use crate::core::{ConnId, Input, Output, Settings, Store, TICK};
+use crate::disk::{Disk, DiskError, Done};
+
+/// After its disk has failed, a store tries it again this often.
+const REOPEN_EVERY: Duration = Duration::from_secs(5);
+
+/// A store that was killed keeps its lock until the kernel has finished its I/O.
+const LOCK_WITHIN: Duration = Duration::from_secs(2);
+
+/// A disk that failed for lack of space must have this much free again.
+const REOPEN_FREE_BYTES: u64 = 64 << 20;
+
+/// Events that wait for the core. Beyond them, connections are not read.
+const EVENTS_MAX: usize = 1024;
+
+type Opened = (Rc<Disk<PosixStorage>>, Store);
+
+/// Runs a store until `shutdown` ends.
+///
+/// # Errors
+/// If it cannot start. A disk that fails later does not end it.
+pub async fn run(config: StoreConfig, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+    let tls = config.tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
+    if let Some(own) = tls.as_ref().map(|tls| tls.own().caller) {
+        ensure!(
+            own.role == csnap_proto::Role::Node && own.name == config.node,
+            "[tls] must have the node certificate of {}",
+            config.node
+        );
+    }
+    let address = config.address();
+    let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let serve = async {
+        let until = Instant::now() + LOCK_WITHIN;
+        let (disk, store) = loop {
+            match open(&config, 0).await {
+                Err(error) if error.downcast_ref() == Some(&DiskError::InUse) && Instant::now() < until => {
+                    tokio::time::sleep(TICK).await;
+                }
+                opened => break opened?,
+            }
+        };
+        info!("the store of {} listens on {address}, at entry {}", config.node, store.state().index);
+        let (events, queue) = mpsc::channel(EVENTS_MAX);
+        spawn_local(incoming::accept(listener, tls.clone(), events.clone()));
+        let (connections, jobs, peers) = (BTreeMap::new(), FuturesUnordered::new(), Peers::new(tls, events));
+        Daemon { config, store, disk: Some(disk), jobs, connections, peers }.serve(queue, shutdown).await;
+        Ok(())
+    };
+    LocalSet::new().run_until(Box::pin(serve)).await
+}
+
+async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opened> {
+    let opened = async {
+        match std::fs::DirBuilder::new().mode(0o700).create(&config.dir) {
+            Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
+                return Err(error).context("cannot create it");
+            }
+            _ => {}
+        }
+        let storage = PosixStorage::open(&config.dir, PosixOptions::default())?;
+        let (disk, recovered) = Disk::open(storage.clone(), getrandom::u64()?.max(1), config.sizes()).await?;
+        if let Some((owner, _)) = recovered.checkpoint.state.members.with_id(recovered.checkpoint.head.id) {
+            ensure!(*owner == config.node, "this is the replica of {owner}, not of {}", config.node);
+        }
+        ensure!(recovered.free_bytes >= free_bytes_min, "the disk is full");
+        // A disk that is too full for the tests has passed them before.
+        if storage.probe().await.is_ok() {
+            let file = storage
+                .open(&format!("{}/lock", crate::state::PRIVATE), csnap_storage::Access::ReadWrite)
+                .await?;
+            let holds_large_files = storage.set_len(&file, FILE_BYTES_MAX).await.is_ok();
+            storage.set_len(&file, 0).await?;
+            ensure!(
+                storage.capabilities().punch && holds_large_files,
+                "a replica needs hole punching and files of 16 TiB; use ext4 or XFS"
+            );
+        }
+        let settings = Settings {
+            node: config.node.clone(),
+            address: config.address(),
+            replicas: config.replicas.clone(),
+            quorum: config.quorum(),
+            sizes: config.sizes(),
+            pid: std::process::id(),
+            dir: config.dir.display().to_string(),
+            seed: getrandom::u64()?,
+            #[cfg(feature = "canary")]
+            canary: None,
+        };
+        Ok((Rc::new(disk), Store::new(settings, recovered)))
+    };
+    Box::pin(opened).await.with_context(|| config.dir.display().to_string())
+}
+
+struct Daemon {
+    config: StoreConfig,
+    store: Store,
+    /// `None` after it has failed.
+    disk: Option<Rc<Disk<PosixStorage>>>,
+    jobs: FuturesUnordered<LocalBoxFuture<'static, Done>>,
+    connections: BTreeMap<ConnId, Connection>,
+    peers: Peers,
+}
+
+impl Daemon {
+    async fn serve(mut self, mut queue: mpsc::Receiver<Event>, shutdown: impl Future<Output = ()>) {
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut shutdown, mut events) = (std::pin::pin!(shutdown.fuse()), Vec::new());
+        let mut reopening: Option<LocalBoxFuture<'static, Opened>> = None;
+        loop {
+            // The jobs of the old disk must end first.
+            if self.disk.is_none() && self.jobs.is_empty() {
+                reopening.get_or_insert_with(|| reopen(self.config.clone()).boxed_local());
+            }
+            tokio::select! {
+                () = &mut shutdown => self.store.take_in(Input::Stop),
+                _ = ticks.tick() => self.store.take_in(Input::Tick),
+                Some(done) = self.jobs.next() => self.store.take_in(Input::Done(done)),
+                _ = queue.recv_many(&mut events, EVENTS_MAX) => {}
+                Some((disk, store)) = async { Some(reopening.as_mut()?.await) } => {
+                    info!("the disk works again");
+                    (self.disk, self.store, reopening) = (Some(disk), store, None);
+                    self.connections.clear();
+                }
+            }
+            // Everything that is ready goes into one batch.
+            while let Some(Some(done)) = self.jobs.next().now_or_never() {
+                self.store.take_in(Input::Done(done));
+            }
+            events.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+            events.drain(..).for_each(|event| self.take_in(event));
+            if !self.settle() {
+                return;
+            }
+            // The connections are tasks of this thread.
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    fn take_in(&mut self, event: Event) {
+        match event {
+            Event::Opened(conn, connection) => drop(self.connections.insert(conn, connection)),
+            Event::Input(Input::Closed { conn }, _) => {
+                self.connections.remove(&conn);
+                self.store.take_in(Input::Closed { conn });
+            }
+            Event::Input(Input::Peer(envelope), _) => {
+                self.peers.on_message(&envelope);
+                self.store.take_in(Input::Peer(envelope));
+            }
+            Event::Input(input, memory) => {
+                if let Input::Request { conn, request } = &input
+                    && let Some(connection) = self.connections.get_mut(conn)
+                {
+                    connection.hold(request.id, memory);
+                }
+                self.store.take_in(input);
+            }
+        }
+    }
+
+    /// Returns whether the store goes on.
+    fn settle(&mut self) -> bool {
+        for output in self.store.settle() {
+            match output {
+                Output::Reply { conn, reply } => {
+                    let id = if let Reply::Outcome(id, _) = reply { Some(id) } else { None };
+                    self.connections.entry(conn).and_modify(|connection| connection.push(id, &reply));
+                    // It closes once the redirect is sent.
+                    if matches!(reply, Reply::Redirect(_)) {
+                        self.connections
+                            .remove(&conn)
+                            .into_iter()
+                            .for_each(|mut connection| connection.flush());
+                    }
+                }
+                Output::Respond { conn, response } => {
+                    _ = self.connections.entry(conn).and_modify(|connection| connection.push(None, &response))
+                }
+                Output::Send { to, envelope } => self.peers.push(to, &envelope),
+                Output::Start(job) => self.jobs.extend(
+                    self.disk.clone().map(|disk| async move { disk.perform(job).await }.boxed_local()),
+                ),
+                Output::Note(text) => info!("{text}"),
+                Output::Failed(why) => {
+                    error!(
+                        "this replica leaves the quorum, and tries its disk again every {} s: {why}",
+                        REOPEN_EVERY.as_secs()
+                    );
+                    self.disk = None;
+                }
+                Output::Stopped => return false,
+                #[cfg(feature = "canary")]
+                Output::Agreed { .. } => {}
+            }
+        }
+        self.connections.values_mut().for_each(Connection::flush);
+        self.peers.flush();
+        true
+    }
+}
+
+async fn reopen(config: StoreConfig) -> Opened {
+    let mut said = String::new();
+    loop {
+        tokio::time::sleep(REOPEN_EVERY).await;
+        match open(&config, REOPEN_FREE_BYTES).await.map_err(|error| format!("{error:#}")) {
+            Ok(opened) => return opened,
+            Err(why) if why != said => {
+                error!("{why}");
+                said = why;
+            }
+            Err(_) => {}
+        }
+    }
+}

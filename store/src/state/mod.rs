@@ -1,0 +1,208 @@
+//! Everything about a pool except the content of its files. It changes when an entry is committed, identically on every replica, and each
+//! checkpoint holds all of it.
+
+mod changed;
+mod members;
+mod names;
+mod sessions;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use csnap_storage::replicated::protocol::{
+    Answer, Change, FILE_BYTES_MAX, FileId, Outcome, Refusal, SessionId,
+};
+use serde::{Deserialize, Serialize};
+
+pub use self::changed::Changed;
+pub use self::members::{GroupChange, Member, Members};
+pub use self::names::{Named, Names, PRIVATE};
+use self::sessions::{Sessions, Turn};
+
+/// What a journal entry says. A new leader's first entry says nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// From a client; see [`Call::Change`](csnap_storage::replicated::protocol::Call::Change).
+    #[allow(missing_docs, reason = "as in the call")]
+    Change {
+        session: SessionId,
+        number: u64,
+        answered: u64,
+        /// `None` if the leader had no space for it. It still takes its turn.
+        change: Option<Change>,
+    },
+    /// From the leader or an operator.
+    Group(GroupChange),
+}
+
+impl Command {
+    /// The data of a write follows the rest, so that decoding does not copy it.
+    #[must_use]
+    pub fn encode(mut self) -> Bytes {
+        let data = self.data().map(std::mem::take).unwrap_or_default();
+        [crate::encode(&self), data].concat().into()
+    }
+
+    /// `None` if it is malformed.
+    #[must_use]
+    pub fn decode(bytes: &Bytes) -> Option<Self> {
+        let (mut command, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        command.data().into_iter().for_each(|data| *data = bytes.slice_ref(rest));
+        Some(command)
+    }
+
+    fn data(&mut self) -> Option<&mut Bytes> {
+        match self {
+            Self::Change { change: Some(Change::Write { data, .. }), .. } => Some(data),
+            _ => None,
+        }
+    }
+}
+
+/// What an entry does to one file of the main store. None depends on what the file holds, so each can be repeated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "named for what they do")]
+pub enum Effect {
+    Create,
+    Write { offset: u64, data: Bytes },
+    Zero(Range<u64>),
+    Resize(u64),
+    Remove,
+}
+
+impl Effect {
+    /// The bytes whose content it determines.
+    #[must_use]
+    pub fn bytes(&self) -> Range<u64> {
+        match self {
+            Self::Write { offset, data } => *offset..offset + data.len() as u64,
+            Self::Zero(bytes) => bytes.clone(),
+            Self::Resize(len) => *len..FILE_BYTES_MAX,
+            Self::Create | Self::Remove => 0..FILE_BYTES_MAX,
+        }
+    }
+}
+
+/// What came of a client's entry.
+#[derive(Debug, Default)]
+pub struct Applied {
+    /// `None` if the entry came out of turn, so that the client has given up the connection.
+    pub outcome: Option<Outcome>,
+    /// It took effect now, and not before.
+    pub is_new: bool,
+    /// For the main store.
+    pub effect: Option<(FileId, Effect)>,
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct State {
+    /// Random; 0 until the replica has its first copy.
+    pub group: u64,
+    /// The last entry that it includes.
+    pub index: u64,
+    /// The term of that entry.
+    pub term: u64,
+    /// The replicas.
+    pub members: Members,
+    /// The files.
+    pub names: Names,
+    sessions: Sessions,
+    /// The one part in which replicas differ: each forgets and coarsens on its own.
+    pub changed: Changed,
+}
+
+impl State {
+    /// The state of a new group.
+    #[must_use]
+    pub fn founded(group: u64, members: Members) -> Self {
+        Self { group, index: 1, term: 1, members, changed: Changed::since(1), ..Self::default() }
+    }
+
+    /// Whether the storage refuses this client.
+    #[must_use]
+    pub fn is_fenced(&self, session: SessionId) -> bool {
+        self.sessions.is_fenced(session)
+    }
+
+    /// Applies a client's entry, whose index is [`Self::index`].
+    pub fn apply(
+        &mut self,
+        session: SessionId,
+        number: u64,
+        answered: u64,
+        change: Option<Change>,
+    ) -> Applied {
+        match self.sessions.take_turn(session, number, answered, self.index) {
+            Turn::Now => {}
+            Turn::Settled(outcome) => return Applied { outcome: Some(outcome), ..Applied::default() },
+            Turn::Early => return Applied::default(),
+        }
+        let mut effect = None;
+        let outcome =
+            change.ok_or(Refusal::NoSpace).and_then(|change| self.change(session, change, &mut effect));
+        self.sessions.remember(session, number, &outcome);
+        Applied { outcome: Some(outcome), is_new: true, effect }
+    }
+
+    fn change(
+        &mut self,
+        session: SessionId,
+        change: Change,
+        effect: &mut Option<(FileId, Effect)>,
+    ) -> Outcome {
+        let (names, orphan) =
+            (&mut self.names, |file: Option<FileId>| file.map_or(Answer::Done, Answer::Orphan));
+        match change {
+            Change::Create { path } => {
+                names.create(&path, self.index)?;
+                *effect = Some((self.index, Effect::Create));
+                return Ok(Answer::File(self.index));
+            }
+            Change::CreateDir { path } => names.create_dir(&path)?,
+            Change::Unlink { path } => return names.unlink(&path).map(orphan),
+            Change::RemoveDir { path } => names.remove_dir(&path)?,
+            Change::Link { from, to } => names.link(&from, &to)?,
+            Change::Rename { from, to } => return names.rename(&from, &to).map(orphan),
+            Change::Free { file } => {
+                if names.free(file) {
+                    self.changed.forget_file(file);
+                    *effect = Some((file, Effect::Remove));
+                }
+            }
+            Change::Write { file, offset, data, .. } => {
+                let end = offset.saturating_add(data.len() as u64);
+                names.resize(file, names.size(file)?.max(end))?;
+                *effect = self.touch(file, offset..end, Effect::Write { offset, data });
+            }
+            Change::Punch { file, bytes } => {
+                let bytes = bytes.start..bytes.end.min(names.size(file)?);
+                *effect = self.touch(file, bytes.clone(), Effect::Zero(bytes));
+            }
+            Change::SetLen { file, len } => {
+                let cut = len..names.size(file)?;
+                names.resize(file, len)?;
+                *effect = self.touch(file, cut, Effect::Resize(len));
+            }
+            Change::Extend { file, len } => names.resize(file, names.size(file)?.max(len))?,
+            Change::Register { run } => self.sessions.register(session, run),
+            Change::Fence { run, fate } => self.sessions.fence(run, fate),
+        }
+        Ok(Answer::Done)
+    }
+
+    fn touch(&mut self, file: FileId, bytes: Range<u64>, effect: Effect) -> Option<(FileId, Effect)> {
+        (!bytes.is_empty()).then(|| {
+            self.changed.add(file, crate::blocks_around(&bytes), self.index);
+            (file, effect)
+        })
+    }
+
+    /// The ranges in which a replica that has applied the entries up to `index` may differ from this state. They are whole blocks.
+    #[must_use]
+    pub fn differences(&self, index: u64) -> Vec<(FileId, Range<u64>)> {
+        self.changed
+            .after(index)
+            .unwrap_or_else(|| self.names.sizes().map(|(file, _)| (file, 0..FILE_BYTES_MAX)).collect())
+    }
+}

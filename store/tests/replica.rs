@@ -1,0 +1,191 @@
+//! Stores driven by hand, for what the simulation does not do to them: damaged files, and malformed messages.
+
+#![allow(missing_docs, reason = "test functions are named for what they show")]
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use csnap_storage::replicated::protocol::{Answer, Call, Change, Outcome, Refusal, Reply, Request};
+use csnap_storage::sim::{Rng, SimDisk, SimNode, SimStorage, executor};
+use csnap_store::core::{Input, Output, Settings, Store};
+use csnap_store::disk::{Disk, DiskError, Sizes};
+use csnap_store::message::Envelope;
+
+const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8 };
+
+fn address_of(seat: u16) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, 1], seat))
+}
+
+fn open(disk: &SimDisk, seat: u16, count: u16) -> Result<(Disk<SimStorage>, Store), DiskError> {
+    disk.set_buffered();
+    let (disk, recovered) = executor::run(Disk::open(disk.storage(SimNode(1)), u64::from(seat) + 1, SIZES))?;
+    let name = |seat| format!("n{seat}").parse().expect("a name");
+    let settings = Settings {
+        node: name(seat),
+        address: address_of(seat),
+        replicas: (0..count).map(|seat| (name(seat), address_of(seat))).collect(),
+        quorum: 1,
+        sizes: SIZES,
+        pid: 1,
+        dir: String::new(),
+        seed: 1,
+        #[cfg(feature = "canary")]
+        canary: None,
+    };
+    Ok((disk, Store::new(settings, recovered)))
+}
+
+/// Everything happens at once, and nothing is lost.
+struct Group {
+    disks: Vec<SimDisk>,
+    stores: Vec<(Disk<SimStorage>, Store)>,
+    /// Each with its receiver.
+    said: Vec<(usize, Vec<u8>)>,
+    outcomes: Vec<Outcome>,
+}
+
+impl Group {
+    fn new(count: u16) -> Self {
+        Self::on((0..count).map(|seat| SimDisk::new(seat.into())).collect())
+    }
+
+    fn on(disks: Vec<SimDisk>) -> Self {
+        let count = u16::try_from(disks.len()).expect("few");
+        let stores =
+            (0..).zip(&disks).map(|(seat, disk)| open(disk, seat, count).expect("it is sound")).collect();
+        let mut group = Self { disks, stores, said: Vec::new(), outcomes: Vec::new() };
+        group.tick(60);
+        group
+    }
+
+    fn give(&mut self, seat: usize, input: Input) {
+        let mut inputs = VecDeque::from([(seat, input)]);
+        for _ in 0..10_000 {
+            let Some((seat, input)) = inputs.pop_front() else { return };
+            let Some((disk, store)) = self.stores.get_mut(seat) else { continue };
+            store.take_in(input);
+            for output in store.settle() {
+                match output {
+                    Output::Start(job) => {
+                        inputs.push_back((seat, Input::Done(executor::run(disk.perform(job)))))
+                    }
+                    Output::Send { to, envelope } => {
+                        self.said.push((
+                            to.port().into(),
+                            postcard::to_stdvec(&envelope).expect("it has an encoding"),
+                        ));
+                        inputs.push_back((to.port().into(), Input::Peer(envelope)));
+                    }
+                    Output::Reply { reply: Reply::Outcome(_, outcome), .. } => self.outcomes.push(outcome),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    fn tick(&mut self, count: usize) {
+        (0..count * self.stores.len()).for_each(|turn| self.give(turn % self.stores.len(), Input::Tick));
+    }
+
+    /// On a new connection of the one session.
+    fn change(&mut self, number: u64, change: Change) -> Option<Outcome> {
+        let (leader, conn) =
+            (self.stores.iter().position(|(_, store)| store.leads())?, self.said.len() as u64);
+        self.give(leader, Input::Client { conn, session: 1 });
+        self.give(
+            leader,
+            Input::Request {
+                conn,
+                request: Request { id: 1, call: Call::Change { number, answered: 0, change } },
+            },
+        );
+        self.outcomes.pop()
+    }
+
+    fn create(&mut self, number: u64, path: &str) -> Option<Outcome> {
+        self.change(number, Change::Create { path: path.to_owned() })
+    }
+
+    fn write_a_file(&mut self) {
+        let Some(Ok(Answer::File(file))) = self.create(1, "f") else { panic!("it is not created") };
+        for number in 2..6 {
+            let write = Change::Write {
+                file,
+                offset: number << 12,
+                is_urgent: false,
+                data: Bytes::from_static(b"data"),
+            };
+            assert_eq!(self.change(number, write), Some(Ok(Answer::Done)));
+        }
+    }
+
+    /// The disk of a single store after a power loss.
+    fn crash(self) -> SimDisk {
+        self.disks[0].power_loss(1);
+        self.disks[0].fork()
+    }
+}
+
+#[test]
+fn a_change_that_is_sent_again_gets_its_first_outcome_also_after_a_restart() {
+    let mut group = Group::new(1);
+    let first = group.create(1, "a");
+    assert!(matches!(first, Some(Ok(Answer::File(_)))));
+    assert_eq!(group.create(3, "early"), None);
+    let mut group = Group::on(vec![group.crash()]);
+    assert_eq!(group.create(1, "a"), first);
+    assert_eq!(group.create(2, "a"), Some(Err(Refusal::Exists)));
+    assert!(matches!(group.create(3, "early"), Some(Ok(Answer::File(_)))));
+}
+
+#[test]
+fn no_name_leaves_the_pool_or_hides_the_replica() {
+    let mut group = Group::new(1);
+    for (number, path) in (1..).zip(["", "/a", "../a", ".replica", "a\0", &"a".repeat(300)]) {
+        assert_eq!(group.create(number, path), Some(Err(Refusal::Invalid)), "{path:?}");
+    }
+}
+
+#[test]
+fn damage_is_refused_and_not_taken_for_a_torn_write() {
+    let mut group = Group::new(1);
+    group.write_a_file();
+    let crashed = group.crash();
+    for (path, offset, error) in [
+        (".replica/journal/0", 3 * 4096 + 40, DiskError::Damaged("the journal")),
+        (".replica/journal/0", 3 * 4096, DiskError::Damaged("the journal")),
+        (".replica/checkpoint", 20, DiskError::Damaged("the checkpoint")),
+        (".replica/checkpoint", 11, DiskError::Newer),
+    ] {
+        let disk = crashed.fork();
+        disk.poke(path, offset, &[0xee]).unwrap();
+        assert_eq!(open(&disk, 0, 1).err(), Some(error), "{path} at {offset}");
+    }
+    let foreign = SimDisk::new(1);
+    foreign.put_file("pool.toml", b"").unwrap();
+    assert_eq!(open(&foreign, 0, 1).err(), Some(DiskError::Foreign("pool.toml".to_owned())));
+}
+
+#[test]
+fn no_malformed_message_ends_a_store() {
+    let (mut rng, mut delivered) = (Rng::new(1), 0);
+    for _ in 0..100 {
+        let mut group = Group::new(3);
+        group.write_a_file();
+        for _ in 0..100 {
+            let (seat, mut bytes) = group.said[rng.index(group.said.len())].clone();
+            for _ in 0..=rng.below(2) {
+                let at = rng.index(bytes.len());
+                bytes[at] = [0, 1, 0x7f, bytes[at] ^ 1, bytes[at].wrapping_add(3)][rng.index(5)];
+            }
+            if let Ok(envelope) = postcard::from_bytes::<Envelope>(&bytes) {
+                group.give(seat, Input::Peer(envelope));
+                group.tick(1);
+                delivered += 1;
+            }
+        }
+    }
+    assert!(delivered > 5000, "only {delivered} messages decoded");
+}
