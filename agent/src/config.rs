@@ -30,7 +30,7 @@ pub const PRIORITY_MAX: u32 = 1_000_000;
 pub struct NodeConfig {
     /// Name of the node, unique in the cluster. Keep it for the life of the pool.
     pub node: Name,
-    /// Absolute path of the pool's directory on this node, or `rados://[USER@]CEPH_POOL/NAME`.
+    /// Absolute path of the pool's directory on this node, `rados://[USER@]CEPH_POOL/NAME`, or `replicated://HOST:PORT,…`.
     pub pool: PathBuf,
     /// List of lockd addresses, each `HOST:PORT` or `unix:/PATH`. At least one is required, unless
     /// `[etcd]` is set. Without `[tls]`, only loopback addresses and unix sockets are allowed.
@@ -146,7 +146,7 @@ pub struct NodeConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
     /// Tables `[fence.NODE]`, the same on every node, that let the server power a lost node off. Each has the key `agent`, such as
-    /// `"fence_ipmilan"`, and that program's parameters. A RADOS pool needs none.
+    /// `"fence_ipmilan"`, and that program's parameters. RADOS and replicated pools need none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fence: BTreeMap<Name, FenceConfig>,
 }
@@ -358,7 +358,8 @@ impl NodeConfig {
         {
             let text = path.to_str().ok_or_else(|| format!("{key} must be UTF-8"))?;
             // The driver checks the rest of an address.
-            let is_address = key == "pool" && text.starts_with("rados:");
+            let is_address =
+                key == "pool" && ["rados:", "replicated:"].iter().any(|scheme| text.starts_with(scheme));
             if !(path.is_absolute() || is_address) || text.len() > PATH_BYTES_MAX {
                 return Err(format!("{key} must be an absolute path of at most {PATH_BYTES_MAX} bytes"));
             }

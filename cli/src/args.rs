@@ -8,6 +8,7 @@ mod lockd;
 mod node;
 mod schedule;
 mod snapshot;
+mod store;
 mod volume;
 
 use std::ffi::OsString;
@@ -25,6 +26,7 @@ pub(crate) use self::lockd::{Lockd, LockdAction, LockdUse, Whom};
 pub(crate) use self::node::{Node, Priority};
 pub(crate) use self::schedule::Schedule;
 pub(crate) use self::snapshot::Snapshot;
+pub(crate) use self::store::{Store, StoreAction};
 pub(crate) use self::volume::{Layout, NewSize, Volume, VolumeCreate};
 use crate::failure::{Code, Failure};
 use crate::hosts::{self, Hosts};
@@ -80,6 +82,10 @@ pub(crate) enum Command {
     /// lockd is the replicated lock service that elects the server. The subcommands need no agent, and can be
     /// repeated after an interruption.
     Lockd(Lockd),
+    /// Manage the replicas of a replicated pool, or run one with --config.
+    ///
+    /// A store keeps one replica of the pool on a local disk. The subcommands need no agent.
+    Store(Store),
     /// Run a node's agent, which starts and supervises the node's server and exporter.
     Agent(Daemon),
     /// Show or move the active server.
@@ -202,7 +208,7 @@ pub(crate) enum Command {
     Node(Node),
     /// List and create lockspaces, and migrate them between lockd groups.
     Lockspace(crate::commands::lockspace::Lockspaces),
-    /// Manage pools, the directories that hold volumes and snapshots.
+    /// Manage pools, which hold volumes and snapshots.
     #[command(subcommand)]
     Pool(Pool),
     /// Create a certificate authority, and create and revoke TLS certificates.
@@ -245,7 +251,7 @@ pub(crate) enum Command {
     ///
     /// Stop the agents on all nodes first. Exits with status 1 if the pool is damaged.
     Check {
-        /// The pool's directory, or its rados:// address.
+        /// The pool's directory, or its rados:// or replicated:// address.
         #[arg(long)]
         pool: PathBuf,
         /// Remove files that nothing refers to. Nothing is removed if the pool is damaged.
@@ -260,7 +266,7 @@ pub(crate) enum Command {
     /// Stop the agents on all nodes first. Writes VOL.raw and VOL@SNAP.raw, and reports each as exact, as a best
     /// effort, or as lost. The pool is not changed, and no file is overwritten.
     Salvage {
-        /// The pool's directory, or its rados:// address.
+        /// The pool's directory, or its rados:// or replicated:// address.
         #[arg(long)]
         pool: PathBuf,
         /// Directory for the images; created if needed.
@@ -282,6 +288,10 @@ pub(crate) struct Up {
     /// created if needed, and remembered for later runs.
     #[arg(long)]
     pub(crate) pool: Option<PathBuf>,
+    /// Keep the volumes in a replicated pool, with three replicas if there are three nodes or more, and otherwise one. This is
+    /// remembered for later runs.
+    #[arg(long, conflicts_with = "pool")]
+    pub(crate) replicated: bool,
 }
 
 /// Where `csnap up` listens for NBD over TCP, if anywhere.
@@ -310,13 +320,13 @@ pub(crate) struct Daemon {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Pool {
-    /// Create a pool in an empty directory, or in Ceph.
+    /// Create a pool in an empty directory, in Ceph, or on new stores.
     ///
     /// `csnap up` creates its own pool.
     Create {
-        /// The directory, which every node that uses the pool must mount; or `rados://[USER@]CEPH_POOL/NAME`.
+        /// The directory, which every node that uses the pool must mount; `rados://[USER@]CEPH_POOL/NAME`; or `replicated://HOST:PORT,…`.
         path: PathBuf,
-        /// Allow several hosts to use the pool. All I/O then bypasses the page cache. A RADOS pool is always shared.
+        /// Allow several hosts to use the pool. All I/O then bypasses the page cache. RADOS and replicated pools are always shared.
         #[arg(long)]
         shared: bool,
         /// Succeed without a change if the directory holds a pool.
@@ -328,7 +338,7 @@ pub(crate) enum Pool {
     /// Prints one row for each property that csnap uses: works; missing, and what csnap does instead; or fatal, and the cure.
     /// Exits with status 1 if a row is fatal. The tests use temporary files, and may run on a pool that is in use.
     Probe {
-        /// An existing directory, a pool, or a rados:// address.
+        /// An existing directory, a pool, or a rados:// or replicated:// address.
         path: PathBuf,
     },
     /// Enable the features of this release in the running pool.
@@ -423,6 +433,12 @@ fn check(cli: Cli) -> Result<Cli, clap::Error> {
         && let Err(what) = lockd.usage()
     {
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, what));
+    }
+    if matches!(&cli.command, Command::Store(store) if store.action.is_some() && store.daemon().is_some()) {
+        return Err(clap::Error::raw(
+            ErrorKind::ArgumentConflict,
+            "csnap store takes --config or a command, not both",
+        ));
     }
     if let Command::Attach(attach) = &cli.command
         && let Err(what) = attach.usage()

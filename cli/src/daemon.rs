@@ -14,7 +14,8 @@ use csnap_nbd_export::{ExportConfig, LocalAccess};
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, ToAgent};
 use csnap_server::shell::{FenceAgent, ServerAccess, ServerConfig};
 use csnap_storage::posix::Backend;
-use csnap_transport::Account;
+use csnap_store::shell::StoreConfig;
+use csnap_transport::{Account, Tls};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -99,6 +100,15 @@ pub(crate) fn lockd(daemon: &Daemon) -> anyhow::Result<()> {
     block_on(async { csnap_lockd::shell::run(config, ready_until(shutdown()?)).await })
 }
 
+/// `csnap store --config`
+pub(crate) fn store(store: &crate::args::Store) -> anyhow::Result<()> {
+    let daemon = store.daemon().context("csnap store needs a command or --config FILE")?;
+    // As for the exporter: the kernel may need this process in order to free memory.
+    let _ = rustix::process::configure_io_flusher_behavior(true);
+    let config = StoreConfig::parse(&read(&daemon)?.0, &daemon.config)?;
+    block_on(async { csnap_store::shell::run(config, ready_until(shutdown()?)).await })
+}
+
 /// `csnap export`
 pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
     // A device of this machine may lie on a volume of ours: then the kernel frees memory by writing to us, and must not have us wait
@@ -148,7 +158,12 @@ fn run_exporter(config: NodeConfig, takes_over: bool) -> anyhow::Result<()> {
 /// What every daemon of a node does first, while it has one thread.
 fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
     let (text, hosts) = read(daemon)?;
-    Ok((NodeConfig::parse(&text, &daemon.config)?, hosts))
+    let config = NodeConfig::parse(&text, &daemon.config)?;
+    let tls = config.tls.clone();
+    csnap_storage::replicated::use_tls(move || {
+        Tls::load(&tls?).inspect_err(|why| tracing::error!("{why}")).ok()
+    });
+    Ok((config, hosts))
 }
 
 /// The configuration with numeric addresses, and the host names that were in it.

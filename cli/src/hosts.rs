@@ -14,7 +14,7 @@ use toml::Spanned;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hosts(BTreeMap<String, IpAddr>);
 
-/// The keys of `agent.toml` and `lockd.toml` that hold addresses.
+/// The keys of `agent.toml`, `lockd.toml` and `store.toml` that hold addresses.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Addresses {
@@ -26,6 +26,7 @@ struct Addresses {
     listen: Vec<Spanned<String>>,
     peers: Vec<Spanned<String>>,
     endpoints: Vec<Spanned<String>>,
+    replicas: BTreeMap<String, Spanned<String>>,
     etcd: Option<Box<Addresses>>,
 }
 
@@ -37,7 +38,8 @@ impl Hosts {
             .into_iter()
             .flatten();
         let lists = [found.lockd, found.listen, found.peers, found.etcd.unwrap_or_default().endpoints];
-        let mut values: Vec<_> = single.chain(lists.into_iter().flatten()).collect();
+        let mut values: Vec<_> =
+            single.chain(lists.into_iter().flatten()).chain(found.replicas.into_values()).collect();
         values.sort_by_key(|value| std::cmp::Reverse(value.span().start));
         let mut resolved = text.to_owned();
         for value in values {

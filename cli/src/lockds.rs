@@ -81,7 +81,7 @@ fn addresses(dir: &Path, given: &At) -> anyhow::Result<Vec<Address>> {
 }
 
 /// The certificate that the environment names; or else the operator's of an installed node, if this user may read its key.
-fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
+pub(crate) fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
     match std::env::var_os(TLS_VARIABLE).map(PathBuf::from) {
         Some(path) => {
             load_tls(&path).map(Some).with_context(|| format!("{} ({TLS_VARIABLE})", path.display()))

@@ -24,6 +24,7 @@ mod pool;
 #[cfg(test)]
 mod reference;
 mod size;
+mod stores;
 mod supervisor;
 mod up;
 
@@ -47,6 +48,9 @@ fn main() -> ExitCode {
     };
     let dir = cli.dir();
     let result = match cli.command {
+        Command::Store(store) if store.action.is_none() => {
+            daemon::store(&store).inspect_err(|error| daemon::tell_up("", error))
+        }
         Command::Up(up) => up::run(&dir, up),
         Command::Cluster(Cluster::Supervise { root }) => cluster::supervise(&root),
         Command::Health => match commands::block_on(monitor::health::run(&dir, cli.json)) {

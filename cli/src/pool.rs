@@ -5,16 +5,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{ChunkSize, Feature, PoolId};
-use csnap_server::term::{Pool, PoolToml, create_pool};
-use csnap_storage::pool::{PoolStorage, is_directory};
+use csnap_server::term::{Pool, PoolError, PoolToml, create_pool, names, open_pool};
+use csnap_storage::pool::{Location, PoolStorage, is_directory};
 use csnap_storage::posix::probe::{self, Report};
 use csnap_storage::posix::{Backend, PosixOptions, directory};
-use csnap_storage::rados::{self, Address, RadosStorage};
+use csnap_storage::rados::{self, RadosStorage};
+use csnap_storage::replicated::ReplicatedStorage;
 
 use crate::agents;
 use crate::args::Layout;
 use crate::failure::fail;
 use crate::operator::draw;
+use crate::stores::Stores;
 
 /// Smallest unit of I/O past the page cache, bytes.
 const SECTOR_BYTES: u64 = 512;
@@ -25,11 +27,13 @@ pub(crate) async fn open(path: &Path) -> anyhow::Result<Pool<PoolStorage>> {
     opened.with_context(|| format!("pool {}", path.display()))
 }
 
-/// Refuses a `rados://` address that is malformed, or that this host has no library for.
+/// Refuses an address that is malformed, or that this host has no library for.
 pub(crate) fn check_address(path: &Path) -> anyhow::Result<()> {
-    match Address::of(path).map(|address| address.and_then(|_| rados::load_library())) {
-        Some(Err(why)) => fail!(Invalid, "pool {}: {why}", path.display()),
-        _ => Ok(()),
+    match Location::of(path)
+        .and_then(|at| if matches!(at, Location::Rados(_)) { rados::load_library() } else { Ok(()) })
+    {
+        Err(why) => fail!(Invalid, "pool {}: {why}", path.display()),
+        Ok(()) => Ok(()),
     }
 }
 
@@ -44,9 +48,14 @@ pub(crate) fn contains(pool: &Path, file: &Path) -> anyhow::Result<bool> {
     Ok(is_directory(pool) && directory::contains(pool, file)?)
 }
 
-/// Opens the storage at `path` for a new pool. A directory is created, closed to other users. RADOS is always shared.
+fn is_replica(path: &Path) -> bool {
+    is_directory(path) && directory::exists(&path.join(csnap_store::state::PRIVATE))
+}
+
+/// Opens the storage at `path` for a new pool. A directory is created, closed to other users.
 pub(crate) async fn open_for_creation(path: &Path, shared: bool) -> anyhow::Result<PoolStorage> {
     check_address(path)?;
+    ensure!(!is_replica(path), "this is a store's replica; use its pool as replicated://HOST:PORT");
     if is_directory(path) {
         directory::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     }
@@ -73,6 +82,21 @@ pub(crate) async fn create(
     ))
 }
 
+/// Creates the pool, goes on with one that was begun, or sees that the one there is one that this version can use.
+pub(crate) async fn create_unless_present(path: &Path) -> anyhow::Result<()> {
+    let made = async {
+        let storage = open_for_creation(path, false).await?;
+        if matches!(open_pool(&storage).await, Err(PoolError::NotAPool | PoolError::HalfMade)) {
+            match create(&storage, path, false).await {
+                Err(error) if error.downcast_ref() != Some(&PoolError::Exists) => return Err(error),
+                _ => {}
+            }
+        }
+        anyhow::Ok(open_pool(&storage).await?)
+    };
+    made.await.map(drop).with_context(|| format!("pool {}", path.display()))
+}
+
 /// Refuses a value of `--pool` that names nothing.
 pub(crate) fn expect_location(path: &Path) -> anyhow::Result<()> {
     ensure!(
@@ -80,25 +104,43 @@ pub(crate) fn expect_location(path: &Path) -> anyhow::Result<()> {
         "{} is not a directory; --pool names the directory of a pool",
         path.display()
     );
+    ensure!(
+        !is_replica(path) || directory::exists(&path.join(names::HEADS)),
+        "{} is the replica of a store that runs or has crashed; it can be read once that store has stopped on SIGTERM",
+        path.display()
+    );
     check_address(path)
 }
 
 /// In a directory, the lock of the server's gate tells the same.
 pub(crate) async fn expect_unused(storage: &PoolStorage, path: &Path) -> anyhow::Result<()> {
-    if let PoolStorage::Rados(storage) = storage
-        && storage.has_servers().await?
-    {
+    let is_used = match (storage, Stores::of_pool(path)) {
+        (PoolStorage::Rados(storage), _) => storage.has_servers().await?,
+        // This process is one of the clients.
+        (_, Some(stores)) => stores.survey().await.0.is_ok_and(|view| view.clients > 1),
+        _ => false,
+    };
+    if is_used {
         fail!(Busy, "pool {} is in use; stop the agents on all nodes first", path.display());
     }
     Ok(())
 }
 
-/// Tests the file system of the directory `path`, or the Ceph pool at that address.
+/// Tests the file system of the directory `path`, or the storage at that address.
 pub(crate) async fn probe(path: &Path, shared: bool) -> anyhow::Result<Report> {
     check_address(path)?;
-    let probed = match Address::of(path).and_then(Result::ok) {
-        Some(address) => async { anyhow::Ok(RadosStorage::open(&address, 1).await?.report().await?) }.await,
-        None => probe::probe(path, shared).map_err(Into::into),
+    let probed = match Location::of(path).map_err(anyhow::Error::msg)? {
+        // Each store has tested its own file system.
+        Location::Replicated(address) => {
+            let opened = ReplicatedStorage::open(&address).await;
+            opened
+                .map(|_| Report::of_driver("replicated", Vec::new(), ReplicatedStorage::CAPABILITIES))
+                .map_err(Into::into)
+        }
+        Location::Rados(address) => {
+            async { anyhow::Ok(RadosStorage::open(&address, 1).await?.report().await?) }.await
+        }
+        Location::Directory => probe::probe(path, shared).map_err(Into::into),
     };
     probed.with_context(|| format!("cannot probe {}", path.display()))
 }

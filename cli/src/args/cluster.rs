@@ -10,12 +10,15 @@ use crate::cluster::Host;
 pub(crate) enum Cluster {
     /// Create a cluster's pool, its certificate authority, and one bundle for each host.
     ///
-    /// Run it once, on a host that has the shared file system mounted. The first three hosts run lockd; of fewer, only the first.
+    /// Run it once, on a host that has the shared file system mounted, if there is one. The first three hosts run lockd; of fewer, only the first.
     /// Each bundle holds its host's private keys: copy it there securely, and install it with `csnap cluster install`.
     Init {
         /// The pool's directory, the same on every host; or `rados://[USER@]CEPH_POOL/NAME`. It is created unless it is a shared pool already.
-        #[arg(long, value_name = "PATH")]
-        pool: PathBuf,
+        #[arg(long, value_name = "PATH", required_unless_present = "replicated")]
+        pool: Option<PathBuf>,
+        /// Use no shared storage: the first three hosts each keep a replica of the pool in this directory, on a local disk.
+        #[arg(long, value_name = "DIR", conflicts_with = "pool")]
+        replicated: Option<PathBuf>,
         /// Directory for the authority and the bundles. Keep it private, and keep it for `cluster add` and `cert`.
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
@@ -25,7 +28,7 @@ pub(crate) enum Cluster {
     },
     /// Create the bundle for one more host.
     ///
-    /// The host runs an agent and no lockd. The other hosts need no change.
+    /// The host runs an agent, and no lockd or store. The other hosts need no change.
     Add {
         /// The host's node name, and its IP address or host name.
         #[arg(value_name = "NAME=ADDRESS")]
@@ -53,7 +56,7 @@ pub(crate) enum Cluster {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Config {
-    /// Check an agent.toml, lockd.toml or operator.toml without starting anything.
+    /// Check an agent.toml, lockd.toml, store.toml or operator.toml without starting anything.
     ///
     /// Checks keys and values, resolves host names, users and groups, and loads the certificates.
     Check {

@@ -3,8 +3,8 @@
 use std::fs::Permissions;
 use std::io::Write;
 use std::net::TcpListener;
-use std::os::unix::fs::{PermissionsExt, fchown};
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use csnap_agent::NodeConfig;
@@ -16,11 +16,12 @@ use serde_json::json;
 use toml::Value;
 
 use super::services::{Manager, NBD_GROUP};
-use super::{Bundle, Host, LOCKD_PORT, PEER_PORT, SERVER_PORT};
+use super::{Bundle, Host, LOCKD_PORT, PEER_PORT, SERVER_PORT, STORE_PORT};
 use crate::commands::config;
 use crate::failure::fail;
 use crate::hosts::{self, Hosts};
 use crate::installed::Installed;
+use crate::stores::Stores;
 use crate::{output, pool};
 
 /// Modes of the files. They belong to the installing user, and to the group of the daemons.
@@ -38,14 +39,28 @@ pub(super) async fn run(json: bool, bundle: &Path, root: Option<&Path>) -> anyho
     }
     let manager = Manager::choose(root)?;
     let layout = Installed::under(manager.root());
-    let files = files(&bundle, &layout, matches!(manager, Manager::Systemd))?;
+    let files = files(&bundle, manager.root(), matches!(manager, Manager::Systemd))?;
     check_host(&bundle, &layout)?;
     let pool = Path::new(&bundle.cluster.pool);
-    let is_unused = check_pool(pool, &bundle.cluster.pool_id).await?;
+    let is_unused = bundle.cluster.replica_dir.is_none() && check_pool(pool, &bundle.cluster.pool_id).await?;
+    let replica = bundle
+        .cluster
+        .replica_dir
+        .as_deref()
+        .filter(|_| bundle.lockd.is_some())
+        .map(|dir| under(manager.root(), dir));
+    replica.as_deref().map_or(Ok(()), check_replica_dir)?;
 
     let account = manager.account()?;
     if let Some((uid, gid)) = account.filter(|_| is_directory(pool)) {
         give_pool(pool, is_unused, uid, gid)?;
+    }
+    if let Some(dir) = &replica {
+        let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        made.and_then(|()| {
+            account.map_or(Ok(()), |(uid, gid)| std::os::unix::fs::chown(dir, Some(uid), Some(gid)))
+        })
+        .with_context(|| format!("cannot create {}", dir.display()))?;
     }
     std::fs::create_dir_all(&layout.config)
         .with_context(|| format!("cannot create {}", layout.config.display()))?;
@@ -55,11 +70,17 @@ pub(super) async fn run(json: bool, bundle: &Path, root: Option<&Path>) -> anyho
         write_unless_present(&path, text, *mode, account.map(|(_, gid)| gid))
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let daemons = if bundle.lockd.is_some() { &["lockd", "agent"][..] } else { &["agent"] };
+    let daemons =
+        &["store", "lockd", "agent"][usize::from(replica.is_none()) + usize::from(bundle.lockd.is_none())..];
     for daemon in daemons {
         config::check(&layout.config.join(format!("{daemon}.toml")))?;
     }
-    let how = manager.start(daemons, &bundle.cluster.pool).await?;
+    let mount =
+        replica.as_deref().map(|dir| ("store", dir)).or(is_directory(pool).then_some(("agent", pool)));
+    let how = manager.start(daemons, mount).await?;
+    if replica.is_some() {
+        found_pool(pool, &layout).await?;
+    }
     let (node, [config, run]) =
         (&bundle.host.name, [&layout.config, &layout.run].map(|dir| dir.to_string_lossy()));
     if json {
@@ -68,8 +89,31 @@ pub(super) async fn run(json: bool, bundle: &Path, root: Option<&Path>) -> anyho
     let dir = root.map(|_| format!(" --dir {}", output::quoted(&run))).unwrap_or_default();
     output::print(&format!(
         "installed {node} in {config}, and started {} {how}\nonce every host is installed, run: csnap{dir} health\n",
-        daemons.join(" and ")
+        daemons.join(" and ").replacen(" and ", ", ", daemons.len().saturating_sub(2))
     ))
+}
+
+fn under(root: &Path, dir: &str) -> PathBuf {
+    root.join(dir.trim_start_matches('/'))
+}
+
+/// The directory must be new, empty, or a replica already.
+fn check_replica_dir(dir: &Path) -> anyhow::Result<()> {
+    let names: Vec<_> =
+        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name()).collect();
+    if names.iter().any(|name| name != "lost+found")
+        && names.iter().all(|name| name != csnap_store::state::PRIVATE)
+    {
+        fail!(Exists, "{} is not empty; a replica needs a directory of its own", dir.display());
+    }
+    Ok(())
+}
+
+/// The host whose store is the last to start creates the pool.
+async fn found_pool(pool: &Path, layout: &Installed) -> anyhow::Result<()> {
+    crate::stores::use_certificate_under(&layout.run);
+    let Some(stores) = Stores::of_pool(pool) else { return Ok(()) };
+    if stores.all_answer().await { pool::create_unless_present(pool).await } else { Ok(()) }
 }
 
 /// Refuses another host's bundle, and a host that is a node already, unless by this bundle.
@@ -138,7 +182,8 @@ fn give_pool(pool: &Path, is_unused: bool, uid: u32, gid: u32) -> anyhow::Result
 }
 
 /// Fails if the daemons would refuse the configuration.
-fn files(bundle: &Bundle, layout: &Installed, has_nbd_group: bool) -> anyhow::Result<Vec<File>> {
+fn files(bundle: &Bundle, root: &Path, has_nbd_group: bool) -> anyhow::Result<Vec<File>> {
+    let layout = &Installed::under(root);
     let (host, name) = (&bundle.host, &bundle.host.name);
     let path = |dir: &Path, name: &str| Value::from(dir.join(name).to_string_lossy().as_ref());
     let at = |port| Value::from(host.at(port));
@@ -195,6 +240,20 @@ fn files(bundle: &Bundle, layout: &Installed, has_nbd_group: bool) -> anyhow::Re
             ("peers", lockds(PEER_PORT)),
         ];
         files.push(("lockd.toml".to_owned(), config("lockd", &lockd), PUBLIC));
+        if let Some(dir) = &bundle.cluster.replica_dir {
+            let replicas: toml::Table = bundle
+                .cluster
+                .lockds
+                .iter()
+                .map(|host| (host.name.to_string(), host.at(STORE_PORT).into()))
+                .collect();
+            let store = [
+                ("node", name.as_str().into()),
+                ("dir", under(root, dir).to_string_lossy().as_ref().into()),
+                ("replicas", replicas.into()),
+            ];
+            files.push(("store.toml".to_owned(), config("node", &store), PUBLIC));
+        }
     }
     files.extend([
         (

@@ -18,13 +18,17 @@ use crate::args::Cluster;
 const LOCKD_PORT: u16 = 7000;
 const SERVER_PORT: u16 = 7001;
 const PEER_PORT: u16 = 7002;
+const STORE_PORT: u16 = 7003;
 
 /// Of bundles and `cluster.toml`.
 const FORMAT: u32 = 1;
 
 pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Result<()> {
     match command {
-        Cluster::Init { pool, out, hosts } => plan::init(json, &pool, &out, hosts).await,
+        Cluster::Init { pool, replicated, out, hosts } => {
+            let is_replicated = replicated.is_some();
+            plan::init(json, &pool.or(replicated).unwrap_or_default(), is_replicated, &out, hosts).await
+        }
         Cluster::Add { host, out } => plan::add(json, &out.map_or_else(|| plan::find(dir), Ok)?, host),
         Cluster::Install { bundle, root } => install::run(json, &bundle, root.as_deref()).await,
         Cluster::Supervise { .. } => anyhow::bail!("a daemon is not a command"),
@@ -107,8 +111,12 @@ impl From<Host> for String {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Shared {
     pool: String,
+    /// Empty for a replicated pool, which is created only once its stores run.
     pool_id: String,
     lockds: Vec<Host>,
+    /// The directory of a replica, on each of the hosts that run lockd.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replica_dir: Option<String>,
 }
 
 /// Everything that one host needs, as a TOML file.

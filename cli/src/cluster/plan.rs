@@ -27,7 +27,20 @@ struct Plan {
     cluster: Shared,
 }
 
-pub(super) async fn init(json: bool, pool: &Path, out: &Path, hosts: Vec<Host>) -> anyhow::Result<()> {
+/// `pool` is a location, or else the directory of each replica.
+pub(super) async fn init(
+    json: bool,
+    pool: &Path,
+    is_replicated: bool,
+    out: &Path,
+    hosts: Vec<Host>,
+) -> anyhow::Result<()> {
+    if is_replicated && (hosts.len() < LOCKDS || !pool.is_absolute()) {
+        fail!(
+            Invalid,
+            "--replicated needs at least {LOCKDS} hosts, and the absolute path of a directory on them"
+        );
+    }
     hosts.iter().enumerate().try_for_each(|(nth, host)| check_new(&hosts[..nth], host))?;
     let pool = pool::absolute(pool)?;
     let Some(pool_text) = pool.to_str().filter(|text| !text.contains(char::is_control)) else {
@@ -51,11 +64,18 @@ pub(super) async fn init(json: bool, pool: &Path, out: &Path, hosts: Vec<Host>) 
         .mode(0o700)
         .create(out)
         .with_context(|| format!("cannot create {}", out.display()))?;
-    let pool_id = shared_pool(&pool).await.inspect_err(|_| drop(is_new.then(|| std::fs::remove_dir(out))))?;
-
     let lockds = hosts[..if hosts.len() >= LOCKDS { LOCKDS } else { 1 }].to_vec();
-    let plan =
-        Plan { format: FORMAT, hosts, cluster: Shared { pool: pool_text.to_owned(), pool_id, lockds } };
+    let cluster = if is_replicated {
+        let pool = csnap_storage::replicated::Address::location(
+            lockds.iter().map(|host| host.at(super::STORE_PORT)),
+        );
+        Shared { pool, pool_id: String::new(), lockds, replica_dir: Some(pool_text.to_owned()) }
+    } else {
+        let pool_id =
+            shared_pool(&pool).await.inspect_err(|_| drop(is_new.then(|| std::fs::remove_dir(out))))?;
+        Shared { pool: pool_text.to_owned(), pool_id, lockds, replica_dir: None }
+    };
+    let plan = Plan { format: FORMAT, hosts, cluster };
     cert::create_authority(out, &"csnap".parse()?, cert::AUTHORITY_DAYS)?;
     let bundles = plan
         .hosts

@@ -24,7 +24,8 @@ pub(super) const NBD_GROUP: &str = "csnap-nbd";
 
 /// The package's own files, for a binary that was installed without the package.
 const SYSUSERS: &str = include_str!("../../../packaging/csnap.sysusers");
-const UNITS: [(&str, &str); 2] = [
+const UNITS: [(&str, &str); 3] = [
+    ("csnap-store.service", include_str!("../../../packaging/csnap-store.service")),
     ("csnap-lockd.service", include_str!("../../../packaging/csnap-lockd.service")),
     ("csnap-agent.service", include_str!("../../../packaging/csnap-agent.service")),
 ];
@@ -73,16 +74,20 @@ impl Manager {
         account.uid().and_then(|uid| Ok(Some((uid, account.gid()?)))).map_err(anyhow::Error::msg)
     }
 
-    /// Starts those that do not run yet, and says how.
-    pub(super) async fn start(&self, daemons: &[&str], pool: &str) -> anyhow::Result<String> {
+    /// Starts those that do not run yet, and says how. `mount` is a daemon and the directory that it must wait for.
+    pub(super) async fn start(
+        &self,
+        daemons: &[&str],
+        mount: Option<(&str, &Path)>,
+    ) -> anyhow::Result<String> {
         match self {
-            Self::Systemd => start_units(daemons, pool).map(|()| "with systemd".to_owned()),
+            Self::Systemd => start_units(daemons, mount).map(|()| "with systemd".to_owned()),
             Self::Supervisor(root) => start_supervisor(root).await,
         }
     }
 }
 
-fn start_units(daemons: &[&str], pool: &str) -> anyhow::Result<()> {
+fn start_units(daemons: &[&str], mount: Option<(&str, &Path)>) -> anyhow::Result<()> {
     let dir = Path::new("/etc/systemd/system");
     let quoted =
         |text: &str| format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%"));
@@ -95,12 +100,12 @@ fn start_units(daemons: &[&str], pool: &str) -> anyhow::Result<()> {
             None,
         )?;
     }
-    if csnap_storage::pool::is_directory(pool.as_ref()) {
-        let drop_ins = dir.join("csnap-agent.service.d");
+    if let Some((daemon, needed)) = mount {
+        let drop_ins = dir.join(format!("csnap-{daemon}.service.d"));
         std::fs::create_dir_all(&drop_ins)?;
         write_unless_present(
             &drop_ins.join("pool.conf"),
-            &format!("[Unit]\nRequiresMountsFor={}\n", quoted(pool)),
+            &format!("[Unit]\nRequiresMountsFor={}\n", quoted(&needed.to_string_lossy())),
             0o644,
             None,
         )?;
@@ -147,7 +152,11 @@ async fn start_supervisor(root: &Path) -> anyhow::Result<String> {
     loop {
         let lockd_listens = !layout.config.join("lockd.toml").exists()
             || lockds::read(&layout.state.join("lockd/address")).is_some();
-        if lockd_listens && agents::status(&layout.run.join("agent.sock")).await.is_ok() {
+        let store = lockds::read(&layout.config.join("store.toml"))
+            .map(|text| store_address(&text, &layout.config))
+            .transpose()?;
+        let store_listens = store.is_none_or(|address| std::net::TcpStream::connect(address).is_ok());
+        if lockd_listens && store_listens && agents::status(&layout.run.join("agent.sock")).await.is_ok() {
             return Ok(format!("in the background, until the next reboot or kill $(cat {pid_file})"));
         }
         if Instant::now() > until {
@@ -159,6 +168,11 @@ async fn start_supervisor(root: &Path) -> anyhow::Result<String> {
         }
         sleep(Duration::from_millis(20)).await;
     }
+}
+
+fn store_address(text: &str, file: &Path) -> anyhow::Result<std::net::SocketAddr> {
+    Ok(csnap_store::shell::StoreConfig::parse(&crate::hosts::Hosts::default().resolve_in(text, file)?, file)?
+        .address())
 }
 
 /// Keeps the daemons running until SIGTERM, as `csnap up` does.
@@ -181,12 +195,12 @@ pub(crate) fn supervise(root: &Path) -> anyhow::Result<()> {
                     .then(|| Supervised::start(Program { name: daemon.to_owned(), daemon, config, log })),
             )
         };
-        let (lockd, agent) = (start("lockd"), start("agent"));
+        let (store, lockd, agent) = (start("store"), start("lockd"), start("agent"));
         shutdown.await;
         let _ =
             agents::ask(&layout.run.join("agent.sock"), ToAgent::StopExporter, up::EXPORTERS_WITHIN).await;
         up::stop_all(agent).await;
-        up::stop_all(lockd).await;
+        up::stop_all(lockd.into_iter().chain(store).collect()).await;
         Ok(())
     })
 }

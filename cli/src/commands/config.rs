@@ -38,15 +38,18 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<&'static str> {
     let text = read(file)?;
     let has_key =
         |key: &str| text.lines().any(|line| line.split_once('=').is_some_and(|(name, _)| name.trim() == key));
+    let is_store = has_key("replicas") || text.contains("[replicas]") || file.ends_with("store.toml");
     let is_lockd = (has_key("listen") || has_key("dir")) && !has_key("pool");
     if let Ok(OnlyTls { tls }) = toml::from_str(&text) {
         return check_certificate(Some(&tls), |_| true)
             .map(|()| "commands")
             .with_context(|| file.display().to_string());
     }
-    let checked = Hosts::default()
-        .resolve_in(&text, file)
-        .and_then(|text| if is_lockd { check_lockd(&text, file) } else { check_agent(&text, file) });
+    let checked = Hosts::default().resolve_in(&text, file).and_then(|text| match () {
+        () if is_store => check_store(&text, file),
+        () if is_lockd => check_lockd(&text, file),
+        () => check_agent(&text, file),
+    });
     checked.map_err(|error| Failure(Code::Invalid, output::one_line(&error)).into())
 }
 
@@ -66,6 +69,13 @@ fn check_lockd(text: &str, file: &Path) -> anyhow::Result<&'static str> {
     check_certificate(config.tls.as_ref(), |own| own.role == Role::Lockd)
         .with_context(|| format!("{}: [tls]", file.display()))?;
     Ok("lockd")
+}
+
+fn check_store(text: &str, file: &Path) -> anyhow::Result<&'static str> {
+    let config = csnap_store::shell::StoreConfig::parse(text, file)?;
+    check_certificate(config.tls.as_ref(), |own| own.role == Role::Node && own.name == config.node)
+        .with_context(|| format!("{}: [tls]", file.display()))?;
+    Ok("store")
 }
 
 fn check_agent(text: &str, file: &Path) -> anyhow::Result<&'static str> {

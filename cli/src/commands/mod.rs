@@ -41,11 +41,21 @@ use anyhow::{Context, bail};
 use serde_json::json;
 
 use crate::args::{Command, Config, LockdUse, ServerUse};
-use crate::{cluster, device, monitor, output};
+use crate::{cluster, device, monitor, output, stores};
 
 /// Runs a command other than `up` and the daemons.
 pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<()> {
-    block_on(dispatch(dir, json, command))
+    // An installation brings its own certificate.
+    if !matches!(command, Command::Cluster(crate::args::Cluster::Install { .. })) {
+        stores::use_certificate_under(dir);
+    }
+    let shows_stores = matches!(command, Command::Top | Command::Status { .. } | Command::Store(_));
+    block_on(async {
+        tokio::select! {
+            result = Box::pin(dispatch(dir, json, command)) => result,
+            never = stores::explain_wait(dir), if !shows_stores => match never {},
+        }
+    })
 }
 
 /// Until it is done, or Ctrl-C.
@@ -93,6 +103,9 @@ async fn dispatch(dir: &Path, json: bool, command: Command) -> anyhow::Result<()
             Ok(LockdUse::Action(action)) => lockd::run(dir, json, action).await,
             Ok(LockdUse::Daemon(_)) | Err(_) => bail!("csnap lockd needs a command"),
         },
+        Command::Store(store) => {
+            stores::commands::run(dir, json, store.action.context("a daemon is not a command")?).await
+        }
         Command::Status { watch } => status::run(dir, json, watch).await,
         Command::Check { pool, repair, data } => check::run(&pool, json, repair, data).await,
         Command::Salvage { pool, to } => salvage::run(&pool, &to, json).await,

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::{lockd, volume};
 use crate::operator::{Session, unexpected};
+use crate::stores::{Stores, Survey};
 use crate::{agents, group, lockds, output, size};
 
 /// A server that serves answers within this; status does not wait for one that is being replaced.
@@ -29,6 +30,8 @@ pub(crate) struct Gathered {
     pub(crate) lockd: Option<LockdInfo>,
     /// What the lockds that are found say themselves.
     pub(crate) lockds: Option<group::Gathered>,
+    /// Of a replicated pool.
+    pub(crate) stores: Option<Survey>,
     /// Every node that is up or has a directory; none: down.
     pub(crate) nodes: BTreeMap<Name, Option<NodeInfo>>,
     /// The agents that answered, with their sockets.
@@ -46,9 +49,10 @@ pub(crate) struct Gathered {
 
 pub(crate) async fn run(dir: &Path, json: bool, watch: bool) -> anyhow::Result<()> {
     loop {
-        let (mut gathered, lockds) = tokio::join!(gather(dir), ask_lockds(dir));
+        let stores = async { Some(Stores::under(dir)?.survey().await) };
+        let (mut gathered, lockds, stores) = tokio::join!(gather(dir), ask_lockds(dir), stores);
         if let Ok(gathered) = &mut gathered {
-            gathered.lockds = lockds;
+            (gathered.lockds, gathered.stores) = (lockds, stores);
             gathered.ask_server().await;
         }
         let gathered = gathered?;
@@ -123,6 +127,7 @@ pub(crate) async fn gather_from(sockets: Vec<agents::AgentSocket>) -> anyhow::Re
     Ok(Gathered {
         lockd: statuses.iter().find_map(|status| status.lockd.clone()),
         lockds: None,
+        stores: None,
         nodes,
         answered,
         auto: BTreeSet::new(),
@@ -193,6 +198,7 @@ impl Gathered {
             self.volumes.as_ref().map(|volumes| volumes.iter().map(volume::as_json).collect::<Vec<_>>());
         json!({
             "lockd": self.lockd_json(),
+            "stores": self.stores.as_ref().map(Survey::json),
             "nodes": self.nodes_json(),
             "server": self.server_with_times(),
             "pool": pool,
@@ -334,7 +340,7 @@ impl Gathered {
         output::table(&headings, &self.in_order().map(row).collect::<Vec<_>>())
     }
 
-    /// The lines about lockd, the server and the pool.
+    /// The lines about lockd, the stores, the server and the pool.
     pub(crate) fn summary(&self) -> String {
         let lockd = self.lockd_line();
         let pool = match &self.pool {
@@ -356,7 +362,9 @@ impl Gathered {
                 format!("pool    unknown (the server did not answer within {} s)\n", SERVER_WITHIN.as_secs())
             }
         };
-        format!("{lockd}server  {}{pool}", self.server_line())
+        let stores =
+            self.stores.as_ref().map(|stores| format!("stores  {}\n", stores.summary())).unwrap_or_default();
+        format!("{lockd}{stores}server  {}{pool}", self.server_line())
     }
 
     fn text(&self) -> String {

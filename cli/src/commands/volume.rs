@@ -131,7 +131,7 @@ async fn create(dir: &Path, create: &VolumeCreate) -> anyhow::Result<VolumeInfo>
         }
         (Some(origin), _) => {
             if !csnap_storage::pool::is_directory(&pool::path_of(&agents::any(dir).await?.0).await?) {
-                fail!(Invalid, "a RADOS pool cannot adopt an origin; use --from to copy it");
+                fail!(Invalid, "only a pool in a directory can adopt an origin; use --from to copy it");
             }
             let Candidate { path, size_bytes, .. } = Candidate::examine(origin, create.format.is_some())?;
             request_create(dir, create, create.size.unwrap_or(size_bytes), Source::Adopt { path }).await?

@@ -9,12 +9,13 @@ use std::time::Duration;
 use csnap_proto::message::local::NodeInfo;
 use csnap_proto::message::operate::VolumeInfo;
 use csnap_proto::message::policy::ScheduleInfo;
+use csnap_store::message::Role;
 use serde::Serialize;
 use serde_json::json;
 
 use super::{Observation, Site};
 use crate::commands::{lockd, schedule, status};
-use crate::{output, size};
+use crate::{output, size, stores};
 
 /// A cluster without a server gets this long to finish a failover before it counts as down.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(3);
@@ -53,7 +54,8 @@ type Finding = (Severity, String, String);
 type Check = fn(&Observation) -> Vec<Finding>;
 
 /// Scripts and alert rules use these names.
-pub(super) const CHECKS: [(&str, Check); 11] = [
+pub(super) const CHECKS: [(&str, Check); 12] = [
+    ("replicas", replicas),
     ("server", server),
     ("standby", standby),
     ("quorum", quorum),
@@ -68,6 +70,7 @@ pub(super) const CHECKS: [(&str, Check); 11] = [
 ];
 
 pub(crate) async fn run(dir: &Path, json: bool) -> anyhow::Result<ExitCode> {
+    stores::use_certificate_under(dir);
     let problems = match look(dir).await {
         Ok(seen) => problems(&seen),
         Err(error) => vec![Problem {
@@ -97,7 +100,11 @@ async fn look(dir: &Path) -> anyhow::Result<Observation> {
     let (site, until) = (Site::under(dir)?, tokio::time::Instant::now() + FAILOVER_WITHIN);
     loop {
         let seen = site.observe().await?;
-        if seen.cluster.pool.is_some() || seen.local.is_empty() || tokio::time::Instant::now() >= until {
+        let has_stores = seen.cluster.stores.as_ref().is_none_or(|stores| stores.outage().is_none());
+        if (seen.cluster.pool.is_some() && has_stores)
+            || seen.local.is_empty()
+            || tokio::time::Instant::now() >= until
+        {
             return Ok(seen);
         }
         tokio::time::sleep(LOOK_AGAIN).await;
@@ -178,6 +185,41 @@ fn quorum(seen: &Observation) -> Vec<Finding> {
         None if seen.cluster.lockd.is_none() && !seen.local.is_empty() => Some(warning(lost, restore)),
         _ => None,
     })
+}
+
+fn replicas(seen: &Observation) -> Vec<Finding> {
+    let Some(survey) = &seen.cluster.stores else { return Vec::new() };
+    let outage = survey.outage().map(|why| {
+        (Severity::Down, format!("{why}; guests wait"), "start the stores; see csnap store show".to_owned())
+    });
+    let mut found = Vec::from_iter(outage);
+    if (1..3).contains(&survey.members().len()) && seen.cluster.nodes.len() >= 3 {
+        found.push(warning(
+            "with fewer than 3 replicas, the loss of one stops all guests",
+            "add one with csnap store add",
+        ));
+    }
+    for member in survey.members() {
+        let (node, detail) =
+            (&member.node, stores::detail(member).map(|detail| format!(": {detail}")).unwrap_or_default());
+        let cure = match member.role {
+            Role::Away if !detail.is_empty() => Some("free space on its disk, or replace the disk"),
+            Role::Away if survey.outage().is_some() => Some("start its store"),
+            Role::Away => Some("start its store, or run csnap store remove NODE"),
+            Role::Resyncing => Some("wait; csnap store show has the progress"),
+            Role::Leader | Role::Follower => None,
+        };
+        found.extend(cure.map(|cure| {
+            warning(format!("the replica of {node} is {}{detail}", stores::word_for(member.role)), cure)
+        }));
+        if member.replica.as_ref().is_some_and(|replica| replica.lost_blocks > 0) {
+            found.push(warning(
+                format!("the replica of {node} has found blocks that no replica has intact"),
+                "run csnap store scrub",
+            ));
+        }
+    }
+    found
 }
 
 fn nodes(seen: &Observation) -> Vec<Finding> {

@@ -5,12 +5,14 @@ use std::path::Path;
 
 use csnap_nbd_export::meter::Counts;
 use csnap_proto::Name;
+use csnap_store::message::Role;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 
 use super::{LocalNode, Observation, Site, health};
 use crate::commands::{lockd, status};
 use crate::output;
+use crate::stores::{Survey, word_for};
 
 pub(crate) async fn run(dir: &Path) -> anyhow::Result<()> {
     output::print(&text(&Site::under(dir)?.observe().await?)?)
@@ -20,6 +22,7 @@ pub(super) fn text(seen: &Observation) -> anyhow::Result<String> {
     let mut all = Families::default();
     all.add_cluster(seen);
     all.add_pool(seen);
+    seen.cluster.stores.iter().for_each(|stores| all.add_stores(stores));
     all.add_health(seen);
     seen.local.iter().for_each(|node| all.add_node(node));
     let family = |(name, (help, kind, metrics)): (&str, (&str, _, _))| {
@@ -79,6 +82,67 @@ impl Families {
             self.gauge("lockd_voters_up", "Voting lockd replicas that answer.", &[], up as f64);
             let term = lockds.views().map(|view| view.replica_term.0).max().unwrap_or(0);
             self.gauge("lockd_term", "lockd's term, which grows with each election.", &[], term as f64);
+        }
+    }
+
+    fn add_stores(&mut self, stores: &Survey) {
+        self.gauge(
+            "store_has_quorum",
+            "Whether the replicated pool takes writes.",
+            &[],
+            flag(stores.outage().is_none()),
+        );
+        if let Ok(view) = &stores.0 {
+            self.gauge(
+                "store_term",
+                "The stores' term, which grows with each election.",
+                &[],
+                view.term as f64,
+            );
+        }
+        for member in stores.members() {
+            let node = ("node", member.node.as_str());
+            for role in [Role::Leader, Role::Follower, Role::Resyncing, Role::Away] {
+                self.gauge(
+                    "store_state",
+                    "Whether the replica is in this state.",
+                    &[node, ("state", word_for(role))],
+                    flag(member.role == role),
+                );
+            }
+            self.gauge(
+                "store_lag_entries",
+                "Journal entries that the replica lacks.",
+                &[node],
+                member.lag_entries as f64,
+            );
+            let Some(replica) = &member.replica else { continue };
+            let left =
+                replica.resync.map_or(0, |resync| resync.total_bytes.saturating_sub(resync.done_bytes));
+            self.gauge(
+                "store_free_bytes",
+                "Free space of the replica's disk.",
+                &[node],
+                replica.free_bytes as f64,
+            );
+            self.gauge(
+                "store_resync_left_bytes",
+                "What the replica's resync has left to look at.",
+                &[node],
+                left as f64,
+            );
+            self.counter(
+                "store_copied_bytes_total",
+                "Data that resyncs have copied to the replica.",
+                &[node],
+                replica.copied_bytes as f64,
+            );
+            self.counter(
+                "store_repaired_blocks_total",
+                "Damaged blocks that the replica has repaired.",
+                &[node],
+                replica.repaired_blocks as f64,
+            );
         }
     }
 

@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use crate::agents::{self, AgentSocket};
 use crate::commands::status::{self, Gathered};
 use crate::operator::Session;
+use crate::stores::Stores;
 use crate::{group, lockds};
 
 /// For all questions to the server. Prometheus gives a scrape 10 s.
@@ -33,6 +34,7 @@ const SERVER_WITHIN: Duration = Duration::from_secs(6);
 pub(crate) struct Site {
     agents: Vec<AgentSocket>,
     lockds: Option<Lockds>,
+    stores: Option<Stores>,
     certificates: BTreeSet<PathBuf>,
 }
 
@@ -68,6 +70,7 @@ impl Site {
         Ok(Self {
             agents: agents::find(dir)?,
             lockds,
+            stores: Stores::under(dir),
             certificates: certificates_in(&lockds::config_dirs(dir).unwrap_or_default()),
         })
     }
@@ -80,6 +83,7 @@ impl Site {
         Ok(Self {
             agents: vec![AgentSocket { path: config.agent_sock.clone(), node: Some(config.node.clone()) }],
             lockds: (!config.lockd.is_empty()).then(|| Lockds::new(config.lockd.clone(), tls)),
+            stores: Stores::of_pool(&config.pool),
             certificates,
         })
     }
@@ -88,9 +92,11 @@ impl Site {
         let lockds = async {
             Some(group::gather(self.lockds.as_ref()?).await).filter(|gathered| !gathered.is_empty())
         };
-        let (cluster, lockds) = tokio::join!(status::gather_from(self.agents.clone()), lockds);
+        let stores = async { Some(self.stores.as_ref()?.survey().await) };
+        let (cluster, lockds, stores) =
+            tokio::join!(status::gather_from(self.agents.clone()), lockds, stores);
         let mut cluster = cluster?;
-        cluster.lockds = lockds;
+        (cluster.lockds, cluster.stores) = (lockds, stores);
         let mut certificates = self.certificates.clone();
         let mut local = Vec::new();
         for (node, tls) in

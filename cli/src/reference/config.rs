@@ -6,6 +6,7 @@
 use csnap_agent::NodeConfig;
 use csnap_agent::etcd::EtcdConfig;
 use csnap_lockd::shell::LockdConfig;
+use csnap_store::shell::StoreConfig;
 use csnap_transport::TlsConfig;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,11 +15,12 @@ use syn::{Attribute, Expr, ExprLit, Item, Lit, Type};
 use super::{paragraphs, sentence, table};
 
 /// The files that define the config structs and the enums of their values.
-const SOURCES: [&str; 5] = [
+const SOURCES: [&str; 6] = [
     include_str!("../../../agent/src/config.rs"),
     include_str!("../../../agent/src/core/io.rs"),
     include_str!("../../../agent/src/etcd/config.rs"),
     include_str!("../../../lockd/src/shell/config.rs"),
+    include_str!("../../../store/src/shell/config.rs"),
     include_str!("../../../transport/src/config.rs"),
 ];
 
@@ -30,6 +32,7 @@ pub(super) fn sections() -> String {
         section::<NodeConfig>(&items, "agent.toml", node),
         section::<EtcdConfig>(&items, "The `[etcd]` table", "endpoints = []\nprefix = ''"),
         section::<LockdConfig>(&items, "lockd.toml", "node = 'n'\ndir = '/'\nlisten = []"),
+        section::<StoreConfig>(&items, "store.toml", "node = 'n'\ndir = '/'\nreplicas = {}"),
         section::<TlsConfig>(&items, "The `[tls]` and `[nbd_tls]` tables", "ca = ''\ncert = ''\nkey = ''"),
     ];
     format!("{}\n", sections.concat().trim_end())

@@ -5,6 +5,7 @@
 //! DIR/up.toml            ports that were chosen, and whether the first volume was made
 //! DIR/pool/              the pool, unless --pool names another
 //! DIR/lockd<i>/          lockd.toml, lockd.sock, log, its data
+//! DIR/store<i>/          with --replicated, store.toml, log, and the replica in data/
 //! DIR/n<i>/              agent.toml, agent.sock, nbd.sock, state/, log
 //! DIR/nbd.sock           link to n1's
 //! ```
@@ -23,7 +24,6 @@ use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::listen::percent_encoded;
 use csnap_proto::{Name, Target};
-use csnap_server::term::{PoolError, open_pool};
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, free_port};
 use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
@@ -78,12 +78,16 @@ struct Remembered {
     /// Unless it is `DIR/pool`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pool: Option<PathBuf>,
+    /// Of the stores, if the pool is replicated.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    store_ports: Vec<u16>,
 }
 
 /// A prepared directory, held by this process.
 pub(super) struct Layout {
     dir: PathBuf,
-    pool: PathBuf,
+    pub(super) pool: PathBuf,
+    pub(super) stores: Vec<super::child::Program>,
     pub(super) lockds: Vec<LockdDir>,
     pub(super) nodes: Vec<NodeDir>,
     remembered: Remembered,
@@ -97,13 +101,20 @@ impl Layout {
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
         let lock = take(&dir)?;
         let mut remembered = read_remembered(&dir.join("up.toml"))?;
-        let pool = choose_pool(&dir, up.pool.as_deref(), &mut remembered)?;
-        make_pool(&pool).await?;
+        let pool = choose_pool(&dir, up, &mut remembered)?;
+        if let Some(pool) = &pool {
+            crate::pool::create_unless_present(pool).await?;
+            crate::pool::expect_unused(&crate::pool::open(pool).await?.storage, pool).await?;
+        }
         // Held meanwhile, so that no lockd gets the exporter's port.
         let held = OptionFuture::from(up.nbd.0.map(hold_address)).await.transpose()?;
         let nbd = held.as_ref().map(TcpListener::local_addr).transpose()?;
         let lockds = choose_lockds(&dir, up.nodes, &mut remembered)?;
-        let mut layout = Self { dir, pool, lockds, nodes: Vec::new(), remembered, _lock: lock };
+        let (stores, pool) = match pool {
+            Some(pool) => (Vec::new(), pool),
+            None => super::stores::prepare(&dir, &remembered.store_ports)?,
+        };
+        let mut layout = Self { dir, pool, stores, lockds, nodes: Vec::new(), remembered, _lock: lock };
         layout.write_lockds()?;
         for i in 1..=up.nodes {
             let node = layout.prepare_node(i, nbd.filter(|_| i == 1))?;
@@ -237,19 +248,22 @@ pub(super) fn first_volume() -> Name {
     Name::new("demo").expect("letters are a name")
 }
 
-fn node_name(number: u32) -> Name {
+pub(super) fn node_name(number: u32) -> Name {
     Name::new(format!("n{number}")).expect("a letter and a number are a name")
 }
 
 /// Three lockds for three nodes or more, else one. Never fewer than there were: those that are left out would be missed by
-/// the others, who need a majority.
+/// the others, who need a majority. Also chooses the ports of the stores.
 fn choose_lockds(dir: &Path, nodes: u32, remembered: &mut Remembered) -> anyhow::Result<Vec<LockdDir>> {
     let wanted = if nodes >= GROUP { GROUP as usize } else { 1 };
     let count = wanted.max(remembered.lockd_ports.len());
     let mut last = remembered.lockd_ports.clone();
     last.resize(count, 0);
     last.extend(&remembered.peer_ports);
-    let ports = free_ports(&last, 2 * count)?;
+    last.resize(2 * count, 0);
+    last.extend(&remembered.store_ports);
+    let mut ports = free_ports(&last, last.len())?;
+    remembered.store_ports = ports.split_off(2 * count);
     let (lockd_ports, peer_ports) = ports.split_at(count);
     remembered.lockd_ports = lockd_ports.to_vec();
     remembered.peer_ports = if count > 1 { peer_ports.to_vec() } else { Vec::new() };
@@ -285,9 +299,24 @@ fn take(dir: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
-/// A directory keeps its pool: its agents' state and its lockd's terms belong to that one.
-fn choose_pool(dir: &Path, wanted: Option<&Path>, remembered: &mut Remembered) -> anyhow::Result<PathBuf> {
-    let own = dir.join("pool");
+/// A directory keeps its pool: its agents' state and its lockd's terms belong to that one. `None` if it is replicated.
+fn choose_pool(dir: &Path, up: &args::Up, remembered: &mut Remembered) -> anyhow::Result<Option<PathBuf>> {
+    let (own, wanted) = (dir.join("pool"), up.pool.as_deref());
+    match (remembered.store_ports.is_empty(), up.replicated) {
+        (false, _) if wanted.is_some() => {
+            bail!("{} already has a replicated pool; omit --pool, or use another --dir", dir.display())
+        }
+        (false, _) => return Ok(None),
+        (true, true) if !remembered.lockd_ports.is_empty() => bail!(
+            "{} already has a pool that is not replicated; omit --replicated, or use another --dir",
+            dir.display()
+        ),
+        (true, true) => {
+            remembered.store_ports = vec![0; if up.nodes >= GROUP { GROUP as usize } else { 1 }];
+            return Ok(None);
+        }
+        (true, false) => {}
+    }
     let known = remembered.pool.clone().or_else(|| (!remembered.lockd_ports.is_empty()).then(|| own.clone()));
     let pool = wanted.map(crate::pool::absolute).transpose()?.or(known.clone()).unwrap_or(own.clone());
     if let Some(known) = known.filter(|known| *known != pool) {
@@ -298,30 +327,15 @@ fn choose_pool(dir: &Path, wanted: Option<&Path>, remembered: &mut Remembered) -
         );
     }
     remembered.pool = (pool != own).then(|| pool.clone());
-    Ok(pool)
+    Ok(Some(pool))
 }
 
-/// Makes the pool, goes on with one that was begun, or sees that the one there is one that this version can use.
-async fn make_pool(path: &Path) -> anyhow::Result<()> {
-    let made = async {
-        let storage = crate::pool::open_for_creation(path, false).await?;
-        if matches!(open_pool(&storage).await, Err(PoolError::NotAPool | PoolError::HalfMade)) {
-            match crate::pool::create(&storage, path, false).await {
-                Err(error) if error.downcast_ref() != Some(&PoolError::Exists) => return Err(error),
-                _ => {}
-            }
-        }
-        anyhow::Ok(open_pool(&storage).await?)
-    };
-    made.await.map(drop).with_context(|| format!("pool {}", path.display()))
-}
-
-fn make_dir(path: &Path) -> anyhow::Result<()> {
+pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// Replaces a file as a whole, unless it says that already.
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+pub(super) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     if std::fs::read_to_string(path).is_ok_and(|found| found == text) {
         return Ok(());
     }

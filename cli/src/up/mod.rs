@@ -10,6 +10,7 @@ mod first;
 mod grow;
 mod layout;
 mod log;
+mod stores;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -53,9 +54,13 @@ pub(crate) fn run(dir: &Path, up: args::Up) -> anyhow::Result<()> {
 async fn run_up(dir: &Path, up: args::Up) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let layout = Layout::prepare(dir, &up).await?;
+    let mut layout = Layout::prepare(dir, &up).await?;
+    let stores: Vec<_> = layout.stores.drain(..).map(Supervised::start).collect();
     let lockds: Vec<_> = layout.lockds.iter().map(|lockd| Supervised::start(Program::lockd(lockd))).collect();
     layout.join_lockds().await?;
+    if !stores.is_empty() {
+        crate::pool::create_unless_present(&layout.pool).await?;
+    }
     let agents: Vec<_> = layout.nodes.iter().map(|node| Supervised::start(Program::agent(node))).collect();
     let result = tokio::select! {
         result = serve(&layout, &lockds, &agents) => result,
@@ -69,7 +74,7 @@ async fn run_up(dir: &Path, up: args::Up) -> anyhow::Result<()> {
     let stopping = async {
         stop_exporters(&layout).await;
         stop_all(agents).await;
-        stop_all(lockds).await;
+        stop_all(lockds.into_iter().chain(stores).collect()).await;
     };
     tokio::select! {
         () = stopping => {}

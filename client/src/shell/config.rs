@@ -7,7 +7,6 @@ use csnap_proto::{InstanceId, Name, Term, redo};
 use csnap_storage::Capabilities;
 use csnap_storage::pool::{self, PoolStorage};
 use csnap_storage::posix::{Backend, Engine, probe};
-use csnap_storage::rados::RadosStorage;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -34,7 +33,7 @@ pub struct ClientConfig {
     /// The newest term that serves, as far as this process is told. Without such news a frozen server is waited for until it has left
     /// a Renew unanswered.
     pub serves: watch::Receiver<Term>,
-    /// The pool's directory on this node, or its `rados://` address.
+    /// The pool's directory on this node, or its address.
     pub pool: PathBuf,
     /// Several hosts use the pool: direct I/O.
     pub shared: bool,
@@ -87,11 +86,8 @@ impl ClientConfig {
     /// # Errors
     /// The probe could not run, as in a full pool.
     pub fn capabilities(&self) -> std::io::Result<Capabilities> {
-        if pool::is_directory(&self.pool) {
-            probe::capabilities_at(&self.pool, self.shared)
-        } else {
-            Ok(RadosStorage::CAPABILITIES)
-        }
+        let fixed = pool::Location::of(&self.pool).ok().and_then(|location| location.capabilities());
+        fixed.map_or_else(|| probe::capabilities_at(&self.pool, self.shared), Ok)
     }
 
     /// Opens the pool for one volume.

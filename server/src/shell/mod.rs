@@ -45,7 +45,7 @@ const PROBE_AGAIN: Duration = Duration::from_secs(2);
 pub struct ServerConfig {
     /// Its node: for people, and what its term is recorded with.
     pub node: Name,
-    /// The pool's directory, or its `rados://` address.
+    /// The pool's directory, or its address.
     pub pool: PathBuf,
     /// Its agent's socket.
     pub agent_sock: PathBuf,
@@ -176,7 +176,7 @@ pub async fn open_pool_at(path: &Path, backend: Backend) -> Result<Pool<PosixSto
     open_pool(&PosixStorage::open(path, PosixOptions { backend, shared: true })?).await
 }
 
-/// As [`open_pool_at`], for a directory or a `rados://` address. Whoever reads a pool opens it here.
+/// As [`open_pool_at`], for any kind of location. Whoever reads a pool opens it here.
 ///
 /// # Errors
 /// It cannot be read, or is none.
@@ -185,7 +185,7 @@ pub async fn open_any_pool(location: &Path, backend: Backend) -> Result<Pool<Poo
         return open_pool(&PoolStorage::open(location, PosixOptions::default()).await?).await;
     }
     let Pool { storage, toml, canaries } = open_pool_at(location, backend).await?;
-    Ok(Pool { storage: PoolStorage::Posix(storage), toml, canaries })
+    Ok(Pool { storage: PoolStorage::Directory(storage), toml, canaries })
 }
 
 /// The machine's monotonic clock, which also counts while it is suspended.

@@ -53,7 +53,7 @@ struct Year {
 }
 
 fn date(wall: u64) -> Date {
-    OffsetDateTime::from_unix_timestamp((wall / 1000).cast_signed()).unwrap().date()
+    OffsetDateTime::from_unix_timestamp((wall / 1000).cast_signed()).expect("a date").date()
 }
 
 impl Year {
@@ -183,7 +183,7 @@ impl Year {
 
     /// Protects the newest snapshot of `v`, or takes one by hand, in the `nth` way.
     fn pin(&mut self, nth: u64) {
-        let mut snapshot = self.runs.last().unwrap().name.clone();
+        let mut snapshot = self.runs.last().expect("there is one").name.clone();
         let newest = target(&format!("v@{snapshot}"));
         match nth {
             0 => self.ask(OperatorRequest::Policy(PolicyRequest::Hold { target: newest, is_held: true })),

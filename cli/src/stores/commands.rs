@@ -1,0 +1,159 @@
+//! `csnap store show`, `add`, `remove`, `move` and `journal`.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::bail;
+use csnap_proto::Name;
+use csnap_store::message::{MemberView, Order, Response, Role};
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Line, Stores, Survey, detail, scrub, word_for};
+use crate::args::StoreAction;
+use crate::failure::fail;
+use crate::{output, size};
+
+/// An order outlasts an election.
+const ORDER_WITHIN: Duration = Duration::from_secs(10);
+const ASK_AGAIN: Duration = Duration::from_millis(50);
+
+pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::Result<()> {
+    let (StoreAction::Show { at }
+    | StoreAction::Add { at, .. }
+    | StoreAction::Remove { at, .. }
+    | StoreAction::Move { at, .. }
+    | StoreAction::Journal { at, .. }
+    | StoreAction::Scrub { at }) = &action;
+    let stores = Stores::find(dir, at.pool.as_deref())?;
+    let survey = stores.survey().await;
+    if let Err(why) = &survey.0 {
+        fail!(Unavailable, "{why}");
+    }
+    match action {
+        StoreAction::Show { .. } if json => output::json(&survey.json()),
+        StoreAction::Show { .. } => output::print(&table(&survey)),
+        StoreAction::Add { replica: (node, address), .. } => {
+            check_new(&survey, &node, address).await?;
+            order(&stores, Order::Add { node: node.clone(), address }, |survey| {
+                survey.member(&node).is_some()
+            })
+            .await?;
+            output::done(json, &json!({ "added": node, "address": address }))
+        }
+        StoreAction::Remove { node, .. } => {
+            member(&survey, &node)?;
+            order(&stores, Order::Remove { node: node.clone() }, |survey| survey.member(&node).is_none())
+                .await?;
+            output::done(json, &json!({ "removed": node }))
+        }
+        StoreAction::Move { node, .. } => {
+            member(&survey, &node)?;
+            order(&stores, Order::Move { node: node.clone() }, |_| false).await?;
+            output::done(json, &json!({ "leader": node }))
+        }
+        StoreAction::Journal { node, count, .. } => journal(&survey, node, count, json).await,
+        StoreAction::Scrub { .. } => scrub::run(&survey, json).await,
+    }
+}
+
+fn member<'a>(survey: &'a Survey, node: &Name) -> anyhow::Result<&'a MemberView> {
+    match survey.member(node) {
+        Some(member) => Ok(member),
+        None => fail!(NotFound, "{node} has no replica; see csnap store show"),
+    }
+}
+
+fn table(survey: &Survey) -> String {
+    let row = |member: &MemberView| {
+        let free = member
+            .replica
+            .as_ref()
+            .filter(|_| member.role != Role::Away)
+            .map(|replica| size::show(replica.free_bytes));
+        vec![
+            member.node.to_string(),
+            word_for(member.role).to_owned(),
+            member.address.to_string(),
+            member.lag_entries.to_string(),
+            free.unwrap_or_else(|| "-".to_owned()),
+            detail(member).unwrap_or_default(),
+        ]
+    };
+    let table = output::table(
+        &["NODE", "STATE", "ADDRESS", "LAG", "FREE", ""],
+        &survey.members().iter().map(row).collect::<Vec<_>>(),
+    );
+    table + &survey.outage().map(|why| format!("{why}; guests wait\n")).unwrap_or_default()
+}
+
+/// A typing mistake must not become a member.
+async fn check_new(survey: &Survey, node: &Name, address: SocketAddr) -> anyhow::Result<()> {
+    if let Some(known) =
+        survey.members().iter().find(|member| member.node == *node || member.address == address)
+    {
+        fail!(Exists, "{} already has a replica, at {}", known.node, known.address);
+    }
+    match super::show(address).await {
+        Ok(view) if view.seen_by != *node => {
+            fail!(Invalid, "the store at {address} is that of {}, not of {node}", view.seen_by)
+        }
+        Ok(view) if view.term > 0 => fail!(
+            Invalid,
+            "the store at {address} has held a replica before; stop it, remove everything in its directory, including .replica, and start it again"
+        ),
+        Ok(_) => Ok(()),
+        Err(why) => fail!(Unavailable, "no store answers at {address}: {why}; start it first"),
+    }
+}
+
+/// Gives the leader an order, until it is done or refused. `is_done` recognises one whose answer was lost.
+async fn order(stores: &Stores, order: Order, is_done: impl Fn(&Survey) -> bool) -> anyhow::Result<()> {
+    let until = Instant::now() + ORDER_WITHIN;
+    loop {
+        let survey = stores.survey().await;
+        if let Some(leader) = survey.leader() {
+            if is_done(&survey) {
+                return Ok(());
+            }
+            match timeout(ORDER_WITHIN / 2, async { Line::to(leader.address).await?.ask(&order).await }).await
+            {
+                Ok(Ok(Response::Done)) => return Ok(()),
+                Ok(Ok(Response::Refused(why))) => bail!("{why}"),
+                _ => {}
+            }
+        }
+        if Instant::now() > until {
+            fail!(
+                Unavailable,
+                "{}",
+                survey
+                    .outage()
+                    .unwrap_or_else(|| "the stores did not get it done; see csnap store show".to_owned())
+            );
+        }
+        sleep(ASK_AGAIN).await;
+    }
+}
+
+async fn journal(survey: &Survey, node: Option<Name>, count: u32, json: bool) -> anyhow::Result<()> {
+    let Some(replica) = node.map(|node| member(survey, &node)).transpose()?.or(survey.leader()) else {
+        fail!(Unavailable, "the stores have no leader; name a replica's node");
+    };
+    let Ok(Ok(Response::Journal(entries))) = timeout(ORDER_WITHIN, async {
+        Line::to(replica.address).await?.ask(&Order::Journal { count }).await
+    })
+    .await
+    else {
+        fail!(Unavailable, "the store of {} does not answer", replica.node);
+    };
+    if json {
+        return output::json(&json!({ "node": replica.node, "entries": entries }));
+    }
+    let rows = entries.into_iter().map(|entry| {
+        let state = json!(entry.state).as_str().unwrap_or_default().to_owned();
+        vec![entry.index.to_string(), entry.term.to_string(), state, entry.operation]
+    });
+    output::print(&output::table(&["INDEX", "TERM", "STATE", "OPERATION"], &rows.collect::<Vec<_>>()))
+}

@@ -1,0 +1,314 @@
+//! The stores of a replicated pool, as commands find and ask them. `commands` is `csnap store`, and `scrub` its longest part.
+
+pub(crate) mod commands;
+mod scrub;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use csnap_proto::Name;
+use csnap_storage::pool::Location;
+use csnap_storage::replicated::protocol::Party;
+use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader};
+use csnap_storage::replicated::{self, Address};
+use csnap_store::message::{MemberView, Order, Response, Role, View};
+use csnap_store::shell::StoreConfig;
+use csnap_transport::{Tls, TlsConfig, Unreached, WriteHalf};
+use futures_util::future::join_all;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use crate::failure::fail;
+use crate::hosts::Hosts;
+use crate::{lockds, size};
+
+/// A store that takes longer to say how it is counts as away.
+const SHOW_WITHIN: Duration = Duration::from_secs(1);
+
+const EXPLAIN_AFTER: Duration = Duration::from_secs(4);
+
+/// The keys of `agent.toml` and `store.toml` that say how to reach the stores.
+#[derive(Deserialize)]
+struct Clues {
+    pool: Option<PathBuf>,
+    tls: Option<TlsConfig>,
+}
+
+fn files_under(dir: &Path, name: &'static str) -> impl Iterator<Item = (PathBuf, String)> {
+    let files = lockds::config_dirs(dir).unwrap_or_default().into_iter().map(move |dir| dir.join(name));
+    files.filter_map(|file| lockds::read(&file).map(|text| (file, text)))
+}
+
+fn clues_under(dir: &Path) -> impl Iterator<Item = Clues> {
+    files_under(dir, "agent.toml")
+        .chain(files_under(dir, "store.toml"))
+        .filter_map(|(_, text)| toml::from_str(&text).ok())
+}
+
+/// Has a command show stores the operator's certificate, or else that of a node under `dir`.
+pub(crate) fn use_certificate_under(dir: &Path) {
+    let dir = dir.to_owned();
+    replicated::use_tls(move || {
+        let own = lockds::own_certificate(&dir)
+            .inspect_err(|error| crate::output::note(crate::output::one_line(error)));
+        own.ok().flatten().or_else(|| clues_under(&dir).find_map(|clues| Tls::load(&clues.tls?).ok()))
+    });
+}
+
+/// Says once why a command takes long, if the stores are the reason. Never ends.
+pub(crate) async fn explain_wait(dir: &Path) -> Infallible {
+    sleep(EXPLAIN_AFTER).await;
+    if let Some(stores) = Stores::under(dir) {
+        loop {
+            match stores.survey().await.outage() {
+                Some(why) => break crate::output::note(format!("waiting for the stores: {why}")),
+                None => sleep(EXPLAIN_AFTER).await,
+            }
+        }
+    }
+    std::future::pending().await
+}
+
+/// Where some of them listen.
+#[derive(Clone, Debug)]
+pub(crate) struct Stores(BTreeSet<SocketAddr>);
+
+impl Stores {
+    /// `None` for a pool of another kind.
+    pub(crate) fn of_pool(pool: &Path) -> Option<Self> {
+        Some(Self(Address::of(pool)?.ok()?.resolve().ok()?.into_iter().collect()))
+    }
+
+    /// Those that the configuration files under `dir` name, if any.
+    pub(crate) fn under(dir: &Path) -> Option<Self> {
+        let config = |(file, text): (PathBuf, String)| {
+            StoreConfig::parse(&Hosts::default().resolve_in(&text, &file).ok()?, &file).ok()
+        };
+        let own = files_under(dir, "store.toml")
+            .filter_map(config)
+            .flat_map(|config| config.replicas.into_values());
+        let pools: BTreeSet<PathBuf> = clues_under(dir).filter_map(|clues| clues.pool).collect();
+        let all: BTreeSet<_> = own
+            .chain(pools.iter().filter_map(|pool| Self::of_pool(pool)).flat_map(|stores| stores.0))
+            .collect();
+        (!all.is_empty()).then_some(Self(all))
+    }
+
+    fn find(dir: &Path, pool: Option<&Path>) -> anyhow::Result<Self> {
+        match pool.map(Location::of) {
+            None => match Self::under(dir) {
+                Some(stores) => Ok(stores),
+                None => fail!(
+                    NotFound,
+                    "no replicated pool found under {}; pass --dir, or --pool replicated://HOST:PORT",
+                    dir.display()
+                ),
+            },
+            Some(Ok(Location::Replicated(address))) => {
+                Ok(Self(address.resolve().map_err(anyhow::Error::msg)?.into_iter().collect()))
+            }
+            Some(_) => fail!(Invalid, "--pool must be replicated://HOST:PORT,…"),
+        }
+    }
+
+    pub(crate) async fn all_answer(&self) -> bool {
+        join_all(self.0.iter().copied().map(show)).await.iter().all(Result::is_ok)
+    }
+
+    /// Asks every store, also those that only the others know.
+    pub(crate) async fn survey(&self) -> Survey {
+        let (mut answers, mut next) = (BTreeMap::new(), self.0.clone());
+        for _ in 0..2 {
+            answers.extend(
+                join_all(next.iter().map(|address| async { (*address, show(*address).await) })).await,
+            );
+            let members = answers.values().flatten().flat_map(|view| &view.members);
+            next = members
+                .map(|member| member.address)
+                .filter(|address| !answers.contains_key(address))
+                .collect();
+        }
+        let views = || answers.values().flatten();
+        let leads = |view: &&View| view.leader.as_ref() == Some(&view.seen_by);
+        let best = views()
+            .filter(leads)
+            .max_by_key(|view| view.term)
+            .or_else(|| views().max_by_key(|view| view.term));
+        let Some(mut view) = best.cloned() else {
+            let errors =
+                answers.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().err()?)));
+            let worst = errors.min_by_key(|(_, error)| matches!(error, Unreached::Away(_)));
+            return Survey(Err(worst
+                .map(|(address, why)| format!("no store answers: {address}: {why}"))
+                .unwrap_or_default()));
+        };
+        for member in &mut view.members {
+            let has_failed = member.replica.as_ref().is_some_and(|replica| replica.failure.is_some());
+            member.role = match views().find(|own| own.seen_by == member.node) {
+                None => Role::Away,
+                // It is empty, and waits for a leader to copy from.
+                Some(own) if own.term == 0 && !has_failed => Role::Resyncing,
+                Some(_) => member.role,
+            };
+        }
+        view.leader = view.leader.filter(|leader| *leader == view.seen_by);
+        view.members
+            .iter_mut()
+            .filter(|member| member.role == Role::Leader && view.leader.is_none())
+            .for_each(|member| member.role = Role::Follower);
+        Survey(Ok(view))
+    }
+}
+
+async fn show(address: SocketAddr) -> Result<View, Unreached> {
+    match timeout(SHOW_WITHIN, async { Line::to(address).await?.ask(&Order::Show).await }).await {
+        Ok(Ok(Response::View(view))) => Ok(view),
+        Ok(Err(why)) => Err(why),
+        _ => Err(Unreached::Away("it does not answer".to_owned())),
+    }
+}
+
+/// A connection to one store.
+struct Line(Reader, WriteHalf);
+
+impl Line {
+    async fn to(address: SocketAddr) -> Result<Self, Unreached> {
+        wire::dial(address, replicated::tls(), Party::Operator)
+            .await
+            .map(|(reader, writer)| Self(reader, writer))
+    }
+
+    async fn ask(&mut self, order: &Order) -> Result<Response, Unreached> {
+        wire::send(&mut self.1, order).await?;
+        Ok(self.0.next(FRAME_BYTES_MAX).await?.0)
+    }
+}
+
+/// The leader's view, or else the best there is; or why there is none.
+pub(crate) struct Survey(pub(crate) Result<View, String>);
+
+impl Survey {
+    pub(crate) fn members(&self) -> &[MemberView] {
+        self.0.as_ref().map_or(&[], |view| &view.members)
+    }
+
+    fn member(&self, node: &Name) -> Option<&MemberView> {
+        self.members().iter().find(|member| member.node == *node)
+    }
+
+    pub(crate) fn leader(&self) -> Option<&MemberView> {
+        self.members().iter().find(|member| member.role == Role::Leader)
+    }
+
+    fn names(&self, role: Role) -> Vec<&str> {
+        self.members()
+            .iter()
+            .filter(|member| member.role == role)
+            .map(|member| member.node.as_str())
+            .collect()
+    }
+
+    /// Why guests wait, if they do.
+    pub(crate) fn outage(&self) -> Option<String> {
+        let view = match &self.0 {
+            Ok(view) => view,
+            Err(why) => return Some(why.clone()),
+        };
+        let current = self.names(Role::Leader).len() + self.names(Role::Follower).len();
+        let lacking = [(Role::Away, "away"), (Role::Resyncing, "resyncing")]
+            .map(|(role, word)| (self.names(role).join(", "), word));
+        let lacking: Vec<_> = lacking
+            .iter()
+            .filter(|(names, _)| !names.is_empty())
+            .map(|(names, word)| format!("{names} {word}"))
+            .collect();
+        if view.term == 0 {
+            let away = lacking.first().filter(|_| !self.names(Role::Away).is_empty());
+            Some(format!(
+                "a new pool starts once all its stores run{}",
+                away.map(|away| format!(" ({away})")).unwrap_or_default()
+            ))
+        } else if current < view.quorum {
+            Some(format!(
+                "no quorum: writes need {} of {} replicas ({})",
+                view.quorum,
+                view.members.len(),
+                lacking.join("; ")
+            ))
+        } else {
+            view.leader.is_none().then(|| "the stores have no leader".to_owned())
+        }
+    }
+
+    /// One line, for `csnap status`.
+    pub(crate) fn summary(&self) -> String {
+        if let Some(why) = self.outage() {
+            return format!("{why}; guests wait");
+        }
+        let state = |member: &MemberView| {
+            let lag = (member.role != Role::Leader && member.lag_entries > 0)
+                .then(|| format!(" ({} behind)", member.lag_entries));
+            format!("{} {}{}", member.node, word_for(member.role), lag.unwrap_or_default())
+        };
+        self.members().iter().map(state).collect::<Vec<_>>().join(", ")
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        let member = |member: &MemberView| {
+            let replica = member.replica.as_ref();
+            json!({
+                "node": member.node,
+                "address": member.address,
+                "pid": replica.map(|replica| replica.pid),
+                "dir": replica.map(|replica| &replica.dir),
+                "state": member.role,
+                "lag_entries": member.lag_entries,
+                "free_bytes": replica.map(|replica| replica.free_bytes),
+                "failure": replica.and_then(|replica| replica.failure.as_ref()),
+                "resync": replica.and_then(|replica| replica.resync),
+                "copied_bytes": replica.map(|replica| replica.copied_bytes),
+                "repaired_blocks": replica.map(|replica| replica.repaired_blocks),
+                "lost_blocks": replica.map(|replica| replica.lost_blocks),
+            })
+        };
+        let view = self.0.as_ref().ok();
+        json!({
+            "leader": self.leader().map(|leader| &leader.node),
+            "term": view.map(|view| view.term),
+            "quorum": view.map(|view| view.quorum),
+            "reason": self.outage(),
+            "members": self.members().iter().map(member).collect::<Vec<_>>(),
+        })
+    }
+}
+
+pub(crate) fn word_for(role: Role) -> &'static str {
+    match role {
+        Role::Leader => "leader",
+        Role::Follower => "follower",
+        Role::Resyncing => "resyncing",
+        Role::Away => "away",
+    }
+}
+
+/// What there is to say of a replica besides its state.
+pub(crate) fn detail(member: &MemberView) -> Option<String> {
+    let replica = member.replica.as_ref()?;
+    let repairs =
+        (replica.repaired_blocks > 0).then(|| format!("blocks repaired: {}", replica.repaired_blocks));
+    let progress = || {
+        let resync =
+            replica.resync.filter(|resync| member.role == Role::Resyncing && resync.total_bytes > 0)?;
+        let (what, done, total) = (
+            if resync.is_full { "full copy" } else { "changed regions" },
+            resync.done_bytes,
+            resync.total_bytes,
+        );
+        Some(format!("{what}, {} of {}", size::show(done), size::show(total)))
+    };
+    replica.failure.clone().or_else(progress).or(repairs.filter(|_| member.role != Role::Away))
+}

@@ -1,0 +1,230 @@
+//! `csnap store scrub`. Every replica reads the same range, verifies it, and sends its checksums.
+//!
+//! Guests go on writing, so replicas may differ for a moment. A block is therefore judged only if the first replica has the same
+//! checksum before and after the others are asked, and they have applied all that it had.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use csnap_proto::Name;
+use csnap_storage::BLOCK_BYTES;
+use csnap_storage::replicated::protocol::FileId;
+use csnap_store::message::{Order, Piece, Response, Role};
+use futures_util::future::try_join_all;
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Line, Survey};
+use crate::failure::fail;
+use crate::{output, size};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// For one answer, and for a repair.
+const PATIENCE: Duration = Duration::from_secs(30);
+const REPAIR_WITHIN: Duration = Duration::from_secs(3);
+const ASK_AGAIN: Duration = Duration::from_millis(10);
+
+/// Further problems are only counted.
+const LISTED_MAX: usize = 100;
+
+struct Replica {
+    node: Name,
+    line: Line,
+    repaired_blocks: u64,
+}
+
+/// The checksums are by offset. Zeros have none.
+type Sums = (Piece, BTreeMap<u64, u32>);
+
+impl Replica {
+    async fn ask(&mut self, order: Order) -> anyhow::Result<Response> {
+        let until = Instant::now() + PATIENCE;
+        loop {
+            match timeout_at(until, self.line.ask(&order)).await {
+                Ok(Ok(Response::Again)) => sleep(ASK_AGAIN).await,
+                Ok(Ok(response)) => return Ok(response),
+                _ => fail!(
+                    Unavailable,
+                    "the store of {} has stopped answering; see csnap store show",
+                    self.node
+                ),
+            }
+        }
+    }
+
+    /// Gives the replica time to repair what it finds damaged.
+    async fn sums(&mut self, file: FileId, mut bytes: Range<u64>, at_least: u64) -> anyhow::Result<Sums> {
+        let (mut until, mut damaged) = (Instant::now(), None);
+        loop {
+            let Response::Sums(piece, sums) =
+                self.ask(Order::Sums { file, bytes: bytes.clone(), at_least }).await?
+            else {
+                anyhow::bail!("the store of {} gave an unexpected answer", self.node);
+            };
+            let before = damaged.replace(piece.damaged.len()).unwrap_or(0);
+            if before != piece.damaged.len() {
+                self.repaired_blocks += before.saturating_sub(piece.damaged.len()) as u64;
+                until = Instant::now() + REPAIR_WITHIN;
+            }
+            if piece.damaged.is_empty() || Instant::now() > until {
+                return Ok((piece, sums.into_iter().collect()));
+            }
+            bytes.end = piece.bytes.end;
+            sleep(ASK_AGAIN).await;
+        }
+    }
+}
+
+#[derive(Default)]
+struct Scrub {
+    replicas: Vec<Replica>,
+    checked_bytes: u64,
+    problems: Vec<String>,
+    problem_count: usize,
+}
+
+impl Scrub {
+    fn complain(&mut self, problem: String) {
+        self.problem_count += 1;
+        self.problems.extend((self.problems.len() < LISTED_MAX).then_some(problem));
+    }
+
+    /// The first replica's answer, and then the others' as of that or later.
+    async fn ask_all(&mut self, file: FileId, bytes: Range<u64>) -> anyhow::Result<Vec<Sums>> {
+        let (first, others) = self.replicas.split_first_mut().expect("there is a leader");
+        let first = first.sums(file, bytes.clone(), 0).await?;
+        let others = try_join_all(
+            others.iter_mut().map(|other| other.sums(file, bytes.start..first.0.bytes.end, first.0.index)),
+        )
+        .await?;
+        Ok([first].into_iter().chain(others).collect())
+    }
+
+    async fn check_file(&mut self, file: FileId, path: &str, size: u64) -> anyhow::Result<()> {
+        let (mut at, end) = (0, size.next_multiple_of(BLOCK));
+        while at < end {
+            let all = self.ask_all(file, at..end).await?;
+            let bytes = at..all.iter().map(|(piece, _)| piece.bytes.end).min().unwrap_or(end);
+            let blocks: BTreeSet<u64> = all
+                .iter()
+                .flat_map(|(piece, sums)| sums.keys().chain(&piece.damaged))
+                .copied()
+                .filter(|block| bytes.contains(block))
+                .collect();
+            for &block in &blocks {
+                let damaged =
+                    self.replicas.iter().zip(&all).filter(|(_, (piece, _))| piece.damaged.contains(&block));
+                let damaged: Vec<_> = damaged.map(|(replica, _)| replica.node.as_str()).collect();
+                if !damaged.is_empty() {
+                    self.complain(format!(
+                        "{path}: the block at {block} is damaged on {}, and could not be repaired",
+                        damaged.join(", ")
+                    ));
+                } else if differ(&all, block)
+                    && let Some(sides) = self.lasting_difference(file, block).await?
+                {
+                    self.complain(format!("{path}: the block at {block} differs between {sides}"));
+                }
+            }
+            (self.checked_bytes, at) =
+                (self.checked_bytes + blocks.len() as u64 * BLOCK, bytes.end.max(at + BLOCK));
+        }
+        Ok(())
+    }
+
+    /// The nodes, grouped by their content of the block; `None` if they agree, or a guest is writing it.
+    async fn lasting_difference(&mut self, file: FileId, block: u64) -> anyhow::Result<Option<String>> {
+        let mut seen = BTreeSet::new();
+        for _ in 0..4 {
+            let all = self.ask_all(file, block..block + BLOCK).await?;
+            seen.insert(all.iter().map(|(_, sums)| sums.get(&block).copied()).collect::<Vec<_>>());
+            if !differ(&all, block) || seen.len() > 1 {
+                return Ok(None);
+            }
+            sleep(5 * ASK_AGAIN).await;
+        }
+        let mut sides = BTreeMap::<_, Vec<&str>>::new();
+        seen.iter()
+            .flatten()
+            .zip(&self.replicas)
+            .for_each(|(sum, replica)| sides.entry(sum).or_default().push(replica.node.as_str()));
+        Ok(Some(sides.values().map(|nodes| nodes.join("+")).collect::<Vec<_>>().join(" and ")))
+    }
+}
+
+fn differ(all: &[Sums], block: u64) -> bool {
+    all.iter().any(|(_, sums)| sums.get(&block) != all[0].1.get(&block))
+}
+
+pub(super) async fn run(survey: &Survey, json: bool) -> anyhow::Result<()> {
+    if survey.leader().is_none() {
+        fail!(Unavailable, "{}", survey.outage().unwrap_or_default());
+    }
+    let (mut scrub, mut skipped) = (Scrub::default(), Vec::new());
+    for member in survey.members() {
+        match member.role {
+            Role::Resyncing | Role::Away => skipped.push(member.node.as_str()),
+            role => {
+                let replica = Replica {
+                    node: member.node.clone(),
+                    line: Line::to(member.address).await?,
+                    repaired_blocks: 0,
+                };
+                scrub.replicas.insert(if role == Role::Leader { 0 } else { scrub.replicas.len() }, replica);
+            }
+        }
+    }
+    let Response::Files(files) = scrub.replicas[0].ask(Order::Files).await? else {
+        anyhow::bail!("the leader did not list the files")
+    };
+    let progress = indicatif::ProgressBar::new(files.len() as u64);
+    for (file, path, size) in progress.wrap_iter(files.iter()) {
+        scrub.check_file(*file, path, *size).await?;
+    }
+    progress.finish_and_clear();
+
+    let Scrub { replicas, checked_bytes, problems, problem_count } = scrub;
+    let repaired: BTreeMap<_, _> =
+        replicas.iter().map(|replica| (&replica.node, replica.repaired_blocks)).collect();
+    if json {
+        output::json(
+            &json!({ "files": files.len(), "checked_bytes": checked_bytes, "repaired_blocks": repaired, "skipped": skipped, "problems": problems }),
+        )?;
+    } else {
+        let repairs = repaired
+            .iter()
+            .filter(|(_, count)| **count > 0)
+            .map(|(node, count)| format!("{node}: blocks with a wrong checksum, now repaired: {count}"));
+        let total = format!(
+            "compared {} in {} files on {} replicas",
+            size::show(checked_bytes),
+            files.len(),
+            replicas.len()
+        );
+        output::print(
+            &problems
+                .iter()
+                .cloned()
+                .chain(repairs)
+                .chain([total])
+                .map(|line| line + "\n")
+                .collect::<String>(),
+        )?;
+    }
+    if problem_count > 0 {
+        fail!(
+            Damaged,
+            "blocks that are damaged or differ: {problem_count}; see the manual's page on replicated pools"
+        );
+    }
+    if !skipped.is_empty() {
+        fail!(
+            Unavailable,
+            "the replica of {} was not compared, because it is away or resyncing",
+            skipped.join(", ")
+        );
+    }
+    Ok(())
+}
