@@ -1,5 +1,7 @@
 //! How a world is drawn from its seed: how many nodes, how fast what is, and which faults this world is about.
 
+mod stores;
+
 use std::time::Duration;
 
 use csnap_lockd::replica::Timing;
@@ -8,6 +10,7 @@ use csnap_server::term::PoolToml;
 use csnap_storage::Capabilities;
 use csnap_storage::sim::{Caching, OperationKind, Rng};
 
+pub use self::stores::{StoreFault, Stores};
 use crate::net::Weather;
 use crate::sim::HostId;
 
@@ -32,6 +35,8 @@ pub struct Canaries {
     pub files: Option<csnap_client::files::Canary>,
     /// Whoever sends what changed leaves the last range out.
     pub send_too_little: bool,
+    /// Of the stores.
+    pub store: Option<csnap_store::core::Canary>,
 }
 
 /// Kinds of faults.
@@ -98,6 +103,8 @@ pub enum Fault {
     MoveLockd,
     /// SIGSTOP of the client of a fenced register that has the lock.
     PauseHolder,
+    /// Of a replicated pool.
+    Store(StoreFault),
 }
 
 impl Fault {
@@ -177,6 +184,7 @@ impl Fault {
             Self::LoseLockdDisk => "lockd's disk lost",
             Self::MoveLockd => "lockd's leadership moved",
             Self::PauseHolder => "holder stopped",
+            Self::Store(fault) => fault.name(),
         }
     }
 }
@@ -263,6 +271,8 @@ pub struct Plan {
     pub elections: csnap_lockd::replica::Timing,
     /// Clients that use locks and keys, and between two operations of one, microseconds, about.
     pub contenders: (usize, u64),
+    /// The replicas of the pool.
+    pub stores: Stores,
     /// Clients of a fenced register.
     pub holders: usize,
     /// Hosts.
@@ -376,6 +386,7 @@ impl Plan {
             lockds,
             elections,
             contenders: (2 + group.index(2), 300_000 + group.below(400_000)),
+            stores: Stores::none(),
             holders: 0,
             hosts,
             drift_ppm: [0, 100, 5_000, 10_000][rng.index(4)],

@@ -15,9 +15,11 @@ use csnap_storage::sim::{OperationId, OperationKind, Rng, SimDisk, SimNode, SimS
 
 use crate::clock::Clock;
 use crate::history::Recorder;
+use crate::model::stores::Stores;
 use crate::model::{Group, Model, Mutex};
 use crate::net::{Net, NetConn, Payload, Side};
 use crate::plan::Plan;
+use crate::process::pool_link::{PoolLink, SimPool};
 use crate::queue::Queue;
 use crate::tally::Tally;
 use crate::tasks::{Ready, TaskId};
@@ -53,7 +55,7 @@ pub enum Event {
     Ended(ProcId),
     /// The world asks something of it.
     Ask(Ask),
-    /// Another lockd said something.
+    /// Another lockd or store said something.
     Said(Bytes),
 }
 
@@ -78,6 +80,10 @@ pub enum Ask {
     Transfer(ReplicaId),
     /// A lockd changes its group.
     Change(Change),
+    /// The command line gives a store an order.
+    Order(csnap_store::message::Order),
+    /// A store gets SIGTERM.
+    Stop,
 }
 
 /// What is going to happen.
@@ -131,6 +137,10 @@ pub enum Spawn {
     Holder,
     /// The fenced register.
     Register,
+    /// One replica of a replicated pool.
+    Store,
+    /// A client of that.
+    FileClient,
 }
 
 impl Spawn {
@@ -146,6 +156,8 @@ impl Spawn {
             Self::Contender => "contender",
             Self::Holder => "holder",
             Self::Register => "register",
+            Self::Store => "store",
+            Self::FileClient => "file client",
         }
     }
 }
@@ -179,10 +191,14 @@ pub struct Sim {
     pub queue: Queue<Happening>,
     /// The network.
     pub net: Net,
-    /// The pool's disk, and one for each lockd.
+    /// The pool's disk, one for each lockd, and one for each store.
     pub disks: Vec<SimDisk>,
     /// What the world knows of the lockds.
     pub group: Group,
+    /// What it knows of the stores.
+    pub stores: Stores,
+    /// The connections of processes to a replicated pool.
+    pub links: BTreeMap<ProcId, PoolLink>,
     /// What clients of locks and keys saw.
     pub history: Recorder,
     /// What the fenced register was asked and holds.
@@ -246,13 +262,20 @@ impl Sim {
             disk
         };
         let net = Net::new(plan.weather.clone(), rng.fork());
-        let disks: Vec<SimDisk> = (0..=plan.lockds.len()).map(|_| disk(&mut rng)).collect();
+        let disks: Vec<SimDisk> =
+            (0..=plan.lockds.len() + plan.stores.hosts.len()).map(|_| disk(&mut rng)).collect();
         disks[POOL].set_capabilities(plan.capabilities);
         disks[POOL].set_caching(plan.caching);
+        disks[LOCAL + plan.lockds.len()..]
+            .iter()
+            .chain((plan.nodes == 0).then_some(&disks[POOL]))
+            .for_each(SimDisk::set_buffered);
         Self {
             net,
             disks,
             group: Group::default(),
+            stores: Stores::default(),
+            links: BTreeMap::new(),
             history: Recorder::default(),
             mutex: Mutex::default(),
             clocks,
@@ -362,9 +385,21 @@ impl Sim {
     }
 
     /// A process's view of the pool.
+    pub fn pool(&mut self, proc: ProcId, host: HostId) -> SimPool {
+        match self.plan.stores.hosts.len() {
+            0 => SimPool::Directory(self.disks[POOL].storage(SimNode(u64::from(proc.0)))),
+            replicas => self
+                .links
+                .entry(proc)
+                .or_insert_with(|| PoolLink::new(host, proc.0.into(), replicas))
+                .storage(),
+        }
+    }
+
+    /// The number of a store's disk.
     #[must_use]
-    pub fn pool(&self, proc: ProcId) -> SimStorage {
-        self.disks[POOL].storage(SimNode(u64::from(proc.0)))
+    pub fn store_disk(&self, seat: usize) -> usize {
+        LOCAL + self.plan.lockds.len() + seat
     }
 
     /// A lockd's storage.

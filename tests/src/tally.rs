@@ -76,6 +76,15 @@ pub const STATES: &[&str] = &[
     "content at rest was read, and had its sums",
 ];
 
+/// The same for a campaign on replicated pools.
+pub const STATES_OF_STORES: &[&str] = &[
+    "a store lost the lead",
+    "a store's disk failed it",
+    "a replica was resynced from the index",
+    "a replica got a full copy",
+    "a damaged block was repaired",
+];
+
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
@@ -91,9 +100,9 @@ impl Tally {
     /// A named state was reached.
     ///
     /// # Panics
-    /// If it is not one of [`STATES`].
+    /// If it is not one of [`STATES`] or [`STATES_OF_STORES`].
     pub fn reached(&mut self, state: &'static str) {
-        assert!(STATES.contains(&state), "{state:?} is not listed");
+        assert!(STATES.contains(&state) || STATES_OF_STORES.contains(&state), "{state:?} is not listed");
         *self.states.entry(state).or_default() += 1;
     }
 

@@ -2,7 +2,7 @@
 //! have happened at one instant between its call and its answer, in one order for everybody.
 //!
 //! The judge is the WGL checker of `todc-utils`; ours are the recorder here, the [`client`] whose doings are recorded, and the
-//! two sequential specifications, [`key`] and [`lock`]. Linearizability is local (Herlihy and Wing, 1990): every key and
+//! sequential specifications, [`key`], [`lock`] and [`mod@file`]. Linearizability is local (Herlihy and Wing, 1990): every key and
 //! every lock is checked by itself.
 //!
 //! An operation that was not answered is unknown: it may have happened at any later time, or never, which is the same as
@@ -11,6 +11,7 @@
 //! owner was told, everything that it held was released.
 
 pub mod client;
+mod file;
 mod key;
 mod lock;
 
@@ -23,6 +24,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use csnap_proto::message::lock::{KeyOp, KeyReply};
 use todc_utils::{Action, History, Specification, WGLChecker};
 
+pub use self::file::FileCall;
 pub use self::lock::{LockAnswer, LockCall, Seen, Value};
 
 /// A session of a client; a client that loses one goes on in another.
@@ -64,6 +66,7 @@ enum End {
 enum Object {
     Key(String, usize),
     Lock(String, usize),
+    File(String, usize),
 }
 
 /// Operations that are shown of a history that is not linearizable.
@@ -118,6 +121,7 @@ pub struct Recorder {
     calls: Vec<Object>,
     keys: BTreeMap<String, Vec<Record<KeyOp, KeyReply>>>,
     locks: BTreeMap<String, Vec<Record<LockCall, LockAnswer>>>,
+    files: BTreeMap<String, Vec<Record<FileCall, u64>>>,
 }
 
 impl Recorder {
@@ -156,6 +160,26 @@ impl Recorder {
         records.push(Record { session, called, call, answer: None });
         self.calls.push(Object::Lock(resource.to_owned(), records.len() - 1));
         CallNumber(self.calls.len() - 1)
+    }
+
+    /// A call on the register or the name with this number is about to be made.
+    pub fn call_file(&mut self, object: u64, call: FileCall) -> CallNumber {
+        let kind = if matches!(call, FileCall::Write(_) | FileCall::Read) { "register" } else { "name" };
+        let (called, name) = (self.tick(), format!("{kind} {object}"));
+        let records = self.files.entry(name.clone()).or_default();
+        records.push(Record { session: SessionNumber(0), called, call, answer: None });
+        self.calls.push(Object::File(name, records.len() - 1));
+        CallNumber(self.calls.len() - 1)
+    }
+
+    /// Its answer came.
+    ///
+    /// # Panics
+    /// If the operation was of another kind.
+    pub fn answer_file(&mut self, call: CallNumber, answer: u64) {
+        let now = self.tick();
+        let Object::File(name, index) = &self.calls[call.0] else { panic!("{call:?} is not on a file") };
+        self.files.get_mut(name).expect("it was called")[*index].answer = Some((now, answer));
     }
 
     /// The answer to an operation on a key came.
@@ -204,6 +228,14 @@ impl Recorder {
             let verdict = judge(records);
             if verdict == Verdict::Not {
                 return Err(format!("lock {resource}: {}", first_wrong(records, judge)));
+            }
+            checked.add(count(records, verdict));
+        }
+        for (name, records) in &self.files {
+            let judge = |records: &[Record<FileCall, u64>]| file::check(records, BUDGET);
+            let verdict = judge(records);
+            if verdict == Verdict::Not {
+                return Err(format!("{name}: {}", first_wrong(records, judge)));
             }
             checked.add(count(records, verdict));
         }

@@ -10,6 +10,7 @@ pub mod mutex;
 pub mod sector;
 pub mod spans;
 pub mod stamp;
+pub mod stores;
 pub mod terms;
 pub mod volume;
 

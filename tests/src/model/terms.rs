@@ -40,13 +40,15 @@ impl Terms {
             return Err(format!("terms {term} and another both go on from term {base}"));
         }
         reign.kept = Some(kept);
-        let lost = reign.relied > kept;
+        let relied = reign.relied;
         let between = |(t, reign): (&Term, &Reign)| *t > base && *t < term && reign.relied > 0;
         if let Some((skipped, _)) = self.reigns.iter().find(|entry| between(*entry)) {
             return Err(format!("term {term} goes on from term {base}, but term {skipped} acted since"));
         }
-        if lost {
-            return Err(format!("term {base} acted on a record that term {term} does not have"));
+        if relied > kept {
+            return Err(format!(
+                "term {base} acted on a record that term {term} does not have: {relied}, of {kept}"
+            ));
         }
         Ok(())
     }

@@ -17,11 +17,11 @@ use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{ChunkRange, Frame, InstanceId, Layer, RequestId, Sequence, Term, Time};
 use csnap_server::copy::head_path;
 use csnap_server::term::names;
-use csnap_storage::sim::SimStorage;
 use csnap_storage::{Access, Storage, StorageError};
 
 use super::session::lockd_address_of;
 use crate::net::NetConn;
+use crate::process::pool_link::SimPool;
 use crate::sim::{Event, Happening, HostId, ProcId, Sim, Spawn, agent_address, frames, node_name};
 use crate::tasks::Tasks;
 
@@ -69,7 +69,7 @@ pub struct AgentProc {
     host: HostId,
     core: AgentCore,
     instance: InstanceId,
-    storage: SimStorage,
+    storage: SimPool,
     tasks: Tasks<Looked>,
     lockd: Option<(u64, NetConn)>,
     conns: BTreeMap<ConnId, NetConn>,
@@ -110,7 +110,7 @@ impl AgentProc {
             host,
             core,
             instance: sim.draw_instance(),
-            storage: sim.pool(id),
+            storage: sim.pool(id, host),
             tasks: Tasks::new(id, sim.ready.clone()),
             lockd: None,
             conns: BTreeMap::new(),
@@ -501,7 +501,7 @@ impl AgentProc {
     }
 }
 
-async fn look(storage: &SimStorage, file: &Held) -> Sight {
+async fn look(storage: &SimPool, file: &Held) -> Sight {
     let path = match file {
         Held::Gate(term) => names::gate(*term),
         Held::Head(volume) => head_path(*volume),

@@ -4,12 +4,15 @@
 pub mod agent;
 pub mod contender;
 pub mod exporter;
+pub mod file_client;
 pub mod holder;
 pub mod lockd;
 pub mod operator;
+pub mod pool_link;
 pub mod register;
 pub mod server;
 pub mod session;
+pub mod store;
 
 use csnap_proto::Time;
 
@@ -33,6 +36,10 @@ pub enum Process {
     Holder(Box<holder::HolderProc>),
     /// The fenced register.
     Register(Box<register::RegisterProc>),
+    /// One replica of a replicated pool.
+    Store(Box<store::StoreProc>),
+    /// A client of that.
+    FileClient(Box<file_client::FileClient>),
 }
 
 impl Process {
@@ -49,6 +56,8 @@ impl Process {
             Spawn::Operator => Self::Operator(Box::new(operator::OperatorProc::start(sim, id, host))),
             Spawn::Contender => Self::Contender(Box::new(contender::ContenderProc::start(sim, id, host))),
             Spawn::Holder => Self::Holder(Box::new(holder::HolderProc::start(sim, id, host))),
+            Spawn::Store => Self::Store(Box::new(store::StoreProc::start(sim, id, host))),
+            Spawn::FileClient => Self::FileClient(Box::new(file_client::FileClient::start(sim, id, host))),
             Spawn::Register => Self::Register(Box::new(register::RegisterProc::start(id, host))),
         }
     }
@@ -64,6 +73,8 @@ impl Process {
             Self::Contender(process) => process.on_event(sim, event),
             Self::Holder(process) => process.on_event(sim, event),
             Self::Register(process) => process.on_event(sim, event),
+            Self::Store(process) => process.on_event(sim, event),
+            Self::FileClient(process) => process.on_event(sim, event),
         }
     }
 
@@ -78,7 +89,8 @@ impl Process {
             Self::Operator(process) => process.deadline(),
             Self::Contender(process) => process.deadline(),
             Self::Holder(process) => process.deadline(),
-            Self::Register(_) => None,
+            Self::Store(process) => process.deadline(),
+            Self::Register(_) | Self::FileClient(_) => None,
         }
     }
 
@@ -94,6 +106,8 @@ impl Process {
             Self::Contender(_) => "contender",
             Self::Holder(_) => "holder",
             Self::Register(_) => "register",
+            Self::Store(_) => "store",
+            Self::FileClient(_) => "file client",
         }
     }
 }

@@ -22,6 +22,15 @@ impl World {
                 if disk == POOL {
                     at += self.extra_time_of(proc, kind, &path);
                     self.look_at(proc, &path, kind);
+                } else if disk >= self.sim.store_disk(0) {
+                    let most = self.sim.plan.stores.slow_apply;
+                    if most > 0
+                        && kind == OperationKind::Write
+                        && path.contains("/files/")
+                        && self.sim.rng.chance(0.3)
+                    {
+                        at += self.sim.rng.below(most);
+                    }
                 } else if std::mem::take(&mut self.lockd_trap) {
                     self.script_later(5, Script::Strike { deed: Deed::Kill, proc });
                 }

@@ -4,7 +4,7 @@ use csnap_storage::sim::OperationKind;
 
 use super::{Deed, Script, TICK_AGAIN, TRACE_MAX, World};
 use crate::process::Process;
-use crate::sim::{Event, Happening, HostId, POOL, ProcId};
+use crate::sim::{Event, Happening, HostId, POOL, ProcId, Spawn};
 
 impl World {
     /// Lets time pass until `until`, or until `done`. False if that did not come, or a law was broken.
@@ -97,6 +97,9 @@ impl World {
 
     fn on_script(&mut self, script: Script) {
         match script {
+            Script::Restart { what: Spawn::Store, .. } if self.is_stopping => {}
+            Script::Restart { what: Spawn::Store, host } => self.start_again(host, Spawn::Store),
+            _ if self.is_over => {}
             Script::Guest(guest) => self.on_guest(guest),
             Script::Operators => self.on_operators(),
             Script::Fault => self.on_fault(),
@@ -137,7 +140,16 @@ impl World {
         }
         let ticked = matches!(event, Event::Tick);
         let Some(mut process) = slot.process.take() else { return };
-        process.on_event(&mut self.sim, event);
+        match self.sim.links.remove(&proc) {
+            None => process.on_event(&mut self.sim, event),
+            Some(mut link) => {
+                link.filter(&mut self.sim, proc, event)
+                    .into_iter()
+                    .for_each(|event| process.on_event(&mut self.sim, event));
+                link.pump(&mut self.sim, proc);
+                self.sim.links.insert(proc, link);
+            }
+        }
         if let Some(slot) = self.procs.get_mut(&proc) {
             slot.process = Some(process);
         }

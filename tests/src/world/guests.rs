@@ -118,7 +118,7 @@ impl World {
 
     pub(super) fn any_node(&mut self) -> HostId {
         let nodes = self.sim.plan.nodes;
-        HostId(self.sim.rng.index(nodes))
+        HostId(self.sim.rng.index(if nodes > 0 { nodes } else { self.sim.plan.hosts }))
     }
 
     /// The exporter of a process id.

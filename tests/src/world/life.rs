@@ -52,6 +52,7 @@ impl World {
             _ => {}
         }
         drop(slot.process);
+        sim.links.remove(&proc);
         sim.net.bury(proc, silent, &mut sim.queue);
         let node = SimNode(u64::from(proc.0));
         sim.disks.iter().for_each(|disk| disk.crash_node(node));
@@ -81,6 +82,7 @@ impl World {
                 }
             }
             "lockd" if !silent => self.restart(host, Spawn::Lockd),
+            "store" if !silent => self.restart(host, Spawn::Store),
             _ => {}
         }
     }

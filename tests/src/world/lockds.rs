@@ -125,6 +125,11 @@ impl World {
 
     /// Everything on a host stops without a word; what a lockd there did not sync survives in part.
     pub(super) fn lose_power_of(&mut self, host: HostId) {
+        // First, so that the writes in flight are torn.
+        if let Some(seat) = self.sim.plan.stores.hosts.iter().position(|its| *its == host) {
+            let seed = self.sim.rng.next_u64();
+            self.sim.disks[self.sim.store_disk(seat)].power_loss(seed);
+        }
         let here: Vec<ProcId> =
             self.procs.iter().filter(|(_, slot)| slot.host == host).map(|(id, _)| *id).collect();
         here.into_iter().for_each(|proc| self.kill(proc, true));

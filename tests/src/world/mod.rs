@@ -7,6 +7,7 @@
 //! - `guests`: virtual machines that write, flush, trim and read; `upkeep`: they resize and flatten what they have;
 //! - `operators`: people and what they ask; `rollbacks`; `sender`: copies of snapshots; `content`: what the medium holds;
 //! - `lockds`: their group, what befalls one of them, and who looks after it;
+//! - `stores`: the same for the replicas of a replicated pool;
 //! - `mutex`: worlds of lockds and a register alone;
 //! - `scene`: worlds driven by hand; `storm`: faults; `ending`: calm, then everything is looked at, down to the medium.
 
@@ -22,6 +23,7 @@ mod operators;
 mod rollbacks;
 mod scene;
 mod sender;
+mod stores;
 mod storm;
 mod upkeep;
 
@@ -114,6 +116,10 @@ pub struct World {
     seen: Vec<u64>,
     /// Nothing new is begun.
     calm: bool,
+    /// Nothing is started again but stores.
+    is_over: bool,
+    /// Nor are they.
+    is_stopping: bool,
     /// What befalls a server at one of its operations.
     trap: Option<Trap>,
     /// Lockd is killed at its next operation.
@@ -158,9 +164,13 @@ impl World {
         let sim = Sim::new(plan);
         let storage = sim.disks[POOL].storage(SimNode(0));
         sim.disks[POOL].set_stepped(false);
-        let pool = executor::run(create_pool(&storage, &sim.plan.pool)).expect("an empty disk takes a pool");
-        assert_eq!(pool.toml, sim.plan.pool);
-        sim.disks[POOL].set_stepped(true);
+        // With stores, that disk only mirrors what they have agreed on.
+        if sim.plan.stores.hosts.is_empty() {
+            let pool =
+                executor::run(create_pool(&storage, &sim.plan.pool)).expect("an empty disk takes a pool");
+            assert_eq!(pool.toml, sim.plan.pool);
+            sim.disks[POOL].set_stepped(true);
+        }
         let seen = sim.disks.iter().map(SimDisk::operations).collect();
         let mut world = Self {
             sim,
@@ -171,13 +181,17 @@ impl World {
             last_attachment: 0,
             seen,
             calm: false,
+            is_over: false,
+            is_stopping: false,
             trap: None,
             lockd_trap: false,
             power_trap: false,
             stop_at: None,
             trapped: None,
         };
-        world.form_group();
+        if !world.sim.plan.lockds.is_empty() {
+            world.form_group();
+        }
         world
     }
 
@@ -185,16 +199,27 @@ impl World {
     #[must_use]
     pub fn run(plan: Plan) -> Outcome {
         let mut world = Self::new(plan);
-        world.start();
-        world.make_volumes();
-        let until = world.sim.now() + world.sim.plan.storm;
-        world.begin_work();
-        world.begin_contention();
-        world.begin_storm();
-        world.run_until(until, |_| false);
-        world.wait_for_enough();
-        world.end_all();
+        if world.sim.plan.nodes == 0 {
+            world.run_file_clients();
+        } else {
+            world.run_cluster();
+        }
+        world.check_replicas();
         world.outcome()
+    }
+
+    fn run_cluster(&mut self) {
+        self.start();
+        self.make_volumes();
+        let until = self.sim.now() + self.sim.plan.storm;
+        self.begin_work();
+        self.begin_contention();
+        self.begin_storm();
+        self.run_until(until, |_| false);
+        if self.sim.plan.stores.hosts.is_empty() {
+            self.wait_for_enough();
+        }
+        self.end_all();
     }
 
     /// What it came to.
@@ -214,6 +239,7 @@ impl World {
 
     /// Starts the lockds and every node.
     pub fn start(&mut self) {
+        self.start_stores();
         self.start_lockds();
         for node in 0..self.sim.plan.nodes {
             self.sim.spawn(HostId(node), Spawn::Agent);

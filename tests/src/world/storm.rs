@@ -50,6 +50,8 @@ pub enum Undo {
     Lockd(usize),
     /// A lockd's disk is sound and has room.
     LockdDisk(usize),
+    /// So are those of the stores.
+    StoreDisks,
 }
 
 impl World {
@@ -102,7 +104,9 @@ impl World {
             Fault::PartitionOneWay => self.partition(false),
             Fault::Cut => self.cut(),
             Fault::SlowDisk => self.slow_disk(),
-            Fault::PowerLoss if !self.power_trap && self.sim.rng.chance(0.5) => {
+            Fault::PowerLoss
+                if !self.power_trap && self.sim.plan.stores.hosts.is_empty() && self.sim.rng.chance(0.5) =>
+            {
                 // With a guest's next write half-way.
                 self.power_trap = true;
                 false
@@ -124,6 +128,7 @@ impl World {
             Fault::LoseLockdDisk => self.lose_lockd_disk(),
             Fault::MoveLockd => self.move_lockd(),
             Fault::PauseHolder => self.pause_holder(),
+            Fault::Store(fault) => self.strike_store(fault),
         };
         if struck {
             self.sim.note(|| format!("FAULT {}", fault.name()));
@@ -324,7 +329,8 @@ impl World {
         if self.procs.values().any(taking) {
             self.sim.tally.reached("power was lost during a takeover");
         }
-        for disk in 0..self.sim.disks.len() {
+        // The mirror of a replicated pool is no real disk.
+        for disk in usize::from(!self.sim.plan.stores.hosts.is_empty())..self.sim.disks.len() {
             let seed = self.sim.rng.next_u64();
             self.sim.disks[disk].power_loss(seed);
         }
@@ -381,7 +387,9 @@ impl World {
         (self.sim.full, self.sim.was_full) = (true, true);
         let mut fault = DiskFault::once(OperationKind::Reserve, 1, FaultError::NoSpace);
         (fault.path_prefix, fault.persistent) = ("store/".to_owned(), true);
-        if self.sim.rng.chance(0.5) {
+        if !self.sim.plan.stores.hosts.is_empty() {
+            self.fill_stores();
+        } else if self.sim.rng.chance(0.5) {
             self.sim.disks[POOL].fail(fault);
         } else {
             self.sim.disks[POOL].set_capacity(Some(0));
@@ -425,6 +433,7 @@ impl World {
                 self.sim.full = false;
                 self.sim.disks[POOL].heal();
                 self.sim.disks[POOL].set_capacity(None);
+                self.mend_store_disks();
             }
             Undo::Clock(host) => {
                 let now = self.sim.now();
@@ -437,6 +446,7 @@ impl World {
             }
             Undo::Lockd(seat) => self.start_again(self.sim.plan.lockds[seat], Spawn::Lockd),
             Undo::LockdDisk(seat) => self.mend_lockd_disk(seat),
+            Undo::StoreDisks => self.mend_store_disks(),
         }
     }
 
@@ -447,6 +457,12 @@ impl World {
         }
         if self.sim.plan.lockds.contains(&host) {
             self.start_again(host, Spawn::Lockd);
+        }
+        if self.sim.plan.stores.hosts.contains(&host) {
+            self.start_again(host, Spawn::Store);
+        }
+        if self.sim.plan.stores.clients.contains(&host) {
+            self.start_again(host, Spawn::FileClient);
         }
         self.start_contender(host);
     }

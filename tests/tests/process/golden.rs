@@ -60,6 +60,19 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
 }
 
 #[test]
+fn a_golden_replica_recovers_from_its_checkpoint_and_journal() {
+    let (mut cluster, dir) = opened("replica-1");
+    cluster.up();
+    for name in ["thin", "thin@a"] {
+        assert!(
+            content(&cluster, name) == std::fs::read(dir.join(format!("images/{name}.raw"))).unwrap(),
+            "{name}"
+        );
+    }
+    cluster.csnap(&["store", "scrub"]);
+}
+
+#[test]
 fn golden_policies_are_read() {
     let (mut cluster, _) = opened("pool-3-policies");
     cluster.up();

@@ -14,30 +14,49 @@ use super::writer::Writer;
 
 const HOSTS: [(&str, u32); 4] = [("n1", 1), ("n2", 2), ("n3", 3), ("n4", 4)];
 
-struct Hosts {
+pub(crate) struct Hosts {
     dir: tempfile::TempDir,
-    network: Network,
+    pub(crate) network: Network,
 }
 
 impl Hosts {
-    fn run_dir(&self, host: &str) -> PathBuf {
-        self.dir.path().join(host).join("run/csnap")
+    pub(crate) fn new(test: &str) -> Self {
+        Self { dir: tempfile::tempdir().expect("a directory"), network: Network::new(test, &HOSTS) }
     }
 
-    fn csnap(&self, host: &str, line: &str) -> Result<String, String> {
+    pub(crate) fn root(&self, host: &str) -> PathBuf {
+        self.dir.path().join(host)
+    }
+
+    pub(crate) fn run_dir(&self, host: &str) -> PathBuf {
+        self.root(host).join("run/csnap")
+    }
+
+    pub(crate) fn stop(&self, hosts: &[&str]) {
+        let pid = |host: &&str| {
+            let file = self.run_dir(host).join("supervisor.pid");
+            let pid = std::fs::read_to_string(&file).ok()?.trim().parse().ok();
+            std::fs::remove_file(file).ok().and(pid)
+        };
+        let supervisors: Vec<u32> = hosts.iter().filter_map(pid).collect();
+        supervisors.iter().for_each(|pid| signal(*pid, "TERM"));
+        wait_until("the supervisors have ended", || !supervisors.iter().copied().any(is_alive));
+    }
+
+    pub(crate) fn csnap(&self, host: &str, line: &str) -> Result<String, String> {
         let mut command = self.network.command(host, &binary());
         outcome(command.current_dir(self.dir.path()).env("CSNAP_DIR", self.run_dir(host)).args(words(line)))
     }
 
-    fn status(&self, host: &str) -> Value {
+    pub(crate) fn status(&self, host: &str) -> Value {
         serde_json::from_str(&self.csnap(host, "--json status").expect("it succeeds")).expect("JSON")
     }
 
-    fn install(&self, host: &str) {
+    pub(crate) fn install(&self, host: &str) {
         self.csnap(host, &format!("cluster install ca/{host}.bundle --root {host}")).expect("it succeeds");
     }
 
-    fn wait_for_nodes(&self, host: &str, count: usize) {
+    pub(crate) fn wait_for_nodes(&self, host: &str, count: usize) {
         wait_until(&format!("{host} sees {count} nodes"), || {
             let status = self.status(host);
             let ready =
@@ -49,18 +68,22 @@ impl Hosts {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        let pid = |(host, _): &(&str, u32)| {
-            std::fs::read_to_string(self.run_dir(host).join("supervisor.pid")).ok()?.trim().parse().ok()
-        };
-        let supervisors: Vec<u32> = HOSTS.iter().filter_map(pid).collect();
-        supervisors.iter().for_each(|pid| signal(*pid, "TERM"));
-        wait_until("the supervisors have ended", || !supervisors.iter().copied().any(is_alive));
+        for (host, _) in HOSTS.iter().filter(|_| std::thread::panicking()) {
+            for daemon in ["store", "lockd", "agent"] {
+                let log =
+                    std::fs::read_to_string(self.root(host).join(format!("var/log/csnap/{daemon}.log")))
+                        .unwrap_or_default();
+                let lines: Vec<_> = log.lines().collect();
+                eprintln!("--- {host} {daemon}\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
+            }
+        }
+        self.stop(&HOSTS.map(|(host, _)| host));
     }
 }
 
 #[test]
 fn init_and_install_give_a_cluster_with_tls_that_survives_its_server() {
-    let hosts = Hosts { dir: tempfile::tempdir().unwrap(), network: Network::new("install", &HOSTS) };
+    let hosts = Hosts::new("install");
     hosts.csnap("n1", "cluster init --pool pool --out ca n1=10.77.0.1 n2=10.77.0.2 n3=10.77.0.3").unwrap();
     let refused = hosts.csnap("n1", "cluster install ca/n2.bundle --root n1").unwrap_err();
     assert!(refused.contains("10.77.0.2") && !hosts.dir.path().join("n1").exists(), "{refused}");
@@ -127,6 +150,7 @@ fn bad_arguments_and_files_are_refused_and_leave_nothing() {
         ("cluster init --pool pool --out pool/ca n1=127.0.0.1", "outside the pool"),
         ("cluster init --pool unmounted/pool --out ca n1=127.0.0.1", "mount"),
         ("cluster init --pool pool --out . n1=127.0.0.1", "not empty"),
+        ("cluster init --replicated /srv/replica --out ca n1=127.0.0.1 n2=127.0.0.2", "at least 3 hosts"),
         ("cluster add n4=127.0.0.4", "--out"),
         ("cluster install typo.toml --root root", "not a bundle"),
         ("cluster install /dev/zero --root root", "limit"),

@@ -64,6 +64,8 @@ mod random;
 mod readers;
 mod released_api;
 mod replicas;
+mod replicated;
+mod replicated_hosts;
 mod revocation;
 mod salvage;
 mod scripts;

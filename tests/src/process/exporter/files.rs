@@ -13,11 +13,11 @@ use csnap_proto::message::volume::{Base, Geometry};
 use csnap_proto::sums::{ARENA_SUMS_AT, Summer};
 use csnap_proto::{ChunkRange, InstanceId, Layer, Location};
 use csnap_server::arena::arena_path;
-use csnap_storage::sim::SimStorage;
 use csnap_storage::{BLOCK_BYTES, Storage, Writer};
 use tokio::sync::watch;
 
 use super::{Ended, ExporterProc, LOCK_AGAIN, Stage, index};
+use crate::process::pool_link::SimPool;
 use crate::sim::{Event, HostId, POOL, Sim, node_name};
 
 /// Pause between attempts at the lock of a head, microseconds.
@@ -56,7 +56,7 @@ impl ExporterProc {
     pub(super) fn new_files(
         &self,
         #[cfg_attr(not(feature = "canary"), expect(unused))] sim: &Sim,
-    ) -> Rc<Files<SimStorage>> {
+    ) -> Rc<Files<SimPool>> {
         let files = Files::new(self.storage.clone(), Caches::none());
         #[cfg(feature = "canary")]
         let files = files.breaking(sim.plan.canaries.files);

@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use csnap_client::core::{Input, IoFailure, Op, Request, RequestKey};
 use csnap_client::files::DataFile;
-use csnap_storage::sim::SimStorage;
 
 use super::{Ended, ExporterProc, Running};
 use crate::model::Stamp;
+use crate::process::pool_link::SimPool;
 use crate::sim::Sim;
 
 /// Written at once, bytes.
@@ -61,7 +61,7 @@ impl ExporterProc {
     }
 }
 
-async fn fill(head: &DataFile<SimStorage>, content: Vec<u8>, syncs: bool) -> Result<(), IoFailure> {
+async fn fill(head: &DataFile<SimPool>, content: Vec<u8>, syncs: bool) -> Result<(), IoFailure> {
     for (piece, offset) in content.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
         if piece.iter().any(|byte| *byte != 0) {
             head.write(offset, Bytes::copy_from_slice(piece)).await?;

@@ -20,13 +20,14 @@ use csnap_proto::message::local::FromAgent;
 use csnap_proto::message::volume::{Attach as Wanted, FromServer, Geometry};
 use csnap_proto::{InstanceId, RequestId, RequestToken, Target, Term, Time};
 use csnap_storage::Storage;
-use csnap_storage::sim::{SimStorage, executor};
+use csnap_storage::sim::executor;
 use tokio::sync::watch;
 
 use self::files::IoHost;
 pub use self::head::HeadWork;
 use crate::model::Stamp;
 use crate::net::NetConn;
+use crate::process::pool_link::SimPool;
 use crate::sim::{Ask, Event, HostId, ProcId, Sim, agent_address, frames, node_name};
 use crate::tasks::Tasks;
 
@@ -97,10 +98,10 @@ pub struct Attachment {
     /// Why it failed.
     pub error: Option<RequestError>,
     geometry: Option<Geometry>,
-    files: Rc<Files<SimStorage>>,
+    files: Rc<Files<SimPool>>,
     /// Ticks while the head is being opened. Dropping it ends the attempts at the head's lock.
     lock_timer: Option<watch::Sender<()>>,
-    started: Vec<(IoId, Job<SimStorage>, IoHost)>,
+    started: Vec<(IoId, Job<SimPool>, IoHost)>,
     requests: BTreeMap<RequestKey, Running>,
     last_key: u64,
     fast: Option<bool>,
@@ -204,7 +205,7 @@ pub struct ExporterProc {
     id: ProcId,
     host: HostId,
     instance: InstanceId,
-    storage: SimStorage,
+    storage: SimPool,
     tasks: Tasks<Ended>,
     agent: Option<NetConn>,
     /// By number.
@@ -213,8 +214,11 @@ pub struct ExporterProc {
 
 impl ExporterProc {
     pub(super) fn start(sim: &mut Sim, id: ProcId, host: HostId) -> Self {
-        let (instance, storage) = (sim.draw_instance(), sim.pool(id));
-        executor::run(storage.register(instance.0)).expect("it takes no time, and does not fail");
+        let (instance, storage) = (sim.draw_instance(), sim.pool(id, host));
+        match sim.links.get_mut(&id) {
+            Some(link) => link.register(instance.0),
+            None => executor::run(storage.register(instance.0)).expect("it takes no time, and does not fail"),
+        }
         Self {
             id,
             host,

@@ -20,11 +20,11 @@ use csnap_server::term::{
     Fatal, Followed, Follower, Pool, PoolError, Position, Prepared, TakenOver, TermError, open_pool,
 };
 use csnap_server::work::{Done, Workbench};
-use csnap_storage::sim::{SimFile, SimStorage};
 
 use self::serving::gate_is_open;
 use self::standby::begin;
 use crate::net::NetConn;
+use crate::process::pool_link::SimPool;
 use crate::sim::{Event, HostId, POOL, ProcId, Sim, agent_address, frames, plain};
 use crate::tasks::Tasks;
 
@@ -49,20 +49,20 @@ const LOOK_FOR_DEAD: u64 = 1_000_000;
 /// How often the state is looked at for rare states, microseconds.
 const LOOK_EVERY: u64 = 500_000;
 
-type Standby = Follower<SimStorage, StateReplay>;
-type Taken = TakenOver<SimStorage, StateReplay>;
+type Standby = Follower<SimPool, StateReplay>;
+type Taken = TakenOver<SimPool, StateReplay>;
 
 /// A server that may serve.
 struct Ready {
     taken: Taken,
-    bench: Workbench<SimStorage>,
+    bench: Workbench<SimPool>,
     /// The lock that says that we live.
-    life: Option<SimFile>,
+    life: Option<<SimPool as csnap_storage::Storage>::File>,
 }
 
 /// What its procedures end in.
 enum Ended {
-    Opened(Result<Pool<SimStorage>, PoolError>),
+    Opened(Result<Pool<SimPool>, PoolError>),
     Followed(Box<Standby>, Result<Followed, TermError>),
     TookOver(Box<Result<Ready, TermError>>),
     FoundDead(Vec<Term>),
@@ -73,7 +73,7 @@ enum Ended {
 
 enum Phase {
     Opening,
-    Following { pool: Pool<SimStorage>, resting: Option<Box<Standby>>, loads: u64 },
+    Following { pool: Pool<SimPool>, resting: Option<Box<Standby>>, loads: u64 },
     TakingOver { term: Term },
     Serving(Box<Serving>),
     Over,
@@ -82,12 +82,12 @@ enum Phase {
 struct Serving {
     term: Term,
     core: ServerCore,
-    bench: Workbench<SimStorage>,
+    bench: Workbench<SimPool>,
     inbox: VecDeque<Input>,
     turn_is_due: bool,
     checkpointing: bool,
     next_look: u64,
-    _life: Option<SimFile>,
+    _life: Option<<SimPool as csnap_storage::Storage>::File>,
     /// Position of the journal behind each batch that it holds.
     appended: BTreeMap<BatchId, u64>,
     /// The volumes that lost processes wrote, while those are being fenced.
@@ -102,7 +102,7 @@ pub struct ServerProc {
     host: HostId,
     agent_proc: ProcId,
     agent: Option<NetConn>,
-    storage: SimStorage,
+    storage: SimPool,
     tasks: Tasks<Ended>,
     phase: Phase,
     order: Option<FromAgent>,
@@ -122,7 +122,7 @@ impl ServerProc {
             host,
             agent_proc,
             agent: None,
-            storage: sim.pool(id),
+            storage: sim.pool(id, host),
             tasks: Tasks::new(id, sim.ready.clone()),
             phase: Phase::Opening,
             order: None,
@@ -354,7 +354,8 @@ impl ServerProc {
     fn fail(&mut self, sim: &mut Sim, why: &str, corrupt: bool) {
         // Its successors tidy the directory of a server that has not noticed yet.
         let deposed = self.term().is_some_and(|term| !gate_is_open(sim, term));
-        let excused = deposed || sim.disks[POOL].faults_struck() > 0 || sim.full;
+        let has_full_stores = !sim.stores.failing.is_empty() && why.ends_with("no space left");
+        let excused = deposed || sim.disks[POOL].faults_struck() > 0 || sim.full || has_full_stores;
         if corrupt || !excused {
             sim.violation(format!("server {} on a sound medium: {why}", self.id.0));
         }

@@ -7,10 +7,10 @@ use csnap_server::core::{BatchId, Exit, Input, Output, Task};
 use csnap_server::term::{Fatal, Journal, Position, Prepared, names};
 use csnap_server::work::Done;
 use csnap_storage::Fate;
-use csnap_storage::sim::SimStorage;
 
 use super::{Ended, LOOK_EVERY, LOOK_FOR_DEAD, LOOK_ROUND, Phase, ServerProc, Serving};
 use crate::net::NetConn;
+use crate::process::pool_link::SimPool;
 use crate::sim::{Event, POOL, ProcId, Sim};
 
 impl ServerProc {
@@ -214,7 +214,7 @@ impl Serving {
     }
 }
 
-async fn keep(journal: &Journal<SimStorage>) -> Result<Prepared, Fatal> {
+async fn keep(journal: &Journal<SimPool>) -> Result<Prepared, Fatal> {
     if journal.prepare_segment(async || {}).await? == Prepared::NoSpace
         || journal.set_aside().await? == Prepared::NoSpace
     {

@@ -9,9 +9,10 @@ use csnap_server::core::{Config, ConnId, Input, OnFull, ServerCore};
 use csnap_server::term::state::seal_of;
 use csnap_server::term::{Followed, Pool, TermError, successor, take_over};
 use csnap_server::work::Workbench;
-use csnap_storage::sim::{SimNode, SimStorage, executor};
+use csnap_storage::sim::{SimNode, executor};
 
 use super::{Ended, FOLLOW, LOOK_EVERY, LOOK_ROUND, Phase, Ready, ServerProc, Serving, Standby};
+use crate::process::pool_link::SimPool;
 use crate::sim::{Event, POOL, Sim, node_name};
 
 impl ServerProc {
@@ -141,7 +142,7 @@ impl ServerProc {
 }
 
 pub(super) async fn begin(
-    pool: &Pool<SimStorage>,
+    pool: &Pool<SimPool>,
     term: Term,
     follower: Standby,
     clock: &Cell<u64>,

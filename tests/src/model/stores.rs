@@ -1,0 +1,184 @@
+//! What the stores have agreed on. Every store must agree on the same entries, and the pool's disk of the world mirrors them by the
+//! plain file operations of the simulated disk. So the judges of a world see a replicated pool as they see a shared one.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use csnap_storage::replicated::protocol::{Change, FileId};
+use csnap_storage::sim::{AGREED_FILES, SimDisk, SimFile, SimNode, executor};
+use csnap_storage::{Access, Storage};
+use csnap_store::message::Entry;
+use csnap_store::state::{Command, GroupChange, PRIVATE};
+
+/// The index of the first entry.
+const FIRST: u64 = 2;
+
+/// Where the store of a seat listens.
+#[must_use]
+pub fn address_of(seat: usize) -> SocketAddr {
+    SocketAddr::from(([10, 0, 1, 1], u16::try_from(seat).expect("few seats")))
+}
+
+/// The inverse of [`address_of`].
+#[must_use]
+pub fn seat_at(address: SocketAddr) -> usize {
+    address.port().into()
+}
+
+/// See the module.
+#[derive(Default)]
+pub struct Stores {
+    /// The term of each entry, and whether it took effect.
+    agreed: Vec<(u64, bool)>,
+    files: Rc<RefCell<BTreeMap<FileId, SimFile>>>,
+    /// The seats whose disks were made to fail or fill.
+    pub failing: BTreeSet<usize>,
+    /// When the members last changed.
+    pub changed_at: u64,
+    /// A disk was lost, and the group has not let a new one vote since.
+    pub is_replacing: bool,
+}
+
+impl Stores {
+    /// Answers the blocking reads of this thread's drivers from the mirror.
+    pub fn answer_blocking_reads(&self, mirror: &SimDisk) {
+        let (files, storage) = (Rc::downgrade(&self.files), mirror.storage(SimNode(0)));
+        AGREED_FILES.set(Some(Box::new(move |file, offset, len| {
+            storage.read_now(files.upgrade()?.borrow().get(&file)?, offset, len).ok()
+        })));
+    }
+
+    /// Returns whether this is the first news of a fence.
+    ///
+    /// # Errors
+    /// If stores disagree, or a file system would have refused the change.
+    pub fn on_agreed(
+        &mut self,
+        mirror: &SimDisk,
+        entry: Entry,
+        is_effective: bool,
+        now: u64,
+    ) -> Result<bool, String> {
+        let (at, found) =
+            (usize::try_from(entry.index - FIRST).expect("worlds are short"), (entry.term, is_effective));
+        if at < self.agreed.len() {
+            let known = self.agreed[at];
+            return (known == found)
+                .then_some(false)
+                .ok_or(format!("entry {} was agreed as {known:?}, and now as {found:?}", entry.index));
+        }
+        assert_eq!(at, self.agreed.len(), "some store goes through every entry");
+        self.agreed.push(found);
+        match Command::decode(&entry.command) {
+            Some(Command::Change { change: Some(change), .. }) if is_effective => {
+                let is_fence = matches!(change, Change::Fence { .. });
+                executor::run(self.mirror(mirror, entry.index, change))
+                    .map(|()| is_fence)
+                    .map_err(|error| format!("entry {}: {error}", entry.index))
+            }
+            Some(Command::Group(change)) => {
+                self.is_replacing &= !matches!(change, GroupChange::Promote { .. });
+                self.changed_at = now;
+                Ok(false)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    async fn mirror(&self, disk: &SimDisk, index: u64, change: Change) -> csnap_storage::Result<()> {
+        let storage = disk.storage(SimNode(0));
+        let (file, paths) = match &change {
+            Change::Create { path }
+            | Change::CreateDir { path }
+            | Change::Unlink { path }
+            | Change::RemoveDir { path } => (index, vec![path.clone()]),
+            Change::Link { from, to } | Change::Rename { from, to } => {
+                (index, vec![from.clone(), to.clone()])
+            }
+            Change::Write { file, .. }
+            | Change::Punch { file, .. }
+            | Change::SetLen { file, .. }
+            | Change::Extend { file, .. } => (*file, Vec::new()),
+            _ => (index, Vec::new()),
+        };
+        let open = || self.files.borrow()[&file].clone();
+        match change {
+            Change::Create { path } => {
+                let created = storage.create(&path).await?;
+                self.files.borrow_mut().insert(index, created);
+            }
+            Change::CreateDir { path } => storage.create_dir(&path).await?,
+            Change::Unlink { path } => storage.unlink(&path).await?,
+            Change::RemoveDir { path } => storage.remove_dir(&path).await?,
+            Change::Link { from, to } => storage.link(&from, &to).await?,
+            Change::Rename { from, to } => storage.rename(&from, &to).await?,
+            Change::Free { file } => _ = self.files.borrow_mut().remove(&file),
+            Change::Write { offset, data, .. } => storage.write(&open(), offset, data).await?,
+            Change::Punch { bytes, .. } => {
+                storage.punch(&open(), bytes.start, bytes.end - bytes.start).await?
+            }
+            Change::SetLen { len, .. } => storage.set_len(&open(), len).await?,
+            Change::Extend { len, .. } => {
+                csnap_storage::VolumeStorage::extend(&storage, &open(), len).await?
+            }
+            Change::Register { .. } | Change::Fence { .. } => {}
+        }
+        for path in paths {
+            storage
+                .sync_dir(&storage.open_dir(path.rsplit_once('/').map_or("", |(dir, _)| dir)).await?)
+                .await?;
+        }
+        let is_file = self.files.borrow().contains_key(&file);
+        if is_file { storage.sync(&open()).await } else { Ok(()) }
+    }
+}
+
+/// Fails unless a stopped replica has the same names and bytes below `dir` as the mirror.
+///
+/// # Errors
+/// The first difference.
+pub fn compare(mirror: &SimDisk, replica: &SimDisk, dir: &str) -> Result<(), String> {
+    let list = |disk: &SimDisk| {
+        executor::run(disk.storage(SimNode(0)).list(dir))
+            .map(|names| Vec::from_iter(names.into_iter().filter(|name| name != PRIVATE)))
+    };
+    let (expected, found) = (list(mirror), list(replica));
+    if expected != found {
+        return Err(format!("{dir}/ has {found:?}, not {expected:?}"));
+    }
+    for name in expected.unwrap_or_default() {
+        let path = if dir.is_empty() { name } else { format!("{dir}/{name}") };
+        if mirror.peek_at(&path, 0, 0).is_none() {
+            compare(mirror, replica, &path)?;
+        } else if let Some(at) =
+            executor::run(first_difference([mirror, replica], &path)).map_err(|error| error.to_string())?
+        {
+            return Err(format!("{path} differs at or after {at}"));
+        }
+    }
+    Ok(())
+}
+
+/// Skips the holes that both have.
+async fn first_difference(disks: [&SimDisk; 2], path: &str) -> csnap_storage::Result<Option<u64>> {
+    const PIECE: usize = 16 << 10;
+    let [ours, theirs] = disks.map(|disk| disk.storage(SimNode(0)));
+    let (our_file, their_file) =
+        (ours.open(path, Access::Read).await?, theirs.open(path, Access::Read).await?);
+    let sizes =
+        [ours.stat_file(&our_file).await?.size_bytes, theirs.stat_file(&their_file).await?.size_bytes];
+    let mut from = 0;
+    while let Some(at) = [ours.next_data(&our_file, from).await?, theirs.next_data(&their_file, from).await?]
+        .into_iter()
+        .flatten()
+        .min()
+    {
+        if ours.read(&our_file, at, PIECE).await? != theirs.read(&their_file, at, PIECE).await? {
+            return Ok(Some(at));
+        }
+        from = at + PIECE as u64;
+    }
+    Ok((sizes[0] != sizes[1]).then(|| sizes[0].min(sizes[1])))
+}

@@ -1,0 +1,158 @@
+//! Worlds whose pool is replicated: whole clusters, and small worlds of stores and file clients alone.
+
+use csnap_storage::Capabilities;
+use csnap_storage::sim::{Caching, Rng};
+use csnap_store::disk::Sizes;
+
+use super::{Fault, Plan};
+use crate::sim::HostId;
+
+/// What befalls a store, mostly the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoreFault {
+    Kill,
+    Stop,
+    Pause,
+    /// It reaches no other store, and its clock may stand still.
+    Isolate,
+    PowerLoss,
+    IoFails,
+    Full,
+    LoseDisk,
+    /// A block of the first store's main store changes behind its back.
+    Rot,
+    Move,
+}
+
+impl StoreFault {
+    const ALL: [Self; 10] = [
+        Self::Kill,
+        Self::Stop,
+        Self::Pause,
+        Self::Isolate,
+        Self::PowerLoss,
+        Self::IoFails,
+        Self::Full,
+        Self::LoseDisk,
+        Self::Rot,
+        Self::Move,
+    ];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Kill => "store killed",
+            Self::Stop => "store restarted",
+            Self::Pause => "store stopped",
+            Self::Isolate => "store cut off from the others",
+            Self::PowerLoss => "store's host lost its power",
+            Self::IoFails => "store's read, write or sync failed",
+            Self::Full => "store's disk full",
+            Self::LoseDisk => "store's disk lost",
+            Self::Rot => "store's block damaged",
+            Self::Move => "stores' leadership moved",
+        }
+    }
+}
+
+/// The stores of a world; none if its pool is a shared disk.
+#[derive(Clone, Debug)]
+pub struct Stores {
+    /// Where each runs.
+    pub hosts: Vec<HostId>,
+    /// Small, so that journals overflow.
+    pub sizes: Sizes,
+    pub quorum: usize,
+    /// Some writes to the main store take up to this long, microseconds.
+    pub slow_apply: u64,
+    /// The hosts of the file clients.
+    pub clients: Vec<HostId>,
+}
+
+impl Stores {
+    pub(super) fn none() -> Self {
+        Self {
+            hosts: Vec::new(),
+            sizes: Sizes { segment_bytes: 0, segments: 0 },
+            quorum: 1,
+            slow_apply: 0,
+            clients: Vec::new(),
+        }
+    }
+}
+
+impl Plan {
+    /// The same cluster on a replicated pool.
+    #[must_use]
+    pub fn replicated(self) -> Self {
+        let (rng, mut plan) = (&mut Rng::new(self.seed ^ 0x7265_706c), self.with_one_lockd());
+        // These are traps in the operations of a shared disk, or faults of that disk.
+        let of_shared_disk =
+            [Fault::HitTakeover, Fault::HitService, Fault::FreezeTakeover, Fault::SyncFails, Fault::IoFails];
+        plan.faults.retain(|fault| !of_shared_disk.contains(fault));
+        (plan.pool.shared, plan.work.multi) = (true, Vec::new());
+        plan.work.volumes.iter_mut().for_each(|(_, blocks)| *blocks = (*blocks).min(256));
+        (plan.storm, plan.fault_every) = (10_000_000, 500_000 + rng.below(2_000_000));
+        (plan.work.create_every, plan.work.operate_every) =
+            (plan.work.create_every / 3, plan.work.operate_every / 2);
+        plan.work.rollback_every /= 3;
+        plan.with_stores(rng)
+    }
+
+    /// A world of stores, and of clients whose histories are checked.
+    #[must_use]
+    pub fn of_stores(self) -> Self {
+        let (rng, weather) = (&mut Rng::new(self.seed ^ 0x6669_6c65), self.weather.clone());
+        let mut plan = Self {
+            nodes: 0,
+            lockds: Vec::new(),
+            hosts: 2,
+            weather,
+            storm: 12_000_000,
+            ..Self::calm(self.seed)
+        };
+        plan.work.volumes.clear();
+        let general = [
+            Fault::Partition,
+            Fault::PartitionOneWay,
+            Fault::Cut,
+            Fault::SlowDisk,
+            Fault::PowerLoss,
+            Fault::ClockJumps,
+        ];
+        plan.faults = (0..rng.below(3)).map(|_| general[rng.index(general.len())]).collect();
+        plan.fault_every = 300_000 + rng.below(1_500_000);
+        let mut plan = plan.with_stores(rng);
+        plan.stores.clients = (0..plan.hosts).map(HostId).collect();
+        plan
+    }
+
+    fn with_stores(mut self, rng: &mut Rng) -> Self {
+        let count = [3, 3, 3, 3, 3, 5, 5, 1][rng.index(8)];
+        let first = if rng.chance(0.7) { 0 } else { self.hosts };
+        self.stores = Stores {
+            hosts: (first..first + count).map(HostId).collect(),
+            sizes: Sizes { segment_bytes: (32 << 10) << rng.below(4), segments: 8 << rng.below(3) },
+            quorum: if rng.chance(0.1) { count } else { 1 },
+            slow_apply: [0, 0, 2_000, 20_000][rng.index(4)],
+            clients: Vec::new(),
+        };
+        self.hosts = self.hosts.max(first + count);
+        (self.capabilities, self.caching) = (Capabilities::ALL, Caching::Coherent);
+        let needs_others = [StoreFault::LoseDisk, StoreFault::Rot];
+        let drawn: Vec<_> =
+            (0..2 + rng.below(3)).map(|_| StoreFault::ALL[rng.index(StoreFault::ALL.len())]).collect();
+        self.faults.extend(
+            drawn.into_iter().filter(|fault| count > 1 || !needs_others.contains(fault)).map(Fault::Store),
+        );
+        // A replay cannot tell damage from a torn write in a block that it changes in part.
+        if self.faults.contains(&Fault::Store(StoreFault::Rot)) {
+            let crashes = [StoreFault::Kill, StoreFault::PowerLoss, StoreFault::IoFails, StoreFault::Full]
+                .map(Fault::Store);
+            self.faults.retain(|fault| {
+                !crashes.contains(fault) && ![Fault::PowerLoss, Fault::HostCrash].contains(fault)
+            });
+        }
+        self.faults.push(Fault::Store(StoreFault::Isolate));
+        self
+    }
+}

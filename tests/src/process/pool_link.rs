@@ -1,0 +1,149 @@
+//! A process's connection to a replicated pool: the driver's real session and link, on the simulated network.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use csnap_storage::pool::PoolStorage;
+use csnap_storage::replicated::protocol::SessionId;
+use csnap_storage::replicated::{Action, Link, ReplicatedStorage, Session};
+use csnap_storage::sim::SimStorage;
+use csnap_storage::sim::executor::Task;
+use csnap_storage::{Run, Storage};
+
+use crate::model::stores::address_of;
+use crate::net::{NetConn, Payload};
+use crate::sim::{Event, HostId, ProcId, Sim};
+
+/// What a process has of the pool: the shared disk, or the driver of the stores.
+pub type SimPool = PoolStorage<SimStorage>;
+
+/// Timers and connects from this tag on are the link's.
+const TAG: u64 = 1 << 62;
+
+pub(super) fn payload_of(message: &impl serde::Serialize) -> Payload {
+    Payload { bytes: postcard::to_stdvec(message).expect("it has an encoding").into(), socket: None }
+}
+
+pub(super) fn decode<M: serde::de::DeserializeOwned>(bytes: &Bytes) -> M {
+    postcard::from_bytes(bytes).expect("processes send valid messages")
+}
+
+/// See the module.
+pub struct PoolLink {
+    host: HostId,
+    session: Arc<Session>,
+    link: Link,
+    /// The tag of the connect that counts.
+    attempt: u64,
+    conn: Option<NetConn>,
+    all_conns: BTreeSet<NetConn>,
+    timer_at: Option<u64>,
+    /// The process begins once it is registered. Its events wait until then.
+    registering: Option<(Task<'static, ()>, Vec<Event>)>,
+}
+
+impl PoolLink {
+    /// A new session.
+    #[must_use]
+    pub fn new(host: HostId, id: SessionId, replicas: usize) -> Self {
+        let session = Arc::new(Session::new(id));
+        let link = Link::new(Arc::clone(&session), (0..replicas).map(address_of).collect());
+        Self {
+            host,
+            session,
+            link,
+            attempt: TAG,
+            conn: None,
+            all_conns: BTreeSet::new(),
+            timer_at: None,
+            registering: None,
+        }
+    }
+
+    /// The driver.
+    #[must_use]
+    pub fn storage(&self) -> SimPool {
+        PoolStorage::Replicated(ReplicatedStorage::of(Arc::clone(&self.session)))
+    }
+
+    /// Of its session.
+    #[must_use]
+    pub fn session_id(&self) -> SessionId {
+        self.session.id()
+    }
+
+    /// Holds the process back until the stores know it as `run`.
+    pub fn register(&mut self, run: Run) {
+        let storage = self.storage();
+        self.registering = Some((
+            Task::new(async move { storage.register(run).await.expect("it is not fenced") }),
+            Vec::new(),
+        ));
+    }
+
+    /// Takes the link's own events, and returns those that the process is to get now.
+    pub fn filter(&mut self, sim: &mut Sim, proc: ProcId, event: Event) -> Vec<Event> {
+        let (now, mut events) = (Duration::from_micros(sim.now()), Vec::new());
+        match event {
+            Event::Timer(TAG) => self.timer_at = self.timer_at.filter(|at| *at > sim.now()),
+            Event::Connected { tag, conn } if tag > TAG => {
+                self.all_conns.extend(conn);
+                match conn {
+                    Some(conn) if tag != self.attempt => sim.close(proc, conn),
+                    Some(conn) => {
+                        sim.net.send(conn, proc, payload_of(&self.session.id()), &mut sim.queue);
+                        self.conn = Some(conn);
+                        self.link.on_connected();
+                    }
+                    None if tag == self.attempt => self.link.on_closed(now),
+                    None => {}
+                }
+            }
+            Event::Received { conn, payload } if self.conn == Some(conn) => {
+                self.link.on_reply(now, decode(&payload.bytes))
+            }
+            Event::Closed { conn } if self.conn == Some(conn) => {
+                self.conn = None;
+                sim.close(proc, conn);
+                self.link.on_closed(now);
+            }
+            Event::Received { conn, .. } | Event::Closed { conn } if self.all_conns.contains(&conn) => {}
+            event => self.registering.as_mut().map_or(&mut events, |(_, held)| held).push(event),
+        }
+        self.registering.take_if(|(task, _)| task.poll()).map_or(events, |(_, held)| held)
+    }
+
+    /// Sends what the process has asked for since.
+    pub fn pump(&mut self, sim: &mut Sim, proc: ProcId) {
+        while let Some(action) = self.link.poll(Duration::from_micros(sim.now())) {
+            match action {
+                Action::Connect(address) => {
+                    sim.connect(proc, self.host, &address.to_string(), self.next_attempt())
+                }
+                Action::Send(requests) => self
+                    .conn
+                    .into_iter()
+                    .for_each(|conn| sim.net.send(conn, proc, payload_of(&requests), &mut sim.queue)),
+                Action::Close => {
+                    self.next_attempt();
+                    self.conn.take().into_iter().for_each(|conn| sim.close(proc, conn));
+                }
+            }
+        }
+        let deadline = self
+            .link
+            .deadline()
+            .map(|deadline| u64::try_from(deadline.as_micros()).expect("worlds are short"));
+        if let Some(at) = deadline.filter(|at| self.timer_at.is_none_or(|known| *at < known)) {
+            self.timer_at = Some(at);
+            sim.tell(at - sim.now(), proc, Event::Timer(TAG));
+        }
+    }
+
+    fn next_attempt(&mut self) -> u64 {
+        self.attempt += 1;
+        self.attempt
+    }
+}

@@ -1,0 +1,191 @@
+//! A store: the real core and disk procedures, on a simulated disk and network.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use csnap_proto::Time;
+use csnap_storage::sim::{SimNode, SimStorage};
+use csnap_store::core::{Canary, Input, Output, Settings, Store, TICK};
+use csnap_store::disk::{Disk, DiskError, Done, Recovered};
+
+use super::pool_link::{decode, payload_of};
+use crate::model::stores::{address_of, seat_at};
+use crate::net::NetConn;
+use crate::sim::{Ask, Event, HostId, ProcId, Sim, node_name};
+use crate::tasks::Tasks;
+
+/// The timer after which a store whose disk has failed starts anew.
+const REOPEN: u64 = 1;
+
+enum Ended {
+    Opened(Box<Result<(Disk<SimStorage>, Recovered), DiskError>>),
+    Job(Done),
+}
+
+/// See the module.
+pub struct StoreProc {
+    id: ProcId,
+    host: HostId,
+    seat: usize,
+    tasks: Tasks<Ended>,
+    running: Option<(Rc<Disk<SimStorage>>, Store)>,
+    next_tick: Time,
+    /// The connections that have named their session.
+    greeted: BTreeSet<NetConn>,
+}
+
+impl StoreProc {
+    pub(super) fn start(sim: &Sim, id: ProcId, host: HostId) -> Self {
+        let seat = sim.plan.stores.hosts.iter().position(|its| *its == host).expect("the host has a replica");
+        Self {
+            id,
+            host,
+            seat,
+            tasks: Tasks::new(id, sim.ready.clone()),
+            running: None,
+            next_tick: Time(0),
+            greeted: BTreeSet::new(),
+        }
+    }
+
+    /// Its core, once the disk is open.
+    #[must_use]
+    pub fn core(&self) -> Option<&Store> {
+        self.running.as_ref().map(|(_, store)| store)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.running.as_ref().map(|_| self.next_tick)
+    }
+
+    pub(super) fn on_event(&mut self, sim: &mut Sim, event: Event) {
+        let inputs = match event {
+            Event::Start => return self.open(sim),
+            Event::Task(task) => match self.tasks.poll(task) {
+                Some(Ended::Opened(opened)) => return self.on_opened(sim, *opened),
+                Some(Ended::Job(done)) => vec![Input::Done(done)],
+                None => return,
+            },
+            Event::Tick => {
+                self.next_tick = sim.clock(self.host).after(TICK);
+                vec![Input::Tick]
+            }
+            Event::Received { conn, payload } if self.greeted.insert(conn) => {
+                vec![Input::Client { conn: conn.0, session: decode(&payload.bytes) }]
+            }
+            Event::Received { conn, payload } => decode::<Vec<_>>(&payload.bytes)
+                .into_iter()
+                .map(|request| Input::Request { conn: conn.0, request })
+                .collect(),
+            Event::Closed { conn } => vec![Input::Closed { conn: conn.0 }],
+            Event::Said(bytes) => vec![Input::Peer(decode(&bytes))],
+            Event::Ask(Ask::Order(order)) => vec![Input::Order { conn: u64::MAX, order }],
+            Event::Ask(Ask::Stop) => vec![Input::Stop],
+            Event::Timer(REOPEN) => return sim.exit(self.id, "its disk has failed"),
+            _ => return,
+        };
+        let Some((_, store)) = &mut self.running else { return };
+        inputs.into_iter().for_each(|input| store.take_in(input));
+        for output in store.settle() {
+            self.carry_out(sim, output);
+        }
+    }
+
+    fn open(&mut self, sim: &mut Sim) {
+        let storage = sim.disks[sim.store_disk(self.seat)].storage(SimNode(self.id.0.into()));
+        let keeps_id = sim.plan.canaries.store == Some(Canary::VoteWhenIncomplete);
+        let (new_id, sizes) =
+            (if keeps_id { self.seat as u64 + 1 } else { sim.rng.next_u64().max(1) }, sim.plan.stores.sizes);
+        self.tasks.spawn(async move {
+            Ended::Opened(Box::new(Box::pin(Disk::open(storage, new_id, sizes)).await))
+        });
+    }
+
+    fn on_opened(&mut self, sim: &mut Sim, opened: Result<(Disk<SimStorage>, Recovered), DiskError>) {
+        let (disk, recovered) = match opened {
+            Ok(opened) => opened,
+            Err(error) => {
+                return self.on_failed(sim, &error.to_string(), matches!(error, DiskError::Storage(_)));
+            }
+        };
+        let replicas = sim
+            .plan
+            .stores
+            .hosts
+            .iter()
+            .enumerate()
+            .map(|(seat, host)| (node_name(*host), address_of(seat)))
+            .collect();
+        let settings = Settings {
+            node: node_name(self.host),
+            address: address_of(self.seat),
+            replicas,
+            quorum: sim.plan.stores.quorum,
+            sizes: sim.plan.stores.sizes,
+            pid: self.id.0,
+            dir: String::new(),
+            seed: sim.rng.next_u64(),
+            canary: sim.plan.canaries.store,
+        };
+        sim.net.listen(&settings.address.to_string(), self.id, self.host);
+        self.running = Some((Rc::new(disk), Store::new(settings, recovered)));
+    }
+
+    fn on_failed(&mut self, sim: &mut Sim, why: &str, is_of_storage: bool) {
+        if !is_of_storage || !sim.stores.failing.contains(&self.seat) {
+            sim.violation(format!("store {} on a sound disk: {why}", self.id.0));
+        }
+        sim.tally.reached("a store's disk failed it");
+        let wait = 100_000 + sim.rng.below(2_000_000);
+        sim.tell(wait, self.id, Event::Timer(REOPEN));
+    }
+
+    fn carry_out(&mut self, sim: &mut Sim, output: Output) {
+        let (disk, store) = self.running.as_ref().expect("it runs");
+        match output {
+            Output::Reply { conn, reply } => {
+                sim.net.send(NetConn(conn), self.id, payload_of(&reply), &mut sim.queue)
+            }
+            Output::Respond { .. } => {}
+            Output::Send { to, envelope } => {
+                let host = sim.plan.stores.hosts[seat_at(to)];
+                let Some(proc) = sim.find(host, "store") else { return };
+                for way in sim.net.datagram(self.host, host) {
+                    sim.tell(way, proc, Event::Said(payload_of(&envelope).bytes));
+                }
+            }
+            Output::Start(job) => {
+                let disk = Rc::clone(disk);
+                self.tasks.spawn(async move { Ended::Job(disk.perform(job).await) });
+            }
+            Output::Note(text) => {
+                sim.note(|| format!("store {} of {}: {text}", self.id.0, node_name(self.host)));
+                let states = [
+                    ("resyncing the changed", "a replica was resynced from the index"),
+                    ("resyncing in full", "a replica got a full copy"),
+                    ("is repaired", "a damaged block was repaired"),
+                    ("no longer leads", "a store lost the lead"),
+                ];
+                states
+                    .into_iter()
+                    .filter(|(said, _)| text.contains(said))
+                    .for_each(|(_, state)| sim.tally.reached(state));
+            }
+            Output::Failed(why) => self.on_failed(sim, &why, !why.contains("empty the directory")),
+            Output::Stopped => sim.exit(self.id, "it was asked to stop"),
+            Output::Agreed { entry, is_effective } => {
+                let (now, mirror) = (sim.now(), sim.disks[crate::sim::POOL].clone());
+                let verdict = sim.stores.on_agreed(&mirror, entry, is_effective, now);
+                // A fenced process is of no more use, so somebody restarts it.
+                if sim.judge(verdict) == Some(true) {
+                    let fenced =
+                        sim.links.iter().filter(|(_, link)| store.state().is_fenced(link.session_id()));
+                    for proc in fenced.map(|(proc, _)| *proc).collect::<Vec<_>>() {
+                        sim.tally.reached("a running process was fenced");
+                        sim.kill(proc);
+                    }
+                }
+            }
+        }
+    }
+}
