@@ -89,7 +89,15 @@ pub enum StorageError {
     },
 }
 
+const ESTALE: i32 = 116;
+
 impl StorageError {
+    /// Whether the file does not exist, or is open here and was removed by another host.
+    #[must_use]
+    pub fn is_gone(&self) -> bool {
+        matches!(self, Self::NotFound { .. } | Self::Io { errno: ESTALE, .. })
+    }
+
     /// The same, as that of a sync which is about more than the caller's own: that there was no space is no reason to try again.
     #[must_use]
     pub fn of_sync(self) -> Self {

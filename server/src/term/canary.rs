@@ -34,11 +34,13 @@ pub enum Canary {
     KeepOldPages,
     /// Take a successor that exists, but is not found, for one's own.
     TrustTheLookup,
+    /// Take a failed read for the end of the base's journal.
+    FailedReadAsEnd,
 }
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 15] = [
+    pub const ALL: [(Self, &'static str); 16] = [
         (Self::AcknowledgeBeforeSync, "acknowledge-before-sync"),
         (Self::ActWithoutGate, "act-without-gate"),
         (Self::GateBeforeSync, "gate-before-sync"),
@@ -54,6 +56,7 @@ impl Canary {
         (Self::ShrinkWhatIsLinked, "shrink-what-is-linked"),
         (Self::KeepOldPages, "keep-old-pages"),
         (Self::TrustTheLookup, "trust-the-lookup"),
+        (Self::FailedReadAsEnd, "failed-read-as-end"),
     ];
 
     /// The rule of that name.

@@ -5,7 +5,7 @@
 //! that it passed, it loads anew. Nothing is served from it before [`take_over`](super::take_over) made it exact.
 
 use csnap_proto::Term;
-use csnap_storage::{Storage, StorageError};
+use csnap_storage::Storage;
 
 use super::canary::Canary;
 use super::frame::{Frame, Hash, Kind};
@@ -100,9 +100,7 @@ impl<S: Storage, R: Replay> Follower<S, R> {
             tried = if tried.0 == newest { tried } else { (newest, 0) };
             match self.follow(newest).await {
                 // What was missing or damaged may have been deleted: then there is a later term to follow, or a newer checkpoint.
-                Err(TermError::Corrupt(_) | TermError::Storage(StorageError::NotFound { .. }))
-                    if tried.1 < TRIES_MAX =>
-                {
+                Err(error) if error.may_be_deletion() && tried.1 < TRIES_MAX => {
                     self.at = None;
                     tried.1 += 1;
                 }
@@ -129,12 +127,16 @@ impl<S: Storage, R: Replay> Follower<S, R> {
     /// end in nothing worse than a torn write. Returns what the new term's Seal says.
     pub(super) async fn read_exactly(&mut self, base: Term) -> Result<Seal, TermError> {
         self.reach(base).await?;
-        if let Err(TermError::Corrupt(_)) = self.read_to_end(base).await {
+        match self.read_to_end(base).await {
+            Err(TermError::Storage(_)) if self.pool.canaries.breaks(Canary::FailedReadAsEnd) => {}
             // What a follower read may have been lost with the power, or deleted with a checkpoint: only what a fresh look at
             // the pool finds damaged is damaged.
-            self.at = None;
-            self.reach(base).await?;
-            self.read_to_end(base).await?;
+            Err(_) => {
+                self.at = None;
+                self.reach(base).await?;
+                self.read_to_end(base).await?;
+            }
+            Ok(()) => {}
         }
         if self.has_pages_to_load().await? {
             self.at = None;
@@ -214,9 +216,7 @@ impl<S: Storage, R: Replay> Follower<S, R> {
             match loaded {
                 Ok(()) => return Ok(()),
                 // The term may go on meanwhile and delete what the plan was made of: then there is another plan.
-                Err(TermError::Corrupt(_) | TermError::Storage(StorageError::NotFound { .. }))
-                    if before.as_ref() != Some(&plan) =>
-                {
+                Err(error) if error.may_be_deletion() && before.as_ref() != Some(&plan) => {
                     self.at = None;
                     before = Some(plan);
                 }

@@ -151,3 +151,10 @@ impl From<Fatal> for TermError {
         }
     }
 }
+
+impl TermError {
+    /// Whether a later term or checkpoint may have caused it, by deleting files.
+    fn may_be_deletion(&self) -> bool {
+        matches!(self, Self::Corrupt(_)) || matches!(self, Self::Storage(error) if error.is_gone())
+    }
+}

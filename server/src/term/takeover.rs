@@ -14,7 +14,7 @@
 //! looks at its gate after its Seal is durable. Two takers claim different ends, so the chain is one line.
 
 use csnap_proto::{Term, Time};
-use csnap_storage::{Storage, StorageError};
+use csnap_storage::Storage;
 
 use super::canary::Canary;
 use super::follow::Follower;
@@ -75,11 +75,7 @@ pub async fn take_over<S: Storage, R: Replay>(
     let taken = go_on(pool, term, home, follower, &clock, &mut steps).await;
     match taken {
         // A later term may have deleted what we were reading: then what we see is not damage.
-        Err(TermError::Corrupt(_) | TermError::Storage(StorageError::NotFound { .. }))
-            if !own.is_open().await? =>
-        {
-            Err(TermError::Deposed(term))
-        }
+        Err(error) if error.may_be_deletion() && !own.is_open().await? => Err(TermError::Deposed(term)),
         Err(error) => Err(error),
         Ok((replay, journal, base)) => Ok(TakenOver { replay, journal, base, steps }),
     }

@@ -6,6 +6,7 @@ use crate::damage::refuses_what_is_rotten;
 use crate::directories::names_what_is_durable;
 use crate::full::begins_where_nothing_is_free;
 use crate::stale::has_one_successor;
+use crate::standby::survives_failed_reads;
 use crate::world::{Options, explore};
 
 /// Worlds within which a broken rule must show.
@@ -18,6 +19,7 @@ fn first_violation(canary: Canary) -> Option<(u64, String)> {
         Canary::OpenDirectoryLate => names_what_is_durable(&canaries),
         Canary::LeaveNoRoom => begins_where_nothing_is_free(&canaries),
         Canary::TrustTheLookup => has_one_successor(&canaries),
+        Canary::FailedReadAsEnd => survives_failed_reads(&canaries),
         _ => Ok(()),
     };
     if let Err(violation) = told {

@@ -4,9 +4,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use csnap_proto::{Term, Time};
+use csnap_server::term::canary::Canaries;
 use csnap_server::term::{Follower, Prepared, TermError, take_over};
-use csnap_storage::sim::SimNode;
 use csnap_storage::sim::executor::run;
+use csnap_storage::sim::{Fault, FaultError, OperationKind, SimDisk, SimNode, SimStorage};
 
 use crate::ledger::{Log, batch};
 use crate::life::{Shared, open};
@@ -56,4 +57,59 @@ fn a_standby_that_is_far_behind_pauses_after_each_batch() {
     });
     followed.unwrap_or_else(|error: TermError| panic!("{error}"));
     assert!(pauses.get() >= 20, "{} pauses", pauses.get());
+}
+
+/// Term 1 has committed batches 0 to 3, and the standby has read only the first.
+async fn standby_behind(disk: &SimDisk, canaries: &Canaries) -> Follower<SimStorage, Log> {
+    let pool = open(&disk.storage(SimNode(1)), canaries).await;
+    let first = take_over(&pool, Term(1), Follower::new(&pool, Log::default()), || Time(0))
+        .await
+        .expect("the disk is well");
+    let mut standby = Follower::new(&open(&disk.storage(SimNode(2)), canaries).await, Log::default());
+    for id in 0..4 {
+        first.journal.prepare_segment(async || {}).await.expect("the disk is well");
+        assert!(first.journal.commit(batch(id, 100)).await.expect("the disk is well"));
+        if id == 0 {
+            standby.advance().await.expect("the disk is well");
+        }
+    }
+    standby
+}
+
+/// Fails each read, open, listing and stat of a takeover in turn.
+pub(crate) fn survives_failed_reads(canaries: &Canaries) -> Result<(), String> {
+    for kind in [OperationKind::Read, OperationKind::Open, OperationKind::List, OperationKind::Stat] {
+        for nth in 1.. {
+            let disk = new_pool(1);
+            let taken = run(async {
+                let standby = standby_behind(&disk, canaries).await;
+                let pool = open(&disk.storage(SimNode(2)), canaries).await;
+                disk.fail(Fault::once(kind, nth, FaultError::Io));
+                take_over(&pool, Term(2), standby, || Time(0)).await.map(|taken| taken.replay.ids)
+            });
+            match taken {
+                Ok(ids) if ids != [0, 1, 2, 3] => {
+                    return Err(format!("{kind:?} {nth} failed, and term 2 has {ids:?}"));
+                }
+                _ if disk.faults_struck() == 0 => break,
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_takeover_whose_read_fails_has_every_record_or_does_not_serve() {
+    assert_eq!(survives_failed_reads(&Canaries::default()), Ok(()));
+}
+
+#[test]
+fn a_standby_whose_open_segment_is_stale_loads_anew() {
+    let disk = new_pool(1);
+    let mut standby = run(standby_behind(&disk, &Canaries::default()));
+    // The first read is that of the Seal.
+    disk.fail(Fault::once(OperationKind::Read, 2, FaultError::Stale));
+    run(standby.advance()).unwrap();
+    assert_eq!((standby.loads(), &standby.replay().ids[..]), (2, &[0, 1, 2, 3][..]));
 }

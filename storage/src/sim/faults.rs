@@ -16,6 +16,8 @@ pub enum FaultError {
     NoSpace,
     /// ENOENT: a cached lookup that even a refresh did not drop.
     NotFound,
+    /// ESTALE: another host has removed the open file.
+    Stale,
 }
 
 /// A failure in wait.
@@ -81,6 +83,7 @@ impl Faults {
             FaultError::Io => failed(path, "simulated operation", EIO, "Input/output error"),
             FaultError::NoSpace => StorageError::NoSpace { path: path.to_owned() },
             FaultError::NotFound => StorageError::NotFound { path: path.to_owned() },
+            FaultError::Stale => failed(path, "simulated operation", crate::ESTALE, "Stale file handle"),
         };
         self.struck += 1;
         Some(error)
