@@ -12,6 +12,7 @@ const BOUNDS_MICROS: [u64; 11] =
 
 /// The kinds of request that are counted apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "connections count"))]
 pub(crate) enum Operation {
     Read,
     Write,

@@ -3,8 +3,8 @@
 //! The leader makes every change of the members that needs no operator: it takes in a node's new disk in place of the old one, and makes
 //! it a voter once it has caught up.
 
+use core::net::SocketAddr;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use csnap_proto::Name;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;

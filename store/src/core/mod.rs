@@ -21,8 +21,8 @@ mod reads;
 mod resync;
 mod writer;
 
+use core::net::SocketAddr;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use csnap_proto::Name;

@@ -1,7 +1,7 @@
 //! The replicas of a pool, by the names of their nodes.
 
+use core::net::SocketAddr;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use csnap_proto::Name;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
