@@ -120,7 +120,7 @@ mod tests {
             (0..seconds).for_each(|_| load.on_sample(percent, true));
             load.priority(5)
         };
-        assert_eq!([after(20, 10), after(8, 100), after(20, 10), after(10, 100)], [5, 5, 5, 1]);
+        assert_eq!([after(20, 10), after(8, 100), after(20, 10), after(9, 100)], [5, 5, 5, 1]);
         assert_eq!([after(59, 0), after(1, 0)], [1, 5]);
     }
 }
