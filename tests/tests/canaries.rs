@@ -160,7 +160,7 @@ fn canary_keep_places_over_a_rollback() {
 
 #[test]
 fn canary_resize_over_a_rollback() {
-    is_caught(39, "resize over a rollback", &core(CoreCanary::ResizeOverRollback), |plan| {
+    is_caught(48, "resize over a rollback", &core(CoreCanary::ResizeOverRollback), |plan| {
         let mut plan = thin(busy(plan, &[], 1_000_000));
         (plan.work.rollback_every, plan.work.resize) = (200_000, 0.05);
         plan
@@ -240,7 +240,7 @@ fn canary_send_too_little() {
 
 #[test]
 fn canary_make_a_clone_flat_and_not_tell_its_writer() {
-    is_caught(103, "make a clone flat and not tell its writer", &core(CoreCanary::FlattenUntold), |plan| {
+    is_caught(42, "make a clone flat and not tell its writer", &core(CoreCanary::FlattenUntold), |plan| {
         let mut plan = thin(busy(plan, &[], 1_000_000));
         (plan.work.clones, plan.work.flat, plan.work.hot_blocks) = (6, 0.3, 4);
         plan
@@ -448,7 +448,7 @@ fn canary_reuse_held_space() {
 
 #[test]
 fn canary_sum_a_layer_before_it_is_closed_for_good() {
-    is_caught(128, "sum a layer before the record", &core(CoreCanary::SumBeforeRecord), |plan| {
+    is_caught(57, "sum a layer before the record", &core(CoreCanary::SumBeforeRecord), |plan| {
         let mut plan = thin(busy(plan, &[Fault::KillServer, Fault::SlowDisk], 150_000));
         plan.work.create_every = 100_000;
         plan
