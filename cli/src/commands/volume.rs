@@ -130,10 +130,10 @@ async fn create(dir: &Path, create: &VolumeCreate) -> anyhow::Result<VolumeInfo>
             fail!(Invalid, "--origin adopts only raw images; use --from to convert another format")
         }
         (Some(origin), _) => {
+            let Candidate { path, size_bytes, .. } = Candidate::examine(origin, create.format.is_some())?;
             if !csnap_storage::pool::is_directory(&pool::path_of(&agents::any(dir).await?.0).await?) {
                 fail!(Invalid, "only a pool in a directory can adopt an origin; use --from to copy it");
             }
-            let Candidate { path, size_bytes, .. } = Candidate::examine(origin, create.format.is_some())?;
             request_create(dir, create, create.size.unwrap_or(size_bytes), Source::Adopt { path }).await?
         }
         (None, Some(file)) => import::run(dir, create, file).await?,
