@@ -20,8 +20,9 @@ fn address_of(seat: u16) -> SocketAddr {
 
 fn open(disk: &SimDisk, seat: u16, count: u16) -> Result<(Disk<SimStorage>, Store), DiskError> {
     disk.set_buffered();
-    let (disk, recovered) = executor::run(Disk::open(disk.storage(SimNode(1)), u64::from(seat) + 1, SIZES))?;
     let name = |seat| format!("n{seat}").parse().expect("a name");
+    let (disk, recovered) =
+        executor::run(Disk::open(disk.storage(SimNode(1)), &name(seat), u64::from(seat) + 1, SIZES))?;
     let settings = Settings {
         node: name(seat),
         address: address_of(seat),

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use csnap_proto::Name;
 use csnap_storage::replicated::protocol::{Answer, FileId};
 use csnap_storage::{Access, StorageError, VolumeStorage};
 
@@ -47,6 +48,8 @@ pub enum DiskError {
     Foreign(String),
     #[error("another store is using the directory")]
     InUse,
+    #[error("this is the replica of {owner}, not of {node}")]
+    OfAnother { owner: Name, node: Name },
 }
 
 type Result<T> = std::result::Result<T, DiskError>;
@@ -159,11 +162,11 @@ async fn sync_dir<S: VolumeStorage>(storage: &S, path: &str) -> csnap_storage::R
 }
 
 impl<S: VolumeStorage> Disk<S> {
-    /// Opens a directory. An empty one becomes a replica with the id `new_id`.
+    /// Opens the directory of `node`. An empty one becomes a replica with the id `new_id`.
     ///
     /// # Errors
     /// If the replica cannot be used.
-    pub async fn open(storage: S, new_id: ReplicaId, sizes: Sizes) -> Result<(Self, Recovered)> {
+    pub async fn open(storage: S, node: &Name, new_id: ReplicaId, sizes: Sizes) -> Result<(Self, Recovered)> {
         let names = storage.list("").await?;
         let is_new = if_found(storage.stat(&private(checkpoint::FILE)).await)?.is_none();
         if let Some(name) = names.into_iter().find(|name| is_new && name != PRIVATE && name != "lost+found") {
@@ -189,6 +192,11 @@ impl<S: VolumeStorage> Disk<S> {
         sync_dir(&storage, PRIVATE).await?;
 
         let checkpoint = checkpoint::read(&storage).await?;
+        if let Some((owner, _)) = checkpoint.state.members.with_id(checkpoint.head.id)
+            && owner != node
+        {
+            return Err(DiskError::OfAnother { owner: owner.clone(), node: node.clone() });
+        }
         view::hide(&storage, &checkpoint.state.names).await?;
         let has_ballast = if_found(storage.stat(&private("ballast")).await)?.is_some().into();
         let (slots, main) =

@@ -87,10 +87,8 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             _ => {}
         }
         let storage = PosixStorage::open(&config.dir, PosixOptions::default())?;
-        let (disk, recovered) = Disk::open(storage.clone(), getrandom::u64()?.max(1), config.sizes()).await?;
-        if let Some((owner, _)) = recovered.checkpoint.state.members.with_id(recovered.checkpoint.head.id) {
-            ensure!(*owner == config.node, "this is the replica of {owner}, not of {}", config.node);
-        }
+        let (disk, recovered) =
+            Disk::open(storage.clone(), &config.node, getrandom::u64()?.max(1), config.sizes()).await?;
         ensure!(recovered.free_bytes >= free_bytes_min, "the disk is full");
         // A disk that is too full for the tests has passed them before.
         if storage.probe().await.is_ok() {

@@ -96,8 +96,9 @@ impl StoreProc {
         let keeps_id = sim.plan.canaries.store == Some(Canary::VoteWhenIncomplete);
         let (new_id, sizes) =
             (if keeps_id { self.seat as u64 + 1 } else { sim.rng.next_u64().max(1) }, sim.plan.stores.sizes);
+        let node = node_name(self.host);
         self.tasks.spawn(async move {
-            Ended::Opened(Box::new(Box::pin(Disk::open(storage, new_id, sizes)).await))
+            Ended::Opened(Box::new(Box::pin(Disk::open(storage, &node, new_id, sizes)).await))
         });
     }
 

@@ -377,3 +377,39 @@ fn a_frozen_exporter_is_fenced_and_changes_no_byte() {
     assert!((0..8).all(|_| old.reply().1 != 0) && is_alive(exporter));
     assert!(new.read(0, MIB) == Ok(vec![3; MIB]));
 }
+
+#[test]
+fn a_replica_or_a_pool_that_is_taken_is_refused() {
+    let mut cluster = start();
+    let members = [1, 2, 3].map(|number| member(&cluster, number));
+    let addresses = members.each_ref().map(|member| member["address"].as_str().unwrap());
+    let second_up = Command::new("timeout")
+        .arg("30")
+        .arg(binary())
+        .arg("--dir")
+        .arg(cluster.scratch().join("second"))
+        .args(["up", "--nbd", "none", "--pool", &format!("replicated://{}", addresses.join(","))])
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&second_up.stderr).contains("is in use; stop the agents"),
+        "{second_up:?}"
+    );
+    let replica = dir(&members[0]);
+    let check = cluster.refused(1, &["check", "--pool", replica.to_str().unwrap()]);
+    assert!(check.contains("the replica of a store that runs"), "{check}");
+
+    cluster.down();
+    let config = cluster.data().join("swapped.toml");
+    let replicas = format!("n1 = '{}'\nn2 = '{}'", addresses[0], addresses[1]);
+    std::fs::write(&config, format!("node = 'n2'\ndir = {replica:?}\n[replicas]\n{replicas}")).unwrap();
+    let store = Command::new("timeout")
+        .arg("30")
+        .arg(binary())
+        .args(["store", "--config"])
+        .arg(config)
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&store.stderr).contains("the replica of n1, not of n2"), "{store:?}");
+    assert_alike(&members.each_ref().map(dir));
+}
