@@ -71,11 +71,13 @@ pub enum Canary {
     PruneOpenOrHeld,
     /// End the sessions of a process before the storage has confirmed its fence.
     FreeBeforeFence,
+    /// Let a lease expire while this server cannot answer.
+    ExpireDuringStall,
 }
 
 impl Canary {
     /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 33] = [
+    pub const ALL: [(Self, &'static str); 34] = [
         (Self::NotDrainedAnew, "not-drained-anew"),
         (Self::SkipDrain, "skip-drain"),
         (Self::GrantBeforeCopy, "grant-before-copy"),
@@ -109,6 +111,7 @@ impl Canary {
         (Self::PruneByCountAlone, "prune-by-count-alone"),
         (Self::PruneOpenOrHeld, "prune-open-or-held"),
         (Self::FreeBeforeFence, "free-before-fence"),
+        (Self::ExpireDuringStall, "expire-during-stall"),
     ];
 }
 

@@ -3,6 +3,9 @@
 //! A session whose lease has expired keeps its volume until somebody asks for that. Then its process is fenced by the storage, or its node
 //! is powered off, if either is possible. The lease only decides when to try. What ends a session is the confirmation (law 2).
 //!
+//! Clients leave a server that does not answer, and every answer waits for the pool. So after a stall of the pool or of this process, all
+//! leases begin again. Otherwise an outage of the storage would end with healthy nodes fenced.
+//!
 //! Invariant: on storage that can fence, no session with I/O and no older term ends, other than by a release, before its process is
 //! fenced and this server has learnt of that. Even a dead process has writes on their way there.
 
@@ -14,6 +17,7 @@ use csnap_proto::message::policy::Actor;
 use csnap_proto::{InstanceId, Name, SessionId, Term, Time, VolumeId};
 use csnap_storage::{Fate, Run};
 
+use super::background::TICK;
 use super::canary::Canary;
 use super::operate::{Purpose, RequestKey};
 use super::{ServerCore, Task, TaskDone};
@@ -34,6 +38,9 @@ pub(super) struct Fencing {
     can_power_off: BTreeSet<Name>,
     /// When each absent session was last heard of, if that was in this term.
     pub(super) last_heard: BTreeMap<SessionId, Time>,
+    /// The last time at which a batch settled, or none was waiting.
+    pub(super) last_progress: Time,
+    stalled_until: Time,
     under_way: BTreeSet<Name>,
     /// Why the last attempt failed, and when the next may begin.
     failed: BTreeMap<Name, (String, Time)>,
@@ -61,8 +68,21 @@ impl ServerCore {
         self.fencing.can_power_off = nodes;
     }
 
+    /// Called before each step. A client waits half a lease for a renewal, whose answer may wait for two batches.
+    pub(super) fn watch_for_stall(&mut self, now: Time) {
+        if self.pipeline.is_idle() {
+            self.fencing.last_progress = self.now;
+        }
+        if now > self.fencing.last_progress.after(TICK + self.config.client_lease / 4)
+            && !self.config.broken.breaks(Canary::ExpireDuringStall)
+        {
+            self.fencing.stalled_until = now;
+        }
+    }
+
     fn has_expired(&self, session: &Session) -> bool {
         let heard = self.fencing.last_heard.get(&session.id).unwrap_or(&self.began);
+        let heard = self.fencing.stalled_until.max(*heard);
         self.connections.of_session(session.id).is_none() && heard.after(self.config.client_lease) <= self.now
     }
 

@@ -226,6 +226,7 @@ impl ServerCore {
 
     /// Takes one event. `wall` is shown to people, and tells when schedules run.
     pub fn step(&mut self, now: Time, wall: WallMillis, input: Input, out: Out) {
+        self.watch_for_stall(now);
         self.now = now;
         self.wall = wall;
         if let Input::Frame { conn, .. } = &input
@@ -249,6 +250,7 @@ impl ServerCore {
             Input::Appended { batch } => self.pipeline.appended(batch, out),
             Input::Gate { batch, open: true } => {
                 self.pipeline.gate_open(batch, out);
+                self.fencing.last_progress = self.now;
                 self.creates.timing.settle(batch, self.now);
             }
             Input::Gate { open: false, .. } => self.exit(Exit::Deposed, out),

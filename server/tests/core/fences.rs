@@ -5,7 +5,7 @@ use std::time::Duration;
 use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{Epoch, FreeBatchId, InstanceId, SessionId, Term};
-use csnap_server::core::{ConnId, Input};
+use csnap_server::core::{ConnId, Input, Output, Task};
 use csnap_server::state::Record;
 
 use crate::desk::Desk;
@@ -106,4 +106,40 @@ fn a_fenced_node_gives_up_what_its_older_servers_held() {
     desk.pass(Duration::from_secs(1));
     assert_eq!((desk.core.state().held().because, desk.core.state().removable_heads().count()), (vec![], 0));
     desk.check();
+}
+
+/// The seconds from the end of a stall of a minute, in which the writer on n2 left, until its node is powered off.
+fn seconds_until_fenced(mut desk: Desk, is_frozen: bool) -> Option<u64> {
+    desk.core.set_fence_agents([name("n2")].into());
+    desk.say(ConnId(2), ToServer::Release);
+    desk.connect_from("n2", 3, 3, Attach::Writer(name("v")));
+    desk.held.gates = !is_frozen;
+    desk.say(ConnId(3), ToServer::Renew { forgotten: FreeBatchId(0) });
+    let (steps, step) = if is_frozen { (1, 60) } else { (60, 1) };
+    (0..steps).for_each(|_| desk.pass(Duration::from_secs(step)));
+    desk.release();
+    desk.held.tasks = true;
+    (0..60).find(|second| {
+        desk.connect_from("n3", 100 + second, 4, Attach::Writer(name("v")));
+        desk.pass(Duration::from_secs(1));
+        desk.waiting.iter().any(|output| matches!(output, Output::Start { what: Task::PowerOff { .. }, .. }))
+    })
+}
+
+#[test]
+fn a_lease_begins_again_after_the_pool_or_the_server_has_stalled() {
+    for is_frozen in [false, true] {
+        assert_eq!(seconds_until_fenced(Desk::with_writer(), is_frozen), Some(15));
+    }
+}
+
+#[cfg(feature = "canary")]
+#[test]
+fn canary_expire_a_lease_during_a_stall() {
+    use csnap_server::core::Config;
+    use csnap_server::core::canary::{Broken, Canary};
+
+    let config = Config { broken: Broken::rule(Canary::ExpireDuringStall), ..Config::of(name("n1")) };
+    let desk = Desk::with(config, Term(1), csnap_server::state::State::new(csnap_proto::PoolId([7; 16])));
+    assert_eq!(seconds_until_fenced(desk.and_writer(), false), Some(0));
 }

@@ -413,3 +413,29 @@ fn a_replica_or_a_pool_that_is_taken_is_refused() {
     assert!(String::from_utf8_lossy(&store.stderr).contains("the replica of n1, not of n2"), "{store:?}");
     assert_alike(&members.each_ref().map(dir));
 }
+
+#[test]
+fn an_outage_longer_than_the_lease_fences_nobody() {
+    let mut cluster = start();
+    cluster.down();
+    cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
+    cluster.up();
+    wait_until_well(&cluster, 3);
+    let guests = [1, 2, 3].map(|node| {
+        csnap(&cluster, &format!("volume create v{node} --size 4M"));
+        Writer::start(&cluster.socket(node), &format!("v{node}"), 1024)
+    });
+    csnap(&cluster, "schedule set v1 v2 v3 --every 1s --keep 2");
+    let stores = [1, 2, 3].map(|number| pid(&member(&cluster, number)));
+    stores.into_iter().for_each(|pid| signal(pid, "STOP"));
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    stores.into_iter().for_each(|pid| signal(pid, "CONT"));
+    wait_until("a snapshot is taken", || {
+        cluster.run(&words("snapshot create v1@a v2@a v3@a")).status.success()
+    });
+    for guest in guests {
+        guest.wait_for(200);
+        guest.stop_and_verify();
+    }
+    assert!(!csnap(&cluster, "history").contains("node fence"));
+}
