@@ -1,5 +1,6 @@
 //! Replicated pools under `csnap up`: the commands, repair, damage and fencing. `replicated_hosts` has the faults of whole hosts.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -75,13 +76,38 @@ pub(crate) fn assert_alike(dirs: &[PathBuf]) {
         assert_sound(dir, |words| {
             super::clients::outcome(Command::new(binary()).args(words).arg("--data")).expect("it is sound")
         });
-        let diff = Command::new("diff")
-            .args(["-rq", "--exclude=.replica", "--exclude=lost+found"])
-            .args([&dirs[0], dir])
-            .output();
-        let diff = diff.expect("diff runs");
-        assert!(diff.status.success(), "{}", String::from_utf8_lossy(&diff.stdout));
     }
+    let first = contents(&dirs[0]);
+    for dir in &dirs[1..] {
+        let other = contents(dir);
+        let odd = first.keys().chain(other.keys()).find(|path| first.get(*path) != other.get(*path));
+        assert_eq!(odd, None, "in {}", dir.display());
+    }
+}
+
+/// Each file's size, and its blocks that are not zeros, by offset. `diff` would take minutes to read the holes.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, (u64, BTreeMap<u64, Vec<u8>>)> {
+    let mut files = BTreeMap::new();
+    for entry in dir.read_dir().expect("a directory").flatten() {
+        let name = PathBuf::from(entry.file_name());
+        if name == Path::new(".replica") {
+            continue;
+        }
+        if entry.path().is_dir() {
+            files.extend(contents(&entry.path()).into_iter().map(|(path, file)| (name.join(path), file)));
+            continue;
+        }
+        let (file, mut blocks) = (std::fs::File::open(entry.path()).expect("a file"), BTreeMap::new());
+        let mut next = 0;
+        while let Ok(data) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(next)) {
+            let (offset, mut block) = (data / 4096 * 4096, vec![0; 4096]);
+            let len = file.read_at(&mut block, offset).expect("it is read");
+            blocks.extend(block[..len].iter().any(|byte| *byte != 0).then_some((offset, block)));
+            next = offset + 4096;
+        }
+        files.insert(name, (file.metadata().expect("a file").len(), blocks));
+    }
+    files
 }
 
 fn stop_and_compare(mut cluster: Cluster) {
