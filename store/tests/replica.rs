@@ -9,8 +9,9 @@ use bytes::Bytes;
 use csnap_storage::replicated::protocol::{Answer, Call, Change, Outcome, Refusal, Reply, Request};
 use csnap_storage::sim::{Rng, SimDisk, SimNode, SimStorage, executor};
 use csnap_store::core::{Input, Output, Settings, Store};
-use csnap_store::disk::{Disk, DiskError, Sizes};
+use csnap_store::disk::{Disk, DiskError, Done, Job, Sizes};
 use csnap_store::message::Envelope;
+use csnap_store::state::Effect;
 
 const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8 };
 
@@ -189,4 +190,36 @@ fn no_malformed_message_ends_a_store() {
         }
     }
     assert!(delivered > 5000, "only {delivered} messages decoded");
+}
+
+#[test]
+fn a_block_that_rots_while_part_of_it_is_written_gets_no_matching_checksum() {
+    let apply = |effects: Vec<Effect>| Job::Apply {
+        effects: effects.into_iter().map(|effect| (9, effect)).collect(),
+        is_replay: false,
+    };
+    for operations in 0.. {
+        let medium = SimDisk::new(1);
+        let (disk, _) = open(&medium, 0, 1).unwrap();
+        executor::run(
+            disk.perform(apply(vec![
+                Effect::Create,
+                Effect::Write { offset: 0, data: vec![1; 4096].into() },
+            ])),
+        );
+        medium.set_stepped(true);
+        let mut write = executor::Task::new(
+            disk.perform(apply(vec![Effect::Write { offset: 0, data: vec![2; 100].into() }])),
+        );
+        let has_ended = write.run_operations(&medium, operations);
+        medium.poke(".replica/files/9", 2000, b"rot").unwrap();
+        assert!(write.run_operations(&medium, u64::MAX));
+        medium.set_stepped(false);
+        let read = executor::run(disk.perform(Job::Read { id: 1, file: 9, bytes: 0..4096 }));
+        let Done::Read { blocks: Some(blocks), .. } = read else { panic!("{read:?}") };
+        assert_eq!(blocks.damaged, [0], "after {operations} operations");
+        if has_ended {
+            break;
+        }
+    }
 }

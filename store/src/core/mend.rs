@@ -10,7 +10,6 @@ use csnap_storage::BLOCK_BYTES;
 use csnap_storage::replicated::protocol::FileId;
 
 use super::apply::{Pin, TRAILING_SEGMENTS};
-use super::overlay::lay_over;
 use super::{REPORT_TICKS, Store};
 use crate::disk::Job;
 use crate::message::{Body, Piece};
@@ -111,7 +110,9 @@ impl Store {
             return self.end_mend(mend.block);
         } else if let Some(mut data) = mend.copy.take_if(|_| self.applier.is_idle()) {
             let bytes = offset..offset + BLOCK;
-            lay_over(&mut data, offset, &self.overlay.touching(file, &bytes, mend.pin.index));
+            for effect in self.overlay.touching(file, &bytes, mend.pin.index) {
+                effect.lay_over(&mut data, offset);
+            }
             self.mender.writing = Some(mend.block);
             return self.change_main_store(Job::Patch(vec![(
                 file,

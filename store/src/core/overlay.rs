@@ -6,7 +6,6 @@ use std::ops::Range;
 use csnap_storage::replicated::protocol::{FileId, PIECE_BYTES};
 
 use super::log::cost;
-use crate::len_of;
 use crate::state::Effect;
 
 /// Writes are found by the stripe in which they begin. None is longer than a stripe.
@@ -64,19 +63,4 @@ impl Overlay {
 
 pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
     a.start.max(b.start)..a.end.min(b.end)
-}
-
-/// Applies effects to a copy of the bytes from `start` on.
-pub(super) fn lay_over(data: &mut [u8], start: u64, effects: &[&Effect]) {
-    for effect in effects {
-        let bytes = overlap(&effect.bytes(), &(start..start + data.len() as u64));
-        let within = |start: u64| len_of(start..bytes.start)..len_of(start..bytes.end);
-        match effect {
-            _ if bytes.is_empty() => {}
-            Effect::Write { offset, data: written } => {
-                data[within(start)].copy_from_slice(&written[within(*offset)])
-            }
-            _ => data[within(start)].fill(0),
-        }
-    }
 }

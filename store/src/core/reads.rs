@@ -12,7 +12,7 @@ use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA};
 
 use super::apply::Pin;
 use super::clients::Asker;
-use super::overlay::{lay_over, overlap};
+use super::overlay::overlap;
 use super::{Canary, ConnId, Output, Store};
 use crate::disk::{Blocks, Job, READ_BYTES_MAX, sum_of};
 use crate::message::{Body, Piece, Response};
@@ -263,7 +263,7 @@ impl Store {
         }
         if !effects.is_empty() {
             let mut data = blocks.data.to_vec();
-            lay_over(&mut data, blocks.start, &effects);
+            effects.iter().for_each(|effect| effect.lay_over(&mut data, blocks.start));
             blocks.data = data.into();
         }
         if !blocks.damaged.is_empty()

@@ -162,10 +162,15 @@ impl<S: VolumeStorage> Main<S> {
                 .map(|at| at - at % BLOCK)
                 .collect();
             edges.dedup();
-            // After a crash, a block and its checksum may be of different ages.
-            let mut wrong = Vec::new();
-            for &edge in edges.iter().filter(|_| !is_replay) {
-                wrong.extend(self.read_blocks(&pair, edge..edge + BLOCK).await?.damaged);
+            // New checksums come from the bytes that were verified. A second read could return damage, and so hide it for good.
+            let (mut wrong, mut changed) = (Vec::new(), Vec::new());
+            for edge in edges {
+                let before = self.read_blocks(&pair, edge..edge + BLOCK).await?;
+                // After a crash, a block and its checksum may be of different ages.
+                wrong.extend(before.damaged.into_iter().filter(|_| !is_replay));
+                let mut block = before.data.to_vec();
+                effect.lay_over(&mut block, edge);
+                changed.push((edge, block));
             }
             match effect {
                 Effect::Write { offset, data } => self.write(&pair, offset, data, &[]).await?,
@@ -175,8 +180,7 @@ impl<S: VolumeStorage> Main<S> {
                     self.storage.set_len(&pair.sums, sum_at(bytes.start)).await?;
                 }
             }
-            for edge in edges {
-                let block = self.read_exact(&pair.data, edge..edge + BLOCK).await?;
+            for (edge, block) in changed {
                 self.write_sums(&pair, edge, &block, &wrong).await?;
             }
             damaged.extend(wrong.into_iter().map(|block| (file, block)));

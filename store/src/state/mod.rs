@@ -81,6 +81,18 @@ impl Effect {
             Self::Create | Self::Remove => 0..FILE_BYTES_MAX,
         }
     }
+
+    /// Applies it to a copy of the file's bytes from `start` on.
+    pub(crate) fn lay_over(&self, copy: &mut [u8], start: u64) {
+        let bytes = self.bytes();
+        let bytes = bytes.start.max(start)..bytes.end.min(start + copy.len() as u64);
+        let within = |start: u64| crate::len_of(start..bytes.start)..crate::len_of(start..bytes.end);
+        match self {
+            _ if bytes.is_empty() => {}
+            Self::Write { offset, data } => copy[within(start)].copy_from_slice(&data[within(*offset)]),
+            _ => copy[within(start)].fill(0),
+        }
+    }
 }
 
 /// What came of a client's entry.
