@@ -32,6 +32,8 @@ pub fn seat_at(address: SocketAddr) -> usize {
 pub struct Stores {
     /// The term of each entry, and whether it took effect.
     agreed: Vec<(u64, bool)>,
+    /// The last entry that a leader has learnt to be agreed.
+    pub known_to_leader: u64,
     files: Rc<RefCell<BTreeMap<FileId, SimFile>>>,
     /// The seats whose disks were made to fail or fill.
     pub failing: BTreeSet<usize>,
@@ -42,6 +44,13 @@ pub struct Stores {
 }
 
 impl Stores {
+    /// Followers can learn of an entry before a leader whose own journal is slow. Until then no client is told of it, and a read may
+    /// miss it.
+    #[must_use]
+    pub fn is_mirror_ahead(&self) -> bool {
+        self.known_to_leader.max(FIRST - 1) < FIRST - 1 + self.agreed.len() as u64
+    }
+
     /// Answers the blocking reads of this thread's drivers from the mirror.
     pub fn answer_blocking_reads(&self, mirror: &SimDisk) {
         let (files, storage) = (Rc::downgrade(&self.files), mirror.storage(SimNode(0)));

@@ -172,9 +172,14 @@ impl StoreProc {
                     .filter(|(said, _)| text.contains(said))
                     .for_each(|(_, state)| sim.tally.reached(state));
             }
-            Output::Failed(why) => self.on_failed(sim, &why, !why.contains("empty the directory")),
+            Output::Failed(why) => {
+                self.on_failed(sim, &why, !why.contains("remove everything in the directory"))
+            }
             Output::Stopped => sim.exit(self.id, "it was asked to stop"),
             Output::Agreed { entry, is_effective } => {
+                if store.leads() {
+                    sim.stores.known_to_leader = sim.stores.known_to_leader.max(entry.index);
+                }
                 let (now, mirror) = (sim.now(), sim.disks[crate::sim::POOL].clone());
                 let verdict = sim.stores.on_agreed(&mirror, entry, is_effective, now);
                 // A fenced process is of no more use, so somebody restarts it.

@@ -78,6 +78,10 @@ pub(crate) fn assert_alike(dirs: &[PathBuf]) {
         });
     }
     let first = contents(&dirs[0]);
+    assert!(
+        first.values().filter(|(_, blocks)| !blocks.is_empty()).count() > 3,
+        "there is nothing to compare"
+    );
     for dir in &dirs[1..] {
         let other = contents(dir);
         let odd = first.keys().chain(other.keys()).find(|path| first.get(*path) != other.get(*path));
