@@ -62,7 +62,7 @@ fn an_agent_that_fails_or_does_not_confirm_frees_nothing() {
         ("'fence_dummy'\ntype = 'fail'\npower_timeout = 1", "fence_dummy ended with"),
         ("'true'", "does not confirm"),
     ] {
-        let (cluster, ..) = with_a_lost_node(agent);
+        let (cluster, _switch, _guest) = with_a_lost_node(agent);
         wait_for_refusal(&cluster, why);
     }
 }
