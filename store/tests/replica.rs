@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use csnap_storage::replicated::protocol::{Answer, Call, Change, Outcome, Refusal, Reply, Request};
-use csnap_storage::sim::{Rng, SimDisk, SimNode, SimStorage, executor};
+use csnap_storage::sim::{Fault, FaultError, OperationKind, Rng, SimDisk, SimNode, SimStorage, executor};
 use csnap_store::core::{Input, Output, Settings, Store};
 use csnap_store::disk::{Disk, DiskError, Done, Job, Sizes};
 use csnap_store::message::Envelope;
@@ -222,4 +222,25 @@ fn a_block_that_rots_while_part_of_it_is_written_gets_no_matching_checksum() {
             break;
         }
     }
+}
+
+#[test]
+fn a_replayed_truncation_zeroes_what_a_failed_sync_has_brought_back() {
+    let apply = |effect: Effect, is_replay| Job::Apply { effects: vec![(9, effect)], is_replay };
+    let write = |offset| Effect::Write { offset, data: vec![1; 8192].into() };
+    let medium = SimDisk::new(1);
+    let (disk, _) = open(&medium, 0, 1).unwrap();
+    let sync = || Job::Checkpoint(medium.peek(".replica/checkpoint").unwrap());
+    for job in
+        [apply(Effect::Create, false), apply(write(0), false), sync(), apply(Effect::Resize(100), false)]
+    {
+        executor::run(disk.perform(job));
+    }
+    medium.fail(Fault { persistent: true, ..Fault::once(OperationKind::Sync, 1, FaultError::Io) });
+    assert!(matches!(executor::run(disk.perform(sync())), Done::Failed(_)));
+    medium.heal();
+    for job in [apply(Effect::Resize(100), true), apply(write(8192), false)] {
+        executor::run(disk.perform(job));
+    }
+    assert_eq!(medium.peek_at(".replica/files/9", 100, 8092).unwrap(), vec![0; 8092]);
 }

@@ -176,8 +176,11 @@ impl<S: VolumeStorage> Main<S> {
                 Effect::Write { offset, data } => self.write(&pair, offset, data, &[]).await?,
                 Effect::Zero(bytes) => self.zero(&pair, bytes).await?,
                 _ => {
-                    self.storage.set_len(&pair.data, bytes.start).await?;
-                    self.storage.set_len(&pair.sums, sum_at(bytes.start)).await?;
+                    // A failed sync can leave the file short, with old bytes beyond its end. Only cutting it again zeroes them.
+                    for len in is_replay.then_some(bytes.end).into_iter().chain([bytes.start]) {
+                        self.storage.set_len(&pair.data, len).await?;
+                        self.storage.set_len(&pair.sums, sum_at(len)).await?;
+                    }
                 }
             }
             for (edge, block) in changed {
