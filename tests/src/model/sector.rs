@@ -22,6 +22,8 @@ pub struct Sector {
     survivors: Vec<Stamp>,
     /// The volume is being rolled back to a snapshot: since when, what it may hold by that, and what it held until then.
     roll_back: Option<(u64, Stamp, Vec<Stamp>)>,
+    /// While a rollback is pending: the same sector as if none had been asked for, until a read rules that out.
+    if_refused: Option<Box<Self>>,
     /// When the last rollback was known to be over, and what it brought.
     rolled_back: Option<(u64, Stamp)>,
     /// So many of the first survivors were under a sync that failed: no later sync says anything about them.
@@ -39,7 +41,14 @@ impl Sector {
     #[must_use]
     pub fn holding(now: u64, first: Stamp) -> Self {
         let new = Phase { from: now, may_hold: vec![first], settled: true };
-        Self { phases: vec![new], survivors: vec![first], roll_back: None, rolled_back: None, unsure: 0 }
+        let (roll_back, if_refused, rolled_back) = Default::default();
+        Self { phases: vec![new], survivors: vec![first], roll_back, if_refused, rolled_back, unsure: 0 }
+    }
+
+    fn also_if_refused(&mut self, event: impl FnOnce(&mut Self)) {
+        if let Some(sector) = &mut self.if_refused {
+            event(sector);
+        }
     }
 
     fn last(&self) -> &Phase {
@@ -57,6 +66,7 @@ impl Sector {
 
     /// A write of it is under way.
     pub fn write_begins(&mut self, now: u64, stamp: Stamp) {
+        self.also_if_refused(|sector| sector.write_begins(now, stamp));
         let mut may_hold = self.last().may_hold.clone();
         may_hold.push(stamp);
         self.begin(now, may_hold, false);
@@ -65,12 +75,14 @@ impl Sector {
 
     /// It is done; or it is not known how far it came.
     pub fn write_ends(&mut self, now: u64, stamp: Stamp, done: bool) {
+        self.also_if_refused(|sector| sector.write_ends(now, stamp, done));
         let may_hold = if done { vec![stamp] } else { self.last().may_hold.clone() };
         self.begin(now, may_hold, true);
     }
 
     /// From now on, whatever is written, it may hold what the volume is being rolled back to.
     pub fn rollback_begins(&mut self, now: u64, stamp: Stamp) {
+        self.if_refused = Some(Box::new(self.clone()));
         let Phase { may_hold, settled, .. } = self.last().clone();
         // With a write under way nothing of it is known to go.
         let held = if settled { may_hold.clone() } else { Vec::new() };
@@ -82,7 +94,7 @@ impl Sector {
     /// The volume was rolled back: what it held before is gone, but for what was written since that began.
     pub fn rollback_ends(&mut self, now: u64) {
         let Some((asked, stamp, held)) = self.roll_back.take() else { return };
-        self.rolled_back = Some((now, stamp));
+        (self.rolled_back, self.if_refused) = (Some((now, stamp)), None);
         let mut may_hold = vec![stamp];
         let since = self.phases[self.index_at(asked)..].iter().flat_map(|phase| phase.may_hold.clone());
         for written in since.filter(|stamp| !held.contains(stamp)) {
@@ -96,19 +108,11 @@ impl Sector {
     }
 
     /// It was not, and never will be by that request.
-    pub fn rollback_refused(&mut self) {
-        let Some((asked, stamp, held)) = self.roll_back.take() else { return };
-        // With a write under way nothing is known of what it held.
-        if held.is_empty() || held.contains(&stamp) {
-            return;
+    pub fn rollback_refused(&mut self) -> Result<(), String> {
+        if self.roll_back.is_some() {
+            *self = *self.if_refused.take().ok_or("a rollback was refused after a read had seen it")?;
         }
-        let first = self.index_at(asked);
-        for phase in &mut self.phases[first..] {
-            phase.may_hold.retain(|known| *known != stamp);
-        }
-        if let Some(added) = self.survivors.iter().rposition(|known| *known == stamp) {
-            self.survivors.remove(added);
-        }
+        Ok(())
     }
 
     /// Whether a power loss could bring something else than what it holds.
@@ -119,6 +123,7 @@ impl Sector {
 
     /// A flush was acknowledged that was asked for at `asked`: what it held then, or something younger, survives.
     pub fn flushed(&mut self, asked: u64) {
+        self.also_if_refused(|sector| sector.flushed(asked));
         let held = &self.phase_at(asked).may_hold;
         // A rollback has no place among the writes as long as nobody knows when it happens.
         let was_held = |stamp: &Stamp| held.contains(stamp) && Some(*stamp) != self.rolled_back_to();
@@ -147,6 +152,7 @@ impl Sector {
 
     /// A write with FUA was acknowledged that was asked for at `asked`: it or something younger survives.
     pub fn written_through(&mut self, asked: u64, stamp: Stamp) {
+        self.also_if_refused(|sector| sector.written_through(asked, stamp));
         if let Some(at) =
             self.survivors.iter().position(|known| *known == stamp).filter(|at| *at >= self.unsure)
         {
@@ -156,6 +162,7 @@ impl Sector {
 
     /// A sync of the head failed: what was not durable may be gone at once, or later.
     pub fn sync_failed(&mut self, now: u64) {
+        self.also_if_refused(|sector| sector.sync_failed(now));
         if self.is_dirty() {
             let (may_hold, settled) = (self.survivors.clone(), self.last().settled);
             self.begin(now, may_hold, settled);
@@ -165,6 +172,7 @@ impl Sector {
 
     /// The power was lost.
     pub fn power_lost(&mut self, now: u64) {
+        self.also_if_refused(|sector| sector.power_lost(now));
         if self.is_dirty() || !self.last().settled {
             let may_hold = self.survivors.clone();
             self.begin(now, may_hold, true);
@@ -176,6 +184,7 @@ impl Sector {
     /// else happens is what it holds from then on, unless a sync of it failed: then it may be what the cache has and the medium
     /// does not, and go with the next power loss, also from a snapshot that was made meanwhile.
     pub fn read(&mut self, from: u64, now: u64, found: Found) -> Result<(), String> {
+        self.if_refused.take_if(|sector| sector.read(from, now, found).is_err());
         let first = self.index_at(from);
         let held = self.phases[first..].iter().flat_map(|phase| &phase.may_hold);
         let Some(stamp) = held.copied().find(|stamp| fits(found, *stamp)) else {
@@ -326,11 +335,31 @@ mod tests {
         written(&mut sector, 40, 3);
         sector.flushed(45);
         assert!(sector.may_survive(found(stamp(1))));
-        sector.rollback_refused();
+        assert!(sector.rollback_refused().is_ok());
         assert!(!sector.may_survive(found(stamp(1))) && sector.may_survive(found(stamp(3))));
         assert!(
             sector.read(50, 51, found(stamp(1))).is_err() && sector.read(52, 53, found(stamp(3))).is_ok()
         );
+    }
+
+    #[test]
+    fn a_refused_rollback_does_not_make_an_unflushed_write_durable() {
+        let mut sector = Sector::new(0);
+        written(&mut sector, 10, 1);
+        sector.rollback_begins(20, Stamp::NEW);
+        sector.power_lost(30);
+        assert!(sector.rollback_refused().is_ok());
+        assert!(sector.read(40, 41, Found::Zeros).is_ok());
+    }
+
+    #[test]
+    fn a_rollback_that_a_guest_saw_cannot_be_refused() {
+        let mut sector = Sector::new(0);
+        written(&mut sector, 10, 1);
+        sector.flushed(15);
+        sector.rollback_begins(20, Stamp::NEW);
+        assert!(sector.read(30, 31, Found::Zeros).is_ok());
+        assert!(sector.rollback_refused().is_err());
     }
 
     #[test]

@@ -201,9 +201,12 @@ impl Volume {
     }
 
     /// It was not, and will not be.
-    pub fn rollback_refused(&mut self) {
-        self.sectors.iter_mut().for_each(Sector::rollback_refused);
+    pub fn rollback_refused(&mut self) -> Result<(), String> {
         self.is_rolled_back = false;
+        for (index, sector) in self.sectors.iter_mut().enumerate() {
+            sector.rollback_refused().map_err(|what| format!("{}: sector {index}: {what}", self.name))?;
+        }
+        Ok(())
     }
 
     /// A read of the head, between `asked` and `now`.

@@ -61,8 +61,9 @@ impl World {
                 self.sim.tally.reached("a thin volume was rolled back to a snapshot");
             }
             Err(refusal) => {
-                model.rollback_refused();
+                let verdict = model.rollback_refused();
                 model.set_life(now, kept, Life::Gone);
+                self.sim.judge(verdict);
                 match refusal.kind {
                     RefusalKind::TimedOut | RefusalKind::NotFound => {}
                     // It had another size then.
