@@ -6,11 +6,13 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use csnap_storage::replicated::protocol::{Answer, Call, Change, Outcome, Refusal, Reply, Request};
+use csnap_storage::replicated::protocol::{
+    Answer, Call, Change, FILE_BYTES_MAX, Outcome, Query, REPLICAS_MAX, Refusal, Reply, Request,
+};
 use csnap_storage::sim::{Fault, FaultError, OperationKind, Rng, SimDisk, SimNode, SimStorage, executor};
 use csnap_store::core::{Input, Output, Settings, Store};
 use csnap_store::disk::{Disk, DiskError, Done, Job, Sizes};
-use csnap_store::message::Envelope;
+use csnap_store::message::{Envelope, Order};
 use csnap_store::state::Effect;
 
 const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8 };
@@ -28,7 +30,7 @@ fn open(disk: &SimDisk, seat: u16, count: u16) -> Result<(Disk<SimStorage>, Stor
         node: name(seat),
         address: address_of(seat),
         replicas: (0..count).map(|seat| (name(seat), address_of(seat))).collect(),
-        quorum: 1,
+        quorum: REPLICAS_MAX,
         sizes: SIZES,
         pid: 1,
         dir: String::new(),
@@ -46,6 +48,8 @@ struct Group {
     /// Each with its receiver.
     said: Vec<(usize, Vec<u8>)>,
     outcomes: Vec<Outcome>,
+    /// The seat whose disk never answers.
+    hung: Option<usize>,
 }
 
 impl Group {
@@ -57,7 +61,7 @@ impl Group {
         let count = u16::try_from(disks.len()).expect("few");
         let stores =
             (0..).zip(&disks).map(|(seat, disk)| open(disk, seat, count).expect("it is sound")).collect();
-        let mut group = Self { disks, stores, said: Vec::new(), outcomes: Vec::new() };
+        let mut group = Self { disks, stores, said: Vec::new(), outcomes: Vec::new(), hung: None };
         group.tick(60);
         group
     }
@@ -70,6 +74,7 @@ impl Group {
             store.take_in(input);
             for output in store.settle() {
                 match output {
+                    Output::Start(_) if self.hung == Some(seat) => {}
                     Output::Start(job) => {
                         inputs.push_back((seat, Input::Done(executor::run(disk.perform(job)))))
                     }
@@ -91,19 +96,20 @@ impl Group {
         (0..count * self.stores.len()).for_each(|turn| self.give(turn % self.stores.len(), Input::Tick));
     }
 
+    fn leader(&self) -> Option<usize> {
+        self.stores.iter().position(|(_, store)| store.leads())
+    }
+
     /// On a new connection of the one session.
-    fn change(&mut self, number: u64, change: Change) -> Option<Outcome> {
-        let (leader, conn) =
-            (self.stores.iter().position(|(_, store)| store.leads())?, self.said.len() as u64);
+    fn call(&mut self, call: Call) -> Option<Outcome> {
+        let (leader, conn) = (self.leader()?, self.said.len() as u64);
         self.give(leader, Input::Client { conn, session: 1 });
-        self.give(
-            leader,
-            Input::Request {
-                conn,
-                request: Request { id: 1, call: Call::Change { number, answered: 0, change } },
-            },
-        );
+        self.give(leader, Input::Request { conn, request: Request { id: 1, call } });
         self.outcomes.pop()
+    }
+
+    fn change(&mut self, number: u64, change: Change) -> Option<Outcome> {
+        self.call(Call::Change { number, answered: 0, change })
     }
 
     fn create(&mut self, number: u64, path: &str) -> Option<Outcome> {
@@ -190,6 +196,52 @@ fn no_malformed_message_ends_a_store() {
         }
     }
     assert!(delivered > 5000, "only {delivered} messages decoded");
+}
+
+#[test]
+fn every_request_is_answered_whatever_its_range() {
+    let edges = [0, 1, 4096, 4097, FILE_BYTES_MAX - 1, FILE_BYTES_MAX, FILE_BYTES_MAX + 1, u64::MAX];
+    for (start, end) in edges.into_iter().flat_map(|start| edges.map(|end| (start, end))) {
+        let mut group = Group::new(1);
+        let Some(Ok(Answer::File(file))) = group.create(1, "f") else { panic!("it is not created") };
+        let write = |offset| Change::Write { file, offset, is_urgent: false, data: Bytes::from_static(b"x") };
+        let changes = [
+            write(5000),
+            write(start),
+            Change::Punch { file, bytes: start..end },
+            Change::Extend { file, len: end },
+            Change::SetLen { file, len: start },
+        ];
+        for (number, change) in (2..).zip(changes) {
+            assert!(group.change(number, change.clone()).is_some(), "{change:?}");
+            for query in [
+                Query::Read { file, offset: start, len: u32::try_from(end).unwrap_or(u32::MAX) },
+                Query::Extents { file, bytes: start..end, most: u32::try_from(start).unwrap_or(u32::MAX) },
+            ] {
+                assert!(group.call(Call::Query(query.clone())).is_some(), "{query:?} after {change:?}");
+            }
+            let order = Order::Sums { file, bytes: start..end, at_least: 0 };
+            group.give(0, Input::Order { conn: u64::MAX, order });
+        }
+        group.tick(100);
+        assert!(matches!(group.create(7, "g"), Some(Ok(_))), "{start}..{end}");
+    }
+}
+
+#[test]
+fn a_quorum_of_all_does_not_wait_for_the_first_copy_of_a_new_replica() {
+    let mut group = Group::new(3);
+    group.stores.push(open(&SimDisk::new(3), 3, 4).unwrap());
+    group.hung = Some(3);
+    let leader = group.leader().unwrap();
+    let order = Order::Add { node: "n3".parse().unwrap(), address: address_of(3) };
+    group.give(leader, Input::Order { conn: u64::MAX, order });
+    group.tick(60);
+    let members = &group.stores[leader].1.state().members;
+    assert_eq!((members.ids().count(), members.voters().count()), (4, 3));
+    assert!(matches!(group.create(1, "a"), Some(Ok(_))));
+    group.hung = Some((leader + 1) % 3);
+    assert_eq!(group.create(2, "b"), None);
 }
 
 #[test]

@@ -305,13 +305,14 @@ impl Store {
         if self.breaks(Canary::AnswerBeforeQuorum) {
             return self.last_index();
         }
-        let mut matched: Vec<u64> = self.state.members.ids().map(|(id, _)| self.matched(id)).collect();
+        let mut matched: Vec<u64> = self.state.members.voters().map(|id| self.matched(id)).collect();
         matched.sort_unstable_by(|a, b| b.cmp(a));
         matched.get(self.quorum() - 1).map_or(0, |index| self.state.index.min(*index))
     }
 
+    /// Only voters count, so that nobody waits for a new replica's first copy.
     pub(super) fn quorum(&self) -> usize {
-        let members = &self.state.members;
-        self.settings.quorum.min(members.ids().count()).max(members.voters().count() / 2 + 1)
+        let voters = self.state.members.voters().count();
+        self.settings.quorum.min(voters).max(voters / 2 + 1)
     }
 }

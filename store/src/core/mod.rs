@@ -53,7 +53,7 @@ pub struct Settings {
     pub node: Name,
     pub address: SocketAddr,
     pub replicas: BTreeMap<Name, SocketAddr>,
-    /// Raised to a majority, and cut to the number of replicas.
+    /// Raised to a majority, and cut to the number of voters.
     pub quorum: usize,
     pub sizes: Sizes,
     /// For reports.
