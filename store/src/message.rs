@@ -85,6 +85,8 @@ pub struct Replica {
     pub address: SocketAddr,
     pub pid: u32,
     pub dir: String,
+    /// As configured. The leader's value is the one in force.
+    pub quorum: usize,
     /// The last entry that it knows a majority to have.
     pub agreed: u64,
     /// The last entry that is synced in its main store.

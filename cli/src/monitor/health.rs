@@ -199,6 +199,14 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
             "add one with csnap store add",
         ));
     }
+    let running = survey.members().iter().filter(|member| member.role != Role::Away);
+    let quorums: BTreeSet<_> = running.filter_map(|member| Some(member.replica.as_ref()?.quorum)).collect();
+    if quorums.len() > 1 {
+        found.push(warning(
+            "the stores have different `quorum` settings, and only the leader's applies",
+            "set the same value in every store.toml, and restart the stores one at a time",
+        ));
+    }
     for member in survey.members() {
         let (node, detail) =
             (&member.node, stores::detail(member).map(|detail| format!(": {detail}")).unwrap_or_default());

@@ -93,6 +93,7 @@ impl Store {
             address: self.settings.address,
             pid: self.settings.pid,
             dir: self.settings.dir.clone(),
+            quorum: self.settings.quorum,
             agreed: self.state.index,
             synced: self.applier.synced,
             free_bytes: self.group.free_bytes,

@@ -361,15 +361,18 @@ fn replicas_are_added_and_removed_under_a_guest() {
     let replicas = format!("n1 = {}\nn4 = '{address}'", member(&cluster, 1)["address"]);
     std::fs::write(
         &config,
-        format!("node = 'n4'\ndir = {own:?}\nquorum = 'all'\njournal_bytes = '64M'\n[replicas]\n{replicas}"),
+        format!("node = 'n4'\ndir = {own:?}\nquorum = 2\njournal_bytes = '64M'\n[replicas]\n{replicas}"),
     )
     .unwrap();
     let mut fourth =
         Command::new(binary()).args(["store", "--config"]).arg(config).stderr(Stdio::null()).spawn().unwrap();
     wait_until("it is added", || cluster.run(&words(&add)).status.success());
     wait_until_well(&cluster, 4);
+    let warns = || String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("different `quorum`");
+    assert!(warns());
     csnap(&cluster, "store move n4");
     csnap(&cluster, "store remove n4");
+    assert!(!warns());
     fourth.kill().and_then(|()| fourth.wait()).unwrap();
     guest.wait_for(100);
 
