@@ -7,6 +7,7 @@ use anyhow::Context;
 use csnap_agent::NodeConfig;
 use csnap_lockd::shell::LockdConfig;
 use csnap_proto::{Caller, Role};
+use csnap_server::shell::FenceAgent;
 use csnap_transport::{Tls, TlsConfig};
 use serde_json::json;
 
@@ -90,6 +91,10 @@ fn check_agent(text: &str, file: &Path) -> anyhow::Result<&'static str> {
     pool::check_address(&config.pool)?;
     if pool::expect_location(&config.pool).is_err() {
         output::note(format_args!("warning: the pool {} does not exist on this host", config.pool.display()));
+    }
+    for (node, fence) in config.fence.iter().filter(|(_, fence)| !FenceAgent::is_installed(&fence.agent)) {
+        let agent = fence.agent.display();
+        output::note(format_args!("warning: [fence.{node}]: {agent} is not installed on this host"));
     }
     Ok("agent")
 }

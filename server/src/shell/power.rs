@@ -36,7 +36,17 @@ pub struct FenceAgent {
     pub parameters: BTreeMap<String, String>,
 }
 
+fn search_path() -> String {
+    format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_else(|_| "/usr/bin".to_owned()))
+}
+
 impl FenceAgent {
+    /// Whether this host has the program.
+    #[must_use]
+    pub fn is_installed(program: &Path) -> bool {
+        std::env::split_paths(&search_path()).any(|dir| dir.join(program).is_file())
+    }
+
     /// Returns when the node is confirmed off.
     pub(super) async fn power_off(&self) -> anyhow::Result<()> {
         let (name, off) = (self.program.display(), self.run("off").await?);
@@ -53,10 +63,7 @@ impl FenceAgent {
     async fn run(&self, action: &str) -> anyhow::Result<Output> {
         let lines: String = self.parameters.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
         let mut command = Command::new(&self.program);
-        command.env(
-            "PATH",
-            format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_else(|_| "/usr/bin".to_owned())),
-        );
+        command.env("PATH", search_path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let ran = async {
             let mut child = command.spawn()?;

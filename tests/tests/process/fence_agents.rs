@@ -66,3 +66,16 @@ fn an_agent_that_fails_or_does_not_confirm_frees_nothing() {
         wait_for_refusal(&cluster, why);
     }
 }
+
+#[test]
+fn config_check_warns_of_an_agent_that_is_not_installed() {
+    let cluster = Cluster::start(1);
+    let text = std::fs::read_to_string(cluster.data().join("n1/agent.toml")).unwrap();
+    let config = cluster.scratch().join("agent.toml");
+    for (agent, is_missing) in [("fence_dummy", false), ("/bin/true", false), ("fence_dumy", true)] {
+        std::fs::write(&config, format!("{text}\n[fence.n2]\nagent = '{agent}'\n")).unwrap();
+        let checked = cluster.run(&["config", "check", config.to_str().unwrap()]);
+        assert!(checked.status.success(), "{checked:?}");
+        assert_eq!(String::from_utf8_lossy(&checked.stderr).contains("not installed"), is_missing, "{agent}");
+    }
+}
