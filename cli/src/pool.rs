@@ -1,10 +1,12 @@
 //! What a pool says of itself, which nothing else repeats: whether hosts share it, and its defaults.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{ChunkSize, Feature, PoolId};
+use csnap_server::check::served_by;
 use csnap_server::term::{Pool, PoolError, PoolToml, create_pool, names, open_pool};
 use csnap_storage::pool::{Location, PoolStorage, is_directory};
 use csnap_storage::posix::probe::{self, Report};
@@ -120,10 +122,26 @@ pub(crate) async fn expect_unused(storage: &PoolStorage, path: &Path) -> anyhow:
         (_, Some(stores)) => stores.survey().await.0.is_ok_and(|view| view.clients > 1),
         _ => false,
     };
-    if is_used {
-        fail!(Busy, "pool {} is in use; stop the agents on all nodes first", path.display());
+    if is_used { in_use(path) } else { Ok(()) }
+}
+
+/// Refuses a pool that another cluster serves. Two lock managers would each anoint a server.
+pub(crate) async fn expect_unserved(path: &Path) -> anyhow::Result<()> {
+    let pool = open(path).await?;
+    expect_unused(&pool.storage, path).await?;
+    // A server that was just killed holds its lock until it has exited.
+    for _ in 0..20 {
+        // The server that takes over explains a damaged pool better.
+        if !matches!(served_by(&pool).await, Ok(Some(_))) {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Ok(())
+    in_use(path)
+}
+
+fn in_use(path: &Path) -> anyhow::Result<()> {
+    fail!(Busy, "pool {} is in use; stop the agents on all nodes first", path.display())
 }
 
 /// Tests the file system of the directory `path`, or the storage at that address.

@@ -109,6 +109,15 @@ pub async fn check<S: Storage>(storage: &S, wanted: Wanted<'_>) -> Result<CheckR
     Ok(report)
 }
 
+/// The term of the server that serves the pool, if one does.
+///
+/// # Errors
+/// When the pool cannot be read.
+pub async fn served_by<S: Storage>(pool: &Pool<S>) -> Result<Option<Term>, StorageError> {
+    let Some(&term) = names::terms(&pool.storage).await?.last() else { return Ok(None) };
+    Ok(lock_gate(pool, term).await?.is_none().then_some(term))
+}
+
 /// The lock that a serving server holds on its gate, or nothing if one does.
 pub(crate) async fn lock_gate<S: Storage>(
     pool: &Pool<S>,

@@ -104,7 +104,7 @@ impl Layout {
         let pool = choose_pool(&dir, up, &mut remembered)?;
         if let Some(pool) = &pool {
             crate::pool::create_unless_present(pool).await?;
-            crate::pool::expect_unused(&crate::pool::open(pool).await?.storage, pool).await?;
+            crate::pool::expect_unserved(pool).await?;
         }
         // Held meanwhile, so that no lockd gets the exporter's port.
         let held = OptionFuture::from(up.nbd.0.map(hold_address)).await.transpose()?;

@@ -20,7 +20,7 @@ use csnap_storage::{Access, Storage, StorageError};
 
 use self::copier::Copier;
 use crate::catalogue::{self, VolumeEntry};
-use crate::check::lock_gate;
+use crate::check::served_by;
 use crate::replay::StateReplay;
 use crate::state::{Origin, State};
 use crate::term::{Follower, Pool, PoolError, names, open_pool, verify};
@@ -227,9 +227,7 @@ async fn read_journal<S: Storage>(
     pool: &Pool<S>,
     end_min: (Term, u64),
 ) -> Result<(Option<State>, bool), SalvageError> {
-    if let Some(&term) = names::terms(&pool.storage).await.unwrap_or_default().last()
-        && matches!(lock_gate(pool, term).await, Ok(None))
-    {
+    if let Ok(Some(term)) = served_by(pool).await {
         return Err(SalvageError::InUse(term));
     }
     let is_undamaged = verify::verify(pool).await.is_ok_and(|report| report.damage.is_empty());

@@ -222,6 +222,18 @@ fn a_create_whose_command_was_killed_is_whole_or_not_there() {
 }
 
 #[test]
+fn a_second_cluster_is_refused_a_pool_that_is_served() {
+    let cluster = Cluster::start(1);
+    let term = cluster.server().term;
+    let mut second = Command::new("timeout");
+    second.arg("20").arg(binary()).arg("--dir").arg(cluster.scratch().join("second"));
+    let second =
+        second.args(["up", "--nbd", "none", "--pool"]).arg(cluster.data().join("pool")).output().unwrap();
+    assert!(String::from_utf8_lossy(&second.stderr).contains("is in use; stop the agents"), "{second:?}");
+    assert_eq!(cluster.server().term, term);
+}
+
+#[test]
 fn a_pool_of_another_version_is_left_alone() {
     let mut cluster = Cluster::start(1);
     let socket = cluster.socket(1);
