@@ -118,6 +118,12 @@ impl Net {
         self.listeners.insert(address.to_owned(), (proc, host));
     }
 
+    /// Whether a process listens at `address`.
+    #[must_use]
+    pub fn is_taken(&self, address: &str) -> bool {
+        self.listeners.contains_key(address)
+    }
+
     /// Whether nothing passes from one host to the other.
     #[must_use]
     pub fn is_blocked(&self, from: HostId, to: HostId) -> bool {

@@ -242,9 +242,16 @@ impl ExporterProc {
 
     pub(super) fn on_event(&mut self, sim: &mut Sim, event: Event) {
         match event {
-            Event::Start | Event::Timer(HELLO_AGAIN) => {
-                sim.connect(self.id, self.host, &agent_address(self.host), HELLO);
+            Event::Start => {
+                // Like the real one, it binds the node's NBD socket before it says hello.
+                let socket = format!("nbd{}", self.host.0);
+                if sim.net.is_taken(&socket) {
+                    return sim.exit(self.id, "another exporter has the socket");
+                }
+                sim.net.listen(&socket, self.id, self.host);
+                self.on_event(sim, Event::Timer(HELLO_AGAIN));
             }
+            Event::Timer(HELLO_AGAIN) => sim.connect(self.id, self.host, &agent_address(self.host), HELLO),
             Event::Connected { tag: HELLO, conn } => self.on_hello(sim, conn),
             Event::Connected { tag, conn } => self.on_question(sim, tag, conn),
             Event::Closed { conn } => self.on_closed(sim, conn),
