@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap_proto::{Features, Name, Time, WallMillis};
-use csnap_storage::pool::PoolStorage;
+use csnap_storage::pool::{Location, PoolStorage};
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -100,7 +100,7 @@ async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Res
     let served = async {
         let listener =
             listener.with_context(|| format!("cannot listen on {}; change server_listen", config.listen))?;
-        let pool = open_any_pool(&config.pool, config.backend).await;
+        let pool = open_when_created(config).await;
         let pool = pool.with_context(|| format!("cannot open the pool {}", config.pool.display()))?;
         let Err(error) = Box::pin(serve_pool(config, access, pool.clone(), listener, link, orders)).await
         else {
@@ -186,6 +186,20 @@ pub async fn open_any_pool(location: &Path, backend: Backend) -> Result<Pool<Poo
     }
     let Pool { storage, toml, canaries } = open_pool_at(location, backend).await?;
     Ok(Pool { storage: PoolStorage::Directory(storage), toml, canaries })
+}
+
+/// In a new replicated cluster the servers start first, and the pool is created as soon as the stores have met.
+async fn open_when_created(config: &ServerConfig) -> Result<Pool<PoolStorage>, PoolError> {
+    const PAUSE: Duration = Duration::from_millis(200);
+    const PAUSES: usize = 150;
+    let pauses = if matches!(Location::of(&config.pool), Ok(Location::Replicated(_))) { PAUSES } else { 0 };
+    for _ in 0..pauses {
+        match open_any_pool(&config.pool, config.backend).await {
+            Err(PoolError::NotAPool | PoolError::HalfMade) => tokio::time::sleep(PAUSE).await,
+            opened => return opened,
+        }
+    }
+    open_any_pool(&config.pool, config.backend).await
 }
 
 /// The machine's monotonic clock, which also counts while it is suspended.

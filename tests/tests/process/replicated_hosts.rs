@@ -43,6 +43,8 @@ fn a_guest_survives_the_faults_of_any_one_host_and_the_loss_of_its_directory() {
     hosts.csnap("n1", "cluster add n4=10.77.0.4").unwrap();
     ["n1", "n2", "n3", "n4"].into_iter().for_each(|host| hosts.install(host));
     hosts.wait_for_nodes("n4", 4);
+    let status = hosts.csnap("n4", "status").unwrap();
+    assert!(!status.contains("exited with an error"), "{status}");
     let stranger = hosts.csnap("n4", "--dir . store show --pool replicated://10.77.0.1:7003").unwrap_err();
     assert!(stranger.contains("needs a certificate"), "{stranger}");
     hosts.csnap("n4", "node priority n4 0").unwrap();
