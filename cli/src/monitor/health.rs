@@ -9,7 +9,8 @@ use std::time::Duration;
 use csnap_proto::message::local::NodeInfo;
 use csnap_proto::message::operate::VolumeInfo;
 use csnap_proto::message::policy::ScheduleInfo;
-use csnap_store::message::Role;
+use csnap_storage::replicated::protocol::REPLICAS_MAX;
+use csnap_store::message::{Replica, Role};
 use serde::Serialize;
 use serde_json::json;
 
@@ -200,11 +201,27 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
         ));
     }
     let running = survey.members().iter().filter(|member| member.role != Role::Away);
-    let quorums: BTreeSet<_> = running.filter_map(|member| Some(member.replica.as_ref()?.quorum)).collect();
-    if quorums.len() > 1 {
+    let running: Vec<_> = running.filter_map(|member| member.replica.as_ref()).collect();
+    if running.iter().any(|replica| replica.quorum != running[0].quorum) {
+        let setting = |replica: &&Replica| match replica.quorum {
+            1 => format!("{} majority", replica.node),
+            REPLICAS_MAX => format!("{} all", replica.node),
+            count => format!("{} {count}", replica.node),
+        };
+        let settings = running.iter().map(setting).collect::<Vec<_>>().join(", ");
         found.push(warning(
-            "the stores have different `quorum` settings, and only the leader's applies",
+            format!(
+                "the stores have different `quorum` settings ({settings}), and only the leader's applies"
+            ),
             "set the same value in every store.toml, and restart the stores one at a time",
+        ));
+    }
+    for Replica { node, free_bytes, .. } in
+        running.iter().filter(|replica| replica.free_bytes < FREE_BYTES_MIN)
+    {
+        found.push(warning(
+            format!("the disk of {node}'s replica is nearly full: {} free", size::show(*free_bytes)),
+            "free space on that file system, or enlarge it",
         ));
     }
     for member in survey.members() {
@@ -212,7 +229,7 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
             (&member.node, stores::detail(member).map(|detail| format!(": {detail}")).unwrap_or_default());
         let cure = match member.role {
             Role::Away if !detail.is_empty() => Some("free space on its disk, or replace the disk"),
-            Role::Away if survey.outage().is_some() => Some("start its store"),
+            Role::Away if survey.leader().is_none() => Some("start its store"),
             Role::Away => Some("start its store, or run csnap store remove NODE"),
             Role::Resyncing => Some("wait; csnap store show has the progress"),
             Role::Leader | Role::Follower => None,

@@ -47,6 +47,10 @@ fn stores(cluster: &Cluster) -> Value {
     serde_json::from_slice(&cluster.run(&["--json", "store", "show"]).stdout).unwrap_or_default()
 }
 
+fn health(cluster: &Cluster) -> String {
+    String::from_utf8(cluster.run(&["health"]).stdout).expect("text")
+}
+
 fn member(cluster: &Cluster, number: usize) -> Value {
     stores(cluster)["members"][number - 1].take()
 }
@@ -305,15 +309,14 @@ fn a_replica_whose_disk_fills_leaves_says_so_and_returns() {
     });
     let small = small.unwrap();
     csnap(&cluster, "store move n3");
+    assert!(health(&cluster).contains("the disk of n3's replica is nearly full"));
     small.take_all("filler");
     filled(&cluster, "v", 16);
     wait_until("it says so", || {
         member(&cluster, 3)["failure"].as_str().is_some_and(|why| why.contains("no space left"))
     });
     assert_eq!(member(&cluster, 3)["state"], "away");
-    assert!(
-        String::from_utf8(cluster.run(&["health"]).stdout).unwrap().contains("the replica of n3 is away: ")
-    );
+    assert!(health(&cluster).contains("the replica of n3 is away: "));
     small.give_back("filler");
     wait_until_well(&cluster, 3);
     csnap(&cluster, "store scrub");
@@ -368,11 +371,10 @@ fn replicas_are_added_and_removed_under_a_guest() {
         Command::new(binary()).args(["store", "--config"]).arg(config).stderr(Stdio::null()).spawn().unwrap();
     wait_until("it is added", || cluster.run(&words(&add)).status.success());
     wait_until_well(&cluster, 4);
-    let warns = || String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("different `quorum`");
-    assert!(warns());
+    assert!(health(&cluster).contains("different `quorum` settings (n1 all, n2 all, n3 all, n4 2)"));
     csnap(&cluster, "store move n4");
     csnap(&cluster, "store remove n4");
-    assert!(!warns());
+    assert!(!health(&cluster).contains("`quorum`"));
     fourth.kill().and_then(|()| fourth.wait()).unwrap();
     guest.wait_for(100);
 
@@ -380,6 +382,7 @@ fn replicas_are_added_and_removed_under_a_guest() {
     let frozen = pid(&member(&cluster, 3));
     signal(frozen, "STOP");
     wait_until("it is away", || csnap(&cluster, "store show").contains("writes need 3 of 3"));
+    assert!(health(&cluster).contains("or run csnap store remove"));
     let stalled = guest.writes();
     assert!(cluster.refused(1, &words("store remove n2")).contains("no majority"));
     assert_eq!(guest.writes(), stalled, "a write was answered without all replicas");
