@@ -76,6 +76,12 @@ fn check_store(text: &str, file: &Path) -> anyhow::Result<&'static str> {
     let config = csnap_store::shell::StoreConfig::parse(text, file)?;
     check_certificate(config.tls.as_ref(), |own| own.role == Role::Node && own.name == config.node)
         .with_context(|| format!("{}: [tls]", file.display()))?;
+    if let Some(parent) = config.dir.parent().filter(|parent| !parent.is_dir()) {
+        output::note(format_args!(
+            "warning: `dir` lies in {}, which does not exist on this host",
+            parent.display()
+        ));
+    }
     Ok("store")
 }
 

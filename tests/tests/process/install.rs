@@ -135,6 +135,20 @@ fn init_and_install_give_a_cluster_with_tls_that_survives_its_server() {
 }
 
 #[test]
+fn config_check_warns_when_a_store_cannot_create_its_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("store.toml");
+    for (replica, warns) in [("replica", false), ("unmounted/replica", true)] {
+        let replica = dir.path().join(replica);
+        std::fs::write(&config, format!("node = 'n1'\ndir = {replica:?}\n[replicas]\nn1 = '127.0.0.1:7003'"))
+            .unwrap();
+        let checked = Command::new(binary()).args(["config", "check"]).arg(&config).output().unwrap();
+        assert!(checked.status.success(), "{checked:?}");
+        assert_eq!(String::from_utf8_lossy(&checked.stderr).contains("does not exist"), warns, "{checked:?}");
+    }
+}
+
+#[test]
 fn bad_arguments_and_files_are_refused_and_leave_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let csnap = |line: &str| outcome(Command::new(binary()).current_dir(&dir).args(words(line)));
