@@ -65,7 +65,7 @@ fn section<T: Serialize + DeserializeOwned>(items: &[Item], title: &str, minimal
     format!("### {title}\n\n{}{}", paragraphs(&doc(&definition.attrs)), table("Key", &rows))
 }
 
-/// A line for each value, if the type is an enum. Every enum of a configuration is written in kebab case.
+/// A line for each documented value, if the type is an enum. Every enum of a configuration is written in kebab case.
 fn values(items: &[Item], kind: &syn::Path) -> String {
     let variants = items.iter().filter_map(|item| match item {
         Item::Enum(definition) if kind.is_ident(&definition.ident) => Some(&definition.variants),
@@ -76,7 +76,7 @@ fn values(items: &[Item], kind: &syn::Path) -> String {
         let name: String = variant.ident.to_string().chars().map(dashed).collect();
         format!("<br>`\"{}\"`: {}", name.trim_start_matches('-'), sentence(&doc(&variant.attrs)))
     };
-    variants.flatten().map(line).collect()
+    variants.flatten().filter(|variant| !doc(&variant.attrs).is_empty()).map(line).collect()
 }
 
 /// The text of a doc comment.
