@@ -104,7 +104,10 @@ async fn check_new(survey: &Survey, node: &Name, address: SocketAddr) -> anyhow:
             "the store at {address} has held a replica before; stop it, remove everything in its directory, including .replica, and start it again"
         ),
         Ok(_) => Ok(()),
-        Err(why) => fail!(Unavailable, "no store answers at {address}: {why}; start it first"),
+        Err(why) => fail!(
+            Unavailable,
+            "cannot reach a store at {address}: {why}; check the address, or start it first"
+        ),
     }
 }
 

@@ -107,7 +107,7 @@ async fn anoint<S: Storage>(
         }
         Err(full @ TermError::Storage(StorageError::NoSpace { .. })) => {
             let cure = format!(
-                "cannot take over: the pool is full; add space, or stop all writers and delete {BALLAST} in the pool"
+                "cannot take over: the pool is full; add space, or, in a directory pool, stop all writers and delete {BALLAST}"
             );
             Err(anyhow::Error::new(full).context(cure))
         }
