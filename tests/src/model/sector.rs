@@ -107,12 +107,18 @@ impl Sector {
         self.begin(now, may_hold, settled);
     }
 
+    /// Whether a read has found what only the pending rollback explains.
+    #[must_use]
+    pub fn was_seen_rolled_back(&self) -> bool {
+        self.roll_back.is_some() && self.if_refused.is_none()
+    }
+
     /// It was not, and never will be by that request.
-    pub fn rollback_refused(&mut self) -> Result<(), String> {
-        if self.roll_back.is_some() {
-            *self = *self.if_refused.take().ok_or("a rollback was refused after a read had seen it")?;
+    pub fn rollback_refused(&mut self) {
+        self.roll_back = None;
+        if let Some(sector) = self.if_refused.take() {
+            *self = *sector;
         }
-        Ok(())
     }
 
     /// Whether a power loss could bring something else than what it holds.
@@ -335,7 +341,8 @@ mod tests {
         written(&mut sector, 40, 3);
         sector.flushed(45);
         assert!(sector.may_survive(found(stamp(1))));
-        assert!(sector.rollback_refused().is_ok());
+        assert!(!sector.was_seen_rolled_back());
+        sector.rollback_refused();
         assert!(!sector.may_survive(found(stamp(1))) && sector.may_survive(found(stamp(3))));
         assert!(
             sector.read(50, 51, found(stamp(1))).is_err() && sector.read(52, 53, found(stamp(3))).is_ok()
@@ -348,7 +355,8 @@ mod tests {
         written(&mut sector, 10, 1);
         sector.rollback_begins(20, Stamp::NEW);
         sector.power_lost(30);
-        assert!(sector.rollback_refused().is_ok());
+        assert!(!sector.was_seen_rolled_back());
+        sector.rollback_refused();
         assert!(sector.read(40, 41, Found::Zeros).is_ok());
     }
 
@@ -359,7 +367,7 @@ mod tests {
         sector.flushed(15);
         sector.rollback_begins(20, Stamp::NEW);
         assert!(sector.read(30, 31, Found::Zeros).is_ok());
-        assert!(sector.rollback_refused().is_err());
+        assert!(sector.was_seen_rolled_back());
     }
 
     #[test]

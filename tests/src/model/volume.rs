@@ -200,13 +200,18 @@ impl Volume {
         self.is_rolled_back = false;
     }
 
+    /// Fails if a guest has seen the pending rollback.
+    pub fn check_not_rolled_back(&self) -> Result<(), String> {
+        let seen = self.sectors.iter().position(Sector::was_seen_rolled_back);
+        seen.map_or(Ok(()), |index| {
+            Err(format!("{}: sector {index}: a refused rollback was read", self.name))
+        })
+    }
+
     /// It was not, and will not be.
-    pub fn rollback_refused(&mut self) -> Result<(), String> {
+    pub fn rollback_refused(&mut self) {
+        self.sectors.iter_mut().for_each(Sector::rollback_refused);
         self.is_rolled_back = false;
-        for (index, sector) in self.sectors.iter_mut().enumerate() {
-            sector.rollback_refused().map_err(|what| format!("{}: sector {index}: {what}", self.name))?;
-        }
-        Ok(())
     }
 
     /// A read of the head, between `asked` and `now`.

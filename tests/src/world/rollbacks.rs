@@ -61,7 +61,8 @@ impl World {
                 self.sim.tally.reached("a thin volume was rolled back to a snapshot");
             }
             Err(refusal) => {
-                let verdict = model.rollback_refused();
+                let verdict = model.check_not_rolled_back();
+                model.rollback_refused();
                 model.set_life(now, kept, Life::Gone);
                 self.sim.judge(verdict);
                 match refusal.kind {
