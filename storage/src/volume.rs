@@ -83,7 +83,8 @@ pub trait VolumeStorage: Storage {
     }
 
     /// The ranges that may hold data, in order, from `bytes.start` on. The list ends after `most` ranges, or with the first that
-    /// reaches `bytes.end`, which may be [`NO_MORE_DATA`]. Only for a file with [`Capabilities::holes`].
+    /// reaches `bytes.end`, which may be [`NO_MORE_DATA`]. A long search may end it sooner, but not before its first range. Only for a
+    /// file with [`Capabilities::holes`].
     fn extents(
         &self,
         file: &Self::File,

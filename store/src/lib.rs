@@ -9,8 +9,13 @@
 //! - a change is answered only when it is in the journals of a quorum;
 //! - every byte of the main store is as of some committed entry that is no older than the checkpoint. Effects overwrite blindly, so
 //!   applying the journal from the checkpoint on always ends in the same bytes. That one rule covers crashes, resync and repair;
-//! - a replica's id is drawn with its disk, so one that lost its disk cannot contradict what it promised.
+//! - a replica has everything that it ever acknowledged, or it does not vote. Any doubt gives it a new id, as a new disk gets one, so it
+//!   cannot contradict what it promised.
 
+#[cfg(feature = "canary")]
+pub mod canary;
+#[cfg(not(feature = "canary"))]
+mod canary;
 pub mod core;
 pub mod disk;
 pub mod message;

@@ -1,5 +1,6 @@
 //! What stores say to each other, and to the command line.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 
@@ -10,9 +11,13 @@ use raft::eraftpb::{self, EntryType, MessageType};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicaId;
+use crate::state::{Mark, Runs};
 
 /// No honest index or term gets here, so sums of them do not overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 60;
+
+/// The [`Replica::failure`] that a view shows for a store of another group.
+pub const OF_ANOTHER_POOL: &str = "its directory holds a replica of another pool";
 
 /// From one store to another. It may be lost.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -30,7 +35,7 @@ pub struct Envelope {
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum Body {
     Raft(RaftMessage),
-    /// Four times a second, to every other store.
+    /// What a store of protocol version 1 sends and gets in place of [`Body::Status`].
     Report(Box<Report>),
     /// The sender begins a resync.
     AskState,
@@ -49,6 +54,59 @@ pub enum Body {
         piece: Option<Piece>,
         is_busy: bool,
     },
+    /// Four times a second, to every other store.
+    Status(Box<Report>, Box<Evidence>),
+}
+
+impl Body {
+    /// The report in it, if any.
+    #[must_use]
+    pub fn report(&self) -> Option<&Report> {
+        match self {
+            Self::Report(report) | Self::Status(report, _) => Some(report),
+            _ => None,
+        }
+    }
+}
+
+/// What lets the receiver of a report find out that it must not take part.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Evidence {
+    pub(crate) runs: Runs,
+    pub(crate) remembered: BTreeMap<ReplicaId, Mark>,
+    /// The index and the term of the sender's last agreed entry.
+    pub(crate) agreed: (u64, u64),
+    /// From a leader: the last agreed entry that the receiver has reported, and whether the leader lacks it.
+    pub(crate) your_entry: Option<(u64, bool)>,
+    pub(crate) leaders: BTreeMap<u64, u64>,
+    /// The sender has no copy because its own is in doubt. So the pool is not new.
+    pub(crate) is_incomplete: bool,
+    /// The group that a recovery has replaced with the sender's, or 0.
+    pub(crate) replaces: u64,
+}
+
+/// Whether a replica may take part in its group. The reasons are for people.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Condition {
+    /// It has everything that it has acknowledged.
+    #[default]
+    Complete,
+    /// It may lack some of that. The leader refills it.
+    Incomplete(String),
+    /// It may have writes that the others lack. It keeps them, and waits for the operator.
+    Excluded(String),
+}
+
+impl Condition {
+    /// `None` if it is complete.
+    #[must_use]
+    pub fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Complete => None,
+            Self::Incomplete(why) | Self::Excluded(why) => Some(why),
+        }
+    }
 }
 
 /// The content of whole blocks of a file.
@@ -130,7 +188,7 @@ pub enum Order {
     Move {
         node: Name,
     },
-    /// The files that have a name.
+    /// Begins a scrub. The replica rewrites its checkpoint, leaves its journal so far behind, and lists the files that have a name.
     Files,
     /// As [`Body::Fetch`], for the checksums alone. The replica repairs the damage that it finds.
     Sums {
@@ -138,6 +196,8 @@ pub enum Order {
         bytes: Range<u64>,
         at_least: u64,
     },
+    /// From protocol version 2 on.
+    Condition,
 }
 
 /// To an [`Order`].
@@ -155,6 +215,7 @@ pub enum Response {
     Files(Vec<(FileId, String, u64)>),
     /// The piece has no runs. The checksums are by offset, without the blocks of zeros.
     Sums(Piece, Vec<(u64, u32)>),
+    Condition(Condition),
 }
 
 /// The group as one replica sees it.
@@ -297,6 +358,11 @@ impl RaftMessage {
             context: message.context.clone(),
             entries: message.entries.iter().map(Entry::from).collect(),
         })
+    }
+
+    /// Of a heartbeat: an entry that the receiver has acknowledged to the sender.
+    pub(crate) fn acknowledged(&self) -> Option<u64> {
+        (KINDS.get(self.kind) == Some(&MessageType::MsgHeartbeat)).then_some(self.numbers[3])
     }
 
     /// `None` for what no correct replica sends to one whose journal ends at `last`. The library would panic at some of that.

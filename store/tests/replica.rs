@@ -1,7 +1,8 @@
-//! Stores driven by hand, for what the simulation does not do to them: damaged files, and malformed messages.
+//! Stores driven by hand, for what the simulation does not do or see: malformed messages, hung disks, and exact damage.
 
 #![allow(missing_docs, reason = "test functions are named for what they show")]
 
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
@@ -11,9 +12,9 @@ use csnap_storage::replicated::protocol::{
 };
 use csnap_storage::sim::{Fault, FaultError, OperationKind, Rng, SimDisk, SimNode, SimStorage, executor};
 use csnap_store::core::{Input, Output, Settings, Store};
-use csnap_store::disk::{Disk, DiskError, Done, Job, Sizes};
-use csnap_store::message::{Envelope, Order};
-use csnap_store::state::Effect;
+use csnap_store::disk::{Disk, DiskError, Done, Head, Job, Sizes, Survivor};
+use csnap_store::message::{Body, Condition, Envelope, Order, Response, Role};
+use csnap_store::state::{Effect, State};
 
 const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8 };
 
@@ -21,20 +22,29 @@ fn address_of(seat: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], seat))
 }
 
+fn name(seat: u16) -> csnap_proto::Name {
+    format!("n{seat}").parse().expect("a name")
+}
+
+thread_local! {
+    static QUORUM: Cell<usize> = const { Cell::new(REPLICAS_MAX) };
+    static RANDOM: RefCell<Rng> = RefCell::new(Rng::new(1));
+}
+
 fn open(disk: &SimDisk, seat: u16, count: u16) -> Result<(Disk<SimStorage>, Store), DiskError> {
     disk.set_buffered();
-    let name = |seat| format!("n{seat}").parse().expect("a name");
+    let random = || RANDOM.with_borrow_mut(Rng::next_u64);
     let (disk, recovered) =
-        executor::run(Disk::open(disk.storage(SimNode(1)), &name(seat), u64::from(seat) + 1, SIZES))?;
+        executor::run(Disk::open(disk.storage(SimNode(1)), &name(seat), random(), SIZES))?;
     let settings = Settings {
         node: name(seat),
         address: address_of(seat),
         replicas: (0..count).map(|seat| (name(seat), address_of(seat))).collect(),
-        quorum: REPLICAS_MAX,
+        quorum: QUORUM.get(),
         sizes: SIZES,
         pid: 1,
         dir: String::new(),
-        seed: 1,
+        seed: random(),
         #[cfg(feature = "canary")]
         canary: None,
     };
@@ -48,8 +58,13 @@ struct Group {
     /// Each with its receiver.
     said: Vec<(usize, Vec<u8>)>,
     outcomes: Vec<Outcome>,
-    /// The seat whose disk never answers.
+    /// The seat whose disk never answers, and the jobs for which that holds.
     hung: Option<usize>,
+    hangs: fn(&Job) -> bool,
+    /// The seat that gets no Raft messages, and the one that is down.
+    deaf: Option<usize>,
+    down: Option<usize>,
+    failures: Vec<(usize, String)>,
 }
 
 impl Group {
@@ -61,7 +76,17 @@ impl Group {
         let count = u16::try_from(disks.len()).expect("few");
         let stores =
             (0..).zip(&disks).map(|(seat, disk)| open(disk, seat, count).expect("it is sound")).collect();
-        let mut group = Self { disks, stores, said: Vec::new(), outcomes: Vec::new(), hung: None };
+        let mut group = Self {
+            disks,
+            stores,
+            said: Vec::new(),
+            outcomes: Vec::new(),
+            hung: None,
+            hangs: |_| true,
+            deaf: None,
+            down: None,
+            failures: Vec::new(),
+        };
         group.tick(60);
         group
     }
@@ -71,10 +96,15 @@ impl Group {
         for _ in 0..10_000 {
             let Some((seat, input)) = inputs.pop_front() else { return };
             let Some((disk, store)) = self.stores.get_mut(seat) else { continue };
+            let is_raft = matches!(&input, Input::Peer(Envelope { body: Body::Raft(_), .. }));
+            if self.down == Some(seat) || self.deaf == Some(seat) && is_raft {
+                continue;
+            }
             store.take_in(input);
             for output in store.settle() {
                 match output {
-                    Output::Start(_) if self.hung == Some(seat) => {}
+                    Output::Start(job) if self.hung == Some(seat) && (self.hangs)(&job) => {}
+                    Output::Failed(why) => self.failures.push((seat, why)),
                     Output::Start(job) => {
                         inputs.push_back((seat, Input::Done(executor::run(disk.perform(job)))))
                     }
@@ -129,6 +159,25 @@ impl Group {
         }
     }
 
+    fn read_first_write(&mut self) -> Option<Outcome> {
+        let Some(Ok(Answer::File(file))) = self.call(Call::Query(Query::Look { path: "f".to_owned() }))
+        else {
+            return None;
+        };
+        self.call(Call::Query(Query::Read { file, offset: 2 << 12, len: 4 }))
+    }
+
+    /// Starts a seat's store on another disk.
+    fn restart(&mut self, seat: u16, disk: SimDisk) {
+        let count = u16::try_from(self.disks.len()).expect("few");
+        self.stores[usize::from(seat)] = open(&disk, seat, count).expect("it opens");
+        self.disks[usize::from(seat)] = disk;
+    }
+
+    fn follower(&self) -> usize {
+        (self.leader().expect("there is a leader") + 1) % self.stores.len()
+    }
+
     /// The disk of a single store after a power loss.
     fn crash(self) -> SimDisk {
         self.disks[0].power_loss(1);
@@ -156,24 +205,144 @@ fn no_name_leaves_the_pool_or_hides_the_replica() {
     }
 }
 
+fn condition_on(disk: &SimDisk) -> Condition {
+    open(&disk.fork(), 0, 1).expect("it opens").1.condition().clone()
+}
+
 #[test]
-fn damage_is_refused_and_not_taken_for_a_torn_write() {
+fn damage_makes_a_replica_incomplete_and_is_not_taken_for_a_torn_write() {
     let mut group = Group::new(1);
     group.write_a_file();
-    let crashed = group.crash();
-    for (path, offset, error) in [
-        (".replica/journal/0", 3 * 4096 + 40, DiskError::Damaged("the journal")),
-        (".replica/journal/0", 3 * 4096, DiskError::Damaged("the journal")),
-        (".replica/checkpoint", 20, DiskError::Damaged("the checkpoint")),
-        (".replica/checkpoint", 11, DiskError::Newer),
+    let killed = group.disks[0].fork();
+    let last_record = (0..)
+        .step_by(4096)
+        .take_while(|at| killed.peek_at(".replica/journal/0", *at, 8).unwrap() != [0; 8][..])
+        .last();
+    assert_eq!(condition_on(&killed), Condition::Complete);
+    for (path, offset, says) in [
+        (".replica/journal/0", 20, "the journal"),
+        (".replica/journal/0", 3 * 4096 + 40, "the journal"),
+        (".replica/journal/0", last_record.unwrap() + 40, "the journal"),
+        (".replica/progress", 30, "progress"),
+        (".replica/checkpoint", 20, "the checkpoint"),
+        (".replica/checkpoint", 11, "the checkpoint"),
     ] {
-        let disk = crashed.fork();
-        disk.poke(path, offset, &[0xee]).unwrap();
-        assert_eq!(open(&disk, 0, 1).err(), Some(error), "{path} at {offset}");
+        let disk = killed.fork();
+        disk.poke(path, offset, &[disk.peek_at(path, offset, 1).unwrap()[0] ^ 1]).unwrap();
+        let condition = condition_on(&disk);
+        assert!(
+            matches!(&condition, Condition::Incomplete(why) if why.contains(says)),
+            "{path} at {offset}: {condition:?}"
+        );
     }
+}
+
+#[test]
+fn a_newer_format_and_a_foreign_directory_are_refused() {
+    let newer = Group::new(1).crash();
+    let body = newer.peek(".replica/checkpoint").unwrap().slice(16..);
+    let sum = crc32c::crc32c(&[&[3], &body[..]].concat()).to_le_bytes();
+    newer.poke(".replica/checkpoint", 11, &[&[3], &sum[..]].concat()).unwrap();
+    assert_eq!(open(&newer, 0, 1).err(), Some(DiskError::Newer));
     let foreign = SimDisk::new(1);
     foreign.put_file("pool.toml", b"").unwrap();
     assert_eq!(open(&foreign, 0, 1).err(), Some(DiskError::Foreign("pool.toml".to_owned())));
+}
+
+#[test]
+fn damaged_replicas_found_no_new_pool_and_one_of_them_can_be_recovered() {
+    let mut group = Group::new(3);
+    group.write_a_file();
+    let disks: Vec<_> = group.disks.iter().map(SimDisk::fork).collect();
+    disks.iter().for_each(|disk| disk.poke(".replica/progress", 0, b"rot").unwrap());
+    let mut group = Group::on(disks);
+    group.tick(200);
+    assert_eq!(group.leader(), None);
+
+    let disk = group.disks[1].fork();
+    let survivor = executor::run(Survivor::open(disk.storage(SimNode(2)), &name(1), SIZES)).unwrap().unwrap();
+    assert!(survivor.remains().damage[0].contains("progress"));
+    executor::run(survivor.recover(7, address_of(1))).unwrap();
+    assert_eq!(disk.peek_at("f", 5 << 12, 4).unwrap(), &b"data"[..]);
+    group.restart(1, disk);
+    group.tick(200);
+    assert_eq!(group.stores[1].1.state().members.voters().count(), 3);
+    assert_eq!(group.create(6, "g"), Some(Err(Refusal::Fenced)));
+}
+
+#[test]
+fn a_replica_with_writes_that_the_others_have_lost_keeps_them_and_takes_no_part() {
+    QUORUM.set(1);
+    let mut group = Group::new(3);
+    let (ahead, restored) = (group.leader().unwrap(), group.follower());
+    let (copy, unaware) = (group.disks[restored].fork(), (restored + 1) % 3);
+    group.down = Some(unaware);
+    group.write_a_file();
+    group.tick(100);
+    group.down = Some(ahead);
+    for (seat, disk) in [(restored, copy), (unaware, group.disks[unaware].fork())] {
+        group.restart(seat.try_into().unwrap(), disk);
+    }
+    group.tick(200);
+    group.restart(ahead.try_into().unwrap(), group.disks[ahead].fork());
+    assert!(group.leader().is_some());
+    group.down = None;
+    group.tick(100);
+    assert!(matches!(group.stores[ahead].1.condition(), Condition::Excluded(_)));
+    group.restart(ahead.try_into().unwrap(), group.disks[ahead].fork());
+    assert!(matches!(group.stores[ahead].1.condition(), Condition::Excluded(_)));
+}
+
+#[test]
+fn a_follower_whose_disk_hangs_takes_no_more_than_its_window() {
+    QUORUM.set(1);
+    let mut group = Group::new(3);
+    let Some(Ok(Answer::File(file))) = group.create(1, "f") else { panic!("it is not created") };
+    group.tick(100);
+    let follower = group.follower();
+    group.hung = Some(follower);
+    for number in 2..200 {
+        let write = Change::Write { file, offset: 0, is_urgent: false, data: vec![1; 16 << 10].into() };
+        assert_eq!(group.change(number, write), Some(Ok(Answer::Done)));
+        group.tick(2);
+    }
+    group.stores[follower].1.take_in(Input::Order { conn: 0, order: Order::Journal { count: 1000 } });
+    let rows = group.stores[follower].1.settle().into_iter().find_map(|output| match output {
+        Output::Respond { response: Response::Journal(rows), .. } => Some(rows),
+        _ => None,
+    });
+    let held =
+        rows.unwrap().iter().filter(|row| row.operation.starts_with("write")).count() as u64 * (16 << 10);
+    assert!((1..=12 * SIZES.segment_bytes).contains(&held), "{held} bytes");
+}
+
+#[test]
+fn a_checkpoint_that_hangs_fails_the_disk() {
+    let mut group = Group::new(3);
+    let follower = group.follower();
+    group.hung = Some(follower);
+    group.hangs = |job| matches!(job, Job::Checkpoint(_));
+    group.write_a_file();
+    group.tick(1400);
+    assert!(
+        matches!(&group.failures[..], [(seat, why)] if *seat == follower && why.contains("has not answered"))
+    );
+}
+
+#[test]
+fn a_replica_that_reports_but_takes_no_entries_is_not_shown_as_a_follower() {
+    QUORUM.set(1);
+    let mut group = Group::new(3);
+    let (leader, follower) = (group.leader().unwrap(), group.follower());
+    group.write_a_file();
+    group.deaf = Some(follower);
+    assert!(matches!(group.create(6, "g"), Some(Ok(_))));
+    group.tick(200);
+    assert_eq!(group.stores[leader].1.view().members[follower].role, Role::Resyncing);
+    group.deaf = None;
+    group.tick(40);
+    assert_eq!(group.stores[leader].1.view().members[follower].role, Role::Follower);
+    assert_eq!(group.read_first_write(), Some(Ok(Answer::Data(Bytes::from_static(b"data")))));
 }
 
 #[test]
@@ -282,7 +451,8 @@ fn a_replayed_truncation_zeroes_what_a_failed_sync_has_brought_back() {
     let write = |offset| Effect::Write { offset, data: vec![1; 8192].into() };
     let medium = SimDisk::new(1);
     let (disk, _) = open(&medium, 0, 1).unwrap();
-    let sync = || Job::Checkpoint(medium.peek(".replica/checkpoint").unwrap());
+    let id = u64::from_le_bytes(medium.peek(".replica/progress").unwrap()[..8].try_into().unwrap());
+    let sync = || Job::Checkpoint(Head { id, ..Head::default() }.encode(&State::default()));
     for job in
         [apply(Effect::Create, false), apply(write(0), false), sync(), apply(Effect::Resize(100), false)]
     {
@@ -291,6 +461,8 @@ fn a_replayed_truncation_zeroes_what_a_failed_sync_has_brought_back() {
     medium.fail(Fault { persistent: true, ..Fault::once(OperationKind::Sync, 1, FaultError::Io) });
     assert!(matches!(executor::run(disk.perform(sync())), Done::Failed(_)));
     medium.heal();
+    drop(disk);
+    let (disk, _) = open(&medium, 0, 1).unwrap();
     for job in [apply(Effect::Resize(100), true), apply(write(8192), false)] {
         executor::run(disk.perform(job));
     }

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use csnap_transport::{Tls, Unreached, WriteHalf};
+use csnap_transport::{Tls, Unreached};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::protocol::{Party, Query, Reply};
-use super::wire::{self, FRAME_BYTES_MAX};
+use super::wire::{self, FRAME_BYTES_MAX, Writer};
 use super::{Action, Address, Link, Session};
 
 /// How long a process looks for the leader at first. Once it has found one, it waits for ever.
@@ -154,7 +154,7 @@ fn connect(address: SocketAddr, session: &Session, refusals: &Refusals) -> Conne
     let ((report, events), mut task) = (mpsc::unbounded_channel(), JoinSet::new());
     let (party, refusals) = (Party::Client(session.id()), Arc::clone(refusals));
     task.spawn(async move {
-        let (mut reader, writer) = match wire::dial(address, tls(), party).await {
+        let (mut reader, writer) = match wire::connect(address, tls(), party).await {
             Ok(halves) => halves,
             Err(Unreached::Away(_)) => return,
             Err(Unreached::Refused(why)) => {
@@ -181,9 +181,10 @@ fn connect(address: SocketAddr, session: &Session, refusals: &Refusals) -> Conne
     Connection { _task: task, events, frames: None }
 }
 
-async fn write_all(mut writer: WriteHalf, mut queue: mpsc::UnboundedReceiver<Vec<u8>>) {
+async fn write_all(mut writer: Writer, mut queue: mpsc::UnboundedReceiver<Vec<u8>>) {
     while let Some(frames) = queue.recv().await {
-        if wire::write(&mut writer, &frames).await.is_err() {
+        // The link gives up a silent connection.
+        if writer.write(frames, Duration::MAX).await.is_err() {
             return;
         }
     }

@@ -1,6 +1,6 @@
 //! [`ReplicatedStorage`]: the storage traits on a group of `csnap store` daemons. `docs/internals/store.md` describes the other side.
 //!
-//! - [`protocol`]: requests and replies; [`wire`]: frames and connections;
+//! - [`protocol`]: requests and replies; [`frame`]: their frames; [`wire`]: connections;
 //! - [`Session`]: a process's calls in flight; [`Link`]: which replica it talks to, without I/O; `connection`: the thread that does that I/O;
 //! - `storage`: the traits.
 //!
@@ -11,6 +11,7 @@
 mod address;
 #[cfg(feature = "shell")]
 mod connection;
+pub mod frame;
 #[cfg(feature = "shell")]
 mod link;
 pub mod protocol;

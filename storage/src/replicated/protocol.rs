@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Fate, Run};
 
-/// Of this protocol and of those between stores.
+/// What a [`Hello`] names: the oldest version of this protocol and of those between stores. A newer one is agreed in the
+/// [greetings](super::frame).
 pub const VERSION: u32 = 1;
 
 /// Most replicas of a pool.

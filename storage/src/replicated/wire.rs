@@ -1,9 +1,9 @@
-//! Connections to a store. A frame is a length of four bytes, little-endian, and a message in postcard.
+//! Connections to a store. [`frame`] has what goes over them.
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
 use csnap_proto::Role;
 use csnap_transport::{ReadHalf, Stream, Tls, Unreached, WriteHalf};
 use serde::Serialize;
@@ -11,24 +11,19 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+pub use super::frame::encode;
+use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, VERSION_NEWEST};
 use super::protocol::{Hello, Party, VERSION, Welcome};
 
-/// The longest frame has a replica's whole state.
+/// The longest message: a replica's whole state, or a listing of a pool's files.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 
 /// The least room that a read gets.
 const READ_BYTES: usize = 64 << 10;
 
-/// Appends a frame.
-pub fn encode(message: &impl Serialize, frames: &mut Vec<u8>) {
-    let start = frames.len();
-    frames.extend([0; 4]);
-    postcard::to_io(message, &mut *frames).expect("writing to memory does not fail");
-    let len = u32::try_from(frames.len() - start - 4).expect("messages are bounded");
-    frames[start..start + 4].copy_from_slice(&len.to_le_bytes());
-}
+const GREETING_BYTES_MAX: usize = 1024;
 
-/// Writes and flushes frames.
+/// Writes and flushes frames as they are.
 ///
 /// # Errors
 /// The stream's.
@@ -37,7 +32,7 @@ pub async fn write(stream: &mut WriteHalf, frames: &[u8]) -> io::Result<()> {
     stream.flush().await
 }
 
-/// Sends one message.
+/// Sends one message, in version 1.
 ///
 /// # Errors
 /// The stream's.
@@ -47,10 +42,46 @@ pub async fn send(stream: &mut WriteHalf, message: &impl Serialize) -> io::Resul
     write(stream, &frame).await
 }
 
+/// The sending half of a connection.
+pub struct Writer {
+    stream: WriteHalf,
+    version: u8,
+}
+
+impl Writer {
+    /// The newest version that both sides speak.
+    #[must_use]
+    pub fn version(&self) -> u8 {
+        self.version
+    }
+
+    /// Sends what [`encode`] has made. Each mebibyte may take `timeout`.
+    ///
+    /// # Errors
+    /// The stream's, or that the time is up.
+    pub async fn write(&mut self, frames: Vec<u8>, timeout: Duration) -> io::Result<()> {
+        let frames = if self.version > 1 { frame::with_checksums(&frames) } else { frames };
+        for part in frames.chunks(BODY_BYTES_MAX) {
+            tokio::time::timeout(timeout, write(&mut self.stream, part)).await??;
+        }
+        Ok(())
+    }
+
+    /// Sends one message. The caller bounds the time.
+    ///
+    /// # Errors
+    /// The stream's.
+    pub async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let mut frame = Vec::new();
+        encode(message, &mut frame);
+        self.write(frame, Duration::MAX).await
+    }
+}
+
 /// The receiving half of a connection.
 pub struct Reader {
     stream: ReadHalf,
-    buffer: BytesMut,
+    decoder: Decoder,
 }
 
 impl Reader {
@@ -58,7 +89,7 @@ impl Reader {
     #[must_use]
     pub fn of(stream: Stream) -> (Self, WriteHalf) {
         let (stream, writer) = stream.into_split();
-        (Self { stream, buffer: BytesMut::new() }, writer)
+        (Self { stream, decoder: Decoder::default() }, writer)
     }
 
     /// The next message of at most `bytes_max`, with its length. Dropping the future loses nothing.
@@ -66,29 +97,55 @@ impl Reader {
     /// # Errors
     /// The stream has ended or failed, or the frame is not valid.
     pub async fn next<M: DeserializeOwned>(&mut self, bytes_max: usize) -> io::Result<(M, usize)> {
-        let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
+        self.until(|decoder| decoder.next(bytes_max)).await
+    }
+
+    async fn until<T>(
+        &mut self,
+        decode: impl Fn(&mut Decoder) -> Result<Option<T>, FrameError>,
+    ) -> io::Result<T> {
         loop {
-            let len = self.buffer.first_chunk().map(|len| u32::from_le_bytes(*len) as usize);
-            if len.is_some_and(|len| len > bytes_max) {
-                return Err(invalid("the peer is not a csnap store, or uses TLS"));
+            if let Some(found) =
+                decode(&mut self.decoder).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?
+            {
+                return Ok(found);
             }
-            if let Some(body) = len.and_then(|len| self.buffer.get(4..4 + len)) {
-                let (message, len) = (postcard::from_bytes(body), body.len());
-                self.buffer.advance(4 + len);
-                if len > 16 * READ_BYTES {
-                    self.buffer = self.buffer[..].into();
-                }
-                return Ok((message.map_err(|_| invalid("a message is malformed"))?, len));
-            }
-            self.buffer.reserve(READ_BYTES);
-            if self.stream.read_buf(&mut self.buffer).await? == 0 {
+            self.decoder.buffer().reserve(READ_BYTES);
+            if self.stream.read_buf(self.decoder.buffer()).await? == 0 {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection"));
             }
         }
     }
 }
 
+/// The store's side of the greetings. The inner error is the refusal that `judge` gave, and that was sent.
+///
+/// # Errors
+/// The other side went away, or did not say hello.
+pub async fn accept(
+    stream: Stream,
+    judge: impl FnOnce(Hello) -> Welcome,
+) -> io::Result<Result<(Party, Reader, Writer), String>> {
+    let (mut reader, mut stream) = Reader::of(stream);
+    let (hello, version): (Hello, _) = reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
+    let welcome = judge(hello);
+    let _ = write(&mut stream, &frame::greeting(&welcome, version)).await;
+    Ok(welcome.map(|()| (hello.party, reader, Writer { stream, version })))
+}
+
 /// Connects to a store, and says hello. The caller bounds the time.
+///
+/// # Errors
+/// Why there is no connection.
+pub async fn connect(
+    address: SocketAddr,
+    tls: Option<&Tls>,
+    party: Party,
+) -> Result<(Reader, Writer), Unreached> {
+    connect_in(VERSION_NEWEST, address, tls, party).await
+}
+
+/// As [`connect`], in version 1, for use with [`send`] and [`write()`].
 ///
 /// # Errors
 /// Why there is no connection.
@@ -97,6 +154,15 @@ pub async fn dial(
     tls: Option<&Tls>,
     party: Party,
 ) -> Result<(Reader, WriteHalf), Unreached> {
+    connect_in(1, address, tls, party).await.map(|(reader, writer)| (reader, writer.stream))
+}
+
+async fn connect_in(
+    newest: u8,
+    address: SocketAddr,
+    tls: Option<&Tls>,
+    party: Party,
+) -> Result<(Reader, Writer), Unreached> {
     if tls.is_none() && !csnap_transport::Address::from(address).is_local() {
         return Err(Unreached::Refused(
             "a store on another host needs a certificate, and there is no [tls]".to_owned(),
@@ -111,8 +177,10 @@ pub async fn dial(
             _ => return Err(Unreached::Refused("its certificate is not a node's".to_owned())),
         },
     };
-    let (mut reader, mut writer) = Reader::of(stream);
-    send(&mut writer, &Hello { version: VERSION, party }).await?;
-    reader.next::<Welcome>(READ_BYTES).await?.0.map_err(Unreached::Refused)?;
-    Ok((reader, writer))
+    let (mut reader, mut stream) = Reader::of(stream);
+    write(&mut stream, &frame::greeting(&Hello { version: VERSION, party }, newest)).await?;
+    let (welcome, version): (Welcome, _) =
+        reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
+    welcome.map_err(Unreached::Refused)?;
+    Ok((reader, Writer { stream, version }))
 }

@@ -4,8 +4,9 @@ use csnap_storage::replicated::protocol::FileId;
 
 use super::overlay::cost_of;
 use super::writer::WINDOW_SEGMENTS;
-use super::{Canary, Life, Output, Store};
+use super::{Canary, ConnId, Life, Output, Store};
 use crate::disk::{Head, Job};
+use crate::state::{Local, State};
 
 /// A replica with anything to sync writes a checkpoint at least this often.
 const CHECKPOINT_TICKS: u64 = 80;
@@ -28,19 +29,32 @@ pub(super) struct Pin {
 
 enum Checkpointing {
     No,
-    /// It is encoded as of this entry, and waits until that is applied.
-    Waiting(Head, u64, bytes::Bytes),
-    Writing(Head, u64),
+    /// It is encoded, and waits until its entry is applied.
+    Waiting(Prepared, bytes::Bytes),
+    /// Since this tick.
+    Writing(Prepared, u64),
+}
+
+struct Prepared {
+    head: Head,
+    index: u64,
+    local: Local,
+    /// The operators whose scrub waits for it.
+    scrubs: Vec<ConnId>,
 }
 
 pub(super) struct Applier {
     pub(super) applied: u64,
-    /// The entry and the head of the last checkpoint.
+    /// The entry, the head and the local knowledge of the last checkpoint.
     pub(super) synced: u64,
     pub(super) head: Head,
+    pub(super) saved: Local,
     /// See [`Head::whole_from`].
     pub(super) whole_from: u64,
-    pub(super) drop_segments_before: u64,
+    /// The next checkpoint is due now, even if nothing has changed.
+    pub(super) wants_checkpoint: bool,
+    /// The operators whose scrub waits for a checkpoint that needs no segment before this one.
+    pub(super) scrubs: Vec<(ConnId, u64)>,
     /// The last entry of the journal at the start.
     recovered: u64,
     bytes: u64,
@@ -52,13 +66,16 @@ pub(super) struct Applier {
 }
 
 impl Applier {
-    pub(super) fn new(head: Head, index: u64, recovered: u64) -> Self {
+    pub(super) fn new(head: Head, index: u64, recovered: u64, saved: Local) -> Self {
         Self {
             applied: index,
             synced: index,
             whole_from: head.whole_from,
             head,
-            drop_segments_before: 0,
+            saved,
+            // The others can remember this run only once it is stored.
+            wants_checkpoint: true,
+            scrubs: Vec::new(),
             recovered,
             bytes: 0,
             jobs: 0,
@@ -96,9 +113,11 @@ impl Applier {
         self.in_flight.is_none()
     }
 
-    /// Only entries count: the jobs of a resync can be long.
+    /// The start of the oldest job on the disk.
     pub(super) fn busy_since(&self) -> Option<u64> {
-        self.in_flight.filter(|(_, bytes, _)| *bytes > 0).map(|(.., since)| since)
+        let checkpoint =
+            if let Checkpointing::Writing(_, since) = self.checkpointing { Some(since) } else { None };
+        self.in_flight.map(|(.., since)| since).into_iter().chain(checkpoint).min()
     }
 
     pub(super) fn is_checkpointing(&self) -> bool {
@@ -116,6 +135,7 @@ impl Store {
 
     pub(super) fn apply(&mut self) {
         let (applied, trailing) = (self.applier.applied, self.segments(TRAILING_SEGMENTS));
+        assert!(applied <= self.state.index, "only agreed entries are applied");
         let read = self.reads.oldest_pin();
         self.overlay.drop_up_to(
             read.into_iter().chain(self.mender.pin()).map(|pin| pin.index).fold(applied, u64::min),
@@ -172,25 +192,33 @@ impl Store {
         let wanted = if lagging < dropped { 0 } else { self.segment_after(lagging) };
         let allowed =
             (self.writer.next.segment + WINDOW_SEGMENTS + 1).saturating_sub(self.settings.sizes.segments);
-        wanted.max(allowed).max(self.applier.drop_segments_before).min(resume).max(self.applier.head.first)
+        wanted.max(allowed).min(resume).max(self.applier.head.first)
+    }
+
+    /// A replica without a copy has nothing worth a checkpoint, and may still hold the files of a damaged one.
+    pub(super) fn has_unsaved_knowledge(&self) -> bool {
+        self.state.group != 0 && (self.applier.wants_checkpoint || self.state.local != self.applier.saved)
     }
 
     pub(super) fn checkpoint(&mut self) {
         let (applier, index) = (&self.applier, self.state.index);
         if !applier.is_checkpointing() && self.life != Life::Showing {
-            let is_urgent = self.life == Life::Closing
-                || self.resync.is_some()
-                || self.backlog_bytes() >= self.segments(WINDOW_SEGMENTS / 2);
-            if is_urgent || self.ticks >= applier.checkpointed_at + CHECKPOINT_TICKS {
+            let is_due = self.life == Life::Closing
+                || applier.wants_checkpoint
+                || self.backlog_bytes() >= self.segments(WINDOW_SEGMENTS / 2)
+                || self.ticks >= applier.checkpointed_at + CHECKPOINT_TICKS;
+            let holds_up_resync = self.resync.is_some()
+                && (applier.synced, applier.head.whole_from) != (index, applier.whole_from);
+            if is_due || holds_up_resync {
                 self.prepare_checkpoint(index);
             }
         }
         let applied = if self.breaks(Canary::FreeBeforeSync) { index } else { self.applier.applied };
         self.applier.checkpointing =
             match std::mem::replace(&mut self.applier.checkpointing, Checkpointing::No) {
-                Checkpointing::Waiting(head, index, bytes) if index <= applied => {
+                Checkpointing::Waiting(prepared, bytes) if prepared.index <= applied => {
                     self.out.push(Output::Start(Job::Checkpoint(bytes)));
-                    Checkpointing::Writing(head, index)
+                    Checkpointing::Writing(prepared, self.ticks)
                 }
                 other => other,
             };
@@ -199,34 +227,49 @@ impl Store {
     fn prepare_checkpoint(&mut self, index: u64) {
         let (resume, whole_from) = (self.segment_after(index), self.applier.whole_from);
         let (first, last) = (self.first_segment(resume), &self.applier.head);
-        self.applier.checkpointed_at = self.ticks;
-        if (index, first, resume, whole_from)
+        let is_needed = (index, first, resume, whole_from)
             != (self.applier.synced, last.first, last.resume, last.whole_from)
-        {
+            || self.has_unsaved_knowledge();
+        (self.applier.checkpointed_at, self.applier.wants_checkpoint) = (self.ticks, false);
+        if is_needed {
+            assert!(first <= resume, "the journal keeps every entry after the checkpoint");
             let ranges_max = crate::len_of(0..self.segments(1) / BYTES_FOR_A_RANGE);
             self.state.changed.trim(self.synced_everywhere(), ranges_max);
             let mut shape = self.raft.store().shape.up_to(index);
             shape.drop_before(first, index);
             let head = Head { id: self.id(), hard: self.hard(), shape, first, resume, whole_from };
-            self.applier.checkpointing =
-                Checkpointing::Waiting(head.clone(), index, head.encode(&self.state));
+            let (bytes, scrubs) = (
+                head.encode(&self.state),
+                self.applier
+                    .scrubs
+                    .extract_if(.., |(_, segment)| *segment <= resume)
+                    .map(|(conn, _)| conn)
+                    .collect(),
+            );
+            self.applier.checkpointing = Checkpointing::Waiting(
+                Prepared { head, index, local: self.state.local.clone(), scrubs },
+                bytes,
+            );
         }
     }
 
     /// Stores a state that a resync has brought the main store up to.
-    pub(super) fn write_checkpoint(&mut self, head: Head, state: &crate::state::State) {
+    pub(super) fn write_checkpoint(&mut self, head: Head, state: &State) {
+        assert!(self.is_all_synced(), "nothing else is on its way to the disk");
         self.out.push(Output::Start(Job::Checkpoint(head.encode(state))));
-        self.applier.checkpointing = Checkpointing::Writing(head, state.index);
+        let prepared = Prepared { head, index: state.index, local: state.local.clone(), scrubs: Vec::new() };
+        self.applier.checkpointing = Checkpointing::Writing(prepared, self.ticks);
     }
 
     pub(super) fn on_checkpointed(&mut self) {
-        let Checkpointing::Writing(head, index) =
+        let Checkpointing::Writing(Prepared { head, index, local, scrubs }, _) =
             std::mem::replace(&mut self.applier.checkpointing, Checkpointing::No)
         else {
             unreachable!("it was asked for");
         };
+        assert!(index >= self.applier.synced, "checkpoints never go back");
         if self.is_installing() {
-            return self.on_installed(head);
+            return self.on_installed(head, local);
         }
         self.writer.slots = self.writer.slots.split_off(&head.first);
         let is_caught_up = self.synced_everywhere() >= self.raft.store().first_recent();
@@ -235,6 +278,12 @@ impl Store {
         if is_caught_up {
             log.forget_loaded();
         }
-        (self.applier.head, self.applier.synced) = (head, index);
+        let is_new_run = local.runs.present() != self.applier.saved.runs.present();
+        (self.applier.head, self.applier.synced, self.applier.saved) = (head, index, local);
+        scrubs.into_iter().for_each(|conn| self.list_files(conn));
+        self.fail_if_withdrawn();
+        if is_new_run {
+            self.report();
+        }
     }
 }

@@ -1,15 +1,15 @@
 //! Raft, by the `raft` library: elections, the order of entries, and what a majority has.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
-use bytes::Bytes;
 use raft::eraftpb::{self, ConfChange, ConfChangeType, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, Ready, StateRole};
 
 use super::log::Log;
 use super::writer::Batch;
-use super::{Canary, Store};
+use super::{Canary, Life, Store};
 use crate::ReplicaId;
+use crate::canary::Flaw;
 use crate::message::{Body, Entry, RaftMessage};
 use crate::state::{Command, Members};
 
@@ -48,8 +48,6 @@ pub(super) fn start(id: ReplicaId, log: Log, applied: u64) -> RawNode<Log> {
         max_inflight_msgs: APPENDS_MAX,
         check_quorum: true,
         pre_vote: true,
-        // Followers learn what is agreed with the next append or heartbeat.
-        skip_bcast_commit: true,
         ..Config::default()
     };
     RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))
@@ -93,20 +91,33 @@ impl Store {
     }
 
     pub(super) fn on_raft(&mut self, from: ReplicaId, message: RaftMessage) {
-        if !self.takes_part() || message.to != self.id() {
+        if !self.takes_part()
+            || message.to != self.id()
+            || !self.heard_of(from).is_some_and(|heard| heard.is_weighed)
+        {
             return;
         }
-        let Some(message) = message.checked(from, self.last_index()) else { return };
-        // The leader sends them again. With nothing agreed to apply, waiting would not make room.
-        let is_full = self.room_bytes() == 0 && self.state.index > self.applier.synced;
-        let is_early = message.msg_type == MessageType::MsgTimeoutNow
-            && (!self.writer.is_idle() || self.life != super::Life::Running);
-        if !(is_early || is_full && !message.entries.is_empty()) {
-            // An error means that the sender is no member.
-            let _ = self.raft.step(message);
-            self.draw_election_timeout();
-            self.note_role();
+        if message.acknowledged().is_some_and(|index| index > self.last_index()) {
+            return self.on_older_copy("it lacks entries that it has acknowledged to the leader");
         }
+        let Some(mut message) = message.checked(from, self.last_index()) else { return };
+        // The leader sends the entries again. Waiting makes room only while something is left to write or to sync.
+        let is_full =
+            self.room_bytes() == 0 && (self.state.index > self.applier.synced || !self.writer.is_idle());
+        let is_early = message.msg_type == MessageType::MsgTimeoutNow
+            && (!self.writer.is_idle() || self.life != Life::Running);
+        if is_early || is_full && !message.entries.is_empty() {
+            return;
+        }
+        // A replica that is stopping takes no more changes, so that it learns the fate of all that it has.
+        if self.life != Life::Running {
+            let harmless = message.entries.iter().take_while(|entry| entry.data.is_empty()).count();
+            message.entries.truncate(harmless);
+        }
+        // An error means that the sender is no member.
+        let _ = self.raft.step(message);
+        self.draw_election_timeout();
+        self.note_role();
     }
 
     /// Appends commands to the leader's journal. Returns the index of the first, or `None` while the lead is being handed over.
@@ -122,7 +133,7 @@ impl Store {
     }
 
     pub(super) fn can_propose(&self) -> bool {
-        self.leads() && self.raft.raft.lead_transferee.is_none()
+        self.leads() && self.raft.raft.lead_transferee.is_none() && self.life == Life::Running
     }
 
     /// Has the voter with the longest journal take the lead, of those that are well.
@@ -174,6 +185,10 @@ impl Store {
     }
 
     pub(super) fn run_consensus(&mut self) {
+        // Followers learn what is agreed with the next append or heartbeat. Where any one of them is meant to be enough to restore
+        // the pool from, they learn it at once.
+        let is_majority = self.quorum() <= self.state.members.voters().count() / 2 + 1;
+        self.raft.skip_bcast_commit(is_majority || Flaw::ShowUndecided.is_on());
         loop {
             self.note_role();
             self.propose_changes();
@@ -200,7 +215,10 @@ impl Store {
             let is_promise = std::mem::replace(&mut self.consensus.promised, promised) != promised;
             self.writer.push(ready.entries().iter().map(Entry::from), batch, is_promise);
         }
-        ready.entries().first().into_iter().for_each(|first| self.applier.on_new_entry(first.index));
+        if let Some(first) = ready.entries().first() {
+            assert!(first.index > self.state.index, "an agreed entry is never replaced");
+            self.applier.on_new_entry(first.index);
+        }
         ready.take_entries().into_iter().for_each(|entry| self.raft.mut_store().append(entry));
         let (agreed, confirmed) = (ready.take_committed_entries(), ready.take_read_states());
         let (at_once, after) = (ready.take_messages(), ready.take_persisted_messages());
@@ -248,12 +266,15 @@ impl Store {
 
     fn on_agreed(&mut self, entry: Entry) {
         let command = Command::decode(&entry.command);
-        if command.is_none() && entry.command != Bytes::new() {
+        assert_eq!(entry.index, self.state.index + 1, "entries are agreed in order");
+        assert!(entry.term >= self.state.term, "terms never decrease");
+        if command.is_none() && !entry.command.is_empty() {
             return self.fail(format!("entry {} is from a newer csnap; upgrade this one", entry.index));
         }
         (self.state.index, self.state.term) = (entry.index, entry.term);
         if self.is_raft_leader() && entry.term == self.raft.raft.term && !self.leads() {
             self.consensus.led_term = Some(entry.term);
+            self.state.local.learn_leaders(&[(entry.term, self.settings.seed)].into(), 0);
             self.note(format!("this replica leads in term {}", entry.term));
             self.report();
         }
@@ -280,6 +301,14 @@ impl Store {
     }
 
     fn set_members(&mut self, members: Members) {
+        assert!(members.are_valid());
+        let voters = |members: &Members| BTreeSet::from_iter(members.voters());
+        assert!(
+            voters(&members).symmetric_difference(&voters(&self.state.members)).count() <= 1,
+            "one voter changes at a time"
+        );
+        // Until the change is stored as agreed, a restart would need the former members for an election.
+        self.applier.wants_checkpoint = true;
         let before = std::mem::replace(&mut self.state.members, members);
         let after = &self.state.members;
         let removed = before

@@ -4,19 +4,23 @@
 //! it a voter once it has caught up.
 
 use core::net::SocketAddr;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use csnap_proto::Name;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
 
+use super::resync::Source;
 use super::{ConnId, Life, Output, REPORT_TICKS, Store};
 use crate::ReplicaId;
 use crate::disk::Job;
-use crate::message::{Body, Replica, Report, Response};
+use crate::message::{Body, Condition, Evidence, Replica, Report, Response};
 use crate::state::{Command, GroupChange, Member, Members, State};
 
 /// A replica that is silent for this long is away.
 const AWAY_TICKS: u64 = 4 * REPORT_TICKS;
+
+/// A replica that lacks what was agreed so many reports ago does not keep up.
+const LAG_REPORTS: usize = 12;
 
 /// A replica that lacks no more entries than this has caught up.
 pub(super) const CLOSE_ENTRIES: u64 = 4096;
@@ -26,6 +30,11 @@ pub(super) struct Heard {
     pub(super) group: u64,
     pub(super) replica: Replica,
     pub(super) is_behind: bool,
+    /// The index and the term of its last agreed entry. Stores of protocol version 1 do not say.
+    pub(super) agreed: Option<(u64, u64)>,
+    /// It was of this replica's group when it reported, so its evidence has counted.
+    pub(super) is_weighed: bool,
+    is_incomplete: bool,
     tick: u64,
 }
 
@@ -33,7 +42,9 @@ pub(super) struct Group {
     /// The last report of each node.
     pub(super) heard: BTreeMap<Name, Heard>,
     free_bytes: u64,
-    is_measuring: bool,
+    pub(super) measuring_since: Option<u64>,
+    /// The last agreed entry at each of the last reports, oldest first.
+    agreed_before: VecDeque<u64>,
     pub(super) copied_bytes: u64,
     /// The operator who waits for the change that is under way.
     operator: Option<(ConnId, GroupChange)>,
@@ -41,11 +52,29 @@ pub(super) struct Group {
 
 impl Group {
     pub(super) fn new(free_bytes: u64) -> Self {
-        Self { heard: BTreeMap::new(), free_bytes, is_measuring: false, copied_bytes: 0, operator: None }
+        Self {
+            heard: BTreeMap::new(),
+            free_bytes,
+            measuring_since: None,
+            agreed_before: VecDeque::new(),
+            copied_bytes: 0,
+            operator: None,
+        }
     }
 
     pub(super) fn on_measured(&mut self, free_bytes: u64) {
-        (self.free_bytes, self.is_measuring) = (free_bytes, false);
+        (self.free_bytes, self.measuring_since) = (free_bytes, None);
+    }
+
+    /// To be called every [`REPORT_TICKS`].
+    pub(super) fn note_agreed(&mut self, index: u64) {
+        self.agreed_before.push_back(index);
+        self.agreed_before.drain(..self.agreed_before.len().saturating_sub(LAG_REPORTS));
+    }
+
+    /// A replica that lacks this entry does not keep up.
+    pub(super) fn long_agreed(&self) -> u64 {
+        self.agreed_before.front().copied().filter(|_| self.agreed_before.len() == LAG_REPORTS).unwrap_or(0)
     }
 }
 
@@ -106,10 +135,8 @@ impl Store {
     }
 
     pub(super) fn report(&mut self) {
-        if self.failure.is_none()
-            && self.life == Life::Running
-            && !std::mem::replace(&mut self.group.is_measuring, true)
-        {
+        if self.failure.is_none() && self.life == Life::Running && self.group.measuring_since.is_none() {
+            self.group.measuring_since = Some(self.ticks);
             self.out.push(Output::Start(Job::Measure));
         }
         // A node may have moved, so every address is tried that it is known by.
@@ -134,11 +161,22 @@ impl Store {
                 && your_id
                     .and_then(|id| raft.prs().get(id))
                     .is_some_and(|progress| progress.next_idx <= dropped);
-            (address, Report { replica: replica.clone(), leads, your_id, you_are_behind })
+            let report = Report { replica: replica.clone(), leads, your_id, you_are_behind };
+            (address, Body::Status(report.into(), self.evidence_for(&node).into()))
         };
-        for (address, report) in others.into_iter().map(report).collect::<Vec<_>>() {
-            self.send_to(address, Body::Report(Box::new(report)));
+        for (address, status) in others.into_iter().map(report).collect::<Vec<_>>() {
+            self.send_to(address, status);
         }
+    }
+
+    /// A second store under a member's name, such as a replaced host that has come back, must not take the place of one that runs.
+    fn is_impostor(&self, id: ReplicaId, replica: &Replica) -> bool {
+        let member = self.state.members.0.get(&replica.node).and_then(|member| member.id);
+        self.group.heard.get(&replica.node).is_some_and(|heard| {
+            self.is_recent(heard)
+                && heard.replica.address != replica.address
+                && (member == Some(heard.id) || member != Some(id))
+        })
     }
 
     pub(super) fn on_report(
@@ -146,33 +184,59 @@ impl Store {
         group: u64,
         from: ReplicaId,
         Report { replica, leads, your_id, you_are_behind }: Report,
+        evidence: Option<&Evidence>,
     ) {
-        if replica.node == self.settings.node || from == 0 {
+        if replica.node == self.settings.node || from == 0 || self.is_impostor(from, &replica) {
             return;
         }
-        let (is_well, is_ours) = (replica.failure.is_none(), group == self.state.group);
+        let (is_well, is_ours, node) =
+            (replica.failure.is_none(), group == self.state.group, replica.node.clone());
         let is_behind = replica.resync.is_some() || group == 0;
         if self.group.heard.len() >= 4 * REPLICAS_MAX {
             self.group.heard.retain(|node, _| self.state.members.0.contains_key(node));
         }
-        self.group
+        let (source, pid) = (Source { id: from, agreed: replica.agreed }, replica.pid);
+        let heard = Heard {
+            id: from,
+            group,
+            replica,
+            is_behind,
+            agreed: evidence.filter(|_| is_ours).map(|evidence| evidence.agreed),
+            is_weighed: is_ours && group != 0,
+            is_incomplete: evidence.is_some_and(|evidence| evidence.is_incomplete),
+            tick: self.ticks,
+        };
+        // A store that has just started hears no Raft message before it has a report.
+        if self
+            .group
             .heard
-            .insert(replica.node.clone(), Heard { id: from, group, replica, is_behind, tick: self.ticks });
+            .insert(node.clone(), heard)
+            .is_none_or(|before| (before.id, before.replica.pid, before.group) != (from, pid, group))
+        {
+            self.report();
+        }
+        if let Some(evidence) = evidence {
+            self.weigh((group, from), &node, leads.map(|(term, _)| term), evidence);
+        }
         if your_id != Some(self.id()) || !is_well || is_behind {
             return;
         }
+        // Copying only the changes needs the leader's word that both have the same entries up to there.
+        let is_checked =
+            evidence.is_none_or(|evidence| evidence.your_entry == Some((self.state.index, false)));
         match leads {
             // Before the first election there is no leader to copy from.
             _ if self.state.group == 0 && (leads.is_some() || !self.has_good_source()) => {
-                self.resync_from(from)
+                self.resync_from(source)
             }
             Some((term, dropped))
                 if is_ours
                     && you_are_behind
+                    && is_checked
                     && self.takes_part()
                     && (term, from) == (self.raft.raft.term, self.raft.raft.leader_id) =>
             {
-                if self.state.index >= dropped { self.claim_agreed() } else { self.resync_from(from) }
+                if self.state.index >= dropped { self.claim_agreed() } else { self.resync_from(source) }
             }
             _ => {}
         }
@@ -193,14 +257,16 @@ impl Store {
         ids.into_iter().for_each(|id| self.raft.report_unreachable(id));
     }
 
-    /// The first of the configured replicas founds the group, and only if all of them are empty: one that was wiped must not.
+    /// The first of the configured replicas founds the group, and only if all of them are empty: one that was wiped or damaged
+    /// must not.
     pub(super) fn found_group(&mut self) {
         let (settings, heard) = (&self.settings, &self.group.heard);
         if self.state.group != 0
             || self.resync.is_some()
+            || *self.condition() != Condition::Complete
             || self.ticks < 2 * REPORT_TICKS
             || settings.replicas.keys().next() != Some(&settings.node)
-            || heard.values().any(|heard| heard.group != 0 && self.is_recent(heard))
+            || heard.values().any(|heard| (heard.group != 0 || heard.is_incomplete) && self.is_recent(heard))
         {
             return;
         }

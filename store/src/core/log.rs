@@ -17,6 +17,9 @@ const LOADED_MAX: usize = 2;
 /// Replaced entries that are kept for `csnap store journal`.
 const INVALID_MAX: usize = 8;
 
+/// So many terms are remembered after their entries are dropped, to recognise a replica whose entries differ.
+const TERMS_MAX: usize = 256;
+
 /// What an entry costs in memory, about.
 pub(super) fn cost(command: &[u8]) -> u64 {
     command.len() as u64 + 256
@@ -56,11 +59,15 @@ impl Shape {
     pub(super) fn drop_before(&mut self, first: u64, index: u64) {
         let kept =
             self.places.iter().find(|(_, segment)| **segment >= first).map_or(u64::MAX, |(start, _)| *start);
-        let last = index.min(kept - 1);
+        self.drop_through(index.min(kept - 1));
+    }
+
+    /// Drops the entries up to `last`.
+    pub(super) fn drop_through(&mut self, last: u64) {
         if last > self.dropped.0 {
             self.dropped = (last, run_at(&self.terms, last).expect("a kept entry has a term"));
-            for runs in [&mut self.terms, &mut self.places] {
-                let start = runs.range(..=last + 1).next_back().map_or(0, |(start, _)| *start);
+            for (runs, kept) in [(&mut self.terms, TERMS_MAX), (&mut self.places, 0)] {
+                let start = runs.range(..=last + 1).nth_back(kept).map_or(0, |(start, _)| *start);
                 *runs = runs.split_off(&start);
             }
         }
@@ -98,6 +105,7 @@ impl Log {
 
     /// It replaces the entries from its index on.
     pub(super) fn append(&mut self, entry: Entry) {
+        assert!((self.first_recent()..=self.last + 1).contains(&entry.index), "the log has no gaps");
         while let Some(replaced) = self.recent.pop_back_if(|last| last.index >= entry.index) {
             self.recent_bytes -= cost(&replaced.data);
             self.invalid.push_front((&replaced).into());
@@ -111,6 +119,13 @@ impl Log {
     /// The entries from `index` on go into this segment.
     pub(super) fn place(&mut self, index: u64, segment: u64) {
         begin_run(&mut self.shape.places, index, segment);
+    }
+
+    /// The term of an entry, also of one that was dropped not long ago.
+    pub(super) fn known_term(&self, index: u64) -> Option<u64> {
+        raft::Storage::term(self, index)
+            .ok()
+            .or_else(|| run_at(&self.shape.terms, index).filter(|_| index <= self.last))
     }
 
     pub(super) fn segment_of(&self, index: u64) -> Option<u64> {
@@ -132,10 +147,17 @@ impl Log {
 
     /// Keeps those of a segment's entries that still count and that memory lacks. Returns whether `wanted` is among them.
     pub(super) fn keep_loaded(&mut self, segment: u64, entries: &[message::Entry], wanted: u64) -> bool {
+        // The record that replaced an entry may be damaged, so only the term tells.
         let counts = |entry: &&message::Entry| {
-            entry.index < self.first_recent() && self.segment_of(entry.index) == Some(segment)
+            entry.index < self.first_recent()
+                && self.segment_of(entry.index) == Some(segment)
+                && self.known_term(entry.index) == Some(entry.term)
         };
         let entries: Vec<Entry> = entries.iter().filter(counts).map(Entry::from).collect();
+        assert!(
+            entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index),
+            "loaded entries have no gaps"
+        );
         let has_wanted = entries.iter().any(|entry| entry.index == wanted);
         self.loaded.push_front(entries);
         self.loaded.truncate(LOADED_MAX);

@@ -1,45 +1,57 @@
-//! Repairs a block with a wrong checksum from another replica.
+//! Repairs blocks with a wrong checksum from another replica, one run of neighbours at a time.
 //!
-//! The copy is as of the pin or later, and the entries since the pin are laid over it just before it is written. So it is never older
-//! than the main store around it.
+//! The copy is verified at its source. It is as of the pin or later, and the entries since the pin are laid over it just before it
+//! is written. So it is never older than the main store around it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
-use csnap_storage::BLOCK_BYTES;
 use csnap_storage::replicated::protocol::FileId;
 
 use super::apply::{Pin, TRAILING_SEGMENTS};
 use super::{REPORT_TICKS, Store};
 use crate::disk::Job;
 use crate::message::{Body, Piece};
-use crate::{BLOCK, ReplicaId};
+use crate::state::Effect;
+use crate::{BLOCK, ReplicaId, len_of};
 
 /// Further damage is noticed again when it is next read.
 const DAMAGED_MAX: usize = 4096;
 
+/// The most blocks of one repair.
+const RUN_BLOCKS_MAX: usize = 64;
+
 /// A block that no replica has is tried again after this long.
 const LOST_TICKS: u64 = 400;
+
+/// A repair that waits for a replica that is away gives the other damaged blocks their turn after this long.
+const TURN_TICKS: u64 = 2 * REPORT_TICKS;
 
 type Block = (FileId, u64);
 
 struct Mend {
-    block: Block,
+    file: FileId,
+    bytes: Range<u64>,
     pin: Pin,
     id: u64,
+    begun_at: u64,
     ask_at: u64,
-    /// The replicas whose copy is damaged too.
+    /// The replicas whose copy of the first block is damaged too.
     lacking: BTreeSet<ReplicaId>,
+    /// Of all of `bytes`.
     copy: Option<Vec<u8>>,
 }
 
 #[derive(Default)]
 pub(super) struct Mender {
     damaged: BTreeSet<Block>,
+    /// The next repair begins after this block, if it can.
+    last_tried: Block,
     /// With the tick at which the last was given up.
     lost: (BTreeSet<Block>, u64),
     present: Option<Mend>,
-    writing: Option<Block>,
+    writing: Option<(FileId, Range<u64>)>,
     /// The number of the main store's jobs that had ended with the last repair.
     written_at: u64,
     pub(super) last_id: u64,
@@ -66,6 +78,16 @@ impl Mender {
     pub(super) fn abandon(&mut self) {
         self.present = None;
     }
+
+    fn begin(&mut self, pin: Pin, now: u64) -> Option<Mend> {
+        let later = self.damaged.range((self.last_tried.0, self.last_tried.1 + 1)..).next();
+        let (file, start) = *later.or(self.damaged.first())?;
+        let neighbours = (start..).step_by(len_of(0..BLOCK)).take(RUN_BLOCKS_MAX);
+        let end = neighbours.take_while(|block| self.damaged.contains(&(file, *block))).last()? + BLOCK;
+        (self.last_id, self.last_tried) = (self.last_id + 1, (file, start));
+        let (id, lacking) = (self.last_id, BTreeSet::new());
+        Some(Mend { file, bytes: start..end, pin, id, begun_at: now, ask_at: 0, lacking, copy: None })
+    }
 }
 
 impl Store {
@@ -81,91 +103,100 @@ impl Store {
         if self.ticks >= self.mender.lost.1 + LOST_TICKS {
             self.mender.lost.0.clear();
         }
-        let Some(&first) = self
-            .mender
-            .damaged
-            .first()
-            .filter(|_| self.takes_part() && self.resync.is_none() && self.mender.writing.is_none())
-        else {
+        if self.mender.damaged.is_empty()
+            || !self.takes_part()
+            || self.resync.is_some()
+            || self.mender.writing.is_some()
+        {
+            return;
+        }
+        let present = self.mender.present.take();
+        let is_current = |mend: &Mend| {
+            let has_turn =
+                self.ticks < mend.begun_at + TURN_TICKS || mend.lacking.is_empty() || mend.copy.is_some();
+            has_turn && self.applier.bytes_since(mend.pin) <= self.segments(TRAILING_SEGMENTS)
+        };
+        let present = present.filter(is_current);
+        let Some(mut mend) = present.or_else(|| self.mender.begin(self.applier.pin(), self.ticks)) else {
             return;
         };
-        let present = self.mender.present.take();
-        let mut mend = present
-            .filter(|mend| self.applier.bytes_since(mend.pin) <= self.segments(TRAILING_SEGMENTS))
-            .unwrap_or_else(|| {
-                self.mender.last_id += 1;
-                Mend {
-                    block: first,
-                    pin: self.applier.pin(),
-                    id: self.mender.last_id,
-                    ask_at: 0,
-                    lacking: BTreeSet::new(),
-                    copy: None,
-                }
-            });
-        let ((file, offset), own) = (mend.block, self.id());
-        let others: Vec<_> =
-            self.state.members.voters().filter(|id| *id != own && !mend.lacking.contains(id)).collect();
+        let (file, own) = (mend.file, self.id());
+        let untried = |id: &ReplicaId| *id != own && !mend.lacking.contains(id);
+        let others: Vec<_> = self.state.members.ids().filter(|(id, _)| untried(id)).collect();
         if self.state.names.size(file).is_err() {
-            return self.end_mend(mend.block);
-        } else if let Some(mut data) = mend.copy.take_if(|_| self.applier.is_idle()) {
-            let bytes = offset..offset + BLOCK;
-            for effect in self.overlay.touching(file, &bytes, mend.pin.index) {
-                effect.lay_over(&mut data, offset);
-            }
-            self.mender.writing = Some(mend.block);
-            return self.change_main_store(Job::Patch(vec![(
-                file,
-                Piece { bytes, runs: vec![(offset, Bytes::from(data))], ..Piece::default() },
-            )]));
-        } else if mend.copy.is_none() && others.is_empty() {
-            self.note(format!("the block at {offset} of {} is damaged on every replica", self.name_of(file)));
-            self.mender.lost.0.insert(mend.block);
-            (self.mender.lost.1, self.mender.lost_blocks) = (self.ticks, self.mender.lost_blocks + 1);
-            return self.end_mend(mend.block);
+            return self.end_mend(file, mend.bytes);
+        } else if let Some(copy) = mend.copy.take_if(|_| self.applier.is_idle()) {
+            return self.write_copy(&mend, copy);
+        } else if mend.copy.is_none() && others.iter().all(|(_, is_voter)| !is_voter) {
+            return self.give_up(file, mend.bytes.start);
         } else if mend.copy.is_none() && self.ticks >= mend.ask_at {
             mend.ask_at = self.ticks + REPORT_TICKS;
-            for id in others {
+            for (id, _) in others {
                 self.send(
                     id,
-                    Body::Fetch {
-                        id: mend.id,
-                        file,
-                        bytes: offset..offset + BLOCK,
-                        at_least: mend.pin.index,
-                    },
+                    Body::Fetch { id: mend.id, file, bytes: mend.bytes.clone(), at_least: mend.pin.index },
                 );
             }
         }
         self.mender.present = Some(mend);
     }
 
-    pub(super) fn on_mend_fetched(&mut self, from: ReplicaId, id: u64, piece: Option<Piece>) {
-        let Some(mend) = self.mender.present.as_mut().filter(|mend| mend.id == id) else { return };
-        match piece.filter(|piece| piece.answers(&(mend.block.1..mend.block.1 + BLOCK))) {
-            None => mend.ask_at = mend.ask_at.min(self.ticks + 1),
-            Some(piece) if !piece.damaged.is_empty() => _ = mend.lacking.insert(from),
-            Some(piece) => {
-                mend.copy =
-                    Some(piece.runs.first().map_or_else(|| vec![0; BLOCK_BYTES], |(_, data)| data.to_vec()))
-            }
+    fn write_copy(&mut self, Mend { file, bytes, pin, .. }: &Mend, mut copy: Vec<u8>) {
+        assert_eq!(copy.len(), len_of(bytes.clone()));
+        for effect in self.overlay.touching(*file, bytes, pin.index) {
+            effect.lay_over(&mut copy, bytes.start);
         }
+        self.mender.writing = Some((*file, bytes.clone()));
+        let piece =
+            Piece { bytes: bytes.clone(), runs: vec![(bytes.start, Bytes::from(copy))], ..Piece::default() };
+        self.change_main_store(Job::Patch(vec![(*file, piece)]));
+    }
+
+    fn give_up(&mut self, file: FileId, block: u64) {
+        self.note(format!("the block at {block} of {} is damaged on every replica", self.name_of(file)));
+        self.mender.lost.0.insert((file, block));
+        (self.mender.lost.1, self.mender.lost_blocks) = (self.ticks, self.mender.lost_blocks + 1);
+        self.end_mend(file, block..block + BLOCK);
+    }
+
+    pub(super) fn on_mend_fetched(&mut self, from: ReplicaId, id: u64, piece: Option<Piece>) {
+        let Some(mend) = self.mender.present.as_mut().filter(|mend| mend.id == id && mend.copy.is_none())
+        else {
+            return;
+        };
+        let Some(piece) = piece.filter(|piece| piece.answers(&mend.bytes)) else {
+            mend.ask_at = mend.ask_at.min(self.ticks + 1);
+            return;
+        };
+        let sound = mend.bytes.start..piece.damaged.iter().copied().fold(piece.bytes.end, u64::min);
+        if sound.is_empty() {
+            mend.lacking.insert(from);
+            return;
+        }
+        let mut copy = vec![0; len_of(sound.clone())];
+        piece
+            .runs
+            .into_iter()
+            .for_each(|(offset, data)| Effect::Write { offset, data }.lay_over(&mut copy, sound.start));
+        (mend.bytes, mend.copy) = (sound, Some(copy));
     }
 
     pub(super) fn on_mend_written(&mut self) {
-        if let Some((file, offset)) = self.mender.writing.take() {
-            (self.mender.written_at, self.mender.repaired_blocks) =
-                (self.applier.pin().jobs, self.mender.repaired_blocks + 1);
+        if let Some((file, bytes)) = self.mender.writing.take() {
+            self.mender.written_at = self.applier.pin().jobs;
+            self.mender.repaired_blocks += (bytes.end - bytes.start) / BLOCK;
             self.note(format!(
-                "the block at {offset} of {} had a wrong checksum, and is repaired",
+                "the range of {} bytes at {} of {} had wrong checksums, and is repaired",
+                bytes.end - bytes.start,
+                bytes.start,
                 self.name_of(file)
             ));
-            self.end_mend((file, offset));
+            self.end_mend(file, bytes);
         }
     }
 
-    fn end_mend(&mut self, block: Block) {
-        self.mender.damaged.remove(&block);
+    fn end_mend(&mut self, file: FileId, bytes: Range<u64>) {
+        self.mender.damaged.extract_if((file, bytes.start)..(file, bytes.end), |_| true).for_each(drop);
         self.reads.retry_damaged();
         self.go_on_reading();
     }

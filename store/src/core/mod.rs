@@ -6,12 +6,13 @@
 //! - `consensus`, `log`, `writer`: Raft, its log in memory, and that log's way to the disk;
 //! - `clients`: changes and queries; `overlay`, `reads`: what is agreed and not applied, and reads through it;
 //! - `apply`: the main store and checkpoints; `mend`, `resync`: content from other replicas;
-//! - `group`: reports, founding and membership; `orders`: the command line.
+//! - `group`: reports, founding and membership; `doubt`: what excludes a replica; `orders`: the command line.
 
 mod apply;
 mod canary;
 mod clients;
 mod consensus;
+mod doubt;
 mod group;
 mod log;
 mod mend;
@@ -30,8 +31,9 @@ use csnap_storage::replicated::protocol::{Reply, Request, SessionId};
 use raft::RawNode;
 
 pub use self::canary::Canary;
-use crate::disk::{Done, Job, Recovered, Sizes};
-use crate::message::{Body, Envelope, Order, Response};
+use crate::canary::Flaw;
+use crate::disk::{DiskError, Done, Job, Recovered, Sizes};
+use crate::message::{Body, Condition, Envelope, Order, Response};
 use crate::state::State;
 
 /// The time between two [`Input::Tick`]s. A store that has slept gets one, however long it slept, so it blames nobody for its own pause.
@@ -146,6 +148,8 @@ pub struct Store {
     state: State,
     ticks: u64,
     life: Life,
+    /// Set when it closes.
+    has_undecided_changes: bool,
     failure: Option<String>,
     out: Vec<Output>,
     consensus: consensus::Consensus,
@@ -163,16 +167,19 @@ impl Store {
     /// Goes on from what the disk holds.
     #[must_use]
     pub fn new(settings: Settings, recovered: Recovered) -> Self {
-        let Recovered { checkpoint, journal, free_bytes } = recovered;
+        let Recovered { mut checkpoint, journal, free_bytes } = recovered;
+        let saved = checkpoint.state.local.clone();
+        checkpoint.state.local.runs.begin((journal.next.segment, journal.next.offset), settings.seed);
         let last = checkpoint.state.index + journal.entries.len() as u64;
         let writer = writer::Writer::new(&journal, last);
         let log = log::Log::new(&checkpoint.head, &checkpoint.state, journal);
         let mut store = Self {
             raft: consensus::start(checkpoint.head.id, log, checkpoint.state.index),
-            applier: apply::Applier::new(checkpoint.head, checkpoint.state.index, last),
+            applier: apply::Applier::new(checkpoint.head, checkpoint.state.index, last, saved),
             state: checkpoint.state,
             ticks: 0,
             life: Life::Running,
+            has_undecided_changes: false,
             failure: None,
             out: Vec::new(),
             consensus: consensus::Consensus::default(),
@@ -186,6 +193,16 @@ impl Store {
             settings,
         };
         store.draw_election_timeout();
+        match store.condition().clone() {
+            Condition::Complete => {}
+            Condition::Incomplete(why) => {
+                store.note(format!("this replica is incomplete, and waits for a full copy: {why}"))
+            }
+            Condition::Excluded(why) => {
+                store.note(format!("this replica takes no part: {why}"));
+                store.failure = Some(why);
+            }
+        }
         store
     }
 
@@ -243,17 +260,25 @@ impl Store {
     fn takes_part(&self) -> bool {
         self.state.group != 0
             && self.failure.is_none()
+            && *self.condition() == Condition::Complete
             && matches!(self.life, Life::Running | Life::Parting { .. })
             && !self.is_installing()
     }
 
     fn on_tick(&mut self) {
         if self.ticks.is_multiple_of(REPORT_TICKS) {
+            self.group.note_agreed(self.state.index);
             self.report();
             self.reassure_clients();
         }
         self.ticks += 1;
-        let jobs = [self.writer.busy_since(), self.applier.busy_since(), self.reads.busy_since()];
+        let jobs = [
+            self.writer.busy_since(),
+            self.writer.loading_since(),
+            self.applier.busy_since(),
+            self.reads.busy_since(),
+            self.group.measuring_since,
+        ];
         if jobs.into_iter().flatten().any(|since| self.ticks > since + HUNG_TICKS) {
             self.fail(format!(
                 "the disk has not answered for {} s",
@@ -267,6 +292,7 @@ impl Store {
         self.found_group();
         if matches!(self.life, Life::Parting { until } if self.ticks >= until) {
             self.life = Life::Closing;
+            self.has_undecided_changes = self.may_have_answered_more();
             self.step_down();
         }
     }
@@ -274,7 +300,8 @@ impl Store {
     fn on_peer(&mut self, Envelope { group, from, body }: Envelope) {
         let is_ours = group == self.state.group || self.state.group == 0;
         match body {
-            Body::Report(report) => self.on_report(group, from, *report),
+            Body::Report(report) => self.on_report(group, from, *report, None),
+            Body::Status(report, evidence) => self.on_report(group, from, *report, Some(&evidence)),
             _ if from == self.id() || from == 0 || self.failure.is_some() => {}
             // A new replica asks before it knows the group.
             Body::AskState => self.on_ask_state(from),
@@ -292,12 +319,20 @@ impl Store {
             Done::Appended => self.on_appended(),
             Done::Loaded { segment, entries } => self.on_loaded(segment, &entries),
             Done::Applied(damaged) => self.on_applied(damaged),
-            Done::Read { id, blocks } => self.on_read(id, blocks),
-            Done::Examined { id, answer } => self.on_examined(id, answer),
+            Done::Read { id, blocks } => self.on_read(id, blocks.expect("every file can be read")),
+            Done::Examined { id, answer } => {
+                self.on_examined(id, answer.expect("every file can be examined"))
+            }
             Done::Checkpointed => self.on_checkpointed(),
             Done::Shown => self.out.push(Output::Stopped),
             Done::Measured(free_bytes) => self.group.on_measured(free_bytes),
-            Done::Failed(error) => self.fail(error.to_string()),
+            Done::Failed(error) => {
+                // Opening the disk again finds the same damage.
+                if matches!(error, DiskError::Damaged(_)) {
+                    self.state.local.condition = Condition::Incomplete(error.to_string());
+                }
+                self.fail(error.to_string());
+            }
         }
     }
 
@@ -310,16 +345,26 @@ impl Store {
         }
     }
 
+    /// Whether the journal has changes of clients that a leader may have answered without this replica's knowledge.
+    fn may_have_answered_more(&self) -> bool {
+        let undecided = self.raft.store().recent().rev().take_while(|entry| entry.index > self.state.index);
+        let mut changes = undecided.filter(|entry| !entry.data.is_empty());
+        !self.leads() && changes.next().is_some()
+    }
+
     fn go_on_closing(&mut self) {
-        if self.life != Life::Closing || !self.is_all_synced() {
+        if self.life != Life::Closing || !self.is_all_synced() || self.has_unsaved_knowledge() {
             return;
         }
         self.life = Life::Showing;
         if self.state.group == 0 || self.state.index < self.applier.whole_from {
             self.note("the replica is incomplete, so its directory is not left as a pool");
-            return self.out.push(Output::Stopped);
+        } else if self.has_undecided_changes && !Flaw::ShowUndecided.is_on() {
+            self.note("no leader has confirmed the journal's last writes, so the directory is not left as a pool; if the other replicas are lost, run csnap store recover");
+        } else {
+            return self.out.push(Output::Start(Job::Show(self.state.names.clone())));
         }
-        self.out.push(Output::Start(Job::Show(self.state.names.clone())));
+        self.out.push(Output::Stopped);
     }
 
     fn fail(&mut self, why: String) {

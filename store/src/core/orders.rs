@@ -7,7 +7,9 @@ use csnap_storage::replicated::protocol::{Change, FileId};
 
 use super::group::CLOSE_ENTRIES;
 use super::{ConnId, Output, Store};
-use crate::message::{Entry, EntryState, JournalRow, MemberView, Order, Response, Role, View};
+use crate::message::{
+    Entry, EntryState, JournalRow, MemberView, OF_ANOTHER_POOL, Order, Response, Role, View,
+};
 use crate::state::{Command, GroupChange, Member, Members, Named};
 
 impl Store {
@@ -15,12 +17,13 @@ impl Store {
         let response = match order {
             Order::Show => Response::View(self.view()),
             Order::Journal { count } => Response::Journal(self.journal(count as usize)),
-            Order::Files => {
-                let size = |(file, path): (FileId, &str)| {
-                    Some((file, path.to_owned(), self.state.names.size(file).ok()?))
-                };
-                Response::Files(self.paths().into_iter().filter_map(size).collect())
+            Order::Condition => Response::Condition(self.condition().clone()),
+            Order::Files if self.takes_part() && self.resync.is_none() => {
+                self.writer.end_segment();
+                self.applier.wants_checkpoint = true;
+                return self.applier.scrubs.push((conn, self.writer.next.segment));
             }
+            Order::Files => Response::Again,
             Order::Sums { file, bytes, at_least } => return self.read_for_scrub(conn, file, bytes, at_least),
             Order::Move { node } => self.move_lead(&node),
             _ if !self.can_change_group() => Response::Again,
@@ -35,6 +38,13 @@ impl Store {
             }
             Order::Remove { node } => return self.order_change(conn, GroupChange::Remove { node }),
         };
+        self.out.push(Output::Respond { conn, response });
+    }
+
+    pub(super) fn list_files(&mut self, conn: ConnId) {
+        let size =
+            |(file, path): (FileId, &str)| Some((file, path.to_owned(), self.state.names.size(file).ok()?));
+        let response = Response::Files(self.paths().into_iter().filter_map(size).collect());
         self.out.push(Output::Respond { conn, response });
     }
 
@@ -88,6 +98,8 @@ impl Store {
         let reported = self.heard_of(id).map_or(0, |heard| heard.replica.agreed);
         let has = if id == self.id() {
             self.state.index
+        } else if reported < self.group.long_agreed() {
+            reported
         } else {
             reported.max(if self.leads() { self.matched(id) } else { 0 })
         };
@@ -104,9 +116,11 @@ impl Store {
         // Only the leader knows the lag of this very moment.
         let lags = self.leads()
             && self.lag_of(id) > CLOSE_ENTRIES.min(self.state.index - self.raft.store().shape.dropped.0);
+        // By its own word: the leader's figure would not show a replica that has lost what it acknowledged.
+        let is_stuck = self.heard_of(id).is_some_and(|heard| heard.replica.agreed < self.group.long_agreed());
         match id {
             _ if id == self.raft.raft.leader_id => Role::Leader,
-            _ if is_behind || lags || !member.is_voter => Role::Resyncing,
+            _ if is_behind || lags || is_stuck || !member.is_voter => Role::Resyncing,
             _ => Role::Follower,
         }
     }
@@ -135,7 +149,7 @@ impl Store {
                     .is_some_and(|heard| ![0, self.state.group].contains(&heard.group))
             {
                 replica.iter_mut().for_each(|replica| {
-                    replica.failure = Some("its directory holds a replica of another pool".to_owned())
+                    replica.failure.get_or_insert_with(|| OF_ANOTHER_POOL.to_owned());
                 });
             }
             let lag_entries = member.id.map_or(self.state.index, |id| self.lag_of(id));

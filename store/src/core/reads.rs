@@ -65,7 +65,8 @@ pub(super) struct Reads {
     damaged: Vec<Read>,
     /// They begin once this entry is applied, because the overlay knows nothing of allocation.
     examinations: VecDeque<(u64, Examination)>,
-    examining: BTreeMap<u64, (Asker, FileId)>,
+    /// By id, each with the tick of its start.
+    examining: BTreeMap<u64, (Asker, FileId, u64)>,
 }
 
 impl Reads {
@@ -74,7 +75,8 @@ impl Reads {
     }
 
     pub(super) fn busy_since(&self) -> Option<u64> {
-        self.on_disk.values().next().map(|(.., since)| *since)
+        let examining = self.examining.values().next().map(|(.., since)| *since);
+        self.on_disk.values().next().map(|(.., since)| *since).into_iter().chain(examining).min()
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -100,6 +102,11 @@ impl Piece {
         are_blocks(&self.bytes)
             && self.bytes.start == asked.start
             && (asked.start + 1..=asked.end).contains(&self.bytes.end)
+            && self.damaged.iter().all(|block| {
+                self.runs.iter().any(|(offset, data)| {
+                    block.checked_sub(*offset).is_some_and(|at| at < data.len() as u64 && at % BLOCK == 0)
+                })
+            })
             && self.runs.iter().try_fold(asked.start, follow).is_some_and(|end| end <= self.bytes.end)
     }
 }
@@ -185,7 +192,7 @@ impl Store {
             self.reads.examinations.pop_front_if(|(index, _)| *index <= applied)
         {
             self.reads.last_id += 1;
-            self.reads.examining.insert(self.reads.last_id, (asker, file));
+            self.reads.examining.insert(self.reads.last_id, (asker, file, self.ticks));
             let extents = extents.map(|(bytes, most)| (bytes.start.min(FILE_BYTES_MAX)..bytes.end, most));
             self.out.push(Output::Start(Job::Examine { id: self.reads.last_id, file, extents }));
         }
@@ -208,45 +215,32 @@ impl Store {
         }
     }
 
-    pub(super) fn on_examined(&mut self, id: u64, answer: Option<Answer>) {
-        let (asker, file) = self.reads.examining.remove(&id).expect("it was asked for");
+    pub(super) fn on_examined(&mut self, id: u64, answer: Answer) {
+        let (asker, file, _) = self.reads.examining.remove(&id).expect("it was asked for");
         let outcome = match (self.state.names.size(file), answer) {
             (Err(refusal), _) => Err(refusal),
-            (Ok(size_bytes), Some(Answer::Stat { allocated_bytes, .. })) => {
+            (Ok(size_bytes), Answer::Stat { allocated_bytes, .. }) => {
                 Ok(Answer::Stat { size_bytes, allocated_bytes })
             }
-            (Ok(size), Some(Answer::Extents(extents))) => {
+            (Ok(size), Answer::Extents(extents)) => {
                 let within = |extent: Range<u64>| if extent.start < size { extent } else { NO_MORE_DATA };
                 let mut extents: Vec<_> = extents.into_iter().map(within).collect();
                 extents.dedup();
                 Ok(Answer::Extents(extents))
             }
-            (Ok(_), _) => return self.on_missing(file),
+            (Ok(_), _) => unreachable!("the disk answers what it was asked"),
         };
         self.answer(asker, outcome);
     }
 
-    /// After a crash or a resync, a file may be gone before this replica has come to the entry that frees it.
-    fn on_missing(&mut self, file: FileId) {
-        if self.state.index >= self.applier.replay_until() {
-            self.fail(format!("file {file} of the main store is missing; remove everything in the directory, including .replica, to get a full copy"));
-        }
-    }
-
-    pub(super) fn on_read(&mut self, id: u64, blocks: Option<Blocks>) {
+    pub(super) fn on_read(&mut self, id: u64, mut blocks: Blocks) {
         let (read, pin, _) = self.reads.on_disk.remove(&id).expect("it was asked for");
         self.reads.on_disk_bytes -= read.cost();
         let size = self.state.names.size(read.file);
-        let mut blocks = match blocks {
-            Some(blocks) if size.is_ok() => blocks,
-            None if size.is_ok() && read.file <= pin.index => {
-                self.put_off(&read.reader);
-                return self.on_missing(read.file);
-            }
-            None if size.is_ok() => return self.reads.unsettled.push_back((self.state.index, read)),
+        if size.is_err() {
             // The entry that frees it will reach the other replica too.
-            _ => Blocks { start: read.bytes.end, data: Bytes::new(), damaged: Vec::new() },
-        };
+            blocks = Blocks { start: read.bytes.end, data: Bytes::new(), damaged: Vec::new() };
+        }
         let found = blocks.start..blocks.start + blocks.data.len() as u64;
         let effects = if self.breaks(Canary::SkipOverlay) {
             Vec::new()
@@ -283,6 +277,7 @@ impl Store {
         match (&read.reader, size) {
             (Reader::Client(asker, _), Err(refusal)) => self.answer(*asker, Err(refusal)),
             (Reader::Client(asker, wanted), Ok(size)) if blocks.damaged.is_empty() => {
+                assert_eq!(found, read.bytes, "a client's read is whole");
                 let wanted = len_of(blocks.start..wanted.start)
                     ..len_of(blocks.start..wanted.end.min(size).max(wanted.start));
                 self.answer(*asker, Ok(Answer::Data(blocks.data.slice(wanted))));

@@ -9,18 +9,26 @@ use std::ops::Range;
 use csnap_storage::replicated::protocol::FileId;
 
 use super::consensus::{self, Consensus};
-use super::{Life, Store, apply, log, writer};
+use super::{Life, REPORT_TICKS, Store, apply, log, writer};
+use crate::canary::Flaw;
 use crate::disk::journal::{Hard, Position, Scanned};
 use crate::disk::{Head, Job, READ_BYTES_MAX, Shape};
-use crate::message::{self, Body, NUMBER_MAX, Piece};
-use crate::state::State;
-use crate::{ReplicaId, encode};
+use crate::message::{self, Body, Condition, NUMBER_MAX, Piece};
+use crate::state::{Local, State};
+use crate::{BLOCK, ReplicaId, encode};
 
 /// What has not been answered after this long is asked again.
 const PATIENCE_TICKS: u64 = 80;
 
 /// One round asks for at most so many ranges, with so many bytes of data.
 const ROUND: (usize, u64) = (256, 4 << 20);
+
+/// A replica to copy from, and the last agreed entry that it has reported.
+#[derive(Clone, Copy)]
+pub(super) struct Source {
+    pub(super) id: ReplicaId,
+    pub(super) agreed: u64,
+}
 
 /// See the module.
 pub(super) struct Resync {
@@ -42,6 +50,31 @@ struct Copying {
     progress: message::Resync,
     /// The newest entry that a piece may include.
     newest: u64,
+    /// The tick at which the state or the last piece arrived.
+    advanced_at: u64,
+    /// The blocks that were damaged at the source in this pass. The source repairs them meanwhile, so they are fetched again.
+    damaged: Vec<(FileId, u64)>,
+    /// The fewest of any pass, and the tick at which that pass ended.
+    fewest_damaged: (usize, u64),
+}
+
+impl Copying {
+    /// Begins another pass over the damaged blocks, unless the source has stopped repairing them.
+    fn retry_damaged(&mut self, now: u64) -> bool {
+        if self.damaged.len() < self.fewest_damaged.0 {
+            self.fewest_damaged = (self.damaged.len(), now);
+        }
+        if self.damaged.is_empty() || now > self.fewest_damaged.1 + PATIENCE_TICKS {
+            return false;
+        }
+        for (file, block) in self.damaged.drain(..) {
+            match self.left.back_mut() {
+                Some((same, bytes)) if (*same, bytes.end) == (file, block) => bytes.end += BLOCK,
+                _ => self.left.push_back((file, block..block + BLOCK)),
+            }
+        }
+        true
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,23 +104,37 @@ impl Store {
     }
 
     /// Begins a resync, or goes on with another source.
-    pub(super) fn resync_from(&mut self, source: ReplicaId) {
-        if self.failure.is_none() && self.life == Life::Running {
-            self.mender.abandon();
-            self.resync
-                .get_or_insert(Resync { source, since: self.state.index, ask_at: 0, copying: None })
-                .source = source;
+    pub(super) fn resync_from(&mut self, source: Source) {
+        if self.failure.is_some() || self.life != Life::Running {
+            return;
+        }
+        self.mender.abandon();
+        let resync = self.resync.get_or_insert(Resync {
+            source: source.id,
+            since: self.state.index,
+            ask_at: 0,
+            copying: None,
+        });
+        resync.source = source.id;
+        // A new leader may not know that the state of the former one is agreed, and may need this replica to find out.
+        let is_stuck = |copying: &mut Box<Copying>| {
+            copying.phase != Phase::Installing
+                && copying.state.index > source.agreed
+                && self.ticks > copying.advanced_at + REPORT_TICKS * 2
+        };
+        if !Flaw::WaitForSource.is_on() && resync.copying.take_if(is_stuck).is_some() {
+            resync.ask_at = 0;
         }
     }
 
     /// The founder's first state needs no copy.
     pub(super) fn install(&mut self, state: State) {
-        self.resync_from(self.id());
+        self.resync_from(Source { id: self.id(), agreed: state.index });
         self.begin_copy(state);
     }
 
     pub(super) fn on_ask_state(&mut self, from: ReplicaId) {
-        if self.state.members.with_id(from).is_some() {
+        if self.takes_part() && self.state.members.with_id(from).is_some() {
             self.send(from, Body::State(encode(&self.state)));
         }
     }
@@ -124,6 +171,9 @@ impl Store {
             asked_at: 0,
             progress,
             newest,
+            advanced_at: self.ticks,
+            damaged: Vec::new(),
+            fewest_damaged: (usize::MAX, 0),
         }));
         if total_bytes > 0 {
             self.note(format!(
@@ -147,12 +197,13 @@ impl Store {
             *ask_at = self.ticks + pause;
         }
         if let Some(piece) = piece {
-            copying.progress.done_bytes += weight(&copying.state, file, &piece.bytes);
-            copying.newest = copying.newest.max(piece.index.min(NUMBER_MAX));
+            let done_bytes = copying.progress.done_bytes + weight(&copying.state, file, &piece.bytes);
+            copying.progress.done_bytes = done_bytes.min(copying.progress.total_bytes);
+            (copying.newest, copying.advanced_at) =
+                (copying.newest.max(piece.index.min(NUMBER_MAX)), self.ticks);
             self.group.copied_bytes += piece.runs.iter().map(|(_, data)| data.len() as u64).sum::<u64>();
-            let damaged = piece.damaged.clone();
+            copying.damaged.extend(piece.damaged.iter().map(|block| (file, *block)));
             copying.fetched.push((file, piece));
-            self.on_damage(file, &damaged);
         }
     }
 
@@ -160,7 +211,9 @@ impl Store {
         if self.is_installing() {
             return;
         }
-        let (index, may_resync) = (self.state.index, self.life == Life::Running && !self.is_raft_leader());
+        let is_withdrawn = self.state.group != 0 && *self.condition() != Condition::Complete;
+        let (index, may_resync) =
+            (self.state.index, self.life == Life::Running && !self.is_raft_leader() && !is_withdrawn);
         let Some(mut resync) = self.resync.take().filter(|resync| may_resync && resync.since == index) else {
             return;
         };
@@ -192,7 +245,9 @@ impl Store {
                     self.change_main_store(Job::Patch(std::mem::take(&mut copying.fetched)));
                 }
                 if copying.asked.is_empty() && copying.fetched.is_empty() {
-                    if copying.left.is_empty() && self.is_all_synced() {
+                    if copying.left.is_empty() && copying.retry_damaged(self.ticks) {
+                        resync.ask_at = self.ticks + 2;
+                    } else if copying.left.is_empty() && self.is_all_synced() && self.reads.is_idle() {
                         self.begin_install(copying);
                     } else if is_due && !copying.left.is_empty() {
                         resync.ask_at = self.ticks + PATIENCE_TICKS;
@@ -234,6 +289,7 @@ impl Store {
             copying.newest.max(self.applier.whole_from),
         );
         copying.phase = Phase::Installing;
+        copying.state.local = Local { condition: Condition::Complete, ..self.state.local.clone() };
         self.write_checkpoint(
             Head { id: self.id(), hard, shape, first: segment, resume: segment, whole_from },
             &copying.state,
@@ -241,9 +297,14 @@ impl Store {
     }
 
     /// Goes on as after a restart.
-    pub(super) fn on_installed(&mut self, head: Head) {
-        let Copying { state, progress, .. } =
+    pub(super) fn on_installed(&mut self, head: Head, saved: Local) {
+        let Copying { mut state, progress, damaged, .. } =
             *self.resync.take().and_then(|resync| resync.copying).expect("it is installing");
+        assert!(state.index > self.state.index, "a resync moves a replica forward");
+        // A replica that had a copy may have learnt more meanwhile, also that it must withdraw.
+        if self.state.group != 0 {
+            state.local = std::mem::take(&mut self.state.local);
+        }
         let journal = Scanned {
             hard: head.hard,
             next: Position { segment: head.resume, ..Position::default() },
@@ -252,10 +313,13 @@ impl Store {
         self.writer = writer::Writer::new(&journal, state.index);
         self.raft = consensus::start(head.id, log::Log::new(&head, &state, journal), state.index);
         self.consensus = Consensus::default();
-        self.applier = apply::Applier::new(head, state.index, state.index);
+        let scrubs = std::mem::take(&mut self.applier.scrubs);
+        self.applier = apply::Applier::new(head, state.index, state.index, saved);
+        self.applier.scrubs = scrubs;
         self.overlay.drop_up_to(state.index);
         self.mender.restart();
         self.state = state;
+        damaged.into_iter().for_each(|(file, block)| _ = self.on_damage(file, &[block]));
         self.draw_election_timeout();
         self.note(format!(
             "{} as of entry {}",

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::log::cost;
 use super::{Output, Store};
+use crate::canary::Flaw;
 use crate::disk::Job;
 use crate::disk::journal::{self, Hard, Position, Scanned};
 use crate::message::Entry;
@@ -21,8 +22,8 @@ pub(super) struct Writer {
     queue: VecDeque<Queued>,
     queued_bytes: u64,
     in_flight: Option<InFlight>,
-    /// The entry for whose sake a segment is being loaded.
-    loading: Option<u64>,
+    /// The entry for whose sake a segment is being loaded, and since which tick.
+    loading: Option<(u64, u64)>,
 }
 
 /// The number of one of Raft's batches, and whether it has a new term or vote.
@@ -35,6 +36,8 @@ enum Queued {
 
 struct InFlight {
     since: u64,
+    /// The segment and the offset at which the record ends.
+    end: (u64, u64),
     batches: Vec<Batch>,
 }
 
@@ -81,6 +84,24 @@ impl Writer {
     pub(super) fn busy_since(&self) -> Option<u64> {
         self.in_flight.as_ref().map(|record| record.since)
     }
+
+    pub(super) fn loading_since(&self) -> Option<u64> {
+        self.loading.map(|(_, since)| since)
+    }
+
+    /// Ends the present segment, so that a restart soon needs none of the records so far.
+    pub(super) fn end_segment(&mut self) {
+        if self.next.offset > 0 {
+            (self.next.segment, self.next.offset) = (self.next.segment + 1, 0);
+        }
+    }
+
+    /// The first entry that the queue will write. The journal may have others in their place until then.
+    fn first_queued(&self) -> Option<u64> {
+        let index =
+            |queued: &Queued| if let Queued::Entry(entry) = queued { Some(entry.index) } else { None };
+        self.queue.iter().filter_map(index).min()
+    }
 }
 
 impl Store {
@@ -112,7 +133,8 @@ impl Store {
         if self.writer.in_flight.is_some() || self.writer.queue.is_empty() {
             return;
         }
-        let (hard, id, segment_bytes) = (self.hard(), self.id(), self.segments(1));
+        let (mut hard, id, segment_bytes) = (self.hard(), self.id(), self.segments(1));
+        let committed = self.raft.raft.raft_log.committed;
         let (writer, log) = (&mut self.writer, self.raft.mut_store());
         let (mut entries, mut batches, mut bytes) = (Vec::<Entry>::new(), Vec::new(), 0);
         while let Some(queued) =
@@ -128,11 +150,17 @@ impl Store {
             }
         }
         writer.queued_bytes -= bytes;
-        let body = journal::body(hard, &entries);
-        let (len, at) = (journal::record_bytes(&body) as u64, &mut writer.next);
-        if at.offset > 0 && at.offset + len > segment_bytes {
-            (at.segment, at.offset) = (at.segment + 1, 0);
+        // Raft applies a change of the members when it is agreed. That is safe only if a replica that stores the next change also
+        // stores that the one before is agreed.
+        if !Flaw::StaleCommit.is_on() {
+            hard.commit = writer.first_queued().map_or(committed, |first| committed.min(first - 1));
         }
+        let body = journal::body(hard, &entries);
+        let len = journal::record_bytes(&body) as u64;
+        if writer.next.offset + len > segment_bytes {
+            writer.end_segment();
+        }
+        let at = &mut writer.next;
         if !writer.slots.contains_key(&at.segment) {
             // The same few files are overwritten while nobody lags, which spares the file system all allocation.
             let mut used: Vec<u64> = writer.slots.values().copied().collect();
@@ -141,44 +169,59 @@ impl Store {
             writer.slots.insert(at.segment, free as u64);
         }
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
+            assert!(first.index <= writer.placed + 1, "the journal has no gaps");
             log.place(first.index, at.segment);
             writer.placed = last.index;
         }
+        assert!(hard.commit <= writer.placed, "the journal has what it calls agreed");
         let job = Job::Append {
             slot: writer.slots[&at.segment],
             offset: at.offset,
             record: journal::record(id, *at, &body),
         };
         (at.offset, at.number) = (at.offset + len, at.number + 1);
-        writer.in_flight = Some(InFlight { since: self.ticks, batches });
+        writer.in_flight = Some(InFlight { since: self.ticks, end: (at.segment, at.offset), batches });
         self.out.push(Output::Start(job));
     }
 
     pub(super) fn on_appended(&mut self) {
-        self.writer.in_flight = None;
+        let record = self.writer.in_flight.take().expect("it was asked for");
+        self.state.local.runs.advance(record.end);
         self.on_durable();
     }
 
     fn load_wanted(&mut self) {
         let log = self.raft.store();
-        if self.writer.loading.is_none()
-            && let Some(index) = log.wanted.take().filter(|index| *index > log.shape.dropped.0)
-            && let Some((segment, slot)) =
-                log.segment_of(index).and_then(|segment| self.writer.slots.get_key_value(&segment))
-        {
-            self.writer.loading = Some(index);
-            self.out.push(Output::Start(Job::Load { slot: *slot, segment: *segment }));
+        if self.writer.loading.is_some() {
+            return;
+        }
+        let Some(index) = log.wanted.take().filter(|index| *index > log.shape.dropped.0) else { return };
+        let segment = log.segment_of(index).expect("a kept entry has a segment");
+        match self.writer.slots.get(&segment) {
+            Some(&slot) => {
+                self.writer.loading = Some((index, self.ticks));
+                self.out.push(Output::Start(Job::Load { slot, segment }));
+            }
+            None => self.on_damaged_segment(segment),
         }
     }
 
     pub(super) fn on_loaded(&mut self, segment: u64, entries: &[Entry]) {
-        let (wanted, log) = (self.writer.loading.take().expect("it was asked for"), self.raft.mut_store());
+        let ((wanted, _), log) =
+            (self.writer.loading.take().expect("it was asked for"), self.raft.mut_store());
         log.wanted.set(None);
         if !log.keep_loaded(segment, entries, wanted) && wanted > log.shape.dropped.0 {
-            // Nothing of this replica depends on it. The other one gets the changed regions instead.
-            self.note(format!("segment {segment} of the journal is damaged, and is dropped"));
-            self.applier.drop_segments_before = segment + 1;
+            self.on_damaged_segment(segment);
         }
         self.resume_appends();
+    }
+
+    /// This replica has applied the entries that memory lacks. A replica that needs them gets the changed regions instead.
+    fn on_damaged_segment(&mut self, segment: u64) {
+        self.note(format!("segment {segment} of the journal is damaged, and is dropped"));
+        let log = self.raft.mut_store();
+        log.shape.drop_through(log.first_recent() - 1);
+        self.writer.end_segment();
+        self.applier.wants_checkpoint = true;
     }
 }

@@ -1,4 +1,5 @@
-//! The checkpoint file: a magic number with the format, a CRC-32C of the rest, a [`Head`] and a [`State`].
+//! The checkpoint file: a magic number, the format, a CRC-32C, and a body. The core's part of the body is a [`Head`] and a [`State`].
+//! The disk adds a serial number and the record of written regions.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +7,17 @@ use bytes::Bytes;
 use csnap_storage::{Access, VolumeStorage};
 use serde::{Deserialize, Serialize};
 
+use super::checksums::Written;
 use super::journal::Hard;
-use super::{DiskError, Result, open_or_create, private, sync_dir};
+use super::{DiskError, Result, if_found, open_or_create, private, sync_dir};
 use crate::ReplicaId;
 use crate::state::{PRIVATE, State};
 
 pub(super) const FILE: &str = "checkpoint";
 
 const MAGIC: &[u8; 11] = b"csnap-store";
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
+const DAMAGED: DiskError = DiskError::Damaged("the checkpoint");
 
 /// The journal up to some entry, without the entries' commands.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,11 +48,10 @@ pub struct Head {
 }
 
 impl Head {
-    /// The file's content.
+    /// What [`Job::Checkpoint`](super::Job::Checkpoint) takes.
     #[must_use]
     pub fn encode(&self, state: &State) -> Bytes {
-        let body = crate::encode(&(self, state));
-        [&MAGIC[..], &[FORMAT], &crc32c::crc32c(&body).to_le_bytes(), &body].concat().into()
+        crate::encode(&(self, state, &state.local))
     }
 }
 
@@ -61,28 +63,56 @@ pub struct Checkpoint {
     pub state: State,
 }
 
-fn decode(bytes: &[u8]) -> Result<Checkpoint> {
-    let damaged = DiskError::Damaged("the checkpoint");
-    match bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<5>) {
-        Some(([FORMAT, sum @ ..], body)) if u32::from_le_bytes(*sum) == crc32c::crc32c(body) => {
-            postcard::from_bytes(body).map_err(|_| damaged)
+/// What the file holds.
+pub(super) struct Stored {
+    pub(super) checkpoint: Checkpoint,
+    /// The disk's part. Format 1 has none.
+    pub(super) main: Option<(u64, Written)>,
+}
+
+/// From format 2 on it covers the format too, so that a damaged format is not taken for a newer one.
+fn sum_of(format: u8, body: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&[format]), body)
+}
+
+fn decode(bytes: &[u8]) -> Result<Stored> {
+    let ([format, sum @ ..], body) =
+        bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<5>).ok_or(DAMAGED)?;
+    let sum = u32::from_le_bytes(*sum);
+    match *format {
+        1 if sum == crc32c::crc32c(body) => {
+            Ok(Stored { checkpoint: postcard::from_bytes(body).map_err(|_| DAMAGED)?, main: None })
         }
-        Some(([format, ..], _)) if *format > FORMAT => Err(DiskError::Newer),
-        _ => Err(damaged),
+        FORMAT if sum == sum_of(FORMAT, body) => {
+            let (mut checkpoint, local, main): (Checkpoint, _, _) =
+                postcard::from_bytes(body).map_err(|_| DAMAGED)?;
+            checkpoint.state.local = local;
+            Ok(Stored { checkpoint, main: Some(main) })
+        }
+        newer if newer > FORMAT && sum == sum_of(newer, body) => Err(DiskError::Newer),
+        _ => Err(DAMAGED),
     }
 }
 
-pub(super) async fn read(storage: &impl VolumeStorage) -> Result<Checkpoint> {
-    let file = storage.open(&private(FILE), Access::Read).await?;
+pub(super) async fn read(storage: &impl VolumeStorage) -> Result<Stored> {
+    let file = if_found(storage.open(&private(FILE), Access::Read).await)?.ok_or(DAMAGED)?;
     let size = storage.stat_file(&file).await?.size_bytes;
     decode(&storage.read(&file, 0, crate::len_of(0..size.min(1 << 30))).await?)
 }
 
-pub(super) async fn write(storage: &impl VolumeStorage, bytes: Bytes) -> Result<()> {
+/// `of_core` is from [`Head::encode`], and `written` an encoded [`Written`].
+pub(super) async fn write(
+    storage: &impl VolumeStorage,
+    of_core: &[u8],
+    serial: u64,
+    written: &[u8],
+) -> Result<()> {
+    let body = [of_core, &crate::encode(&serial), written].concat();
+    let bytes = [&MAGIC[..], &[FORMAT], &sum_of(FORMAT, &body).to_le_bytes(), &body].concat();
     let new = private("checkpoint.new");
     let file = open_or_create(storage, &new).await?;
     storage.set_len(&file, bytes.len() as u64).await?;
-    storage.write_and_sync(&file, 0, bytes).await?;
+    storage.write_and_sync(&file, 0, bytes.into()).await?;
     storage.rename(&new, &private(FILE)).await?;
     Ok(sync_dir(storage, PRIVATE).await?)
 }

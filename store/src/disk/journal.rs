@@ -11,13 +11,16 @@ use bytes::{Buf, BufMut, Bytes};
 use csnap_storage::{BLOCK_BYTES, VolumeStorage};
 use serde::{Deserialize, Serialize};
 
-use super::{Checkpoint, DiskError, Result, open_or_create, private, sync_dir};
+use super::{Checkpoint, Head, Result, if_found, open_or_create, private, sync_dir};
 use crate::message::Entry;
 use crate::{ReplicaId, len_of};
 
 pub(super) const DIR: &str = "journal";
 
 const HEADER_BYTES: usize = 36;
+
+/// No more of a file is read, whatever has happened to its size.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// What Raft must remember besides the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,7 +90,7 @@ struct Record {
     entries: Vec<Entry>,
 }
 
-/// The records of a segment, up to the first that is not whole.
+/// The whole records of a segment, also those that follow damage.
 fn records(id: ReplicaId, segment: u64, file: &[u8]) -> impl Iterator<Item = Record> {
     let at = move |start: usize| {
         let header = header(id, file.get(start..)?).filter(|header| header.segment == segment)?;
@@ -97,7 +100,13 @@ fn records(id: ReplicaId, segment: u64, file: &[u8]) -> impl Iterator<Item = Rec
         let (hard, entries) = postcard::from_bytes(body).ok()?;
         Some(Record { number: header.number, bytes: start..start + record_bytes(body), hard, entries })
     };
-    std::iter::successors(at(0), move |record| at(record.bytes.end))
+    let next = move |start: usize| (start..file.len()).step_by(BLOCK_BYTES).find_map(at);
+    std::iter::successors(next(0), move |record| next(record.bytes.end))
+}
+
+/// The segment and the offset at which a record of this replica ends.
+pub(super) fn end_of(id: ReplicaId, offset: u64, record: &[u8]) -> (u64, u64) {
+    (header(id, record).expect("the core made it").segment, offset + record.len() as u64)
 }
 
 /// Adds entries to a list in which they may replace a tail.
@@ -122,6 +131,18 @@ pub struct Scanned {
     pub slots: BTreeMap<u64, u64>,
     /// Of the next record.
     pub next: Position,
+}
+
+/// What a scan finds.
+pub(super) struct Scan {
+    /// After damage, it has the entries up to the first that is missing.
+    pub(super) journal: Scanned,
+    /// Nothing is missing before the last record.
+    pub(super) is_whole: bool,
+    /// The segment and the offset at which the last record ends.
+    pub(super) end: (u64, u64),
+    /// That record, with its file and offset.
+    pub(super) last: Option<(u64, u64, Bytes)>,
 }
 
 /// The journal's files.
@@ -171,69 +192,80 @@ impl<S: VolumeStorage> Slots<S> {
         Ok(())
     }
 
+    /// A missing file is empty.
     async fn read(&self, slot: u64, bytes_max: u64) -> Result<Bytes> {
-        let file = self.storage.open(&path_of(slot), csnap_storage::Access::Read).await?;
+        let Some(file) = if_found(self.storage.open(&path_of(slot), csnap_storage::Access::Read).await)?
+        else {
+            return Ok(Bytes::new());
+        };
         let size = self.storage.stat_file(&file).await?.size_bytes;
         Ok(self.storage.read(&file, 0, len_of(0..size.min(bytes_max))).await?)
     }
 
+    /// The entries of a segment, up to the first damage.
     pub(super) async fn load(&self, id: ReplicaId, slot: u64, segment: u64) -> Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        records(id, segment, &self.read(slot, 1 << 30).await?)
+        let (file, mut entries, mut end) = (self.read(slot, FILE_BYTES_MAX).await?, Vec::new(), 0);
+        records(id, segment, &file)
+            .take_while(|record| std::mem::replace(&mut end, record.bytes.end) == record.bytes.start)
             .for_each(|record| extend(&mut entries, (), record.entries));
         Ok(entries.into_iter().map(|((), entry)| entry).collect())
     }
 
-    pub(super) async fn scan(&self, Checkpoint { head, state }: &Checkpoint) -> Result<Scanned> {
-        let damaged = Err(DiskError::Damaged("the journal"));
+    /// The file of each segment that is kept. A thorough search also finds a segment whose first header is damaged.
+    async fn find_segments(&self, head: &Head, is_thorough: bool) -> Result<BTreeMap<u64, u64>> {
+        let mut slots = BTreeMap::new();
+        for slot in self.numbers().await? {
+            let mut segment =
+                header(head.id, &self.read(slot, HEADER_BYTES as u64).await?).map(|first| first.segment);
+            if segment.is_none() && is_thorough && self.has_data(slot).await? {
+                let file = self.read(slot, FILE_BYTES_MAX).await?;
+                segment =
+                    file.chunks(BLOCK_BYTES).filter_map(|block| Some(header(head.id, block)?.segment)).max();
+            }
+            slots.extend(segment.filter(|segment| *segment >= head.first).map(|segment| (segment, slot)));
+        }
+        Ok(slots)
+    }
+
+    async fn has_data(&self, slot: u64) -> Result<bool> {
+        let file = self.storage.open(&path_of(slot), csnap_storage::Access::Read).await?;
+        Ok(self.storage.next_data(&file, 0).await?.is_some())
+    }
+
+    pub(super) async fn scan(
+        &self,
+        Checkpoint { head, state }: &Checkpoint,
+        is_thorough: bool,
+    ) -> Result<Scan> {
         let mut found = Scanned {
             hard: head.hard,
             next: Position { segment: head.resume, ..Position::default() },
-            ..Scanned::default()
+            slots: self.find_segments(head, is_thorough).await?,
+            entries: Vec::new(),
         };
-        for slot in self.numbers().await? {
-            let first = header(head.id, &self.read(slot, HEADER_BYTES as u64).await?);
-            found
-                .slots
-                .extend(first.filter(|first| first.segment >= head.first).map(|first| (first.segment, slot)));
-        }
-        let mut last = None;
+        let (mut is_whole, mut end, mut last) = (true, (head.resume, 0), None);
         for ((&segment, &slot), expected) in found.slots.range(head.resume..).zip(head.resume..) {
-            let file = self.read(slot, 1 << 30).await?;
+            let file = self.read(slot, FILE_BYTES_MAX).await?;
             found.next = Position { segment, offset: 0, ..found.next };
-            for record in records(head.id, segment, &file) {
-                if last.is_some() && record.number != found.next.number {
-                    return damaged;
-                }
-                (found.hard, found.next) = (
-                    record.hard,
-                    Position { segment, offset: record.bytes.end as u64, number: record.number + 1 },
-                );
-                extend(&mut found.entries, segment, record.entries);
-                last = Some((
-                    slot,
-                    record.bytes.start as u64,
-                    Bytes::copy_from_slice(&file[record.bytes.start..record.bytes.end.min(file.len())]),
-                ));
-            }
-            // Beyond the torn record, nothing was ever written.
-            let mut later = file.chunks(BLOCK_BYTES).skip(len_of(0..found.next.offset) / BLOCK_BYTES + 1);
-            if segment != expected
-                || later.any(|block| header(head.id, block).is_some_and(|header| header.segment == segment))
-            {
-                return damaged;
+            is_whole &= segment == expected;
+            for Record { number, bytes, hard, entries } in records(head.id, segment, &file) {
+                is_whole &= bytes.start as u64 == found.next.offset
+                    && (last.is_none() || number == found.next.number);
+                (found.hard, end) = (hard, (segment, bytes.end as u64));
+                found.next = Position { segment, offset: end.1, number: number + 1 };
+                extend(&mut found.entries, segment, entries);
+                last = Some((slot, bytes.start as u64, file.slice(bytes.start..bytes.end.min(file.len()))));
             }
         }
         found.entries.retain(|(_, entry)| entry.index > state.index);
-        let is_whole =
-            found.entries.iter().zip(state.index + 1..).all(|((_, entry), index)| entry.index == index);
-        if !is_whole || found.hard.commit > state.index + found.entries.len() as u64 {
-            return damaged;
-        }
-        // It may be only in the page cache, where a failed sync has even marked it clean.
-        if let Some((slot, offset, record)) = last {
-            self.append(slot, offset, record).await?;
-        }
-        Ok(found)
+        let in_order = found
+            .entries
+            .iter()
+            .zip(state.index + 1..)
+            .take_while(|((_, entry), index)| entry.index == *index)
+            .count();
+        is_whole &= in_order == found.entries.len() && found.hard.commit <= state.index + in_order as u64;
+        found.entries.truncate(in_order);
+        Ok(Scan { journal: found, is_whole, end, last })
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! .replica/checkpoint   the state as of the last entry that is synced in the main store
+//! .replica/progress     how far the checkpoints and the journal have come
 //! .replica/journal/N    preallocated files, each of which holds one segment at a time
 //! .replica/files/ID     the main store; .replica/sums/ID has a checksum for each block
 //! .replica/ballast      space that is given up when the disk fills
@@ -9,12 +10,17 @@
 //! ```
 
 mod checkpoint;
-mod files;
+mod checksums;
+mod format1;
 pub mod journal;
+mod main;
+mod open;
+mod progress;
+mod recover;
 mod view;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -23,13 +29,15 @@ use csnap_storage::replicated::protocol::{Answer, FileId};
 use csnap_storage::{Access, StorageError, VolumeStorage};
 
 pub use self::checkpoint::{Checkpoint, Head, Shape};
-use self::files::Main;
-pub(crate) use self::files::READ_BYTES_MAX;
-pub use self::files::{Blocks, sum_of};
+pub use self::checksums::sum_of;
 use self::journal::Scanned;
-use crate::ReplicaId;
+pub use self::main::Blocks;
+use self::main::Main;
+pub(crate) use self::main::READ_BYTES_MAX;
+use self::progress::ProgressFile;
+pub use self::recover::{Remains, Survivor};
 use crate::message::{Entry, Piece};
-use crate::state::{Effect, Names, PRIVATE, State};
+use crate::state::{Effect, Names, PRIVATE};
 
 /// The ballast has the size of so many segments: more than a replica can have left to apply.
 const BALLAST_SEGMENTS: u64 = 16;
@@ -40,7 +48,7 @@ const BALLAST_SEGMENTS: u64 = 16;
 pub enum DiskError {
     #[error(transparent)]
     Storage(#[from] StorageError),
-    #[error("{0} is damaged; remove everything in the directory, including .replica, to get a full copy")]
+    #[error("{0} is missing or damaged")]
     Damaged(&'static str),
     #[error("the replica was written by a newer csnap; upgrade this one")]
     Newer,
@@ -75,7 +83,7 @@ pub enum Job {
     Apply { effects: Vec<(FileId, Effect)>, is_replay: bool },
     /// Writes what another replica has sent.
     Patch(Vec<(FileId, Piece)>),
-    /// Leaves the main store with exactly these files.
+    /// Removes all other files from the main store.
     Keep(BTreeSet<FileId>),
     /// Reads whole blocks: all of a short range, or the first data of a long one.
     Read { id: u64, file: FileId, bytes: Range<u64> },
@@ -101,7 +109,7 @@ pub enum Done {
     },
     /// Also for `Patch` and `Keep`. With the blocks that were found damaged.
     Applied(Vec<(FileId, u64)>),
-    /// `None` if there is no such file.
+    /// Never `None`: a file that the main store lacks is empty.
     Read {
         id: u64,
         blocks: Option<Blocks>,
@@ -130,11 +138,13 @@ pub struct Recovered {
 /// See the module.
 pub struct Disk<S: VolumeStorage> {
     storage: S,
-    id: ReplicaId,
     sizes: Sizes,
     slots: journal::Slots<S>,
     main: Main<S>,
+    progress: ProgressFile<S>,
     has_ballast: Cell<bool>,
+    /// The directory still holds what a former replica has left.
+    has_remains: Cell<bool>,
     _lock: S::File,
 }
 
@@ -162,82 +172,60 @@ async fn sync_dir<S: VolumeStorage>(storage: &S, path: &str) -> csnap_storage::R
 }
 
 impl<S: VolumeStorage> Disk<S> {
-    /// Opens the directory of `node`. An empty one becomes a replica with the id `new_id`.
-    ///
-    /// # Errors
-    /// If the replica cannot be used.
-    pub async fn open(storage: S, node: &Name, new_id: ReplicaId, sizes: Sizes) -> Result<(Self, Recovered)> {
-        let names = storage.list("").await?;
-        let is_new = if_found(storage.stat(&private(checkpoint::FILE)).await)?.is_none();
-        if let Some(name) = names.into_iter().find(|name| is_new && name != PRIVATE && name != "lost+found") {
-            return Err(DiskError::Foreign(name));
-        }
-        for dir in [PRIVATE.to_owned(), private(journal::DIR), private(files::FILES), private(files::SUMS)] {
-            match storage.create_dir(&dir).await {
-                Ok(()) | Err(StorageError::Exists { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        let lock = open_or_create(&storage, &private("lock")).await?;
-        if !storage.try_lock(&lock).await? {
-            return Err(DiskError::InUse);
-        }
-        storage.keep_open(&lock)?;
-        if is_new {
-            checkpoint::write(&storage, Head { id: new_id, ..Head::default() }.encode(&State::default()))
-                .await?;
-        }
-        // The last process may have died before it synced these.
-        sync_dir(&storage, "").await?;
-        sync_dir(&storage, PRIVATE).await?;
-
-        let checkpoint = checkpoint::read(&storage).await?;
-        if let Some((owner, _)) = checkpoint.state.members.with_id(checkpoint.head.id)
-            && owner != node
-        {
-            return Err(DiskError::OfAnother { owner: owner.clone(), node: node.clone() });
-        }
-        view::hide(&storage, &checkpoint.state.names).await?;
-        let has_ballast = if_found(storage.stat(&private("ballast")).await)?.is_some().into();
-        let (slots, main) =
-            (journal::Slots::new(storage.clone(), sizes.segment_bytes), Main::new(storage.clone()));
-        let disk = Self { storage, id: checkpoint.head.id, sizes, slots, main, has_ballast, _lock: lock };
-        disk.slots.preallocate(sizes.segments).await?;
-        let free_bytes = disk.measure().await?;
-        let journal = disk.slots.scan(&checkpoint).await?;
-        Ok((disk, Recovered { checkpoint, journal, free_bytes }))
-    }
-
     /// Does a job.
     pub async fn perform(&self, job: Job) -> Done {
         self.try_perform(job).await.unwrap_or_else(Done::Failed)
     }
 
     async fn try_perform(&self, job: Job) -> Result<Done> {
+        let id = self.progress.get().id;
         Ok(match job {
             Job::Append { slot, offset, record } => {
-                self.slots.append(slot, offset, record).await.map(|()| Done::Appended)?
+                let end = journal::end_of(id, offset, &record);
+                self.slots.append(slot, offset, record).await?;
+                self.progress.on_appended(end, offset == 0).await.map(|()| Done::Appended)?
             }
             Job::Load { slot, segment } => {
-                Done::Loaded { segment, entries: self.slots.load(self.id, slot, segment).await? }
+                Done::Loaded { segment, entries: self.slots.load(id, slot, segment).await? }
             }
             Job::Apply { effects, is_replay } => Done::Applied(self.main.apply(effects, is_replay).await?),
             Job::Patch(pieces) => self.main.patch(pieces).await.map(|()| Done::Applied(Vec::new()))?,
             Job::Keep(files) => self.main.keep(&files).await.map(|()| Done::Applied(Vec::new()))?,
-            Job::Read { id, file, bytes } => Done::Read { id, blocks: self.main.read(file, bytes).await? },
+            Job::Read { id, file, bytes } => {
+                Done::Read { id, blocks: Some(self.main.read(file, bytes).await?) }
+            }
             Job::Examine { id, file, extents } => {
-                Done::Examined { id, answer: self.main.examine(file, extents).await? }
+                let answer = match extents {
+                    Some((bytes, most)) => Answer::Extents(self.main.extents(file, bytes, most).await?),
+                    // The size is the core's to fill in.
+                    None => Answer::Stat {
+                        size_bytes: 0,
+                        allocated_bytes: self.main.allocated_bytes(file).await?,
+                    },
+                };
+                Done::Examined { id, answer: Some(answer) }
             }
-            Job::Checkpoint(bytes) => {
-                self.main.sync().await?;
-                checkpoint::write(&self.storage, bytes).await.map(|()| Done::Checkpointed)?
-            }
+            Job::Checkpoint(bytes) => Box::pin(self.checkpoint(&bytes)).await.map(|()| Done::Checkpointed)?,
             Job::Show(names) => {
-                self.main.set_sizes(names.sizes().collect::<BTreeMap<_, _>>()).await?;
+                self.main.make_plain(names.sizes()).await?;
                 view::show(&self.storage, &names).await.map(|()| Done::Shown)?
             }
-            Job::Measure => Done::Measured(self.measure().await?),
+            Job::Measure => {
+                self.progress.sync_if_changed().await?;
+                Done::Measured(self.measure().await?)
+            }
         })
+    }
+
+    async fn checkpoint(&self, of_core: &[u8]) -> Result<()> {
+        if self.has_remains.get() {
+            self.hide_remains().await?;
+        }
+        let (synced, serial) = (self.main.sync_all().await?, self.progress.get().checkpoint + 1);
+        checkpoint::write(&self.storage, of_core, serial, &synced.written).await?;
+        self.progress.rewrite(serial).await?;
+        self.main.on_checkpointed(synced);
+        if self.has_remains.take() { self.main.unlink_strays().await } else { Ok(()) }
     }
 
     async fn measure(&self) -> Result<u64> {

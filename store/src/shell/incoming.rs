@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csnap_proto::{Caller, Role};
-use csnap_storage::replicated::protocol::{Hello, PIECE_BYTES, Party, Request, VERSION, Welcome};
-use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader};
+use csnap_storage::replicated::protocol::{Hello, PIECE_BYTES, Party, Request, VERSION};
+use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_transport::users::LocalPeer;
-use csnap_transport::{Complaints, Hall, Stream, Tls, WriteHalf};
+use csnap_transport::{Complaints, Hall, Stream, Tls};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::spawn_local;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::core::{ConnId, Input};
-use crate::message::{Body, Envelope, Order, Response};
+use crate::message::{Envelope, Order, Response};
 
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 
@@ -109,7 +109,7 @@ impl Door {
     async fn admit(
         &self,
         stream: TcpStream,
-    ) -> Result<Option<(Party, Option<Caller>, Reader, WriteHalf)>, String> {
+    ) -> Result<Option<(Party, Option<Caller>, Reader, Writer)>, String> {
         if stream.set_nodelay(true).is_err() || !matches!(stream.peek(&mut [0]).await, Ok(1)) {
             return Ok(None);
         }
@@ -120,9 +120,7 @@ impl Door {
                 Err(_) => return Ok(None),
             },
         };
-        let (mut reader, mut writer) = Reader::of(stream);
-        let Ok((Hello { version, party }, _)) = reader.next(REQUEST_BYTES).await else { return Ok(None) };
-        let welcome: Welcome = match caller.as_ref().map(|caller| caller.role) {
+        let judge = |Hello { version, party }| match caller.as_ref().map(|caller| caller.role) {
             _ if !is_trusted => Err("only root and the store's own user may connect".to_owned()),
             _ if version != VERSION => Err(format!(
                 "it speaks version {VERSION} of the protocol, not {version}; run the same csnap everywhere"
@@ -131,8 +129,8 @@ impl Door {
             Some(Role::Operator) if party != Party::Peer => Ok(()),
             Some(role) => Err(format!("a certificate with the role {role} has no access")),
         };
-        let _ = wire::send(&mut writer, &welcome).await;
-        welcome.map(|()| Some((party, caller, reader, writer)))
+        let Ok(greeted) = wire::accept(stream, judge).await else { return Ok(None) };
+        greeted.map(|(party, reader, writer)| Some((party, caller, reader, writer)))
     }
 
     async fn serve(
@@ -141,7 +139,7 @@ impl Door {
         party: Party,
         caller: Option<Caller>,
         reader: Reader,
-        writer: WriteHalf,
+        writer: Writer,
     ) {
         if party == Party::Peer {
             let _ = self.read_peer(reader, caller).await;
@@ -189,7 +187,7 @@ impl Door {
         loop {
             let (envelope, len): (Envelope, _) = reader.next(FRAME_BYTES_MAX).await?;
             // A report is what gives a disk a node's place in the group.
-            if matches!((&envelope.body, &caller), (Body::Report(report), Some(caller)) if report.replica.node != caller.name)
+            if matches!((envelope.body.report(), &caller), (Some(report), Some(caller)) if report.replica.node != caller.name)
             {
                 return Ok(());
             }
@@ -226,12 +224,10 @@ async fn take(memory: &Arc<Semaphore>, bytes: usize) -> Memory {
     Arc::clone(memory).acquire_many_owned(u32::try_from(bytes).expect("it is bounded")).await.ok()
 }
 
-async fn write(mut writer: WriteHalf, mut unsent: mpsc::UnboundedReceiver<(Vec<u8>, Vec<Memory>)>) {
+async fn write(mut writer: Writer, mut unsent: mpsc::UnboundedReceiver<(Vec<u8>, Vec<Memory>)>) {
     while let Some((frames, _memory)) = unsent.recv().await {
-        for part in frames.chunks(PIECE_BYTES) {
-            if !matches!(timeout(WRITE_WITHIN, wire::write(&mut writer, part)).await, Ok(Ok(()))) {
-                return;
-            }
+        if writer.write(frames, WRITE_WITHIN).await.is_err() {
+            return;
         }
     }
 }

@@ -3,6 +3,7 @@
 mod config;
 mod incoming;
 mod peers;
+mod recover;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
@@ -26,11 +27,16 @@ use tracing::{error, info};
 pub use self::config::{Quorum, StoreConfig};
 use self::incoming::{Connection, Event};
 use self::peers::Peers;
+pub use self::recover::Recovery;
 use crate::core::{ConnId, Input, Output, Settings, Store, TICK};
 use crate::disk::{Disk, DiskError, Done};
+use crate::message::Condition;
 
 /// After its disk has failed, a store tries it again this often.
 const REOPEN_EVERY: Duration = Duration::from_secs(5);
+
+/// Long enough that damage which only a running store finds does not make it spin.
+const REOPEN_WITHDRAWN: Duration = Duration::from_millis(250);
 
 /// A store that was killed keeps its lock until the kernel has finished its I/O.
 const LOCK_WITHIN: Duration = Duration::from_secs(2);
@@ -138,7 +144,13 @@ impl Daemon {
         loop {
             // The jobs of the old disk must end first.
             if self.disk.is_none() && self.jobs.is_empty() {
-                reopening.get_or_insert_with(|| reopen(self.config.clone()).boxed_local());
+                // The disk of a replica that has withdrawn works.
+                let wait = if *self.store.condition() == Condition::Complete {
+                    REOPEN_EVERY
+                } else {
+                    REOPEN_WITHDRAWN
+                };
+                reopening.get_or_insert_with(|| reopen(self.config.clone(), wait).boxed_local());
             }
             tokio::select! {
                 () = &mut shutdown => self.store.take_in(Input::Stop),
@@ -146,7 +158,7 @@ impl Daemon {
                 Some(done) = self.jobs.next() => self.store.take_in(Input::Done(done)),
                 _ = queue.recv_many(&mut events, EVENTS_MAX) => {}
                 Some((disk, store)) = async { Some(reopening.as_mut()?.await) } => {
-                    info!("the disk works again");
+                    info!("the replica is open again");
                     (self.disk, self.store, reopening) = (Some(disk), store, None);
                     self.connections.clear();
                 }
@@ -205,16 +217,13 @@ impl Daemon {
                 Output::Respond { conn, response } => {
                     _ = self.connections.entry(conn).and_modify(|connection| connection.push(None, &response))
                 }
-                Output::Send { to, envelope } => self.peers.push(to, &envelope),
+                Output::Send { to, envelope } => self.peers.push(to, envelope),
                 Output::Start(job) => self.jobs.extend(
                     self.disk.clone().map(|disk| async move { disk.perform(job).await }.boxed_local()),
                 ),
                 Output::Note(text) => info!("{text}"),
                 Output::Failed(why) => {
-                    error!(
-                        "this replica leaves the quorum, and tries its disk again every {} s: {why}",
-                        REOPEN_EVERY.as_secs()
-                    );
+                    error!("this replica leaves the quorum, and opens its directory again: {why}");
                     self.disk = None;
                 }
                 Output::Stopped => return false,
@@ -222,16 +231,17 @@ impl Daemon {
                 Output::Agreed { .. } => {}
             }
         }
-        self.connections.values_mut().for_each(Connection::flush);
+        // Followers hear that a write is agreed no later than its client does.
         self.peers.flush();
+        self.connections.values_mut().for_each(Connection::flush);
         true
     }
 }
 
-async fn reopen(config: StoreConfig) -> Opened {
+async fn reopen(config: StoreConfig, mut wait: Duration) -> Opened {
     let mut said = String::new();
     loop {
-        tokio::time::sleep(REOPEN_EVERY).await;
+        tokio::time::sleep(std::mem::replace(&mut wait, REOPEN_EVERY)).await;
         match open(&config, REOPEN_FREE_BYTES).await.map_err(|error| format!("{error:#}")) {
             Ok(opened) => return opened,
             Err(why) if why != said => {

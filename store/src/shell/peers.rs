@@ -1,7 +1,9 @@
 //! Connections to the other stores. Each store sends on its own connections and receives on theirs. What cannot be sent is dropped.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +35,8 @@ struct Peer {
     unsent: Vec<u8>,
     /// When it last reported; or when the connection was begun.
     heard: Instant,
+    /// It speaks only version 1 of the protocol.
+    is_old: Rc<Cell<bool>>,
 }
 
 pub(super) struct Peers {
@@ -49,23 +53,28 @@ impl Peers {
     /// TCP would go on for minutes with a connection that a partition has broken, and retry ever more rarely. So a connection to a
     /// store that has fallen silent is made anew.
     pub(super) fn on_message(&mut self, envelope: &Envelope) {
-        if let Body::Report(report) = &envelope.body {
+        if let Some(report) = envelope.body.report() {
             self.peers.entry(report.replica.address).and_modify(|peer| peer.heard = Instant::now());
         }
     }
 
-    pub(super) fn push(&mut self, to: SocketAddr, envelope: &Envelope) {
+    pub(super) fn push(&mut self, to: SocketAddr, mut envelope: Envelope) {
         let peer = self.peers.entry(to).or_insert_with(|| {
-            let (queue, frames) = mpsc::unbounded_channel();
-            spawn_local(carry(to, self.tls.clone(), frames, self.events.clone()));
+            let ((queue, frames), is_old) = (mpsc::unbounded_channel(), Rc::default());
+            spawn_local(carry(to, self.tls.clone(), frames, Rc::clone(&is_old), self.events.clone()));
             Peer {
                 queue,
                 room: Semaphore::new(QUEUE_BYTES).into(),
                 unsent: Vec::new(),
                 heard: Instant::now(),
+                is_old,
             }
         });
-        wire::encode(envelope, &mut peer.unsent);
+        envelope.body = match envelope.body {
+            Body::Status(report, _) if peer.is_old.get() => Body::Report(report),
+            body => body,
+        };
+        wire::encode(&envelope, &mut peer.unsent);
     }
 
     pub(super) fn flush(&mut self) {
@@ -89,16 +98,19 @@ async fn carry(
     to: SocketAddr,
     tls: Option<Tls>,
     mut queue: mpsc::UnboundedReceiver<Frames>,
+    is_old: Rc<Cell<bool>>,
     events: mpsc::Sender<Event>,
 ) {
     while !queue.is_closed() {
-        match timeout(PATIENCE / 2, wire::dial(to, tls.as_ref(), Party::Peer)).await {
+        match timeout(PATIENCE / 2, wire::connect(to, tls.as_ref(), Party::Peer)).await {
             Ok(Ok((mut reader, mut writer))) => {
+                // What waits was encoded for the other version.
+                if is_old.replace(writer.version() == 1) != is_old.get() {
+                    while queue.try_recv().is_ok() {}
+                }
                 let write = async {
                     while let Some((frames, _room)) = queue.recv().await {
-                        for part in frames.chunks(1 << 20) {
-                            timeout(PATIENCE, wire::write(&mut writer, part)).await.ok()?.ok()?;
-                        }
+                        writer.write(frames, PATIENCE).await.ok()?;
                     }
                     Some(())
                 };

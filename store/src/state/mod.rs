@@ -2,22 +2,28 @@
 //! checkpoint holds all of it.
 
 mod changed;
+mod local;
 mod members;
 mod names;
 mod sessions;
 
+use core::net::SocketAddr;
 use std::ops::Range;
 
 use bytes::Bytes;
+use csnap_proto::Name;
 use csnap_storage::replicated::protocol::{
     Answer, Change, FILE_BYTES_MAX, FileId, Outcome, Refusal, SessionId,
 };
 use serde::{Deserialize, Serialize};
 
 pub use self::changed::Changed;
+pub(crate) use self::local::{Local, Mark, Runs};
 pub use self::members::{GroupChange, Member, Members};
 pub use self::names::{Named, Names, PRIVATE};
 use self::sessions::{Sessions, Turn};
+use crate::ReplicaId;
+use crate::message::Entry;
 
 /// What a journal entry says. A new leader's first entry says nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,8 +126,11 @@ pub struct State {
     /// The files.
     pub names: Names,
     sessions: Sessions,
-    /// The one part in which replicas differ: each forgets and coarsens on its own.
+    /// Replicas differ in it: each forgets and coarsens on its own.
     pub changed: Changed,
+    /// Never sent with the rest.
+    #[serde(skip)]
+    pub(crate) local: Local,
 }
 
 impl State {
@@ -129,6 +138,41 @@ impl State {
     #[must_use]
     pub fn founded(group: u64, members: Members) -> Self {
         Self { group, index: 1, term: 1, members, changed: Changed::since(1), ..Self::default() }
+    }
+
+    /// Makes it the first state of a group whose only voter is `node`. The other members keep their places, for new disks.
+    ///
+    /// Every client is fenced, because it may know of changes that this state lacks.
+    pub(crate) fn begin_group(&mut self, group: u64, node: &Name, id: ReplicaId, address: SocketAddr) {
+        self.members.0.values_mut().for_each(|member| (member.id, member.is_voter) = (None, false));
+        self.members.0.insert(node.clone(), Member { address, id: Some(id), is_voter: true });
+        while !self.members.are_valid() {
+            let other =
+                self.members.0.keys().find(|other| *other != node).expect("one member is valid").clone();
+            self.members.0.remove(&other);
+        }
+        self.sessions.fence_all();
+        self.changed = Changed::since(self.index);
+        self.local = Local { replaces: std::mem::replace(&mut self.group, group), ..Local::default() };
+    }
+
+    pub(crate) fn is_from_newer_release(entry: &Entry) -> bool {
+        !entry.command.is_empty() && Command::decode(&entry.command).is_none()
+    }
+
+    /// Applies the next entry outside a running store.
+    pub(crate) fn replay(&mut self, entry: &Entry) -> Option<(FileId, Effect)> {
+        assert_eq!(entry.index, self.index + 1, "entries are applied in order");
+        (self.index, self.term) = (entry.index, entry.term);
+        match Command::decode(&entry.command)? {
+            Command::Change { session, number, answered, change } => {
+                self.apply(session, number, answered, change).effect
+            }
+            Command::Group(change) => {
+                self.members = self.members.changed(&change).ok()?;
+                None
+            }
+        }
     }
 
     /// Whether the storage refuses this client.

@@ -83,6 +83,10 @@ impl Sessions {
         }
     }
 
+    pub(super) fn fence_all(&mut self) {
+        self.0.values_mut().for_each(|session| session.is_fenced = true);
+    }
+
     fn make_room(&mut self) {
         if self.0.len() >= SESSIONS_MAX {
             let idlest = self.0.iter().min_by_key(|(_, session)| (!session.runs.is_empty(), session.index));

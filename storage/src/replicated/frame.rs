@@ -1,0 +1,215 @@
+//! Frames on a connection to a store, without I/O. Integers are little-endian, and messages are in postcard.
+//!
+//! - Version 1: a length of four bytes, and the message.
+//! - Version 2: a length of four bytes, a CRC-32C of the length and the body, and a body of at most [`BODY_BYTES_MAX`]. The length's
+//!   top bit says that the message goes on in the next frame.
+//!
+//! Each side's first message is a *greeting*. It is framed as in version 1, and ends with the newest version that the sender speaks
+//! and a CRC-32C. Version 1 ignores that end, and sends none.
+
+use bytes::{Buf, BufMut, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The newest version of the protocols of stores.
+pub const VERSION_NEWEST: u8 = 2;
+
+/// As for all messages between daemons.
+pub const BODY_BYTES_MAX: usize = 1 << 20;
+
+const CONTINUES: u32 = 1 << 31;
+
+/// A buffer that has grown beyond this is replaced once it is used up.
+const KEPT_BYTES_MAX: usize = 1 << 20;
+
+/// Why a connection is of no more use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages say it")]
+pub enum FrameError {
+    #[error("a message is too long; the peer is not a csnap store, or uses TLS")]
+    TooLong,
+    #[error("a frame has a wrong checksum")]
+    Checksum,
+    #[error("a message is malformed")]
+    Malformed,
+}
+
+/// Appends a message, framed as in version 1.
+pub fn encode(message: &impl Serialize, frames: &mut Vec<u8>) {
+    let start = frames.len();
+    frames.extend([0; 4]);
+    postcard::to_io(message, &mut *frames).expect("writing to memory does not fail");
+    let len = u32::try_from(frames.len() - start - 4).expect("messages are bounded");
+    frames[start..start + 4].copy_from_slice(&len.to_le_bytes());
+}
+
+/// The frames of version 2 for what [`encode`] has made.
+#[must_use]
+pub fn with_checksums(mut frames: &[u8]) -> Vec<u8> {
+    let mut checked = Vec::with_capacity(frames.len() + frames.len() / 8);
+    while !frames.is_empty() {
+        let len = frames.get_u32_le() as usize;
+        for start in (0..len.max(1)).step_by(BODY_BYTES_MAX) {
+            let body = &frames[start..len.min(start + BODY_BYTES_MAX)];
+            let word = u32::try_from(body.len()).expect("it is bounded")
+                | if start + body.len() < len { CONTINUES } else { 0 };
+            checked.put_u32_le(word);
+            checked.put_u32_le(sum_of(word, body));
+            checked.extend_from_slice(body);
+        }
+        frames.advance(len);
+    }
+    checked
+}
+
+fn sum_of(word: u32, body: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&word.to_le_bytes()), body)
+}
+
+/// The frame of a first message.
+#[must_use]
+pub fn greeting(message: &impl Serialize, version: u8) -> Vec<u8> {
+    let mut frame = Vec::new();
+    if version == 1 {
+        encode(message, &mut frame);
+    } else {
+        let body = postcard::to_stdvec(&(message, version)).expect("writing to memory does not fail");
+        encode(&(message, version, crc32c::crc32c(&body).to_le_bytes()), &mut frame);
+    }
+    frame
+}
+
+/// Turns received bytes into messages. It allocates only for bytes that have arrived.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    buffer: BytesMut,
+    /// The bodies so far of a message that takes several frames.
+    begun: Vec<u8>,
+    has_checksums: bool,
+}
+
+impl Decoder {
+    /// Where received bytes go.
+    pub fn buffer(&mut self) -> &mut BytesMut {
+        &mut self.buffer
+    }
+
+    /// The first message, and the newest version that both sides speak, which holds from now on. `None` until it has arrived.
+    ///
+    /// # Errors
+    /// If it is not valid.
+    pub fn greeting<M: DeserializeOwned>(&mut self, bytes_max: usize) -> Result<Option<(M, u8)>, FrameError> {
+        let Some((body, _)) = self.frame(bytes_max)? else { return Ok(None) };
+        let (message, end) = postcard::take_from_bytes(&body).map_err(|_| FrameError::Malformed)?;
+        let version = match *end {
+            [] => 1,
+            [version @ 2..=u8::MAX, a, b, c, d]
+                if crc32c::crc32c(&body[..body.len() - 4]) == u32::from_le_bytes([a, b, c, d]) =>
+            {
+                version.min(VERSION_NEWEST)
+            }
+            _ => return Err(FrameError::Checksum),
+        };
+        self.has_checksums = version > 1;
+        Ok(Some((message, version)))
+    }
+
+    /// The next message of at most `bytes_max`, with its length. `None` until it has arrived.
+    ///
+    /// # Errors
+    /// If it is not valid.
+    pub fn next<M: DeserializeOwned>(&mut self, bytes_max: usize) -> Result<Option<(M, usize)>, FrameError> {
+        let decode = |body: &[u8]| {
+            Ok(Some((postcard::from_bytes(body).map_err(|_| FrameError::Malformed)?, body.len())))
+        };
+        while let Some((body, continues)) = self.frame(bytes_max.saturating_sub(self.begun.len()))? {
+            if self.begun.is_empty() && !continues {
+                return decode(&body);
+            }
+            self.begun.extend_from_slice(&body);
+            if !continues {
+                return decode(&std::mem::take(&mut self.begun));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The next body, and whether its message continues.
+    fn frame(&mut self, bytes_max: usize) -> Result<Option<(BytesMut, bool)>, FrameError> {
+        let Some(word) = self.buffer.first_chunk().map(|word| u32::from_le_bytes(*word)) else {
+            return Ok(None);
+        };
+        let (header, len, bytes_max) = if self.has_checksums {
+            (8, (word & !CONTINUES) as usize, bytes_max.min(BODY_BYTES_MAX))
+        } else {
+            (4, word as usize, bytes_max)
+        };
+        if len > bytes_max {
+            return Err(FrameError::TooLong);
+        }
+        if self.buffer.len() < header + len {
+            return Ok(None);
+        }
+        self.buffer.advance(4);
+        let sum = self.has_checksums.then(|| self.buffer.get_u32_le());
+        let body = self.buffer.split_to(len);
+        if len > KEPT_BYTES_MAX {
+            self.buffer = self.buffer[..].into();
+        }
+        if sum.is_some_and(|sum| sum != sum_of(word, &body)) {
+            return Err(FrameError::Checksum);
+        }
+        Ok(Some((body, self.has_checksums && word & CONTINUES != 0)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(greeting: &[u8]) -> (Decoder, Result<Option<(u32, u8)>, FrameError>) {
+        let mut decoder = Decoder::default();
+        decoder.buffer().extend(greeting);
+        let greeted = decoder.greeting(64);
+        (decoder, greeted)
+    }
+
+    fn frames_of(message: &[u8]) -> Vec<u8> {
+        let mut frames = Vec::new();
+        encode(&message, &mut frames);
+        with_checksums(&frames)
+    }
+
+    #[test]
+    fn both_sides_agree_on_the_newest_version_that_both_speak() {
+        for (offered, agreed) in [(1, 1), (2, 2), (9, VERSION_NEWEST)] {
+            assert_eq!(after(&greeting(&7_u32, offered)).1, Ok(Some((7, agreed))));
+        }
+        assert_eq!(postcard::from_bytes(&greeting(&7_u32, 2)[4..]), Ok(7_u32), "as version 1 reads it");
+    }
+
+    #[test]
+    fn no_flipped_bit_passes() {
+        let frames = frames_of(b"guest data");
+        for bit in 0..8 * frames.len() {
+            let (mut decoder, _) = after(&greeting(&7_u32, 2));
+            decoder.buffer().extend(&frames);
+            decoder.buffer()[bit / 8] ^= 1 << (bit % 8);
+            assert!(!matches!(decoder.next::<Vec<u8>>(1 << 30), Ok(Some(_))), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn a_long_message_takes_several_frames_and_none_is_over_the_limit() {
+        let message = vec![7; 2 * BODY_BYTES_MAX];
+        let decode = |frames: &[u8], bytes_max| {
+            let (mut decoder, _) = after(&greeting(&7_u32, 2));
+            decoder.buffer().extend(frames);
+            decoder.next::<Vec<u8>>(bytes_max).map(|found| found.map(|(found, _)| found == message))
+        };
+        assert_eq!(decode(&frames_of(&message), 3 << 20), Ok(Some(true)));
+        assert_eq!(decode(&frames_of(&message), 2 << 20), Err(FrameError::TooLong));
+        assert_eq!(decode(&((1_u32 << 20) + 1).to_le_bytes(), 3 << 20), Err(FrameError::TooLong));
+    }
+}

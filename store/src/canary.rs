@@ -1,0 +1,46 @@
+//! Deliberate breaks of the rules on damage and recovery, each of which the simulation must catch. Without the feature `canary`
+//! there are none. They reach into the disk's procedures too, so they are set for a thread and not in the core's settings.
+
+/// A rule to break.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[cfg_attr(not(feature = "canary"), allow(unreachable_pub, reason = "the module is public with the feature"))]
+pub enum Flaw {
+    /// Store the applied index as the commit index.
+    StaleCommit,
+    /// Take a zeroed sector of checksums for that of a hole.
+    TrustZeroedChecksums,
+    /// Let the file system alone say where a file has data.
+    TrustHoles,
+    /// Take a journal that ends too early for one that was torn.
+    TrustShortJournal,
+    /// Ignore what other replicas remember of this one.
+    TrustRestored,
+    /// Go on with a resync whose state no replica can serve.
+    WaitForSource,
+    /// Leave a directory as a pool although its journal may have answered writes that the pool lacks.
+    ShowUndecided,
+    /// In a replay, give a partly written block the checksum of whatever it holds.
+    TrustReplayedBlock,
+    /// Accept an older copy of a file of the main store.
+    TrustOlderFile,
+}
+
+#[cfg(feature = "canary")]
+thread_local! {
+    /// The rule that the stores of this thread break.
+    pub static FLAW: std::cell::Cell<Option<Flaw>> = const { std::cell::Cell::new(None) };
+}
+
+impl Flaw {
+    #[cfg(feature = "canary")]
+    pub(crate) fn is_on(self) -> bool {
+        FLAW.get() == Some(self)
+    }
+
+    #[cfg(not(feature = "canary"))]
+    #[allow(clippy::unused_self, reason = "the same call with and without the feature")]
+    pub(crate) fn is_on(self) -> bool {
+        false
+    }
+}

@@ -1,0 +1,126 @@
+//! What a replica knows of itself and of the others. It is stored with each checkpoint, and is not replicated.
+//!
+//! A directory that was put back from a copy is valid in itself. Only a replica that saw it further on can tell, so each remembers
+//! how far the others have come.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ReplicaId;
+use crate::message::Condition;
+
+/// So many earlier runs are kept, and so many leaders.
+const RUNS_MAX: usize = 32;
+
+/// Beyond so many remembered replicas, those that are no members are forgotten.
+const REMEMBERED_MAX: usize = 32;
+
+/// How far a replica has come in one run of its store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    /// Counts the runs.
+    pub(crate) run: u64,
+    /// Random: a restored replica uses the numbers of its lost runs again.
+    nonce: u64,
+    /// The segment and the offset at which the run's last durable record ends.
+    pub(crate) journal: (u64, u64),
+}
+
+/// The last runs of a replica, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Runs(Vec<Mark>);
+
+impl Runs {
+    /// Ends the last run where the journal ends, and begins another.
+    pub(crate) fn begin(&mut self, journal: (u64, u64), nonce: u64) {
+        self.advance(journal);
+        let run = self.0.last().map_or(0, |last| last.run) + 1;
+        self.0.push(Mark { run, nonce, journal: (0, 0) });
+        self.0.drain(..self.0.len().saturating_sub(RUNS_MAX));
+    }
+
+    pub(crate) fn advance(&mut self, journal: (u64, u64)) {
+        self.0.last_mut().into_iter().for_each(|last| last.journal = journal.max(last.journal));
+    }
+
+    /// Whether a replica with these runs has passed the mark.
+    pub(crate) fn include(&self, mark: Mark) -> bool {
+        match self.0.iter().find(|own| own.run == mark.run) {
+            Some(own) => own.nonce == mark.nonce && own.journal >= mark.journal,
+            None => self.0.first().is_some_and(|oldest| mark.run < oldest.run),
+        }
+    }
+
+    pub(crate) fn present(&self) -> Option<u64> {
+        self.0.last().map(|last| last.run)
+    }
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Local {
+    pub(crate) condition: Condition,
+    pub(crate) runs: Runs,
+    /// The furthest that each other replica was seen.
+    pub(crate) remembered: BTreeMap<ReplicaId, Mark>,
+    /// For the last terms, a random number that their leader drew. Restored replicas can use a term a second time.
+    pub(crate) leaders: BTreeMap<u64, u64>,
+    /// The group from whose remains this one was recovered, or 0.
+    pub(crate) replaces: u64,
+}
+
+impl Local {
+    /// Takes over what a leader knows of the leaders so far. Returns `false` if a term up to `agreed_term` had another leader here.
+    pub(crate) fn learn_leaders(&mut self, theirs: &BTreeMap<u64, u64>, agreed_term: u64) -> bool {
+        let differs = |(term, own)| theirs.get(term).is_some_and(|their| their != own);
+        if self.leaders.range(..=agreed_term).any(differs) {
+            return false;
+        }
+        self.leaders.extend(theirs);
+        while self.leaders.len() > RUNS_MAX {
+            self.leaders.pop_first();
+        }
+        true
+    }
+
+    /// Notes how far another replica has come, unless it has lost what is remembered. Returns whether it has begun a run.
+    pub(crate) fn remember(
+        &mut self,
+        id: ReplicaId,
+        runs: &Runs,
+        is_member: impl Fn(ReplicaId) -> bool,
+    ) -> bool {
+        let known = self.remembered.get(&id).copied();
+        let Some(mark) = runs.0.last().filter(|_| known.is_none_or(|known| runs.include(known))) else {
+            return false;
+        };
+        if known.is_none() && self.remembered.len() >= REMEMBERED_MAX {
+            self.remembered.retain(|id, _| is_member(*id));
+        }
+        self.remembered.insert(id, *mark);
+        known.is_none_or(|known| known.run != mark.run)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_never_passes_for_what_came_after_it() {
+        let (mut runs, mut witness) = (Runs::default(), Local::default());
+        runs.begin((0, 0), 1);
+        runs.advance((0, 4096));
+        let mut copy = runs.clone();
+        runs.begin((0, 4096), 2);
+        assert!(witness.remember(7, &runs, |_| true));
+        let seen = witness.remembered[&7];
+        for nonce in 3..10 {
+            assert!(!copy.include(seen) && runs.include(seen));
+            assert!(!witness.remember(7, &copy, |_| true) && witness.remembered[&7] == seen);
+            copy.begin((5, 0), nonce);
+            runs.begin((5, 0), nonce);
+        }
+    }
+}
