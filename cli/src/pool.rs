@@ -108,7 +108,7 @@ pub(crate) fn expect_location(path: &Path) -> anyhow::Result<()> {
     );
     ensure!(
         !is_replica(path) || directory::exists(&path.join(names::HEADS)),
-        "{} is the replica of a store that runs or has crashed; it can be read once that store has stopped on SIGTERM",
+        "{} is the replica of a store that runs, has crashed, or has writes that no leader confirmed; it can be read once that store has stopped on SIGTERM beside a leader, or after csnap store recover",
         path.display()
     );
     check_address(path)

@@ -94,6 +94,21 @@ pub(crate) enum StoreAction {
         #[command(flatten)]
         at: StoresAt,
     },
+    /// Bring the pool back from one replica, after a majority is lost for good.
+    ///
+    /// Run it on that replica's host, with its store stopped. It says what may be lost, and asks for a confirmation. The replica
+    /// keeps every entry of its journal, and becomes the only member of a new group. Writes that it did not get are lost. The other
+    /// replicas can rejoin only when empty, and all guests must be restarted.
+    Recover {
+        /// The surviving replica's node.
+        node: Name,
+        /// Its store.toml. By default it is found under --dir, or in /etc/csnap.
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
+        /// Do not ask for a confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 fn parse_replica(text: &str) -> Result<(Name, SocketAddr), String> {

@@ -190,9 +190,8 @@ fn quorum(seen: &Observation) -> Vec<Finding> {
 
 fn replicas(seen: &Observation) -> Vec<Finding> {
     let Some(survey) = &seen.cluster.stores else { return Vec::new() };
-    let outage = survey.outage().map(|why| {
-        (Severity::Down, format!("{why}; guests wait"), "start the stores; see csnap store show".to_owned())
-    });
+    let outage =
+        survey.outage().map(|why| (Severity::Down, format!("{why}; guests wait"), survey.outage_cure()));
     let mut found = Vec::from_iter(outage);
     if (1..3).contains(&survey.members().len()) && seen.cluster.nodes.len() >= 3 {
         found.push(warning(
@@ -225,17 +224,13 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
         ));
     }
     for member in survey.members() {
-        let (node, detail) =
-            (&member.node, stores::detail(member).map(|detail| format!(": {detail}")).unwrap_or_default());
-        let cure = match member.role {
-            Role::Away if !detail.is_empty() => Some("free space on its disk, or replace the disk"),
-            Role::Away if survey.leader().is_none() => Some("start its store"),
-            Role::Away => Some("start its store, or run csnap store remove NODE"),
-            Role::Resyncing => Some("wait; csnap store show has the progress"),
-            Role::Leader | Role::Follower => None,
-        };
-        found.extend(cure.map(|cure| {
-            warning(format!("the replica of {node} is {}{detail}", stores::word_for(member.role)), cure)
+        let node = &member.node;
+        found.extend(survey.diagnose(member).map(|diagnosis| {
+            let detail = diagnosis.detail.map(|detail| format!(": {detail}")).unwrap_or_default();
+            warning(
+                format!("the replica of {node} is {}{detail}", stores::word_for(member.role)),
+                diagnosis.cure,
+            )
         }));
         if member.replica.as_ref().is_some_and(|replica| replica.lost_blocks > 0) {
             found.push(warning(

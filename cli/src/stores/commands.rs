@@ -10,7 +10,7 @@ use csnap_store::message::{MemberView, Order, Response, Role};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Line, Stores, Survey, detail, scrub, word_for};
+use super::{Line, Stores, Survey, recover, scrub, word_for};
 use crate::args::StoreAction;
 use crate::failure::fail;
 use crate::{output, size};
@@ -20,12 +20,17 @@ const ORDER_WITHIN: Duration = Duration::from_secs(10);
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
 pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::Result<()> {
-    let (StoreAction::Show { at }
-    | StoreAction::Add { at, .. }
-    | StoreAction::Remove { at, .. }
-    | StoreAction::Move { at, .. }
-    | StoreAction::Journal { at, .. }
-    | StoreAction::Scrub { at }) = &action;
+    let at = match action {
+        StoreAction::Recover { node, config, yes } => {
+            return recover::run(dir, json, &node, config, yes).await;
+        }
+        StoreAction::Show { ref at }
+        | StoreAction::Add { ref at, .. }
+        | StoreAction::Remove { ref at, .. }
+        | StoreAction::Move { ref at, .. }
+        | StoreAction::Journal { ref at, .. }
+        | StoreAction::Scrub { ref at } => at,
+    };
     let stores = Stores::find(dir, at.pool.as_deref())?;
     let survey = stores.survey().await;
     if let Err(why) = &survey.0 {
@@ -55,6 +60,7 @@ pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::
         }
         StoreAction::Journal { node, count, .. } => journal(&survey, node, count, json).await,
         StoreAction::Scrub { .. } => scrub::run(&survey, json).await,
+        StoreAction::Recover { .. } => unreachable!("it needs no running store"),
     }
 }
 
@@ -78,7 +84,7 @@ fn table(survey: &Survey) -> String {
             member.address.to_string(),
             member.lag_entries.to_string(),
             free.unwrap_or_else(|| "-".to_owned()),
-            detail(member).unwrap_or_default(),
+            survey.detail(member).unwrap_or_default(),
         ]
     };
     let table = output::table(

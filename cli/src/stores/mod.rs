@@ -1,6 +1,9 @@
-//! The stores of a replicated pool, as commands find and ask them. `commands` is `csnap store`, and `scrub` its longest part.
+//! The stores of a replicated pool, as commands find and ask them. `commands` is `csnap store`, with `scrub` and
+//! `recover`; `diagnosis` says what is wrong.
 
 pub(crate) mod commands;
+mod diagnosis;
+mod recover;
 mod scrub;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +15,11 @@ use std::time::Duration;
 use csnap_proto::Name;
 use csnap_storage::pool::Location;
 use csnap_storage::replicated::protocol::Party;
-use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader};
+use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_storage::replicated::{self, Address};
-use csnap_store::message::{MemberView, Order, Response, Role, View};
+use csnap_store::message::{Condition, MemberView, Order, Response, Role, View};
 use csnap_store::shell::StoreConfig;
-use csnap_transport::{Tls, TlsConfig, Unreached, WriteHalf};
+use csnap_transport::{Tls, TlsConfig, Unreached};
 use futures_util::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,7 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::failure::fail;
 use crate::hosts::Hosts;
-use crate::{lockds, size};
+use crate::lockds;
 
 /// A store that takes longer to say how it is counts as away.
 const SHOW_WITHIN: Duration = Duration::from_secs(1);
@@ -124,15 +127,16 @@ impl Stores {
         let (mut answers, mut next) = (BTreeMap::new(), self.0.clone());
         for _ in 0..2 {
             answers.extend(
-                join_all(next.iter().map(|address| async { (*address, show(*address).await) })).await,
+                join_all(next.iter().map(|address| async { (*address, look_at(*address).await) })).await,
             );
-            let members = answers.values().flatten().flat_map(|view| &view.members);
+            let members = answers.values().flatten().flat_map(|(view, _)| &view.members);
             next = members
                 .map(|member| member.address)
                 .filter(|address| !answers.contains_key(address))
                 .collect();
         }
-        let views = || answers.values().flatten();
+        let contacts = answers.iter().map(|(address, answer)| (*address, Contact::of(answer))).collect();
+        let views = || answers.values().flatten().map(|(view, _)| view);
         let leads = |view: &&View| view.leader.as_ref() == Some(&view.seen_by);
         let best = views()
             .filter(leads)
@@ -142,16 +146,21 @@ impl Stores {
             let errors =
                 answers.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().err()?)));
             let worst = errors.min_by_key(|(_, error)| matches!(error, Unreached::Away(_)));
-            return Survey(Err(worst
-                .map(|(address, why)| format!("no store answers: {address}: {why}"))
-                .unwrap_or_default()));
+            return Survey(
+                Err(worst
+                    .map(|(address, why)| format!("no store answers: {address}: {why}"))
+                    .unwrap_or_default()),
+                contacts,
+            );
         };
         for member in &mut view.members {
             let has_failed = member.replica.as_ref().is_some_and(|replica| replica.failure.is_some());
-            member.role = match views().find(|own| own.seen_by == member.node) {
-                None => Role::Away,
+            let own = answers.get(&member.address).and_then(|answer| answer.as_ref().ok());
+            member.role = match own.filter(|(own, _)| own.seen_by == member.node) {
+                None | Some((_, Condition::Excluded(_))) => Role::Away,
+                Some((_, Condition::Incomplete(_))) => Role::Resyncing,
                 // It is empty, and waits for a leader to copy from.
-                Some(own) if own.term == 0 && !has_failed => Role::Resyncing,
+                Some((own, _)) if own.term == 0 && !has_failed => Role::Resyncing,
                 Some(_) => member.role,
             };
         }
@@ -160,36 +169,78 @@ impl Stores {
             .iter_mut()
             .filter(|member| member.role == Role::Leader && view.leader.is_none())
             .for_each(|member| member.role = Role::Follower);
-        Survey(Ok(view))
+        Survey(Ok(view), contacts)
     }
 }
 
 async fn show(address: SocketAddr) -> Result<View, Unreached> {
-    match timeout(SHOW_WITHIN, async { Line::to(address).await?.ask(&Order::Show).await }).await {
-        Ok(Ok(Response::View(view))) => Ok(view),
+    look_at(address).await.map(|(view, _)| view)
+}
+
+async fn look_at(address: SocketAddr) -> Result<(View, Condition), Unreached> {
+    let ask = async {
+        let mut line = Line::to(address).await?;
+        let view = line.ask(&Order::Show).await?;
+        let is_able = line.1.version() > 1;
+        Ok((
+            view,
+            if is_able {
+                line.ask(&Order::Condition).await?
+            } else {
+                Response::Condition(Condition::Complete)
+            },
+        ))
+    };
+    match timeout(SHOW_WITHIN, ask).await {
+        Ok(Ok((Response::View(view), Response::Condition(condition)))) => Ok((view, condition)),
         Ok(Err(why)) => Err(why),
         _ => Err(Unreached::Away("it does not answer".to_owned())),
     }
 }
 
+/// What came of asking one store.
+enum Contact {
+    Answers(Condition),
+    Refuses(String),
+    /// It is frozen, or its host is gone.
+    Silent,
+    /// Nothing listens.
+    Down,
+}
+
+impl Contact {
+    fn of(answer: &Result<(View, Condition), Unreached>) -> Self {
+        match answer {
+            Ok((_, condition)) => Self::Answers(condition.clone()),
+            Err(Unreached::Refused(why)) => Self::Refuses(why.clone()),
+            Err(Unreached::Away(why))
+                if *why == std::io::Error::from(rustix::io::Errno::CONNREFUSED).to_string() =>
+            {
+                Self::Down
+            }
+            Err(Unreached::Away(_)) => Self::Silent,
+        }
+    }
+}
+
 /// A connection to one store.
-struct Line(Reader, WriteHalf);
+struct Line(Reader, Writer);
 
 impl Line {
     async fn to(address: SocketAddr) -> Result<Self, Unreached> {
-        wire::dial(address, replicated::tls(), Party::Operator)
+        wire::connect(address, replicated::tls(), Party::Operator)
             .await
             .map(|(reader, writer)| Self(reader, writer))
     }
 
     async fn ask(&mut self, order: &Order) -> Result<Response, Unreached> {
-        wire::send(&mut self.1, order).await?;
+        self.1.send(order).await?;
         Ok(self.0.next(FRAME_BYTES_MAX).await?.0)
     }
 }
 
-/// The leader's view, or else the best there is; or why there is none.
-pub(crate) struct Survey(pub(crate) Result<View, String>);
+/// The leader's view, or else the best there is; or why there is none. With what came of asking each store.
+pub(crate) struct Survey(pub(crate) Result<View, String>, BTreeMap<SocketAddr, Contact>);
 
 impl Survey {
     pub(crate) fn members(&self) -> &[MemberView] {
@@ -202,46 +253,6 @@ impl Survey {
 
     pub(crate) fn leader(&self) -> Option<&MemberView> {
         self.members().iter().find(|member| member.role == Role::Leader)
-    }
-
-    fn names(&self, role: Role) -> Vec<&str> {
-        self.members()
-            .iter()
-            .filter(|member| member.role == role)
-            .map(|member| member.node.as_str())
-            .collect()
-    }
-
-    /// Why guests wait, if they do.
-    pub(crate) fn outage(&self) -> Option<String> {
-        let view = match &self.0 {
-            Ok(view) => view,
-            Err(why) => return Some(why.clone()),
-        };
-        let current = self.names(Role::Leader).len() + self.names(Role::Follower).len();
-        let lacking = [(Role::Away, "away"), (Role::Resyncing, "resyncing")]
-            .map(|(role, word)| (self.names(role).join(", "), word));
-        let lacking: Vec<_> = lacking
-            .iter()
-            .filter(|(names, _)| !names.is_empty())
-            .map(|(names, word)| format!("{names} {word}"))
-            .collect();
-        if view.term == 0 {
-            let away = lacking.first().filter(|_| !self.names(Role::Away).is_empty());
-            Some(format!(
-                "a new pool starts once all its stores run{}",
-                away.map(|away| format!(" ({away})")).unwrap_or_default()
-            ))
-        } else if current < view.quorum {
-            Some(format!(
-                "no quorum: writes need {} of {} replicas ({})",
-                view.quorum,
-                view.members.len(),
-                lacking.join("; ")
-            ))
-        } else {
-            view.leader.is_none().then(|| "the stores have no leader".to_owned())
-        }
     }
 
     /// One line, for `csnap status`.
@@ -266,6 +277,7 @@ impl Survey {
                 "pid": replica.map(|replica| replica.pid),
                 "dir": replica.map(|replica| &replica.dir),
                 "state": member.role,
+                "detail": self.detail(member),
                 "lag_entries": member.lag_entries,
                 "free_bytes": replica.map(|replica| replica.free_bytes),
                 "failure": replica.and_then(|replica| replica.failure.as_ref()),
@@ -293,22 +305,4 @@ pub(crate) fn word_for(role: Role) -> &'static str {
         Role::Resyncing => "resyncing",
         Role::Away => "away",
     }
-}
-
-/// What there is to say of a replica besides its state.
-pub(crate) fn detail(member: &MemberView) -> Option<String> {
-    let replica = member.replica.as_ref()?;
-    let repairs =
-        (replica.repaired_blocks > 0).then(|| format!("blocks repaired: {}", replica.repaired_blocks));
-    let progress = || {
-        let resync =
-            replica.resync.filter(|resync| member.role == Role::Resyncing && resync.total_bytes > 0)?;
-        let (what, done, total) = (
-            if resync.is_full { "full copy" } else { "changed regions" },
-            resync.done_bytes,
-            resync.total_bytes,
-        );
-        Some(format!("{what}, {} of {}", size::show(done), size::show(total)))
-    };
-    replica.failure.clone().or_else(progress).or(repairs.filter(|_| member.role != Role::Away))
 }

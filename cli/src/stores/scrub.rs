@@ -176,7 +176,9 @@ pub(super) async fn run(survey: &Survey, json: bool) -> anyhow::Result<()> {
             }
         }
     }
-    let Response::Files(files) = scrub.replicas[0].ask(Order::Files).await? else {
+    // Each replica renews its checkpoint and its journal before it answers.
+    let listings = try_join_all(scrub.replicas.iter_mut().map(|replica| replica.ask(Order::Files))).await?;
+    let Some(Response::Files(files)) = listings.into_iter().next() else {
         anyhow::bail!("the leader did not list the files")
     };
     let progress = indicatif::ProgressBar::new(files.len() as u64);

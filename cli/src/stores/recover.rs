@@ -1,0 +1,131 @@
+//! `csnap store recover`: brings a pool back in place from one replica.
+
+use std::io::IsTerminal;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use csnap_proto::Name;
+use csnap_store::disk::Remains;
+use csnap_store::shell::{Recovery, StoreConfig};
+use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
+use serde_json::json;
+
+use super::{Stores, Survey, files_under};
+use crate::failure::fail;
+use crate::hosts::Hosts;
+use crate::installed::Installed;
+use crate::{lockds, output};
+
+pub(super) async fn run(
+    dir: &Path,
+    json: bool,
+    node: &Name,
+    file: Option<PathBuf>,
+    is_confirmed: bool,
+) -> anyhow::Result<()> {
+    let config = find_config(dir, node, file)?;
+    let survey = Stores(config.replicas.values().copied().collect()).survey().await;
+    if let Some(leader) = survey.leader() {
+        fail!(
+            Busy,
+            "the pool has a leader, {}, and needs no recovery; to take out a lost replica, run csnap store remove",
+            leader.node
+        );
+    }
+    become_owner_of(&config.dir)?;
+    let recovery = Recovery::prepare(config).await?;
+    let remains = recovery.remains();
+    consequences(node, &remains, &survey).iter().for_each(|line| eprintln!("{line}"));
+    if !is_confirmed {
+        confirm(node)?;
+    }
+    recovery.run().await?;
+    if json {
+        return output::json(
+            &json!({ "recovered": node, "last_index": remains.last_index, "damage": remains.damage }),
+        );
+    }
+    output::print(&format!(
+        "The pool is recovered on {node}. Next:\n\
+         1. Stop the guests, and csnap on every node.\n\
+         2. Start the store of {node}, and then csnap on every node.\n\
+         3. Empty the directory of each other replica, and start its store; or run csnap store remove NODE.\n"
+    ))
+}
+
+fn find_config(dir: &Path, node: &Name, file: Option<PathBuf>) -> anyhow::Result<StoreConfig> {
+    let parse = |file: &Path, text: &str| StoreConfig::parse(&Hosts::default().resolve_in(text, file)?, file);
+    if let Some(file) = file {
+        let config =
+            parse(&file, &std::fs::read_to_string(&file).with_context(|| file.display().to_string())?)?;
+        if config.node != *node {
+            fail!(Invalid, "{} is the configuration of {}, not of {node}", file.display(), config.node);
+        }
+        return Ok(config);
+    }
+    // A node whose daemons are all stopped has no directory under /run to be found by.
+    let installed = Installed::running_in(dir).map(|node| node.config.join("store.toml"));
+    let installed = installed.and_then(|file| lockds::read(&file).map(|text| (file, text)));
+    for (file, text) in files_under(dir, "store.toml").chain(installed) {
+        let config = parse(&file, &text)?;
+        if config.node == *node {
+            return Ok(config);
+        }
+    }
+    fail!(NotFound, "found no store.toml of {node}; run this on its host, or pass --config FILE")
+}
+
+/// The store's user must be able to change the files that the recovery creates.
+fn become_owner_of(dir: &Path) -> anyhow::Result<()> {
+    let owner = std::fs::metadata(dir).with_context(|| dir.display().to_string())?;
+    if Uid::effective().is_root() && owner.uid() != 0 {
+        setgroups(&[])
+            .and_then(|()| setgid(Gid::from_raw(owner.gid())))
+            .and_then(|()| setuid(Uid::from_raw(owner.uid())))
+            .with_context(|| format!("cannot become the owner of {}", dir.display()))?;
+    }
+    Ok(())
+}
+
+fn consequences(node: &Name, remains: &Remains, survey: &Survey) -> Vec<String> {
+    let Remains { last_index, undecided_entries, .. } = remains;
+    let mut lines = vec![format!(
+        "The replica of {node} ends at journal entry {last_index}. The recovery keeps all its entries, including {undecided_entries} that no leader has confirmed."
+    )];
+    if !remains.others.is_empty() {
+        let others = remains.others.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
+        lines.push(format!("Writes that reached only {others} are LOST, even flushed ones. Those replicas can rejoin only when empty."));
+    }
+    for other in survey.members().iter().filter(|member| survey.condition(member).is_some()) {
+        if let Some(replica) = other.replica.as_ref().filter(|replica| replica.agreed > *last_index) {
+            lines.push(format!(
+                "WARNING: the replica of {} is further on, at entry {}. Recover from it instead.",
+                other.node, replica.agreed
+            ));
+        }
+    }
+    lines.extend(
+        remains
+            .damage
+            .iter()
+            .map(|damage| format!("WARNING: this replica may lack data, or return old data: {damage}.")),
+    );
+    lines.push(
+        "Every exporter and server that used the pool is fenced, so all guests must be restarted.".to_owned(),
+    );
+    lines
+}
+
+fn confirm(node: &Name) -> anyhow::Result<()> {
+    if !std::io::stdin().is_terminal() {
+        fail!(Invalid, "nothing was recovered; to go ahead, add --yes");
+    }
+    eprint!("To go ahead, type {node}: ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    if answer.trim() != node.as_str() {
+        fail!(Invalid, "nothing was recovered");
+    }
+    Ok(())
+}
