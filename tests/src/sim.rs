@@ -114,6 +114,8 @@ pub enum Order {
     Spawn { id: ProcId, host: HostId, what: Spawn },
     /// SIGKILL.
     Kill(ProcId),
+    /// The stores refuse a process from now on.
+    Fenced(ProcId),
     /// A process ends by itself.
     Exit { proc: ProcId, why: String },
 }

@@ -83,7 +83,14 @@ pub const STATES_OF_STORES: &[&str] = &[
     "a replica was resynced from the index",
     "a replica got a full copy",
     "a damaged block was repaired",
+    "a replica found its files damaged",
+    "a restored replica was recognised",
+    "a replica was removed",
+    "a pool was recovered from one replica",
 ];
+
+/// The same of whole clusters on stores.
+pub const STATES_OF_REPLICATED_CLUSTERS: &[&str] = &["a fenced process went on"];
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,7 +109,8 @@ impl Tally {
     /// # Panics
     /// If it is not one of [`STATES`] or [`STATES_OF_STORES`].
     pub fn reached(&mut self, state: &'static str) {
-        assert!(STATES.contains(&state) || STATES_OF_STORES.contains(&state), "{state:?} is not listed");
+        let lists = [STATES, STATES_OF_STORES, STATES_OF_REPLICATED_CLUSTERS];
+        assert!(lists.iter().any(|list| list.contains(&state)), "{state:?} is not listed");
         *self.states.entry(state).or_default() += 1;
     }
 

@@ -1,8 +1,12 @@
 //! Replicated pools in the simulation. `CSNAP_SEEDS` and `CSNAP_SEED_FIRST` choose the worlds, and `CSNAP_TRACE=1` prints them.
 
+use csnap_store::canary::{FLAW, Flaw};
 use csnap_store::core::Canary;
 use csnap_tests::campaign;
-use csnap_tests::plan::{Fault, Plan, StoreFault};
+use csnap_tests::plan::StoreFault::{
+    Isolate, LoseDisk, LoseHost, Members, Move, Pause, PowerLoss, Restore, Rot, Scrub,
+};
+use csnap_tests::plan::{Plan, StoreFault};
 
 fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
@@ -32,7 +36,11 @@ fn break_no_law(count: u64, shape: fn(Plan) -> Plan, states: &[&str]) {
 
 #[test]
 fn whole_clusters_break_no_law() {
-    break_no_law(16, Plan::replicated, &["a store lost the lead", "a replica was resynced from the index"]);
+    break_no_law(
+        16,
+        Plan::replicated,
+        &["a store lost the lead", "a replica was resynced from the index", "a fenced process went on"],
+    );
 }
 
 #[test]
@@ -40,42 +48,102 @@ fn histories_are_linearizable_and_replicas_end_alike() {
     break_no_law(60, Plan::of_stores, csnap_tests::tally::STATES_OF_STORES);
 }
 
-/// Expects a world to see a law broken, and the same world without the canary to see none.
-fn is_caught(canary: Canary, faults: &[StoreFault]) {
-    let shape =
-        |plan: Plan| Plan { faults: faults.iter().copied().map(Fault::Store).collect(), ..plan.of_stores() };
-    let report = campaign::run(1..400, 1, |plan| {
-        let mut plan = shape(plan);
-        plan.canaries.store = Some(canary);
-        plan
-    });
-    let first = report.failures.first().unwrap_or_else(|| panic!("{canary:?} was not caught"));
-    println!("{canary:?}: caught by seed {}: {}", first.seed, first.what);
+/// Expects the world of `seed` to see a law broken with the canary, and none without it. If that seed no longer catches the canary,
+/// searches for another, and prints it.
+fn is_caught(seed: u64, faults: &[StoreFault], arm: impl Fn(&mut Plan) + Sync) {
+    let shape = |plan: Plan| {
+        FLAW.set(None);
+        plan.of_stores_with(faults)
+    };
+    let catch = |seeds| {
+        let report = campaign::run(seeds, 1, |plan| {
+            let mut plan = shape(plan);
+            arm(&mut plan);
+            plan
+        });
+        report.failures.into_iter().next()
+    };
+    let first = catch(seed..seed + 1).or_else(|| catch(1..1000)).expect("the canary is caught");
+    println!("caught by seed {}: {}", first.seed, first.what);
     let without = campaign::run(first.seed..first.seed + 1, 1, shape);
     assert!(without.failures.is_empty(), "a false alarm: {:?}", without.failures);
 }
 
+fn breaking(canary: Canary) -> impl Fn(&mut Plan) + Sync {
+    move |plan| plan.canaries.store = Some(canary)
+}
+
+/// A world runs on the thread that shapes its plan.
+fn flawed(flaw: Flaw) -> impl Fn(&mut Plan) + Sync {
+    move |_| FLAW.set(Some(flaw))
+}
+
 #[test]
 fn canary_answer_before_the_quorum() {
-    is_caught(Canary::AnswerBeforeQuorum, &[StoreFault::Isolate]);
+    is_caught(1, &[Isolate], breaking(Canary::AnswerBeforeQuorum));
 }
 
 #[test]
 fn canary_read_from_a_deposed_leader() {
-    is_caught(Canary::ReadWhenDeposed, &[StoreFault::Isolate]);
+    is_caught(1, &[Isolate], breaking(Canary::ReadWhenDeposed));
 }
 
 #[test]
 fn canary_read_without_the_overlay() {
-    is_caught(Canary::SkipOverlay, &[StoreFault::Move]);
+    is_caught(1, &[Move], breaking(Canary::SkipOverlay));
 }
 
 #[test]
 fn canary_free_journal_space_before_the_main_store_is_synced() {
-    is_caught(Canary::FreeBeforeSync, &[StoreFault::PowerLoss]);
+    is_caught(1, &[PowerLoss], breaking(Canary::FreeBeforeSync));
 }
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
-    is_caught(Canary::VoteWhenIncomplete, &[StoreFault::Isolate, StoreFault::LoseDisk]);
+    is_caught(1, &[Isolate, LoseDisk], breaking(Canary::VoteWhenIncomplete));
+}
+
+#[test]
+fn canary_store_a_stale_commit_index() {
+    is_caught(1, &[Members, Isolate], flawed(Flaw::StaleCommit));
+}
+
+#[test]
+fn canary_take_zeroed_checksums_for_holes() {
+    is_caught(1, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
+}
+
+#[test]
+fn canary_ask_only_the_file_system_for_holes() {
+    is_caught(1, &[Rot, Scrub], flawed(Flaw::TrustHoles));
+}
+
+#[test]
+fn canary_take_a_short_journal_for_a_torn_one() {
+    is_caught(1, &[Rot, Scrub, Isolate], flawed(Flaw::TrustShortJournal));
+}
+
+#[test]
+fn canary_trust_a_restored_replica() {
+    is_caught(1, &[Restore, Isolate], flawed(Flaw::TrustRestored));
+}
+
+#[test]
+fn canary_resync_waits_for_its_lost_source() {
+    is_caught(1, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
+}
+
+#[test]
+fn canary_leave_a_pool_that_lacks_answered_writes() {
+    is_caught(1, &[Move], flawed(Flaw::ShowUndecided));
+}
+
+#[test]
+fn canary_trust_a_block_in_a_replay() {
+    is_caught(1, &[Rot, Scrub], flawed(Flaw::TrustReplayedBlock));
+}
+
+#[test]
+fn canary_trust_an_older_copy_of_a_file() {
+    is_caught(1, &[Rot, Scrub], flawed(Flaw::TrustOlderFile));
 }

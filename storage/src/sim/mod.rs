@@ -324,6 +324,15 @@ impl SimDisk {
         Ok(())
     }
 
+    /// Makes a file's content durable, without an operation.
+    pub fn sync_now(&self, path: &str) {
+        let state = &mut self.0.borrow_mut().state;
+        if let Ok(inode) = state.lookup_file(path) {
+            let seq = state.next_seq();
+            state.file_mut(inode).sync(seq);
+        }
+    }
+
     /// What a failed sync left in the cache is read no more: whoever had it fail asked the kernel for that.
     pub fn forget_unwritten(&self, path: &str) {
         let mut world = self.0.borrow_mut();

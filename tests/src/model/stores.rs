@@ -9,6 +9,8 @@ use std::rc::Rc;
 use csnap_storage::replicated::protocol::{Change, FileId};
 use csnap_storage::sim::{AGREED_FILES, SimDisk, SimFile, SimNode, executor};
 use csnap_storage::{Access, Storage};
+use csnap_store::ReplicaId;
+use csnap_store::disk::journal::Hard;
 use csnap_store::message::Entry;
 use csnap_store::state::{Command, GroupChange, PRIVATE};
 
@@ -27,6 +29,14 @@ pub fn seat_at(address: SocketAddr) -> usize {
     address.port().into()
 }
 
+/// A snapshot of a store's disk.
+pub(crate) struct Backup {
+    pub(crate) disk: SimDisk,
+    pub(crate) id: ReplicaId,
+    /// How far the replica had come.
+    pub(crate) mark: (u64, u64),
+}
+
 /// See the module.
 #[derive(Default)]
 pub struct Stores {
@@ -41,6 +51,24 @@ pub struct Stores {
     pub changed_at: u64,
     /// A disk was lost, and the group has not let a new one vote since.
     pub is_replacing: bool,
+    /// The entries that have changed the members.
+    group_changes: BTreeSet<u64>,
+    /// The path with which each file was created, and the last entry that changed each path.
+    paths: BTreeMap<FileId, String>,
+    changed_by: BTreeMap<String, u64>,
+    /// The entry of each seat's last checkpoint.
+    pub(crate) synced: BTreeMap<usize, u64>,
+    /// The seats that are damaged or lost, each with its replica's id at that time.
+    pub(crate) damaged: BTreeMap<usize, ReplicaId>,
+    /// The seats whose scrub began after their last damage.
+    pub(crate) scrubbing: BTreeSet<usize>,
+    /// The seats whose stores are not started again.
+    pub(crate) lost: BTreeSet<usize>,
+    /// More than a minority was damaged.
+    pub(crate) is_overwhelmed: bool,
+    pub(crate) backups: BTreeMap<usize, Backup>,
+    /// Processes that the stores refuse, and that run on.
+    pub(crate) fenced: BTreeSet<crate::sim::ProcId>,
 }
 
 impl Stores {
@@ -49,6 +77,37 @@ impl Stores {
     #[must_use]
     pub fn is_mirror_ahead(&self) -> bool {
         self.known_to_leader.max(FIRST - 1) < FIRST - 1 + self.agreed.len() as u64
+    }
+
+    /// Whether that is so for an entry that changes this path.
+    pub(crate) fn is_mirror_ahead_at(&self, path: &str) -> bool {
+        self.is_mirror_ahead() && self.changed_by.get(path).is_some_and(|index| *index > self.known_to_leader)
+    }
+
+    pub(crate) fn on_damage(&mut self, seat: usize, id: ReplicaId) {
+        self.damaged.insert(seat, id);
+        self.scrubbing.remove(&seat);
+    }
+
+    /// Whether a seat's checkpoint has the last change of the members.
+    pub(crate) fn has_stored_members(&self, seat: usize) -> bool {
+        self.synced.get(&seat).copied().unwrap_or(0) >= self.group_changes.last().copied().unwrap_or(1)
+    }
+
+    /// Checks a record on its way into a journal. After a restart, a replica may be only one change of the members behind its own
+    /// journal. Otherwise two majorities need not overlap.
+    pub(crate) fn check_record(&self, hard: Hard, entries: &[Entry]) -> Result<(), String> {
+        let Some(last) = entries.iter().rfind(|entry| entry.changes_group) else { return Ok(()) };
+        let is_agreed = self.agreed.get(usize::try_from(last.index - FIRST).expect("worlds are short"));
+        match self.group_changes.range(hard.commit + 1..).next() {
+            Some(before) if *before < last.index && is_agreed.is_some_and(|(term, _)| *term == last.term) => {
+                Err(format!(
+                    "a journal gets the change of members at {}, and does not say that the one at {before} is agreed",
+                    last.index
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Answers the blocking reads of this thread's drivers from the mirror.
@@ -90,13 +149,14 @@ impl Stores {
             Some(Command::Group(change)) => {
                 self.is_replacing &= !matches!(change, GroupChange::Promote { .. });
                 self.changed_at = now;
+                self.group_changes.insert(entry.index);
                 Ok(false)
             }
             _ => Ok(false),
         }
     }
 
-    async fn mirror(&self, disk: &SimDisk, index: u64, change: Change) -> csnap_storage::Result<()> {
+    async fn mirror(&mut self, disk: &SimDisk, index: u64, change: Change) -> csnap_storage::Result<()> {
         let storage = disk.storage(SimNode(0));
         let (file, paths) = match &change {
             Change::Create { path }
@@ -112,6 +172,12 @@ impl Stores {
             | Change::Extend { file, .. } => (*file, Vec::new()),
             _ => (index, Vec::new()),
         };
+        if let Change::Create { path } = &change {
+            self.paths.insert(index, path.clone());
+        }
+        for path in paths.iter().chain(self.paths.get(&file)) {
+            self.changed_by.insert(path.clone(), index);
+        }
         let open = || self.files.borrow()[&file].clone();
         match change {
             Change::Create { path } => {

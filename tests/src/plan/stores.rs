@@ -19,13 +19,23 @@ pub enum StoreFault {
     IoFails,
     Full,
     LoseDisk,
-    /// A block of the first store's main store changes behind its back.
+    /// One of its files is damaged, lost, or replaced by an older copy.
     Rot,
     Move,
+    /// The same damage, also to a majority. The pool may stop.
+    RotAnywhere,
+    /// Its directory is put back from an older copy.
+    Restore,
+    /// It stays down until the others have served without it.
+    LoseHost,
+    /// The next step of a replacement.
+    Members,
+    Scrub,
 }
 
 impl StoreFault {
-    const ALL: [Self; 10] = [
+    /// Those with many forms or steps are drawn more often.
+    const ALL: [Self; 16] = [
         Self::Kill,
         Self::Stop,
         Self::Pause,
@@ -36,9 +46,15 @@ impl StoreFault {
         Self::LoseDisk,
         Self::Rot,
         Self::Move,
+        Self::Rot,
+        Self::Rot,
+        Self::Restore,
+        Self::LoseHost,
+        Self::Members,
+        Self::Members,
     ];
 
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Kill => "store killed",
             Self::Stop => "store restarted",
@@ -48,7 +64,12 @@ impl StoreFault {
             Self::IoFails => "store's read, write or sync failed",
             Self::Full => "store's disk full",
             Self::LoseDisk => "store's disk lost",
-            Self::Rot => "store's block damaged",
+            Self::Rot => "store's file damaged",
+            Self::RotAnywhere => "store's file damaged, perhaps of a majority",
+            Self::Restore => "store restored from an older copy",
+            Self::LoseHost => "store lost for long",
+            Self::Members => "stores' members changed",
+            Self::Scrub => "store scrubbed",
             Self::Move => "stores' leadership moved",
         }
     }
@@ -69,6 +90,12 @@ pub struct Stores {
 }
 
 impl Stores {
+    /// The seats that found the group. They are an odd number; a further seat is a spare.
+    #[must_use]
+    pub fn founders(&self) -> usize {
+        self.hosts.len().saturating_sub(1) | 1
+    }
+
     pub(super) fn none() -> Self {
         Self {
             hosts: Vec::new(),
@@ -81,6 +108,11 @@ impl Stores {
 }
 
 impl Plan {
+    /// Whether the pool has a write for good once it answers it, as the stores and RADOS do.
+    pub(crate) fn are_writes_durable(&self) -> bool {
+        !self.stores.hosts.is_empty() || self.capabilities.fence
+    }
+
     /// The same cluster on a replicated pool.
     #[must_use]
     pub fn replicated(self) -> Self {
@@ -95,12 +127,22 @@ impl Plan {
         (plan.work.create_every, plan.work.operate_every) =
             (plan.work.create_every / 3, plan.work.operate_every / 2);
         plan.work.rollback_every /= 3;
-        plan.with_stores(rng)
+        let faults = draw_faults(rng);
+        plan.with_stores(rng, &faults)
     }
 
     /// A world of stores, and of clients whose histories are checked.
     #[must_use]
     pub fn of_stores(self) -> Self {
+        let rng = &mut Rng::new(self.seed ^ 0x6661_756c);
+        let mut faults = draw_faults(rng);
+        faults.extend(rng.chance(0.1).then_some(StoreFault::RotAnywhere));
+        self.of_stores_with(&faults)
+    }
+
+    /// The same with these faults of stores.
+    #[must_use]
+    pub fn of_stores_with(self, faults: &[StoreFault]) -> Self {
         let (rng, weather) = (&mut Rng::new(self.seed ^ 0x6669_6c65), self.weather.clone());
         let mut plan = Self {
             nodes: 0,
@@ -121,38 +163,34 @@ impl Plan {
         ];
         plan.faults = (0..rng.below(3)).map(|_| general[rng.index(general.len())]).collect();
         plan.fault_every = 300_000 + rng.below(1_500_000);
-        let mut plan = plan.with_stores(rng);
+        let mut plan = plan.with_stores(rng, faults);
         plan.stores.clients = (0..plan.hosts).map(HostId).collect();
         plan
     }
 
-    fn with_stores(mut self, rng: &mut Rng) -> Self {
+    fn with_stores(mut self, rng: &mut Rng, faults: &[StoreFault]) -> Self {
         let count = [3, 3, 3, 3, 3, 5, 5, 1][rng.index(8)];
         let first = if rng.chance(0.7) { 0 } else { self.hosts };
+        let seats = count + usize::from(faults.contains(&StoreFault::Members));
         self.stores = Stores {
-            hosts: (first..first + count).map(HostId).collect(),
+            hosts: (first..first + seats).map(HostId).collect(),
             sizes: Sizes { segment_bytes: (32 << 10) << rng.below(4), segments: 8 << rng.below(3) },
-            quorum: if rng.chance(0.1) { count } else { 1 },
+            quorum: if rng.chance(0.2) { seats } else { 1 },
             slow_apply: [0, 0, 2_000, 20_000][rng.index(4)],
             clients: Vec::new(),
         };
-        self.hosts = self.hosts.max(first + count);
+        self.hosts = self.hosts.max(first + seats);
         (self.capabilities, self.caching) = (Capabilities::ALL, Caching::Coherent);
-        let needs_others = [StoreFault::LoseDisk, StoreFault::Rot];
-        let drawn: Vec<_> =
-            (0..2 + rng.below(3)).map(|_| StoreFault::ALL[rng.index(StoreFault::ALL.len())]).collect();
-        self.faults.extend(
-            drawn.into_iter().filter(|fault| count > 1 || !needs_others.contains(fault)).map(Fault::Store),
-        );
-        // A replay cannot tell damage from a torn write in a block that it changes in part.
-        if self.faults.contains(&Fault::Store(StoreFault::Rot)) {
-            let crashes = [StoreFault::Kill, StoreFault::PowerLoss, StoreFault::IoFails, StoreFault::Full]
-                .map(Fault::Store);
-            self.faults.retain(|fault| {
-                !crashes.contains(fault) && ![Fault::PowerLoss, Fault::HostCrash].contains(fault)
-            });
-        }
-        self.faults.push(Fault::Store(StoreFault::Isolate));
+        self.faults.extend(faults.iter().copied().map(Fault::Store));
         self
     }
+}
+
+fn draw_faults(rng: &mut Rng) -> Vec<StoreFault> {
+    let mut faults: Vec<_> =
+        (0..2 + rng.below(4)).map(|_| StoreFault::ALL[rng.index(StoreFault::ALL.len())]).collect();
+    // A scrub lets the damage move on to another replica.
+    faults.extend(faults.contains(&StoreFault::Rot).then_some(StoreFault::Scrub));
+    faults.push(StoreFault::Isolate);
+    faults
 }

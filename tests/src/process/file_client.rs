@@ -2,6 +2,7 @@
 //! with nodes it only creates the pool.
 
 use csnap_server::term::create_pool;
+use csnap_storage::sim::SimDisk;
 use csnap_storage::{Access, Result, Storage, StorageError};
 
 use super::pool_link::SimPool;
@@ -47,23 +48,34 @@ fn flag<T>(result: Result<T>) -> Result<u64> {
     }
 }
 
-async fn perform(storage: &SimPool, object: u64, call: FileCall) -> Result<u64> {
+/// Nobody writes `u64::MAX`, so the judge finds a torn read.
+fn value_of(slot: &[u8]) -> u64 {
+    let words = slot.as_chunks().0;
+    let is_whole = words.windows(2).all(|pair| pair[0] == pair[1]);
+    if is_whole { words.first().map_or(0, |word| u64::from_le_bytes(*word)) } else { u64::MAX }
+}
+
+/// Adds to the history a read of each register from a stopped replica's directory, if that is a pool or `must_be_pool`.
+pub(crate) fn record_reads_of(sim: &mut Sim, disk: &SimDisk, must_be_pool: bool) {
+    for object in 0..OBJECTS {
+        let slot = disk.peek_at(FILE, 8 * SLOT_WORDS as u64 * object, 8 * SLOT_WORDS);
+        if slot.is_some() || must_be_pool {
+            let number = sim.history.call_file(object, FileCall::Read);
+            sim.history.answer_file(number, value_of(&slot.unwrap_or_default()));
+        }
+    }
+}
+
+/// With `skips_holes`, a read first asks where the data is, as a backup does.
+async fn perform(storage: &SimPool, object: u64, call: FileCall, skips_holes: bool) -> Result<u64> {
     let (file, offset, name) =
         (open(storage, FILE).await?, 8 * SLOT_WORDS as u64 * object, format!("name{object}"));
     match call {
         FileCall::Write(value) => {
             storage.write(&file, offset, value.to_le_bytes().repeat(SLOT_WORDS).into()).await.map(|()| 1)
         }
-        FileCall::Read => {
-            let data = storage.read(&file, offset, 8 * SLOT_WORDS).await?;
-            let words = data.as_chunks().0;
-            // Nobody writes this, so the judge finds a torn read.
-            Ok(if words.windows(2).all(|pair| pair[0] == pair[1]) {
-                words.first().map_or(0, |word| u64::from_le_bytes(*word))
-            } else {
-                u64::MAX
-            })
-        }
+        FileCall::Read if skips_holes && storage.next_data(&file, offset).await? != Some(offset) => Ok(0),
+        FileCall::Read => Ok(value_of(&storage.read(&file, offset, 8 * SLOT_WORDS).await?)),
         FileCall::Create => flag(storage.create(&name).await),
         FileCall::Link => flag(storage.link(FILE, &name).await),
         FileCall::Unlink => flag(storage.unlink(&name).await),
@@ -116,9 +128,9 @@ impl FileClient {
                     FileCall::Look,
                 ];
                 let (object, call) = (sim.rng.below(OBJECTS), calls[sim.rng.index(calls.len())]);
-                let number = sim.history.call_file(object, call);
+                let (number, skips_holes) = (sim.history.call_file(object, call), sim.rng.chance(0.3));
                 self.tasks.spawn(async move {
-                    perform(&storage, object, call).await.map(|answer| (Some(number), answer))
+                    perform(&storage, object, call, skips_holes).await.map(|answer| (Some(number), answer))
                 });
             }
             Event::Task(task) => match self.tasks.poll(task) {
@@ -134,6 +146,12 @@ impl FileClient {
                 }
                 // What is unanswered in the history may or may not have happened.
                 Some(Err(StorageError::NoSpace { .. })) if !sim.stores.failing.is_empty() => {
+                    sim.tell(30_000, self.id, Event::Timer(NEXT))
+                }
+                Some(Err(error))
+                    if sim.stores.is_overwhelmed
+                        && error.to_string().contains("damaged on every replica") =>
+                {
                     sim.tell(30_000, self.id, Event::Timer(NEXT))
                 }
                 Some(Err(error)) => sim.violation(format!("a call to the stores failed: {error}")),

@@ -1,21 +1,33 @@
 //! A store: the real core and disk procedures, on a simulated disk and network.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::Rc;
 
 use csnap_proto::Time;
+use csnap_storage::BLOCK_BYTES;
+use csnap_storage::replicated::protocol::FileId;
 use csnap_storage::sim::{SimNode, SimStorage};
 use csnap_store::core::{Canary, Input, Output, Settings, Store, TICK};
-use csnap_store::disk::{Disk, DiskError, Done, Recovered};
+use csnap_store::disk::{Disk, DiskError, Done, Job, Recovered};
+use csnap_store::message::{Condition, Order, Response};
 
 use super::pool_link::{decode, payload_of};
 use crate::model::stores::{address_of, seat_at};
 use crate::net::NetConn;
-use crate::sim::{Ask, Event, HostId, ProcId, Sim, node_name};
+use crate::sim::{Ask, Event, Happening, HostId, ProcId, Sim, node_name};
 use crate::tasks::Tasks;
+use crate::world::{Deed, Script};
 
 /// The timer after which a store whose disk has failed starts anew.
 const REOPEN: u64 = 1;
+
+/// The timer for the next step of a scrub, and the connection of its operator.
+const SCRUB: u64 = 2;
+const SCRUB_CONN: u64 = u64::MAX - 1;
+
+/// Of a journal record.
+const HEADER_BYTES: usize = 36;
 
 enum Ended {
     Opened(Box<Result<(Disk<SimStorage>, Recovered), DiskError>>),
@@ -32,6 +44,9 @@ pub struct StoreProc {
     next_tick: Time,
     /// The connections that have named their session.
     greeted: BTreeSet<NetConn>,
+    /// What a scrub has yet to read, once it knows the files.
+    unscrubbed: Option<Vec<(FileId, Range<u64>)>>,
+    is_scrubbing: bool,
 }
 
 impl StoreProc {
@@ -45,6 +60,8 @@ impl StoreProc {
             running: None,
             next_tick: Time(0),
             greeted: BTreeSet::new(),
+            unscrubbed: None,
+            is_scrubbing: false,
         }
     }
 
@@ -79,6 +96,10 @@ impl StoreProc {
                 .collect(),
             Event::Closed { conn } => vec![Input::Closed { conn: conn.0 }],
             Event::Said(bytes) => vec![Input::Peer(decode(&bytes))],
+            Event::Ask(Ask::Order(Order::Files)) if self.is_scrubbing => return,
+            Event::Ask(Ask::Order(Order::Files)) | Event::Timer(SCRUB) => {
+                Vec::from_iter(self.next_of_scrub(sim).map(|order| Input::Order { conn: SCRUB_CONN, order }))
+            }
             Event::Ask(Ask::Order(order)) => vec![Input::Order { conn: u64::MAX, order }],
             Event::Ask(Ask::Stop) => vec![Input::Stop],
             Event::Timer(REOPEN) => return sim.exit(self.id, "its disk has failed"),
@@ -89,6 +110,42 @@ impl StoreProc {
         for output in store.settle() {
             self.carry_out(sim, output);
         }
+        sim.stores.synced.extend(self.core().map(|store| (self.seat, store.synced_index())));
+    }
+
+    /// A replica is sound again after a whole scrub that began after its last damage.
+    fn next_of_scrub(&mut self, sim: &mut Sim) -> Option<Order> {
+        self.is_scrubbing = self.running.is_some();
+        let Some(left) = &self.unscrubbed else {
+            sim.stores.scrubbing.insert(self.seat);
+            return Some(Order::Files);
+        };
+        if let Some((file, bytes)) = left.last().cloned() {
+            return Some(Order::Sums { file, bytes, at_least: 0 });
+        }
+        if sim.stores.scrubbing.remove(&self.seat) {
+            sim.stores.damaged.remove(&self.seat);
+        }
+        (self.unscrubbed, self.is_scrubbing) = (None, false);
+        None
+    }
+
+    fn on_scrubbed(&mut self, sim: &mut Sim, response: Response) {
+        let wait = match (response, &mut self.unscrubbed) {
+            (Response::Files(files), left) => {
+                let whole =
+                    |(file, _, size): (_, _, u64)| (file, 0..size.next_multiple_of(BLOCK_BYTES as u64));
+                *left = Some(files.into_iter().map(whole).collect());
+                100
+            }
+            (Response::Sums(piece, _), Some(left)) if piece.damaged.is_empty() => {
+                let (file, bytes) = left.pop().expect("it was asked for");
+                left.extend((piece.bytes.end < bytes.end).then_some((file, piece.bytes.end..bytes.end)));
+                100
+            }
+            _ => 50_000,
+        };
+        sim.tell(wait, self.id, Event::Timer(SCRUB));
     }
 
     fn open(&mut self, sim: &mut Sim) {
@@ -105,9 +162,7 @@ impl StoreProc {
     fn on_opened(&mut self, sim: &mut Sim, opened: Result<(Disk<SimStorage>, Recovered), DiskError>) {
         let (disk, recovered) = match opened {
             Ok(opened) => opened,
-            Err(error) => {
-                return self.on_failed(sim, &error.to_string(), matches!(error, DiskError::Storage(_)));
-            }
+            Err(error) => return self.on_failed(sim, &error.to_string(), false),
         };
         let replicas = sim
             .plan
@@ -115,6 +170,7 @@ impl StoreProc {
             .hosts
             .iter()
             .enumerate()
+            .filter(|(seat, _)| *seat < sim.plan.stores.founders() || *seat == self.seat)
             .map(|(seat, host)| (node_name(*host), address_of(seat)))
             .collect();
         let settings = Settings {
@@ -129,13 +185,30 @@ impl StoreProc {
             canary: sim.plan.canaries.store,
         };
         sim.net.listen(&settings.address.to_string(), self.id, self.host);
-        self.running = Some((Rc::new(disk), Store::new(settings, recovered)));
+        let store = Store::new(settings, recovered);
+        match store.condition() {
+            Condition::Complete => {}
+            Condition::Incomplete(why) if sim.stores.damaged.contains_key(&self.seat) => {
+                let is_restored = why.contains("its directory is an older copy");
+                sim.tally.reached(if is_restored {
+                    "a restored replica was recognised"
+                } else {
+                    "a replica found its files damaged"
+                });
+            }
+            condition => sim.violation(format!("store {} on a sound disk: {condition:?}", self.id.0)),
+        }
+        self.running = Some((Rc::new(disk), store));
     }
 
-    fn on_failed(&mut self, sim: &mut Sim, why: &str, is_of_storage: bool) {
-        if !is_of_storage || !sim.stores.failing.contains(&self.seat) {
+    fn on_failed(&mut self, sim: &mut Sim, why: &str, is_of_damage: bool) {
+        sim.note(|| format!("store {} of {} fails: {why}", self.id.0, node_name(self.host)));
+        // A file may be removed under a job.
+        let is_damaged = sim.stores.damaged.contains_key(&self.seat);
+        if !is_damaged && (is_of_damage || !sim.stores.failing.contains(&self.seat)) {
             sim.violation(format!("store {} on a sound disk: {why}", self.id.0));
         }
+        sim.stores.scrubbing.remove(&self.seat);
         sim.tally.reached("a store's disk failed it");
         let wait = 100_000 + sim.rng.below(2_000_000);
         sim.tell(wait, self.id, Event::Timer(REOPEN));
@@ -147,6 +220,7 @@ impl StoreProc {
             Output::Reply { conn, reply } => {
                 sim.net.send(NetConn(conn), self.id, payload_of(&reply), &mut sim.queue)
             }
+            Output::Respond { conn: SCRUB_CONN, response } => self.on_scrubbed(sim, response),
             Output::Respond { .. } => {}
             Output::Send { to, envelope } => {
                 let host = sim.plan.stores.hosts[seat_at(to)];
@@ -156,6 +230,11 @@ impl StoreProc {
                 }
             }
             Output::Start(job) => {
+                if let Job::Append { record, .. } = &job {
+                    let (hard, entries): (_, Vec<_>) = decode(&record.slice(HEADER_BYTES..));
+                    let verdict = sim.stores.check_record(hard, &entries);
+                    sim.judge(verdict);
+                }
                 let disk = Rc::clone(disk);
                 self.tasks.spawn(async move { Ended::Job(disk.perform(job).await) });
             }
@@ -166,15 +245,23 @@ impl StoreProc {
                     ("resyncing in full", "a replica got a full copy"),
                     ("is repaired", "a damaged block was repaired"),
                     ("no longer leads", "a store lost the lead"),
+                    ("remove the replica", "a replica was removed"),
                 ];
+                // Faults are most telling in the middle of something.
+                if ["resyncing", "vote", "take disk", "remove the replica"]
+                    .iter()
+                    .any(|said| text.contains(said))
+                    && sim.rng.chance(0.4)
+                {
+                    let wait = sim.rng.below(5_000);
+                    sim.queue.push_in(wait, Happening::Script(Script::Stores));
+                }
                 states
                     .into_iter()
                     .filter(|(said, _)| text.contains(said))
                     .for_each(|(_, state)| sim.tally.reached(state));
             }
-            Output::Failed(why) => {
-                self.on_failed(sim, &why, !why.contains("remove everything in the directory"))
-            }
+            Output::Failed(why) => self.on_failed(sim, &why, *store.condition() != Condition::Complete),
             Output::Stopped => sim.exit(self.id, "it was asked to stop"),
             Output::Agreed { entry, is_effective } => {
                 if store.leads() {
@@ -182,13 +269,18 @@ impl StoreProc {
                 }
                 let (now, mirror) = (sim.now(), sim.disks[crate::sim::POOL].clone());
                 let verdict = sim.stores.on_agreed(&mirror, entry, is_effective, now);
-                // A fenced process is of no more use, so somebody restarts it.
+                // A fenced process runs on, until somebody restarts it.
                 if sim.judge(verdict) == Some(true) {
                     let fenced =
                         sim.links.iter().filter(|(_, link)| store.state().is_fenced(link.session_id()));
                     for proc in fenced.map(|(proc, _)| *proc).collect::<Vec<_>>() {
-                        sim.tally.reached("a running process was fenced");
-                        sim.kill(proc);
+                        if sim.stores.fenced.insert(proc) {
+                            sim.tally.reached("a running process was fenced");
+                            let wait = sim.rng.below(10_000_000);
+                            sim.queue
+                                .push_in(wait, Happening::Script(Script::Strike { deed: Deed::Kill, proc }));
+                            sim.orders.push(crate::sim::Order::Fenced(proc));
+                        }
                     }
                 }
             }

@@ -72,6 +72,13 @@ impl World {
         if self.sim.disks[disk].late_writes_refused() > refused {
             self.sim.tally.reached("a fence kept a late write out");
         }
+        if disk == POOL
+            && self.sim.plan.are_writes_durable()
+            && path.starts_with("head/")
+            && kind != OperationKind::Read
+        {
+            self.sim.disks[POOL].sync_now(path);
+        }
         if disk == POOL && kind == OperationKind::TryLock {
             self.restart_the_fenced();
         }
@@ -103,6 +110,7 @@ impl World {
             Script::Guest(guest) => self.on_guest(guest),
             Script::Operators => self.on_operators(),
             Script::Fault => self.on_fault(),
+            Script::Stores => self.strike_stores_again(),
             Script::Undo(undo) => self.undo(undo),
             Script::Strike { deed: Deed::PowerLoss, .. } => {
                 // This is the moment that was waited for: it does not lie in wait again.

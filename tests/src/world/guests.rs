@@ -174,7 +174,7 @@ impl World {
             Hold::Nothing => self.attach_guest(index),
             // The exporter is gone, and the attachment with it.
             Hold::Attachment { exporter, .. } | Hold::Leaving { exporter, .. }
-                if !self.sim.is_alive(exporter) =>
+                if !self.sim.is_alive(exporter) || self.is_given_up(index, exporter) =>
             {
                 self.let_go(index, LOOK_AGAIN)
             }

@@ -22,6 +22,13 @@ impl World {
                 self.sim.tell(wait, id, Event::Start);
             }
             Order::Kill(proc) => self.kill(proc, false),
+            Order::Fenced(proc) => {
+                if let Some(Some(Process::Exporter(exporter))) =
+                    self.procs.get_mut(&proc).map(|slot| &mut slot.process)
+                {
+                    exporter.on_fenced(&mut self.sim);
+                }
+            }
             Order::Exit { proc, why } => {
                 self.sim.note(|| format!("process {} ends: {why}", proc.0));
                 self.kill(proc, false);

@@ -7,17 +7,19 @@
 //! - `guests`: virtual machines that write, flush, trim and read; `upkeep`: they resize and flatten what they have;
 //! - `operators`: people and what they ask; `rollbacks`; `sender`: copies of snapshots; `content`: what the medium holds;
 //! - `lockds`: their group, what befalls one of them, and who looks after it;
-//! - `stores`: the same for the replicas of a replicated pool;
+//! - `stores`: the same for the replicas of a replicated pool; `damage`: their files; `members`: their operator;
 //! - `mutex`: worlds of lockds and a register alone;
 //! - `scene`: worlds driven by hand; `storm`: faults; `ending`: calm, then everything is looked at, down to the medium.
 
 mod content;
+mod damage;
 mod disk;
 mod ending;
 mod events;
 mod guests;
 mod life;
 mod lockds;
+mod members;
 mod mutex;
 mod operators;
 mod rollbacks;
@@ -71,6 +73,8 @@ pub enum Script {
     Restart { host: HostId, what: Spawn },
     /// Who runs the lockds looks after them.
     Lockds,
+    /// One more fault of the stores, out of turn.
+    Stores,
 }
 
 struct Slot {

@@ -1,22 +1,18 @@
 //! The stores of a replicated pool: their start, what befalls them, and a last look at their disks.
 
-use csnap_storage::sim::{Fault as DiskFault, FaultError, OperationKind, SimDisk, SimNode, executor};
-use csnap_storage::{BLOCK_BYTES, Storage};
+use csnap_storage::Storage;
+use csnap_storage::sim::{Fault as DiskFault, FaultError, OperationKind, SimNode, executor};
 use csnap_store::core::Store;
 use csnap_store::message::{Order, Role};
-use csnap_store::state::PRIVATE;
 
 use super::{Undo, World};
 use crate::model::stores::compare;
-use crate::plan::StoreFault;
+use crate::plan::{Fault, StoreFault};
 use crate::process::Process;
 use crate::sim::{Ask, Event, POOL, ProcId, Spawn, node_name};
 
 /// For an election, a resync, and a store that waits to open its disk again, microseconds.
 const PATIENCE: u64 = 60_000_000;
-
-/// No disk is lost within this time of a change of the members, which until then may be known to that disk alone.
-const SETTLED_AFTER: u64 = 3_000_000;
 
 impl World {
     pub(super) fn start_stores(&mut self) {
@@ -45,7 +41,29 @@ impl World {
         self.settle();
         self.begin_storm();
         self.run_until(self.sim.now() + self.sim.plan.storm, |_| false);
+        let (stores, faults) = (&self.sim.plan.stores, &self.sim.tally.faults);
+        let changes_voters = [
+            StoreFault::LoseDisk,
+            StoreFault::Rot,
+            StoreFault::RotAnywhere,
+            StoreFault::Restore,
+            StoreFault::Members,
+        ];
+        if stores.quorum >= stores.hosts.len()
+            && !changes_voters.iter().any(|fault| faults.contains_key(fault.name()))
+            && self.sim.rng.chance(0.7)
+        {
+            self.end_with_one_survivor();
+            if self.is_over {
+                return;
+            }
+        }
         self.calm_down();
+        if self.sim.stores.is_overwhelmed {
+            self.run_until(self.sim.now() + 5_000_000, |_| false);
+            self.is_over = true;
+            return self.check_history();
+        }
         let before = self.file_clients();
         let goes_on =
             |world: &Self| world.file_clients().iter().zip(&before).all(|(now, before)| now > before);
@@ -61,17 +79,17 @@ impl World {
         self.procs.values().filter_map(|slot| answered(slot.process.as_ref()?)).collect()
     }
 
-    fn store(&self, seat: usize) -> Option<(ProcId, &Store)> {
+    pub(super) fn store(&self, seat: usize) -> Option<(ProcId, &Store)> {
         let proc = self.sim.find(self.sim.plan.stores.hosts[seat], "store")?;
         let Process::Store(store) = self.process(proc)? else { return None };
         Some((proc, store.core()?))
     }
 
-    fn store_seats(&self) -> std::ops::Range<usize> {
+    pub(super) fn store_seats(&self) -> std::ops::Range<usize> {
         0..self.sim.plan.stores.hosts.len()
     }
 
-    fn leading_seat(&self) -> Option<usize> {
+    pub(super) fn leading_seat(&self) -> Option<usize> {
         self.store_seats()
             .filter_map(|seat| {
                 Some((self.store(seat).filter(|(_, store)| store.leads())?.1.state().term, seat))
@@ -91,10 +109,32 @@ impl World {
                     .all(|member| matches!(member.role, Role::Leader | Role::Follower))
         };
         self.leading_seat().is_some()
-            && self.store_seats().all(|seat| self.store(seat).is_some_and(|(_, store)| is_well(store)))
+            && self
+                .member_seats()
+                .into_iter()
+                .all(|seat| self.store(seat).is_some_and(|(_, store)| is_well(store)))
     }
 
-    fn ask_store(&mut self, seat: usize, ask: Ask) -> bool {
+    fn member_seats(&self) -> Vec<usize> {
+        self.store_seats().filter(|seat| self.is_member(*seat)).collect()
+    }
+
+    pub(super) fn strike_stores_again(&mut self) {
+        let of_stores: Vec<_> =
+            self.sim.plan.faults.iter().copied().filter(|fault| matches!(fault, Fault::Store(_))).collect();
+        if !self.calm && !of_stores.is_empty() {
+            let fault = of_stores[self.sim.rng.index(of_stores.len())];
+            self.strike(fault);
+        }
+    }
+
+    /// The guest of a fenced exporter goes on for a while, and is then started elsewhere.
+    pub(super) fn is_given_up(&self, guest: usize, exporter: ProcId) -> bool {
+        self.sim.stores.fenced.contains(&exporter)
+            && (self.sim.now() / 100_000 + guest as u64).is_multiple_of(16)
+    }
+
+    pub(super) fn ask_store(&mut self, seat: usize, ask: Ask) -> bool {
         self.store(seat).map(|(proc, _)| proc).is_some_and(|proc| {
             self.tell(proc, Event::Ask(ask));
             true
@@ -109,6 +149,10 @@ impl World {
             self.sim.store_disk(seat),
             100_000 + self.sim.rng.below(4_000_000),
         );
+        let may_restore = [StoreFault::Rot, StoreFault::RotAnywhere, StoreFault::Restore];
+        if may_restore.iter().any(|fault| self.sim.plan.faults.contains(&Fault::Store(*fault))) {
+            self.back_up_store(any);
+        }
         match (fault, self.sim.find(host, "store")) {
             (StoreFault::Kill, Some(proc)) => self.kill(proc, false),
             (StoreFault::Pause, Some(proc)) => self.pause_for(proc, 4_000_000),
@@ -147,49 +191,24 @@ impl World {
                 self.sim.disks[disk].set_capacity(Some(0));
                 self.undo_later(lasts, Undo::StoreDisks);
             }
-            (StoreFault::LoseDisk, _) => return self.lose_store_disk(seat, lasts / 4),
-            (StoreFault::Rot, _) => return self.rot(),
+            (StoreFault::LoseDisk, _) => return self.lose_store_disk(seat),
+            (StoreFault::Rot, _) => return self.damage_store(seat, false),
+            (StoreFault::RotAnywhere, _) => return self.damage_store(seat, true),
+            (StoreFault::Restore, _) => return self.store_seats().any(|seat| self.restore_store(seat)),
+            (StoreFault::LoseHost, Some(proc))
+                if self.sim.plan.stores.quorum == 1 && self.begin_damage(seat, false) =>
+            {
+                self.sim.stores.lost.insert(seat);
+                self.kill(proc, true);
+            }
+            (StoreFault::LoseHost, _) => return false,
+            (StoreFault::Members, _) => return self.change_members(),
+            (StoreFault::Scrub, _) => {
+                let damaged = self.sim.stores.damaged.keys().next().copied();
+                return self.ask_store(damaged.unwrap_or(seat), Ask::Order(Order::Files));
+            }
         }
         true
-    }
-
-    fn lose_store_disk(&mut self, seat: usize, lasts: u64) -> bool {
-        let has_all_votes = |seat| {
-            self.store(seat)
-                .is_some_and(|(_, store)| store.state().members.voters().count() == self.store_seats().len())
-        };
-        let is_settled = self.sim.now() > self.sim.stores.changed_at + SETTLED_AFTER
-            && self.store_seats().all(has_all_votes);
-        let Some((proc, _)) = self
-            .store(seat)
-            .filter(|_| is_settled && !self.sim.stores.is_replacing && self.store_seats().len() > 1)
-        else {
-            return false;
-        };
-        self.kill(proc, true);
-        let (disk, at) = (SimDisk::new(self.sim.rng.next_u64()), self.sim.store_disk(seat));
-        disk.set_stepped(true);
-        disk.set_buffered();
-        (self.seen[at], self.sim.disks[at], self.sim.stores.is_replacing) = (0, disk, true);
-        self.undo_later(lasts, Undo::Light(self.sim.plan.stores.hosts[seat]));
-        true
-    }
-
-    fn rot(&mut self) -> bool {
-        let Some(files) = self
-            .store(0)
-            .map(|(_, store)| store.state().names.sizes().collect::<Vec<_>>())
-            .filter(|files| !files.is_empty())
-        else {
-            return false;
-        };
-        let (file, size) = files[self.sim.rng.index(files.len())];
-        let (path, at, disk) = (
-            format!("{PRIVATE}/files/{file}"),
-            self.sim.rng.below(size.clamp(1, 1 << 20)),
-            &self.sim.disks[self.sim.store_disk(0)],
-        );
-        disk.peek_at(&path, at, 1).and_then(|byte| disk.poke(&path, at, &[!*byte.first()?]).ok()).is_some()
     }
 
     /// Leaves every store room for urgent writes only.
@@ -214,7 +233,7 @@ impl World {
 
     /// Without clients the replicas come to rest, and scrub. Stopped, and after a power loss, each is the pool.
     pub(super) fn check_replicas(&mut self) {
-        if self.sim.plan.stores.hosts.is_empty() || self.sim.violation.is_some() {
+        if self.sim.plan.stores.hosts.is_empty() || self.sim.violation.is_some() || self.is_over {
             return;
         }
         let others: Vec<_> = self
@@ -225,24 +244,27 @@ impl World {
             .collect();
         others.into_iter().for_each(|proc| self.kill(proc, true));
         self.is_over = true;
+        for seat in std::mem::take(&mut self.sim.stores.lost) {
+            self.start_again(self.sim.plan.stores.hosts[seat], Spawn::Store);
+        }
+        self.settle();
         self.run_until(self.sim.now() + 300_000, |_| false);
-        let index = |world: &Self, seat| world.store(seat).map(|(_, store)| store.state().index);
+        let index = |world: &Self, seat: &usize| world.store(*seat).map(|(_, store)| store.state().index);
         let are_alike = |world: &Self| {
-            world.store_seats().all(|seat| index(world, seat) == index(world, 0)) && world.stores_are_well()
+            let seats = world.member_seats();
+            seats.iter().all(|seat| index(world, seat) == index(world, &seats[0])) && world.stores_are_well()
         };
-        if !self.expect_within(PATIENCE, "the replicas are alike", are_alike) {
+        if !self.scrub() || !self.expect_within(PATIENCE, "the replicas are alike", are_alike) {
             return;
         }
-        if self.sim.tally.faults.contains_key(crate::plan::Fault::Store(StoreFault::Rot).name()) {
-            self.scrub();
-        }
+        let seats = self.member_seats();
         self.is_stopping = true;
-        self.store_seats().for_each(|seat| _ = self.ask_store(seat, Ask::Stop));
+        seats.iter().for_each(|seat| _ = self.ask_store(*seat, Ask::Stop));
         self.settle();
         self.expect_within(PATIENCE, "the stores stop", |world| {
-            world.store_seats().all(|seat| world.store(seat).is_none())
+            seats.iter().all(|seat| world.store(*seat).is_none())
         });
-        for seat in self.store_seats() {
+        for seat in seats {
             let replica = self.sim.disks[self.sim.store_disk(seat)].fork();
             replica.power_loss(self.sim.rng.next_u64());
             let verdict = compare(&self.sim.disks[POOL], &replica, "");
@@ -250,17 +272,23 @@ impl World {
         }
     }
 
-    /// Only the first mebibyte of a file rots.
-    fn scrub(&mut self) {
-        for seat in self.store_seats() {
-            let files: Vec<_> =
-                self.store(seat).iter().flat_map(|(_, store)| store.state().names.sizes()).collect();
-            for (file, size) in files {
-                let bytes = 0..size.min(1 << 20).next_multiple_of(BLOCK_BYTES as u64);
-                self.ask_store(seat, Ask::Order(Order::Sums { file, bytes, at_least: 0 }));
-            }
+    /// Scrubs the damaged replicas until they are sound. That takes in those that were copied from them meanwhile.
+    fn scrub(&mut self) -> bool {
+        let until = self.sim.now() + PATIENCE;
+        let all = self.store_seats().filter(|_| self.sim.tally.faults.contains_key(StoreFault::Rot.name()));
+        for seat in Vec::from_iter(all) {
+            self.sim.stores.on_damage(seat, 0);
         }
-        self.settle();
-        self.run_until(self.sim.now() + 3_000_000, |_| false);
+        let damaged = |world: &Self| {
+            Vec::from_iter(
+                world.member_seats().into_iter().filter(|seat| world.sim.stores.damaged.contains_key(seat)),
+            )
+        };
+        while self.sim.now() < until && self.sim.violation.is_none() && !damaged(self).is_empty() {
+            damaged(self).into_iter().for_each(|seat| _ = self.ask_store(seat, Ask::Order(Order::Files)));
+            self.settle();
+            self.run_until(self.sim.now() + 250_000, |_| false);
+        }
+        self.expect_within(0, "a scrub repairs all damage", |world| damaged(world).is_empty())
     }
 }

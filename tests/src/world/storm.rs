@@ -468,7 +468,8 @@ impl World {
     }
 
     pub(super) fn start_again(&mut self, host: HostId, what: Spawn) {
-        if self.sim.find(host, what.name()).is_none() {
+        let is_lost = self.sim.stores.lost.iter().any(|seat| self.sim.plan.stores.hosts[*seat] == host);
+        if self.sim.find(host, what.name()).is_none() && !(is_lost && matches!(what, Spawn::Store)) {
             self.sim.spawn(host, what);
         }
     }

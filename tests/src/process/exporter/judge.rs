@@ -4,7 +4,7 @@
 use csnap_client::core::{Op, RequestError, RequestKey};
 use csnap_proto::Frame;
 use csnap_proto::message::operate::RefusalKind;
-use csnap_proto::message::volume::{FromServer, ToServer};
+use csnap_proto::message::volume::{FromServer, Head, ToServer};
 
 use super::{Attachment, Running};
 use crate::model::Stamp;
@@ -26,7 +26,7 @@ impl Attachment {
     }
 
     pub(super) fn write_begins(&mut self, sim: &mut Sim, key: RequestKey) {
-        if self.is_copy {
+        if self.is_copy || self.fenced_at.is_some() {
             return;
         }
         let running = self.requests.get_mut(&key).expect("writes belong to requests");
@@ -37,7 +37,7 @@ impl Attachment {
     }
 
     pub(super) fn write_ends(&mut self, sim: &mut Sim, key: RequestKey, done: bool) {
-        if self.is_copy {
+        if self.is_copy || self.fenced_at.is_some() {
             return;
         }
         let running = self.requests.get_mut(&key).expect("writes belong to requests");
@@ -49,6 +49,9 @@ impl Attachment {
 
     pub(super) fn on_success(&mut self, sim: &mut Sim, running: &Running) {
         let now = sim.instant();
+        // The manual promises this of in-place volumes on Ceph and on replicated pools.
+        let needs_no_flush = sim.plan.are_writes_durable()
+            && self.geometry.as_ref().is_some_and(|geometry| !matches!(geometry.head, Head::Thin { .. }));
         let model = &mut sim.model;
         let volume = &mut model.volumes[self.what.volume];
         let verdict = match (running.op, self.what.snapshot) {
@@ -60,7 +63,9 @@ impl Attachment {
                 volume.flushed(running.asked);
                 Ok(())
             }
-            (Op::Write { fua: true } | Op::Trim { fua: true } | Op::WriteZeroes { fua: true, .. }, _) => {
+            (Op::Write { fua } | Op::Trim { fua } | Op::WriteZeroes { fua, .. }, _)
+                if fua || needs_no_flush =>
+            {
                 volume.written_through(running.asked, running.offset, running.len, running.stamp);
                 Ok(())
             }
@@ -101,7 +106,7 @@ impl Attachment {
             RequestError::Media(_) => {
                 sim.tally.reached("a head's sync failed and poisoned its attachment");
                 // Writes that ended between the failure and its report were never flushed either.
-                if self.is_writer() && !self.is_copy {
+                if self.is_writer() && !self.is_copy && self.fenced_at.is_none() {
                     let now = sim.instant();
                     sim.model.volumes[self.what.volume].sync_failed(now);
                 }

@@ -120,6 +120,8 @@ pub struct Attachment {
     is_copy: bool,
     /// It is one of several writers.
     is_multi: bool,
+    /// Since when the storage refuses its process. The model is told nothing more, so any later write that lands is foreign data.
+    fenced_at: Option<u64>,
     /// Works on its head that were done.
     head_works: u64,
     /// A request failed, or such a work.
@@ -339,8 +341,9 @@ impl ExporterProc {
             last_read: Vec::new(),
             is_copy,
             is_multi,
+            fenced_at: sim.stores.fenced.contains(&self.id).then_some(0),
             head_works: 0,
-            has_failed: false,
+            has_failed: sim.stores.fenced.contains(&self.id),
             conn: None,
             term: Term(0),
             unanswered: BTreeMap::new(),
@@ -482,6 +485,13 @@ impl ExporterProc {
         sim.tally.did("requests", 1);
         sim.longest_wait = sim.longest_wait.max(sim.now() - running.since);
         match result {
+            Ok(())
+                if attachment.fenced_at.is_some_and(|at| at < running.asked)
+                    && matches!(running.op, Op::Write { .. }) =>
+            {
+                sim.violation(format!("a fenced process wrote to {}", attachment.what.target));
+            }
+            _ if attachment.fenced_at.is_some() => sim.tally.reached("a fenced process went on"),
             Ok(()) => {
                 attachment.last_done = Some((running.op, running.offset, running.len));
                 if !attachment.is_copy {
@@ -506,13 +516,22 @@ impl ExporterProc {
     /// The process is dead: what its writes did is not known.
     pub fn on_killed(&mut self, sim: &mut Sim) {
         let now = sim.instant();
-        for attachment in self.attachments.values() {
+        for attachment in self.attachments.values().filter(|attachment| attachment.fenced_at.is_none()) {
             attachment.requests.values().for_each(|running| attachment.unreserve(sim, running));
             for running in attachment.requests.values().filter(|running| running.writing) {
                 let volume = &mut sim.model.volumes[attachment.what.volume];
                 volume.write_ends(now, running.offset, running.len, running.stamp, false);
             }
         }
+    }
+
+    /// For the model it is dead, but it goes on with the requests that it has and gets.
+    pub(crate) fn on_fenced(&mut self, sim: &mut Sim) {
+        self.on_killed(sim);
+        let now = sim.instant();
+        self.attachments
+            .values_mut()
+            .for_each(|attachment| (attachment.fenced_at, attachment.has_failed) = (Some(now), true));
     }
 
     /// Writes under way.

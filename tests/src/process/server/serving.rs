@@ -94,7 +94,10 @@ impl ServerProc {
                     }
                     Output::ReadGate { batch } => {
                         let relied = serving.appended.range(..=*batch).next_back().map_or(0, |(_, p)| *p);
-                        serving.looks.insert(*batch, (relied, open || sim.stores.is_mirror_ahead()));
+                        serving.looks.insert(
+                            *batch,
+                            (relied, open || sim.stores.is_mirror_ahead_at(&names::gate(serving.term))),
+                        );
                     }
                     Output::CopyOut { job, .. } => {
                         let (term, volume, moves) = (serving.term, job.volume, &job.moves);
