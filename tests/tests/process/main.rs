@@ -65,6 +65,7 @@ mod readers;
 mod released_api;
 mod replicas;
 mod replicated;
+mod replicated_damage;
 mod replicated_hosts;
 mod revocation;
 mod salvage;

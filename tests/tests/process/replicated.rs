@@ -13,7 +13,7 @@ use super::nbd::{Nbd, WRITE};
 use super::scripts::words;
 use super::writer::{Writer, ms, stamped};
 
-const MIB: usize = 1 << 20;
+pub(crate) const MIB: usize = 1 << 20;
 
 fn start_with(prepare: impl FnOnce(&Cluster)) -> Cluster {
     let mut cluster = Cluster::new(3, Vec::new());
@@ -23,12 +23,12 @@ fn start_with(prepare: impl FnOnce(&Cluster)) -> Cluster {
     cluster
 }
 
-fn start() -> Cluster {
+pub(crate) fn start() -> Cluster {
     start_with(|_| {})
 }
 
 /// Restarts the cluster with a change in every `store.toml`.
-fn configure_stores(cluster: &mut Cluster, from: &str, to: &str) {
+pub(crate) fn configure_stores(cluster: &mut Cluster, from: &str, to: &str) {
     cluster.down();
     for number in 1..=3 {
         let path = cluster.data().join(format!("store{number}/store.toml"));
@@ -39,27 +39,27 @@ fn configure_stores(cluster: &mut Cluster, from: &str, to: &str) {
     wait_until_well(cluster, 3);
 }
 
-fn csnap(cluster: &Cluster, line: &str) -> String {
+pub(crate) fn csnap(cluster: &Cluster, line: &str) -> String {
     cluster.csnap(&words(line))
 }
 
-fn stores(cluster: &Cluster) -> Value {
+pub(crate) fn stores(cluster: &Cluster) -> Value {
     serde_json::from_slice(&cluster.run(&["--json", "store", "show"]).stdout).unwrap_or_default()
 }
 
-fn health(cluster: &Cluster) -> String {
+pub(crate) fn health(cluster: &Cluster) -> String {
     String::from_utf8(cluster.run(&["health"]).stdout).expect("text")
 }
 
-fn member(cluster: &Cluster, number: usize) -> Value {
+pub(crate) fn member(cluster: &Cluster, number: usize) -> Value {
     stores(cluster)["members"][number - 1].take()
 }
 
-fn pid(member: &Value) -> u32 {
+pub(crate) fn pid(member: &Value) -> u32 {
     member["pid"].as_u64().expect("it has run") as u32
 }
 
-fn dir(member: &Value) -> PathBuf {
+pub(crate) fn dir(member: &Value) -> PathBuf {
     member["dir"].as_str().expect("it has run").into()
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn are_well(stores: &Value, count: usize) -> bool {
             == count
 }
 
-fn wait_until_well(cluster: &Cluster, count: usize) {
+pub(crate) fn wait_until_well(cluster: &Cluster, count: usize) {
     wait_until("all replicas are well", || are_well(&stores(cluster), count));
 }
 
@@ -126,19 +126,19 @@ fn stop_and_compare(mut cluster: Cluster) {
 }
 
 /// Creates a volume whose blocks all differ.
-fn filled(cluster: &Cluster, volume: &str, mib: usize) -> Nbd {
+pub(crate) fn filled(cluster: &Cluster, volume: &str, mib: usize) -> Nbd {
     csnap(cluster, &format!("volume create {volume} --size {mib}M --layout in-place"));
     let mut disk = Nbd::must_open(&cluster.socket(1), volume);
     (0..mib).for_each(|at| assert_eq!(disk.write((at * MIB) as u64, &content(at)), 0));
     disk
 }
 
-fn content(mib: usize) -> Vec<u8> {
+pub(crate) fn content(mib: usize) -> Vec<u8> {
     (0..256).flat_map(|block| stamped((mib * 256 + block) as u64, 1)).collect()
 }
 
 /// A replica's copy of the one file that has data and this length, once it has all of it.
-fn copy_of(replica: &Path, mib: usize) -> PathBuf {
+pub(crate) fn copy_of(replica: &Path, mib: usize) -> PathBuf {
     let mut found = None;
     wait_until("the replica has the file", || {
         let files = replica.join(".replica/files").read_dir().expect("a directory").flatten();
@@ -150,7 +150,11 @@ fn copy_of(replica: &Path, mib: usize) -> PathBuf {
     found.expect("just found")
 }
 
-fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
+pub(crate) fn sums_of(copy: &Path) -> PathBuf {
+    copy.parent().expect("a directory").with_file_name("sums").join(copy.file_name().expect("a name"))
+}
+
+pub(crate) fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
     std::fs::File::options()
         .write(true)
         .open(path)
@@ -277,17 +281,20 @@ fn damage_is_repaired_by_reads_and_by_the_scrub_which_also_compares() {
     );
 
     // A write that one disk has lost, with its checksum.
-    overwrite(&copies[2], 0, &[0; 4096]);
-    overwrite(
-        &copies[2].parent().unwrap().with_file_name("sums").join(copies[2].file_name().unwrap()),
-        0,
-        &[0; 4],
-    );
+    let sums = sums_of(&copies[2]);
+    let old_sums = std::fs::read(&sums).unwrap();
+    assert_eq!(disk.write(0, &[1; 4096]), 0);
+    csnap(&cluster, "store scrub");
+    overwrite(&copies[2], 0, &content(0)[..4096]);
+    overwrite(&sums, 4096, &old_sums[4096..4608]);
     copies.iter().for_each(|copy| overwrite(copy, MIB as u64, b"rot"));
     let scrub = cluster.run(&["store", "scrub"]);
     let report = String::from_utf8(scrub.stdout).unwrap();
     assert!(
-        !scrub.status.success() && report.contains("block at 0 differs between n3 and n1+n2"),
+        !scrub.status.success()
+            && ["n3 and n1+n2", "n1+n2 and n3"]
+                .iter()
+                .any(|sides| report.contains(&format!("block at 0 differs between {sides}"))),
         "{report}"
     );
     assert!(report.contains("block at 1048576 is damaged on n1, n2, n3"), "{report}");
