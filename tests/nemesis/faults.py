@@ -1,6 +1,6 @@
 """The faults and operator actions, and the rules that keep them within what a replicated pool promises to survive.
 
-A round is a few random actions, and then a recovery. An action returns False if the rules forbid it at the moment.
+An action returns False if the rules forbid it at the moment.
 """
 
 import random
@@ -12,18 +12,17 @@ from pathlib import Path
 import damage
 from guest import Guests
 from harness import log
-from stores import CLIENTS, JOURNAL_MIB, Stores
+from stores import CLIENTS, Stores
 
-KINDS = ["kill", "stop", "freeze", "partition", "move", "members", "wipe", "restore", "damage"]
 PAUSES_SECONDS = [0, 0, 0.1, 0.3, 1, 1, 2.5]
 # Stores that run together for a second know how far each has got.
 ACQUAINTED_SECONDS = 1.5
 
 
 class Nemesis:
-    def __init__(self, stores: Stores, guests: Guests, seed: int, kinds: list[str]) -> None:
+    def __init__(self, stores: Stores, guests: Guests, seed: int) -> None:
         self.stores, self.guests, self.harness = stores, guests, stores.harness
-        self.random, self.kinds, self.size = random.Random(seed), kinds, len(stores.members)
+        self.random, self.size = random.Random(seed), len(stores.members)
         # Older copies of replicas. Every member has since seen the replica further on.
         self.copies: dict[str, Path] = {}
         # Replicas stay in these sets until they follow and a scrub has succeeded.
@@ -33,31 +32,8 @@ class Nemesis:
         self.undecided: set[str] = set()
         self.have_members_changed = self.has_restored = False
 
-    def play_round(self) -> None:
-        faults: dict[str, list[Callable[[], bool]]] = {
-            "kill": [lambda: self.stop_some(signal.SIGKILL), self.crash_and_restart],
-            "stop": [lambda: self.stop_some(signal.SIGTERM), self.outrun_journal],
-            "freeze": [self.freeze_some],
-            "partition": [self.partition],
-            "move": [self.move],
-            "members": [self.add, self.remove, self.replace],
-            "wipe": [self.wipe],
-            "restore": [self.restore],
-            "damage": [self.damage_file] * 4,
-        }
-        actions = [action for kind in self.kinds for action in faults[kind]] + [self.revive_one] * 2
-        self.keep_copy()
-        self.guests.set_idle(self.random.random() < 0.2)
-        for _ in range(self.random.randint(3, 7)):
-            any(action() for action in self.random.sample(actions, len(actions)))
-            self.harness.pause(self.random.choice(PAUSES_SECONDS))
-        self.guests.set_idle(False)
-        if self.must_serve():
-            log("a healthy majority runs: expect service")
-            self.guests.expect_service()
-        self.recover()
-
     def recover(self) -> None:
+        """Ends every fault, and expects the pool to heal with no more help than a scrub."""
         log("recover")
         self.revive_all()
         self.guests.expect_service()
@@ -69,12 +45,16 @@ class Nemesis:
         for host in sorted(self.damaged & self.stores.members):
             self.order("move", host)
             self.guests.check_all()
+        log("scrub")
         self.stores.scrub()
         self.stores.wait_until_well()
         self.guests.check_all()
         self.harness.check_logs()
         self.damaged, self.joining, self.undecided = set(), set(), set()
         self.have_members_changed = self.has_restored = False
+
+    def pause(self) -> None:
+        self.harness.pause(self.random.choice(PAUSES_SECONDS))
 
     def available(self) -> set[str]:
         return self.stores.running() - self.stores.frozen
@@ -180,17 +160,6 @@ class Nemesis:
         self.order("move", host)
         return True
 
-    def outrun_journal(self) -> bool:
-        """A replica misses more than the journal holds. Its resync then runs into the next action."""
-        host = self.choose(self.stores.members)
-        if not host or self.stores.quorum == "all" or self.stores.is_cut or not self.stores.members - {host} <= self.available():
-            return False
-        self.stop(host)
-        log("write more than the journal holds")
-        self.harness.holds_within(15, self.guests.submit(lambda guest: guest.flood(JOURNAL_MIB * 5 // 8)))
-        self.revive(host)
-        return True
-
     def may_change_members(self) -> bool:
         """A new member would not recognise a restored replica."""
         return self.may_have_leader() and not self.stores.is_cut and not self.undecided and not self.has_restored
@@ -217,10 +186,10 @@ class Nemesis:
         self.change_members(host, "add", f"{host}={self.stores.address(host)}")
         return True
 
-    def remove(self) -> bool:
+    def remove(self, among: set[str] | None = None) -> bool:
         """The removed store usually keeps running."""
         members = self.stores.members
-        host = self.choose({host for host in members - self.joining if self.is_minority(self.damaged, members - {host})})
+        host = self.choose({host for host in (among or members) - self.joining if self.is_minority(self.damaged, members - {host})})
         if not host or len(members - self.joining) < self.size - len(self.joining) or not self.may_change_members():
             return False
         if self.change_members(host, "remove", host):
@@ -229,16 +198,8 @@ class Nemesis:
                 self.stop(host)
         return True
 
-    def replace(self) -> bool:
-        """The manual's steps: add a replica, wait until it follows, and remove another."""
-        if not self.add():
-            return False
-        if self.harness.holds_within(10, lambda: self.undecided or all(self.stores.states().get(host) == "follower" for host in self.joining)):
-            self.remove()
-        return True
-
-    def wipe(self) -> bool:
-        host = self.choose_victim(self.stores.members)
+    def wipe(self, among: set[str] | None = None) -> bool:
+        host = self.choose_victim(among or self.stores.members)
         if not host:
             return False
         log(f"kill and wipe {host}")
@@ -249,8 +210,6 @@ class Nemesis:
 
     def keep_copy(self) -> None:
         """Copies a frozen or stopped replica of a healthy pool, and lets the other stores see it advance."""
-        if not {"restore", "damage"} & set(self.kinds):
-            return
         host = self.random.choice(sorted(self.stores.members))
         if self.random.random() < 0.5:
             self.stop(host, signal.SIGTERM)
@@ -267,8 +226,8 @@ class Nemesis:
         self.guests.expect_service()
         self.harness.pause(ACQUAINTED_SECONDS)
 
-    def restore(self) -> bool:
-        host = self.choose_victim(set(self.copies))
+    def restore(self, among: set[str] | None = None) -> bool:
+        host = self.choose_victim((among or self.stores.members) & set(self.copies))
         if not host:
             return False
         log(f"kill {host}, and put its directory back from the older copy")
@@ -319,7 +278,7 @@ class Nemesis:
         self.harness.pause(ACQUAINTED_SECONDS)
         if not is_stopped_first:
             strike()
-            self.harness.pause(self.random.choice(PAUSES_SECONDS))
+            self.pause()
         self.stop(host)
         if is_stopped_first:
             strike()

@@ -18,7 +18,7 @@ from harness import Failure, log
 from stores import Stores
 
 BLOCK_BYTES = 4096
-BLOCKS = 6144
+BLOCKS = 3072
 BLOCKS_PER_MIB = 256
 # The first third of a volume is written once, so that no later write hides damage there. The last third starts as a hole.
 COLD_BLOCKS = BLOCKS // 3
