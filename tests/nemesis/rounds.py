@@ -113,11 +113,12 @@ def replace_while_one_is_away(nemesis: Nemesis) -> bool:
 
 
 ACTIONS: dict[str, list[Callable[[Nemesis], bool]]] = {
-    "kill": [lambda nemesis: nemesis.stop_some(signal.SIGKILL), Nemesis.crash_and_restart, interrupt_resync],
+    "kill": [lambda nemesis: nemesis.stop_some(signal.SIGKILL), Nemesis.crash_and_restart],
     "stop": [lambda nemesis: nemesis.stop_some(signal.SIGTERM), swap_majority],
     "freeze": [Nemesis.freeze_some],
     "partition": [Nemesis.partition] * 2,
     "move": [Nemesis.move],
+    "resync": [interrupt_resync],
     "members": [Nemesis.add, Nemesis.remove, replace, replace_while_one_is_away],
     "wipe": [Nemesis.wipe, lambda nemesis: swap_majority(nemesis, nemesis.wipe)],
     "restore": [Nemesis.restore, lambda nemesis: swap_majority(nemesis, nemesis.restore)],
