@@ -20,6 +20,7 @@ mod monitor;
 mod names;
 mod operator;
 mod output;
+mod owners;
 mod pool;
 #[cfg(test)]
 mod reference;
@@ -47,6 +48,7 @@ fn main() -> ExitCode {
         Err(code) => return code,
     };
     let dir = cli.dir();
+    owners::trust_for(&cli.command, &dir);
     let result = match cli.command {
         Command::Store(store) if store.action.is_none() => {
             daemon::store(&store).inspect_err(|error| daemon::tell_up("", error))

@@ -10,6 +10,7 @@
 //! - [`Unreached`]: why there is nobody, and whether to try again is of use;
 //! - `Stream`, `Tls`, `unix` (feature `shell`): the streams; `free_port`: where a listener can come back to;
 //! - `handshake`: how a connection to a server is authenticated; `users`: who is at the other end of loopback TCP;
+//! - `listener`: a client's check of the user who listens on a loopback port;
 //! - `frames`: messages on a stream;
 //! - `issue` (feature `issue`): makes certificates.
 //!
@@ -31,11 +32,15 @@ pub mod handshake;
 #[cfg(feature = "issue")]
 pub mod issue;
 #[cfg(feature = "shell")]
+pub mod listener;
+#[cfg(feature = "shell")]
 mod metered;
 #[cfg(feature = "shell")]
 mod pem;
 #[cfg(feature = "shell")]
 mod port;
+#[cfg(feature = "shell")]
+mod socket_table;
 mod strangers;
 #[cfg(feature = "shell")]
 mod stream;

@@ -1,27 +1,18 @@
 //! Local users and groups, and which user is at the other end of a loopback TCP connection.
 //!
-//! TCP carries no credentials, but the kernel knows who created the peer's socket. It is asked through `sock_diag(7)`, or through
-//! `/proc/net/tcp` where that module is missing.
+//! This is the listener's check of a client. [`crate::listener`] is the client's check of a listener.
 
 use std::ffi::CString;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use nix::unistd::{Group, User, getgrouplist};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use rustix::process::geteuid;
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 
 use crate::Account;
-
-/// Constants of `linux/netlink.h`, `linux/sock_diag.h` and `linux/inet_diag.h`.
-const NLM_F_REQUEST: u16 = 1;
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const IPPROTO_TCP: u8 = 6;
-const TCP_LISTEN: u8 = 10;
-const REQUEST_BYTES: u32 = 72;
+use crate::socket_table::Ends;
 
 impl Account {
     /// The id of this user. May ask a directory service.
@@ -65,15 +56,15 @@ impl LocalPeer {
     /// # Errors
     /// The peer is on another host, or has closed its socket.
     pub async fn of(stream: &TcpStream) -> io::Result<Self> {
-        let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-        let (theirs, ours) = (canonical(stream.peer_addr()?), canonical(stream.local_addr()?));
-        let found = match ask_sock_diag(theirs, ours) {
+        let ends = Ends::new(stream.peer_addr()?, stream.local_addr()?);
+        let found = match ends.ask_sock_diag() {
             Some(found) => Some(found),
-            None => spawn_blocking(move || search_proc(theirs, ours)).await?,
+            None => spawn_blocking(move || ends.search_proc()).await?,
         };
         // The kernel reports a closed socket as root's, so a peer could send its requests and close at once.
         found
-            .filter(|peer| peer.socket_inode != 0)
+            .filter(|socket| socket.is_held())
+            .map(|socket| Self { uid: socket.uid, socket_inode: socket.inode })
             .ok_or_else(|| io::Error::other("the peer has closed its socket"))
     }
 
@@ -117,65 +108,6 @@ impl LocalPeer {
     }
 }
 
-fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    }
-}
-
-/// Looks up the socket that is connected from `source` to `destination`. The kernel answers within the call.
-fn ask_sock_diag(source: SocketAddr, destination: SocketAddr) -> Option<LocalPeer> {
-    let family = if source.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let padded = |ip| [octets(ip), vec![0; 12]].concat()[..16].to_vec();
-    let request = [
-        // struct nlmsghdr
-        &REQUEST_BYTES.to_ne_bytes()[..],
-        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
-        &NLM_F_REQUEST.to_ne_bytes(),
-        &[0; 8],
-        // struct inet_diag_req_v2: any state, any interface, no cookie
-        &[family.as_raw().try_into().ok()?, IPPROTO_TCP, 0, 0],
-        &[0xff; 4],
-        &source.port().to_be_bytes(),
-        &destination.port().to_be_bytes(),
-        &padded(source.ip()),
-        &padded(destination.ip()),
-        &[0; 4],
-        &[0xff; 8],
-    ];
-    let protocol = Some(netlink::SOCK_DIAG);
-    let socket =
-        rustix::net::socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)
-            .ok()?;
-    rustix::net::send(&socket, &request.concat(), SendFlags::empty()).ok()?;
-    let mut reply = [0; 1024];
-    let (length, _) = rustix::net::recv(&socket, &mut reply, RecvFlags::DONTWAIT).ok()?;
-    let word = |at: usize| Some(u32::from_ne_bytes(*reply[..length].get(at..)?.first_chunk()?));
-    // struct inet_diag_msg follows the header. Without a connected socket, the lookup falls back to a listener on that port.
-    let is_connected = reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && reply[17] != TCP_LISTEN;
-    is_connected.then_some(LocalPeer { uid: word(80)?, socket_inode: word(84)? })
-}
-
-/// The same, by reading the list of all sockets.
-fn search_proc(source: SocketAddr, destination: SocketAddr) -> Option<LocalPeer> {
-    let search = |table: &str, form: fn(IpAddr) -> IpAddr| {
-        let wanted = [source, destination].map(|address| {
-            let octets = octets(form(address.ip()));
-            let words = octets.as_chunks().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
-            format!("{}:{:04X}", words.collect::<String>(), address.port())
-        });
-        std::fs::read_to_string(table).ok()?.lines().find_map(|line| {
-            let fields: Vec<_> = line.split_whitespace().collect();
-            let [_, from, to, _, _, _, _, uid, _, inode, ..] = fields[..] else { return None };
-            (wanted == [from, to])
-                .then_some(LocalPeer { uid: uid.parse().ok()?, socket_inode: inode.parse().ok()? })
-        })
-    };
-    let mapped = |ip| if let IpAddr::V4(ip) = ip { ip.to_ipv6_mapped().into() } else { ip };
-    search("/proc/net/tcp", |ip| ip).or_else(|| search("/proc/net/tcp6", mapped))
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncReadExt;
@@ -195,7 +127,8 @@ mod tests {
         let (mut stream, theirs) = listener.accept().await.unwrap();
         let peer = LocalPeer::of(&stream).await.unwrap();
         assert!(peer.uid == 65534 && !peer.is_root_or_us());
-        assert_eq!(search_proc(theirs, ours), Some(peer));
+        let ends = Ends::new(theirs, ours);
+        assert_eq!(ends.search_proc(), ends.ask_sock_diag());
         assert_eq!(
             [peer.is_in_group(4242).await, peer.is_in_group(65534).await, peer.is_in_group(0).await],
             [true, true, false]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, FromAgent, TlsFiles};
 use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError};
 use csnap_transport::handshake::{self, Credentials, PoolSecret, SECRET_FILE};
+use csnap_transport::listener::{self, Also};
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -93,7 +94,11 @@ impl Dialer {
     async fn shake_hands(&self, tcp: &str) -> Result<Stream, Unreached> {
         match handshake::greet(dial(tcp).await?).await? {
             Some(greeted) => greeted.prove(&self.credentials().await?, None).await,
-            None if self.allows_older_server() => dial(tcp).await.map(Stream::Tcp),
+            None if self.allows_older_server() => {
+                let stream = dial(tcp).await?;
+                listener::check(&stream, Also::NoOne).await?;
+                Ok(Stream::Tcp(stream))
+            }
             None => Err(Unreached::Away("the server is of an older release".to_owned())),
         }
     }

@@ -19,6 +19,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use csnap_transport::listener;
 use serde_json::json;
 
 pub(crate) use keeper::keep;
@@ -113,6 +114,8 @@ pub(crate) fn attach(remote: &Remote, path: &Path, shape: DeviceShape) -> anyhow
     keeper.current_dir("/").args(["attach", "--keep", "--uri", remote.uri()]).arg(device.path());
     keeper.arg("--block-size").arg(shape.block_size.to_string());
     keeper.arg("--connections").arg(shape.connections.to_string());
+    let trusted: Vec<_> = listener::trusted_users().iter().map(u32::to_string).collect();
+    keeper.env(listener::TRUSTED_USERS_VARIABLE, trusted.join(","));
     keeper.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     // A ^C here is not for it.
     let mut keeper = std::os::unix::process::CommandExt::process_group(&mut keeper, 0).spawn()?;

@@ -11,7 +11,7 @@ use csnap_nbd_export::core::wire::{
     GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option, option_reply,
     transmission_flag,
 };
-
+use csnap_transport::listener::{self, Also};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
 
 use super::remote::{Address, Remote};
@@ -56,6 +56,7 @@ fn open(remote: &Remote, option: u32, patience: Duration) -> anyhow::Result<(Own
     match &remote.address {
         Address::Tcp(address) => {
             let mut stream = TcpStream::connect(address.as_str())?;
+            listener::check_blocking(&stream, Also::NoOne)?;
             stream.set_nodelay(true)?;
             // A host that vanished says nothing.
             set_socket_keepalive(&stream, true)?;

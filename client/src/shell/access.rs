@@ -6,6 +6,7 @@ use std::time::Duration;
 use csnap_proto::message::local::TlsFiles;
 use csnap_proto::{Name, Term};
 use csnap_transport::handshake::{self, Credentials};
+use csnap_transport::listener::{self, Also};
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -48,8 +49,18 @@ pub(super) async fn authenticate(
         done = tokio::time::timeout(HANDSHAKE_WITHIN, handshake) => done.map_err(std::io::Error::from)?,
         error = superseded(&mut serves, term) => return Err(error.into()),
     };
-    done.map_err(|error| match error {
+    done.map_err(link_error)
+}
+
+/// For a server that proves nothing. On this host, a trusted user must run it.
+pub(super) async fn unauthenticated(socket: TcpStream) -> Result<Stream, LinkError> {
+    listener::check(&socket, Also::NoOne).await.map_err(link_error)?;
+    Ok(Stream::Tcp(socket))
+}
+
+fn link_error(error: Unreached) -> LinkError {
+    match error {
         Unreached::Refused(why) => LinkError::Unauthenticated(why),
         Unreached::Away(why) => std::io::Error::other(why).into(),
-    })
+    }
 }

@@ -141,7 +141,7 @@ async fn directly(
         Some(credentials) => access::authenticate(socket, credentials, (node, term), serves.clone())
             .await?
             .ok_or_else(older_server)?,
-        None => Stream::Tcp(socket),
+        None => access::unauthenticated(socket).await?,
     };
     Ok(Connected { stream, node: node.clone(), term })
 }
@@ -168,9 +168,8 @@ async fn through(
         Some(stream) => Ok(Connected { stream, node, term }),
         None if allows_older_server => {
             let (socket, _, again) = need_server(UnixStream::connect(agent).await?, Term(0)).await?;
-            (again == term)
-                .then(|| Connected { stream: Stream::Tcp(socket), node, term })
-                .ok_or_else(older_server)
+            let stream = access::unauthenticated(socket).await?;
+            (again == term).then_some(Connected { stream, node, term }).ok_or_else(older_server)
         }
         None => Err(older_server()),
     }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use csnap_proto::{Role, Time};
+use csnap_transport::listener::{self, Also};
 use csnap_transport::{Address, Stream, Tls, Unreached};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
@@ -35,7 +36,7 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Connects to a lockd: one that proves to be one, or on this machine whoever listens there.
+/// Connects to a lockd: one with a lockd's certificate, or on this machine one that a trusted user runs.
 pub(crate) async fn dial(address: &Address, tls: Option<&Tls>) -> Result<Stream, Unreached> {
     match (address, tls) {
         (Address::Unix(path), _) => Ok(Stream::Unix(UnixStream::connect(path).await?)),
@@ -46,7 +47,11 @@ pub(crate) async fn dial(address: &Address, tls: Option<&Tls>) -> Result<Stream,
             }
             Ok(stream)
         }
-        (Address::Tcp(tcp), None) if address.is_local() => Ok(Stream::Tcp(connect(*tcp).await?)),
+        (Address::Tcp(tcp), None) if address.is_local() => {
+            let stream = connect(*tcp).await?;
+            listener::check(&stream, Also::OwnGroups).await?;
+            Ok(Stream::Tcp(stream))
+        }
         (Address::Tcp(_), None) => {
             Err(Unreached::Refused("connecting to another host requires a [tls] table".to_owned()))
         }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use csnap_proto::Role;
-use csnap_transport::{ReadHalf, Stream, Tls, Unreached, WriteHalf};
+use csnap_transport::{ReadHalf, Stream, Tls, Unreached, WriteHalf, listener};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -171,7 +171,7 @@ async fn connect_in(
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let stream = match tls {
-        None => Stream::Tcp(stream),
+        None => listener::check(&stream, listener::Also::NoOne).await.map(|()| Stream::Tcp(stream))?,
         Some(tls) => match tls.connect(stream).await? {
             (stream, caller) if caller.role == Role::Node => stream,
             _ => return Err(Unreached::Refused("its certificate is not a node's".to_owned())),

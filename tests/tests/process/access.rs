@@ -2,10 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use bytes::BytesMut;
 use csnap_proto::message::operate::RefusalKind;
@@ -13,53 +11,9 @@ use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{Frame, FrameDecoder, InstanceId, RequestId, Secret, SessionId, Term, frame};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::clients::{must, outcome, path};
-use super::cluster::{Cluster, binary, wait_until};
-
-const NOBODY: u32 = 65534;
-
-/// Another user, with a directory and a copy of the binary of their own.
-struct User {
-    uid: u32,
-    gid: u32,
-    home: PathBuf,
-}
-
-impl User {
-    fn beside(cluster: &Cluster, uid: u32, gid: u32) -> Self {
-        let home = cluster.scratch().join(format!("home-{uid}-{gid}"));
-        set_mode(cluster.scratch(), 0o755);
-        std::fs::create_dir(&home).expect("a file of this test");
-        chown(&home, Some(uid), Some(gid)).expect("root");
-        std::fs::copy(binary(), home.join("csnap")).expect("a file of this test");
-        Self { uid, gid, home }
-    }
-
-    fn command(&self, program: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program);
-        command.uid(self.uid).gid(self.gid).current_dir(&self.home).args(arguments);
-        command
-    }
-
-    fn run(&self, program: &str, arguments: &[&str]) -> Result<String, String> {
-        outcome(&mut self.command(program, arguments))
-    }
-
-    /// Runs the words of `line`.
-    fn csnap(&self, line: &str) -> Result<String, String> {
-        self.run(path(&self.home.join("csnap")), &line.split(' ').collect::<Vec<_>>())
-    }
-}
-
-fn set_mode(path: &Path, mode: u32) {
-    std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("a file of this test");
-}
-
-#[track_caller]
-fn assert_refused(result: Result<String, String>, why: &str) {
-    let error = result.expect_err("it must be refused");
-    assert!(error.contains(why), "{error}");
-}
+use super::clients::{must, path};
+use super::cluster::{Cluster, wait_until};
+use super::user::{NOBODY, User, assert_refused, set_mode};
 
 #[test]
 fn another_user_has_only_their_own_locks_and_keys() {
