@@ -111,3 +111,31 @@ fn is_root_or_us(uid: u32) -> bool {
 fn is_own_group(gid: Gid) -> bool {
     gid == getegid() || getgroups().is_ok_and(|groups| groups.contains(&gid))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Stdio;
+
+    use tokio::io::{AsyncBufReadExt, BufReader};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_listener_is_judged_by_its_user_before_it_accepts() {
+        const LISTEN: &str = "import socket, sys; s = socket.create_server(('127.0.0.1', 0)); \
+                              print(s.getsockname()[1], flush=True); sys.stdin.read()";
+        for (uid, is_trusted) in [(0, true), (65534, false)] {
+            let mut python = tokio::process::Command::new("/usr/bin/python3");
+            python.args(["-c", LISTEN]).uid(uid).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut python = python.spawn().expect("the tests run as root");
+            let port = BufReader::new(python.stdout.take().unwrap()).lines().next_line().await.unwrap();
+            let stream = TcpStream::connect(format!("127.0.0.1:{}", port.unwrap())).await.unwrap();
+            match check(&stream, Also::NoOne).await {
+                Ok(()) => assert!(is_trusted),
+                Err(error) => assert!(!is_trusted && matches!(error, Unreached::Refused(_)), "{error}"),
+            }
+            python.wait().await.unwrap();
+            assert!(matches!(check(&stream, Also::NoOne).await, Err(Unreached::Away(_))));
+        }
+    }
+}
