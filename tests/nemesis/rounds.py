@@ -15,6 +15,8 @@ from stores import JOURNAL_MIB
 ELECTION_SECONDS = 4
 # A sequence goes on after this time, because its steps may be impossible, as when writes need every replica.
 STEP_SECONDS = 10
+# The server stops writing to the pool this long after the guests.
+QUIET_SECONDS = 12
 
 
 def is_whole(nemesis: Nemesis) -> bool:
@@ -98,6 +100,9 @@ def replace_while_one_is_away(nemesis: Nemesis) -> bool:
     absent = nemesis.choose(nemesis.stores.members)
     if not absent or not is_whole(nemesis) or not nemesis.may_change_members():
         return False
+    # In a quiet pool, the change of members stays the last entry that the absent replica receives.
+    nemesis.guests.set_idle(True)
+    nemesis.harness.pause(nemesis.random.choice([0, QUIET_SECONDS]))
     nemesis.stop(absent)
     if replace(nemesis, among=nemesis.stores.members - {absent}):
         nemesis.revive(absent)
