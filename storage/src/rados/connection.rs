@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::ptr::{null, null_mut};
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 
 use rustix::io::Errno;
 use tokio::sync::{Mutex, oneshot};
 
 use super::ffi::{Handle, Librados, c_string, check, librados};
-use super::{Address, Outcome, explained, fence, news};
+use super::{Address, Outcome, clock, explained, fence, news, space, unless};
 use crate::handles::OpenFiles;
 
 /// Applied after Ceph's own configuration.
@@ -22,6 +23,10 @@ const SETTINGS: [(&CStr, &CStr); 5] = [
     (c"objecter_inflight_ops", c"0"),
     (c"objecter_inflight_op_bytes", c"0"),
 ];
+
+/// Every read goes to the primary OSD. A replica may lack a write that another process has completed, and a read there does not make
+/// the primary learn of a fence. A librados without this option always reads from the primary.
+const READ_FROM_PRIMARY: (&CStr, &CStr) = (c"rados_replica_read_policy", c"default");
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -38,6 +43,9 @@ pub(super) struct Connection {
     pub(super) files: OpenFiles,
     pub(super) registered: fence::Registered,
     pub(super) news: news::News,
+    pub(super) space: space::Space,
+    /// A write was withdrawn, and no test has found space since.
+    pub(super) may_be_full: AtomicBool,
 }
 
 // SAFETY: librados locks its cluster handles and I/O contexts itself, and nothing changes their settings after `connect`.
@@ -59,11 +67,14 @@ impl Connection {
             let _ = tell.send(Self::connect(wanted, jobs));
             queue.into_iter().for_each(|job| job());
         });
-        let connected = match thread {
-            Ok(_) => told.await.expect("the thread answers"),
-            Err(error) => Err((Errno::AGAIN, format!("cannot start a thread: {error}"))),
-        };
+        let no_thread =
+            |error| explained("Ceph", "connect", Errno::AGAIN, format!("cannot start a thread: {error}"));
+        thread.map_err(no_thread)?;
+        let connected = told.await.expect("the thread answers");
         let connection = connected.map_err(|(errno, why)| explained("Ceph", "connect", errno, why))?;
+        if all.is_empty() {
+            clock::start().map_err(no_thread)?;
+        }
         Ok(*all.entry(address.clone()).or_insert(Box::leak(Box::new(connection))))
     }
 
@@ -86,6 +97,9 @@ impl Connection {
                     check((librados.conf_set)(cluster, key.as_ptr(), value.as_ptr()))
                         .map_err(|errno| (errno, format!("librados refuses {key:?}")))?;
                 }
+                let (key, value) = READ_FROM_PRIMARY;
+                unless(Errno::NOENT, check((librados.conf_set)(cluster, key.as_ptr(), value.as_ptr())))
+                    .map_err(|errno| (errno, format!("librados refuses {key:?}")))?;
                 check((librados.connect)(cluster))
                     .map_err(|errno| (errno, why_not_connected(errno, &user, has_file)))?;
                 let no_pool = |errno| {
@@ -106,9 +120,26 @@ impl Connection {
             (librados.ioctx_set_namespace)(io, text(&address.namespace).as_ptr());
             let own = String::from_utf8_lossy(&librados.take_buffer(own, CStr::from_ptr(own).count_bytes()))
                 .into_owned();
-            let (files, registered, news) = Default::default();
-            Ok(Self { librados, cluster, io, address, own, jobs, files, registered, news })
+            let (files, registered, news, space, may_be_full) = Default::default();
+            Ok(Self {
+                librados,
+                cluster,
+                io,
+                address,
+                own,
+                jobs,
+                files,
+                registered,
+                news,
+                space,
+                may_be_full,
+            })
         }
+    }
+
+    /// Queues a call that blocks for the connection's own thread.
+    pub(super) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
+        self.jobs.send(Box::new(job)).expect("the thread lives as long as the connection");
     }
 
     /// Runs a call that blocks on the connection's own thread.
@@ -122,7 +153,7 @@ impl Connection {
                 let _ = tell.send(call(self));
             }
         };
-        self.jobs.send(Box::new(job)).expect("the thread lives as long as the connection");
+        self.spawn(job);
         told.await.expect("the thread runs every job that is waited for")
     }
 
@@ -140,8 +171,8 @@ impl Connection {
         }
     }
 
-    /// A second call for the same client replaces the lifetime.
-    pub(super) async fn blocklist(&'static self, client: &str, seconds: u32) -> Outcome<()> {
+    /// Succeeds, but changes nothing, if the client has an entry already.
+    pub(super) async fn add_to_blocklist(&'static self, client: &str, seconds: u32) -> Outcome<()> {
         let client = c_string(client)?;
         // SAFETY: the handle is connected, and the string outlives the call.
         self.blocking(move |this| {
@@ -150,28 +181,25 @@ impl Connection {
         .await
     }
 
-    /// A command in JSON; returns its output.
-    pub(super) async fn ask_monitors(&'static self, command: &'static CStr) -> Outcome<Vec<u8>> {
-        self.blocking(|this| {
-            let (mut output, mut len) = (null_mut(), 0);
-            // SAFETY: the handle is connected, and the header allows null for the input and the status text.
-            unsafe {
-                let result = (this.librados.mon_command)(
-                    this.cluster,
-                    &command.as_ptr(),
-                    1,
-                    null(),
-                    0,
-                    &raw mut output,
-                    &raw mut len,
-                    null_mut(),
-                    null_mut(),
-                );
-                let output = this.librados.take_buffer(output, len);
-                check(result).map(|()| output)
-            }
-        })
-        .await
+    /// Sends a command in JSON, and returns its output. Blocks.
+    pub(super) fn ask_monitors(&self, command: &str) -> Outcome<String> {
+        let (command, mut output, mut len) = (c_string(command)?, null_mut(), 0);
+        // SAFETY: the handle is connected, and the header allows null for the input and the status text.
+        unsafe {
+            let result = (self.librados.mon_command)(
+                self.cluster,
+                &command.as_ptr(),
+                1,
+                null(),
+                0,
+                &raw mut output,
+                &raw mut len,
+                null_mut(),
+                null_mut(),
+            );
+            let output = self.librados.take_buffer(output, len);
+            check(result).map(|()| String::from_utf8_lossy(&output).into_owned())
+        }
     }
 }
 

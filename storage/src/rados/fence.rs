@@ -5,17 +5,18 @@ use std::sync::Mutex;
 
 use rustix::io::Errno;
 
+use super::blocklist::Lifetime;
 use super::operation::{Keys, Objects, Step};
-use super::{Outcome, lock, unless};
+use super::{Outcome, error, lock, unless};
 use crate::{Fate, Run};
 
 pub(super) const OBJECT: &str = "clients";
 
-/// A lost process can write again when its entry expires, so that takes ten years.
-const LOST_SECONDS: u32 = 10 * 365 * 86_400;
+/// A lost process can write again when its entry expires, so that takes ten years. Five are enough for a fence that is repeated.
+const LOST: Lifetime = Lifetime { seconds: 10 * 365 * 86_400, seconds_min: 5 * 365 * 86_400 };
 
-/// Of a dead process, only what it has sent already is left to refuse.
-const DEAD_SECONDS: u32 = 86_400;
+/// Of a dead process, only what it has sent already is left to refuse. Linux and the OSDs give up on a connection within half an hour.
+const DEAD: Lifetime = Lifetime { seconds: 86_400, seconds_min: 1800 };
 
 /// The runs that this process has registered.
 #[derive(Default)]
@@ -37,19 +38,25 @@ impl Objects {
     }
 
     /// A run that is not registered has never touched a volume, or is dead and was fenced before.
-    pub(super) async fn fence(&self, run: Run, fate: Fate) -> Outcome<()> {
+    pub(super) async fn fence(&self, run: Run, fate: Fate) -> crate::Result<()> {
         let [session, lost] = keys_of(run);
-        let found = unless(Errno::NOENT, self.read(OBJECT, (0, 0), Keys::These(&[&session, &lost])).await)?
+        let failed = |errno| error(OBJECT, "fence", errno);
+        let found = unless(Errno::NOENT, self.read(OBJECT, (0, 0), Keys::These(&[&session, &lost])).await)
+            .map_err(failed)?
             .unwrap_or_default()
             .values;
         let Some(client) = found.get(&session) else { return Ok(()) };
-        if fate == Fate::Lost {
-            self.change(OBJECT, &[Step::Set(lost, String::new())]).await?;
-            return self.connection.blocklist(client, LOST_SECONDS).await;
+        match fate {
+            Fate::Lost => {
+                self.change(OBJECT, &[Step::Set(lost, String::new())]).await.map_err(failed)?;
+                return self.connection.blocklist(client, LOST).await;
+            }
+            Fate::Dead => self.connection.blocklist(client, DEAD).await?,
+            Fate::Finished => {}
         }
-        if fate == Fate::Dead || found.contains_key(&lost) {
-            self.connection.blocklist(client, DEAD_SECONDS).await?;
-        }
-        self.change(OBJECT, &[Step::Unset(session), Step::Unset(lost)]).await
+        // Tells an administrator which of the ten-year entries may be removed.
+        let exited = found.contains_key(&lost).then(|| Step::Set(format!("exited/{client}"), String::new()));
+        let steps: Vec<_> = exited.into_iter().chain([Step::Unset(session), Step::Unset(lost)]).collect();
+        self.change(OBJECT, &steps).await.map_err(failed)
     }
 }

@@ -18,10 +18,12 @@ pub(super) const CMPXATTR_OP_EQ: u8 = 1;
 pub(super) const CMPXATTR_OP_GT: u8 = 3;
 pub(super) const CMPXATTR_OP_LT: u8 = 5;
 
-/// In a full pool, an operation that needs space fails instead of waiting, and any other goes on.
+/// librados sends the operation even if the pool is full, and an OSD takes it even at its failsafe limit. In a full pool, the OSD refuses
+/// the operation if it creates or lengthens an object.
 pub(super) const OPERATION_FULL_TRY: c_int = 64;
 
-/// An operation goes on in a pool that is full or over its quota. It waits only at an OSD's failsafe limit.
+/// The OSD does not refuse the operation in a full pool. Without [`OPERATION_FULL_TRY`], an OSD at its failsafe limit drops it, and
+/// librados never sends it again.
 pub(super) const OPERATION_FULL_FORCE: c_int = 128;
 
 type OnComplete = unsafe extern "C" fn(Handle, *mut c_void);
@@ -63,6 +65,7 @@ functions! {
     aio_create_completion2(*mut c_void, Option<OnComplete>, *mut Handle) -> c_int;
     aio_get_return_value(Handle) -> c_int;
     aio_get_version(Handle) -> u64;
+    aio_cancel(Handle, Handle) -> c_int;
     aio_release(Handle);
 
     create_write_op() -> Handle;
@@ -72,6 +75,7 @@ functions! {
     write_op_omap_cmp2(Handle, Text, u8, Text, usize, usize, *mut c_int);
     write_op_create(Handle, c_int, Text);
     write_op_write(Handle, Text, usize, u64);
+    write_op_append(Handle, Text, usize);
     write_op_zero(Handle, u64, u64);
     write_op_remove(Handle);
     write_op_omap_set2(Handle, *const Text, *const Text, *const usize, *const usize, usize);

@@ -22,7 +22,7 @@ use crate::NO_MORE_DATA;
 use crate::handles::Opened;
 use crate::posix::RangeLocks;
 
-const OBJECT_BYTES: u64 = 4 << 20;
+pub(super) const OBJECT_BYTES: u64 = 4 << 20;
 
 /// Its map has 64 MiB, half of what Ceph allows an object.
 const FILE_BYTES_MAX: u64 = 256 << 40;
@@ -216,23 +216,34 @@ impl Objects {
         let (grows, is_urgent) =
             (bytes.end > file.size.load(Ordering::Relaxed), crate::is_urgent(&file.path));
         if grows {
+            if !is_urgent {
+                self.check_space().await?;
+            }
             self.extend(file, bytes.end, Some(mark(indexes(&bytes), WRITTEN))).await?;
         }
         let write = |index| {
             let piece = within(index, &bytes);
-            let write = Step::Write(
-                piece.start % OBJECT_BYTES,
-                data.slice(len_of(offset..piece.start)..len_of(offset..piece.end)),
-            );
+            let data = data.slice(len_of(offset..piece.start)..len_of(offset..piece.end));
             async move {
-                let (object, steps) = (object_of(file.id, index), [Step::Exists, write]);
+                let (object, at) = (&object_of(file.id, index), piece.start % OBJECT_BYTES);
+                let send = |must_exist: bool| {
+                    let data = data.clone();
+                    async move {
+                        if is_urgent {
+                            let guarded = [Step::Exists, Step::Write(at, data)];
+                            self.change(object, &guarded[usize::from(!must_exist)..]).await
+                        } else {
+                            self.write_data(object, must_exist, at, data).await
+                        }
+                    }
+                };
                 if !grows {
-                    if unless(Errno::NOENT, self.change_with(&object, &steps, is_urgent).await)?.is_some() {
+                    if unless(Errno::NOENT, send(true).await)?.is_some() {
                         return Ok(());
                     }
                     self.change_header(file.id, [mark(index..index + 1, WRITTEN)]).await?;
                 }
-                self.change_with(&object, &steps[1..], is_urgent).await
+                send(false).await
             }
         };
         // After an error, too, no piece may still be in flight.
@@ -305,11 +316,6 @@ impl Objects {
             self.change_header(file.id, [mark(run, TRIMMED)]).await?;
         }
         Ok(())
-    }
-
-    /// Takes something away from an object, if it exists.
-    async fn cut(&self, object: &str, step: Step) -> Outcome<()> {
-        unless(Errno::NOENT, self.change_with(object, &[Step::Exists, step], false).await).map(drop)
     }
 
     async fn remove_objects(&self, id: u64, runs: &[Range<u64>]) -> Outcome<()> {

@@ -2,19 +2,23 @@
 //! of librados.
 //!
 //! - `ffi`: librados, loaded at run time; `operation`: atomic operations on one object, as futures;
-//! - `connection`: the process's session with Ceph; `news`: watch and notify;
-//! - `names`: paths and link counts; `file`: striping; `fence`: the blocklist; `space`, `probe`; `storage`: the traits.
+//! - `connection`: the process's session with Ceph; `news`: watch and notify; `clock`: timeouts;
+//! - `names`: paths and link counts; `file`: striping; `full`: data writes in a full pool; `space`: free space;
+//! - `fence`: registered processes; `blocklist`: Ceph's entries for them; `probe`; `storage`: the traits.
 //!
 //! Invariants: nothing blocks the thread that polls. Every change is durable when it returns, so a sync has nothing to do. The futures
 //! are `Send`, and need no runtime.
 
 mod address;
+mod blocklist;
+mod clock;
 #[allow(unsafe_code, reason = "calls librados")]
 mod connection;
 mod fence;
 #[allow(unsafe_code, reason = "loads librados")]
 mod ffi;
 mod file;
+mod full;
 mod names;
 #[allow(unsafe_code, reason = "calls librados, and is called back by it")]
 mod news;

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::Outcome;
 use super::connection::Connection;
 use super::ffi::{self, Handle, Librados, c_string, check};
+use super::{Outcome, unless};
 
 /// One step of a change. The first five are guards.
 #[derive(Clone, Debug)]
@@ -30,10 +30,32 @@ pub(super) enum Step {
         is_exclusive: bool,
     },
     Write(u64, Bytes),
+    AppendByte,
     Zero(u64, u64),
     Remove,
     Set(String, String),
     Unset(String),
+}
+
+/// What a change does in a pool that is full or over its quota.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum WhenFull {
+    /// It gets no answer. For data; see [`super::full`].
+    Wait,
+    /// It fails if it creates or lengthens an object. Otherwise it passes every limit, so it must not fill holes.
+    Fail,
+    /// It passes every limit. For the metadata that a full pool needs to start, fail over and delete.
+    Proceed,
+}
+
+impl WhenFull {
+    fn flags(self) -> c_int {
+        match self {
+            Self::Wait => 0,
+            Self::Fail => ffi::OPERATION_FULL_TRY,
+            Self::Proceed => ffi::OPERATION_FULL_TRY | ffi::OPERATION_FULL_FORCE,
+        }
+    }
 }
 
 /// Which keys to read.
@@ -69,7 +91,60 @@ struct Flight {
     /// The result of the step that reads keys.
     keys_result: c_int,
     tell: oneshot::Sender<Outcome<Found>>,
+    completion: Option<Arc<Completion>>,
     _slot: OwnedSemaphorePermit,
+}
+
+/// A completion of librados. The flight and the [`Submitted`] share it, and the later of the two releases it.
+struct Completion(&'static Librados, Handle);
+
+// SAFETY: librados locks a completion itself.
+unsafe impl Send for Completion {}
+// SAFETY: as above.
+unsafe impl Sync for Completion {}
+
+impl Drop for Completion {
+    fn drop(&mut self) {
+        // SAFETY: this is the handle's last use.
+        unsafe { (self.0.aio_release)(self.1) }
+    }
+}
+
+/// An operation that librados has.
+pub(super) struct Submitted {
+    connection: &'static Connection,
+    completion: Arc<Completion>,
+    told: oneshot::Receiver<Outcome<Found>>,
+    must_cancel_on_drop: bool,
+}
+
+impl Submitted {
+    /// For an operation that may never be answered, and would keep its slot.
+    pub(super) fn cancel_on_drop(mut self) -> Self {
+        self.must_cancel_on_drop = true;
+        self
+    }
+
+    /// May be dropped and called again, but returns only once.
+    pub(super) async fn answer(&mut self) -> Outcome<Found> {
+        let answer = (&mut self.told).await.expect("every flight ends with an answer");
+        self.must_cancel_on_drop = false;
+        answer
+    }
+
+    /// Makes librados forget the operation and answer `ECANCELED`, unless it is complete. A copy that was sent may still take effect.
+    pub(super) fn cancel(&self) {
+        // SAFETY: the completion is not released, and belongs to an operation of this I/O context.
+        unsafe { (self.connection.librados.aio_cancel)(self.connection.io, self.completion.1) };
+    }
+}
+
+impl Drop for Submitted {
+    fn drop(&mut self) {
+        if self.must_cancel_on_drop {
+            self.cancel();
+        }
+    }
 }
 
 /// The objects of a pool, with a bound on the operations in flight.
@@ -86,11 +161,24 @@ impl Objects {
 
     /// Changes names, headers and the like. They are small, and a full pool must still fail over and delete.
     pub(super) async fn change(&self, object: &str, steps: &[Step]) -> Outcome<()> {
-        self.change_with(object, steps, true).await
+        self.change_with(object, steps, WhenFull::Proceed).await
     }
 
-    /// Unless it is urgent, a change that needs space fails in a full pool.
-    pub(super) async fn change_with(&self, object: &str, steps: &[Step], is_urgent: bool) -> Outcome<()> {
+    /// Takes something away from an object, if it exists.
+    pub(super) async fn cut(&self, object: &str, step: Step) -> Outcome<()> {
+        unless(Errno::NOENT, self.change_with(object, &[Step::Exists, step], WhenFull::Fail).await).map(drop)
+    }
+
+    pub(super) async fn change_with(&self, object: &str, steps: &[Step], when_full: WhenFull) -> Outcome<()> {
+        self.submit_change(object, steps, when_full).await?.answer().await.map(drop)
+    }
+
+    pub(super) async fn submit_change(
+        &self,
+        object: &str,
+        steps: &[Step],
+        when_full: WhenFull,
+    ) -> Outcome<Submitted> {
         let (Connection { librados, .. }, object) = (self.connection, c_string(object)?);
         // SAFETY: librados copies the steps and their data. Only the submission uses the operation.
         let submit = |_, completion| unsafe {
@@ -102,12 +190,12 @@ impl Objects {
                 completion,
                 object.as_ptr(),
                 null_mut(),
-                if is_urgent { ffi::OPERATION_FULL_FORCE } else { ffi::OPERATION_FULL_TRY },
+                when_full.flags(),
             );
             (librados.release_write_op)(operation);
             result
         };
-        self.run(0, submit).await.map(drop)
+        Ok(self.submit(0, submit).await)
     }
 
     /// Reads `len` bytes at `offset`, and keys. Fails with `ENOENT` if there is no such object.
@@ -163,11 +251,11 @@ impl Objects {
             }
             (librados.aio_read_op_operate)(operation, self.connection.io, completion, object.as_ptr(), 0)
         };
-        self.run(len, submit).await
+        self.submit(len, submit).await.answer().await
     }
 
     /// `submit` must not touch the flight after it has passed the completion to librados.
-    async fn run(&self, len: usize, submit: impl FnOnce(*mut Flight, Handle) -> c_int) -> Outcome<Found> {
+    async fn submit(&self, len: usize, submit: impl FnOnce(*mut Flight, Handle) -> c_int) -> Submitted {
         let slot = Arc::clone(&self.slots).acquire_owned().await.expect("the semaphore is never closed");
         let (librados, (tell, told)) = (self.connection.librados, oneshot::channel());
         // SAFETY: exactly one of the callback and the failure below takes the flight back.
@@ -181,16 +269,19 @@ impl Objects {
                 has_more: 0,
                 keys_result: 0,
                 tell,
+                completion: None,
                 _slot: slot,
             };
             let (flight, mut completion) = (Box::into_raw(Box::new(flight)), null_mut());
             (librados.aio_create_completion2)(flight.cast(), Some(on_complete), &raw mut completion);
+            let shared = Arc::new(Completion(librados, completion));
+            (*flight).completion = Some(Arc::clone(&shared));
             let result = submit(flight, completion);
             if result < 0 {
                 Box::from_raw(flight).end(completion, result);
             }
+            Submitted { connection: self.connection, completion: shared, told, must_cancel_on_drop: false }
         }
-        told.await.expect("every flight ends with an answer")
     }
 }
 
@@ -214,7 +305,6 @@ impl Flight {
         let (values, version) = unsafe {
             let found = (self.take_values(), (librados.aio_get_version)(completion));
             self.read.into_iter().for_each(|operation| (librados.release_read_op)(operation));
-            (librados.aio_release)(completion);
             found
         };
         self.data.truncate(self.read_bytes);
@@ -283,6 +373,7 @@ unsafe fn add(librados: &Librados, operation: Handle, step: &Step) {
             Step::Write(offset, data) => {
                 (librados.write_op_write)(operation, data.as_ptr().cast(), data.len(), *offset)
             }
+            Step::AppendByte => (librados.write_op_append)(operation, c"".as_ptr(), 1),
             Step::Zero(offset, len) => (librados.write_op_zero)(operation, *offset, *len),
             Step::Remove => (librados.write_op_remove)(operation),
             Step::Set(key, value) => (librados.write_op_omap_set2)(

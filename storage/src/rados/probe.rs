@@ -27,8 +27,12 @@ impl RadosStorage {
             }
             Err(errno) => return Err(error(&object, "probe", errno)),
         };
-        let blocklist = match self.objects.connection.blocklist(NOBODY, 1).await {
-            Ok(()) => Verdict::Works,
+        let add_and_read = async {
+            self.objects.connection.add_to_blocklist(NOBODY, 1).await?;
+            self.objects.connection.seconds_blocklisted(NOBODY).await
+        };
+        let blocklist = match add_and_read.await {
+            Ok(_) => Verdict::Works,
             Err(Errno::ACCESS | Errno::PERM | Errno::INVAL) => {
                 Verdict::Fatal("give the Ceph user the monitor capability 'profile rbd'".to_owned())
             }

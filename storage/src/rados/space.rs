@@ -1,8 +1,41 @@
-//! Free space, from the monitors' answer to `ceph df detail`.
+//! Free space, from the monitors' answers to `ceph df detail` and `ceph osd pool get-quota`.
+//!
+//! Invariant: a caller never waits long for the monitors. The server needs the figure for `status`, which must work without them.
+
+use std::sync::Mutex;
+use std::time::Duration;
 
 use miniserde::Deserialize;
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::connection::Connection;
+use super::file::OBJECT_BYTES;
+use super::{clock, lock};
+
+/// Ceph's own figure is some seconds old anyway.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+/// Well within the 2 s that `csnap status` gives the server.
+const ANSWER_WITHIN: Duration = Duration::from_millis(500);
+
+/// How long the last answer stands in for one that is late. The server asks every 5 s.
+const VALID_FOR: Duration = Duration::from_secs(15);
+
+/// What one connection knows of the free space.
+#[derive(Default)]
+pub(super) struct Space {
+    state: Mutex<State>,
+    answered: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// When the open question was asked.
+    asked: Option<Instant>,
+    /// When the last question ended, and its result.
+    last: Option<(Instant, Option<u64>)>,
+}
 
 #[derive(Deserialize)]
 struct Usage {
@@ -24,20 +57,64 @@ struct Pool {
 /// Bytes before replication. A quota of 0 is none.
 #[derive(Deserialize)]
 struct PoolUsage {
-    stored: u64,
     max_avail: u64,
     quota_bytes: u64,
+    quota_objects: u64,
+}
+
+/// The figures that Ceph compares with the quotas. The bytes are the lengths of the objects, with their holes.
+#[derive(Deserialize)]
+struct QuotaUsage {
+    current_num_bytes: u64,
+    current_num_objects: u64,
 }
 
 impl Connection {
-    /// What the pool can still take, within its quota.
+    /// What the pool can still take, within its quotas. `None` while the monitors or the manager do not answer.
     pub(super) async fn free_bytes(&'static self) -> Option<u64> {
-        let answer =
-            self.ask_monitors(cr#"{"prefix": "df", "detail": "detail", "format": "json"}"#).await.ok()?;
-        let usage: Usage = miniserde::json::from_str(str::from_utf8(&answer).ok()?).ok()?;
-        let pool = usage.pools.into_iter().find(|pool| pool.name == self.address.ceph_pool)?.stats;
-        let quota = if pool.quota_bytes == 0 { u64::MAX } else { pool.quota_bytes };
+        let answered = self.space.answered.notified();
+        if let Some(asked) = self.ask_if_due() {
+            tokio::select! {
+                biased;
+                () = answered => {}
+                () = clock::sleep_until(asked + ANSWER_WITHIN) => {}
+            }
+        }
+        lock(&self.space.state).last.filter(|(at, _)| at.elapsed() < VALID_FOR)?.1
+    }
+
+    /// Returns when the open question was asked, if there is one.
+    fn ask_if_due(&'static self) -> Option<Instant> {
+        let mut state = lock(&self.space.state);
+        if state.asked.is_none() && state.last.is_none_or(|(at, _)| at.elapsed() >= ASK_AGAIN_AFTER) {
+            state.asked = Some(Instant::now());
+            self.spawn(|| {
+                let bytes = self.ask_free_bytes();
+                *lock(&self.space.state) = State { asked: None, last: Some((Instant::now(), bytes)) };
+                self.space.answered.notify_waiters();
+            });
+        }
+        state.asked
+    }
+
+    fn ask_free_bytes(&self) -> Option<u64> {
+        let name = &self.address.ceph_pool;
+        let usage: Usage = self.ask_json(r#""prefix": "df", "detail": "detail""#)?;
         // Without a manager, every figure is 0.
-        (usage.stats.total_bytes > 0).then(|| pool.max_avail.min(quota.saturating_sub(pool.stored)))
+        let pool =
+            usage.pools.into_iter().find(|pool| pool.name == *name && usage.stats.total_bytes > 0)?.stats;
+        if (pool.quota_bytes, pool.quota_objects) == (0, 0) {
+            return Some(pool.max_avail);
+        }
+        let used: QuotaUsage =
+            self.ask_json(&format!(r#""prefix": "osd pool get-quota", "pool": "{name}""#))?;
+        let left = |quota: u64, used| if quota == 0 { u64::MAX } else { quota.saturating_sub(used) };
+        let in_objects = left(pool.quota_objects, used.current_num_objects).saturating_mul(OBJECT_BYTES);
+        Some(pool.max_avail.min(left(pool.quota_bytes, used.current_num_bytes)).min(in_objects))
+    }
+
+    fn ask_json<T: Deserialize>(&self, fields: &str) -> Option<T> {
+        miniserde::json::from_str(&self.ask_monitors(&format!(r#"{{{fields}, "format": "json"}}"#)).ok()?)
+            .ok()
     }
 }

@@ -1,13 +1,9 @@
 //! [`RadosStorage`] and its implementation of the storage traits.
 
 use std::ops::Range;
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use tokio::sync::Mutex;
-use tokio::time::Instant;
 
 use super::connection::Connection;
 use super::file::Handle;
@@ -20,14 +16,10 @@ use crate::{
     VolumeStorage, Writer,
 };
 
-/// Ceph's own figure is some seconds old anyway.
-const FREE_BYTES_LAST: Duration = Duration::from_secs(1);
-
 /// A namespace of a Ceph pool. Clones are the same storage.
 #[derive(Clone)]
 pub struct RadosStorage {
     pub(super) objects: Objects,
-    free_bytes: Arc<Mutex<Option<(Instant, u64)>>>,
 }
 
 impl RadosStorage {
@@ -40,10 +32,7 @@ impl RadosStorage {
     /// # Errors
     /// If librados is missing, or Ceph cannot be reached or refuses.
     pub async fn open(address: &Address, operations_max: usize) -> Result<Self> {
-        Ok(Self {
-            objects: Objects::new(Connection::to(address).await?, operations_max),
-            free_bytes: Arc::default(),
-        })
+        Ok(Self { objects: Objects::new(Connection::to(address).await?, operations_max) })
     }
 
     /// Whether a server, active or standby, runs on the pool. A frozen one is not noticed.
@@ -239,13 +228,7 @@ impl Storage for RadosStorage {
     }
 
     async fn free_bytes(&self) -> Result<u64> {
-        let mut known = self.free_bytes.lock().await;
-        if let Some((_, bytes)) = known.filter(|(asked, _)| asked.elapsed() < FREE_BYTES_LAST) {
-            return Ok(bytes);
-        }
-        let bytes = self.objects.connection.free_bytes().await.unwrap_or(FREE_BYTES_UNKNOWN);
-        *known = Some((Instant::now(), bytes));
-        Ok(bytes)
+        Ok(self.objects.connection.free_bytes().await.unwrap_or(FREE_BYTES_UNKNOWN))
     }
 
     async fn register(&self, run: Run) -> Result<()> {
@@ -253,7 +236,7 @@ impl Storage for RadosStorage {
     }
 
     async fn fence(&self, run: Run, fate: Fate) -> Result<()> {
-        at("clients", "blocklist", self.objects.fence(run, fate).await)
+        self.objects.fence(run, fate).await
     }
 
     async fn learn_fences(&self) -> Result<()> {
