@@ -1,7 +1,7 @@
 //! Powers a lost node off through a standard fence agent, such as `fence_ipmilan`.
 //!
 //! An agent reads `name=value` lines on its standard input. For the action `status` it exits with 0 if the node is on, and with 2 if it
-//! is off. Only that answer counts, whatever the action `off` has reported.
+//! is off. That answer must confirm the action `off`, unless the agent's metadata says that it has no action `status`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,8 +18,12 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-/// For each action. The agents' own timeouts are shorter by default.
-const ACTION_WITHIN: Duration = Duration::from_secs(120);
+/// For each action, on top of the waits that the agent's parameters set. `fence_azure_arm` and `fence_ovh` wait 150 s by default.
+const ACTION_WITHIN: Duration = Duration::from_secs(300);
+
+/// How much of an agent's output is shown. The reason is near the end, but often not in the last line.
+const LINES_SHOWN: usize = 5;
+const LINE_CHARS_SHOWN: usize = 300;
 
 /// Several renewals of the node's lease, even a long one.
 const QUORUM_WITHIN: Duration = Duration::from_secs(10);
@@ -50,14 +54,34 @@ impl FenceAgent {
     /// Returns when the node is confirmed off.
     pub(super) async fn power_off(&self) -> anyhow::Result<()> {
         let (name, off) = (self.program.display(), self.run("off").await?);
-        ensure!(off.status.success(), "{name} ended with {}: {}", off.status, last_line(&off));
+        ensure!(off.status.success(), "{name} ended with {}: {}", off.status, last_lines(&off));
         let status = self.run("status").await?;
         ensure!(
-            status.status.code() == Some(STATUS_OFF),
+            status.status.code() == Some(STATUS_OFF) || self.lacks_status().await,
             "{name} does not confirm that the node is off: {}",
-            last_line(&status)
+            last_lines(&status)
         );
         Ok(())
+    }
+
+    /// Whether the agent declares that it cannot report a status, as `fence_kdump` and `fence_ovh` do. Its action `off` then succeeds
+    /// only when the node is fenced.
+    async fn lacks_status(&self) -> bool {
+        let Ok(metadata) = self.run("metadata").await else { return false };
+        let xml = String::from_utf8_lossy(&metadata.stdout).replace('\'', "\"");
+        let has = |action: &str| {
+            let mut tags = xml.split("<action ").skip(1).filter_map(|rest| rest.split('>').next());
+            tags.any(|tag| tag.contains(&format!("name=\"{action}\"")))
+        };
+        metadata.status.success() && has("off") && !has("status")
+    }
+
+    /// Leaves the agent time for its own timeouts, such as `power_timeout`, `power_wait` and `delay`.
+    fn time_limit(&self) -> Duration {
+        let is_wait = |name: &str| ["timeout", "wait", "delay"].iter().any(|end| name.ends_with(end));
+        let waits = self.parameters.iter().filter(|(name, _)| is_wait(name));
+        let seconds = waits.filter_map(|(_, value)| value.trim_end_matches('s').parse::<u32>().ok());
+        ACTION_WITHIN + Duration::from_secs(seconds.map(u64::from).sum())
     }
 
     async fn run(&self, action: &str) -> anyhow::Result<Output> {
@@ -76,22 +100,28 @@ impl FenceAgent {
                 .await;
             child.wait_with_output().await
         };
-        let name = self.program.display();
-        let ran = timeout(ACTION_WITHIN, ran)
+        let (name, limit) = (self.program.display(), self.time_limit());
+        let ran = timeout(limit, ran)
             .await
             .ok()
-            .with_context(|| format!("{name} did not finish within {} s", ACTION_WITHIN.as_secs()))?;
+            .with_context(|| format!("{name} did not finish within {} s", limit.as_secs()))?;
         ran.with_context(|| format!("cannot run {name}"))
     }
 }
 
-fn last_line(output: &Output) -> String {
+/// The end of an agent's output, as one line.
+fn last_lines(output: &Output) -> String {
     let text = [&output.stdout[..], b"\n", &output.stderr].concat();
-    String::from_utf8_lossy(&text)
+    let text = String::from_utf8_lossy(&text);
+    // The standard agents end every complaint about a parameter with this advice, which is for their command line.
+    let lines = text
         .lines()
-        .rfind(|line| !line.trim().is_empty())
-        .unwrap_or("no output")
-        .replace(char::is_control, " ")
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.ends_with("Please use '-h' for usage"));
+    let mut shown: Vec<String> =
+        lines.rev().take(LINES_SHOWN).map(|line| line.chars().take(LINE_CHARS_SHOWN).collect()).collect();
+    shown.reverse();
+    if shown.is_empty() { "no output".to_owned() } else { shown.join(" | ").replace(char::is_control, " ") }
 }
 
 /// Waits until the lock service has renewed this node's lease anew. On the minority side of a partition it never does.
@@ -113,4 +143,18 @@ pub(super) async fn confirm_quorum(agent: &Path) -> anyhow::Result<()> {
         .await
         .ok()
         .context("the server's node cannot reach a majority of the lock service")?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_gets_the_time_that_its_parameters_ask_for() {
+        let parameters =
+            [("power_timeout", "600"), ("delay", "30s"), ("ipport", "623"), ("power_wait", "soon")];
+        let parameters = parameters.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let agent = FenceAgent { program: "fence_ipmilan".into(), parameters };
+        assert_eq!(agent.time_limit(), ACTION_WITHIN + Duration::from_secs(630));
+    }
 }
