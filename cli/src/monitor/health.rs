@@ -32,6 +32,9 @@ const CERTIFICATE_DAYS_MIN: i64 = 30;
 /// A request that the storage failed is reported for this long.
 const FAILURE_SECONDS: u64 = 900;
 
+/// A guest's request counts as hung after this long. A failover takes less, and a Linux guest's own timeout is 30 s.
+const WAIT_SECONDS_MAX: u64 = 20;
+
 /// Its number is the exit status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -262,7 +265,24 @@ fn exporter(seen: &Observation) -> Vec<Finding> {
     without
         .iter()
         .map(|(node, _)| (severity, format!("node {node} has no exporter"), "see its agent's log".to_owned()))
+        .chain(hung_requests(seen))
         .collect()
+}
+
+fn hung_requests(seen: &Observation) -> Vec<Finding> {
+    let cure =
+        if seen.is_on_ceph { "run ceph health detail" } else { "check the storage, and see csnap status" };
+    let mut found = Vec::new();
+    for node in &seen.local {
+        for (target, seconds) in node.longest_waits.iter().filter(|(_, seconds)| *seconds >= WAIT_SECONDS_MAX)
+        {
+            found.push(warning(
+                format!("a request to {target} on node {} has been waiting for {seconds} s", node.name),
+                cure,
+            ));
+        }
+    }
+    found
 }
 
 fn writers(seen: &Observation) -> Vec<Finding> {
@@ -279,10 +299,10 @@ fn writers(seen: &Observation) -> Vec<Finding> {
 }
 
 fn space(seen: &Observation) -> Vec<Finding> {
-    let Some((pool, free)) =
-        seen.cluster.pool.as_ref().and_then(|pool| Some((pool, status::free_bytes(pool)?)))
-    else {
-        return Vec::new();
+    let Some(pool) = &seen.cluster.pool else { return Vec::new() };
+    let Some(free) = status::free_bytes(pool) else {
+        let message = "Ceph's monitors or its manager do not answer, so free space is unknown, and attaching and failover may wait";
+        return Vec::from_iter(seen.is_on_ceph.then(|| warning(message, "run ceph status")));
     };
     let is_low = free < FREE_BYTES_MIN.max(free.saturating_add(pool.used_bytes) / 100 * FREE_PERCENT_MIN);
     let message =

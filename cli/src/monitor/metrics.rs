@@ -210,7 +210,7 @@ impl Families {
         }
     }
 
-    fn add_node(&mut self, LocalNode { name, details, exporter }: &LocalNode) {
+    fn add_node(&mut self, LocalNode { name, details, exporter, .. }: &LocalNode) {
         let node = ("node", name.as_str());
         if let Some(takeovers) = details.as_ref().map(|details| details.takeovers) {
             self.counter(

@@ -11,10 +11,11 @@ use std::time::{Duration, SystemTime};
 
 use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
-use csnap_nbd_export::exporter::{ExporterStats, stats};
+use csnap_nbd_export::exporter::{ExporterStats, longest_waits, stats};
 use csnap_proto::message::local::{AgentDetails, FromAgent, ToAgent};
 use csnap_proto::message::policy::{Marked, ScheduleInfo, Usage};
-use csnap_proto::{Name, VolumeId};
+use csnap_proto::{Name, Target, VolumeId};
+use csnap_storage::rados;
 use csnap_transport::{Tls, TlsConfig};
 use futures_util::future::join_all;
 use serde::Deserialize;
@@ -36,6 +37,7 @@ pub(crate) struct Site {
     lockds: Option<Lockds>,
     stores: Option<Stores>,
     certificates: BTreeSet<PathBuf>,
+    is_on_ceph: bool,
 }
 
 /// One look at the cluster. Whoever did not answer is left out.
@@ -49,12 +51,21 @@ pub(crate) struct Observation {
     /// This host's certificates, with their expiry in seconds since 1970.
     certificates: BTreeMap<PathBuf, Result<i64, String>>,
     now: i64,
+    is_on_ceph: bool,
 }
 
 struct LocalNode {
     name: Name,
     details: Option<AgentDetails>,
     exporter: Option<ExporterStats>,
+    /// The age of each export's oldest unanswered request, in seconds.
+    longest_waits: Vec<(Target, u64)>,
+}
+
+/// The key of `agent.toml` that names the pool.
+#[derive(Deserialize)]
+struct PoolKey {
+    pool: PathBuf,
 }
 
 /// The tables that `agent.toml`, `lockd.toml` and `operator.toml` may have.
@@ -67,11 +78,14 @@ struct TlsTables {
 impl Site {
     pub(crate) fn under(dir: &Path) -> anyhow::Result<Self> {
         let lockds = lockds::find(dir, &lockds::At::from_environment()).ok();
+        let dirs = lockds::config_dirs(dir).unwrap_or_default();
+        let pool_in = |dir: &PathBuf| toml::from_str::<PoolKey>(&lockds::read(&dir.join("agent.toml"))?).ok();
         Ok(Self {
             agents: agents::find(dir)?,
             lockds,
             stores: Stores::under(dir),
-            certificates: certificates_in(&lockds::config_dirs(dir).unwrap_or_default()),
+            certificates: certificates_in(&dirs),
+            is_on_ceph: dirs.iter().filter_map(pool_in).any(|key| rados::Address::of(&key.pool).is_some()),
         })
     }
 
@@ -85,6 +99,7 @@ impl Site {
             lockds: (!config.lockd.is_empty()).then(|| Lockds::new(config.lockd.clone(), tls)),
             stores: Stores::of_pool(&config.pool),
             certificates,
+            is_on_ceph: rados::Address::of(&config.pool).is_some(),
         })
     }
 
@@ -121,6 +136,7 @@ impl Site {
             usage: BTreeMap::new(),
             certificates,
             now,
+            is_on_ceph: self.is_on_ceph,
         };
         // A server that does not answer leaves `pool` empty, which the views report.
         let _ = timeout(SERVER_WITHIN, seen.ask_server()).await;
@@ -147,12 +163,15 @@ impl Observation {
 /// Also returns the certificates that the agent uses.
 async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
     let access = agents::ask(socket, ToAgent::ServerAccess, agents::ANSWER_WITHIN);
-    let (details, exporter, access) = tokio::join!(agents::details(socket), exporter_stats(socket), access);
+    let waits = timeout(agents::ANSWER_WITHIN, longest_waits(socket));
+    let (details, exporter, access, waits) =
+        tokio::join!(agents::details(socket), exporter_stats(socket), access, waits);
+    let longest_waits = waits.ok().and_then(Result::ok).unwrap_or_default();
     let tls = match access {
         Ok(FromAgent::ServerAccess { tls: Some(tls), .. }) => vec![tls.ca.into(), tls.cert.into()],
         _ => Vec::new(),
     };
-    (LocalNode { name: name.clone(), details: details.ok(), exporter }, tls)
+    (LocalNode { name: name.clone(), details: details.ok(), exporter, longest_waits }, tls)
 }
 
 async fn exporter_stats(agent: &Path) -> Option<ExporterStats> {

@@ -32,6 +32,8 @@ const PEER_TIME_MAX: Duration = Duration::from_secs(1);
 pub(super) enum Request {
     /// → [`ExporterStats`](super::ExporterStats).
     Stats,
+    /// See [`super::longest_waits`].
+    LongestWaits,
     /// See [`super::handover`].
     TakeOver,
 }
@@ -58,6 +60,9 @@ pub(super) async fn next_successor(listener: Option<&UnixListener>, volumes: &Vo
         match timeout(PEER_TIME_MAX, line.receive()).await {
             Ok(Ok(Request::TakeOver)) => return line,
             Ok(Ok(Request::Stats)) => drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.read())).await),
+            Ok(Ok(Request::LongestWaits)) => {
+                drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.longest_waits())).await)
+            }
             Ok(Err(_)) | Err(_) => {}
         }
     }

@@ -51,7 +51,7 @@ use tracing::{info, warn};
 
 use self::handover::{Offer, Sockets};
 pub use self::single::serve_volume;
-pub use self::stats::{ExportStats, ExporterStats, stats};
+pub use self::stats::{ExportStats, ExporterStats, longest_waits, stats};
 use self::visitor::Visitor;
 use self::volumes::Volumes;
 use crate::shell::serve::Server;

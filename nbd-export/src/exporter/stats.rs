@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_proto::Target;
 use serde::{Deserialize, Serialize};
@@ -47,14 +47,50 @@ pub async fn stats(agent_sock: &Path) -> io::Result<ExporterStats> {
     line.receive().await
 }
 
+/// Asks the same exporter for the exports that have unanswered requests, each with the age of its oldest request in seconds.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn longest_waits(agent_sock: &Path) -> io::Result<Vec<(Target, u64)>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::LongestWaits).await?;
+    line.receive().await
+}
+
 /// The counters of one export.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     pub(super) meter: Meter,
     last_failure: Mutex<Option<(Instant, String)>>,
+    /// When each request in progress began, oldest first.
+    in_progress: Mutex<VecDeque<Instant>>,
+}
+
+/// Lists a request as in progress until it is dropped.
+pub(super) struct InProgress<'a>(&'a Tally, Instant);
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        let mut all = self.0.in_progress();
+        if let Ok(index) = all.binary_search(&self.1) {
+            all.remove(index);
+        }
+    }
 }
 
 impl Tally {
+    fn in_progress(&self) -> MutexGuard<'_, VecDeque<Instant>> {
+        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn begin_request(&self) -> InProgress<'_> {
+        // The time is read under the lock, which keeps the list sorted.
+        let mut all = self.in_progress();
+        let now = Instant::now();
+        all.push_back(now);
+        InProgress(self, now)
+    }
+
     pub(super) fn on_failure(&self, reason: &str) {
         *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((Instant::now(), reason.to_owned()));
@@ -77,6 +113,14 @@ impl Tallies {
         }
         all.push_back((target, Arc::clone(&tally)));
         tally
+    }
+
+    pub(super) fn longest_waits(&self) -> Vec<(Target, u64)> {
+        let longest = |(target, tally): &(Target, Arc<Tally>)| {
+            let began = *tally.in_progress().front()?;
+            Some((target.clone(), began.elapsed().as_secs()))
+        };
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(longest).collect()
     }
 
     pub(super) fn read(&self) -> ExporterStats {

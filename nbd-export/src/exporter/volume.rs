@@ -269,14 +269,17 @@ impl Export for VolumeExport {
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Bytes, ExportError> {
+        let _request = self.tally.begin_request();
         self.told(self.volume().await?.read(offset, len).await)
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), ExportError> {
+        let _request = self.tally.begin_request();
         self.told(self.volume().await?.write(offset, data, false).await)
     }
 
     async fn flush(&self) -> Result<(), ExportError> {
+        let _request = self.tally.begin_request();
         match &self.behind {
             // What was written before it was given away was made durable then.
             Behind::Tenancy(volume) if volume.try_volume().is_none() && !volume.is_ours().await? => Ok(()),
@@ -285,6 +288,7 @@ impl Export for VolumeExport {
     }
 
     async fn trim(&self, offset: u64, len: u64) -> Result<(), ExportError> {
+        let _request = self.tally.begin_request();
         self.told(self.volume().await?.trim(offset, len, false).await)
     }
 
@@ -295,6 +299,7 @@ impl Export for VolumeExport {
                 "fast zeroing is not possible for this range",
             ));
         }
+        let _request = self.tally.begin_request();
         self.told(self.volume().await?.write_zeroes(offset, len, false, how.may_punch).await)
     }
 
