@@ -233,7 +233,7 @@ impl Objects {
                             let guarded = [Step::Exists, Step::Write(at, data)];
                             self.change(object, &guarded[usize::from(!must_exist)..]).await
                         } else {
-                            self.write_data(object, must_exist, at, data).await
+                            self.write_data(file, object, must_exist, at, data).await
                         }
                     }
                 };

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustix::io::Errno;
 
+use super::file::Handle;
 use super::operation::{Keys, Objects, Step, WhenFull};
 use super::{Outcome, clock, unless};
 use crate::BLOCK_BYTES;
@@ -25,9 +26,10 @@ const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 const TEST_OBJECT: &str = "space";
 
 impl Objects {
-    /// Writes to one object. Fails with `ENOENT` if the object `must_exist` and does not.
+    /// Writes to one object of `file`. Fails with `ENOENT` if the object `must_exist` and does not.
     pub(super) async fn write_data(
         &self,
+        file: &Handle,
         object: &str,
         must_exist: bool,
         offset: u64,
@@ -35,13 +37,14 @@ impl Objects {
     ) -> Outcome<()> {
         let (len, guarded) = (data.len(), [Step::Exists, Step::Write(offset, data)]);
         loop {
-            match self.check_space().await {
-                // A quota leaves the OSDs room for a rewrite. A full OSD may have none: BlueStore writes to new blocks, and new data
-                // may compress worse than the old.
-                Err(Errno::DQUOT) if self.is_allocated(object, offset, len).await? => {
+            if let Err(errno) = self.check_space().await {
+                // A quota leaves the OSDs room for a guest's rewrites. A full OSD may have none: BlueStore writes to new blocks, and new
+                // data may compress worse than the old. The server rewrites little, and must update checksums to free space.
+                let may_rewrite = errno == Errno::DQUOT || (errno == Errno::NOSPC && !file.is_data);
+                if may_rewrite && self.is_allocated(object, offset, len).await? {
                     return self.change_with(object, &guarded, WhenFull::Fail).await;
                 }
-                space => space?,
+                return Err(errno);
             }
             if self.write_or_withdraw(object, &guarded[usize::from(!must_exist)..]).await? {
                 return Ok(());
