@@ -60,11 +60,31 @@ fn an_agent_that_fails_or_does_not_confirm_frees_nothing() {
     // `true` reports success for every action, and so says that the node is on.
     for (agent, why) in [
         ("'fence_dummy'\ntype = 'fail'\npower_timeout = 1", "fence_dummy ended with"),
+        ("'fence_dummy'\npower_timeout = 'soon'", "is not a valid time"),
         ("'true'", "does not confirm"),
     ] {
         let (cluster, _switch, _guest) = with_a_lost_node(agent);
         wait_for_refusal(&cluster, why);
     }
+}
+
+#[test]
+fn an_agent_that_declares_no_status_action_is_believed() {
+    // It behaves as `fence_kdump` does once the node has crashed.
+    let script = r#"#!/bin/sh
+case $(grep ^action=) in
+  action=off) ;;
+  action=metadata) echo '<actions> <action name="off" /> <action name="monitor" /> </actions>' ;;
+  *) exit 1 ;;
+esac
+"#;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = dir.path().join("fence_without_status");
+    std::fs::write(&agent, script).unwrap();
+    std::fs::set_permissions(&agent, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let (cluster, _switch, _guest) = with_a_lost_node(&format!("{agent:?}"));
+    wait_until("the snapshot is taken", || cluster.run(&["snapshot", "create", "demo@a"]).status.success());
+    assert!(cluster.csnap(&["history"]).contains("node fence n3"));
 }
 
 #[test]

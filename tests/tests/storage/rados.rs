@@ -17,21 +17,67 @@ fn ceph(words: &str) -> String {
     must(Command::new("ceph").args(words.split(' ')))
 }
 
+/// Runs `rados` in the namespace of a pool.
+fn rados(pair: &Pair, words: &str) -> String {
+    let address = pair.pool(1).to_str().expect("text");
+    let (ceph_pool, namespace) =
+        address.split_once('@').and_then(|(_, at)| at.split_once('/')).expect("an address");
+    must(Command::new("rados").args(["--pool", ceph_pool, "--namespace", namespace]).args(words.split(' ')))
+}
+
 /// The names of the objects of a pool.
 fn objects(pair: &Pair) -> Vec<String> {
-    let (ceph_pool, namespace) = pair
-        .pool(1)
-        .to_str()
-        .expect("text")
-        .split_once('@')
-        .expect("an address")
-        .1
-        .split_once('/')
-        .expect("an address");
-    must(Command::new("rados").args(["--pool", ceph_pool, "--namespace", namespace, "ls"]))
-        .lines()
-        .map(str::to_owned)
-        .collect()
+    rados(pair, "ls").lines().map(str::to_owned).collect()
+}
+
+/// The process of a Ceph daemon, such as `osd0`.
+fn daemon(name: &str) -> u32 {
+    let conf = std::env::var("CEPH_CONF").expect("tests/storage/rados sets it");
+    let pid_file = std::path::Path::new(&conf).with_file_name(format!("run/{name}.pid"));
+    std::fs::read_to_string(pid_file).expect("a pid file").trim().parse().expect("a number")
+}
+
+/// Puts Ceph right again, also after a failure.
+struct Undo<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for Undo<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}
+
+#[test]
+fn a_shorter_blocklist_entry_does_not_count_as_a_fence() {
+    let pair = Pair::start_with("client_lease_ms = 3000");
+    pair.csnap(1, "volume create v --size 4M --layout thin");
+    let mut guest = pair.open(2, "v");
+    assert_eq!(guest.write(0, &[1; 4096]), 0);
+    let keys = || rados(&pair, "listomapkeys clients");
+    // The runs of servers begin with "term".
+    let session = keys().lines().find(|key| !key.starts_with("session/7465726d")).unwrap().to_owned();
+    rados(&pair, &format!("getomapval clients {session} {}", pair.scratch("address").display()));
+    let address = std::fs::read_to_string(pair.scratch("address")).unwrap();
+    let year_of_expiry = || -> u32 {
+        let entries = ceph("osd blocklist ls");
+        entries.split_once(&format!("{address} ")).expect("an entry").1[..4].parse().unwrap()
+    };
+    let exporter = pair.pid(2, "export_pid");
+    signal(exporter, "STOP");
+
+    ceph(&format!("osd blocklist add {address} 3600"));
+    let (this_year, cure) = (year_of_expiry(), format!("osd blocklist rm {address}"));
+    wait_until("the refusal has the cure", || {
+        Nbd::open(&pair.socket(1), "v").err().expect("the volume is not free").message.contains(&cure)
+    });
+    ceph(&cure);
+    // The server tries again after 5 s, and waits until this entry has expired.
+    ceph(&format!("osd blocklist add {address} 7"));
+    let _successor = pair.open(1, "v");
+    assert!(year_of_expiry() >= this_year + 9);
+
+    signal(exporter, "KILL");
+    wait_until("the address is listed as exited", || keys().contains(&format!("exited/{address}\n")));
+    assert!(year_of_expiry() >= this_year + 9, "its last writes may still be on their way");
 }
 
 #[test]
@@ -210,9 +256,7 @@ mod alone {
             writer(&pair, 2, volume)
         });
         writers.iter().for_each(|writer| writer.wait_for(8));
-        let pid_file =
-            std::path::Path::new(&std::env::var("CEPH_CONF").unwrap()).with_file_name("run/osd0.pid");
-        let osd = std::fs::read_to_string(pid_file).unwrap().trim().parse().unwrap();
+        let osd = daemon("osd0");
         signal(osd, "KILL");
         wait_until("the OSD is gone", || !crate::cluster::is_alive(osd));
         wait_until("it starts again", || {
@@ -244,13 +288,25 @@ mod alone {
         pair.csnap(1, "volume create filler --size 1G");
         let mut disks = LAYOUTS.map(|volume| pair.open(2, volume));
         let (mut filler, mut at) = (pair.open(1, "filler"), 0);
+        // Ceph counts these 64 KiB as 64 MiB.
+        for _ in 0..16 {
+            at += 4 << 20;
+            assert_eq!(filler.write(at - 4096, &[1; 4096]), 0);
+        }
+        ceph("osd pool set-quota small max_bytes 256M");
+        wait_until("the holes count", || pair.bytes("free_bytes") <= 192 << 20);
+        ceph("osd pool set-quota small max_objects 1");
+        wait_until("the objects count", || pair.bytes("free_bytes") == 0);
         ceph("osd pool set-quota small max_bytes 1M");
+        ceph("osd pool set-quota small max_objects 0");
         wait_until("the quota holds", || {
             at += 4 << 20;
             std::thread::sleep(Duration::from_millis(200));
             filler.write(at, &[1; 4096]) == ENOSPC
         });
         disks.iter_mut().for_each(|disk| assert_eq!(disk.write(0, &[2; 4096]), ENOSPC));
+        assert_eq!(filler.write((4 << 20) - 4096, &[2; 4096]), 0, "a rewrite needs no space");
+        assert_eq!(filler.write(0, &[2; 4096]), ENOSPC, "a hole does");
         assert_eq!(pair.bytes("free_bytes"), 0);
 
         let term = pair.status(1)["server"]["term"].as_u64();
@@ -266,6 +322,80 @@ mod alone {
             .iter()
             .zip(images)
             .for_each(|(volume, image)| image.assert_in(&mut pair.open(1, &format!("{volume}@a"))));
+    }
+
+    #[test]
+    fn osds_at_their_failsafe_give_enospc_and_the_pool_still_fails_over_and_deletes() {
+        let set_ratios = |[nearfull, backfillfull, full, failsafe]: [f64; 4]| {
+            ceph(&format!("osd set-nearfull-ratio {nearfull}"));
+            ceph(&format!("osd set-backfillfull-ratio {backfillfull}"));
+            ceph(&format!("tell osd.* config set osd_failsafe_full_ratio {failsafe}"));
+            ceph(&format!("osd set-full-ratio {full}"));
+        };
+        let pair = Pair::start();
+        let mut images = LAYOUTS.map(|volume| filled(&pair, volume));
+        pair.csnap(1, "snapshot create in-place@a thin@a");
+        for (volume, image) in LAYOUTS.iter().zip(&mut images) {
+            image.write(&mut pair.open(1, volume), 0..MIB, 2);
+        }
+        pair.csnap(1, "volume create sparse --size 8M");
+        pair.csnap(1, "volume create unwanted --size 4M");
+        assert_eq!(pair.open(1, "unwanted").write(0, &[1; 4096]), 0);
+        let mut sparse = pair.open(2, "sparse");
+        assert_eq!(sparse.write((4 << 20) - 4096, &[1; 4096]), 0);
+
+        let full = Undo(|| set_ratios([0.85, 0.9, 0.95, 0.97]));
+        set_ratios([0.0001, 0.0002, 0.0003, 0.0004]);
+        wait_until("the pool is full", || ceph("osd pool ls detail").contains(",full"));
+        assert_eq!(sparse.write(0, &[2; 4096]), ENOSPC, "into a hole of an object");
+        assert_eq!(sparse.write(4 << 20, &[2; 4096]), ENOSPC, "into a new object");
+
+        let term = pair.status(1)["server"]["term"].as_u64();
+        signal(pair.pid(pair.serving(), "server_pid"), "KILL");
+        pair.csnap_soon(1, "volume delete unwanted");
+        assert!(pair.status(1)["server"]["term"].as_u64() > term);
+        for (volume, image) in LAYOUTS.iter().zip(&images) {
+            let mut disk = pair.open(2, volume);
+            assert_eq!(disk.write(0, &[2; 4096]), ENOSPC);
+            image.assert_in(&mut disk);
+        }
+        pair.csnap_soon(1, "snapshot delete in-place@a thin@a");
+        wait_until("their space is freed", || pair.bytes("held_bytes") == 0);
+
+        drop(full);
+        wait_until("there is space", || sparse.write(4096, &[3; 4096]) == 0);
+        assert_eq!(sparse.read(0, 4096), Ok(vec![0; 4096]), "a refused write has landed late");
+    }
+
+    #[test]
+    fn health_names_silent_monitors_and_hung_requests() {
+        let mut cluster = Cluster::new(1, Vec::new());
+        cluster.up_with(&["--pool", &format!("{}/health", std::env::var("CSNAP_RADOS").unwrap())]);
+        let health = || String::from_utf8(cluster.run(&["health"]).stdout).unwrap();
+        let freeze = |name| {
+            let pid = daemon(name);
+            signal(pid, "STOP");
+            Undo(move || signal(pid, "CONT"))
+        };
+        let mut guest = Nbd::must_open(&cluster.socket(1), "demo");
+
+        let monitor = freeze("mon");
+        wait_until("health names the monitors", || {
+            let said = health();
+            assert!(!said.contains("DOWN"), "{said}");
+            said.contains("Ceph's monitors")
+        });
+        assert_eq!(guest.write(0, &[1; 4096]), 0);
+        drop(monitor);
+
+        let osd = freeze("osd0");
+        guest.send(WRITE, 0, 4096, &[2; 4096]);
+        wait_until("health names the request", || {
+            health().contains("a request to demo on node n1 has been waiting")
+        });
+        drop(osd);
+        assert_eq!(guest.reply().1, 0);
+        wait_until("all is well", || health() == "ok\n");
     }
 
     /// A standby that polled would read some hundred times a second.
