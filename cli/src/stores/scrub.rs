@@ -103,7 +103,8 @@ impl Scrub {
     }
 
     async fn check_file(&mut self, file: FileId, path: &str, size: u64) -> anyhow::Result<()> {
-        let (mut at, end) = (0, size.next_multiple_of(BLOCK));
+        // The read of an empty file still finds out whether the file exists.
+        let (mut at, end) = (0, size.max(1).next_multiple_of(BLOCK));
         while at < end {
             let all = self.ask_all(file, at..end).await?;
             let bytes = at..all.iter().map(|(piece, _)| piece.bytes.end).min().unwrap_or(end);

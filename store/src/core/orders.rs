@@ -42,9 +42,9 @@ impl Store {
     }
 
     pub(super) fn list_files(&mut self, conn: ConnId) {
-        let size =
-            |(file, path): (FileId, &str)| Some((file, path.to_owned(), self.state.names.size(file).ok()?));
-        let response = Response::Files(self.paths().into_iter().filter_map(size).collect());
+        let paths = self.paths();
+        let files = self.state.names.sizes().map(|(file, size)| (file, name_in(&paths, file), size));
+        let response = Response::Files(files.collect());
         self.out.push(Output::Respond { conn, response });
     }
 
@@ -192,8 +192,12 @@ impl Store {
     }
 }
 
+fn name_in(paths: &BTreeMap<FileId, &str>, file: FileId) -> String {
+    paths.get(&file).map_or_else(|| format!("file {file}"), |path| (*path).to_owned())
+}
+
 fn describe(command: Option<Command>, paths: &BTreeMap<FileId, &str>, members: &Members) -> String {
-    let name = |file| paths.get(&file).map_or_else(|| format!("file {file}"), |path| (*path).to_owned());
+    let name = |file| name_in(paths, file);
     match command {
         None => "begin a term".to_owned(),
         Some(Command::Group(change)) => describe_group_change(&change, members),

@@ -61,15 +61,15 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
 
 #[test]
 fn a_golden_replica_recovers_from_its_checkpoint_and_journal() {
-    let (mut cluster, dir) = opened("replica-1");
-    cluster.up();
-    for name in ["thin", "thin@a"] {
-        assert!(
-            content(&cluster, name) == std::fs::read(dir.join(format!("images/{name}.raw"))).unwrap(),
-            "{name}"
-        );
+    for archive in ["replica-1", "replica-2"] {
+        let (mut cluster, dir) = opened(archive);
+        cluster.up();
+        for name in ["thin", "thin@a"] {
+            let image = std::fs::read(dir.join(format!("images/{name}.raw"))).unwrap();
+            assert!(content(&cluster, name) == image, "{archive}: {name}");
+        }
+        cluster.csnap(&["store", "scrub"]);
     }
-    cluster.csnap(&["store", "scrub"]);
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn while_down(cluster: &Cluster, number: usize, change: impl FnOnce()) {
     change();
     signal(store, "KILL");
     wait_until("it is started again", || {
-        member(cluster, number)["pid"].as_u64().is_some_and(|new| new != store.into())
+        member(cluster, number)["pid"].as_u64().is_some_and(|new| new != u64::from(store))
     });
 }
 
