@@ -272,7 +272,7 @@ class Nemesis:
         return True
 
     def strike_before_witnesses(self, host: str, strike: Callable[[], None], is_stopped_first: bool) -> None:
-        """A replica cannot notice by itself that it has lost the end of its journal, so it restarts while all the others run."""
+        """Only the other stores can recognise some older copies, so the replica restarts while all of them run."""
         self.revive_all()
         self.stores.wait_until_well(self.stores.members - self.undecided)
         self.harness.pause(ACQUAINTED_SECONDS)

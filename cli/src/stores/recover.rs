@@ -48,8 +48,8 @@ pub(super) async fn run(
     }
     output::print(&format!(
         "The pool is recovered on {node}. Next:\n\
-         1. Stop the guests, and csnap on every node.\n\
-         2. Start the store of {node}, and then csnap on every node.\n\
+         1. On every node, stop the guests, the agent and the exporter.\n\
+         2. Start the store of {node}, and then the agents.\n\
          3. Empty the directory of each other replica, and start its store; or run csnap store remove NODE.\n"
     ))
 }
