@@ -24,6 +24,8 @@ pub enum Flaw {
     TrustReplayedBlock,
     /// Accept an older copy of a file of the main store.
     TrustOlderFile,
+    /// Take the answer to a fetch of an earlier run for that of a present one.
+    TrustLateAnswer,
 }
 
 #[cfg(feature = "canary")]

@@ -11,7 +11,7 @@ use raft::eraftpb::{self, EntryType, MessageType};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicaId;
-use crate::state::{Mark, Runs};
+use crate::state::{Leaders, Mark, Recovery, Runs};
 
 /// No honest index or term gets here, so sums of them do not overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 60;
@@ -78,11 +78,11 @@ pub struct Evidence {
     pub(crate) agreed: (u64, u64),
     /// From a leader: the last agreed entry that the receiver has reported, and whether the leader lacks it.
     pub(crate) your_entry: Option<(u64, bool)>,
-    pub(crate) leaders: BTreeMap<u64, u64>,
+    pub(crate) leaders: Leaders,
     /// The sender has no copy because its own is in doubt. So the pool is not new.
     pub(crate) is_incomplete: bool,
-    /// The group that a recovery has replaced with the sender's, or 0.
-    pub(crate) replaces: u64,
+    /// The recovery that began the sender's group.
+    pub(crate) recovery: Option<Recovery>,
 }
 
 /// Whether a replica may take part in its group. The reasons are for people.
@@ -188,7 +188,7 @@ pub enum Order {
     Move {
         node: Name,
     },
-    /// Begins a scrub. The replica rewrites its checkpoint, leaves its journal so far behind, and lists the files that have a name.
+    /// Begins a scrub. The replica rewrites its checkpoint, leaves its journal so far behind, and lists the files.
     Files,
     /// As [`Body::Fetch`], for the checksums alone. The replica repairs the damage that it finds.
     Sums {

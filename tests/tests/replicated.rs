@@ -1,8 +1,10 @@
 //! Replicated pools in the simulation. `CSNAP_SEEDS` and `CSNAP_SEED_FIRST` choose the worlds, and `CSNAP_TRACE=1` prints them.
 
+use std::ops::Range;
+
 use csnap_store::canary::{FLAW, Flaw};
 use csnap_store::core::Canary;
-use csnap_tests::campaign;
+use csnap_tests::campaign::{self, Failure};
 use csnap_tests::plan::StoreFault::{
     Isolate, LoseDisk, LoseHost, Members, Move, Pause, PowerLoss, Restore, Rot, Scrub,
 };
@@ -55,15 +57,18 @@ fn is_caught(seed: u64, faults: &[StoreFault], arm: impl Fn(&mut Plan) + Sync) {
         FLAW.set(None);
         plan.of_stores_with(faults)
     };
-    let catch = |seeds| {
-        let report = campaign::run(seeds, 1, |plan| {
+    // A replica that never becomes sound again shows less than wrong data does.
+    let is_telling = |failure: &Failure| !failure.what.contains("a scrub repairs all damage");
+    let catch = |seeds: Range<u64>| {
+        let report = campaign::run(seeds, usize::MAX, |plan| {
             let mut plan = shape(plan);
             arm(&mut plan);
             plan
         });
-        report.failures.into_iter().next()
+        report.failures.into_iter().find(is_telling)
     };
-    let first = catch(seed..seed + 1).or_else(|| catch(1..1000)).expect("the canary is caught");
+    let search = || (1..1000).step_by(8).find_map(|first| catch(first..first + 8));
+    let first = catch(seed..seed + 1).or_else(search).expect("the canary is caught");
     println!("caught by seed {}: {}", first.seed, first.what);
     let without = campaign::run(first.seed..first.seed + 1, 1, shape);
     assert!(without.failures.is_empty(), "a false alarm: {:?}", without.failures);
@@ -100,7 +105,11 @@ fn canary_free_journal_space_before_the_main_store_is_synced() {
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
-    is_caught(1, &[Isolate, LoseDisk], breaking(Canary::VoteWhenIncomplete));
+    // The others would otherwise take it for a restored replica.
+    is_caught(1, &[Isolate, LoseDisk], |plan| {
+        breaking(Canary::VoteWhenIncomplete)(plan);
+        flawed(Flaw::TrustRestored)(plan);
+    });
 }
 
 #[test]

@@ -43,14 +43,14 @@ pub(super) async fn run(
     recovery.run().await?;
     if json {
         return output::json(
-            &json!({ "recovered": node, "last_index": remains.last_index, "damage": remains.damage }),
+            &json!({ "recovered": node, "last_term": remains.last_term, "last_index": remains.last_index, "damage": remains.damage }),
         );
     }
     output::print(&format!(
         "The pool is recovered on {node}. Next:\n\
          1. On every node, stop the guests, the agent and the exporter.\n\
          2. Start the store of {node}, and then the agents.\n\
-         3. Empty the directory of each other replica, and start its store; or run csnap store remove NODE.\n"
+         3. Empty the directory of each other replica, including .replica, and start its store; or run csnap store remove NODE.\n"
     ))
 }
 
@@ -89,9 +89,9 @@ fn become_owner_of(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn consequences(node: &Name, remains: &Remains, survey: &Survey) -> Vec<String> {
-    let Remains { last_index, undecided_entries, .. } = remains;
+    let Remains { last_index, last_term, undecided_entries, .. } = remains;
     let mut lines = vec![format!(
-        "The replica of {node} ends at journal entry {last_index}. The recovery keeps all its entries, including {undecided_entries} that no leader has confirmed."
+        "The replica of {node} ends in term {last_term}, at journal entry {last_index}. The recovery keeps all its entries, including {undecided_entries} that no leader has confirmed."
     )];
     if !remains.others.is_empty() {
         let others = remains.others.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use csnap_proto::Name;
 use csnap_storage::BLOCK_BYTES;
-use csnap_storage::replicated::protocol::FileId;
+use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use csnap_store::message::{Order, Piece, Response, Role};
 use futures_util::future::try_join_all;
 use serde_json::json;
@@ -24,6 +24,8 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 /// For one answer, and for a repair.
 const PATIENCE: Duration = Duration::from_secs(30);
 const REPAIR_WITHIN: Duration = Duration::from_secs(3);
+/// Each repair that does not come halves the time for the next, down to this.
+const REPAIR_WITHIN_MIN: Duration = Duration::from_millis(200);
 const ASK_AGAIN: Duration = Duration::from_millis(10);
 
 /// Further problems are only counted.
@@ -33,6 +35,7 @@ struct Replica {
     node: Name,
     line: Line,
     repaired_blocks: u64,
+    repair_within: Duration,
 }
 
 /// The checksums are by offset. Zeros have none.
@@ -64,11 +67,18 @@ impl Replica {
                 anyhow::bail!("the store of {} gave an unexpected answer", self.node);
             };
             let before = damaged.replace(piece.damaged.len()).unwrap_or(0);
-            if before != piece.damaged.len() {
-                self.repaired_blocks += before.saturating_sub(piece.damaged.len()) as u64;
-                until = Instant::now() + REPAIR_WITHIN;
+            if before > piece.damaged.len() {
+                self.repaired_blocks += (before - piece.damaged.len()) as u64;
+                self.repair_within = REPAIR_WITHIN;
             }
-            if piece.damaged.is_empty() || Instant::now() > until {
+            if before != piece.damaged.len() {
+                until = Instant::now() + self.repair_within;
+            }
+            let is_late = !piece.damaged.is_empty() && Instant::now() > until;
+            if is_late {
+                self.repair_within = REPAIR_WITHIN_MIN.max(self.repair_within / 2);
+            }
+            if piece.damaged.is_empty() || is_late {
                 return Ok((piece, sums.into_iter().collect()));
             }
             bytes.end = piece.bytes.end;
@@ -102,9 +112,9 @@ impl Scrub {
         Ok([first].into_iter().chain(others).collect())
     }
 
-    async fn check_file(&mut self, file: FileId, path: &str, size: u64) -> anyhow::Result<()> {
-        // The read of an empty file still finds out whether the file exists.
-        let (mut at, end) = (0, size.max(1).next_multiple_of(BLOCK));
+    /// Also beyond the file's end, where damaged checksums would fail reads once the file has grown.
+    async fn check_file(&mut self, file: FileId, path: &str) -> anyhow::Result<()> {
+        let (mut at, end) = (0, FILE_BYTES_MAX);
         while at < end {
             let all = self.ask_all(file, at..end).await?;
             let bytes = at..all.iter().map(|(piece, _)| piece.bytes.end).min().unwrap_or(end);
@@ -172,6 +182,7 @@ pub(super) async fn run(survey: &Survey, json: bool) -> anyhow::Result<()> {
                     node: member.node.clone(),
                     line: Line::to(member.address).await?,
                     repaired_blocks: 0,
+                    repair_within: REPAIR_WITHIN,
                 };
                 scrub.replicas.insert(if role == Role::Leader { 0 } else { scrub.replicas.len() }, replica);
             }
@@ -183,8 +194,8 @@ pub(super) async fn run(survey: &Survey, json: bool) -> anyhow::Result<()> {
         anyhow::bail!("the leader did not list the files")
     };
     let progress = indicatif::ProgressBar::new(files.len() as u64);
-    for (file, path, size) in progress.wrap_iter(files.iter()) {
-        scrub.check_file(*file, path, *size).await?;
+    for (file, path, _) in progress.wrap_iter(files.iter()) {
+        scrub.check_file(*file, path).await?;
     }
     progress.finish_and_clear();
 

@@ -11,7 +11,7 @@ use super::{Canary, Life, Store};
 use crate::ReplicaId;
 use crate::canary::Flaw;
 use crate::message::{Body, Entry, RaftMessage};
-use crate::state::{Command, Members};
+use crate::state::{Command, Leader, Members};
 
 const HEARTBEAT_TICKS: usize = 2;
 
@@ -93,7 +93,7 @@ impl Store {
     pub(super) fn on_raft(&mut self, from: ReplicaId, message: RaftMessage) {
         if !self.takes_part()
             || message.to != self.id()
-            || !self.heard_of(from).is_some_and(|heard| heard.is_weighed)
+            || !self.heard_of(from).is_some_and(|heard| heard.is_trusted)
         {
             return;
         }
@@ -274,7 +274,8 @@ impl Store {
         (self.state.index, self.state.term) = (entry.index, entry.term);
         if self.is_raft_leader() && entry.term == self.raft.raft.term && !self.leads() {
             self.consensus.led_term = Some(entry.term);
-            self.state.local.learn_leaders(&[(entry.term, self.settings.seed)].into(), 0);
+            let leader = Leader { nonce: self.settings.seed, first_index: entry.index };
+            self.state.local.learn_leaders(&[(entry.term, leader)].into());
             self.note(format!("this replica leads in term {}", entry.term));
             self.report();
         }

@@ -10,8 +10,20 @@ use super::{Life, Store};
 use crate::ReplicaId;
 use crate::canary::Flaw;
 use crate::message::{Condition, Evidence};
+use crate::state::State;
+
+/// Enough for every store that runs to connect and report.
+const LISTEN_TICKS: u64 = 80;
 
 impl Store {
+    /// A sole voter needs nobody's vote. So it first gives the other stores time to say that it is outdated.
+    pub(super) fn is_listening_first(&self) -> bool {
+        let members = &self.state.members;
+        self.ticks < LISTEN_TICKS
+            && members.voters().count() == 1
+            && members.0.len().max(self.settings.replicas.len()) > 1
+    }
+
     /// Whether it may take part in its group, and if not, why.
     #[must_use]
     pub fn condition(&self) -> &Condition {
@@ -59,45 +71,67 @@ impl Store {
             your_entry: theirs.and_then(|heard| heard.agreed).and_then(check),
             leaders: local.leaders.clone(),
             is_incomplete: matches!(local.condition, Condition::Incomplete(_)),
-            replaces: local.replaces,
+            recovery: local.recovery_of(self.state.group),
         }
     }
 
-    /// `leads` is the term in which the sender leads.
+    /// Acts on the evidence of a report, and returns whether its sender may be listened to. `leads` is the term in which the
+    /// sender leads.
     pub(super) fn weigh(
         &mut self,
         (group, from): (u64, ReplicaId),
         node: &Name,
         leads: Option<u64>,
         evidence: &Evidence,
-    ) {
-        if self.state.group == 0 || !matches!(self.life, Life::Running | Life::Parting { .. }) {
-            return;
+    ) -> bool {
+        if !matches!(self.life, Life::Running | Life::Parting { .. }) {
+            return false;
         }
-        if evidence.replaces == self.state.group && group != self.state.group {
-            return self.withdraw(Condition::Excluded(format!(
-                "the pool was recovered without it, and now runs on {node}"
-            )));
-        }
-        if group != self.state.group {
-            return;
+        self.weigh_recovery(group, node, evidence);
+        if group == 0 || group != self.state.group {
+            return false;
         }
         let (own, state) = (self.id(), &mut self.state);
         if state.local.remember(from, &evidence.runs, |id| state.members.with_id(id).is_some()) {
             self.applier.wants_checkpoint = true;
         }
-        let is_older = evidence.remembered.get(&own).is_some_and(|mark| !state.local.runs.include(*mark));
-        // Only a leader of this replica's term or a later one must have all entries that this replica knows to be agreed.
-        let is_ahead = leads >= Some(self.raft.raft.term)
-            && (evidence.your_entry.is_some_and(|(_, is_lost)| is_lost)
-                || !state.local.learn_leaders(&evidence.leaders, state.term));
-        if is_older {
+        if evidence.remembered.get(&own).is_some_and(|mark| !state.local.runs.include(*mark)) {
             self.on_older_copy(&format!("{node} has seen it further on"));
-        } else if is_ahead {
+        }
+        // The sender's own word counts only once it has shown that it is no older copy.
+        let mark = self.state.local.remembered.get(&from).filter(|_| !Flaw::TrustRestored.is_on());
+        mark.is_none_or(|mark| evidence.runs.include(*mark)) && self.weigh_history(node, leads, evidence)
+    }
+
+    fn weigh_recovery(&mut self, group: u64, node: &Name, evidence: &Evidence) {
+        let Some(recovery) = evidence.recovery.filter(|recovery| recovery.group == group) else { return };
+        let (own_group, local) = (self.state.group, &mut self.state.local);
+        if own_group == 0 || own_group == group {
+            local.recovery = Some(recovery);
+        } else if recovery.replaces(own_group, local.recovery_of(own_group)) {
             self.withdraw(Condition::Excluded(format!(
-                "it has answered writes that the leader {node} lacks, because other replicas were restored from older copies"
+                "the pool was recovered without it, and now runs on {node}"
             )));
         }
+    }
+
+    /// Returns whether both replicas have agreed on the same entries, as far as the evidence shows.
+    fn weigh_history(&mut self, node: &Name, leads: Option<u64>, evidence: &Evidence) -> bool {
+        let State { index, term, local, .. } = &mut self.state;
+        let mut later = evidence.leaders.range(*term + 1..);
+        let is_overwritten = later.any(|(_, leader)| leader.first_index <= *index);
+        let has_other_leader = local.has_other_leader(&evidence.leaders, *term);
+        // Only a leader of this replica's term or a later one must have all entries that this replica knows to be agreed.
+        let is_leader = leads >= Some(self.raft.raft.term);
+        let is_lost = evidence.your_entry.is_some_and(|(_, is_lost)| is_lost);
+        if is_overwritten || is_leader && (is_lost || has_other_leader) {
+            self.withdraw(Condition::Excluded(format!(
+                "it has answered writes that {node} lacks, because other replicas were restored from older copies"
+            )));
+        } else if is_leader {
+            local.learn_leaders(&evidence.leaders);
+        }
+        !is_overwritten && !has_other_leader
     }
 
     pub(super) fn on_older_copy(&mut self, proof: &str) {

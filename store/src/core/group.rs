@@ -32,8 +32,8 @@ pub(super) struct Heard {
     pub(super) is_behind: bool,
     /// The index and the term of its last agreed entry. Stores of protocol version 1 do not say.
     pub(super) agreed: Option<(u64, u64)>,
-    /// It was of this replica's group when it reported, so its evidence has counted.
-    pub(super) is_weighed: bool,
+    /// Its report showed it to be of this replica's group and history, so its Raft messages count.
+    pub(super) is_trusted: bool,
     is_incomplete: bool,
     tick: u64,
 }
@@ -87,9 +87,12 @@ impl Store {
         self.ticks < heard.tick + AWAY_TICKS
     }
 
-    /// Whether a replica runs, and has a working disk.
+    /// Whether a replica runs, has a working disk, and is not of another group.
     pub(super) fn is_well(&self, id: ReplicaId) -> bool {
-        let is_well = |heard: &Heard| self.is_recent(heard) && heard.replica.failure.is_none();
+        let is_well = |heard: &Heard| {
+            let is_foreign = self.state.group != 0 && ![0, self.state.group].contains(&heard.group);
+            self.is_recent(heard) && heard.replica.failure.is_none() && !is_foreign
+        };
         if id == self.id() { self.failure.is_none() } else { self.heard_of(id).is_some_and(is_well) }
     }
 
@@ -195,28 +198,24 @@ impl Store {
         if self.group.heard.len() >= 4 * REPLICAS_MAX {
             self.group.heard.retain(|node, _| self.state.members.0.contains_key(node));
         }
-        let (source, pid) = (Source { id: from, agreed: replica.agreed }, replica.pid);
+        let (source, pid) = (Source { id: from, group, agreed: replica.agreed }, replica.pid);
+        let is_trusted = evidence.map_or(is_ours && group != 0, |evidence| {
+            self.weigh((group, from), &node, leads.map(|(term, _)| term), evidence)
+        });
         let heard = Heard {
             id: from,
             group,
             replica,
             is_behind,
             agreed: evidence.filter(|_| is_ours).map(|evidence| evidence.agreed),
-            is_weighed: is_ours && group != 0,
+            is_trusted,
             is_incomplete: evidence.is_some_and(|evidence| evidence.is_incomplete),
             tick: self.ticks,
         };
+        let before = self.group.heard.insert(node, heard);
         // A store that has just started hears no Raft message before it has a report.
-        if self
-            .group
-            .heard
-            .insert(node.clone(), heard)
-            .is_none_or(|before| (before.id, before.replica.pid, before.group) != (from, pid, group))
-        {
+        if before.is_none_or(|before| (before.id, before.replica.pid, before.group) != (from, pid, group)) {
             self.report();
-        }
-        if let Some(evidence) = evidence {
-            self.weigh((group, from), &node, leads.map(|(term, _)| term), evidence);
         }
         if your_id != Some(self.id()) || !is_well || is_behind {
             return;
@@ -230,7 +229,7 @@ impl Store {
                 self.resync_from(source)
             }
             Some((term, dropped))
-                if is_ours
+                if is_trusted
                     && you_are_behind
                     && is_checked
                     && self.takes_part()

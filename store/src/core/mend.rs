@@ -11,6 +11,7 @@ use csnap_storage::replicated::protocol::FileId;
 
 use super::apply::{Pin, TRAILING_SEGMENTS};
 use super::{REPORT_TICKS, Store};
+use crate::canary::Flaw;
 use crate::disk::Job;
 use crate::message::{Body, Piece};
 use crate::state::Effect;
@@ -60,6 +61,11 @@ pub(super) struct Mender {
 }
 
 impl Mender {
+    /// Fetches are numbered from a random start, because an answer to an earlier run of this store may still arrive.
+    pub(super) fn new(seed: u64) -> Self {
+        Self { last_id: if Flaw::TrustLateAnswer.is_on() { 0 } else { seed >> 4 }, ..Self::default() }
+    }
+
     pub(super) fn pin(&self) -> Option<Pin> {
         self.present.as_ref().map(|mend| mend.pin)
     }

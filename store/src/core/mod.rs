@@ -187,7 +187,7 @@ impl Store {
             clients: clients::Clients::default(),
             overlay: overlay::Overlay::default(),
             reads: reads::Reads::default(),
-            mender: mend::Mender::default(),
+            mender: mend::Mender::new(settings.seed),
             resync: None,
             group: group::Group::new(free_bytes),
             settings,
@@ -285,7 +285,7 @@ impl Store {
                 TICK.as_millis() * u128::from(HUNG_TICKS) / 1000
             ));
         }
-        if self.takes_part() {
+        if self.takes_part() && !self.is_listening_first() {
             self.tick_consensus();
             self.look_after_members();
         }
@@ -310,7 +310,7 @@ impl Store {
             Body::Raft(message) => self.on_raft(from, message),
             Body::State(bytes) => self.on_state(from, &bytes),
             Body::Fetched { id, piece, .. } if self.resync.is_none() => self.on_mend_fetched(from, id, piece),
-            Body::Fetched { id, piece, is_busy } => self.on_resync_fetched(id, piece, is_busy),
+            Body::Fetched { id, piece, is_busy } => self.on_resync_fetched(group, id, piece, is_busy),
         }
     }
 

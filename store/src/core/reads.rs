@@ -260,9 +260,12 @@ impl Store {
             effects.iter().for_each(|effect| effect.lay_over(&mut data, blocks.start));
             blocks.data = data.into();
         }
-        if !blocks.damaged.is_empty()
-            && (self.state.index < self.applier.replay_until() && !self.leads()
-                || self.mender.may_have_raced(pin))
+        // A crash may have torn the block, and then the replay heals it. But a new leader's replay can wait for the very replica that
+        // asks. That one takes the block as damaged, and gets it from the journal or by a repair.
+        let may_be_torn = self.state.index < self.applier.replay_until() && !self.leads();
+        let holds_up_replay = self.is_raft_leader()
+            && matches!(read.reader, Reader::Peer(id, _) if self.heard_of(id).is_some_and(|heard| heard.is_behind));
+        if !blocks.damaged.is_empty() && (may_be_torn && !holds_up_replay || self.mender.may_have_raced(pin))
         {
             return if matches!(read.reader, Reader::Client(..)) {
                 self.reads.queue.push_back(read)
@@ -270,7 +273,7 @@ impl Store {
                 self.put_off(&read.reader)
             };
         }
-        let are_lost = self.on_damage(read.file, &blocks.damaged);
+        let are_lost = !may_be_torn && self.on_damage(read.file, &blocks.damaged);
         let index = self.state.index.max(self.applier.whole_from);
         let piece =
             |runs| Piece { bytes: read.bytes.start..found.end, runs, damaged: blocks.damaged.clone(), index };

@@ -23,10 +23,11 @@ const PATIENCE_TICKS: u64 = 80;
 /// One round asks for at most so many ranges, with so many bytes of data.
 const ROUND: (usize, u64) = (256, 4 << 20);
 
-/// A replica to copy from, and the last agreed entry that it has reported.
+/// A replica to copy from, with the group and the last agreed entry that it has reported.
 #[derive(Clone, Copy)]
 pub(super) struct Source {
     pub(super) id: ReplicaId,
+    pub(super) group: u64,
     pub(super) agreed: u64,
 }
 
@@ -119,7 +120,7 @@ impl Store {
         // A new leader may not know that the state of the former one is agreed, and may need this replica to find out.
         let is_stuck = |copying: &mut Box<Copying>| {
             copying.phase != Phase::Installing
-                && copying.state.index > source.agreed
+                && (copying.state.index > source.agreed || copying.state.group != source.group)
                 && self.ticks > copying.advanced_at + REPORT_TICKS * 2
         };
         if !Flaw::WaitForSource.is_on() && resync.copying.take_if(is_stuck).is_some() {
@@ -129,7 +130,7 @@ impl Store {
 
     /// The founder's first state needs no copy.
     pub(super) fn install(&mut self, state: State) {
-        self.resync_from(Source { id: self.id(), agreed: state.index });
+        self.resync_from(Source { id: self.id(), group: state.group, agreed: state.index });
         self.begin_copy(state);
     }
 
@@ -183,10 +184,10 @@ impl Store {
         }
     }
 
-    pub(super) fn on_resync_fetched(&mut self, id: u64, piece: Option<Piece>, is_busy: bool) {
+    pub(super) fn on_resync_fetched(&mut self, group: u64, id: u64, piece: Option<Piece>, is_busy: bool) {
         let Some(Resync { copying: Some(copying), ask_at, .. }) = &mut self.resync else { return };
         let Some((file, bytes)) = copying.asked.remove(&id) else { return };
-        let piece = piece.filter(|piece| piece.answers(&bytes));
+        let piece = piece.filter(|piece| group == copying.state.group && piece.answers(&bytes));
         let rest = piece.as_ref().map_or(bytes.start, |piece| piece.bytes.end)..bytes.end;
         if !rest.is_empty() {
             copying.left.push_front((file, rest));

@@ -102,11 +102,24 @@ async fn convert_file<S: VolumeStorage>(
     Ok(written)
 }
 
+/// The files whose new checksums do not have their name yet.
+async fn unfinished(storage: &impl VolumeStorage) -> Result<Vec<String>> {
+    let names = storage.list(&private(SUMS)).await?;
+    Ok(names.iter().filter_map(|name| Some(name.strip_suffix(NEW)?.to_owned())).collect())
+}
+
+/// Removes what a failed conversion has left, before a new replica's checkpoint would make it count.
+pub(super) async fn discard(storage: &impl VolumeStorage) -> Result<()> {
+    let dir = private(SUMS);
+    for name in unfinished(storage).await? {
+        storage.unlink(&format!("{dir}/{name}{NEW}")).await?;
+    }
+    Ok(sync_dir(storage, &dir).await?)
+}
+
 /// Gives the new checksum files their names, once the checkpoint is of format 2.
 pub(super) async fn finish(storage: &impl VolumeStorage) -> Result<()> {
-    let dir = private(SUMS);
-    let names = storage.list(&dir).await?;
-    let converted: Vec<_> = names.iter().filter_map(|name| name.strip_suffix(NEW)).collect();
+    let (dir, converted) = (private(SUMS), unfinished(storage).await?);
     for name in &converted {
         storage.rename(&format!("{dir}/{name}{NEW}"), &format!("{dir}/{name}")).await?;
     }

@@ -220,6 +220,7 @@ impl<S: VolumeStorage> Disk<S> {
     async fn checkpoint(&self, of_core: &[u8]) -> Result<()> {
         if self.has_remains.get() {
             self.hide_remains().await?;
+            format1::discard(&self.storage).await?;
         }
         let (synced, serial) = (self.main.sync_all().await?, self.progress.get().checkpoint + 1);
         checkpoint::write(&self.storage, of_core, serial, &synced.written).await?;

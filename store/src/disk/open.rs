@@ -123,7 +123,7 @@ impl<S: VolumeStorage> Disk<S> {
         }
         let progress = Progress::read(&self.storage).await?.filter(|progress| progress.id == id);
         let known = progress.unwrap_or_default();
-        let mut scan = self.slots.scan(&checkpoint, false).await?;
+        let mut scan = self.slots.scan(&checkpoint, progress.is_none()).await?;
         if progress.is_none() {
             doubts.push(format!("{PRIVATE}/progress is missing or damaged"));
         }

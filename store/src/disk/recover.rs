@@ -15,6 +15,8 @@ use crate::state::State;
 pub struct Remains {
     /// Its last entry.
     pub last_index: u64,
+    /// The term of that entry. Of two replicas, the one with the later term is further on.
+    pub last_term: u64,
     /// The entries that it does not know a majority to have.
     pub undecided_entries: u64,
     /// The other members of its group.
@@ -55,6 +57,7 @@ impl<S: VolumeStorage> Survivor<S> {
         }
         Remains {
             last_index: state.index,
+            last_term: state.term,
             undecided_entries: state
                 .index
                 .saturating_sub(scan.journal.hard.commit.max(checkpoint.state.index)),
@@ -63,31 +66,34 @@ impl<S: VolumeStorage> Survivor<S> {
         }
     }
 
-    /// Recovers it as the group `group`, which must be random, and leaves the directory as an ordinary pool. After an interruption
-    /// the replica takes no part in any group until it is recovered again.
+    /// Recovers it as the group `group`, which must be random, and leaves the directory as an ordinary pool. `unix_seconds` is the
+    /// present time. After an interruption the replica serves nothing of what it holds until it is recovered again.
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn recover(self, group: u64, address: core::net::SocketAddr) -> Result<()> {
-        let Self { disk, node, found: Inspected { checkpoint, scan, damaged_files, .. } } = self;
+    pub async fn recover(self, group: u64, unix_seconds: u64, address: core::net::SocketAddr) -> Result<()> {
+        let Self { disk, node, found: Inspected { checkpoint, scan, damaged_files, doubts } } = self;
         let (head, mut state) = (checkpoint.head, checkpoint.state);
         if scan.journal.entries.iter().any(|(_, entry)| State::is_from_newer_release(entry)) {
             return Err(DiskError::Newer);
         }
         disk.hide_remains().await?;
+        // The main store is about to lose the signs of its damage, and to get entries that the old group may still replace.
+        state.local.condition = if doubts.is_empty() {
+            Condition::Excluded("its recovery was interrupted".to_owned())
+        } else {
+            Condition::Incomplete(doubts.join("; "))
+        };
+        disk.checkpoint(&head.encode(&state)).await?;
         for file in damaged_files {
             disk.main.accept(file).await?;
         }
-        // The main store is about to get entries that the old group may still replace.
-        state.local.condition = Condition::Excluded("its recovery was interrupted".to_owned());
-        disk.checkpoint(&head.encode(&state)).await?;
-
         for entries in scan.journal.entries.chunks(256) {
             let effects = entries.iter().filter_map(|(_, entry)| state.replay(entry)).collect();
             disk.main.apply(effects, true).await?;
         }
         disk.main.keep(&state.names.sizes().map(|(file, _)| file).collect()).await?;
-        state.begin_group(group, &node, head.id, address);
+        state.begin_group((group, unix_seconds), &node, head.id, address);
         // No record of the old journal counts any more.
         let segment = scan.journal.next.segment.max(disk.progress.get().journal.0) + 1;
         let head = Head {

@@ -57,6 +57,42 @@ impl Runs {
     }
 }
 
+/// The last terms in which an entry was agreed.
+pub(crate) type Leaders = BTreeMap<u64, Leader>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Leader {
+    /// Random: restored replicas can use a term a second time.
+    pub(crate) nonce: u64,
+    /// The first entry of its term.
+    pub(crate) first_index: u64,
+}
+
+/// How a group came from the remains of another. Of all groups of one pool, that of the latest recovery is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recovery {
+    /// The pool's first group.
+    origin: u64,
+    /// In seconds since 1970, and later than every recovery that the survivor knew.
+    time: u64,
+    pub(crate) group: u64,
+}
+
+impl Recovery {
+    /// `before` is the recovery that began the group `old`.
+    pub(crate) fn new(old: u64, before: Option<Self>, group: u64, time: u64) -> Self {
+        let time = before.map_or(time, |before| time.max(before.time.saturating_add(1)));
+        Self { origin: before.map_or(old, |before| before.origin), time, group }
+    }
+
+    /// Whether it supersedes the group `other`, which began with the recovery `its`.
+    pub(crate) fn replaces(self, other: u64, its: Option<Self>) -> bool {
+        its.map_or(self.origin == other, |its| {
+            self.origin == its.origin && (self.time, self.group) > (its.time, its.group)
+        })
+    }
+}
+
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Local {
@@ -64,24 +100,28 @@ pub(crate) struct Local {
     pub(crate) runs: Runs,
     /// The furthest that each other replica was seen.
     pub(crate) remembered: BTreeMap<ReplicaId, Mark>,
-    /// For the last terms, a random number that their leader drew. Restored replicas can use a term a second time.
-    pub(crate) leaders: BTreeMap<u64, u64>,
-    /// The group from whose remains this one was recovered, or 0.
-    pub(crate) replaces: u64,
+    pub(crate) leaders: Leaders,
+    /// A replica without a copy may have it from another group than the one that it then joins.
+    pub(crate) recovery: Option<Recovery>,
 }
 
 impl Local {
-    /// Takes over what a leader knows of the leaders so far. Returns `false` if a term up to `agreed_term` had another leader here.
-    pub(crate) fn learn_leaders(&mut self, theirs: &BTreeMap<u64, u64>, agreed_term: u64) -> bool {
+    /// The recovery that began this group, if any.
+    pub(crate) fn recovery_of(&self, group: u64) -> Option<Recovery> {
+        self.recovery.filter(|recovery| recovery.group == group)
+    }
+
+    /// Whether a term up to this replica's last agreed one had another leader there.
+    pub(crate) fn has_other_leader(&self, theirs: &Leaders, agreed_term: u64) -> bool {
         let differs = |(term, own)| theirs.get(term).is_some_and(|their| their != own);
-        if self.leaders.range(..=agreed_term).any(differs) {
-            return false;
-        }
+        self.leaders.range(..=agreed_term).any(differs)
+    }
+
+    pub(crate) fn learn_leaders(&mut self, theirs: &Leaders) {
         self.leaders.extend(theirs);
         while self.leaders.len() > RUNS_MAX {
             self.leaders.pop_first();
         }
-        true
     }
 
     /// Notes how far another replica has come, unless it has lost what is remembered. Returns whether it has begun a run.

@@ -18,7 +18,7 @@ use csnap_storage::replicated::protocol::{
 use serde::{Deserialize, Serialize};
 
 pub use self::changed::Changed;
-pub(crate) use self::local::{Local, Mark, Runs};
+pub(crate) use self::local::{Leader, Leaders, Local, Mark, Recovery, Runs};
 pub use self::members::{GroupChange, Member, Members};
 pub use self::names::{Named, Names, PRIVATE};
 use self::sessions::{Sessions, Turn};
@@ -143,7 +143,13 @@ impl State {
     /// Makes it the first state of a group whose only voter is `node`. The other members keep their places, for new disks.
     ///
     /// Every client is fenced, because it may know of changes that this state lacks.
-    pub(crate) fn begin_group(&mut self, group: u64, node: &Name, id: ReplicaId, address: SocketAddr) {
+    pub(crate) fn begin_group(
+        &mut self,
+        (group, time): (u64, u64),
+        node: &Name,
+        id: ReplicaId,
+        address: SocketAddr,
+    ) {
         self.members.0.values_mut().for_each(|member| (member.id, member.is_voter) = (None, false));
         self.members.0.insert(node.clone(), Member { address, id: Some(id), is_voter: true });
         while !self.members.are_valid() {
@@ -153,7 +159,8 @@ impl State {
         }
         self.sessions.fence_all();
         self.changed = Changed::since(self.index);
-        self.local = Local { replaces: std::mem::replace(&mut self.group, group), ..Local::default() };
+        let recovery = Recovery::new(self.group, self.local.recovery_of(self.group), group, time);
+        (self.group, self.local) = (group, Local { recovery: Some(recovery), ..Local::default() });
     }
 
     pub(crate) fn is_from_newer_release(entry: &Entry) -> bool {

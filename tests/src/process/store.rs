@@ -5,8 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use csnap_proto::Time;
-use csnap_storage::BLOCK_BYTES;
-use csnap_storage::replicated::protocol::FileId;
+use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use csnap_storage::sim::{SimNode, SimStorage};
 use csnap_store::core::{Canary, Input, Output, Settings, Store, TICK};
 use csnap_store::disk::{Disk, DiskError, Done, Job, Recovered};
@@ -133,9 +132,7 @@ impl StoreProc {
     fn on_scrubbed(&mut self, sim: &mut Sim, response: Response) {
         let wait = match (response, &mut self.unscrubbed) {
             (Response::Files(files), left) => {
-                let whole =
-                    |(file, _, size): (_, _, u64)| (file, 0..size.next_multiple_of(BLOCK_BYTES as u64));
-                *left = Some(files.into_iter().map(whole).collect());
+                *left = Some(files.into_iter().map(|(file, ..)| (file, 0..FILE_BYTES_MAX)).collect());
                 100
             }
             (Response::Sums(piece, _), Some(left)) if piece.damaged.is_empty() => {

@@ -70,7 +70,7 @@ impl World {
     /// Every replica but one is lost under load. With a quorum of all, that one has every answered write: as a stopped directory,
     /// if it passes for a pool, and after a recovery.
     pub(super) fn end_with_one_survivor(&mut self) {
-        let seat = self.sim.rng.index(self.store_seats().len());
+        let seat = self.sim.rng.index(self.sim.plan.stores.founders());
         let Some((survivor, _)) = self.store(seat).filter(|(proc, _)| !self.sim.is_paused(*proc)) else {
             return;
         };
@@ -91,7 +91,7 @@ impl World {
             let survivor =
                 Survivor::open(disk.storage(SimNode(0)), &node, sizes).await?.expect("it has a copy");
             let damage = survivor.remains().damage;
-            survivor.recover(1, address_of(seat)).await.map(|()| damage)
+            survivor.recover(1, 0, address_of(seat)).await.map(|()| damage)
         }));
         match recovered {
             Ok(damage) if damage.is_empty() => {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use csnap_storage::{BLOCK_BYTES, VolumeStorage};
 
-use super::{Main, Pair};
+use super::{Blocks, Main, Pair};
 use crate::canary::Flaw;
 use crate::disk::Result;
 use crate::disk::checksums::{
@@ -89,6 +89,22 @@ impl<S: VolumeStorage> Main<S> {
         }
         let is_due = self.inner.borrow().patched_bytes >= PATCHED_BYTES_MAX;
         if is_due { self.sync_in_change(self.sync()).await } else { Ok(()) }
+    }
+
+    /// Takes a damaged file as it is, because no other copy is left. Data whose checksums are gone gets new ones. Other blocks are
+    /// readable as far as they match their checksums.
+    pub(in crate::disk) async fn accept(&self, file: FileId) -> Result<()> {
+        let pair = self.open(file, true).await?;
+        let size = self.storage.stat_file(&pair.data).await?.size_bytes;
+        let regions = self.with_file(file, |written| Vec::from_iter(written.from(0))).unwrap_or_default();
+        for bytes in regions.into_iter().map(bytes_of).filter(|bytes| bytes.start < size) {
+            let (Blocks { data, .. }, stored) = self.read_blocks(&pair, bytes.clone()).await?;
+            if stored.iter().all(|sum| *sum == UNKNOWN) {
+                let sums = bytes.step_by(BLOCK_BYTES).zip(data.chunks(BLOCK_BYTES).map(sum_of));
+                self.write_sums(&pair, &sums.collect()).await?;
+            }
+        }
+        self.stamp(&pair).await
     }
 
     /// Applies some writes, or one other effect. The blocks in `unknown` get no valid checksum. Returns the checksums that it wrote.

@@ -149,12 +149,6 @@ impl<S: VolumeStorage> Main<S> {
         Ok(damaged)
     }
 
-    /// Takes a damaged file as it is. Its blocks are readable as far as they match their checksums.
-    pub(super) async fn accept(&self, file: FileId) -> Result<()> {
-        let pair = self.open(file, true).await?;
-        self.stamp(&pair).await
-    }
-
     async fn open(&self, id: FileId, may_create: bool) -> csnap_storage::Result<Pair<S::File>> {
         let open = async |dir| match self.storage.open_data(&path_of(dir, id), Access::ReadWrite).await {
             Err(StorageError::NotFound { .. }) if may_create => {

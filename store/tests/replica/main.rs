@@ -2,188 +2,19 @@
 
 #![allow(missing_docs, reason = "test functions are named for what they show")]
 
-use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
-use std::net::SocketAddr;
+mod group;
+mod recovery;
+mod resync;
 
 use bytes::Bytes;
-use csnap_storage::replicated::protocol::{
-    Answer, Call, Change, FILE_BYTES_MAX, Outcome, Query, REPLICAS_MAX, Refusal, Reply, Request,
-};
-use csnap_storage::sim::{Fault, FaultError, OperationKind, Rng, SimDisk, SimNode, SimStorage, executor};
-use csnap_store::core::{Input, Output, Settings, Store};
-use csnap_store::disk::{Disk, DiskError, Done, Head, Job, Sizes, Survivor};
-use csnap_store::message::{Body, Condition, Envelope, Order, Response, Role};
+use csnap_storage::replicated::protocol::{Answer, Call, Change, FILE_BYTES_MAX, Query, Refusal};
+use csnap_storage::sim::{Fault, FaultError, OperationKind, Rng, SimDisk, executor};
+use csnap_store::core::{Input, Output};
+use csnap_store::disk::{DiskError, Done, Head, Job};
+use csnap_store::message::{Condition, Envelope, Order, Response, Role};
 use csnap_store::state::{Effect, State};
 
-const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8 };
-
-fn address_of(seat: u16) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, 1], seat))
-}
-
-fn name(seat: u16) -> csnap_proto::Name {
-    format!("n{seat}").parse().expect("a name")
-}
-
-thread_local! {
-    static QUORUM: Cell<usize> = const { Cell::new(REPLICAS_MAX) };
-    static RANDOM: RefCell<Rng> = RefCell::new(Rng::new(1));
-}
-
-fn open(disk: &SimDisk, seat: u16, count: u16) -> Result<(Disk<SimStorage>, Store), DiskError> {
-    disk.set_buffered();
-    let random = || RANDOM.with_borrow_mut(Rng::next_u64);
-    let (disk, recovered) =
-        executor::run(Disk::open(disk.storage(SimNode(1)), &name(seat), random(), SIZES))?;
-    let settings = Settings {
-        node: name(seat),
-        address: address_of(seat),
-        replicas: (0..count).map(|seat| (name(seat), address_of(seat))).collect(),
-        quorum: QUORUM.get(),
-        sizes: SIZES,
-        pid: 1,
-        dir: String::new(),
-        seed: random(),
-        #[cfg(feature = "canary")]
-        canary: None,
-    };
-    Ok((disk, Store::new(settings, recovered)))
-}
-
-/// Everything happens at once, and nothing is lost.
-struct Group {
-    disks: Vec<SimDisk>,
-    stores: Vec<(Disk<SimStorage>, Store)>,
-    /// Each with its receiver.
-    said: Vec<(usize, Vec<u8>)>,
-    outcomes: Vec<Outcome>,
-    /// The seat whose disk never answers, and the jobs for which that holds.
-    hung: Option<usize>,
-    hangs: fn(&Job) -> bool,
-    /// The seat that gets no Raft messages, and the one that is down.
-    deaf: Option<usize>,
-    down: Option<usize>,
-    failures: Vec<(usize, String)>,
-}
-
-impl Group {
-    fn new(count: u16) -> Self {
-        Self::on((0..count).map(|seat| SimDisk::new(seat.into())).collect())
-    }
-
-    fn on(disks: Vec<SimDisk>) -> Self {
-        let count = u16::try_from(disks.len()).expect("few");
-        let stores =
-            (0..).zip(&disks).map(|(seat, disk)| open(disk, seat, count).expect("it is sound")).collect();
-        let mut group = Self {
-            disks,
-            stores,
-            said: Vec::new(),
-            outcomes: Vec::new(),
-            hung: None,
-            hangs: |_| true,
-            deaf: None,
-            down: None,
-            failures: Vec::new(),
-        };
-        group.tick(60);
-        group
-    }
-
-    fn give(&mut self, seat: usize, input: Input) {
-        let mut inputs = VecDeque::from([(seat, input)]);
-        for _ in 0..10_000 {
-            let Some((seat, input)) = inputs.pop_front() else { return };
-            let Some((disk, store)) = self.stores.get_mut(seat) else { continue };
-            let is_raft = matches!(&input, Input::Peer(Envelope { body: Body::Raft(_), .. }));
-            if self.down == Some(seat) || self.deaf == Some(seat) && is_raft {
-                continue;
-            }
-            store.take_in(input);
-            for output in store.settle() {
-                match output {
-                    Output::Start(job) if self.hung == Some(seat) && (self.hangs)(&job) => {}
-                    Output::Failed(why) => self.failures.push((seat, why)),
-                    Output::Start(job) => {
-                        inputs.push_back((seat, Input::Done(executor::run(disk.perform(job)))))
-                    }
-                    Output::Send { to, envelope } => {
-                        self.said.push((
-                            to.port().into(),
-                            postcard::to_stdvec(&envelope).expect("it has an encoding"),
-                        ));
-                        inputs.push_back((to.port().into(), Input::Peer(envelope)));
-                    }
-                    Output::Reply { reply: Reply::Outcome(_, outcome), .. } => self.outcomes.push(outcome),
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    fn tick(&mut self, count: usize) {
-        (0..count * self.stores.len()).for_each(|turn| self.give(turn % self.stores.len(), Input::Tick));
-    }
-
-    fn leader(&self) -> Option<usize> {
-        self.stores.iter().position(|(_, store)| store.leads())
-    }
-
-    /// On a new connection of the one session.
-    fn call(&mut self, call: Call) -> Option<Outcome> {
-        let (leader, conn) = (self.leader()?, self.said.len() as u64);
-        self.give(leader, Input::Client { conn, session: 1 });
-        self.give(leader, Input::Request { conn, request: Request { id: 1, call } });
-        self.outcomes.pop()
-    }
-
-    fn change(&mut self, number: u64, change: Change) -> Option<Outcome> {
-        self.call(Call::Change { number, answered: 0, change })
-    }
-
-    fn create(&mut self, number: u64, path: &str) -> Option<Outcome> {
-        self.change(number, Change::Create { path: path.to_owned() })
-    }
-
-    fn write_a_file(&mut self) {
-        let Some(Ok(Answer::File(file))) = self.create(1, "f") else { panic!("it is not created") };
-        for number in 2..6 {
-            let write = Change::Write {
-                file,
-                offset: number << 12,
-                is_urgent: false,
-                data: Bytes::from_static(b"data"),
-            };
-            assert_eq!(self.change(number, write), Some(Ok(Answer::Done)));
-        }
-    }
-
-    fn read_first_write(&mut self) -> Option<Outcome> {
-        let Some(Ok(Answer::File(file))) = self.call(Call::Query(Query::Look { path: "f".to_owned() }))
-        else {
-            return None;
-        };
-        self.call(Call::Query(Query::Read { file, offset: 2 << 12, len: 4 }))
-    }
-
-    /// Starts a seat's store on another disk.
-    fn restart(&mut self, seat: u16, disk: SimDisk) {
-        let count = u16::try_from(self.disks.len()).expect("few");
-        self.stores[usize::from(seat)] = open(&disk, seat, count).expect("it opens");
-        self.disks[usize::from(seat)] = disk;
-    }
-
-    fn follower(&self) -> usize {
-        (self.leader().expect("there is a leader") + 1) % self.stores.len()
-    }
-
-    /// The disk of a single store after a power loss.
-    fn crash(self) -> SimDisk {
-        self.disks[0].power_loss(1);
-        self.disks[0].fork()
-    }
-}
+use self::group::{Group, QUORUM, SIZES, address_of, open};
 
 #[test]
 fn a_change_that_is_sent_again_gets_its_first_outcome_also_after_a_restart() {
@@ -247,50 +78,6 @@ fn a_newer_format_and_a_foreign_directory_are_refused() {
     let foreign = SimDisk::new(1);
     foreign.put_file("pool.toml", b"").unwrap();
     assert_eq!(open(&foreign, 0, 1).err(), Some(DiskError::Foreign("pool.toml".to_owned())));
-}
-
-#[test]
-fn damaged_replicas_found_no_new_pool_and_one_of_them_can_be_recovered() {
-    let mut group = Group::new(3);
-    group.write_a_file();
-    let disks: Vec<_> = group.disks.iter().map(SimDisk::fork).collect();
-    disks.iter().for_each(|disk| disk.poke(".replica/progress", 0, b"rot").unwrap());
-    let mut group = Group::on(disks);
-    group.tick(200);
-    assert_eq!(group.leader(), None);
-
-    let disk = group.disks[1].fork();
-    let survivor = executor::run(Survivor::open(disk.storage(SimNode(2)), &name(1), SIZES)).unwrap().unwrap();
-    assert!(survivor.remains().damage[0].contains("progress"));
-    executor::run(survivor.recover(7, address_of(1))).unwrap();
-    assert_eq!(disk.peek_at("f", 5 << 12, 4).unwrap(), &b"data"[..]);
-    group.restart(1, disk);
-    group.tick(200);
-    assert_eq!(group.stores[1].1.state().members.voters().count(), 3);
-    assert_eq!(group.create(6, "g"), Some(Err(Refusal::Fenced)));
-}
-
-#[test]
-fn a_replica_with_writes_that_the_others_have_lost_keeps_them_and_takes_no_part() {
-    QUORUM.set(1);
-    let mut group = Group::new(3);
-    let (ahead, restored) = (group.leader().unwrap(), group.follower());
-    let (copy, unaware) = (group.disks[restored].fork(), (restored + 1) % 3);
-    group.down = Some(unaware);
-    group.write_a_file();
-    group.tick(100);
-    group.down = Some(ahead);
-    for (seat, disk) in [(restored, copy), (unaware, group.disks[unaware].fork())] {
-        group.restart(seat.try_into().unwrap(), disk);
-    }
-    group.tick(200);
-    group.restart(ahead.try_into().unwrap(), group.disks[ahead].fork());
-    assert!(group.leader().is_some());
-    group.down = None;
-    group.tick(100);
-    assert!(matches!(group.stores[ahead].1.condition(), Condition::Excluded(_)));
-    group.restart(ahead.try_into().unwrap(), group.disks[ahead].fork());
-    assert!(matches!(group.stores[ahead].1.condition(), Condition::Excluded(_)));
 }
 
 #[test]

@@ -1,0 +1,116 @@
+//! Resyncs that meet late answers, torn blocks, and what a failed conversion has left.
+
+use csnap_storage::replicated::protocol::{Answer, Call, Change, FileId, Query};
+use csnap_store::core::Input;
+use csnap_store::message::{Body, Condition, Envelope, Order};
+
+use crate::group::{Group, QUORUM, name};
+
+/// A group with a file, and a follower that is down.
+fn with_one_down() -> (Group, FileId, usize) {
+    QUORUM.set(1);
+    let mut group = Group::new(3);
+    let Some(Ok(Answer::File(file))) = group.create(1, "f") else { panic!("it is not created") };
+    group.tick(100);
+    let behind = group.follower();
+    group.down = Some(behind);
+    (group, file, behind)
+}
+
+fn write(group: &mut Group, file: FileId, number: u64, byte: u8) {
+    let write = Change::Write { file, offset: 0, is_urgent: false, data: vec![byte; 16 << 10].into() };
+    assert_eq!(group.change(number, write), Some(Ok(Answer::Done)));
+}
+
+/// Writes more than the journal holds, with the changes from 2 to 99.
+fn overflow_journal(group: &mut Group, file: FileId) {
+    for number in 2..100 {
+        write(group, file, number, 1);
+        group.tick(2);
+    }
+    group.tick(100);
+}
+
+fn first_byte(group: &mut Group, file: FileId) -> Option<u8> {
+    match group.call(Call::Query(Query::Read { file, offset: 0, len: 1 })) {
+        Some(Ok(Answer::Data(data))) => data.first().copied(),
+        _ => None,
+    }
+}
+
+fn restart(group: &mut Group, seat: usize) {
+    group.restart(seat.try_into().expect("few"), group.disks[seat].fork());
+}
+
+/// Lets the deaf seat run until it has missed the answer to a fetch, and returns that.
+fn missed_answer(group: &mut Group) -> Envelope {
+    (group.down, group.said) = (None, Vec::new());
+    let is_answer = |envelope: &Envelope| matches!(envelope.body, Body::Fetched { piece: Some(_), .. });
+    let found = (0..200).find_map(|_| {
+        group.tick(1);
+        group.said.iter().filter_map(|(_, bytes)| postcard::from_bytes(bytes).ok()).find(is_answer)
+    });
+    found.expect("it resyncs")
+}
+
+/// Returns what the replica then holds: 1 is the overwritten data.
+fn resync_with_a_late_answer() -> Option<u8> {
+    let (mut group, file, behind) = with_one_down();
+    overflow_journal(&mut group, file);
+    group.deaf = Some(behind);
+    group.misses = |body| matches!(body, Body::Fetched { .. });
+    let late = missed_answer(&mut group);
+    restart(&mut group, behind);
+    group.down = Some(behind);
+    write(&mut group, file, 100, 2);
+    missed_answer(&mut group);
+    group.deaf = None;
+    group.give(behind, Input::Peer(late));
+    group.tick(200);
+    let order = Order::Move { node: name(behind.try_into().expect("few")) };
+    group.give(group.leader().expect("there is a leader"), Input::Order { conn: u64::MAX, order });
+    group.tick(40);
+    assert_eq!(group.leader(), Some(behind));
+    first_byte(&mut group, file)
+}
+
+#[test]
+fn an_answer_to_an_earlier_run_is_ignored() {
+    assert_eq!(resync_with_a_late_answer(), Some(2));
+}
+
+#[test]
+#[cfg(feature = "canary")]
+fn canary_trust_a_late_answer() {
+    csnap_store::canary::FLAW.set(Some(csnap_store::canary::Flaw::TrustLateAnswer));
+    assert_eq!(resync_with_a_late_answer(), Some(1));
+}
+
+#[test]
+fn a_torn_block_of_a_new_leader_does_not_stop_the_resync_that_it_needs() {
+    let (mut group, file, behind) = with_one_down();
+    overflow_journal(&mut group, file);
+    write(&mut group, file, 100, 2);
+    let leader = group.leader().unwrap();
+    group.disks[leader].poke(&format!(".replica/files/{file}"), 0, &[1; 512]).unwrap();
+    restart(&mut group, leader);
+    let lost = 3 - leader - behind;
+    restart(&mut group, lost);
+    group.down = Some(lost);
+    group.tick(400);
+    assert_eq!(first_byte(&mut group, file), Some(2));
+}
+
+#[test]
+fn checksums_of_a_failed_conversion_do_not_return_after_a_refill() {
+    let (mut group, file, behind) = with_one_down();
+    write(&mut group, file, 2, 1);
+    let damaged = group.disks[behind].fork();
+    damaged.put_file(&format!(".replica/sums/{file}.new"), b"").unwrap();
+    damaged.poke(".replica/checkpoint", 20, b"rot").unwrap();
+    group.restart(behind.try_into().unwrap(), damaged);
+    group.down = None;
+    group.tick(200);
+    restart(&mut group, behind);
+    assert_eq!(*group.stores[behind].1.condition(), Condition::Complete);
+}
