@@ -38,9 +38,10 @@ impl Objects {
         let (len, guarded) = (data.len(), [Step::Exists, Step::Write(offset, data)]);
         loop {
             if let Err(errno) = self.check_space().await {
-                // A quota leaves the OSDs room for a guest's rewrites. A full OSD may have none: BlueStore writes to new blocks, and new
-                // data may compress worse than the old. The server rewrites little, and must update checksums to free space.
-                let may_rewrite = errno == Errno::DQUOT || (errno == Errno::NOSPC && !file.is_data);
+                // Even a rewrite can fill an OSD: BlueStore writes to new blocks, and new data may compress worse than the old. Over a
+                // quota, Ceph no longer says whether the OSDs are full too. The server rewrites little, and must update checksums to
+                // free space.
+                let may_rewrite = matches!(errno, Errno::DQUOT | Errno::NOSPC) && !file.is_data;
                 if may_rewrite && self.is_allocated(object, offset, len).await? {
                     return self.change_with(object, &guarded, WhenFull::Fail).await;
                 }

@@ -305,8 +305,7 @@ mod alone {
             filler.write(at, &[1; 4096]) == ENOSPC
         });
         disks.iter_mut().for_each(|disk| assert_eq!(disk.write(0, &[2; 4096]), ENOSPC));
-        assert_eq!(filler.write((4 << 20) - 4096, &[2; 4096]), 0, "a rewrite needs no space");
-        assert_eq!(filler.write(0, &[2; 4096]), ENOSPC, "a hole does");
+        assert_eq!(filler.write((4 << 20) - 4096, &[2; 4096]), ENOSPC, "a rewrite could fill an OSD");
         assert_eq!(pair.bytes("free_bytes"), 0);
 
         let term = pair.status(1)["server"]["term"].as_u64();
