@@ -21,7 +21,7 @@ use super::background::TICK;
 use super::canary::Canary;
 use super::operate::{Purpose, RequestKey};
 use super::{ServerCore, Task, TaskDone};
-use crate::state::{Attached, Record, Session};
+use crate::state::{Attached, Record, Session, Volume};
 
 /// After a failure, a node is left alone for this long.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -261,10 +261,7 @@ impl ServerCore {
         let layers =
             self.state.sessions().filter(|session| fence.processes.contains(&session.instance)).filter_map(
                 |session| match session.attached {
-                    Attached::Multi(volume) => self
-                        .state
-                        .volume(volume)
-                        .map(|volume| volume.is_layered().then(|| volume.current_layer()))?,
+                    Attached::Multi(volume) => self.state.volume(volume).map(Volume::current_layer),
                     _ => None,
                 },
             );
