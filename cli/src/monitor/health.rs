@@ -330,7 +330,11 @@ fn damage(seen: &Observation) -> Vec<Finding> {
                         "a request to {} on node {} failed {seconds} s ago: {why}",
                         export.target, node.name
                     ),
-                    "check the storage, and run csnap scrub",
+                    if why.contains("fenced") {
+                        "stop that node's guests, and send its exporter SIGTERM"
+                    } else {
+                        "check the storage, and run csnap scrub"
+                    },
                 ));
             }
         }

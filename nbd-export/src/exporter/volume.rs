@@ -196,6 +196,12 @@ impl VolumeExport {
 
     /// The result as the guest gets it. What a medium did operators are told as well: few guests say more than "I/O error".
     fn told<T>(&self, result: Result<T, RequestError>) -> Result<T, ExportError> {
+        // A snapshot's attachment also ends when an operator deletes the snapshot by force.
+        if let Err(RequestError::Lost(reason)) = &result
+            && self.target().snapshot.is_none()
+        {
+            self.tally.on_failure(reason);
+        }
         if let Err(RequestError::Media(reason)) = &result {
             self.tally.on_failure(reason);
             let (unsaid, is_said) = self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next();

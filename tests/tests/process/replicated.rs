@@ -52,7 +52,7 @@ pub(crate) fn health(cluster: &Cluster) -> String {
 }
 
 pub(crate) fn member(cluster: &Cluster, number: usize) -> Value {
-    stores(cluster)["members"][number - 1].take()
+    stores(cluster)["members"][number - 1].clone()
 }
 
 pub(crate) fn pid(member: &Value) -> u32 {
@@ -419,6 +419,7 @@ fn a_frozen_exporter_is_fenced_and_changes_no_byte() {
     signal(exporter, "CONT");
     assert!((0..8).all(|_| old.reply().1 != 0) && is_alive(exporter));
     assert!(new.read(0, MIB) == Ok(vec![3; MIB]));
+    wait_until("health names the cure", || health(&cluster).contains("send its exporter SIGTERM"));
 }
 
 #[test]
