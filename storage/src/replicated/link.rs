@@ -47,6 +47,9 @@ pub struct Link {
     replicas: VecDeque<SocketAddr>,
     phase: Phase,
     pause: Duration,
+    /// The pool of the first store that has answered a call, and the pool that the present store has named.
+    pool: Option<u64>,
+    named_pool: Option<u64>,
 }
 
 impl Link {
@@ -59,6 +62,8 @@ impl Link {
             replicas: replicas.into(),
             phase: Phase::Resting { until: Duration::ZERO },
             pause: PAUSE[0],
+            pool: None,
+            named_pool: None,
         }
     }
 
@@ -103,6 +108,7 @@ impl Link {
     /// The replica has accepted the session.
     pub fn on_connected(&mut self) {
         self.phase = Phase::Connected { expecting_since: None };
+        self.named_pool = None;
     }
 
     /// The connection broke, or could not be made.
@@ -118,7 +124,13 @@ impl Link {
             Reply::Outcome(id, outcome) => {
                 self.session.answer(id, outcome);
                 self.pause = PAUSE[0];
+                self.pool = self.pool.or(self.named_pool);
             }
+            // An address may have passed to another pool, whose files have the same ids.
+            Reply::Pool(pool) if self.pool.is_some_and(|own| own != pool) => {
+                return self.on_reply(now, Reply::Redirect(None));
+            }
+            Reply::Pool(pool) => self.named_pool = Some(pool),
             Reply::Alive => {}
             Reply::Redirect(leader) => {
                 self.replicas.rotate_left(1);
@@ -138,5 +150,33 @@ impl Link {
         self.session.rewind();
         self.phase = Phase::Resting { until: now + self.pause };
         self.pause = PAUSE[1].min(2 * self.pause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::replicated::protocol::{Answer, Outcome, Query};
+
+    #[test]
+    fn a_store_of_another_pool_is_passed_over() {
+        let (session, mut now) = (Arc::new(Session::new(1)), Duration::ZERO);
+        let mut link = Link::new(Arc::clone(&session), vec![([10, 0, 0, 1], 7003).into()]);
+        let mut ask_store_of = |pool| -> Option<Outcome> {
+            let answer = session.query(Query::FreeBytes);
+            link.on_closed(now);
+            now += Duration::from_secs(1);
+            assert!(matches!(link.poll(now), Some(Action::Connect(_))));
+            link.on_connected();
+            let Some(Action::Send(requests)) = link.poll(now) else { panic!("it does not ask") };
+            link.on_reply(now, Reply::Pool(pool));
+            link.on_reply(now, Reply::Outcome(requests[0].id, Ok(Answer::FreeBytes(pool))));
+            answer.now_or_never()
+        };
+        assert_eq!(ask_store_of(7), Some(Ok(Answer::FreeBytes(7))));
+        assert_eq!(ask_store_of(8), None);
+        assert_eq!(ask_store_of(7), Some(Ok(Answer::FreeBytes(7))));
     }
 }

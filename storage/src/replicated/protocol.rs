@@ -186,6 +186,8 @@ pub enum Reply {
     Redirect(Option<SocketAddr>),
     /// It still leads.
     Alive,
+    /// The first reply of a connection, from version 2 on: a random number that identifies the pool.
+    Pool(u64),
 }
 
 /// What came of a call.

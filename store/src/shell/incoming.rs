@@ -44,6 +44,8 @@ pub(super) struct Connection {
     /// By request.
     unanswered: BTreeMap<u64, Memory>,
     unsent: (Vec<u8>, Vec<Memory>),
+    /// Of the protocol.
+    pub(super) version: u8,
 }
 
 impl Connection {
@@ -151,7 +153,12 @@ impl Door {
             .events
             .send(Event::Opened(
                 conn,
-                Connection { queue, unanswered: BTreeMap::new(), unsent: Default::default() },
+                Connection {
+                    queue,
+                    unanswered: BTreeMap::new(),
+                    unsent: Default::default(),
+                    version: writer.version(),
+                },
             ))
             .await;
         let read = async {

@@ -184,6 +184,16 @@ impl Daemon {
                 self.connections.remove(&conn);
                 self.store.take_in(Input::Closed { conn });
             }
+            Event::Input(Input::Client { conn, session }, _) => {
+                // A replica without a copy does not know its pool yet, and could lead by the time that the client asks.
+                let Some(pool) = self.store.state().pool() else {
+                    return drop(self.connections.remove(&conn));
+                };
+                if let Some(connection) = self.connections.get_mut(&conn).filter(|open| open.version > 1) {
+                    connection.push(None, &Reply::Pool(pool));
+                }
+                self.store.take_in(Input::Client { conn, session });
+            }
             Event::Input(Input::Peer(envelope), _) => {
                 self.peers.on_message(&envelope);
                 self.store.take_in(Input::Peer(envelope));

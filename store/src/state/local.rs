@@ -72,7 +72,7 @@ pub(crate) struct Leader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recovery {
     /// The pool's first group.
-    origin: u64,
+    pub(super) origin: u64,
     /// In seconds since 1970, and later than every recovery that the survivor knew.
     time: u64,
     pub(crate) group: u64,

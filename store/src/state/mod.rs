@@ -163,6 +163,13 @@ impl State {
         (self.group, self.local) = (group, Local { recovery: Some(recovery), ..Local::default() });
     }
 
+    /// Identifies the pool, also across recoveries. `None` until the replica has its first copy.
+    #[must_use]
+    pub fn pool(&self) -> Option<u64> {
+        let origin = self.local.recovery_of(self.group).map_or(self.group, |recovery| recovery.origin);
+        (origin != 0).then_some(origin)
+    }
+
     pub(crate) fn is_from_newer_release(entry: &Entry) -> bool {
         !entry.command.is_empty() && Command::decode(&entry.command).is_none()
     }
