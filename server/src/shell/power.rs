@@ -65,7 +65,7 @@ impl FenceAgent {
     }
 
     /// Whether the agent declares that it cannot report a status, as `fence_kdump` and `fence_ovh` do. Its action `off` then succeeds
-    /// only when the node is fenced.
+    /// only when the node is fenced. That does not hold for the `fence_heuristics_*` agents, which fence nothing.
     async fn lacks_status(&self) -> bool {
         let Ok(metadata) = self.run("metadata").await else { return false };
         let xml = String::from_utf8_lossy(&metadata.stdout).replace('\'', "\"");
@@ -73,7 +73,7 @@ impl FenceAgent {
             let mut tags = xml.split("<action ").skip(1).filter_map(|rest| rest.split('>').next());
             tags.any(|tag| tag.contains(&format!("name=\"{action}\"")))
         };
-        metadata.status.success() && has("off") && !has("status")
+        metadata.status.success() && has("off") && !has("status") && !xml.contains("name=\"fence_heuristics")
     }
 
     /// Leaves the agent time for its own timeouts, such as `power_timeout`, `power_wait` and `delay`.

@@ -393,6 +393,10 @@ async fn carry_out<S: Storage>(
             .err()
             .map(TaskDone::Failed),
         Task::PowerOff { node } => Some(power_off(bench, node, access, agent).await?),
+        // A deposed server takes the clients that have moved to its successor for lost.
+        Task::Fence { fate: Fate::Lost, .. } if !bench.journal().gate_open().await? => {
+            Some(TaskDone::Failed(Refusal::new(RefusalKind::Busy, "another server has taken over")))
+        }
         Task::Fence { runs, fate: Fate::Lost, .. } => {
             tracing::warn!(processes = runs.len(), "fencing the processes of a lost node");
             None

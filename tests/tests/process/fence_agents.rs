@@ -58,7 +58,9 @@ fn only_the_side_with_a_quorum_powers_a_node_off_and_only_when_its_volume_is_wan
 #[test]
 fn an_agent_that_fails_or_does_not_confirm_frees_nothing() {
     // `true` reports success for every action, and so says that the node is on.
+    let dir = tempfile::tempdir().unwrap();
     for (agent, why) in [
+        (without_status(&dir, "fence_heuristics_ping").as_str(), "does not confirm"),
         ("'fence_dummy'\ntype = 'fail'\npower_timeout = 1", "fence_dummy ended with"),
         ("'fence_dummy'\npower_timeout = 'soon'", "is not a valid time"),
         ("'true'", "does not confirm"),
@@ -68,21 +70,23 @@ fn an_agent_that_fails_or_does_not_confirm_frees_nothing() {
     }
 }
 
+/// An agent whose `off` succeeds, and whose metadata has this name and no `status` action. Returns its path, in quotes.
+fn without_status(dir: &tempfile::TempDir, name: &str) -> String {
+    let metadata = format!(r#"<resource-agent name="{name}"> <action name="off" /> </resource-agent>"#);
+    let script = format!(
+        "#!/bin/sh\ncase $(grep ^action=) in\n action=off) ;;\n action=metadata) echo '{metadata}' ;;\n *) exit 1 ;;\nesac\n"
+    );
+    let agent = dir.path().join("agent");
+    std::fs::write(&agent, script).expect("it is writable");
+    std::fs::set_permissions(&agent, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .expect("it is ours");
+    format!("{agent:?}")
+}
+
 #[test]
 fn an_agent_that_declares_no_status_action_is_believed() {
-    // It behaves as `fence_kdump` does once the node has crashed.
-    let script = r#"#!/bin/sh
-case $(grep ^action=) in
-  action=off) ;;
-  action=metadata) echo '<actions> <action name="off" /> <action name="monitor" /> </actions>' ;;
-  *) exit 1 ;;
-esac
-"#;
     let dir = tempfile::tempdir().unwrap();
-    let agent = dir.path().join("fence_without_status");
-    std::fs::write(&agent, script).unwrap();
-    std::fs::set_permissions(&agent, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let (cluster, _switch, _guest) = with_a_lost_node(&format!("{agent:?}"));
+    let (cluster, _switch, _guest) = with_a_lost_node(&without_status(&dir, "fence_kdump"));
     wait_until("the snapshot is taken", || cluster.run(&["snapshot", "create", "demo@a"]).status.success());
     assert!(cluster.csnap(&["history"]).contains("node fence n3"));
 }
