@@ -5,11 +5,12 @@
 //! Invariants:
 //! - an object is marked in the map before it is created, and stays marked while the file has that length;
 //! - a file that is being removed loses its size first. So zeros are returned for a missing object only after the size was found, and
-//!   a removed file is an error, never a hole.
+//!   a removed file is an error, never a hole;
+//! - a process that creates an object knows every fence that was enforced on the file. So the object's OSD learns of them too.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -17,7 +18,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rustix::io::Errno;
 
 use super::operation::{Keys, Objects, Step};
-use super::{Outcome, decode, encode, unless};
+use super::{Outcome, decode, encode, lock, unless};
 use crate::NO_MORE_DATA;
 use crate::handles::Opened;
 use crate::posix::RangeLocks;
@@ -39,6 +40,9 @@ const REMOVALS_AT_ONCE: usize = 16;
 
 const SIZE: &str = "size";
 
+/// A key of the header that gets a new random value whenever fences are enforced on the file.
+const FENCES: &str = "fences";
+
 /// An open file of a [`RadosStorage`](super::RadosStorage).
 #[derive(Clone)]
 pub struct RadosFile(pub(super) Arc<Handle>);
@@ -51,6 +55,8 @@ pub(super) struct Handle {
     pub(super) is_data: bool,
     /// As last seen.
     size: AtomicU64,
+    /// The value of [`FENCES`] before this process last fetched the OSD map.
+    fences: Mutex<String>,
     changes: RangeLocks,
     pub(super) opened: Opened,
 }
@@ -104,6 +110,7 @@ impl Objects {
             may_write,
             is_data,
             size: size.into(),
+            fences: Mutex::default(),
             changes,
             opened,
         }))
@@ -219,7 +226,7 @@ impl Objects {
             if !is_urgent {
                 self.check_space().await?;
             }
-            self.extend(file, bytes.end, Some(mark(indexes(&bytes), WRITTEN))).await?;
+            self.mark_written(file, indexes(&bytes), Some(bytes.end)).await?;
         }
         let write = |index| {
             let piece = within(index, &bytes);
@@ -241,7 +248,7 @@ impl Objects {
                     if unless(Errno::NOENT, send(true).await)?.is_some() {
                         return Ok(());
                     }
-                    self.change_header(file.id, [mark(index..index + 1, WRITTEN)]).await?;
+                    self.mark_written(file, index..index + 1, None).await?;
                 }
                 send(false).await
             }
@@ -250,8 +257,32 @@ impl Objects {
         futures_util::future::join_all(indexes(&bytes).map(write)).await.into_iter().collect()
     }
 
+    /// Marks objects that are about to be created, and lengthens the file if `len` is given.
+    async fn mark_written(&self, file: &Handle, indexes: Range<u64>, len: Option<u64>) -> Outcome<()> {
+        loop {
+            let known = lock(&file.fences).clone();
+            let steps = vec![Step::Equals(FENCES.to_owned(), known.clone()), mark(indexes.clone(), WRITTEN)];
+            let marked = match len {
+                Some(len) => self.extend(file, len, steps).await,
+                None => self.change_header(file.id, steps).await,
+            };
+            if marked != Err(Errno::STALE) {
+                return marked;
+            }
+            let found =
+                unless(Errno::NOENT, self.read(&header_of(file.id), (0, 0), Keys::These(&[FENCES])).await)?;
+            let Some(fences) =
+                found.and_then(|mut found| found.values.remove(FENCES)).filter(|new| *new != known)
+            else {
+                return marked;
+            };
+            self.connection.wait_for_latest_map().await?;
+            *lock(&file.fences) = fences;
+        }
+    }
+
     /// Makes the file at least `len` long, and performs `also` on its header.
-    pub(super) async fn extend(&self, file: &Handle, len: u64, also: Option<Step>) -> Outcome<()> {
+    pub(super) async fn extend(&self, file: &Handle, len: u64, also: Vec<Step>) -> Outcome<()> {
         if len > FILE_BYTES_MAX {
             return Err(Errno::FBIG);
         }
@@ -269,7 +300,7 @@ impl Objects {
     pub(super) async fn set_len(&self, file: &Handle, len: u64) -> Outcome<()> {
         let size = self.refresh_size(file).await?;
         if len >= size {
-            return self.extend(file, len, None).await;
+            return self.extend(file, len, Vec::new()).await;
         }
         let kept = len.div_ceil(OBJECT_BYTES);
         self.remove_objects(file.id, &self.may_exist(file.id, kept..u64::MAX).await?).await?;
@@ -330,8 +361,11 @@ impl Objects {
         self.cut(&header_of(id), Step::Remove).await
     }
 
-    /// Reads from the header, and then from every object that it names, so that their OSDs have this process's map.
+    /// Reads from every object that the header names, so that their OSDs have this process's map. Whoever creates another object
+    /// must fetch that map first.
     pub(super) async fn touch_all(&self, file: &Handle) -> Outcome<()> {
+        let fences = encode(getrandom::u64().map_err(|_| Errno::NODEV)?);
+        self.change_header(file.id, [Step::Set(FENCES.to_owned(), fences)]).await?;
         let touch = |index| async move {
             unless(Errno::NOENT, self.read(&object_of(file.id, index), (0, 1), Keys::None).await).map(drop)
         };

@@ -283,7 +283,7 @@ impl VolumeStorage for RadosStorage {
     }
 
     async fn extend(&self, file: &RadosFile, len: u64) -> Result<()> {
-        at(&file.0.path, "extend", self.objects.extend(writable(file, "extend")?, len, None).await)
+        at(&file.0.path, "extend", self.objects.extend(writable(file, "extend")?, len, Vec::new()).await)
     }
 
     async fn set_bytes_and_sync(&self, file: &RadosFile, offsets: Vec<u64>, value: u8) -> Result<()> {
