@@ -48,10 +48,10 @@ pub use volume::{NO_MORE_DATA, Run, VolumeStorage, Writer, zeros};
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Whether a storage that cannot reserve space takes writes to this file even when it is full. The server's terms lie there, without
-/// which nothing could be deleted.
+/// which nothing could be deleted. A term's draft of a layer's checksums can wait, and guests decide its size.
 #[cfg(feature = "shell")]
 fn is_urgent(path: &str) -> bool {
-    path.starts_with("term/")
+    path.starts_with("term/") && !path.ends_with("/sums")
 }
 
 /// Why an operation did not happen. `path` is relative to the root.
