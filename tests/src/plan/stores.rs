@@ -1,5 +1,7 @@
 //! Worlds whose pool is replicated: whole clusters, and small worlds of stores and file clients alone.
 
+use std::time::Duration;
+
 use csnap_storage::Capabilities;
 use csnap_storage::sim::{Caching, Rng};
 use csnap_store::disk::Sizes;
@@ -127,6 +129,11 @@ impl Plan {
         (plan.work.create_every, plan.work.operate_every) =
             (plan.work.create_every / 3, plan.work.operate_every / 2);
         plan.work.rollback_every /= 3;
+        // An exporter is fenced if it stays frozen for longer than its lease while somebody wants its volume.
+        if rng.chance(0.4) {
+            plan.client_lease = Duration::from_millis(1500);
+            plan.faults.extend([Fault::PauseExporter; 4]);
+        }
         let faults = draw_faults(rng);
         plan.with_stores(rng, &faults)
     }

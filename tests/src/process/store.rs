@@ -116,7 +116,10 @@ impl StoreProc {
     fn next_of_scrub(&mut self, sim: &mut Sim) -> Option<Order> {
         self.is_scrubbing = self.running.is_some();
         let Some(left) = &self.unscrubbed else {
-            sim.stores.scrubbing.insert(self.seat);
+            // As with the command, only a replica that follows a leader counts as scrubbed.
+            if self.core().is_some_and(|store| store.view().leader.is_some()) {
+                sim.stores.scrubbing.insert(self.seat);
+            }
             return Some(Order::Files);
         };
         if let Some((file, bytes)) = left.last().cloned() {
@@ -167,7 +170,7 @@ impl StoreProc {
             .hosts
             .iter()
             .enumerate()
-            .filter(|(seat, _)| *seat < sim.plan.stores.founders() || *seat == self.seat)
+            .filter(|(seat, _)| *seat < sim.plan.stores.founders())
             .map(|(seat, host)| (node_name(*host), address_of(seat)))
             .collect();
         let settings = Settings {
