@@ -215,7 +215,8 @@ pub enum Response {
     Files(Vec<(FileId, String, u64)>),
     /// The piece has no runs. The checksums are by offset, without the blocks of zeros.
     Sums(Piece, Vec<(u64, u32)>),
-    Condition(Condition),
+    /// With the [pool](crate::state::State::pool).
+    Condition(Condition, Option<u64>),
 }
 
 /// The group as one replica sees it.

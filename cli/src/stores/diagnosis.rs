@@ -83,6 +83,9 @@ impl Survey {
         };
         let may_need_recovery = self.leader().is_none() && !self.is_new();
         match (self.0.is_ok(), down.is_empty()) {
+            (false, _) if self.1.is_empty() => {
+                "see `pool` in agent.toml, and `replicas` in store.toml".to_owned()
+            }
             (false, _) if self.1.values().all(|contact| matches!(contact, Contact::Down)) => {
                 "start the stores".to_owned()
             }
@@ -117,6 +120,9 @@ impl Survey {
                 "its store does not answer",
                 &format!("check its host, and restart its store if it hangs{or_remove}"),
             ),
+            (_, Contact::Refuses(why)) if why == OF_ANOTHER_POOL => {
+                found(why, &format!("check `dir` in its store.toml; to replace that replica, {WIPE}"))
+            }
             (_, Contact::Refuses(why)) => found(why, "check its store's certificate, user and version"),
             (_, Contact::Answers(Condition::Excluded(why))) => {
                 found(why, &format!("copy its directory if you want its last writes; then {WIPE}"))

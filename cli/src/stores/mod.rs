@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use csnap_proto::Name;
 use csnap_storage::pool::Location;
-use csnap_storage::replicated::protocol::Party;
+use csnap_storage::replicated::protocol::{OF_SEVERAL_POOLS, Party, REPLICAS_MAX, most_named};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_storage::replicated::{self, Address};
-use csnap_store::message::{Condition, MemberView, Order, Response, Role, View};
+use csnap_store::message::{Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, View};
 use csnap_store::shell::StoreConfig;
 use csnap_transport::{Tls, TlsConfig, Unreached};
 use futures_util::future::join_all;
@@ -31,6 +31,9 @@ use crate::lockds;
 
 /// A store that takes longer to say how it is counts as away.
 const SHOW_WITHIN: Duration = Duration::from_secs(1);
+
+/// Removed stores may still run, and name other members.
+const STORES_MAX: usize = 4 * REPLICAS_MAX;
 
 const EXPLAIN_AFTER: Duration = Duration::from_secs(4);
 
@@ -122,19 +125,36 @@ impl Stores {
         join_all(self.0.iter().copied().map(show)).await.iter().all(Result::is_ok)
     }
 
-    /// Asks every store, also those that only the others know.
-    pub(crate) async fn survey(&self) -> Survey {
-        let (mut answers, mut next) = (BTreeMap::new(), self.0.clone());
-        for _ in 0..2 {
-            answers.extend(
-                join_all(next.iter().map(|address| async { (*address, look_at(*address).await) })).await,
-            );
-            let members = answers.values().flatten().flat_map(|(view, _)| &view.members);
+    /// Asks the listed stores, and then every member that a store of their pool names.
+    async fn ask_all(
+        &self,
+    ) -> Result<BTreeMap<SocketAddr, Result<(View, Condition), Unreached>>, &'static str> {
+        let (mut answers, mut next, mut own_pool) = (BTreeMap::new(), self.0.clone(), None);
+        while !next.is_empty() && answers.len() < STORES_MAX {
+            let found = join_all(next.iter().copied().map(look_at)).await;
+            let pools: Vec<u64> = found.iter().flatten().filter_map(|(.., pool)| *pool).collect();
+            if own_pool.is_none() && !pools.is_empty() {
+                own_pool = Some(most_named(&pools, pools.len()).ok_or(OF_SEVERAL_POOLS)?);
+            }
+            let if_own = |(view, condition, pool): (_, _, Option<u64>)| match pool {
+                Some(_) if pool != own_pool => Err(Unreached::Refused(OF_ANOTHER_POOL.to_owned())),
+                _ => Ok((view, condition)),
+            };
+            answers.extend(next.into_iter().zip(found.into_iter().map(|answer| answer.and_then(if_own))));
+            let members = answers.values().flatten().flat_map(|(view, _): &(View, _)| &view.members);
             next = members
                 .map(|member| member.address)
                 .filter(|address| !answers.contains_key(address))
                 .collect();
         }
+        Ok(answers)
+    }
+
+    pub(crate) async fn survey(&self) -> Survey {
+        let answers = match self.ask_all().await {
+            Ok(answers) => answers,
+            Err(why) => return Survey(Err(why.to_owned()), BTreeMap::new()),
+        };
         let contacts = answers.iter().map(|(address, answer)| (*address, Contact::of(answer))).collect();
         let views = || answers.values().flatten().map(|(view, _)| view);
         let leads = |view: &&View| view.leader.as_ref() == Some(&view.seen_by);
@@ -174,10 +194,11 @@ impl Stores {
 }
 
 async fn show(address: SocketAddr) -> Result<View, Unreached> {
-    look_at(address).await.map(|(view, _)| view)
+    look_at(address).await.map(|(view, ..)| view)
 }
 
-async fn look_at(address: SocketAddr) -> Result<(View, Condition), Unreached> {
+/// With the store's pool, if it knows and says it.
+async fn look_at(address: SocketAddr) -> Result<(View, Condition, Option<u64>), Unreached> {
     let ask = async {
         let mut line = Line::to(address).await?;
         let view = line.ask(&Order::Show).await?;
@@ -187,12 +208,12 @@ async fn look_at(address: SocketAddr) -> Result<(View, Condition), Unreached> {
             if is_able {
                 line.ask(&Order::Condition).await?
             } else {
-                Response::Condition(Condition::Complete)
+                Response::Condition(Condition::Complete, None)
             },
         ))
     };
     match timeout(SHOW_WITHIN, ask).await {
-        Ok(Ok((Response::View(view), Response::Condition(condition)))) => Ok((view, condition)),
+        Ok(Ok((Response::View(view), Response::Condition(condition, pool)))) => Ok((view, condition, pool)),
         Ok(Err(why)) => Err(why),
         _ => Err(Unreached::Away("it does not answer".to_owned())),
     }

@@ -7,16 +7,21 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use csnap_transport::{Tls, Unreached};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::protocol::{Party, Query, Reply};
+use super::protocol::{OF_SEVERAL_POOLS, Party, Query, Reply, most_named};
 use super::wire::{self, FRAME_BYTES_MAX, Writer};
 use super::{Action, Address, Link, Session};
 
 /// How long a process looks for the leader at first. Once it has found one, it waits for ever.
 const FIRST_CONTACT_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long a process waits at first for a store to name its pool.
+const POOL_WITHIN: Duration = Duration::from_secs(1);
 
 type Loader = Box<dyn FnOnce() -> Option<Tls> + Send>;
 
@@ -62,8 +67,14 @@ pub(super) async fn session(address: &Address) -> Result<Arc<Session>, String> {
 
 /// Ends only if the first contact fails.
 async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Sender<Result<(), String>>) {
+    let pool = match find_pool(&session, &replicas).await {
+        Ok(pool) => pool,
+        Err(why) => return drop(tell.send(Err(why))),
+    };
     let (refusals, count) = (Arc::new(Mutex::new(BTreeMap::new())), replicas.len());
-    let mut carrier = std::pin::pin!(carry(&session, replicas, &refusals));
+    let mut link = Link::new(Arc::clone(&session), replicas);
+    pool.into_iter().for_each(|pool| link.keep_to(pool));
+    let mut carrier = std::pin::pin!(carry(&session, link, &refusals));
     let refused = || {
         let refusals = refusals.lock().unwrap_or_else(PoisonError::into_inner);
         (
@@ -91,6 +102,31 @@ async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Se
     }
 }
 
+/// The pool that most of the listed stores serve, because an address may have passed to another pool. `None` if no store says.
+async fn find_pool(session: &Session, listed: &[SocketAddr]) -> Result<Option<u64>, String> {
+    let ask = async |address: &SocketAddr| {
+        let (mut reader, writer) = wire::connect(*address, tls(), Party::Client(session.id())).await.ok()?;
+        if writer.version() == 1 {
+            return None;
+        }
+        let Ok((Reply::Pool(pool, _), _)) = reader.next(FRAME_BYTES_MAX).await else { return None };
+        Some(pool)
+    };
+    let mut answers: FuturesUnordered<_> =
+        listed.iter().map(|address| timeout(POOL_WITHIN, ask(address))).collect();
+    let mut named = Vec::new();
+    while let Some(answer) = answers.next().await {
+        named.extend(answer.ok().flatten());
+        if let Some(pool) = most_named(&named, listed.len()) {
+            return Ok(Some(pool));
+        }
+    }
+    match most_named(&named, named.len()) {
+        None if !named.is_empty() => Err(OF_SEVERAL_POOLS.to_owned()),
+        pool => Ok(pool),
+    }
+}
+
 type Refusals = Arc<Mutex<BTreeMap<SocketAddr, String>>>;
 
 enum Event {
@@ -105,8 +141,8 @@ struct Connection {
     frames: Option<mpsc::UnboundedSender<Vec<u8>>>,
 }
 
-async fn carry(session: &Arc<Session>, replicas: Vec<SocketAddr>, refusals: &Refusals) {
-    let (mut link, start) = (Link::new(Arc::clone(session), replicas), Instant::now());
+async fn carry(session: &Arc<Session>, mut link: Link, refusals: &Refusals) {
+    let start = Instant::now();
     let (mut connection, mut events) = (None::<Connection>, Vec::new());
     loop {
         while let Some(action) = link.poll(start.elapsed()) {

@@ -47,7 +47,7 @@ pub struct Link {
     replicas: VecDeque<SocketAddr>,
     phase: Phase,
     pause: Duration,
-    /// The pool of the first store that has answered a call, and the pool that the present store has named.
+    /// Its pool, and the pool that the present store has named.
     pool: Option<u64>,
     named_pool: Option<u64>,
 }
@@ -65,6 +65,11 @@ impl Link {
             pool: None,
             named_pool: None,
         }
+    }
+
+    /// Passes over the stores of every other pool. By default, the first store that answers a call decides.
+    pub(super) fn keep_to(&mut self, pool: u64) {
+        self.pool = Some(pool);
     }
 
     /// To be called until it returns `None`: after every event, after a new call, and at the [deadline](Self::deadline).
@@ -127,10 +132,18 @@ impl Link {
                 self.pool = self.pool.or(self.named_pool);
             }
             // An address may have passed to another pool, whose files have the same ids.
-            Reply::Pool(pool) if self.pool.is_some_and(|own| own != pool) => {
+            Reply::Pool(pool, _) if self.pool.is_some_and(|own| own != pool) => {
                 return self.on_reply(now, Reply::Redirect(None));
             }
-            Reply::Pool(pool) => self.named_pool = Some(pool),
+            Reply::Pool(pool, members) => {
+                self.named_pool = Some(pool);
+                let new =
+                    members.into_iter().take(REPLICAS_MAX).filter(|member| !self.replicas.contains(member));
+                for member in Vec::from_iter(new) {
+                    self.replicas.insert(1, member);
+                }
+                self.replicas.truncate(4 * REPLICAS_MAX);
+            }
             Reply::Alive => {}
             Reply::Redirect(leader) => {
                 self.replicas.rotate_left(1);
@@ -161,6 +174,17 @@ mod tests {
     use crate::replicated::protocol::{Answer, Outcome, Query};
 
     #[test]
+    fn members_that_were_never_listed_are_tried() {
+        let [listed, added] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 7003)));
+        let session = Arc::new(Session::new(1));
+        let (_answer, mut link) = (session.query(Query::FreeBytes), Link::new(session, vec![listed]));
+        link.on_connected();
+        link.on_reply(Duration::ZERO, Reply::Pool(7, vec![listed, added]));
+        link.on_closed(Duration::ZERO);
+        assert_eq!(link.poll(Duration::from_secs(1)), Some(Action::Connect(added)));
+    }
+
+    #[test]
     fn a_store_of_another_pool_is_passed_over() {
         let (session, mut now) = (Arc::new(Session::new(1)), Duration::ZERO);
         let mut link = Link::new(Arc::clone(&session), vec![([10, 0, 0, 1], 7003).into()]);
@@ -171,7 +195,7 @@ mod tests {
             assert!(matches!(link.poll(now), Some(Action::Connect(_))));
             link.on_connected();
             let Some(Action::Send(requests)) = link.poll(now) else { panic!("it does not ask") };
-            link.on_reply(now, Reply::Pool(pool));
+            link.on_reply(now, Reply::Pool(pool, Vec::new()));
             link.on_reply(now, Reply::Outcome(requests[0].id, Ok(Answer::FreeBytes(pool))));
             answer.now_or_never()
         };

@@ -186,8 +186,19 @@ pub enum Reply {
     Redirect(Option<SocketAddr>),
     /// It still leads.
     Alive,
-    /// The first reply of a connection, from version 2 on: a random number that identifies the pool.
-    Pool(u64),
+    /// From version 2 on: a random number that identifies the pool, and the addresses of its replicas. It is the first reply of a
+    /// connection, and comes again when they change.
+    Pool(u64, Vec<SocketAddr>),
+}
+
+/// The error if no pool is [most named](most_named).
+pub const OF_SEVERAL_POOLS: &str =
+    "the listed stores serve different pools; remove the wrong addresses from the configuration";
+
+/// The pool that more than half of `count` stores have named.
+#[must_use]
+pub fn most_named(pools: &[u64], count: usize) -> Option<u64> {
+    pools.iter().copied().find(|pool| 2 * pools.iter().filter(|other| *other == pool).count() > count)
 }
 
 /// What came of a call.

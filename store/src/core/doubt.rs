@@ -87,7 +87,7 @@ impl Store {
         if !matches!(self.life, Life::Running | Life::Parting { .. }) {
             return false;
         }
-        self.weigh_recovery(group, node, evidence);
+        self.weigh_recovery(group, node, leads.is_some(), evidence);
         if group == 0 || group != self.state.group {
             return false;
         }
@@ -103,12 +103,13 @@ impl Store {
         mark.is_none_or(|mark| evidence.runs.include(*mark)) && self.weigh_history(node, leads, evidence)
     }
 
-    fn weigh_recovery(&mut self, group: u64, node: &Name, evidence: &Evidence) {
+    fn weigh_recovery(&mut self, group: u64, node: &Name, leads: bool, evidence: &Evidence) {
+        let serving = [leads, self.raft.raft.leader_id != raft::INVALID_ID];
         let Some(recovery) = evidence.recovery.filter(|recovery| recovery.group == group) else { return };
         let (own_group, local) = (self.state.group, &mut self.state.local);
         if own_group == 0 || own_group == group {
             local.recovery = Some(recovery);
-        } else if recovery.replaces(own_group, local.recovery_of(own_group)) {
+        } else if recovery.replaces(own_group, local.recovery_of(own_group), serving) {
             self.withdraw(Condition::Excluded(format!(
                 "the pool was recovered without it, and now runs on {node}"
             )));

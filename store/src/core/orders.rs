@@ -17,7 +17,7 @@ impl Store {
         let response = match order {
             Order::Show => Response::View(self.view()),
             Order::Journal { count } => Response::Journal(self.journal(count as usize)),
-            Order::Condition => Response::Condition(self.condition().clone()),
+            Order::Condition => Response::Condition(self.condition().clone(), self.state.pool()),
             Order::Files if self.takes_part() && self.resync.is_none() => {
                 self.writer.end_segment();
                 self.applier.wants_checkpoint = true;

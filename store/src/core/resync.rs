@@ -161,7 +161,9 @@ impl Store {
         let total_bytes = left.iter().map(|(file, bytes)| weight(&state, *file, bytes)).sum();
         let progress = message::Resync { is_full, done_bytes: 0, total_bytes };
         let (asked, fetched, newest) = (BTreeMap::new(), Vec::new(), state.index);
-        self.applier.whole_from = self.applier.whole_from.max(state.index);
+        // A first copy overwrites everything, also what an abandoned one has brought from another group.
+        let before = if self.state.group == 0 { 0 } else { self.applier.whole_from };
+        self.applier.whole_from = before.max(state.index);
         resync.ask_at = 0;
         resync.copying = Some(Box::new(Copying {
             state,

@@ -9,6 +9,9 @@ use super::{Disk, DiskError, Head, Result, Shape, Sizes, view};
 use crate::message::Condition;
 use crate::state::State;
 
+/// A recovery goes on with the next multiple of this term. So the new group's replicas are further on than any of the old one.
+const TERMS_PER_GROUP: u64 = 1_000_000;
+
 /// What a stopped replica has.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -52,6 +55,9 @@ impl<S: VolumeStorage> Survivor<S> {
         let Inspected { checkpoint, scan, doubts, .. } = &self.found;
         let (mut state, mut damage) = (checkpoint.state.clone(), doubts.clone());
         scan.journal.entries.iter().for_each(|(_, entry)| _ = state.replay(entry));
+        if let Condition::Excluded(why) = &checkpoint.state.local.condition {
+            damage.push(why.clone());
+        }
         if checkpoint.head.whole_from > state.index {
             damage.push("a resync was interrupted, so its files mix older and newer data".to_owned());
         }
@@ -79,11 +85,11 @@ impl<S: VolumeStorage> Survivor<S> {
         }
         disk.hide_remains().await?;
         // The main store is about to lose the signs of its damage, and to get entries that the old group may still replace.
-        state.local.condition = if doubts.is_empty() {
-            Condition::Excluded("its recovery was interrupted".to_owned())
-        } else {
-            Condition::Incomplete(doubts.join("; "))
-        };
+        if !doubts.is_empty() {
+            state.local.condition = Condition::Incomplete(doubts.join("; "));
+        } else if state.local.condition == Condition::Complete {
+            state.local.condition = Condition::Excluded("its recovery was interrupted".to_owned());
+        }
         disk.checkpoint(&head.encode(&state)).await?;
         for file in damaged_files {
             disk.main.accept(file).await?;
@@ -98,7 +104,11 @@ impl<S: VolumeStorage> Survivor<S> {
         let segment = scan.journal.next.segment.max(disk.progress.get().journal.0) + 1;
         let head = Head {
             id: head.id,
-            hard: Hard { term: scan.journal.hard.term.max(state.term), vote: 0, commit: state.index },
+            hard: Hard {
+                term: (scan.journal.hard.term.max(state.term) + 1).next_multiple_of(TERMS_PER_GROUP),
+                vote: 0,
+                commit: state.index,
+            },
             shape: Shape { dropped: (state.index, state.term), ..Shape::default() },
             first: segment,
             resume: segment,

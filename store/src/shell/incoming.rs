@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csnap_proto::{Caller, Role};
-use csnap_storage::replicated::protocol::{Hello, PIECE_BYTES, Party, Request, VERSION};
+use csnap_storage::replicated::protocol::{Hello, PIECE_BYTES, Party, Reply, Request, VERSION};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_transport::users::LocalPeer;
 use csnap_transport::{Complaints, Hall, Stream, Tls};
@@ -44,8 +44,8 @@ pub(super) struct Connection {
     /// By request.
     unanswered: BTreeMap<u64, Memory>,
     unsent: (Vec<u8>, Vec<Memory>),
-    /// Of the protocol.
-    pub(super) version: u8,
+    /// It is a client that understands [`Reply::Pool`].
+    wants_pool: bool,
 }
 
 impl Connection {
@@ -56,6 +56,12 @@ impl Connection {
     pub(super) fn push(&mut self, request: Option<u64>, message: &impl serde::Serialize) {
         wire::encode(message, &mut self.unsent.0);
         self.unsent.1.extend(request.and_then(|request| self.unanswered.remove(&request)));
+    }
+
+    pub(super) fn tell_pool(&mut self, pool: &Reply) {
+        if self.wants_pool {
+            self.push(None, pool);
+        }
     }
 
     pub(super) fn flush(&mut self) {
@@ -149,16 +155,12 @@ impl Door {
         }
         let (queue, unsent) = mpsc::unbounded_channel();
         let refusals = queue.downgrade();
+        let wants_pool = matches!(party, Party::Client(_)) && writer.version() > 1;
         let _ = self
             .events
             .send(Event::Opened(
                 conn,
-                Connection {
-                    queue,
-                    unanswered: BTreeMap::new(),
-                    unsent: Default::default(),
-                    version: writer.version(),
-                },
+                Connection { queue, unanswered: BTreeMap::new(), unsent: Default::default(), wants_pool },
             ))
             .await;
         let read = async {

@@ -78,7 +78,9 @@ pub async fn run(config: StoreConfig, shutdown: impl Future<Output = ()>) -> any
         let (events, queue) = mpsc::channel(EVENTS_MAX);
         spawn_local(incoming::accept(listener, tls.clone(), events.clone()));
         let (connections, jobs, peers) = (BTreeMap::new(), FuturesUnordered::new(), Peers::new(tls, events));
-        Daemon { config, store, disk: Some(disk), jobs, connections, peers }.serve(queue, shutdown).await;
+        Daemon { config, store, disk: Some(disk), jobs, connections, peers, announced: None }
+            .serve(queue, shutdown)
+            .await;
         Ok(())
     };
     LocalSet::new().run_until(Box::pin(serve)).await
@@ -133,6 +135,8 @@ struct Daemon {
     jobs: FuturesUnordered<LocalBoxFuture<'static, Done>>,
     connections: BTreeMap<ConnId, Connection>,
     peers: Peers,
+    /// What the clients were last told of the pool and its members.
+    announced: Option<Reply>,
 }
 
 impl Daemon {
@@ -154,7 +158,10 @@ impl Daemon {
             }
             tokio::select! {
                 () = &mut shutdown => self.store.take_in(Input::Stop),
-                _ = ticks.tick() => self.store.take_in(Input::Tick),
+                _ = ticks.tick() => {
+                    self.announce_members();
+                    self.store.take_in(Input::Tick);
+                }
                 Some(done) = self.jobs.next() => self.store.take_in(Input::Done(done)),
                 _ = queue.recv_many(&mut events, EVENTS_MAX) => {}
                 Some((disk, store)) = async { Some(reopening.as_mut()?.await) } => {
@@ -186,12 +193,10 @@ impl Daemon {
             }
             Event::Input(Input::Client { conn, session }, _) => {
                 // A replica without a copy does not know its pool yet, and could lead by the time that the client asks.
-                let Some(pool) = self.store.state().pool() else {
+                let Some(pool) = self.pool() else {
                     return drop(self.connections.remove(&conn));
                 };
-                if let Some(connection) = self.connections.get_mut(&conn).filter(|open| open.version > 1) {
-                    connection.push(None, &Reply::Pool(pool));
-                }
+                self.connections.entry(conn).and_modify(|connection| connection.tell_pool(&pool));
                 self.store.take_in(Input::Client { conn, session });
             }
             Event::Input(Input::Peer(envelope), _) => {
@@ -207,6 +212,19 @@ impl Daemon {
                 self.store.take_in(input);
             }
         }
+    }
+
+    fn pool(&self) -> Option<Reply> {
+        let state = self.store.state();
+        Some(Reply::Pool(state.pool()?, state.members.0.values().map(|member| member.address).collect()))
+    }
+
+    fn announce_members(&mut self) {
+        let pool = self.pool();
+        if let Some(pool) = pool.as_ref().filter(|pool| Some(*pool) != self.announced.as_ref()) {
+            self.connections.values_mut().for_each(|connection| connection.tell_pool(pool));
+        }
+        self.announced = pool;
     }
 
     /// Returns whether the store goes on.

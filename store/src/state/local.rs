@@ -68,28 +68,36 @@ pub(crate) struct Leader {
     pub(crate) first_index: u64,
 }
 
-/// How a group came from the remains of another. Of all groups of one pool, that of the latest recovery is valid.
+/// How a group came from the remains of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recovery {
     /// The pool's first group.
     pub(super) origin: u64,
-    /// In seconds since 1970, and later than every recovery that the survivor knew.
+    /// The survivor's group.
+    parent: u64,
+    /// In seconds since 1970.
     time: u64,
     pub(crate) group: u64,
 }
 
 impl Recovery {
-    /// `before` is the recovery that began the group `old`.
-    pub(crate) fn new(old: u64, before: Option<Self>, group: u64, time: u64) -> Self {
-        let time = before.map_or(time, |before| time.max(before.time.saturating_add(1)));
-        Self { origin: before.map_or(old, |before| before.origin), time, group }
+    /// `before` is the recovery that began the group `parent`.
+    pub(crate) fn new(parent: u64, before: Option<Self>, group: u64, time: u64) -> Self {
+        Self { origin: before.map_or(parent, |before| before.origin), parent, time, group }
     }
 
     /// Whether it supersedes the group `other`, which began with the recovery `its`.
-    pub(crate) fn replaces(self, other: u64, its: Option<Self>) -> bool {
-        its.map_or(self.origin == other, |its| {
-            self.origin == its.origin && (self.time, self.group) > (its.time, its.group)
-        })
+    ///
+    /// If neither group comes from the other, one that serves wins over one that does not: that is the one in use, whatever the
+    /// hosts' clocks said. `serving` tells this of both groups.
+    pub(crate) fn replaces(self, other: u64, its: Option<Self>, serving: [bool; 2]) -> bool {
+        match (its, serving) {
+            (None, _) => self.origin == other,
+            (Some(its), _) if its.origin != self.origin || its.parent == self.group => false,
+            _ if self.parent == other => true,
+            (Some(its), [true, true]) => (self.time, self.group) > (its.time, its.group),
+            (Some(_), [serves, _]) => serves,
+        }
     }
 }
 

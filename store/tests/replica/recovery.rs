@@ -77,7 +77,7 @@ fn a_replica_with_writes_that_the_others_have_lost_keeps_them_and_takes_no_part(
 }
 
 #[test]
-fn the_latest_recovery_excludes_every_other_group_of_the_pool() {
+fn the_recovered_group_in_use_excludes_every_other_group_of_the_pool() {
     let old = used_disks();
     // The clock went back between the two recoveries of this replica.
     let twice = recovered(&recovered(&old[0], 0, 9, 100), 0, 8, 50);
@@ -85,11 +85,18 @@ fn the_latest_recovery_excludes_every_other_group_of_the_pool() {
     group.tick(200);
     assert_eq!((group.leader(), excluded(&group)), (Some(0), vec![false, true, true]));
 
-    let mut group =
-        Group::on(vec![recovered(&old[0], 0, 9, 100), recovered(&old[1], 1, 8, 200), SimDisk::new(2)]);
+    // The first survivor is given up for another, whose clock is behind, and then it returns.
+    let mut group = Group::on(vec![SimDisk::new(0), recovered(&old[1], 1, 8, 50), SimDisk::new(2)]);
+    group.down = Some(0);
+    group.tick(300);
+    group.restart(0, recovered(&old[0], 0, 9, 100));
+    group.down = None;
     group.tick(300);
     assert_eq!((group.leader(), excluded(&group)), (Some(1), vec![true, false, false]));
     assert_eq!(group.stores[2].1.state().group, 8);
+    let last_term = |disk: &SimDisk, seat| survivor(&disk.fork(), seat).remains().last_term;
+    assert!(last_term(&group.disks[2], 2) > last_term(&old[2], 2) + 1000);
+    assert!(survivor(&group.disks[0].fork(), 0).remains().damage[0].contains("recovered without it"));
 
     // The refilled replica knows of the recovery too.
     group.down = Some(1);
