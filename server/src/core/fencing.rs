@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use csnap_proto::message::operate::{FENCING, Fenced, OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::policy::Actor;
-use csnap_proto::{InstanceId, Name, SessionId, Term, Time, VolumeId};
+use csnap_proto::{InstanceId, Layer, Name, SessionId, Term, Time, VolumeId};
 use csnap_storage::{Fate, Run};
 
 use super::background::TICK;
@@ -53,6 +53,8 @@ pub(super) struct Fence {
     terms: Vec<Term>,
     fate: Fate,
     cause: Cause,
+    /// The files on which the storage has enforced it.
+    layers: Vec<Layer>,
 }
 
 #[derive(Debug)]
@@ -133,6 +135,7 @@ impl ServerCore {
             terms: self.terms_on(&node),
             fate: Fate::Lost,
             cause: Cause::Lost(node.clone()),
+            layers: Vec::new(),
         };
         if self.capabilities.fence {
             self.fence_by_storage(fence)
@@ -181,6 +184,7 @@ impl ServerCore {
                 terms,
                 fate: Fate::Lost,
                 cause: Cause::Request(key),
+                layers: Vec::new(),
             });
         }
         ids.into_iter().for_each(|session| self.expel(session));
@@ -224,6 +228,7 @@ impl ServerCore {
             terms: Vec::new(),
             fate,
             cause: Cause::Request(key),
+            layers: Vec::new(),
         });
     }
 
@@ -239,6 +244,7 @@ impl ServerCore {
             terms: vec![term],
             fate: Fate::Dead,
             cause: Cause::Request(key),
+            layers: Vec::new(),
         });
     }
 
@@ -250,31 +256,44 @@ impl ServerCore {
         }
     }
 
-    fn fence_by_storage(&mut self, fence: Fence) {
+    /// The files that these processes write together with others. Those others stay attached, and so learn of no fence.
+    fn layers_shared_by(&self, processes: &BTreeSet<InstanceId>) -> Vec<Layer> {
+        let layer = |session: &Session| match session.attached {
+            Attached::Multi(volume) => self.state.volume(volume).map(Volume::current_layer),
+            _ => None,
+        };
+        self.state
+            .sessions()
+            .filter(|session| processes.contains(&session.instance))
+            .filter_map(layer)
+            .collect()
+    }
+
+    fn fence_by_storage(&mut self, mut fence: Fence) {
         let runs = fence
             .processes
             .iter()
             .map(|process| process.0)
             .chain(fence.terms.iter().copied().map(run_of))
             .collect();
-        // Their other writers stay attached, and so learn of no fence.
-        let layers =
-            self.state.sessions().filter(|session| fence.processes.contains(&session.instance)).filter_map(
-                |session| match session.attached {
-                    Attached::Multi(volume) => self.state.volume(volume).map(Volume::current_layer),
-                    _ => None,
-                },
-            );
-        let task = Task::Fence { runs, fate: fence.fate, layers: layers.collect() };
+        fence.layers = self.layers_shared_by(&fence.processes);
+        let task = Task::Fence { runs, fate: fence.fate, layers: fence.layers.clone() };
         if self.config.broken.breaks(Canary::FreeBeforeFence) {
             self.expel_all(&fence.processes);
         }
         self.start_task(Purpose::Fence(fence), task);
     }
 
-    pub(super) fn on_fenced(&mut self, Fence { processes, terms, fate, cause }: Fence, done: TaskDone) {
+    pub(super) fn on_fenced(&mut self, fence: Fence, done: TaskDone) {
         let result =
             if let TaskDone::Failed(refusal) = done { Err(refusal) } else { Ok(OperatorReply::Done) };
+        // A process may have returned during its fence, and attached another volume.
+        let is_enforced =
+            self.layers_shared_by(&fence.processes).iter().all(|layer| fence.layers.contains(layer));
+        if result.is_ok() && self.capabilities.fence && !is_enforced {
+            return self.fence_by_storage(fence);
+        }
+        let Fence { processes, terms, fate, cause, .. } = fence;
         if result.is_ok() {
             self.expel_all(&processes);
             processes.into_iter().filter(|_| fate != Fate::Lost).for_each(|process| self.over.died(process));
