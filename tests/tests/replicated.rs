@@ -90,7 +90,7 @@ fn canary_answer_before_the_quorum() {
 
 #[test]
 fn canary_read_from_a_deposed_leader() {
-    is_caught(1, &[Isolate], breaking(Canary::ReadWhenDeposed));
+    is_caught(25, &[Isolate], breaking(Canary::ReadWhenDeposed));
 }
 
 #[test]
@@ -100,13 +100,13 @@ fn canary_read_without_the_overlay() {
 
 #[test]
 fn canary_free_journal_space_before_the_main_store_is_synced() {
-    is_caught(1, &[PowerLoss], breaking(Canary::FreeBeforeSync));
+    is_caught(27, &[PowerLoss], breaking(Canary::FreeBeforeSync));
 }
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
-    is_caught(1, &[Isolate, LoseDisk], |plan| {
+    is_caught(154, &[Isolate, LoseDisk], |plan| {
         breaking(Canary::VoteWhenIncomplete)(plan);
         flawed(Flaw::TrustRestored)(plan);
     });
@@ -119,40 +119,40 @@ fn canary_store_a_stale_commit_index() {
 
 #[test]
 fn canary_take_zeroed_checksums_for_holes() {
-    is_caught(1, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
+    is_caught(9, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
 }
 
 #[test]
 fn canary_ask_only_the_file_system_for_holes() {
-    is_caught(1, &[Rot, Scrub], flawed(Flaw::TrustHoles));
+    is_caught(16, &[Rot, Scrub], flawed(Flaw::TrustHoles));
 }
 
 #[test]
 fn canary_take_a_short_journal_for_a_torn_one() {
-    is_caught(1, &[Rot, Scrub, Isolate], flawed(Flaw::TrustShortJournal));
+    is_caught(120, &[Rot, Scrub, Isolate], flawed(Flaw::TrustShortJournal));
 }
 
 #[test]
 fn canary_trust_a_restored_replica() {
-    is_caught(1, &[Restore, Isolate], flawed(Flaw::TrustRestored));
+    is_caught(6, &[Restore, Isolate], flawed(Flaw::TrustRestored));
 }
 
 #[test]
 fn canary_resync_waits_for_its_lost_source() {
-    is_caught(1, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
+    is_caught(83, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
 }
 
 #[test]
 fn canary_leave_a_pool_that_lacks_answered_writes() {
-    is_caught(1, &[Move], flawed(Flaw::ShowUndecided));
+    is_caught(71, &[Move], flawed(Flaw::ShowUndecided));
 }
 
 #[test]
 fn canary_trust_a_block_in_a_replay() {
-    is_caught(1, &[Rot, Scrub], flawed(Flaw::TrustReplayedBlock));
+    is_caught(215, &[Rot, Scrub], flawed(Flaw::TrustReplayedBlock));
 }
 
 #[test]
 fn canary_trust_an_older_copy_of_a_file() {
-    is_caught(1, &[Rot, Scrub], flawed(Flaw::TrustOlderFile));
+    is_caught(770, &[Rot, Scrub], flawed(Flaw::TrustOlderFile));
 }
