@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use csnap_proto::Name;
 use csnap_store::disk::Remains;
+use csnap_store::message::Role;
 use csnap_store::shell::{Recovery, StoreConfig};
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 use serde_json::json;
@@ -25,17 +26,14 @@ pub(super) async fn run(
     is_confirmed: bool,
 ) -> anyhow::Result<()> {
     let config = find_config(dir, node, file)?;
-    let survey = Stores(config.replicas.values().copied().collect()).survey().await;
-    if let Some(leader) = survey.leader() {
-        fail!(
-            Busy,
-            "the pool has a leader, {}, and needs no recovery; to take out a lost replica, run csnap store remove",
-            leader.node
-        );
-    }
+    let mut stores = Stores(config.replicas.values().copied().collect());
+    expect_no_leader(&stores).await?;
     become_owner_of(&config.dir)?;
     let recovery = Recovery::prepare(config).await?;
     let remains = recovery.remains();
+    // The replica may know members that its configuration does not.
+    stores.0.extend(&remains.addresses);
+    let survey = expect_no_leader(&stores).await?;
     consequences(node, &remains, &survey).iter().for_each(|line| eprintln!("{line}"));
     if !is_confirmed {
         confirm(node)?;
@@ -52,6 +50,18 @@ pub(super) async fn run(
          2. Start the store of {node}, and then the agents.\n\
          3. Empty the directory of each other replica, including .replica, and start its store; or run csnap store remove NODE.\n"
     ))
+}
+
+async fn expect_no_leader(stores: &Stores) -> anyhow::Result<Survey> {
+    let survey = stores.survey().await;
+    if let Some(leader) = survey.leader() {
+        fail!(
+            Busy,
+            "the pool has a leader, {}, and needs no recovery; to take out a lost replica, run csnap store remove",
+            leader.node
+        );
+    }
+    Ok(survey)
 }
 
 fn find_config(dir: &Path, node: &Name, file: Option<PathBuf>) -> anyhow::Result<StoreConfig> {
@@ -97,7 +107,7 @@ fn consequences(node: &Name, remains: &Remains, survey: &Survey) -> Vec<String> 
         let others = remains.others.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
         lines.push(format!("Writes that reached only {others} are LOST, even flushed ones. Those replicas can rejoin only when empty."));
     }
-    for other in survey.members().iter().filter(|member| survey.condition(member).is_some()) {
+    for other in survey.members().iter().filter(|member| member.role != Role::Away) {
         if let Some(replica) = other.replica.as_ref().filter(|replica| replica.agreed > *last_index) {
             lines.push(format!(
                 "WARNING: the replica of {} is further on, at entry {}. Recover from it instead.",

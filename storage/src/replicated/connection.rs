@@ -21,7 +21,10 @@ use super::{Action, Address, Link, Session};
 const FIRST_CONTACT_WITHIN: Duration = Duration::from_secs(10);
 
 /// How long a process waits at first for a store to name its pool.
-const POOL_WITHIN: Duration = Duration::from_secs(1);
+const POOL_WITHIN: Duration = Duration::from_secs(5);
+
+/// An idle process asks the leader something this often, so that it learns of new members while an old one still answers.
+const ASK_EVERY: Duration = Duration::from_secs(2);
 
 type Loader = Box<dyn FnOnce() -> Option<Tls> + Send>;
 
@@ -98,7 +101,16 @@ async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Se
             .unwrap_or_else(|| "the stores do not answer, or have no quorum; see csnap store show".to_owned())
     };
     if tell.send(is_found.then_some(()).ok_or_else(why)).is_ok() && is_found {
-        carrier.await;
+        tokio::join!(carrier, stay_in_touch(&session));
+    }
+}
+
+async fn stay_in_touch(session: &Session) {
+    loop {
+        tokio::time::sleep(ASK_EVERY).await;
+        if session.is_idle() {
+            let _ = session.query(Query::FreeBytes).await;
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use super::{Life, Store};
 use crate::ReplicaId;
 use crate::canary::Flaw;
 use crate::message::{Condition, Evidence};
-use crate::state::State;
+use crate::state::{Kinship, State};
 
 /// Enough for every store that runs to connect and report.
 const LISTEN_TICKS: u64 = 80;
@@ -71,7 +71,7 @@ impl Store {
             your_entry: theirs.and_then(|heard| heard.agreed).and_then(check),
             leaders: local.leaders.clone(),
             is_incomplete: matches!(local.condition, Condition::Incomplete(_)),
-            recovery: local.recovery_of(self.state.group),
+            recovery: local.recovery_of(self.state.group).filter(|_| local.condition == Condition::Complete),
         }
     }
 
@@ -104,12 +104,21 @@ impl Store {
     }
 
     fn weigh_recovery(&mut self, group: u64, node: &Name, leads: bool, evidence: &Evidence) {
-        let serving = [leads, self.raft.raft.leader_id != raft::INVALID_ID];
         let Some(recovery) = evidence.recovery.filter(|recovery| recovery.group == group) else { return };
-        let (own_group, local) = (self.state.group, &mut self.state.local);
+        let own_group = self.state.group;
         if own_group == 0 || own_group == group {
-            local.recovery = Some(recovery);
-        } else if recovery.replaces(own_group, local.recovery_of(own_group), serving) {
+            self.state.local.recovery =
+                Some(recovery).filter(|_| leads || own_group != 0).or(self.state.local.recovery);
+            return;
+        }
+        // The later of two rivals stays. But a clock may have been wrong, so a sole voter that starts never replaces a group that serves.
+        let is_replaced = match recovery.kinship(own_group, self.state.local.recovery_of(own_group)) {
+            Kinship::Descendant => true,
+            Kinship::Rival { is_later: true } => leads || self.raft.raft.leader_id == raft::INVALID_ID,
+            Kinship::Rival { is_later: false } => leads && self.is_listening_first(),
+            Kinship::AncestorOrStranger => false,
+        };
+        if is_replaced {
             self.withdraw(Condition::Excluded(format!(
                 "the pool was recovered without it, and now runs on {node}"
             )));

@@ -1,5 +1,7 @@
 //! Makes one surviving replica the only member of a new group, with every entry of its journal.
 
+use core::net::SocketAddr;
+
 use csnap_proto::Name;
 use csnap_storage::VolumeStorage;
 
@@ -24,6 +26,8 @@ pub struct Remains {
     pub undecided_entries: u64,
     /// The other members of its group.
     pub others: Vec<Name>,
+    /// Where the stores of its group listen.
+    pub addresses: Vec<SocketAddr>,
     /// What is wrong with it, for people.
     pub damage: Vec<String>,
 }
@@ -67,6 +71,7 @@ impl<S: VolumeStorage> Survivor<S> {
             undecided_entries: state
                 .index
                 .saturating_sub(scan.journal.hard.commit.max(checkpoint.state.index)),
+            addresses: state.members.0.values().map(|member| member.address).collect(),
             others: state.members.0.into_keys().filter(|other| *other != self.node).collect(),
             damage,
         }
@@ -77,7 +82,7 @@ impl<S: VolumeStorage> Survivor<S> {
     ///
     /// # Errors
     /// If the disk fails.
-    pub async fn recover(self, group: u64, unix_seconds: u64, address: core::net::SocketAddr) -> Result<()> {
+    pub async fn recover(self, group: u64, unix_seconds: u64, address: SocketAddr) -> Result<()> {
         let Self { disk, node, found: Inspected { checkpoint, scan, damaged_files, doubts } } = self;
         let (head, mut state) = (checkpoint.head, checkpoint.state);
         if scan.journal.entries.iter().any(|(_, entry)| State::is_from_newer_release(entry)) {

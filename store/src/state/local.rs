@@ -73,8 +73,8 @@ pub(crate) struct Leader {
 pub(crate) struct Recovery {
     /// The pool's first group.
     pub(super) origin: u64,
-    /// The survivor's group.
-    parent: u64,
+    /// The survivor's group, and the last groups before that one. Unused places are 0.
+    ancestors: [u64; 8],
     /// In seconds since 1970.
     time: u64,
     pub(crate) group: u64,
@@ -83,22 +83,36 @@ pub(crate) struct Recovery {
 impl Recovery {
     /// `before` is the recovery that began the group `parent`.
     pub(crate) fn new(parent: u64, before: Option<Self>, group: u64, time: u64) -> Self {
-        Self { origin: before.map_or(parent, |before| before.origin), parent, time, group }
+        let mut ancestors = before.map(|before| before.ancestors).unwrap_or_default();
+        ancestors.rotate_right(1);
+        ancestors[0] = parent;
+        Self { origin: before.map_or(parent, |before| before.origin), ancestors, time, group }
     }
 
-    /// Whether it supersedes the group `other`, which began with the recovery `its`.
-    ///
-    /// If neither group comes from the other, one that serves wins over one that does not: that is the one in use, whatever the
-    /// hosts' clocks said. `serving` tells this of both groups.
-    pub(crate) fn replaces(self, other: u64, its: Option<Self>, serving: [bool; 2]) -> bool {
-        match (its, serving) {
-            (None, _) => self.origin == other,
-            (Some(its), _) if its.origin != self.origin || its.parent == self.group => false,
-            _ if self.parent == other => true,
-            (Some(its), [true, true]) => (self.time, self.group) > (its.time, its.group),
-            (Some(_), [serves, _]) => serves,
+    /// How it is related to the group `other`, which began with the recovery `its`.
+    pub(crate) fn kinship(self, other: u64, its: Option<Self>) -> Kinship {
+        match its {
+            None if self.origin == other => Kinship::Descendant,
+            Some(its) if its.origin == self.origin && !its.ancestors.contains(&self.group) => {
+                if self.ancestors.contains(&other) {
+                    Kinship::Descendant
+                } else {
+                    Kinship::Rival { is_later: (self.time, self.group) > (its.time, its.group) }
+                }
+            }
+            _ => Kinship::AncestorOrStranger,
         }
     }
+}
+
+/// What one group is to another.
+pub(crate) enum Kinship {
+    Descendant,
+    /// It was recovered from another survivor of the same pool.
+    Rival {
+        is_later: bool,
+    },
+    AncestorOrStranger,
 }
 
 /// See the module.

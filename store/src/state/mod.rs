@@ -18,7 +18,7 @@ use csnap_storage::replicated::protocol::{
 use serde::{Deserialize, Serialize};
 
 pub use self::changed::Changed;
-pub(crate) use self::local::{Leader, Leaders, Local, Mark, Recovery, Runs};
+pub(crate) use self::local::{Kinship, Leader, Leaders, Local, Mark, Recovery, Runs};
 pub use self::members::{GroupChange, Member, Members};
 pub use self::names::{Named, Names, PRIVATE};
 use self::sessions::{Sessions, Turn};

@@ -106,6 +106,22 @@ fn the_recovered_group_in_use_excludes_every_other_group_of_the_pool() {
 }
 
 #[test]
+fn a_descendant_and_a_later_rival_stay_even_without_a_leader() {
+    let old = used_disks();
+    let first = recovered(&old[0], 0, 9, 100);
+    let grandchild = recovered(&recovered(&first, 0, 8, 50), 0, 7, 40);
+    let rival = recovered(&old[1], 1, 6, 200);
+    for (later, seat) in [(grandchild, 0), (rival, 1)] {
+        let mut group = Group::on(vec![first.fork(), SimDisk::new(1), SimDisk::new(2)]);
+        group.tick(300);
+        (0..3).for_each(|other| group.restart(other, group.disks[usize::from(other)].fork()));
+        group.restart(seat, later);
+        group.tick(300);
+        assert_eq!(excluded(&group), [0, 1, 2].map(|other| other != seat));
+    }
+}
+
+#[test]
 fn a_restored_sole_voter_neither_leads_nor_excludes_the_others() {
     QUORUM.set(1);
     let copy = recovered(&used_disks()[0], 0, 7, 0);
