@@ -39,7 +39,7 @@ fn break_no_law(count: u64, shape: fn(Plan) -> Plan, states: &[&str]) {
 #[test]
 fn whole_clusters_break_no_law() {
     break_no_law(
-        16,
+        20,
         Plan::replicated,
         &["a store lost the lead", "a replica was resynced from the index", "a fenced process went on"],
     );
