@@ -18,6 +18,9 @@ const HEARTBEAT_TICKS: usize = 2;
 /// A follower that hears no leader for a time between these calls an election. A leader that hears no majority steps down.
 pub(super) const ELECTION_TICKS: [usize; 2] = [10, 20];
 
+/// A vote must be synced, which can outlast that time. So from the third term without a leader on, it doubles, up to so many times.
+const DOUBLINGS_MAX: u64 = 5;
+
 /// A leader whose own journal is stuck for this long lets another one lead.
 const STUCK_TICKS: u64 = 80;
 
@@ -34,6 +37,8 @@ pub(super) struct Consensus {
     /// Messages that must wait until this batch is durable.
     held: VecDeque<(u64, Message)>,
     elections: u64,
+    /// The last term in which this replica knew a leader, or the one in which it started.
+    settled_term: Option<u64>,
 }
 
 pub(super) fn start(id: ReplicaId, log: Log, applied: u64) -> RawNode<Log> {
@@ -43,7 +48,7 @@ pub(super) fn start(id: ReplicaId, log: Log, applied: u64) -> RawNode<Log> {
         heartbeat_tick: HEARTBEAT_TICKS,
         election_tick: ELECTION_TICKS[0],
         min_election_tick: ELECTION_TICKS[0],
-        max_election_tick: ELECTION_TICKS[1] + 1,
+        max_election_tick: (ELECTION_TICKS[1] << DOUBLINGS_MAX) + 1,
         max_size_per_msg: APPEND_BYTES,
         max_inflight_msgs: APPENDS_MAX,
         check_quorum: true,
@@ -87,7 +92,12 @@ impl Store {
             .into_iter()
             .fold(0, |sum: u64, part| (sum ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31));
         let more = usize::from(mixed.to_le_bytes()[3]) % (ELECTION_TICKS[1] - ELECTION_TICKS[0] + 1);
-        self.raft.raft.set_randomized_election_timeout(ELECTION_TICKS[0] + more);
+        let raft = &mut self.raft.raft;
+        let settled =
+            self.consensus.settled_term.filter(|_| raft.leader_id == INVALID_ID).unwrap_or(raft.term);
+        self.consensus.settled_term = Some(settled);
+        let doublings = (raft.term - settled).saturating_sub(2).min(DOUBLINGS_MAX);
+        raft.set_randomized_election_timeout((ELECTION_TICKS[0] + more) << doublings);
     }
 
     pub(super) fn on_raft(&mut self, from: ReplicaId, message: RaftMessage) {

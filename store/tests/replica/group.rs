@@ -58,6 +58,7 @@ pub(crate) struct Group {
     /// The seat whose disk never answers, and the jobs for which that holds.
     pub(crate) hung: Option<usize>,
     pub(crate) hangs: fn(&Job) -> bool,
+    hung_jobs: Vec<Job>,
     /// The seat that misses messages, and the messages that it misses.
     pub(crate) deaf: Option<usize>,
     pub(crate) misses: fn(&Body) -> bool,
@@ -81,6 +82,7 @@ impl Group {
             outcomes: Vec::new(),
             hung: None,
             hangs: |_| true,
+            hung_jobs: Vec::new(),
             deaf: None,
             misses: |body| matches!(body, Body::Raft(_)),
             down: None,
@@ -102,7 +104,9 @@ impl Group {
             store.take_in(input);
             for output in store.settle() {
                 match output {
-                    Output::Start(job) if self.hung == Some(seat) && (self.hangs)(&job) => {}
+                    Output::Start(job) if self.hung == Some(seat) && (self.hangs)(&job) => {
+                        self.hung_jobs.push(job)
+                    }
                     Output::Failed(why) => self.failures.push((seat, why)),
                     Output::Start(job) => {
                         inputs.push_back((seat, Input::Done(executor::run(disk.perform(job)))))
@@ -118,6 +122,15 @@ impl Group {
                     _ => {}
                 }
             }
+        }
+    }
+
+    /// Lets the hung disk do the jobs that it has so far.
+    pub(crate) fn end_hung_jobs(&mut self) {
+        let seat = self.hung.expect("a disk hangs");
+        for job in std::mem::take(&mut self.hung_jobs) {
+            let done = executor::run(self.stores[seat].0.perform(job));
+            self.give(seat, Input::Done(done));
         }
     }
 

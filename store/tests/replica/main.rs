@@ -104,6 +104,21 @@ fn a_follower_whose_disk_hangs_takes_no_more_than_its_window() {
 }
 
 #[test]
+fn a_majority_with_a_slow_disk_elects_a_leader() {
+    QUORUM.set(1);
+    let mut group = Group::new(3);
+    group.tick(100);
+    let (lost, slow) = (group.leader().unwrap(), group.follower());
+    group.restart(lost.try_into().unwrap(), group.disks[lost].fork());
+    (group.down, group.hung) = (Some(lost), Some(slow));
+    for _ in 0..20 {
+        group.tick(60);
+        group.end_hung_jobs();
+    }
+    assert!(group.leader().is_some());
+}
+
+#[test]
 fn a_checkpoint_that_hangs_fails_the_disk() {
     let mut group = Group::new(3);
     let follower = group.follower();
