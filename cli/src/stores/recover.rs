@@ -107,7 +107,9 @@ fn consequences(node: &Name, remains: &Remains, survey: &Survey) -> Vec<String> 
         let others = remains.others.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
         lines.push(format!("Writes that reached only {others} are LOST, even flushed ones. Those replicas can rejoin only when empty."));
     }
-    for other in survey.members().iter().filter(|member| member.role != Role::Away) {
+    // Stores of an earlier term may be of a group from before a recovery, whose entries do not compare.
+    let members = survey.0.iter().filter(|view| view.term >= *last_term).flat_map(|view| &view.members);
+    for other in members.filter(|member| member.role != Role::Away) {
         if let Some(replica) = other.replica.as_ref().filter(|replica| replica.agreed > *last_index) {
             lines.push(format!(
                 "WARNING: the replica of {} is further on, at entry {}. Recover from it instead.",

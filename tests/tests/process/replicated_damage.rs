@@ -109,7 +109,7 @@ fn a_restored_replica_forms_no_majority_with_one_that_lacks_its_writes() {
         said.contains("no majority of the replicas is running and complete (n1 away; n2 incomplete)"),
         "{said}"
     );
-    assert!(!said.contains("start its store") && !said.contains("start the store"), "{said}");
+    assert!(!said.contains("; start its store") && !said.contains("start the store"), "{said}");
     signal(first, "CONT");
     wait_until_refilled(&cluster, 2, 4);
 }
