@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use csnap_client::RequestError;
 use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, UnixListener};
@@ -151,6 +152,10 @@ async fn flush(export: Arc<VolumeExport>) -> anyhow::Result<()> {
         None if export.geometry().snapshot.is_some() => Ok(()),
         None => export.flush().await,
     };
+    // Its last connection may just have closed.
+    if matches!(export.ended(), Some(RequestError::Released)) {
+        return Ok(());
+    }
     flushed.map_err(|error| anyhow!("{} has failed: {error}; close its connections first", export.target()))
 }
 
