@@ -81,11 +81,15 @@ pub async fn is_sealed<S: Storage>(pool: &Pool<S>, term: Term) -> Result<bool, T
 /// The highest term with a valid Seal. A directory without one is never a start: it may be an orphan beside the chain.
 pub async fn highest_sealed<S: Storage>(pool: &Pool<S>) -> Result<Term, TermError> {
     let mut listed = Vec::new();
-    loop {
+    'list: loop {
         let terms = names::terms(&pool.storage).await?;
         for term in terms.iter().rev() {
-            if is_sealed(pool, *term).await? {
-                return Ok(*term);
+            match is_sealed(pool, *term).await {
+                Ok(true) => return Ok(*term),
+                Ok(false) => {}
+                // A term that was sealed meanwhile may have deleted some of this term's files.
+                Err(error) if error.may_be_deletion() && is_superseded(pool, *term).await? => continue 'list,
+                Err(error) => return Err(error),
             }
         }
         if terms == listed {
@@ -95,6 +99,16 @@ pub async fn highest_sealed<S: Storage>(pool: &Pool<S>) -> Result<Term, TermErro
         // A term that began after the listing may have deleted the journals of all that are on it.
         listed = terms;
     }
+}
+
+/// Whether a term after `term` is sealed. One that cannot be read counts too, since a new search stops there or above.
+async fn is_superseded<S: Storage>(pool: &Pool<S>, term: Term) -> Result<bool, TermError> {
+    for later in names::terms(&pool.storage).await?.into_iter().filter(|later| *later > term) {
+        if !matches!(is_sealed(pool, later).await, Ok(false)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Whether whoever reads in `segment` of `term` can read on from there, now or later: neither it nor what follows it

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use csnap_proto::{Term, Time};
 use csnap_server::term::canary::Canaries;
 use csnap_server::term::{Follower, Prepared, TermError, take_over};
-use csnap_storage::sim::executor::run;
+use csnap_storage::sim::executor::{Task, run};
 use csnap_storage::sim::{Fault, FaultError, OperationKind, SimDisk, SimNode, SimStorage};
 
 use crate::ledger::{Log, batch};
@@ -112,4 +112,40 @@ fn a_standby_whose_open_segment_is_stale_loads_anew() {
     disk.fail(Fault::once(OperationKind::Read, 2, FaultError::Stale));
     run(standby.advance()).unwrap();
     assert_eq!((standby.loads(), &standby.replay().ids[..]), (2, &[0, 1, 2, 3][..]));
+}
+
+/// The standby freezes after listing the terms. Term 2 then stops at each step of deleting the files of term 1.
+#[test]
+fn a_standby_that_slept_through_a_takeover_ignores_a_half_deleted_term() {
+    for deletions in 0.. {
+        let (disk, canaries) = (new_pool(1), Canaries::default());
+        let pool = run(open(&disk.storage(SimNode(1)), &canaries));
+        let begin = async |term| {
+            let taken = take_over(&pool, term, Follower::new(&pool, Log::default()), || Time(0)).await?;
+            taken.journal.prepare_segment(async || {}).await?;
+            Ok::<_, TermError>(taken.journal)
+        };
+        let first = run(begin(Term(1))).unwrap();
+        assert!(run(first.commit(batch(7, 100))).unwrap());
+        let mut standby = Follower::new(&run(open(&disk.storage(SimNode(2)), &canaries)), Log::default());
+        let mut advancing = Task::new(standby.advance());
+        disk.set_stepped(true);
+        assert!(!advancing.poll() && disk.complete_oldest().is_some());
+        disk.set_stepped(false);
+
+        let second = run(begin(Term(2))).unwrap();
+        let mut writer = run(second.begin_checkpoint(second.position())).unwrap().unwrap();
+        run(writer.piece(&batch(7, 8))).unwrap();
+        run(writer.finish()).unwrap();
+        disk.set_stepped(true);
+        let is_reclaimed = Task::new(second.reclaim(async || {})).run_operations(&disk, deletions);
+        disk.set_stepped(false);
+
+        assert!(advancing.poll());
+        advancing.into_output().unwrap().unwrap_or_else(|error| panic!("after {deletions} steps: {error}"));
+        assert_eq!(run(standby.advance()).unwrap().term, Term(2));
+        if is_reclaimed {
+            break;
+        }
+    }
 }
