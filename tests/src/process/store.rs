@@ -164,13 +164,17 @@ impl StoreProc {
             Ok(opened) => opened,
             Err(error) => return self.on_failed(sim, &error.to_string(), false),
         };
+        // The manual says to list the new members after a replacement. An empty store that lists only itself begins a new pool.
+        let founders = sim.plan.stores.founders();
+        let is_list_updated =
+            (founders, self.seat, recovered.checkpoint.state.group) == (1, 0, 0) && sim.stores.changed_at > 0;
         let replicas = sim
             .plan
             .stores
             .hosts
             .iter()
             .enumerate()
-            .filter(|(seat, _)| *seat < sim.plan.stores.founders())
+            .filter(|(seat, _)| *seat < founders || is_list_updated)
             .map(|(seat, host)| (node_name(*host), address_of(seat)))
             .collect();
         let settings = Settings {

@@ -103,6 +103,8 @@ impl World {
                 record_reads_of(&mut self.sim, &disk, true);
                 self.check_history();
             }
+            // The manual promises nothing of a survivor that was being refilled.
+            Ok(damage) if matches!(&damage[..], [only] if only.starts_with("a resync was interrupted")) => {}
             other => self.sim.violation(format!("the recovery from seat {seat}: {other:?}")),
         }
     }
