@@ -53,7 +53,8 @@ use self::socket::now;
 use self::start::random;
 use crate::core::ConnectionId;
 use crate::replica::{
-    Base, ClusterId, Forming, Heard, Members, PeerMessage, ReplicaConfig, ReplicaLog, Saved, Write, Wrote,
+    Base, ClusterId, Forming, Heard, Members, PeerMessage, ReplicaConfig, ReplicaId, ReplicaLog, Saved,
+    Write, Wrote,
 };
 use crate::replicated::{Contact, Input, Output, Replicated};
 use crate::store::StoreError;
@@ -68,6 +69,8 @@ enum Event {
     Closed(ConnectionId, Option<String>),
     /// A replica is reached at an address, or no more.
     Peer(SocketAddr, Option<Peer>),
+    /// A replica has connected, and listens at this address.
+    Announced(ReplicaId, SocketAddr),
     /// A replica said something.
     Said(PeerMessage),
     /// A call to another group, and what became of it or was heard on it.
@@ -115,6 +118,8 @@ struct Daemon {
     /// Of clients.
     door: Door,
     peers: Peers,
+    /// Where each member last said that it listens. The group learns of a move only once it reaches the member there.
+    announced: BTreeMap<ReplicaId, SocketAddr>,
     /// Places of connections from other replicas.
     seats: Seats,
     calls: Calls,
@@ -156,6 +161,8 @@ impl Daemon {
         let members = self.core.replica().members().values();
         let members = members.filter_map(|member| member.address.parse::<Contact>().ok());
         let all = members.map(|contact| contact.address).chain(self.config.peers.iter().copied());
+        self.announced.retain(|id, _| self.core.replica().members().contains_key(id));
+        let all = all.chain(self.announced.values().copied());
         let own = self.config.peer_listen;
         let others: Vec<SocketAddr> = all.filter(|address| Some(*address) != own).collect();
         if own.is_some() {
@@ -323,6 +330,11 @@ impl Daemon {
             }
             Event::Received(id, frame) => self.take_in(Input::Received(id, frame)),
             Event::Peer(address, heard) => self.on_peer(address, heard),
+            Event::Announced(id, address) => {
+                self.announced.insert(id, address);
+                self.keep_peers();
+                Ok(())
+            }
             Event::Said(message) => self.take_in(Input::Peer(message)),
             Event::Called(input) => {
                 if let Input::Lost(call, lost) = &input {

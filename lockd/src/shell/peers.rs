@@ -219,6 +219,9 @@ pub(super) async fn accept(listener: TcpListener, own: Own, tls: Option<Tls>, pl
         greet(stream, &own).await
     };
     let take_in = async move |guest: Guest, peer: Peer| {
+        if let Some(address) = peer.presence.peer {
+            let _ = events.send(Event::Announced(peer.heard.id, address)).await;
+        }
         let leave = Rc::new(Notify::new());
         let seat = Seated::take(&places, peer.heard.id, &leave);
         let ended = tokio::select! {

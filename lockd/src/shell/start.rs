@@ -134,6 +134,7 @@ impl Daemon {
             door: Door::new(tls.clone()),
             tls,
             peers,
+            announced: BTreeMap::new(),
             seats: Seats::default(),
             calls,
             lateness: Lateness::default(),
