@@ -200,6 +200,8 @@ pub enum Order {
     },
     /// From protocol version 2 on.
     Condition,
+    /// From protocol version 2 on.
+    DataBytes,
 }
 
 /// To an [`Order`].
@@ -219,6 +221,8 @@ pub enum Response {
     Sums(Piece, Vec<(u64, u32)>),
     /// With the [pool](crate::state::State::pool).
     Condition(Condition, Option<u64>),
+    /// The size of the regions in which the replica has data.
+    DataBytes(u64),
 }
 
 /// The group as one replica sees it.

@@ -180,8 +180,38 @@ impl Stores {
             .filter(|member| member.role == Role::Leader && view.leader.is_none())
             .for_each(|member| member.role = Role::Follower);
         let followed = views().filter(|other| other.term == view.term).find_map(|other| other.leader.clone());
+        count_data_in_resyncs(&mut view).await;
         Survey(Ok(view), contacts, followed)
     }
+}
+
+/// A store measures a full copy in the lengths of files, holes included. This compares its data with the leader's instead.
+async fn count_data_in_resyncs(view: &mut View) {
+    let Some(leader) =
+        view.members.iter().find(|member| member.role == Role::Leader).map(|leader| leader.address)
+    else {
+        return;
+    };
+    for member in view.members.iter_mut().filter(|member| member.role == Role::Resyncing) {
+        if let Some(resync) = member.replica.as_mut().and_then(|replica| replica.resync.as_mut())
+            && resync.is_full
+            && let (Some(done), Some(total)) = tokio::join!(data_bytes(member.address), data_bytes(leader))
+        {
+            (resync.done_bytes, resync.total_bytes) = (done.min(resync.done_bytes).min(total), total);
+        }
+    }
+}
+
+async fn data_bytes(address: SocketAddr) -> Option<u64> {
+    let ask = async {
+        let mut line = Line::to(address).await.ok().filter(|line| line.1.version() > 1)?;
+        if let Ok(Response::DataBytes(bytes)) = line.ask(&Order::DataBytes).await {
+            Some(bytes)
+        } else {
+            None
+        }
+    };
+    timeout(SHOW_WITHIN, ask).await.ok()?
 }
 
 pub async fn show(address: SocketAddr) -> Result<View, Unreached> {

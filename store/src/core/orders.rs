@@ -24,7 +24,8 @@ impl Store {
                 self.applier.wants_checkpoint = true;
                 return self.applier.scrubs.push((conn, self.writer.next.segment));
             }
-            Order::Files => Response::Again,
+            // The shell counts the data, unless the disk has failed.
+            Order::Files | Order::DataBytes => Response::Again,
             Order::Sums { file, bytes, at_least } => return self.read_for_scrub(conn, file, bytes, at_least),
             Order::Move { node } => self.move_lead(&node),
             _ if !self.can_change_group() => Response::Again,

@@ -102,6 +102,10 @@ pub(super) struct WrittenFile {
 }
 
 impl WrittenFile {
+    pub(super) fn data_bytes(&self) -> u64 {
+        self.regions.values().map(|word| u64::from(word.count_ones()) * REGION_SPAN).sum()
+    }
+
     pub(super) fn has(&self, region: u64) -> bool {
         self.regions.get(&(region / 64)).is_some_and(|word| word >> (region % 64) & 1 == 1)
     }

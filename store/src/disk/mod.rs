@@ -172,6 +172,11 @@ async fn sync_dir<S: VolumeStorage>(storage: &S, path: &str) -> csnap_storage::R
 }
 
 impl<S: VolumeStorage> Disk<S> {
+    /// The size of the regions in which the replica has data.
+    pub fn data_bytes(&self) -> u64 {
+        self.main.data_bytes()
+    }
+
     /// Does a job.
     pub async fn perform(&self, job: Job) -> Done {
         self.try_perform(job).await.unwrap_or_else(Done::Failed)

@@ -30,7 +30,7 @@ use self::peers::Peers;
 pub use self::recover::Recovery;
 use crate::core::{ConnId, Input, Output, Settings, Store, TICK};
 use crate::disk::{Disk, DiskError, Done};
-use crate::message::Condition;
+use crate::message::{Condition, Order, Response};
 
 /// After its disk has failed, a store tries it again this often.
 const REOPEN_EVERY: Duration = Duration::from_secs(5);
@@ -207,6 +207,12 @@ impl Daemon {
                 };
                 self.connections.entry(conn).and_modify(|connection| connection.tell_pool(&pool));
                 self.store.take_in(Input::Client { conn, session });
+            }
+            Event::Input(Input::Order { conn, order: Order::DataBytes }, _)
+                if let Some(disk) = &self.disk =>
+            {
+                let response = Response::DataBytes(disk.data_bytes());
+                self.connections.entry(conn).and_modify(|connection| connection.push(None, &response));
             }
             Event::Input(Input::Peer(envelope), _) => {
                 self.peers.on_message(&envelope);

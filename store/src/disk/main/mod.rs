@@ -127,6 +127,10 @@ impl<S: VolumeStorage> Main<S> {
         self.inner.borrow_mut().written.get_mut(&file).map(look)
     }
 
+    pub(super) fn data_bytes(&self) -> u64 {
+        self.inner.borrow().written.values().map(WrittenFile::data_bytes).sum()
+    }
+
     fn has_region(&self, file: FileId, region: u64) -> bool {
         self.with_file(file, |written| written.has(region)) == Some(true)
     }
