@@ -8,8 +8,8 @@ use super::Address;
 
 /// A certificate, its key, and the trusted certificate authorities (CAs), as PEM files.
 ///
-/// The files are checked for changes when a connection is made, at most once a second. Changes apply to new
-/// connections; existing ones stay open. If the files do not match each other, the error is logged and the
+/// The files are checked for changes once a second. Changes apply to new connections. Existing ones stay open,
+/// unless the peer's certificate is revoked. If the files do not match each other, the error is logged and the
 /// last good set stays in use. A certificate that expires within 30 days is logged whenever it is loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -10,11 +10,12 @@ use std::time::{Duration, SystemTime};
 use csnap_proto::{Name, Principal};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType,
-    SerialNumber,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
+    RevokedCertParams, SanType, SerialNumber, SubjectPublicKeyInfo,
 };
 use time::OffsetDateTime;
 
+use super::certificate::{Certificate, Roots};
 use super::pem;
 
 /// Longest common name that other programs take, bytes (RFC 5280, ub-common-name).
@@ -134,7 +135,67 @@ impl Authority {
             )));
         }
         let hosts = if hosts.is_empty() { &stated.hosts } else { hosts };
-        self.sign(&principal, hosts, validity, &key_pair(key)?)
+        if key.exists() {
+            return self.sign(&principal, hosts, validity, &key_pair(key)?);
+        }
+        // A host that joined with a token has kept its key to itself.
+        let old =
+            Certificate::try_from(std::fs::read_to_string(cert).map_err(|error| wrong(&error.to_string()))?)?;
+        self.certify(&principal, hosts, validity, &old.public_key).map(String::from)
+    }
+
+    /// Makes a certificate for a [public key](crate::certificate::public_key).
+    ///
+    /// # Errors
+    /// One line for people.
+    pub fn certify(
+        &self,
+        principal: &Principal,
+        hosts: &[String],
+        validity: Validity,
+        public_key: &[u8],
+    ) -> Result<Certificate, String> {
+        self.sign(principal, hosts, validity, &SubjectPublicKeyInfo::from_der(public_key).map_err(failed)?)?
+            .try_into()
+    }
+
+    /// When the authority expires, in seconds since 1970.
+    #[must_use]
+    pub fn expiry(&self) -> i64 {
+        self.until.unix_timestamp()
+    }
+
+    /// The text `ca` of a `ca` file, with a revocation list that also has these `certificates`, and those that `other` revokes. The text
+    /// is unchanged if it has them all.
+    ///
+    /// # Errors
+    /// One line for people.
+    pub fn with_revoked(
+        &self,
+        ca: &str,
+        other: &Roots,
+        certificates: &[Certificate],
+        now: SystemTime,
+    ) -> Result<String, String> {
+        const LIST_BEGINS: &str = "-----BEGIN X509 CRL-----";
+        const LIST_ENDS: &str = "-----END X509 CRL-----";
+        let (mut serials, mut text) = (Roots::parse(ca)?.revoked().to_vec(), ca.to_owned());
+        let before = serials.len();
+        for serial in other.revoked().iter().chain(certificates.iter().map(|certificate| &certificate.serial))
+        {
+            if serials.iter().all(|known| known.number != serial.number) {
+                serials.push(serial.clone());
+            }
+        }
+        if serials.len() == before {
+            return Ok(text);
+        }
+        while let Some((begin, end)) =
+            text.find(LIST_BEGINS).zip(text.find(LIST_ENDS)).filter(|(begin, end)| begin < end)
+        {
+            text.replace_range(begin..end + LIST_ENDS.len(), "");
+        }
+        Ok(format!("{}\n{}", text.trim_end(), self.revocation_list(&serials, now)?))
     }
 
     /// A revocation list, as PEM, with the certificates in the files `revoked` and those of the lists in the file `ca`.
@@ -150,6 +211,10 @@ impl Authority {
                 );
             }
         }
+        self.revocation_list(&serials, now)
+    }
+
+    fn revocation_list(&self, serials: &[pem::Serial], now: SystemTime) -> Result<String, String> {
         let now = OffsetDateTime::from(now);
         let entry = |serial: &pem::Serial| RevokedCertParams {
             serial_number: SerialNumber::from_slice(&serial.number),
@@ -174,7 +239,7 @@ impl Authority {
         principal: &Principal,
         hosts: &[String],
         validity: Validity,
-        key: &KeyPair,
+        key: &impl PublicKeyData,
     ) -> Result<String, String> {
         let mut params = params(principal.caller.name.as_str(), validity)?;
         params.not_after = params.not_after.min(self.until);

@@ -12,7 +12,7 @@
 //! - `handshake`: how a connection to a server is authenticated; `users`: who is at the other end of loopback TCP;
 //! - `listener`: a client's check of the user who listens on a loopback port;
 //! - `frames`: messages on a stream;
-//! - `issue` (feature `issue`): makes certificates.
+//! - `issue` (feature `issue`): makes certificates; `certificate`: reads them from text.
 //!
 //! *Architecture Invariant*: bytes leave the machine encrypted or not at all. Both ways onto a network, [`check_listen`]
 //! and `dial`, refuse an address that other machines reach while there is no certificate.
@@ -21,6 +21,8 @@
 //! message or a journal record may gain a variant.
 
 mod address;
+#[cfg(feature = "issue")]
+pub mod certificate;
 #[cfg(feature = "shell")]
 mod complaints;
 mod config;
@@ -42,6 +44,8 @@ mod metered;
 mod pem;
 #[cfg(feature = "shell")]
 mod port;
+#[cfg(feature = "shell")]
+mod revocation;
 #[cfg(feature = "shell")]
 mod socket_table;
 mod strangers;

@@ -63,16 +63,20 @@ pub(crate) fn stated(certificate: &CertificateDer<'_>) -> Result<Stated, String>
 
 /// The certificates that the revocation lists in a file name. The file is the trusted one of the CAs, so no signature is checked.
 pub(crate) fn revoked(path: &Path) -> Result<Vec<Serial>, String> {
-    let wrong = || format!("{} has a damaged revocation list", path.display());
+    revoked_in(&read(path)?.0).ok_or_else(|| format!("{} has a damaged revocation list", path.display()))
+}
+
+/// The same for the text of such a file. `None` if a list is damaged.
+pub(crate) fn revoked_in(text: &[u8]) -> Option<Vec<Serial>> {
     let mut serials = Vec::new();
-    for list in CertificateRevocationListDer::pem_slice_iter(&read(path)?.0) {
-        let list = list.map_err(|_| wrong())?;
-        let (_, list) = CertificateRevocationList::from_der(&list).map_err(|_| wrong())?;
+    for list in CertificateRevocationListDer::pem_slice_iter(text) {
+        let list = list.ok()?;
+        let (_, list) = CertificateRevocationList::from_der(&list).ok()?;
         let serial =
             |number: &[u8]| Serial { issuer: list.issuer().as_raw().to_vec(), number: number.to_vec() };
         serials.extend(list.iter_revoked_certificates().map(|entry| serial(entry.raw_serial())));
     }
-    Ok(serials)
+    Some(serials)
 }
 
 fn ip(bytes: &[u8]) -> Option<IpAddr> {

@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::AsFd;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -10,6 +11,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
 
 use super::metered::Metered;
+use super::revocation::{Direction, Watch};
 
 /// A stream to somebody. Writers flush: TLS keeps what the socket did not take at once.
 #[derive(Debug)]
@@ -121,7 +123,7 @@ impl AsyncWrite for Stream {
 /// A TLS stream whose other end may stop without a farewell, as one does that is killed. That is an end like any other
 /// here: frames say themselves where they end, and nothing is concluded from where a stream does.
 #[derive(Debug)]
-pub struct Encrypted(pub(crate) TlsStream<Metered>);
+pub struct Encrypted(pub(crate) TlsStream<Metered>, pub(crate) Arc<Watch>);
 
 impl AsyncRead for Encrypted {
     fn poll_read(
@@ -129,7 +131,8 @@ impl AsyncRead for Encrypted {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match Pin::new(&mut self.0).poll_read(context, buffer) {
+        let Self(stream, watch) = &mut *self;
+        match watch.guard(Direction::Read, context, |context| Pin::new(stream).poll_read(context, buffer)) {
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             other => other,
         }
@@ -142,7 +145,8 @@ impl AsyncWrite for Encrypted {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
+        let Self(stream, watch) = &mut *self;
+        watch.guard(Direction::Write, context, |context| Pin::new(stream).poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -150,7 +154,9 @@ impl AsyncWrite for Encrypted {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(context, slices)
+        let Self(stream, watch) = &mut *self;
+        watch
+            .guard(Direction::Write, context, |context| Pin::new(stream).poll_write_vectored(context, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -158,7 +164,8 @@ impl AsyncWrite for Encrypted {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
+        let Self(stream, watch) = &mut *self;
+        watch.guard(Direction::Write, context, |context| Pin::new(stream).poll_flush(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

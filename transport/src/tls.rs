@@ -4,7 +4,7 @@
 //! where somebody is, and a node that was taken over could be at any. Nothing is resumed, so every connection proves both
 //! ends anew, by the files as they are now.
 //!
-//! The files are looked at again, at most once a second, when a connection is made. Files that do not fit each other (two
+//! The files are looked at again, at most once a second, while a connection is made or open. Files that do not fit each other (two
 //! of them are never replaced at one instant) are logged once, and the last good ones are used on.
 
 use std::os::unix::fs::MetadataExt;
@@ -25,6 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::{info, warn};
 
 use super::metered::Metered;
+use super::revocation::Watch;
 use super::stream::Encrypted;
 use super::trust::Trust;
 use super::{Stream, TlsConfig, Unreached, explain, pem};
@@ -77,7 +78,10 @@ struct Kept {
 #[derive(Clone, Debug)]
 struct Loaded {
     own: Principal,
+    trust: Arc<Trust>,
     server: Arc<ServerConfig>,
+    /// The same, but a client needs no certificate.
+    open_server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
@@ -107,28 +111,19 @@ impl Tls {
     /// # Errors
     /// One line that says why not.
     pub async fn accept(&self, stream: TcpStream) -> Result<(Stream, Caller), String> {
-        let mut first = [0];
-        let seen = stream.peek(&mut first).await.map_err(|error| error.to_string())?;
-        if seen == 0 {
-            return Err("the peer sent nothing".to_owned());
+        self.admit(handshake(stream, self.current().server).await?)
+    }
+
+    /// As [`Self::accept`], but a client may come without a certificate. At most [`HANDSHAKE_BYTES_MAX`] can be read from such a client.
+    ///
+    /// # Errors
+    /// One line that says why not.
+    pub async fn accept_anyone(&self, stream: TcpStream) -> Result<(Stream, Option<Caller>), String> {
+        let stream = handshake(stream, self.current().open_server).await?;
+        if stream.get_ref().1.peer_certificates().is_none() {
+            return Ok((unwatched(stream), None));
         }
-        let mut stream = Metered::new(stream, HANDSHAKE_BYTES_MAX);
-        if first[0] != HANDSHAKE_RECORD {
-            // It may be gone.
-            let _ = stream.write_all(&NOT_WITHOUT_TLS).await;
-            part(stream).await;
-            return Err("the peer connected without TLS, which is required here; add a [tls] table to its \
-                 configuration"
-                .to_owned());
-        }
-        let loaded = self.current();
-        match TlsAcceptor::from(loaded.server).accept(stream).into_fallible().await {
-            Ok(stream) => admit(stream.into(), &loaded.own),
-            Err((error, stream)) => {
-                part(stream).await;
-                Err(explain(&error))
-            }
-        }
+        self.admit(stream).map(|(stream, caller)| (stream, Some(caller)))
     }
 
     /// Makes a connection ours and somebody's.
@@ -136,11 +131,19 @@ impl Tls {
     /// # Errors
     /// One line that says why not.
     pub async fn connect(&self, stream: TcpStream) -> Result<(Stream, Caller), Unreached> {
-        let loaded = self.current();
-        let ip = stream.peer_addr()?.ip();
-        let stream = Metered::new(stream, HANDSHAKE_BYTES_MAX);
-        let connecting = TlsConnector::from(loaded.client).connect(ServerName::IpAddress(ip.into()), stream);
-        admit(connecting.await?.into(), &loaded.own).map_err(Unreached::Refused)
+        self.admit(dial(stream, self.current().client).await?).map_err(Unreached::Refused)
+    }
+
+    /// A peer that has proved to have a certificate is whom it names, if that is a member of our cluster.
+    fn admit(&self, mut stream: TlsStream<Metered>) -> Result<(Stream, Caller), String> {
+        let ((principal, serial), own) = (peer(stream.get_ref().1)?, self.own());
+        if principal.cluster != own.cluster {
+            return Err(format!("the peer is {principal}, but this cluster is {}", own.cluster));
+        }
+        stream.get_mut().0.lift();
+        let tls = self.clone();
+        let watch = Watch::start(move || tls.current().trust.revoked.contains(&serial));
+        Ok((Stream::Tls(Box::new(Encrypted(stream, watch))), principal.caller))
     }
 
     /// By the files as they are, or the last good ones.
@@ -167,6 +170,31 @@ impl Tls {
     }
 }
 
+/// The server's side of the handshake.
+async fn handshake(stream: TcpStream, config: Arc<ServerConfig>) -> Result<TlsStream<Metered>, String> {
+    let mut first = [0];
+    let seen = stream.peek(&mut first).await.map_err(|error| error.to_string())?;
+    if seen == 0 {
+        return Err("the peer sent nothing".to_owned());
+    }
+    let mut stream = Metered::new(stream, HANDSHAKE_BYTES_MAX);
+    if first[0] != HANDSHAKE_RECORD {
+        // It may be gone.
+        let _ = stream.write_all(&NOT_WITHOUT_TLS).await;
+        part(stream).await;
+        return Err("the peer connected without TLS, which is required here; add a [tls] table to its \
+                 configuration"
+            .to_owned());
+    }
+    match TlsAcceptor::from(config).accept(stream).into_fallible().await {
+        Ok(stream) => Ok(stream.into()),
+        Err((error, stream)) => {
+            part(stream).await;
+            Err(explain(&error))
+        }
+    }
+}
+
 /// Lets somebody read why they are refused: what they sent and nobody read would otherwise take the alert with it.
 async fn part(mut stream: Metered) {
     let read_all = async {
@@ -178,22 +206,27 @@ async fn part(mut stream: Metered) {
     let _ = tokio::time::timeout(PART_WITHIN, read_all).await;
 }
 
-/// Whoever proved to have a certificate is whom it names, if that is somebody of our cluster.
-fn admit(mut stream: TlsStream<Metered>, own: &Principal) -> Result<(Stream, Caller), String> {
-    let principal = principal(stream.get_ref().1)?;
-    if principal.cluster != own.cluster {
-        return Err(format!("the peer is {principal}, but this cluster is {}", own.cluster));
-    }
-    stream.get_mut().0.lift();
-    Ok((Stream::Tls(Box::new(Encrypted(stream))), principal.caller))
+/// The client's side of the handshake.
+pub(crate) async fn dial(
+    stream: TcpStream,
+    config: Arc<ClientConfig>,
+) -> Result<TlsStream<Metered>, Unreached> {
+    let name = ServerName::IpAddress(stream.peer_addr()?.ip().into());
+    Ok(TlsConnector::from(config).connect(name, Metered::new(stream, HANDSHAKE_BYTES_MAX)).await?.into())
 }
 
-fn principal(session: &CommonState) -> Result<Principal, String> {
+/// A connection that no revocation ends.
+pub(crate) fn unwatched(stream: TlsStream<Metered>) -> Stream {
+    Stream::Tls(Box::new(Encrypted(stream, Watch::start(|| false))))
+}
+
+pub(crate) fn peer(session: &CommonState) -> Result<(Principal, pem::Serial), String> {
     let certificate = session.peer_certificates().and_then(|chain| chain.first());
     let certificate = certificate.ok_or("the peer sent no certificate")?;
     let stated = pem::stated(certificate)?;
     stated
         .principal
+        .map(|principal| (principal, stated.serial))
         .ok_or_else(|| "the peer's certificate has no name of the form csnap://CLUSTER/ROLE/NAME".to_owned())
 }
 
@@ -210,8 +243,11 @@ fn load(config: &TlsConfig) -> Result<Loaded, String> {
     })?;
     warn_of_end(config, stated.not_after);
     let server = server_config(config, &provider, Arc::clone(&trust), chain.clone())?;
-    let client = client_config(config, provider, trust, chain)?;
-    Ok(Loaded { own, server: Arc::new(server), client: Arc::new(client) })
+    let mut open = Trust::clone(&trust);
+    open.admits_anonymous = true;
+    let open_server = Arc::new(server_config(config, &provider, Arc::new(open), chain.clone())?);
+    let client = client_config(config, provider, Arc::clone(&trust), chain)?;
+    Ok(Loaded { own, trust, open_server, server: Arc::new(server), client: Arc::new(client) })
 }
 
 fn warn_of_end(config: &TlsConfig, not_after: i64) {

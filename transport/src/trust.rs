@@ -17,28 +17,42 @@ use tokio_rustls::rustls::{
 
 use super::pem::{self, Serial};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Trust {
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
     /// Verifies the chains of clients, and the signatures of both sides.
     webpki: Arc<dyn ClientCertVerifier>,
-    revoked: Vec<Serial>,
+    pub(crate) revoked: Vec<Serial>,
+    /// A client may come without a certificate.
+    pub(crate) admits_anonymous: bool,
 }
 
 impl Trust {
     pub(crate) fn load(ca: &Path, provider: &Arc<CryptoProvider>) -> Result<Self, String> {
+        Self::new(pem::certificates(ca)?, pem::revoked(ca)?, provider)
+            .map_err(|why| format!("{}: {why}", ca.display()))
+    }
+
+    pub(crate) fn new(
+        authorities: Vec<CertificateDer<'static>>,
+        revoked: Vec<Serial>,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
-        for certificate in pem::certificates(ca)? {
-            roots
-                .add(certificate)
-                .map_err(|error| format!("{}: not a CA certificate: {error}", ca.display()))?;
+        for certificate in authorities {
+            roots.add(certificate).map_err(|error| format!("not a CA certificate: {error}"))?;
         }
         let (roots, provider) = (Arc::new(roots), Arc::clone(provider));
         let webpki =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
-        let webpki = webpki.map_err(|error| format!("{}: {error}", ca.display()))?;
-        Ok(Self { roots, provider, webpki, revoked: pem::revoked(ca)? })
+        Ok(Self {
+            roots,
+            provider,
+            webpki: webpki.map_err(|error| error.to_string())?,
+            revoked,
+            admits_anonymous: false,
+        })
     }
 
     fn check_not_revoked(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
@@ -94,6 +108,10 @@ impl ServerCertVerifier for Trust {
 }
 
 impl ClientCertVerifier for Trust {
+    fn client_auth_mandatory(&self) -> bool {
+        !self.admits_anonymous
+    }
+
     /// Unauthenticated peers need not know which CAs are trusted.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
