@@ -36,6 +36,8 @@ pub(super) enum Request {
     LongestWaits,
     /// See [`super::handover`].
     TakeOver,
+    /// See [`super::relabel`].
+    Relabel(Vec<(super::ExportId, Option<csnap_proto::Target>)>),
 }
 
 pub(super) fn path(agent_sock: &Path) -> PathBuf {
@@ -62,6 +64,9 @@ pub(super) async fn next_successor(listener: Option<&UnixListener>, volumes: &Vo
             Ok(Ok(Request::Stats)) => drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.read())).await),
             Ok(Ok(Request::LongestWaits)) => {
                 drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.longest_waits())).await)
+            }
+            Ok(Ok(Request::Relabel(changes))) => {
+                drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.relabel(changes))).await)
             }
             Ok(Err(_)) | Err(_) => {}
         }

@@ -39,7 +39,7 @@ use super::volume::VolumeExport;
 use super::volumes::Volumes;
 use crate::export::{Export, Exports};
 use crate::shell::Listener;
-use crate::shell::attend::{Agreed, Parked};
+use crate::shell::attend::{Agreed, Buffered, Parked};
 
 /// For writing out what guests have not flushed, while they go on.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(20);
@@ -50,7 +50,7 @@ const OFFER_TIME_MAX: Duration = Duration::from_secs(10);
 /// New connections wait this long at most for the old ones to have their volumes.
 const RESUME_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// From the old exporter. All but `Attachment` and the last three come with a descriptor.
+/// From the old exporter. All but `Attachment` and the last four come with a descriptor.
 #[derive(Debug, Serialize, Deserialize)]
 enum Item {
     Control,
@@ -60,6 +60,8 @@ enum Item {
     Attachment(Handed),
     /// Of the last attachment. The raw bytes are what the client has sent of its next requests.
     Connection(Agreed),
+    /// Of the last connection. The raw bytes are replies that its socket has not taken.
+    Unsent,
     End,
     Commit,
     Refused(String),
@@ -189,8 +191,11 @@ async fn offer(line: &mut Line, running: &Running, paused: &Paused) -> anyhow::R
         }
         for ((_, connections), reservation) in paused.iter().zip(&reserved) {
             line.send(&Item::Attachment(reservation.handed.clone())).await?;
-            for Parked { socket, agreed, input } in connections {
+            for Parked { socket, agreed, buffered: Buffered { input, output } } in connections {
                 line.send_with(&Item::Connection(agreed.clone()), input, Some(socket.as_fd())).await?;
+                if !output.is_empty() {
+                    line.send_with(&Item::Unsent, output, None).await?;
+                }
             }
         }
         line.send(&Item::End).await?;
@@ -222,7 +227,7 @@ impl Offer {
         let (mut sockets, mut parcels) = (Sockets::default(), Vec::<Parcel>::new());
         let unix = |descriptor: OwnedFd| UnixListener::from_std(descriptor.into());
         loop {
-            let (item, input, descriptor) =
+            let (item, raw, descriptor) =
                 line.receive_with().await.context("the running exporter hung up")?;
             let descriptor = descriptor.context("a socket did not arrive; check the limit on open files");
             match item {
@@ -237,7 +242,15 @@ impl Offer {
                 }
                 Item::Connection(agreed) => {
                     let parcel = parcels.last_mut().context("a connection came before its volume")?;
-                    parcel.connections.push(Parked { socket: descriptor?, agreed, input });
+                    parcel.connections.push(Parked {
+                        socket: descriptor?,
+                        agreed,
+                        buffered: Buffered { input: raw, output: Vec::new() },
+                    });
+                }
+                Item::Unsent => {
+                    let last = parcels.last_mut().and_then(|parcel| parcel.connections.last_mut());
+                    last.context("replies came before their connection")?.buffered.output = raw;
                 }
                 Item::End => return Ok((Self { line, parcels }, sockets)),
                 Item::Refused(why) => bail!("{why}"),

@@ -22,7 +22,7 @@ const DEFAULT_NAME: &str = "demo";
 /// What a name means at one moment. Never used again for anything else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(super) struct Identity {
-    volume: VolumeId,
+    pub(super) volume: VolumeId,
     /// Absent for the head.
     pub(super) snapshot: Option<Epoch>,
 }

@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap_client::{ClientConfig, INLINE_WRITES_MAX, Operator, ServerSource};
+use csnap_client::{ClientConfig, Operator, ServerSource};
 use csnap_proto::access::Grant;
 use csnap_proto::{InstanceId, Name};
 use csnap_storage::posix::Backend;
@@ -52,14 +52,14 @@ use tracing::{info, warn};
 
 use self::handover::{Offer, Sockets};
 pub use self::single::serve_volume;
-pub use self::stats::{ExportStats, ExporterStats, longest_waits, stats};
+pub use self::stats::{ExportId, ExportStats, ExporterStats, longest_waits, relabel, stats};
 use self::visitor::Visitor;
 use self::volumes::Volumes;
 use crate::shell::serve::Server;
 use crate::shell::{Guard, Listener, Stop};
 
-/// Threads of the main runtime: one more than writes into the page cache can hold up.
-const WORKERS: usize = INLINE_WRITES_MAX + 1;
+/// Threads of the main runtime, which has the handshakes, and the snapshots of a single-host pool.
+const WORKERS: usize = 3;
 
 /// A successor that has no server by then gives up, before it has disturbed any guest.
 const SERVER_WITHIN: Duration = Duration::from_secs(10);

@@ -1,10 +1,9 @@
-//! The threads that volumes live on: at most one for each core, each with one io_uring.
+//! The threads that volumes live on. A request is parsed, decided, submitted and answered on its volume's thread.
 //!
-//! In a shared pool, a volume and its connections run on one of these threads, where a request is parsed, decided, submitted and
-//! answered. Nothing there blocks.
+//! In a shared pool nothing blocks, so there is at most one thread for each core, each with one io_uring.
 //!
-//! In a single-host pool, writes into the page cache run on the connection's thread and may block. So volumes stay on the main runtime,
-//! whose other threads then serve on, and one of these threads only drives the ring for reads that miss the cache, and for syncs.
+//! In a single-host pool, a write into the page cache may block. So each writable volume has a thread to itself. One further thread
+//! drives the ring for all of them. Snapshots never block, and stay on the main runtime.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,54 +11,77 @@ use std::sync::Arc;
 use csnap_client::{Reactor, RequestError};
 use csnap_storage::posix::Backend;
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, OnceCell, oneshot};
+
+/// A thread ends when the sender is dropped.
+type Thread = (Arc<Reactor>, oneshot::Sender<Infallible>);
 
 /// See the module. A thread is started when all others have a volume, and ends with this.
 pub(super) struct Reactors {
     backend: Backend,
     is_shared: bool,
-    threads: Mutex<Vec<(Arc<Reactor>, oneshot::Sender<Infallible>)>>,
+    threads: Mutex<Vec<Thread>>,
+    /// In a single-host pool, the thread with the ring.
+    ring: OnceCell<Thread>,
 }
 
 impl Reactors {
     pub(super) fn new(backend: Backend, is_shared: bool) -> Self {
-        Self { backend, is_shared, threads: Mutex::default() }
+        Self { backend, is_shared, threads: Mutex::default(), ring: OnceCell::new() }
     }
 
-    /// The reactor with the fewest volumes. The caller counts as one of them for as long as it holds the result.
-    pub(super) async fn assign(&self) -> Result<Arc<Reactor>, RequestError> {
+    /// A reactor for one more volume or snapshot. The caller counts as its user for as long as it holds the result.
+    pub(super) async fn assign(&self, is_writable: bool) -> Result<Arc<Reactor>, RequestError> {
+        let backend = self.backend;
+        let with_ring = move || Reactor::current(backend);
+        if self.is_shared {
+            return self
+                .least_used(std::thread::available_parallelism().map_or(1, usize::from), with_ring)
+                .await;
+        }
+        let engine = self.ring.get_or_try_init(|| start(with_ring)).await?.0.engine.clone();
+        let without_ring = move || Ok(Reactor { runtime: Handle::current(), engine });
+        if is_writable {
+            self.least_used(usize::MAX, without_ring).await
+        } else {
+            without_ring().map(Arc::new)
+        }
+    }
+
+    async fn least_used(
+        &self,
+        threads_max: usize,
+        new: impl FnOnce() -> Result<Reactor, RequestError> + Send + 'static,
+    ) -> Result<Arc<Reactor>, RequestError> {
         let mut threads = self.threads.lock().await;
-        let most =
-            if self.is_shared { std::thread::available_parallelism().map_or(1, usize::from) } else { 1 };
         let least_used =
             threads.iter().map(|(reactor, _)| reactor).min_by_key(|reactor| Arc::strong_count(reactor));
         if let Some(reactor) =
-            least_used.filter(|reactor| Arc::strong_count(reactor) == 1 || threads.len() >= most)
+            least_used.filter(|reactor| Arc::strong_count(reactor) == 1 || threads.len() >= threads_max)
         {
             return Ok(Arc::clone(reactor));
         }
-        let (stop, stopped) = oneshot::channel();
-        let mut reactor = start(self.backend, stopped).await?;
-        if !self.is_shared {
-            reactor.runtime = Handle::current();
-        }
-        let reactor = Arc::new(reactor);
+        let (reactor, stop) = start(new).await?;
         threads.push((Arc::clone(&reactor), stop));
         Ok(reactor)
     }
 }
 
-async fn start(backend: Backend, stopped: oneshot::Receiver<Infallible>) -> Result<Reactor, RequestError> {
+/// Starts a thread with a runtime, in which it calls `new`.
+async fn start(
+    new: impl FnOnce() -> Result<Reactor, RequestError> + Send + 'static,
+) -> Result<Thread, RequestError> {
+    let (stop, stopped) = oneshot::channel();
     let cannot =
         |error: std::io::Error| RequestError::Media(format!("cannot start a thread for I/O: {error}"));
     let (started, reactor) = oneshot::channel();
     let run = move || match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(async {
-            let _ = started.send(Reactor::current(backend));
+            let _ = started.send(new());
             let _ = stopped.await;
         }),
         Err(error) => drop(started.send(Err(cannot(error)))),
     };
     std::thread::Builder::new().name("csnap-io".to_owned()).spawn(run).map_err(cannot)?;
-    reactor.await.expect("the thread answers before it ends")
+    Ok((Arc::new(reactor.await.expect("the thread answers before it ends")?), stop))
 }

@@ -1,11 +1,13 @@
 //! The exporter's counters, by export. They outlive a detach, so that a short job shows in the next scrape.
+//!
+//! The exporter hears of no rename and no delete. A reader of the counters looks the exports up, and tells it with [`relabel`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use csnap_proto::Target;
+use csnap_proto::{Epoch, Target, VolumeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -27,7 +29,7 @@ pub struct ExporterStats {
 /// What it has counted for one volume or snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ExportStats {
-    /// By the name that it had when it was attached.
+    /// By its last known name.
     pub target: Target,
     /// Whether it is attached now.
     pub is_attached: bool,
@@ -54,6 +56,22 @@ pub async fn stats(agent_sock: &Path) -> io::Result<ExporterStats> {
 pub async fn longest_waits(agent_sock: &Path) -> io::Result<Vec<(Target, u64)>> {
     let mut line = Line::connect(agent_sock).await?;
     line.send(&Request::LongestWaits).await?;
+    line.receive().await
+}
+
+/// A volume, or one of its snapshots.
+pub type ExportId = (VolumeId, Option<Epoch>);
+
+/// Tells the same exporter the new names of exports, or `None` for deleted ones. Returns all exports that it then has counters for.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn relabel(
+    agent_sock: &Path,
+    changes: Vec<(ExportId, Option<Target>)>,
+) -> io::Result<Vec<(ExportId, Target)>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::Relabel(changes)).await?;
     line.receive().await
 }
 
@@ -97,43 +115,79 @@ impl Tally {
     }
 }
 
-/// By the time of the last attach. An export is attached while anything else holds its tally.
+#[derive(Debug)]
+struct Entry {
+    id: ExportId,
+    target: Target,
+    tally: Arc<Tally>,
+}
+
+impl Entry {
+    fn is_attached(&self) -> bool {
+        Arc::strong_count(&self.tally) > 1
+    }
+}
+
+/// By the time of the last attach.
 #[derive(Debug, Default)]
-pub(super) struct Tallies(Mutex<VecDeque<(Target, Arc<Tally>)>>);
+pub(super) struct Tallies(Mutex<VecDeque<Entry>>);
 
 impl Tallies {
-    pub(super) fn of(&self, target: &Target) -> Arc<Tally> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = all.iter().position(|(name, _)| name == target).and_then(|index| all.remove(index));
-        let (target, tally) = known.unwrap_or_else(|| (target.clone(), Arc::default()));
-        let is_detached = |(_, tally): &(Target, Arc<Tally>)| Arc::strong_count(tally) == 1;
-        while all.iter().filter(|entry| is_detached(entry)).count() > DETACHED_MAX {
-            let oldest = all.iter().position(is_detached);
+    fn all(&self) -> MutexGuard<'_, VecDeque<Entry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The export counts as attached while the caller holds the result.
+    pub(super) fn of(&self, id: ExportId, target: &Target) -> Arc<Tally> {
+        let mut all = self.all();
+        let known = all.iter().position(|entry| entry.id == id).and_then(|index| all.remove(index));
+        let tally = known.map(|entry| entry.tally).unwrap_or_default();
+        while all.iter().filter(|entry| !entry.is_attached()).count() > DETACHED_MAX {
+            let oldest = all.iter().position(|entry| !entry.is_attached());
             oldest.and_then(|index| all.remove(index));
         }
-        all.push_back((target, Arc::clone(&tally)));
+        all.push_back(Entry { id, target: target.clone(), tally: Arc::clone(&tally) });
         tally
     }
 
+    /// An attached export keeps its counters even if no list shows it, like a writable view.
+    pub(super) fn relabel(&self, changes: Vec<(ExportId, Option<Target>)>) -> Vec<(ExportId, Target)> {
+        let (mut all, mut changes) = (self.all(), BTreeMap::from_iter(changes));
+        all.retain_mut(|entry| match changes.remove(&entry.id) {
+            Some(Some(target)) => {
+                entry.target = target;
+                true
+            }
+            Some(None) => entry.is_attached(),
+            None => true,
+        });
+        all.iter().map(|entry| (entry.id, entry.target.clone())).collect()
+    }
+
     pub(super) fn longest_waits(&self) -> Vec<(Target, u64)> {
-        let longest = |(target, tally): &(Target, Arc<Tally>)| {
+        let longest = |Entry { target, tally, .. }: &Entry| {
             let began = *tally.in_progress().front()?;
             Some((target.clone(), began.elapsed().as_secs()))
         };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(longest).collect()
+        self.all().iter().filter_map(longest).collect()
     }
 
+    /// Of exports with the same name, only the newest is shown.
     pub(super) fn read(&self) -> ExporterStats {
-        let read = |(target, tally): &(Target, Arc<Tally>)| {
-            let failure = tally.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let read = |entry: &Entry| {
+            let failure = entry.tally.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
             ExportStats {
-                target: target.clone(),
-                is_attached: Arc::strong_count(tally) > 1,
-                counts: tally.meter.read(),
+                target: entry.target.clone(),
+                is_attached: entry.is_attached(),
+                counts: entry.tally.meter.read(),
                 last_failure: failure.map(|(at, reason)| (at.elapsed().as_secs(), reason)),
             }
         };
-        let exports = self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().map(read).collect();
-        ExporterStats { version: env!("CARGO_PKG_VERSION").to_owned(), exports }
+        let by_name: BTreeMap<_, _> =
+            self.all().iter().map(|entry| (entry.target.clone(), read(entry))).collect();
+        ExporterStats {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            exports: by_name.into_values().collect(),
+        }
     }
 }

@@ -271,6 +271,8 @@ impl Export for VolumeExport {
     }
 
     fn try_write(&self, offset: u64, data: &[u8]) -> Attempt {
+        // A write into the page cache blocks if the file system is frozen.
+        let _request = self.tally.begin_request();
         self.attached().map_or(Attempt::WouldBlock, |volume| attempted(volume.try_write(offset, data)))
     }
 

@@ -187,6 +187,7 @@ impl Volumes {
     async fn open_behind(
         &self,
         reactor: &Reactor,
+        identity: Identity,
         target: &Target,
         mode: Mode,
         loan: &mut Option<Loan>,
@@ -221,7 +222,7 @@ impl Volumes {
         if let Some(why) =
             opened.as_ref().err().map(ToString::to_string).filter(|why| why.contains("process was fenced"))
         {
-            self.tallies.of(target).on_failure(&why);
+            self.tallies.of((identity.volume, identity.snapshot), target).on_failure(&why);
         }
         opened.map_err(not_attached)
     }
@@ -256,11 +257,15 @@ impl Volumes {
                 }
             },
             None => {
-                let reactor = self.reactors.assign().await.map_err(not_attached)?;
-                let behind = self.open_behind(&reactor, target, mode, loan).await?;
+                let reactor =
+                    self.reactors.assign(identity.snapshot.is_none()).await.map_err(not_attached)?;
+                let behind = self.open_behind(&reactor, identity, target, mode, loan).await?;
                 let Geometry { head, chunk, .. } = behind.geometry();
                 let zeroes_fast = self.zeroes_fast(head, *chunk).await;
-                let (operator, tally) = (Arc::clone(&self.operator), self.tallies.of(target));
+                let (operator, tally) = (
+                    Arc::clone(&self.operator),
+                    self.tallies.of((identity.volume, identity.snapshot), target),
+                );
                 let export = VolumeExport::new(behind, Some(reactor), operator, view, zeroes_fast, tally);
                 if Identity::from(export.geometry()) != identity {
                     let _ = export.release().await; // Nothing was written through it.

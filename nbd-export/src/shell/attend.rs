@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use tracing::{Instrument, debug, info, warn};
 
 use super::Stopped;
+pub(crate) use super::connection::Buffered;
 use super::connection::{Connection, End};
 use super::listen::Stream;
 use super::moderated::Moderated;
@@ -31,19 +32,18 @@ pub(crate) struct Agreed {
     contexts: Vec<Context>,
 }
 
-/// A connection between two requests: every earlier one is answered, and every reply sent.
+/// A connection between two requests: every earlier one is answered.
 #[derive(Debug)]
 pub(crate) struct Parked {
     pub(crate) socket: OwnedFd,
     pub(crate) agreed: Agreed,
-    /// What has arrived of the next requests.
-    pub(crate) input: Vec<u8>,
+    pub(crate) buffered: Buffered,
 }
 
 /// A connection that is ready for requests, less its socket.
 pub(super) struct Opened<E> {
     pub(super) agreed: Agreed,
-    pub(super) input: Vec<u8>,
+    pub(super) buffered: Buffered,
     pub(super) export: Arc<E>,
 }
 
@@ -55,7 +55,8 @@ impl<E> Opened<E> {
                 info!(export = attached.info.name, form = ?attached.terms.form, "attached");
                 let agreed =
                     Agreed { name: attached.info.name, terms: attached.terms, contexts: attached.contexts };
-                return Some(Self { agreed, input: input.filled().to_vec(), export: attached.export });
+                let buffered = Buffered { input: input.filled().to_vec(), output: Vec::new() };
+                return Some(Self { agreed, buffered, export: attached.export });
             }
             Ok(Negotiated::StartTls(_)) => unreachable!("it was not offered"),
             Err(why @ (NegotiateError::Closed(Close::Violation(_)) | NegotiateError::TimedOut)) => {
@@ -96,7 +97,7 @@ pub(super) const TCP: Kind<Socket> = Kind {
 /// Releases the export when the connection ends. If `pause` becomes true, returns the connection and its export instead.
 pub(super) async fn attend<X: Exports, S: Stream>(
     (mut stream, kind): (S, Kind<S>),
-    Opened { mut agreed, input, export }: Opened<X::Export>,
+    Opened { mut agreed, buffered: Buffered { input, output }, export }: Opened<X::Export>,
     exports: &X,
     mut stopped: Stopped,
     pause: Option<watch::Receiver<bool>>,
@@ -107,14 +108,15 @@ pub(super) async fn attend<X: Exports, S: Stream>(
         if is_moved {
             (kind.on_move)(&mut stream);
         }
-        let connection = Connection::new(stream, agreed.terms, agreed.contexts.clone(), served, &input);
+        let mut connection = Connection::new(stream, agreed.terms, agreed.contexts.clone(), served, &input);
         drop(input);
-        let (stream, terms, input) = connection.run_until_paused(&mut stopped, pause).await?;
+        connection.put_unsent(output);
+        let (stream, terms, buffered) = connection.run_until_paused(&mut stopped, pause).await?;
         let socket = (kind.descriptor)(&stream)
             .ok_or(std::io::Error::from(std::io::ErrorKind::NotConnected))?
             .try_clone_to_owned()?;
         agreed.terms = terms;
-        Ok(Parked { socket, agreed, input })
+        Ok(Parked { socket, agreed, buffered })
     };
     // The set aborts its task if this future is dropped.
     let mut task = JoinSet::new();

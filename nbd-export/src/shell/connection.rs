@@ -14,6 +14,7 @@
 mod bodies;
 mod credit;
 mod pace;
+mod pause;
 mod read;
 mod write;
 
@@ -31,6 +32,7 @@ use tokio::time::timeout;
 use self::bodies::Bodies;
 use self::credit::Credit;
 use self::pace::Pace;
+pub(crate) use self::pause::Buffered;
 use self::write::{Parts, Receiving};
 use super::listen::Stream;
 use super::work::{Change, Outcome, Reading, Work, WriteId};
@@ -44,7 +46,7 @@ use crate::core::limits::{
 use crate::core::reply;
 use crate::core::request::{ChosenStatus, Command, Header, Request, Terms, Verdict, judge, turn_away};
 use crate::core::window::Window;
-use crate::export::{Export, ExportError, Zeroing};
+use crate::export::{ErrorKind, Export, ExportError, Zeroing};
 
 /// Free space that a read from the socket wants; less is not worth the call while the rest is being handled.
 const ARRIVAL_BYTES: usize = 64 << 10;
@@ -154,18 +156,21 @@ impl<S: Stream, E: Export> Connection<S, E> {
     }
 
     /// As [`Self::run`]. While `pause` is true no new request is taken. Once all others are answered, returns the stream, the terms, and the
-    /// input that is left.
+    /// bytes that are left in both directions.
     pub(super) async fn run_until_paused(
         mut self,
         shutdown: &mut Stopped,
         pause: Option<watch::Receiver<bool>>,
-    ) -> Result<(S, Terms, Vec<u8>), End> {
+    ) -> Result<(S, Terms, Buffered), End> {
         let end = tokio::select! {
             biased;
             _ = shutdown.wait_for(Option::is_some) => Some(End::ShutDown),
             end = self.serve_until_paused(pause) => end,
         };
-        let Some(end) = end else { return Ok((self.stream, self.terms, self.input.filled().to_vec())) };
+        let Some(end) = end else {
+            let buffered = Buffered { input: self.input.filled().to_vec(), output: self.take_unsent() };
+            return Ok((self.stream, self.terms, buffered));
+        };
         self.pausing = false;
         let patience = match &end {
             End::Disconnected => Some(DRAIN_TIME_MAX),
@@ -196,17 +201,6 @@ impl<S: Stream, E: Export> Connection<S, E> {
                 settled = self.settle() => return settled.err(),
             }
             self.pausing = false;
-        }
-    }
-
-    /// Goes on until the stream stands between two requests, and between two replies.
-    async fn settle(&mut self) -> Result<(), End> {
-        loop {
-            self.handle()?;
-            if self.is_answered() && self.receiving.is_none() && self.skipping.is_none() {
-                return Ok(());
-            }
-            poll_fn(|cx| self.poll_progress(cx)).await?;
         }
     }
 
@@ -317,6 +311,9 @@ impl<S: Stream, E: Export> Connection<S, E> {
 
     /// The output takes one more reply, of any kind.
     fn may_reply(&self) -> bool {
+        if self.pausing {
+            return self.output.len() < OUTPUT_HIGH_BYTES && self.bodies.len() < pause::UNSENT_BYTES_MAX;
+        }
         self.unsent_bytes() + self.spared < OUTPUT_HIGH_BYTES
     }
 
@@ -454,7 +451,12 @@ impl<S: Stream, E: Export> Connection<S, E> {
     fn refuse(&mut self, tag: Tag, error: &ExportError) {
         let number = errno(Problem::Export(error.kind));
         reply::error(&mut self.output, self.terms.form, tag, number, &error.message);
-        self.finish(tag, true);
+        // A fast zero asks whether it can be done, and the client expects either answer.
+        if error.kind == ErrorKind::NotSupported {
+            self.pace.forget(tag.cookie);
+        } else {
+            self.finish(tag, true);
+        }
     }
 
     fn on_outcome(&mut self, outcome: Outcome) {

@@ -137,7 +137,11 @@ impl<X: Exports, V: Exports> Door<X, V> {
     }
 
     /// Serves a parked connection again. `export` is attached for it already.
-    pub(crate) fn resume(self: &Arc<Self>, Parked { socket, agreed, input }: Parked, export: Arc<X::Export>) {
+    pub(crate) fn resume(
+        self: &Arc<Self>,
+        Parked { socket, agreed, buffered }: Parked,
+        export: Arc<X::Export>,
+    ) {
         let (door, counted) = (Arc::clone(self), self.expect_connections());
         let slot = Arc::clone(&self.slots).try_acquire_owned();
         let stream = match rustix::net::sockopt::socket_domain(&socket) {
@@ -145,7 +149,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
             _ => TcpStream::from_std(socket.into()).map(Accepted::Tcp),
         };
         self.spawn(async move {
-            let opened = Opened { agreed, input, export };
+            let opened = Opened { agreed, buffered, export };
             match stream {
                 Ok(Accepted::Unix(stream)) => door.serve_unix(stream, Some(opened), counted).await,
                 Ok(Accepted::Tcp(stream)) => {

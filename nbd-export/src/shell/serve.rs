@@ -49,9 +49,7 @@ pub async fn serve_one<X: Exports>(mut stream: impl Stream, exports: &X, mut sto
 
 /// A connection did not come to rest.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "a connection still has requests in flight, or does not read its replies; see csnap status, and try again"
-)]
+#[error("a connection still has requests in flight; see csnap health, and try again")]
 pub(crate) struct StillBusy;
 
 /// Listeners and their connections. Dropping it ends them at once.

@@ -125,3 +125,19 @@ fn a_client_in_the_middle_of_a_request_does_not_keep_the_others_waiting_for_ever
     assert_eq!(slow.read(0, 8192).unwrap(), data);
     guest.stop_and_verify();
 }
+
+#[test]
+fn a_client_that_reads_no_replies_gets_them_from_a_later_exporter() {
+    const MIB: usize = 1 << 20;
+    let (cluster, data) = (Cluster::start(1), noise(9, 8 * MIB));
+    put(&cluster, "demo", 0, &data);
+    let mut stopped = Nbd::must_open(&cluster.socket(1), "demo");
+    let cookies: Vec<_> = (0..8).map(|nth| stopped.send(super::nbd::READ, nth << 20, 1 << 20, &[])).collect();
+    restart(&cluster, "n1");
+    restart(&cluster, "n1");
+    for _ in &cookies {
+        let (cookie, error) = stopped.reply();
+        let nth = cookies.iter().position(|sent| *sent == cookie).unwrap();
+        assert!(error == 0 && stopped.data(MIB) == data[nth * MIB..][..MIB], "read {nth}");
+    }
+}

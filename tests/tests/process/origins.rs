@@ -102,3 +102,36 @@ fn an_origin_is_adopted_once_under_any_name() {
     assert!(cluster.refused(1, &["volume", "create", "w", "--origin", path(&origin)]).contains(" v"));
     std::fs::rename(&link, &origin).unwrap();
 }
+
+#[test]
+fn a_frozen_file_system_stops_only_the_volumes_on_it() {
+    use super::nbd::{Nbd, WRITE};
+
+    struct Frozen<'a>(&'a str);
+    impl Drop for Frozen<'_> {
+        fn drop(&mut self) {
+            super::clients::run("fsfreeze", &["--unfreeze", self.0]);
+        }
+    }
+    let cluster = Cluster::start(1);
+    let mount = cluster.scratch().join("mount");
+    let _disk = super::disk::Disk::mount(&cluster.scratch().join("image"), 64 << 20, &mount);
+    let mut guests = ["a", "b", "c", "d"].map(|name| {
+        std::fs::write(mount.join(name), vec![0; 1 << 20]).unwrap();
+        cluster.csnap(&["volume", "create", name, "--origin", path(&mount.join(name))]);
+        let mut guest = Nbd::must_open(&cluster.socket(1), name);
+        assert_eq!(guest.write(0, &[1; 4096]), 0);
+        guest
+    });
+    let frozen = Frozen(path(&mount));
+    super::clients::must("fsfreeze", &["--freeze", frozen.0]);
+    for guest in &mut guests {
+        guest.send(WRITE, 0, 4096, &[2; 4096]);
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        let mut other = Nbd::must_open(&cluster.socket(1), "demo");
+        assert_eq!((other.write(0, &[3; 4096]), other.flush()), (0, 0));
+    }
+    assert!(!guests.iter_mut().any(Nbd::has_answer));
+    drop(frozen);
+    assert!(guests.iter_mut().all(|guest| guest.reply().1 == 0));
+}

@@ -77,6 +77,11 @@ impl Pace {
         }
     }
 
+    /// The same for a request that is not to be counted.
+    pub(super) fn forget(&mut self, cookie: u64) {
+        self.started.retain(|started| started.cookie != cookie);
+    }
+
     /// Whether it has just become time for a held request to ask again.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> bool {
         let Some((_, timer)) = &mut self.held else { return false };

@@ -26,7 +26,8 @@ impl<S: Stream, E: Export> Connection<S, E> {
     pub(super) fn read_piece(&mut self, reading: Reading) {
         let left = left_of(reading);
         let len = left.min(PIECE_BYTES);
-        if !self.try_read(reading, len) {
+        // During a pause, the data goes into buffers of its own, because the client may not empty the output window.
+        if self.pausing || !self.try_read(reading, len) {
             self.work.read(reading, left.min(WAITING_PART_BYTES));
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! An *inline* write runs on the caller's thread. After inline writes have stalled, writes are queued instead, for a multiple of the
 //! stall. They are tried inline again only when a queued write was quick and no older one is still in flight. At most
-//! [`INLINE_WRITES_MAX`] inline writes of a process run at once, so a runtime with one thread more serves on when disks hang.
+//! [`INLINE_WRITES_MAX`] inline writes of a process run at once, which bounds the threads that hung disks can block.
 
 use std::ops::Add;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
