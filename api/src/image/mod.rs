@@ -22,7 +22,7 @@ pub(crate) use self::qemu::Container;
 pub(crate) use self::raw::{Batch, Raw};
 pub use self::signature::Format;
 use self::signature::Kind;
-use self::source::{AS_IT_IS, Source};
+use self::source::{AS_IT_IS, Source, as_it_is};
 use crate::event::Events;
 
 /// Layers of compression that are unpacked. More is an attack, or a mistake.
@@ -48,6 +48,11 @@ pub(crate) fn open(
     events: Events,
 ) -> anyhow::Result<Image> {
     let mut source = Source::of_file(file.map_or_else(|| open_file(path), Ok)?)?;
+    if let (Some(Format::Raw), Kind::Compressed(program)) = (format, source.kind()?) {
+        events.notice(&format!(
+            "warning: the image looks compressed with {program}, and --format raw does not unpack it"
+        ));
+    }
     let mut compression = Vec::new();
     let found = loop {
         ensure!(!source.head.is_empty(), "the image is empty");
@@ -57,9 +62,11 @@ pub(crate) fn open(
             }
             Kind::Compressed(program) => {
                 compression.push(program);
-                source = Source::of_stream(unpack::unpack(program, source.into_reader())?)?;
+                source = Source::of_stream(unpack::unpack(program, source.into_reader(), events.clone())?)?;
             }
-            Kind::Other { what, cure } => bail!("it is {what}, not a disk image; {cure}, or {AS_IT_IS}"),
+            Kind::Other { what, cure } => {
+                bail!("it is {what}, not a disk image; {cure}, or {}", as_it_is(&compression))
+            }
             Kind::Disk(found) => break found,
         }
     };
@@ -69,7 +76,7 @@ pub(crate) fn open(
             Content::Container(Container::open(source.into_file()?, Format::Dmg)?)
         }
         (Format::Raw, None | Some(Format::Raw | Format::Vhd)) => {
-            Content::Raw(Raw::new(source, format, path, events)?)
+            Content::Raw(Raw::new(source, format, path, as_it_is(&compression), events)?)
         }
         (found, Some(wanted)) if found != wanted => {
             bail!("--format is {wanted}, but the image looks like {found}")
@@ -100,6 +107,6 @@ pub(crate) fn check_is_raw(file: File) -> anyhow::Result<()> {
         Kind::Other { what, .. } => what.to_owned(),
     };
     bail!(
-        "it is {what}, not a raw disk, and the first write would destroy it; import it with --from, or {AS_IT_IS}"
+        "it is {what}, not a raw disk, and the first write would destroy it; import it with --from. Only if a guest has written that header: {AS_IT_IS}"
     )
 }

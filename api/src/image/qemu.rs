@@ -75,7 +75,9 @@ impl Container {
         let size_bytes =
             info["virtual-size"].as_u64().filter(|size| *size > 0).context("the disk in it is empty")?;
         let check = self.run(&["check", "-q"], &[]).await?;
-        if !check.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
+        if !check.status.code().is_some_and(|code| CHECK_PASSED.contains(&code))
+            && !is_only_unclosed(&info, &check)
+        {
             bail!("it is truncated or corrupt; qemu-img check says: {}", complaint(&check));
         }
         let map = self.stdout(self.run(&["map", "--output=json"], &[]).await?)?;
@@ -130,6 +132,10 @@ impl Container {
 
     fn stdout(&self, output: Output) -> anyhow::Result<Vec<u8>> {
         ensure!(
+            output.status.success() || !complaint(&output).contains("log that needs to be replayed"),
+            "it was not closed cleanly, and its log must be replayed; run qemu-img check -r all on an unpacked copy, and import that"
+        );
+        ensure!(
             output.status.success(),
             "qemu-img cannot read it as {}: {}",
             self.format,
@@ -137,6 +143,21 @@ impl Container {
         );
         Ok(output.stdout)
     }
+}
+
+/// Whether `qemu-img check` has found only what a crash leaves in a sound image: the mark that it is open, and stale reference counts.
+fn is_only_unclosed(info: &Value, check: &Output) -> bool {
+    let is_harmless = |line: &str| {
+        let is_refcount = line.starts_with("ERROR cluster") && line.ends_with("refcount=0 reference=1")
+            || line.starts_with("ERROR OFLAG_COPIED") && line.ends_with("refcount=0");
+        line.starts_with("Leaked cluster")
+            || line.contains("image was not closed correctly")
+            || line.contains("space leaked at the end")
+            || is_refcount && info["dirty-flag"] == true
+    };
+    check.status.code() == Some(2)
+        && !check.stderr.is_empty()
+        && String::from_utf8_lossy(&check.stderr).lines().all(is_harmless)
 }
 
 /// The first line of what qemu-img said; a corrupt image causes thousands.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use csnap_proto::blob::is_zero;
 
 use super::signature::{Format, SECTOR_BYTES, VHD_MAGIC, field, is_dmg};
-use super::source::{AS_IT_IS, Source};
+use super::source::Source;
 use crate::copy::PIECE_BYTES;
 use crate::event::Events;
 
@@ -42,6 +42,8 @@ struct Rules {
     format: Option<Format>,
     /// The format that the file's name suggests.
     named: Option<Format>,
+    /// How the user overrides a refusal.
+    as_it_is: String,
     events: Events,
 }
 
@@ -50,9 +52,11 @@ impl Raw {
         source: Source,
         format: Option<Format>,
         path: &Path,
+        as_it_is: String,
         events: Events,
     ) -> anyhow::Result<Self> {
-        let rules = Rules { head: source.head.clone(), format, named: format_in_name(path), events };
+        let rules =
+            Rules { head: source.head.clone(), format, named: format_in_name(path), as_it_is, events };
         let whole = source.tail()?.map(|(tail, length)| rules.judge(&tail, length)).transpose()?;
         let mut reader = source.into_reader();
         Ok(Self { next: read_piece(&mut reader)?, reader, rules, whole, offset: 0 })
@@ -112,19 +116,20 @@ impl Rules {
         if self.format == Some(Format::Raw) {
             return Ok((length, Format::Raw));
         }
+        let as_it_is = &self.as_it_is;
         if tail.starts_with(VHD_MAGIC) && tail.len() == SECTOR_BYTES {
             let (size, is_fixed) =
                 (u64::from_be_bytes(field(tail, 48)), field(tail, 60) == 2u32.to_be_bytes());
             ensure!(
                 is_fixed && size == length - SECTOR_BYTES as u64 && size > 0,
-                "its vhd footer does not match it, so it is corrupt; {AS_IT_IS}"
+                "its vhd footer does not match it, so it is corrupt; {as_it_is}"
             );
             return Ok((size, Format::Vhd));
         }
         ensure!(!is_dmg(tail), "it is a dmg image, which a stream shows only at its end; pass --format dmg");
         match self.format.or(self.named) {
             Some(format @ (Format::Vhd | Format::Dmg)) => {
-                bail!("it has no {format} footer, so it is truncated; {AS_IT_IS}")
+                bail!("it has no {format} footer, so it is truncated; {as_it_is}")
             }
             Some(format) if format != Format::Raw => {
                 self.events.notice(&format!("the image is named like {format}, but has no such header"))
@@ -133,7 +138,7 @@ impl Rules {
         }
         if let Some(end) = gpt_end(&self.head).filter(|end| *end > length) {
             bail!(
-                "it has {length} bytes, but its partition table is of a disk of {end}, so it is truncated; {AS_IT_IS}"
+                "it has {length} bytes, but its partition table is of a disk of {end}, so it is truncated; {as_it_is}"
             );
         }
         if let Some(end) = mbr_end(&self.head).filter(|end| *end > length) {

@@ -13,6 +13,15 @@ use super::signature::{self, HEAD_BYTES, Kind, SECTOR_BYTES};
 /// What overrides every guess.
 pub(super) const AS_IT_IS: &str = "to take its bytes as the disk, pass --format raw";
 
+/// The same for an image that was unpacked by these programs. With that option alone, the disk would be the compressed bytes.
+pub(super) fn as_it_is(compression: &[&str]) -> String {
+    let Some((first, rest)) = compression.split_first() else { return AS_IT_IS.to_owned() };
+    let rest: String = rest.iter().map(|program| format!(" | {program} -dc")).collect();
+    format!(
+        "to take the unpacked bytes as the disk, run {first} -dc FILE{rest} | csnap volume create NAME --from - --format raw"
+    )
+}
+
 /// Bytes whose beginning has been read.
 pub(super) struct Source {
     pub(super) head: Vec<u8>,

@@ -7,14 +7,16 @@ use std::thread::JoinHandle;
 use anyhow::Context;
 
 use super::limits::{NOT_FOUND, limited};
+use crate::event::Events;
 
 /// What is kept of the program's complaints, bytes.
 const COMPLAINT_BYTES_MAX: u64 = 4096;
 
-/// The program's output. It ends in an error, not in an end of file, unless the program has unpacked all of its input.
+/// The program's output. It ends in an error, not in an end of file, unless the program has unpacked all of its input, or all but a short trailer.
 struct Unpacked {
     program: &'static str,
     child: Child,
+    events: Events,
     output: ChildStdout,
     /// `None` after the end.
     threads: Option<Threads>,
@@ -26,9 +28,10 @@ type Threads = (JoinHandle<io::Result<u64>>, JoinHandle<Vec<u8>>);
 pub(super) fn unpack(
     program: &'static str,
     mut packed: Box<dyn Read + Send>,
+    events: Events,
 ) -> anyhow::Result<Box<dyn Read + Send>> {
     let mut command = limited(program, None);
-    command.arg("-dc").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.arg("-dc").env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot start {program}"))?;
     let (Some(mut input), Some(output), Some(mut errors)) =
         (child.stdin.take(), child.stdout.take(), child.stderr.take())
@@ -42,7 +45,7 @@ pub(super) fn unpack(
         let _ = io::copy(&mut errors, &mut io::sink());
         complaints
     });
-    Ok(Box::new(Unpacked { program, child, output, threads: Some((feeder, listener)) }))
+    Ok(Box::new(Unpacked { program, child, events, output, threads: Some((feeder, listener)) }))
 }
 
 impl Read for Unpacked {
@@ -55,15 +58,29 @@ impl Read for Unpacked {
         if status.code() == Some(NOT_FOUND) {
             return Err(io::Error::other(format!("it is compressed with {program}, which is not installed")));
         }
-        if !status.success() {
-            let complaints = listener.join().unwrap_or_default();
-            let complaints = String::from_utf8_lossy(&complaints);
-            return Err(io::Error::other(format!(
-                "it is truncated or corrupt; {program} says: {} ({status})",
-                complaints.trim()
-            )));
+        let complaints = listener.join().unwrap_or_default();
+        let complaints = String::from_utf8_lossy(complaints.trim_ascii());
+        // gzip and bzip2 say this after they have verified the stream. Only gzip then exits with 2.
+        let has_trailer = complaints.contains("trailing garbage")
+            && complaints.lines().count() == 1
+            && matches!(status.code(), Some(0 | 2));
+        let corrupt = || {
+            io::Error::other(format!(
+                "it is truncated or corrupt; {program} says: {complaints} ({status}). If the file matches its published checksum, it only has a signature at its end: unpack it with {program} -dc, and import the result"
+            ))
+        };
+        if !status.success() && !has_trailer {
+            return Err(corrupt());
         }
-        feeder.join().map_err(|_| io::Error::other("reading the image panicked"))?.map(|_| 0)
+        match feeder.join().map_err(|_| io::Error::other("reading the image panicked"))? {
+            // More is left than a pipe holds. That is no signature, but may be a further stream with a damaged header.
+            Err(error) if has_trailer && error.kind() == io::ErrorKind::BrokenPipe => return Err(corrupt()),
+            fed => fed?,
+        };
+        if has_trailer {
+            self.events.notice(&format!("ignored some bytes after the {program} data; unless they are a signature, the image is incomplete"));
+        }
+        Ok(0)
     }
 }
 

@@ -237,3 +237,31 @@ fn a_container_is_not_adopted_unless_it_is_called_raw() {
         .try_import("create --origin disk.vdi --format raw", &std::fs::read(bench.file("disk.vdi")).unwrap())
         .unwrap();
 }
+
+#[test]
+fn a_sound_image_with_a_signature_or_from_a_crash_is_imported_and_advice_gives_the_disk() {
+    let mut bench = Bench::new();
+    for program in ["gzip", "bzip2"] {
+        bench.imports(
+            &format!("{{ {program} -c disk.raw; echo signed by the vendor; }} | create --from -"),
+            "ignored some bytes",
+        );
+    }
+    let second_stream_is_damaged = "{ gzip -c disk.raw; gzip -c disk.raw | tail -c +2; } | create --from -";
+    assert!(bench.try_import(second_stream_is_damaged, &[]).unwrap_err().contains("truncated or corrupt"));
+
+    bench.sh("qemu-img create -f qcow2 -o lazy_refcounts=on open.qcow2 4M").unwrap();
+    bench.sh("qemu-io -c 'write -s disk.raw 0 4M' -c flush -c 'sigraise 9' open.qcow2").unwrap_err();
+    bench.sh("qemu-img check open.qcow2").unwrap_err();
+    bench.imports("create --from open.qcow2", "qcow2");
+    bench.try_import("head -c 2M open.qcow2 | create --from -", &[]).unwrap_err();
+
+    // A partition table whose backup would lie beyond the end.
+    bench.disk[512..520].copy_from_slice(b"EFI PART");
+    std::fs::write(bench.file("disk.raw"), &bench.disk).unwrap();
+    let refusal = bench.try_import("gzip -c disk.raw >FILE && create --from FILE", &[]).unwrap_err();
+    bench.imports(
+        &refusal.rsplit_once(", run ").unwrap().1.trim().replace("csnap volume create NAME", "create"),
+        "raw",
+    );
+}
