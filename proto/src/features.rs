@@ -20,6 +20,12 @@ pub enum Feature {
     Readopt = 3,
     /// The journal may hold schedules, holds, limits and the history, and sessions may pass from one process to another.
     Policies = 4,
+    /// The journal may hold the trash, holds with owners, and the patterns and options of schedules.
+    ExtendedPolicies = 5,
+    /// The trash is on until an operator turns it off. Chosen at creation.
+    TrashByDefault = 6,
+    /// New volumes are thin unless their creator says otherwise. Chosen at creation, for RADOS and replicated pools.
+    ThinByDefault = 7,
 }
 
 impl Feature {
@@ -29,6 +35,9 @@ impl Feature {
         Self::Catalogue,
         Self::Readopt,
         Self::Policies,
+        Self::ExtendedPolicies,
+        Self::TrashByDefault,
+        Self::ThinByDefault,
     ];
 
     /// Its name in `pool.toml`.
@@ -40,6 +49,9 @@ impl Feature {
             Self::Catalogue => "catalogue",
             Self::Readopt => "readopt",
             Self::Policies => "policies",
+            Self::ExtendedPolicies => "extended-policies",
+            Self::TrashByDefault => "trash-by-default",
+            Self::ThinByDefault => "thin-by-default",
         }
     }
 
@@ -62,7 +74,13 @@ impl Features {
     pub const KNOWN: Self = Self((1 << Feature::ALL.len()) - 1);
 
     /// Those that every new pool has, and that an upgrade enables.
-    pub const STANDARD: Self = Self(Self::KNOWN.0 & !(1 << Feature::WrittenRegionMaps as u8));
+    pub const STANDARD: Self = Self(Self::KNOWN.0 & !Self::CHOSEN_AT_CREATION.0);
+
+    const CHOSEN_AT_CREATION: Self = Self(
+        1 << Feature::WrittenRegionMaps as u8
+            | 1 << Feature::TrashByDefault as u8
+            | 1 << Feature::ThinByDefault as u8,
+    );
 
     /// Whether `feature` is in the set.
     #[must_use]

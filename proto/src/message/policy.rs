@@ -1,11 +1,12 @@
 //! Schedules, holds, limits, damage marks and the history: what operators ask about them, and what the server answers.
 //!
 //! A server accepts changes only in a pool with [`Feature::Policies`](crate::Feature::Policies). An older server closes the connection at
-//! any of these requests.
+//! any of these requests. The same holds for the [extended](PolicyRequest::is_extended) requests and
+//! [`Feature::ExtendedPolicies`](crate::Feature::ExtendedPolicies).
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{Epoch, Name, Target, VolumeId};
+use crate::ids::{Epoch, Name, RequestToken, Target, Term, VolumeId};
 use crate::limits::{NAME_BYTES_MAX, SNAPSHOTS_PER_CREATE_MAX};
 use crate::units::WallMillis;
 
@@ -39,6 +40,72 @@ impl Rule {
     pub fn is_valid(&self) -> bool {
         let counts = [self.keep, self.keep_daily, self.keep_weekly, self.keep_monthly];
         EVERY_MS.contains(&self.every_ms) && self.keep > 0 && counts.iter().all(|count| *count <= KEEP_MAX)
+    }
+}
+
+/// The longest [`TimeOfDay::zone`] and [`TimeOfDay::zone_rule`], and the longest reason why a freeze hook failed, in bytes.
+pub const TEXT_BYTES_MAX: usize = 256;
+
+/// The most owners that hold one volume or snapshot.
+pub const OWNERS_MAX: usize = 32;
+
+/// A node's hook gets this long to freeze its guests.
+pub const FREEZE_SECONDS_MAX: u64 = 20;
+
+/// A node thaws its guests by itself this long after their freeze has succeeded.
+pub const FROZEN_SECONDS_MAX: u64 = 30;
+
+/// The local time to which the runs of a schedule are aligned.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimeOfDay {
+    /// Minutes after midnight.
+    pub minute: u16,
+    /// The zone's name, for people.
+    pub zone: String,
+    /// The zone's offsets, as a POSIX `TZ` string. With it, all servers agree without a time zone database.
+    pub zone_rule: String,
+}
+
+/// The settings of a schedule beside its [`Rule`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleOptions {
+    /// `None` is midnight in UTC.
+    pub at: Option<TimeOfDay>,
+    /// Guests are frozen for each run.
+    pub freeze: bool,
+}
+
+impl ScheduleOptions {
+    /// Whether every field is within its limits.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.at
+            .as_ref()
+            .is_none_or(|at| at.minute < 24 * 60 && at.zone.len().max(at.zone_rule.len()) <= TEXT_BYTES_MAX)
+    }
+}
+
+/// Whether `text` is a volume's name with `*` or `?` in it.
+#[must_use]
+pub fn is_pattern(text: &str) -> bool {
+    text.contains(['*', '?']) && Name::new(text.replace(['*', '?'], "x")).is_ok()
+}
+
+/// The volumes that a schedule is for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scope {
+    /// 1 to [`SNAPSHOTS_PER_CREATE_MAX`] volumes, which are snapshotted at one instant.
+    Volumes(Vec<Name>),
+    /// Each volume that matches this [pattern](is_pattern), now or later, unless a longer pattern matches or a schedule names it.
+    Pattern(String),
+}
+
+impl Scope {
+    fn is_valid(&self) -> bool {
+        match self {
+            Self::Volumes(names) => (1..=SNAPSHOTS_PER_CREATE_MAX).contains(&names.len()),
+            Self::Pattern(pattern) => is_pattern(pattern),
+        }
     }
 }
 
@@ -130,9 +197,107 @@ pub enum PolicyRequest {
         /// Continue after this number; 0 at first.
         after: u64,
     },
+    /// As [`Self::ScheduleSet`], with options or a pattern. → `Done`.
+    ScheduleSetWith {
+        /// For which volumes.
+        scope: Scope,
+        /// Must be valid.
+        rule: Rule,
+        /// Must be valid.
+        options: ScheduleOptions,
+    },
+    /// The snapshots that the counts of a new rule would not cover. → [`PolicyReply::Snapshots`].
+    SchedulePreview {
+        /// For which volumes.
+        scope: Scope,
+        /// Must be valid.
+        rule: Rule,
+        /// Continue after this snapshot.
+        after: Option<(VolumeId, Epoch)>,
+    },
+    /// As [`Self::ScheduleList`]. → [`PolicyReply::SchedulesWith`].
+    ScheduleListWith {
+        /// Continue after this number; 0 at first.
+        after: u64,
+    },
+    /// Removes a pattern, and the schedules that it made. → `Done`.
+    PatternRemove(String),
+    /// The patterns after this one. → [`PolicyReply::Patterns`].
+    PatternList(String),
+    /// Places or releases one owner's hold. → `Done`.
+    HoldAs {
+        /// A volume or a snapshot.
+        target: Target,
+        /// Whose hold.
+        owner: Name,
+        /// From now on.
+        is_held: bool,
+    },
+    /// The holds of [`Self::HoldAs`]. → [`PolicyReply::Holds`].
+    HoldList {
+        /// Continue after this volume or snapshot.
+        after: Option<(VolumeId, Option<Epoch>)>,
+    },
+    /// Checks that a volume can be deleted, and moves it to the trash if it belongs there. → [`PolicyReply::Trash`] with the new entry;
+    /// or with none, and then the asker deletes the volume.
+    Trash {
+        /// Which.
+        volume: Name,
+        /// It may have snapshots.
+        recursive: bool,
+        /// Only check.
+        bypass: bool,
+    },
+    /// Takes a volume out of the trash. → `Volume`.
+    Undelete {
+        /// Which.
+        volume: VolumeId,
+        /// Its name from now on.
+        name: Name,
+    },
+    /// Has a volume in the trash deleted for good, in the background. → `Done`.
+    Purge(VolumeId),
+    /// → [`PolicyReply::Trash`].
+    TrashList {
+        /// Continue after this volume.
+        after: Option<VolumeId>,
+    },
+    /// Sets for how many milliseconds volumes that are deleted from now on are kept, or only asks. → [`PolicyReply::TrashPeriod`].
+    TrashPeriod(Option<u64>),
+    /// Creates snapshots at one instant, while the nodes that write the volumes have their guests frozen. Answered like a plain create.
+    CreateFrozen {
+        /// 1 to [`SNAPSHOTS_PER_CREATE_MAX`].
+        targets: Vec<Target>,
+        /// Makes a repetition harmless.
+        token: RequestToken,
+    },
+    /// From a node that has a freeze hook, with the job that it holds and the hook's result. → [`PolicyReply::Freeze`], when the node has
+    /// another job than that, or after some seconds.
+    AwaitFreeze(Option<(FreezeId, Result<(), String>)>),
 }
 
+/// Identifies a freeze: the server's term, and a number within it.
+pub type FreezeId = (Term, u64);
+
 impl PolicyRequest {
+    /// Whether only a server that knows [`Feature::ExtendedPolicies`](crate::Feature::ExtendedPolicies) understands it.
+    #[must_use]
+    pub fn is_extended(&self) -> bool {
+        !matches!(
+            self,
+            Self::Introduce { .. }
+                | Self::ScheduleSet { .. }
+                | Self::ScheduleRemove { .. }
+                | Self::ScheduleList { .. }
+                | Self::Hold { .. }
+                | Self::Verified { .. }
+                | Self::MarkedList { .. }
+                | Self::Limit { .. }
+                | Self::UsageList { .. }
+                | Self::History { .. }
+        )
+    }
+
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::Introduce { user } if user.len() > NAME_BYTES_MAX => Err("length of a user's name"),
@@ -140,6 +305,20 @@ impl PolicyRequest {
                 Err("number of volumes")
             }
             Self::ScheduleSet { rule, .. } if !rule.is_valid() => Err("a schedule's rule"),
+            Self::ScheduleSetWith { scope, rule, .. } | Self::SchedulePreview { scope, rule, .. }
+                if !scope.is_valid() || !rule.is_valid() =>
+            {
+                Err("a schedule's volumes or rule")
+            }
+            Self::ScheduleSetWith { options, .. } if !options.is_valid() => Err("a schedule's options"),
+            Self::PatternRemove(pattern) if !is_pattern(pattern) => Err("a pattern"),
+            Self::TrashPeriod(Some(period_ms)) if period_ms > EVERY_MS.end() => Err("the trash's period"),
+            Self::CreateFrozen { targets, .. }
+                if !(1..=SNAPSHOTS_PER_CREATE_MAX).contains(&targets.len()) =>
+            {
+                Err("number of snapshots")
+            }
+            Self::AwaitFreeze(Some((_, Err(why)))) if why.len() > TEXT_BYTES_MAX => Err("length of a reason"),
             _ => Ok(()),
         }
     }
@@ -151,7 +330,15 @@ impl PolicyRequest {
             Self::ScheduleSet { .. }
             | Self::ScheduleRemove { .. }
             | Self::Hold { .. }
-            | Self::Verified { .. } => true,
+            | Self::Verified { .. }
+            | Self::ScheduleSetWith { .. }
+            | Self::PatternRemove(_)
+            | Self::HoldAs { .. }
+            | Self::Trash { .. }
+            | Self::Undelete { .. }
+            | Self::Purge(_)
+            | Self::TrashPeriod(Some(_))
+            | Self::CreateFrozen { .. } => true,
             Self::Limit { iops, bytes_per_second, .. } => iops.is_some() || bytes_per_second.is_some(),
             _ => false,
         }
@@ -171,6 +358,61 @@ pub enum PolicyReply {
     Usage(Vec<Usage>),
     /// Oldest first.
     History(Vec<Event>),
+    /// By volume id and epoch.
+    Snapshots(Vec<((VolumeId, Epoch), Target)>),
+    /// By number.
+    SchedulesWith(Vec<(ScheduleInfo, ScheduleDetails)>),
+    /// By pattern.
+    Patterns(Vec<(String, Rule, ScheduleOptions)>),
+    /// By volume id and epoch.
+    Holds(Vec<Held>),
+    /// By volume id.
+    Trash(Vec<TrashInfo>),
+    /// In milliseconds; 0 if the trash is off.
+    TrashPeriod(u64),
+    /// The job that the node is to hold, with the volumes whose guests it freezes. `None` thaws.
+    Freeze(Option<(FreezeId, Vec<Name>)>),
+}
+
+/// What is shown of a schedule beside its [`ScheduleInfo`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleDetails {
+    /// Its options.
+    pub options: ScheduleOptions,
+    /// The pattern that made it.
+    pub pattern: Option<String>,
+    /// Why the last run took its snapshots without the freeze.
+    pub unfrozen_because: Option<String>,
+}
+
+/// A volume or snapshot with holds that have owners.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Held {
+    /// Its identity.
+    pub id: (VolumeId, Option<Epoch>),
+    /// Its name.
+    pub target: Target,
+    /// 1 to [`OWNERS_MAX`], sorted.
+    pub owners: Vec<Name>,
+}
+
+/// A volume in the trash.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrashInfo {
+    /// Which.
+    pub volume: VolumeId,
+    /// The name that it had.
+    pub name: Name,
+    /// The name under which its clones list it, if it has any.
+    pub parent_name: Option<Name>,
+    /// Its size.
+    pub size_bytes: u64,
+    /// The number of its snapshots.
+    pub snapshots: u64,
+    /// When it was deleted.
+    pub deleted: WallMillis,
+    /// When it will be deleted for good, if a server runs until then.
+    pub expires: WallMillis,
 }
 
 /// A schedule, as shown.

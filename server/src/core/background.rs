@@ -24,7 +24,11 @@ impl ServerCore {
     pub(super) fn on_tick(&mut self, out: Out) {
         self.drop_silent(out);
         self.expire_creates();
+        self.keep_clock();
+        self.follow_patterns_when_due();
         self.run_schedules();
+        self.advance_freezes();
+        self.expire_trash();
         self.watch_space();
         self.reclaim.on_tick(self.now);
         if self.ticks.tick(self.now) {
@@ -40,6 +44,7 @@ impl ServerCore {
             return;
         }
         self.remove_doomed();
+        self.purge_slice();
         self.prune_slice();
         self.reap_slice();
         self.ticks.on_slice(!self.pages.is_waiting(Work::Reclaim));
@@ -172,6 +177,7 @@ impl ServerCore {
             || self.waiting_for_removal().next().is_some()
             || self.state.awaited().any(|sessions| sessions.iter().all(will_confirm))
             || self.state.next_doomed().is_some()
+            || self.next_to_purge().is_some()
             || self.has_versions_to_reap()
             || self.attempt(Work::ForeseeSpace, || self.next_burial(1).is_some()) != Some(false)
     }

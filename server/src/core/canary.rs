@@ -115,11 +115,22 @@ impl Canary {
     ];
 }
 
+/// Further rules to break. [`Canary`] is released, and cannot gain variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Flaw {
+    /// Bring back a volume whose snapshots are being purged.
+    UndeleteWhilePurging,
+    /// Call a snapshot consistent although a guest may have been thawed before it.
+    TrustOldFreeze,
+}
+
 /// The one rule that this server breaks: none, outside tests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Broken {
     #[cfg(feature = "canary")]
     rule: Option<Canary>,
+    flaw: Option<Flaw>,
 }
 
 impl Broken {
@@ -127,7 +138,18 @@ impl Broken {
     #[cfg(feature = "canary")]
     #[must_use]
     pub fn rule(rule: Canary) -> Self {
-        Self { rule: Some(rule) }
+        Self { rule: Some(rule), flaw: None }
+    }
+
+    /// Breaks this one.
+    #[cfg(feature = "canary")]
+    #[must_use]
+    pub fn flaw(flaw: Flaw) -> Self {
+        Self { rule: None, flaw: Some(flaw) }
+    }
+
+    pub(crate) fn has(self, flaw: Flaw) -> bool {
+        cfg!(feature = "canary") && self.flaw == Some(flaw)
     }
 
     /// Whether to break `rule`.

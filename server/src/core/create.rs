@@ -68,7 +68,7 @@ impl ServerCore {
     }
 
     /// What is to be made; nothing, if this very request made it before.
-    fn names_to_create(
+    pub(super) fn names_to_create(
         &self,
         targets: &[Target],
         token: RequestToken,

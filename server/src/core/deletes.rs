@@ -27,43 +27,76 @@ const COST_PER_REQUEST_MAX: usize = 2048;
 impl ServerCore {
     pub(super) fn delete_volume(&mut self, name: &Name) -> Result<OperatorReply, Refusal> {
         let id = self.volume_id(name)?;
+        self.check_deletable(id, false)?;
+        Ok(self.remove_or_defer_volume(name, id))
+    }
+
+    /// Refuses unless the volume can be deleted; with `recursive`, together with all its snapshots.
+    pub(super) fn check_deletable(&self, id: VolumeId, recursive: bool) -> Result<(), Refusal> {
+        let volume = self.state.volume(id).expect("the caller looked it up");
+        let (name, busy) = (&volume.name, |reason| Err(Refusal::new(RefusalKind::Busy, reason)));
         if let Some(holder) = self.state.holder_of(id) {
             return Err(self.held_by(name.as_str(), holder));
         }
         self.check_free(id)?;
         self.check_not_doomed(id)?;
-        if let Some(restoring) = self.state.volume(id).filter(|volume| volume.restoring.is_some()) {
-            return Err(self.restoring(restoring));
+        self.check_not_held(id, None)?;
+        if volume.restoring.is_some() {
+            return Err(self.restoring(volume));
         }
-        let doomed = self.state.snapshots(id).filter(|s| self.state.is_doomed(id, s.epoch)).count();
-        let others = self.state.snapshot_count(id) - doomed;
-        if others > 0 || self.creates.are_wanted(id) {
-            let reason = match others {
-                0 => format!("a snapshot of {name} is being created; delete that snapshot first"),
-                1 => format!("{name} has a snapshot; delete it first"),
-                _ => format!("{name} has {others} snapshots; delete them first"),
-            };
-            return Err(Refusal::new(RefusalKind::Busy, reason));
+        match self.kept_snapshots(id).count() {
+            1 if !recursive => {
+                return busy(format!("{name} has a snapshot; delete it first, or add --recursive"));
+            }
+            count @ 2.. if !recursive => {
+                return busy(format!("{name} has {count} snapshots; delete them first, or add --recursive"));
+            }
+            _ if self.creates.are_wanted(id) => {
+                return busy(format!("a snapshot of {name} is being created; delete that snapshot first"));
+            }
+            _ => {}
         }
-        if let Some(reader) = self.reader_of_adopted(id) {
-            let reader = format!("node {} (pid {})", reader.node, reader.pid);
-            let reason = format!("a deleted snapshot of {name} is still attached on {reader}; detach it");
-            return Err(Refusal::new(RefusalKind::Busy, reason));
+        for epoch in self.kept_snapshots(id) {
+            self.check_not_held(id, Some(epoch))?;
+            self.check_unread(id, epoch)?;
         }
-        if doomed == 0 {
-            self.record(Record::VolumeDelete { volume: id });
-            return Ok(OperatorReply::Done);
+        if let Some(Session { node, pid, .. }) = self.reader_of_adopted(id) {
+            return busy(format!(
+                "a deleted snapshot of {name} is still attached on node {node} (pid {pid}); detach it"
+            ));
         }
-        if self.state.volume(id).is_some_and(|volume| volume.origin != Origin::Pool) {
+        let stays = |epoch| self.state.is_doomed(id, epoch) || self.state.is_needed(id, epoch);
+        if volume.origin != Origin::Pool && self.state.snapshots(id).any(|snapshot| stays(snapshot.epoch)) {
             // Its owner would take the origin for free.
-            let reason = format!("clones still read the origin of {name}; delete or flatten them first");
-            return Err(Refusal::new(RefusalKind::Busy, reason));
+            return busy(format!("clones still read the origin of {name}; delete or flatten them first"));
         }
-        let is_taken =
-            |to: &Name| self.state.volume_by_name(to).is_some() || self.operations.will_take_name(to);
-        let name = name_of_doomed(name, id.file_name(), is_taken);
-        self.record(Record::VolumeDoom { volume: id, name });
-        Ok(OperatorReply::Volume(self.volume_info(id)))
+        Ok(())
+    }
+
+    /// The snapshots that are not marked for deletion, oldest first.
+    pub(super) fn kept_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = Epoch> {
+        self.state
+            .snapshots(volume)
+            .map(|snapshot| snapshot.epoch)
+            .filter(move |epoch| !self.state.is_doomed(volume, *epoch))
+    }
+
+    /// The volume has no snapshots but those that are marked for deletion.
+    pub(super) fn remove_or_defer_volume(&mut self, name: &Name, id: VolumeId) -> OperatorReply {
+        if self.state.snapshot_count(id) == 0 {
+            self.record(Record::VolumeDelete { volume: id });
+            return OperatorReply::Done;
+        }
+        self.record(Record::VolumeDoom { volume: id, name: self.name_of_deleted(name, id) });
+        OperatorReply::Volume(self.volume_info(id))
+    }
+
+    pub(super) fn name_of_deleted(&self, name: &Name, id: VolumeId) -> Name {
+        name_of_doomed(name, id.file_name(), |to| self.is_name_taken(to))
+    }
+
+    pub(super) fn is_name_taken(&self, name: &Name) -> bool {
+        self.state.volume_by_name(name).is_some() || self.operations.will_take_name(name)
     }
 
     /// Who may be reading an adopted origin without asking afterwards whether somebody wrote there. When the volume is gone, its
@@ -75,36 +108,47 @@ impl ServerCore {
 
     pub(super) fn delete_snapshot(&mut self, target: &Target, force: bool) -> Result<OperatorReply, Refusal> {
         let (volume, epoch) = self.snapshot_id(target)?;
-        if self.is_held(volume, epoch) {
-            let reason = format!("{target} is held; run csnap snapshot release {target} first");
-            return Err(Refusal::new(RefusalKind::Busy, reason));
+        self.check_not_held(volume, Some(epoch))?;
+        if !force {
+            self.check_unread(volume, epoch)
+                .map_err(|refusal| Refusal::new(refusal.kind, refusal.reason + ", or use --force"))?;
         }
+        if let Some(refusal) = self.refuse_restored_from(volume, epoch) {
+            return Err(refusal);
+        }
+        if self.state.is_needed(volume, epoch) && self.state.is_doomed(volume, epoch) {
+            return Err(self.goes_with_clones(target, volume, epoch));
+        }
+        Ok(self.remove_or_defer_snapshot(volume, epoch))
+    }
+
+    /// Refuses if a delete would take the snapshot from a reader. One that has clones stays for its readers too.
+    pub(super) fn check_unread(&self, volume: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
         let readers: Vec<String> = self
             .state
             .readers_of(volume, epoch)
             .map(|s| format!("node {} (pid {})", s.node, s.pid))
             .collect();
-        // Clones may be among the readers, and nobody loses a snapshot that stays for them.
-        let has_clones = self.state.clones_of(volume, epoch).next().is_some();
-        if !readers.is_empty() && !force && !has_clones {
-            let reason = format!("{target} is attached on {}; detach it, or use --force", readers.join(", "));
-            return Err(Refusal::new(RefusalKind::Busy, reason));
+        if readers.is_empty() || self.state.clones_of(volume, epoch).next().is_some() {
+            return Ok(());
         }
-        if let Some(refusal) = self.refuse_restored_from(volume, epoch) {
-            return Err(refusal);
-        }
+        let target = self.target(volume, epoch).expect("the caller looked it up");
+        Err(Refusal::new(
+            RefusalKind::Busy,
+            format!("{target} is attached on {}; detach it", readers.join(", ")),
+        ))
+    }
+
+    pub(super) fn remove_or_defer_snapshot(&mut self, volume: VolumeId, epoch: Epoch) -> OperatorReply {
         if !self.state.is_needed(volume, epoch) {
             self.remove_snapshot(volume, epoch);
-            return Ok(OperatorReply::Done);
+            return OperatorReply::Done;
         }
-        if self.state.is_doomed(volume, epoch) {
-            return Err(self.goes_with_clones(target, volume, epoch));
-        }
-        let snapshot = &self.state.snapshot(volume, epoch).expect("just looked up").name;
+        let snapshot = &self.state.snapshot(volume, epoch).expect("the caller looked it up").name;
         let is_taken = |to: &Name| self.state.snapshot_by_name(volume, to).is_some();
         let name = name_of_doomed(snapshot, epoch, is_taken);
         self.record(Record::SnapshotDoom { volume, epoch, name });
-        Ok(OperatorReply::Snapshot(self.snapshot_info(volume, epoch)))
+        OperatorReply::Snapshot(self.snapshot_info(volume, epoch))
     }
 
     /// One after another, in one batch of the journal; as many as nobody has to wait long for.
@@ -183,11 +227,11 @@ impl ServerCore {
         }
     }
 
-    /// Refuses for a volume that goes with its last snapshot.
+    /// Refuses for a volume that goes with its last snapshot, or is in the trash.
     pub(super) fn check_not_doomed(&self, volume: VolumeId) -> Result<(), Refusal> {
         match self.state.volume(volume).filter(|volume| volume.is_doomed()) {
             Some(volume) => Err(Refusal::new(RefusalKind::Busy, self.why_doomed(volume))),
-            None => Ok(()),
+            None => self.check_not_trashed(volume),
         }
     }
 

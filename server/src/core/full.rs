@@ -1,6 +1,6 @@
 //! A full pool: writes are refused, or snapshots go, as the operator wants it.
 //!
-//! Whoever writes is seldom the one who needs the snapshots, so nothing goes unless somebody chose that.
+//! Whoever writes is seldom the one who needs the snapshots, so none goes unless somebody chose that. The trash always goes first.
 
 mod rounds;
 
@@ -51,7 +51,7 @@ pub(super) struct Watch {
 
 impl ServerCore {
     pub(super) fn watch_space(&mut self) {
-        let every = if self.config.on_full == OnFull::Enospc { LOOK_TO_TELL_EVERY } else { LOOK_EVERY };
+        let every = if self.can_make_space() { LOOK_EVERY } else { LOOK_TO_TELL_EVERY };
         if !self.watch.looks && self.now >= self.watch.next && !self.draining {
             (self.watch.looks, self.watch.next) = (true, self.now.after(every));
             self.start_task(Purpose::WatchSpace, Task::MeasureFree);
@@ -70,7 +70,7 @@ impl ServerCore {
             self.watch.is_low = is_low;
             self.pipeline.then(Output::Space { free_bytes, is_low });
         }
-        if self.config.on_full == OnFull::DropSnapshots {
+        if self.can_make_space() {
             let is_reclaiming = self.space_may_come_back();
             self.watch.rounds.on_look(self.now, is_reclaiming, free_bytes);
             if is_low && !is_reclaiming {
@@ -79,11 +79,24 @@ impl ServerCore {
         }
     }
 
-    /// Gives a snapshot up for whoever writes `asking`, or for nobody in particular; `false` if there is none to give up, or it would
+    fn can_make_space(&self) -> bool {
+        self.config.on_full == OnFull::DropSnapshots || !self.state.policies().trash().is_empty()
+    }
+
+    /// Gives a volume in the trash or else a snapshot up for whoever writes `asking`, or for nobody in particular; `false` if there is none to give up, or it would
     /// be for nothing.
     pub(super) fn drop_snapshot(&mut self, asking: Option<VolumeId>) -> bool {
         // What an older server may still use does not come back by deleting.
-        if self.config.on_full == OnFull::Enospc || self.state.older_terms().next().is_some() {
+        if !self.can_make_space() || self.state.older_terms().next().is_some() {
+            return false;
+        }
+        if self.purge_for_space() {
+            if !self.capabilities.reserve {
+                self.watch.rounds.on_purged(self.now);
+            }
+            return true;
+        }
+        if self.config.on_full == OnFull::Enospc {
             return false;
         }
         let (rounds, free_bytes) = (&self.watch.rounds, self.watch.free_bytes);

@@ -2,7 +2,7 @@
 
 use csnap_proto::Feature;
 use csnap_proto::message::operate::{Fenced, OperatorRequest, Source};
-use csnap_proto::message::policy::{Actor, Event, OBJECT_BYTES_MAX, PolicyRequest};
+use csnap_proto::message::policy::{Actor, Event, OBJECT_BYTES_MAX, PolicyRequest, Scope};
 
 use super::operate::RequestKey;
 use super::{ConnId, ServerCore};
@@ -32,9 +32,13 @@ impl ServerCore {
             self.state.volume(volume).filter(|of| of.importer.is_none()).map(|of| of.name.to_string())
         };
         let (action, object) = match request {
-            R::SnapshotsCreate { targets, .. } => return Some(("snapshot create", texts(targets))),
+            R::SnapshotsCreate { targets, .. } | R::Policy(P::CreateFrozen { targets, .. }) => {
+                return Some(("snapshot create", texts(targets)));
+            }
             R::SnapshotsDelete { targets, .. } => return Some(("snapshot delete", texts(targets))),
-            R::Policy(P::ScheduleSet { volumes, .. }) => return Some(("schedule set", texts(volumes))),
+            R::Policy(
+                P::ScheduleSet { volumes, .. } | P::ScheduleSetWith { scope: Scope::Volumes(volumes), .. },
+            ) => return Some(("schedule set", texts(volumes))),
             // A hidden volume appears when it is published, and a writable view never.
             R::VolumeCreate {
                 source: Source::Import | Source::ImportThin | Source::Scratch { .. }, ..
@@ -68,6 +72,25 @@ impl ServerCore {
             R::Policy(P::ScheduleRemove { volume }) => ("schedule remove", volume.to_string()),
             R::Policy(P::Hold { target, is_held: true }) => ("snapshot hold", target.to_string()),
             R::Policy(P::Hold { target, is_held: false }) => ("snapshot release", target.to_string()),
+            R::Policy(P::ScheduleSetWith { scope: Scope::Pattern(pattern), .. }) => {
+                ("schedule set", pattern.clone())
+            }
+            R::Policy(P::PatternRemove(pattern)) => ("schedule remove", pattern.clone()),
+            R::Policy(P::HoldAs { target, owner, is_held }) => {
+                let action = match (&target.snapshot, is_held) {
+                    (Some(_), true) => "snapshot hold",
+                    (Some(_), false) => "snapshot release",
+                    (None, true) => "volume hold",
+                    (None, false) => "volume release",
+                };
+                (action, format!("{target} --owner {owner}"))
+            }
+            R::Policy(P::Trash { volume, .. }) => ("volume delete", volume.to_string()),
+            R::Policy(P::Undelete { name, .. }) => ("volume undelete", name.to_string()),
+            R::Policy(P::Purge(volume)) => {
+                ("trash empty", self.state.policies().trash().get(volume)?.name.to_string())
+            }
+            R::Policy(P::TrashPeriod(Some(period_ms))) => ("trash keep", format!("{}s", period_ms / 1000)),
             R::Policy(P::Limit { volume, iops, bytes_per_second }) => {
                 let flag = |name, value: &Option<u64>| {
                     value.map(|value| format!(" --{name} {value}")).unwrap_or_default()

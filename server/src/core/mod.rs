@@ -29,9 +29,11 @@ mod create;
 mod deletes;
 mod fencing;
 mod flatten;
+mod freeze;
 mod full;
 mod grant;
 mod history;
+mod holds;
 mod holes;
 mod in_turn;
 mod io;
@@ -43,6 +45,7 @@ mod operate;
 mod origins;
 mod over;
 mod paging;
+mod patterns;
 mod policies;
 mod punch;
 mod read;
@@ -57,6 +60,7 @@ mod sums;
 mod throttle;
 mod ticks;
 mod timing;
+mod trash;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -166,6 +170,7 @@ pub struct ServerCore {
     watch: full::Watch,
     usage: usage::Usage,
     scheduler: schedules::Scheduler,
+    freezes: freeze::Freezes,
     leases: fencing::Leases,
     lost_nodes: fencing::LostNodes,
     checkpoint_due: bool,
@@ -217,6 +222,7 @@ impl ServerCore {
             watch: full::Watch::default(),
             usage: usage::Usage::default(),
             scheduler,
+            freezes: freeze::Freezes::default(),
             leases,
             lost_nodes: fencing::LostNodes::default(),
             checkpoint_due: false,

@@ -11,6 +11,7 @@ use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::operate::{
     ContentHash, OperatorReply, OperatorRequest, Refusal, RefusalKind, Source,
 };
+use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{ChunkSize, Epoch, Features, Name, RequestId, Sequence, SessionId, Target, VolumeId};
 
@@ -130,12 +131,14 @@ impl Operations {
 fn volumes_wanted(request: &OperatorRequest) -> Vec<&Name> {
     use OperatorRequest as R;
     match request {
-        R::SnapshotsCreate { targets, .. } => targets.iter().map(|target| &target.volume).collect(),
+        R::SnapshotsCreate { targets, .. } | R::Policy(PolicyRequest::CreateFrozen { targets, .. }) => {
+            targets.iter().map(|target| &target.volume).collect()
+        }
         R::SnapshotCreate { target, .. }
         | R::VolumeBorrow { target }
         | R::VolumeRestore { target, .. }
         | R::VolumeRollback { target, .. } => vec![&target.volume],
-        R::VolumeDelete { name } => vec![name],
+        R::VolumeDelete { name } | R::Policy(PolicyRequest::Trash { volume: name, .. }) => vec![name],
         _ => Vec::new(),
     }
 }
@@ -241,7 +244,11 @@ impl ServerCore {
             R::VolumeRollback { target, identity, keep, token } => {
                 return self.on_volume_rollback(key, &target, identity, keep, token);
             }
-            R::Policy(request) => self.on_policy(key.session, request),
+            R::Policy(PolicyRequest::CreateFrozen { targets, token }) => {
+                return self.create_frozen(key, targets, token);
+            }
+            R::Policy(PolicyRequest::AwaitFreeze(held)) => return self.on_await_freeze(key, held),
+            R::Policy(request) => self.on_policy(key, request),
             query => self.query(&query).expect("every other request is a query"),
         };
         self.answer(key, result);
@@ -249,6 +256,7 @@ impl ServerCore {
 
     /// Records the result of a mutating request and sends it to whoever asked last.
     pub(super) fn answer(&mut self, key: RequestKey, result: Result<OperatorReply, Refusal>) {
+        let result = self.end_freeze(key, result);
         if key.session == SCHEDULER {
             return self.end_run(key.sequence.0, result.err());
         }
@@ -496,6 +504,7 @@ impl ServerCore {
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         self.record(Record::VolumeRename { volume, name: to });
+        self.leave_pattern_after_rename(volume);
         Ok(OperatorReply::Done)
     }
 

@@ -6,6 +6,7 @@
 mod waits;
 
 use csnap_proto::message::operate::OperatorRequest;
+use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::ToServer;
 use csnap_proto::{ChunkRange, Epoch, Name, Target, VolumeId};
 
@@ -116,7 +117,9 @@ impl ServerCore {
             R::SnapshotCreate { target, .. }
             | R::VolumeReceived { target, .. }
             | R::VolumeReceivedAt { target, .. } => describe(target),
-            R::SnapshotsCreate { targets, .. } => targets.iter().for_each(describe),
+            R::SnapshotsCreate { targets, .. } | R::Policy(PolicyRequest::CreateFrozen { targets, .. }) => {
+                targets.iter().for_each(describe)
+            }
             R::VolumeRollback { target, keep, .. } | R::VolumeRestore { target, keep, .. } => {
                 describe(&Target { volume: target.volume.clone(), snapshot: Some(keep.clone()) });
                 let _ = kept_by(&target.volume).map(|(volume, epoch)| self.state.own_bytes(volume, epoch));
@@ -134,6 +137,9 @@ impl ServerCore {
             }
             R::SnapshotDelete { target, .. } => self.rehearse_deletes(std::slice::from_ref(target)),
             R::SnapshotsDelete { targets, .. } => self.rehearse_deletes(targets),
+            R::Policy(PolicyRequest::Undelete { volume, .. }) => {
+                let _ = self.state.volume(*volume).map(|of| self.state.store_bytes(of.id));
+            }
             R::Policy(request) => drop(self.list_policies(request)),
             R::Redo { volume, epoch, raised, .. } => self.rehearse_copy_up(*volume, *epoch, raised),
             request => drop(self.query(request)),

@@ -3,10 +3,13 @@
 use std::ops::Bound;
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
-use csnap_proto::message::policy::{Limit, Marked, Marks, PolicyReply, PolicyRequest, Usage};
+use csnap_proto::message::policy::{
+    Limit, Marked, Marks, PolicyReply, PolicyRequest, ScheduleOptions, Scope, Usage,
+};
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Epoch, Feature, Name, RequestId, SessionId, Target, VolumeId};
+use csnap_proto::{Epoch, Feature, Name, RequestId, VolumeId};
 
+use super::operate::RequestKey;
 use super::show::page_of;
 use super::{ConnId, ServerCore};
 use crate::state::{PolicyRecord, Record};
@@ -14,21 +17,49 @@ use crate::state::{PolicyRecord, Record};
 impl ServerCore {
     pub(super) fn on_policy(
         &mut self,
-        session: SessionId,
+        key: RequestKey,
         request: PolicyRequest,
     ) -> Result<OperatorReply, Refusal> {
-        if request.is_mutating() {
-            self.require(Feature::Policies)?;
+        // A pool without the feature has no trash, so that request only checks there.
+        if request.is_mutating() && !matches!(request, PolicyRequest::Trash { .. }) {
+            self.require(if request.is_extended() { Feature::ExtendedPolicies } else { Feature::Policies })?;
         }
         match request {
             PolicyRequest::Introduce { user } => {
                 if let Some(connection) =
-                    self.connections.of_session(session).and_then(|conn| self.connections.get_mut(conn))
+                    self.connections.of_session(key.session).and_then(|conn| self.connections.get_mut(conn))
                 {
                     connection.user = Some(user);
                 }
             }
-            PolicyRequest::ScheduleSet { volumes, rule } => self.set_schedule(&volumes, rule)?,
+            PolicyRequest::ScheduleSet { volumes, rule } => {
+                self.set_schedule(&volumes, rule, ScheduleOptions::default())?
+            }
+            PolicyRequest::ScheduleSetWith { scope, rule, options } => {
+                super::retention::check(&options)?;
+                match scope {
+                    Scope::Volumes(volumes) => self.set_schedule(&volumes, rule, options)?,
+                    Scope::Pattern(pattern) => self.set_pattern(pattern, Some((rule, options)))?,
+                }
+            }
+            PolicyRequest::PatternRemove(pattern) => self.set_pattern(pattern, None)?,
+            PolicyRequest::SchedulePreview { scope, rule, after } => {
+                return Ok(OperatorReply::Policy(self.preview_schedule(&scope, &rule, after)?));
+            }
+            PolicyRequest::HoldAs { target, owner, is_held } => self.hold_as(&target, owner, is_held)?,
+            PolicyRequest::Trash { volume, recursive, bypass } => {
+                let trashed = Vec::from_iter(self.move_to_trash(&volume, recursive, bypass)?);
+                self.log_request(key, trashed.len());
+                return Ok(OperatorReply::Policy(PolicyReply::Trash(trashed)));
+            }
+            PolicyRequest::Undelete { volume, name } => return self.undelete(volume, name),
+            PolicyRequest::Purge(volume) => drop(self.begin_purge(volume)?),
+            PolicyRequest::TrashPeriod(period_ms) => {
+                if let Some(period_ms) = period_ms {
+                    self.record(Record::Policy(PolicyRecord::TrashPeriod(period_ms)));
+                }
+                return Ok(OperatorReply::Policy(PolicyReply::TrashPeriod(self.trash_period_ms())));
+            }
             PolicyRequest::ScheduleRemove { volume } => self.remove_schedule(&volume)?,
             PolicyRequest::Hold { target, is_held } => self.hold(&target, is_held)?,
             PolicyRequest::Verified { volume, epoch, is_damaged } => {
@@ -57,15 +88,24 @@ impl ServerCore {
         let policies = self.state.policies();
         Some(match *request {
             PolicyRequest::ScheduleList { after } => {
-                let rest = policies.schedules().range((Bound::Excluded(after), Bound::Unbounded));
-                PolicyReply::Schedules(page_of(
-                    rest.map(|(number, schedule)| self.schedule_info(*number, schedule)),
+                PolicyReply::Schedules(page_of(self.schedules_after(after).map(|(info, _)| info)))
+            }
+            PolicyRequest::ScheduleListWith { after } => {
+                PolicyReply::SchedulesWith(page_of(self.schedules_after(after)))
+            }
+            PolicyRequest::PatternList(ref after) => {
+                let rest = policies.patterns().iter().filter(|(pattern, _)| *pattern > after);
+                PolicyReply::Patterns(page_of(
+                    rest.map(|(pattern, (rule, options))| (pattern.clone(), *rule, options.clone())),
                 ))
             }
+            PolicyRequest::HoldList { after } => PolicyReply::Holds(page_of(self.holds_after(after))),
+            PolicyRequest::TrashList { after } => PolicyReply::Trash(page_of(self.trash_after(after))),
             PolicyRequest::MarkedList { after } => {
                 let rest = policies
                     .marked()
-                    .range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+                    .range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+                    .filter(|((volume, _), _)| !self.is_hidden_in_trash(*volume));
                 PolicyReply::Marked(page_of(rest.filter_map(|(&snapshot, &marks)| {
                     Some(Marked { snapshot, target: self.target(snapshot.0, snapshot.1)?, marks })
                 })))
@@ -100,34 +140,29 @@ impl ServerCore {
                 format!("{name} has no schedule; see csnap schedule list"),
             ));
         }
+        let policies = self.state.policies();
+        if let Some(pattern) = policies.schedule_of(volume).and_then(|number| policies.pattern_of(number)) {
+            let reason = format!(
+                "{name} is scheduled by the pattern '{pattern}'; remove that, or give {name} another name or its own schedule"
+            );
+            return Err(Refusal::new(RefusalKind::Busy, reason));
+        }
         self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
         Ok(())
     }
 
-    fn hold(&mut self, target: &Target, is_held: bool) -> Result<(), Refusal> {
-        let (volume, epoch) = self.snapshot_id(target)?;
-        if self.state.is_doomed(volume, epoch) {
-            return Err(self.goes_with_clones(target, volume, epoch));
-        }
-        self.mark(volume, epoch, |marks| Marks { is_held, ..marks });
-        Ok(())
-    }
-
-    fn mark(&mut self, volume: VolumeId, epoch: Epoch, change: impl Fn(Marks) -> Marks) {
+    pub(super) fn mark(&mut self, volume: VolumeId, epoch: Epoch, change: impl Fn(Marks) -> Marks) {
         let before = self.state.policies().marks(volume, epoch);
         if change(before) != before {
             self.record(Record::Policy(PolicyRecord::Marked(volume, epoch, change(before))));
         }
     }
 
-    pub(super) fn is_held(&self, volume: VolumeId, epoch: Epoch) -> bool {
-        self.state.policies().marks(volume, epoch).is_held
-    }
-
-    /// Whether the server may delete a snapshot on its own, as far as holds, clones and rollbacks go.
+    /// Whether the server may delete a snapshot on its own, as far as holds, the trash, clones and rollbacks go.
     pub(super) fn may_delete_unasked(&self, volume: VolumeId, epoch: Epoch) -> bool {
         let restoring = self.state.volume(volume).and_then(|volume| volume.restoring);
         !self.is_held(volume, epoch)
+            && !self.is_trashed(volume)
             && !self.state.is_needed(volume, epoch)
             && restoring.is_none_or(|restoring| restoring.to != epoch && restoring.kept != epoch)
     }

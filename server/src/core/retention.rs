@@ -5,8 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use csnap_proto::message::policy::Rule;
+use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::message::policy::{Rule, ScheduleOptions, TimeOfDay};
 use csnap_proto::{Epoch, Name, WallMillis};
+use jiff::Timestamp;
+use jiff::tz::{Offset, TimeZone};
 use time::{Date, Month, OffsetDateTime};
 
 use crate::state::{Clock, Schedule, Stamp};
@@ -61,14 +64,40 @@ fn date_of(wall: WallMillis) -> OffsetDateTime {
 
 /// When the next run is due, by the wall clock as it is `now`. That is the start of the next interval. But after the wall clock was
 /// set back, it is one and a half intervals after the last run: a small step back repeats no run, and a large one stops no schedule.
-pub(super) fn next_run(schedule: &Schedule, now: Clock) -> WallMillis {
+pub(super) fn next_run(schedule: &Schedule, options: &ScheduleOptions, now: Clock) -> WallMillis {
     let (every_ms, last) = (schedule.rule.every_ms, schedule.last);
     let latest = now
         .wall
         .0
         .saturating_add(every_ms * 3 / 2)
         .saturating_sub(now.served_ms.saturating_sub(last.served_ms));
-    Period::Millis(every_ms).start_after(last.wall, 1).min(WallMillis(latest))
+    let period = Period::Millis(every_ms);
+    let local = options.at.as_ref().and_then(|at| local_start_after(period, last.wall, at));
+    local.unwrap_or_else(|| period.start_after(last.wall, 1)).min(WallMillis(latest))
+}
+
+/// The first start of a period after `wall`, where periods are counted in local time from `at`. A time that a change of the zone's offset
+/// skips comes that much later. Of a time that is repeated, only the first counts, unless `wall` lies in the repetition.
+fn local_start_after(period: Period, wall: WallMillis, at: &TimeOfDay) -> Option<WallMillis> {
+    let (zone, shift_ms) = (TimeZone::posix(&at.zone_rule).ok()?, i64::from(at.minute) * 60_000);
+    let last = Timestamp::from_millisecond(wall.0.try_into().ok()?).ok()?;
+    let offset_ms = i64::from(zone.to_offset(last).seconds()) * 1000;
+    let start = period.start_after(WallMillis(wall.0.checked_add_signed(offset_ms - shift_ms)?), 1);
+    let start = Timestamp::from_millisecond(i64::try_from(start.0).ok()? + shift_ms).ok()?;
+    let start = zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(start));
+    let next = [start.compatible().ok()?, start.later().ok()?].into_iter().find(|next| *next > last)?;
+    next.as_millisecond().try_into().ok().map(WallMillis)
+}
+
+/// Refuses a time zone whose rule cannot be read.
+pub(super) fn check(options: &ScheduleOptions) -> Result<(), Refusal> {
+    match options.at.as_ref().filter(|at| TimeZone::posix(&at.zone_rule).is_err()) {
+        Some(at) => Err(Refusal::new(
+            RefusalKind::Invalid,
+            format!("the rules of the time zone {} are invalid", at.zone),
+        )),
+        None => Ok(()),
+    }
 }
 
 /// The stamp of a snapshot whose volume has `older` ones.
@@ -115,4 +144,32 @@ pub(super) fn expired(
         }
         (!is_kept).then_some(*epoch)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_daily_run_keeps_its_local_time_and_happens_once_when_the_offset_changes() {
+        let at = TimeOfDay {
+            minute: 150,
+            zone: "Europe/Berlin".into(),
+            zone_rule: "CET-1CEST,M3.5.0,M10.5.0/3".into(),
+        };
+        let wall =
+            |text: &str| WallMillis(text.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs());
+        for runs in [
+            ["2027-03-26T12:00Z", "2027-03-27T01:30Z", "2027-03-28T01:30Z", "2027-03-29T00:30Z"],
+            ["2027-10-29T12:00Z", "2027-10-30T00:30Z", "2027-10-31T00:30Z", "2027-11-01T01:30Z"],
+        ] {
+            for pair in runs.windows(2) {
+                assert_eq!(
+                    local_start_after(Period::Millis(DAY_MS), wall(pair[0]), &at),
+                    Some(wall(pair[1])),
+                    "{pair:?}"
+                );
+            }
+        }
+    }
 }

@@ -5,10 +5,14 @@
 
 mod scheduler;
 
+use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::time::Duration;
 
 use csnap_proto::message::operate::Refusal;
-use csnap_proto::message::policy::{Actor, Rule, ScheduleInfo};
+use csnap_proto::message::policy::{
+    Actor, PolicyReply, Rule, ScheduleDetails, ScheduleInfo, ScheduleOptions, Scope,
+};
 use csnap_proto::{Epoch, Name, RequestToken, Sequence, SessionId, Target, VolumeId};
 
 pub(super) use self::scheduler::Scheduler;
@@ -17,6 +21,7 @@ use super::canary::Canary;
 use super::create::Then;
 use super::operate::RequestKey;
 use super::paging::Work;
+use super::show::page_of;
 use super::{ServerCore, retention};
 use crate::state::{Clock, PolicyRecord, Record, Schedule};
 
@@ -33,37 +38,124 @@ const RUNS_PER_TICK_MAX: usize = 16;
 const STAMPS_PER_SLICE: usize = 4096;
 
 impl ServerCore {
-    fn clock(&self) -> Clock {
+    pub(super) fn clock(&self) -> Clock {
         self.scheduler.clock(self.now, self.wall)
     }
 
-    fn record_clock(&mut self) {
+    pub(super) fn record_clock(&mut self) {
         self.record(Record::Policy(PolicyRecord::Clock(self.clock())));
     }
 
-    pub(super) fn set_schedule(&mut self, names: &[Name], rule: Rule) -> Result<(), Refusal> {
-        let volumes = names.iter().map(|name| self.settable_volume(name)).collect::<Result<_, _>>()?;
-        let schedules = self.state.policies().schedules();
-        if schedules.values().any(|same| (&same.volumes, same.rule) == (&volumes, rule)) {
-            return Ok(());
+    /// At each tick: records the clock now and then, while anything ages by it.
+    pub(super) fn keep_clock(&mut self) {
+        let (policies, now) = (self.state.policies(), self.clock());
+        let is_used = !policies.schedules().is_empty() || !policies.trash().is_empty();
+        let is_due = policies
+            .clock()
+            .is_none_or(|last| now.served_ms >= last.served_ms.saturating_add(CLOCK_EVERY_MS));
+        if is_used && is_due && !self.draining {
+            self.record_clock();
         }
-        let number = self.scheduler.new_number(schedules.keys().next_back().copied());
-        self.record_clock();
-        let schedule = Schedule { volumes, rule, last: self.clock(), has_run: false };
-        self.record(Record::Policy(PolicyRecord::Schedule(number, schedule)));
+    }
+
+    pub(super) fn set_schedule(
+        &mut self,
+        names: &[Name],
+        rule: Rule,
+        options: ScheduleOptions,
+    ) -> Result<(), Refusal> {
+        let volumes = names.iter().map(|name| self.settable_volume(name)).collect::<Result<_, _>>()?;
+        self.record_schedule(volumes, rule, options, None);
         Ok(())
     }
 
-    pub(super) fn schedule_info(&self, number: u64, schedule: &Schedule) -> ScheduleInfo {
-        let names = schedule.volumes.iter().filter_map(|volume| self.state.volume(*volume));
-        ScheduleInfo {
-            number,
-            volumes: names.map(|volume| volume.name.clone()).collect(),
-            rule: schedule.rule,
-            last_run: schedule.has_run.then_some(schedule.last.wall),
-            next_run: retention::next_run(schedule, self.clock()),
-            missed_because: self.scheduler.missed_because(number).map(str::to_owned),
+    /// Returns `false` if that very schedule exists.
+    pub(super) fn record_schedule(
+        &mut self,
+        volumes: BTreeSet<VolumeId>,
+        rule: Rule,
+        options: ScheduleOptions,
+        pattern: Option<String>,
+    ) -> bool {
+        let policies = self.state.policies();
+        let is_same = |number: u64| {
+            let old = &policies.schedules()[&number];
+            (&old.volumes, old.rule, policies.options(number), policies.pattern_of(number))
+                == (&volumes, rule, &options, pattern.as_deref())
+        };
+        if volumes.first().and_then(|first| policies.schedule_of(*first)).is_some_and(is_same) {
+            return false;
         }
+        let number = self.scheduler.new_number(policies.schedules().keys().next_back().copied());
+        self.record_clock();
+        let schedule = Schedule { volumes, rule, last: self.clock(), has_run: false };
+        self.record(Record::Policy(PolicyRecord::Schedule(number, schedule)));
+        if options != ScheduleOptions::default() || pattern.is_some() {
+            self.record(Record::Policy(PolicyRecord::Options(number, options, pattern)));
+        }
+        true
+    }
+
+    /// A page of the snapshots that a new rule would prune, at once or when they are old enough.
+    pub(super) fn preview_schedule(
+        &self,
+        scope: &Scope,
+        rule: &Rule,
+        after: Option<(VolumeId, Epoch)>,
+    ) -> Result<PolicyReply, Refusal> {
+        let volumes: BTreeSet<VolumeId> = match scope {
+            Scope::Volumes(names) => {
+                names.iter().map(|name| self.settable_volume(name)).collect::<Result<_, _>>()?
+            }
+            Scope::Pattern(pattern) => self.volumes_of_pattern(pattern),
+        };
+        let uncovered = |volume: VolumeId| {
+            let stamps = self.state.policies().scheduled(volume).into_iter();
+            let epochs: BTreeSet<Epoch> =
+                stamps.flat_map(|(_, stamps)| retention::expired(rule, stamps, u64::MAX)).collect();
+            epochs.into_iter().map(move |epoch| (volume, epoch))
+        };
+        let rest = volumes
+            .into_iter()
+            .filter(|volume| after.is_none_or(|(last, _)| *volume >= last))
+            .flat_map(uncovered);
+        let rest = rest.filter(|&id| Some(id) > after && self.may_delete_unasked(id.0, id.1));
+        Ok(PolicyReply::Snapshots(page_of(rest.filter_map(|id| Some((id, self.target(id.0, id.1)?))))))
+    }
+
+    /// A schedule's volumes, without those in the trash.
+    fn active_volumes(&self, schedule: &Schedule) -> Vec<VolumeId> {
+        schedule.volumes.iter().copied().filter(|volume| !self.is_trashed(*volume)).collect()
+    }
+
+    pub(super) fn schedules_after(
+        &self,
+        after: u64,
+    ) -> impl Iterator<Item = (ScheduleInfo, ScheduleDetails)> {
+        let policies = self.state.policies();
+        let shown = |(&number, schedule): (&u64, &Schedule)| {
+            let volumes =
+                self.active_volumes(schedule).into_iter().filter_map(|volume| self.state.volume(volume));
+            let info = ScheduleInfo {
+                number,
+                volumes: volumes.map(|volume| volume.name.clone()).collect(),
+                rule: schedule.rule,
+                last_run: schedule.has_run.then_some(schedule.last.wall),
+                next_run: retention::next_run(schedule, policies.options(number), self.clock()),
+                missed_because: self.scheduler.missed_because(number).map(str::to_owned),
+            };
+            let details = ScheduleDetails {
+                options: policies.options(number).clone(),
+                pattern: policies.pattern_of(number).map(str::to_owned),
+                unfrozen_because: self.scheduler.unfrozen_because(number).map(str::to_owned),
+            };
+            (info, details)
+        };
+        policies
+            .schedules()
+            .range((Bound::Excluded(after), Bound::Unbounded))
+            .map(shown)
+            .filter(|(info, _)| !info.volumes.is_empty())
     }
 
     /// At each tick.
@@ -72,20 +164,21 @@ impl ServerCore {
         if self.draining || policies.schedules().is_empty() {
             return;
         }
-        let is_due = |schedule: &Schedule| retention::next_run(schedule, now) <= now.wall;
-        self.scheduler.forget_misses_unless(|number| policies.schedules().get(&number).is_some_and(is_due));
-        let due = policies
+        let is_due = |number: u64| {
+            let schedule = policies.schedules().get(&number);
+            schedule.is_some_and(|schedule| {
+                retention::next_run(schedule, policies.options(number), now) <= now.wall
+            })
+        };
+        self.scheduler.forget_misses_unless(is_due);
+        let due: Vec<(u64, Vec<VolumeId>)> = policies
             .schedules()
             .iter()
-            .filter(|(number, schedule)| is_due(schedule) && self.scheduler.may_begin(**number, self.now));
-        let due: Vec<(u64, Vec<VolumeId>)> = due
+            .filter(|(number, _)| is_due(**number) && self.scheduler.may_begin(**number, self.now))
+            .map(|(number, schedule)| (*number, self.active_volumes(schedule)))
+            .filter(|(_, volumes)| !volumes.is_empty())
             .take(RUNS_PER_TICK_MAX)
-            .map(|(number, schedule)| (*number, schedule.volumes.iter().copied().collect()))
             .collect();
-        if policies.clock().is_none_or(|last| now.served_ms >= last.served_ms.saturating_add(CLOCK_EVERY_MS))
-        {
-            self.record_clock();
-        }
         for (number, volumes) in due {
             self.pipeline.part();
             self.begin_run(number, volumes);
@@ -119,12 +212,12 @@ impl ServerCore {
         let unique = blake3::Hasher::new().update(&self.state.pool().0).update(&numbers).finalize();
         let token = RequestToken(std::array::from_fn(|at| unique.as_bytes()[at]));
         self.scheduler.begin(number, Run { began: self.clock(), name, volumes });
-        self.create_snapshots(
-            RequestKey { session: SCHEDULER, sequence: Sequence(number) },
-            &targets,
-            token,
-            Then::Nothing,
-        );
+        let key = RequestKey { session: SCHEDULER, sequence: Sequence(number) };
+        if self.state.policies().options(number).freeze {
+            self.create_frozen(key, targets, token);
+        } else {
+            self.create_snapshots(key, &targets, token, Then::Nothing);
+        }
     }
 
     /// In the step that recorded the run's snapshots, or gave up on them. The schedule may have been changed meanwhile.

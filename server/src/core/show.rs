@@ -130,7 +130,10 @@ impl ServerCore {
     /// One page of those that are not being imported, ordered by name.
     pub(super) fn list_volumes(&self, after: Option<&Name>) -> OperatorReply {
         let mut page = Page::new();
-        let shown = self.state.volumes_by_name(after).filter(|v| v.importer.is_none());
+        let shown = self
+            .state
+            .volumes_by_name(after)
+            .filter(|v| v.importer.is_none() && !self.is_hidden_in_trash(v.id));
         let more = shown.map(|v| self.volume_info(v.id)).any(|row| !page.take(row));
         OperatorReply::Volumes { rows: page.rows, more }
     }
@@ -157,7 +160,7 @@ impl ServerCore {
         let lent = self.state.lender_of(id).map(|lender| why_lent(volume, lender));
         let blocked = blocked.into_iter().chain(lent).reduce(|why, lent| format!("{why}; {lent}"));
         let blocked = blocked.or_else(|| self.why_withheld(id));
-        let blocked = blocked.or_else(|| volume.is_doomed().then(|| self.why_doomed(volume)));
+        let blocked = blocked.or_else(|| self.check_not_doomed(id).err().map(|refusal| refusal.reason));
         VolumeInfo {
             id,
             name: volume.name.clone(),
@@ -298,7 +301,9 @@ impl ServerCore {
         };
         let begun = last.and_then(|last| self.state.volume_by_name(last)).map(|v| (v, from));
         let others = self.state.volumes_by_name(last).map(|v| (v, Epoch(0)));
-        let wanted = |(v, _): &(&Volume, Epoch)| only.as_ref().is_none_or(|only| *only == v.name);
+        let wanted = |(v, _): &(&Volume, Epoch)| {
+            only.as_ref().map_or_else(|| !self.is_hidden_in_trash(v.id), |only| *only == v.name)
+        };
         for (Volume { id: volume, .. }, from) in begun.into_iter().chain(others).filter(wanted) {
             let volume = *volume;
             for snapshot in self.state.snapshots_from(volume, from) {

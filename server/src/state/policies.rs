@@ -8,8 +8,10 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
-use csnap_proto::message::policy::{Actor, Event, Limit, Marks, Rule};
-use csnap_proto::{Epoch, VolumeId, WallMillis};
+use csnap_proto::message::policy::{
+    Actor, Event, Limit, Marks, OWNERS_MAX, Rule, ScheduleOptions, is_pattern,
+};
+use csnap_proto::{Epoch, Name, VolumeId, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use super::{Corrupt, Record, State};
@@ -49,6 +51,17 @@ pub struct Schedule {
     pub has_run: bool,
 }
 
+/// A volume in the trash. It has another name there, and keeps its snapshots, its limit and its place in a schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trashed {
+    /// The name that it had.
+    pub name: Name,
+    /// When it was deleted.
+    pub deleted: Clock,
+    /// For how long it is kept, by [`Clock::served_ms`]. `None` once it is being purged: it may then lack snapshots.
+    pub period_ms: Option<u64>,
+}
+
 /// One change of the policies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolicyRecord {
@@ -68,6 +81,16 @@ pub enum PolicyRecord {
     Clock(Clock),
     /// The newest entry of the history.
     Event(Event),
+    /// The options of the schedule with this number, and the pattern that made it.
+    Options(u64, ScheduleOptions, Option<String>),
+    /// The schedule that volumes get for matching a pattern, from now on.
+    Pattern(String, Option<(Rule, ScheduleOptions)>),
+    /// The owners that hold a volume or one of its snapshots, from now on.
+    Held(VolumeId, Option<Epoch>, BTreeSet<Name>),
+    /// A volume is in the trash, or no longer.
+    Trashed(VolumeId, Option<Trashed>),
+    /// For how many milliseconds the trash keeps the volumes that are deleted from now on.
+    TrashPeriod(u64),
 }
 
 impl PolicyRecord {
@@ -77,6 +100,14 @@ impl PolicyRecord {
                 (1..=SNAPSHOTS_PER_CREATE_MAX).contains(&volumes.len()) && rule.is_valid()
             }
             Self::Event(event) => event.is_bounded(),
+            Self::Options(_, options, pattern) => {
+                options.is_valid() && pattern.as_deref().is_none_or(is_pattern)
+            }
+            Self::Pattern(pattern, schedule) => {
+                is_pattern(pattern)
+                    && schedule.as_ref().is_none_or(|(rule, options)| rule.is_valid() && options.is_valid())
+            }
+            Self::Held(.., owners) => owners.len() <= OWNERS_MAX,
             _ => true,
         }
     }
@@ -93,9 +124,47 @@ pub struct Policies {
     clock: Option<Clock>,
     events: VecDeque<Event>,
     schedule_events: VecDeque<Event>,
+    /// By the number of the schedule, with the pattern that made it.
+    options: BTreeMap<u64, (ScheduleOptions, Option<String>)>,
+    patterns: BTreeMap<String, (Rule, ScheduleOptions)>,
+    holds: BTreeMap<(VolumeId, Option<Epoch>), BTreeSet<Name>>,
+    trash: BTreeMap<VolumeId, Trashed>,
+    trash_period_ms: Option<u64>,
 }
 
 impl Policies {
+    pub(crate) fn schedule_of(&self, volume: VolumeId) -> Option<u64> {
+        self.scheduled.get(&volume).map(|(number, _)| *number)
+    }
+
+    pub(crate) fn options(&self, schedule: u64) -> &ScheduleOptions {
+        static DEFAULT: ScheduleOptions = ScheduleOptions { at: None, freeze: false };
+        self.options.get(&schedule).map_or(&DEFAULT, |(options, _)| options)
+    }
+
+    /// The pattern that made a schedule.
+    pub(crate) fn pattern_of(&self, schedule: u64) -> Option<&str> {
+        self.options.get(&schedule)?.1.as_deref()
+    }
+
+    pub(crate) fn patterns(&self) -> &BTreeMap<String, (Rule, ScheduleOptions)> {
+        &self.patterns
+    }
+
+    /// The holds that have owners.
+    pub(crate) fn holds(&self) -> &BTreeMap<(VolumeId, Option<Epoch>), BTreeSet<Name>> {
+        &self.holds
+    }
+
+    pub(crate) fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
+        &self.trash
+    }
+
+    /// `None` unless an operator has set it.
+    pub(crate) fn trash_period_ms(&self) -> Option<u64> {
+        self.trash_period_ms
+    }
+
     /// By number.
     #[must_use]
     pub fn schedules(&self) -> &BTreeMap<u64, Schedule> {
@@ -176,6 +245,29 @@ impl Policies {
             .chain(self.limits.iter().map(|(volume, limit)| PolicyRecord::Limited(*volume, *limit)))
             .chain(self.clock.map(PolicyRecord::Clock))
             .chain(self.history().into_iter().cloned().map(PolicyRecord::Event))
+            .chain(
+                self.options
+                    .clone()
+                    .into_iter()
+                    .map(|(number, (options, pattern))| PolicyRecord::Options(number, options, pattern)),
+            )
+            .chain(
+                self.patterns
+                    .clone()
+                    .into_iter()
+                    .map(|(pattern, schedule)| PolicyRecord::Pattern(pattern, Some(schedule))),
+            )
+            .chain(
+                self.holds
+                    .iter()
+                    .map(|(&(volume, epoch), owners)| PolicyRecord::Held(volume, epoch, owners.clone())),
+            )
+            .chain(
+                self.trash
+                    .iter()
+                    .map(|(volume, trashed)| PolicyRecord::Trashed(*volume, Some(trashed.clone()))),
+            )
+            .chain(self.trash_period_ms.map(PolicyRecord::TrashPeriod))
     }
 
     fn apply(&mut self, record: &PolicyRecord) {
@@ -210,6 +302,19 @@ impl Policies {
                 events.drain(..(events.len() + 1).saturating_sub(most));
                 events.push_back(event.clone());
             }
+            PolicyRecord::Options(number, options, pattern) => {
+                set_unless_default(&mut self.options, *number, (options.clone(), pattern.clone()))
+            }
+            PolicyRecord::Pattern(pattern, Some(schedule)) => {
+                drop(self.patterns.insert(pattern.clone(), schedule.clone()))
+            }
+            PolicyRecord::Pattern(pattern, None) => drop(self.patterns.remove(pattern)),
+            PolicyRecord::Held(volume, epoch, owners) => {
+                set_unless_default(&mut self.holds, (*volume, *epoch), owners.clone())
+            }
+            PolicyRecord::Trashed(volume, Some(trashed)) => drop(self.trash.insert(*volume, trashed.clone())),
+            PolicyRecord::Trashed(volume, None) => drop(self.trash.remove(volume)),
+            PolicyRecord::TrashPeriod(period_ms) => self.trash_period_ms = Some(*period_ms),
         }
     }
 
@@ -220,6 +325,7 @@ impl Policies {
         volumes.remove(&volume);
         if volumes.is_empty() {
             self.schedules.remove(&number);
+            self.options.remove(&number);
         }
         stamps
     }
@@ -256,13 +362,19 @@ impl State {
                 !schedules.contains_key(number) && schedule.volumes.iter().all(has_volume)
             }
             PolicyRecord::Unscheduled(volume) => scheduled.contains_key(volume),
-            PolicyRecord::Ran(number, _) => schedules.contains_key(number),
+            PolicyRecord::Ran(number, _) | PolicyRecord::Options(number, ..) => {
+                schedules.contains_key(number)
+            }
             PolicyRecord::Stamped(volume, epoch, _) => {
                 scheduled.contains_key(volume) && has_snapshot(*volume, *epoch)
             }
-            PolicyRecord::Marked(volume, epoch, _) => has_snapshot(*volume, *epoch),
-            PolicyRecord::Limited(volume, _) => has_volume(volume),
-            PolicyRecord::Clock(_) => true,
+            PolicyRecord::Marked(volume, epoch, _) | PolicyRecord::Held(volume, Some(epoch), _) => {
+                has_snapshot(*volume, *epoch)
+            }
+            PolicyRecord::Limited(volume, _)
+            | PolicyRecord::Held(volume, None, _)
+            | PolicyRecord::Trashed(volume, _) => has_volume(volume),
+            PolicyRecord::Clock(_) | PolicyRecord::Pattern(..) | PolicyRecord::TrashPeriod(_) => true,
             PolicyRecord::Event(event) => event.number > self.policies.last_event(),
         };
         if !fits {
@@ -284,11 +396,14 @@ impl State {
                 let policies = Rc::make_mut(&mut self.policies);
                 policies.unstamp(volume, epoch);
                 policies.marks.remove(&(volume, epoch));
+                policies.holds.remove(&(volume, Some(epoch)));
             }
             Record::VolumeDelete { volume } | Record::VolumeDoom { volume, .. } => {
                 let policies = Rc::make_mut(&mut self.policies);
                 policies.unschedule(volume);
                 policies.limits.remove(&volume);
+                policies.holds.remove(&(volume, None));
+                policies.trash.remove(&volume);
             }
             _ => {}
         }

@@ -47,6 +47,17 @@ impl Rounds {
         now >= self.reported_at && self.unmoved_from.is_some()
     }
 
+    /// A volume from the trash counts as a whole first round, so no snapshot goes before its space is reported.
+    pub(super) fn on_purged(&mut self, now: Time) {
+        *self = Self {
+            allowed: 1,
+            dropped: 1,
+            is_reclaiming: true,
+            reported_at: now.after(REPORT_LAG),
+            ..Self::default()
+        };
+    }
+
     pub(super) fn on_dropped(&mut self, now: Time, bytes: u64, free_before: u64) {
         if now >= self.reported_at {
             let before = if now < self.reported_at.after(REPORT_LAG) { self.dropped } else { 0 };

@@ -21,6 +21,7 @@ pub(in crate::core) enum Work {
     Snapshot(RequestKey),
     DeferredDelete,
     Prune,
+    Purge,
     Reclaim,
     Punch,
     RemoveFiles(VolumeId),

@@ -19,6 +19,9 @@ const GAP_MS_MAX: u64 = 2 * CLOCK_EVERY_MS;
 /// Between two searches for expired snapshots.
 const PRUNE_EVERY: Duration = Duration::from_secs(1);
 
+/// Between two comparisons of the volumes with the patterns.
+const MATCH_EVERY: Duration = Duration::from_secs(1);
+
 #[derive(Debug)]
 pub(in crate::core) struct Scheduler {
     term_began: Time,
@@ -30,6 +33,9 @@ pub(in crate::core) struct Scheduler {
     /// Where the search for expired snapshots continues, if one is under way.
     pruning: Option<Bound<VolumeId>>,
     next_pruning: Time,
+    next_matching: Time,
+    /// Why the last run of each schedule could not freeze its guests.
+    unfrozen: BTreeMap<u64, String>,
 }
 
 #[derive(Debug)]
@@ -51,6 +57,8 @@ impl Scheduler {
             missed: BTreeMap::new(),
             pruning: None,
             next_pruning: Time::default(),
+            next_matching: Time::default(),
+            unfrozen: BTreeMap::new(),
         }
     }
 
@@ -65,6 +73,7 @@ impl Scheduler {
     pub(super) fn new_number(&mut self, highest: Option<u64>) -> u64 {
         let number = self.runs.keys().copied().chain(highest).max().map_or(1, |last| last + 1);
         self.missed.remove(&number);
+        self.unfrozen.remove(&number);
         number
     }
 
@@ -94,6 +103,24 @@ impl Scheduler {
 
     pub(super) fn missed_because(&self, number: u64) -> Option<&str> {
         self.missed.get(&number).map(|(why, _)| why.as_str())
+    }
+
+    pub(in crate::core) fn on_freeze_ended(&mut self, number: u64, failure: Option<String>) {
+        self.unfrozen.remove(&number);
+        self.unfrozen.extend(failure.map(|why| (number, why)));
+    }
+
+    pub(super) fn unfrozen_because(&self, number: u64) -> Option<&str> {
+        self.unfrozen.get(&number).map(String::as_str)
+    }
+
+    /// Whether it is time to compare the volumes with the patterns.
+    pub(in crate::core) fn begin_matching(&mut self, now: Time) -> bool {
+        let is_due = now >= self.next_matching;
+        if is_due {
+            self.next_matching = now.after(MATCH_EVERY);
+        }
+        is_due
     }
 
     pub(super) fn forget_misses_unless(&mut self, is_due: impl Fn(u64) -> bool) {

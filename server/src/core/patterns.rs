@@ -1,0 +1,128 @@
+//! Gives each volume that matches a pattern a schedule of its own, so that one guest's trouble delays no other's snapshots.
+//!
+//! A schedule that names a volume overrides all patterns. Otherwise the longest pattern applies.
+
+use std::collections::BTreeSet;
+
+use csnap_proto::VolumeId;
+use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::message::policy::{Rule, ScheduleOptions};
+use wildmatch::WildMatch;
+
+use super::ServerCore;
+use crate::state::{PolicyRecord, Record, Volume};
+
+const PATTERNS_MAX: usize = 64;
+
+/// Volumes whose schedule changes in one step. The others follow within seconds.
+const CHANGES_PER_STEP_MAX: usize = 256;
+
+/// Patterns, the one with the highest precedence last.
+struct Matcher<'a>(Vec<(&'a str, WildMatch)>);
+
+impl<'a> Matcher<'a> {
+    fn new(patterns: impl Iterator<Item = &'a str>) -> Self {
+        let mut all: Vec<_> = patterns.map(|pattern| (pattern, WildMatch::new(pattern))).collect();
+        all.sort_by_key(|(pattern, _)| (pattern.len(), *pattern));
+        Self(all)
+    }
+
+    fn best(&self, volume: &Volume) -> Option<&'a str> {
+        self.0.iter().rfind(|(_, pattern)| pattern.matches(volume.name.as_str())).map(|(text, _)| *text)
+    }
+}
+
+impl ServerCore {
+    pub(super) fn set_pattern(
+        &mut self,
+        pattern: String,
+        schedule: Option<(Rule, ScheduleOptions)>,
+    ) -> Result<(), Refusal> {
+        let patterns = self.state.policies().patterns();
+        if !patterns.contains_key(&pattern) {
+            if schedule.is_none() {
+                return Err(Refusal::new(
+                    RefusalKind::NotFound,
+                    format!("'{pattern}' has no schedule; see csnap schedule list"),
+                ));
+            }
+            if patterns.len() >= PATTERNS_MAX {
+                return Err(Refusal::new(
+                    RefusalKind::Invalid,
+                    format!("a pool has at most {PATTERNS_MAX} patterns"),
+                ));
+            }
+        }
+        self.record(Record::Policy(PolicyRecord::Pattern(pattern, schedule)));
+        self.follow_patterns();
+        Ok(())
+    }
+
+    /// The volumes that patterns decide on, each with the pattern that it follows now.
+    fn unnamed_volumes(&self) -> impl Iterator<Item = (&Volume, Option<&str>)> {
+        let policies = self.state.policies();
+        let is_settable = |volume: &&Volume| {
+            volume.importer.is_none() && !volume.is_doomed() && !self.is_trashed(volume.id)
+        };
+        self.state.volumes().filter(is_settable).filter_map(|volume| match policies.schedule_of(volume.id) {
+            Some(number) => Some((volume, Some(policies.pattern_of(number)?))),
+            None => Some((volume, None)),
+        })
+    }
+
+    /// The volumes that a pattern applies to, or would if it were set.
+    pub(super) fn volumes_of_pattern(&self, pattern: &str) -> BTreeSet<VolumeId> {
+        let matcher =
+            Matcher::new(self.state.policies().patterns().keys().map(String::as_str).chain([pattern]));
+        self.unnamed_volumes()
+            .filter(|(volume, _)| matcher.best(volume) == Some(pattern))
+            .map(|(volume, _)| volume.id)
+            .collect()
+    }
+
+    /// At each tick.
+    pub(super) fn follow_patterns_when_due(&mut self) {
+        let policies = self.state.policies();
+        let is_needed = !policies.patterns().is_empty() || !policies.schedules().is_empty();
+        if is_needed && !self.draining && self.scheduler.begin_matching(self.now) {
+            self.follow_patterns();
+        }
+    }
+
+    fn follow_patterns(&mut self) {
+        let patterns = self.state.policies().patterns().clone();
+        let matcher = Matcher::new(patterns.keys().map(String::as_str));
+        let is_removed = |old: &str| !patterns.contains_key(old);
+        let all: Vec<_> = self
+            .unnamed_volumes()
+            .map(|(volume, old)| (volume.id, old.is_some_and(is_removed), matcher.best(volume)))
+            .collect();
+        let mut changes = 0;
+        for (volume, is_orphaned, best) in all {
+            // As with any removed schedule, the snapshots become ordinary ones.
+            if is_orphaned {
+                self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
+            }
+            let is_changed = best.is_some_and(|pattern| {
+                let (rule, options) = patterns[pattern].clone();
+                self.record_schedule([volume].into(), rule, options, Some(pattern.to_owned()))
+            });
+            changes += usize::from(is_orphaned || is_changed);
+            if changes == CHANGES_PER_STEP_MAX {
+                return;
+            }
+        }
+    }
+
+    /// Takes a renamed volume out of a pattern that no longer applies, so that no other pattern's counts prune its snapshots.
+    pub(super) fn leave_pattern_after_rename(&mut self, volume: VolumeId) {
+        let policies = self.state.policies();
+        let Some(old) = policies.schedule_of(volume).and_then(|number| policies.pattern_of(number)) else {
+            return;
+        };
+        let matcher = Matcher::new(policies.patterns().keys().map(String::as_str));
+        if self.state.volume(volume).and_then(|volume| matcher.best(volume)) != Some(old) {
+            self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
+        }
+    }
+}
