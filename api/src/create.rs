@@ -3,7 +3,8 @@
 use anyhow::Context;
 use csnap_proto::message::operate::{OperatorRequest, Source, VolumeInfo};
 use csnap_proto::message::volume::Head;
-use csnap_proto::{ChunkSize, Name, Target};
+use csnap_proto::{ChunkSize, Feature, Name, Target};
+use csnap_server::term::PoolToml;
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
@@ -24,7 +25,7 @@ use crate::volume::{Layout, Volume};
 #[non_exhaustive]
 #[must_use]
 pub struct VolumeOptions {
-    pub(crate) layout: Layout,
+    pub(crate) layout: Option<Layout>,
     chunk_bytes: Option<u64>,
     pub(crate) size_bytes: Option<u64>,
     pub(crate) format: Option<Format>,
@@ -36,9 +37,10 @@ impl VolumeOptions {
         Self::default()
     }
 
-    /// The default is [`Layout::InPlace`].
+    /// The default is [`Layout::Thin`] in a pool with the feature `thin-by-default`, which new RADOS and replicated pools have.
+    /// Otherwise it is [`Layout::InPlace`].
     pub fn layout(self, layout: Layout) -> Self {
-        Self { layout, ..self }
+        Self { layout: Some(layout), ..self }
     }
 
     /// The unit of copy-on-write: a power of two from 4 KiB to 4 MiB. The default is 4 KiB for a thin volume, and otherwise the pool's.
@@ -66,8 +68,8 @@ impl Cluster {
         size_bytes: u64,
         options: &VolumeOptions,
     ) -> Result<Volume> {
-        let source = if options.layout == Layout::Thin { Source::Thin } else { Source::Empty };
         let mut session = self.session().await?;
+        let source = |layout| if layout == Layout::Thin { Source::Thin } else { Source::Empty };
         let created = create(&mut session, name, size_bytes, source, options).await;
         let created = session.finish(created).await?;
         warn_if_unaligned(&self.events, size_bytes);
@@ -89,12 +91,15 @@ pub(crate) async fn create(
     session: &mut Session,
     name: &Name,
     size_bytes: u64,
-    source: Source,
+    source: impl FnOnce(Layout) -> Source,
     options: &VolumeOptions,
 ) -> anyhow::Result<VolumeInfo> {
-    let pool = pool::open(&pool::path_of(&session.agent).await?).await?.toml;
+    let pool = session.pool_toml().await?;
+    let source = source(options.layout.unwrap_or(default_layout(&pool)));
+    let layout =
+        if matches!(source, Source::Thin | Source::ImportThin) { Layout::Thin } else { Layout::InPlace };
     pool::check_size(pool.shared, size_bytes)?;
-    let chunk = match (options.chunk_bytes.map(ChunkSize::from_bytes), options.layout) {
+    let chunk = match (options.chunk_bytes.map(ChunkSize::from_bytes), layout) {
         (Some(None), _) => fail!(Invalid, "the chunk size must be a power of two from 4K to 4M"),
         (Some(Some(chunk)), _) => chunk,
         (None, Layout::Thin) => ChunkSize::THIN,
@@ -105,6 +110,10 @@ pub(crate) async fn create(
     session
         .request_volume(OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source })
         .await
+}
+
+pub(crate) fn default_layout(pool: &PoolToml) -> Layout {
+    if pool.features.has(Feature::ThinByDefault) { Layout::Thin } else { Layout::InPlace }
 }
 
 async fn clone(session: &mut Session, snapshot: &Target, name: &Name) -> anyhow::Result<VolumeInfo> {

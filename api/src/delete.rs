@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use csnap_proto::limits::{SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
+use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
 use csnap_proto::{Name, Target};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail, unless_missing};
 use crate::selector::SnapshotRange;
 use crate::session::{Session, live, unexpected};
+use crate::trash::TrashEntry;
 
 /// The settings of a delete.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +20,8 @@ use crate::session::{Session, live, unexpected};
 pub struct DeleteOptions {
     force: bool,
     if_exists: bool,
+    recursive: bool,
+    now: bool,
 }
 
 impl DeleteOptions {
@@ -29,6 +33,16 @@ impl DeleteOptions {
     /// Deletes a snapshot even if it is attached. Its readers get I/O errors. An attached volume is never deleted.
     pub fn force(self, force: bool) -> Self {
         Self { force, ..self }
+    }
+
+    /// Deletes a volume together with its snapshots. Nothing is deleted if one of them is held or attached.
+    pub fn recursive(self, recursive: bool) -> Self {
+        Self { recursive, ..self }
+    }
+
+    /// Deletes a volume for good, instead of moving it to the trash.
+    pub fn now(self, now: bool) -> Self {
+        Self { now, ..self }
     }
 
     /// Skips a volume, snapshot or range that does not exist.
@@ -45,6 +59,8 @@ pub struct Deleted {
     pub targets: Vec<Target>,
     /// Those of them that clones still depend on, each with its new name. They are removed with their last clone.
     pub deferred: Vec<(Target, Target)>,
+    /// Set if a volume went to the trash.
+    pub trashed: Option<TrashEntry>,
 }
 
 impl Deleted {
@@ -57,7 +73,8 @@ impl Deleted {
 }
 
 impl Cluster {
-    /// Deletes a volume that is detached and has no snapshots. An adopted origin is left untouched.
+    /// Deletes a volume that is detached and has no snapshots. It goes to the [trash](Self::trash) if that is on, unless it has an
+    /// adopted origin, which is left untouched.
     pub async fn delete_volume(&self, name: &Name, options: &DeleteOptions) -> Result<Deleted> {
         let mut session = self.session().await?;
         let deleted = delete_volume(&mut session, name, options).await;
@@ -94,10 +111,36 @@ async fn delete_volume(
     name: &Name,
     options: &DeleteOptions,
 ) -> anyhow::Result<Deleted> {
+    let mut deleted = Deleted::default();
+    if options.recursive || !options.now && session.has_extended_policies().await? {
+        let request =
+            PolicyRequest::Trash { volume: name.clone(), recursive: options.recursive, bypass: options.now };
+        let Some(reply) = unless_missing(session.policy(request).await, options.if_exists)? else {
+            return Ok(deleted);
+        };
+        let OperatorReply::Policy(PolicyReply::Trash(mut entries)) = reply else { return Err(unexpected()) };
+        if let Some(entry) = entries.pop() {
+            if let Some(renamed) = &entry.parent_name {
+                deleted.defer(session, live(name), "has clones", live(renamed));
+            }
+            return Ok(Deleted {
+                targets: vec![live(name)],
+                trashed: Some(TrashEntry::new(entry)),
+                ..deleted
+            });
+        }
+    }
+    if options.recursive {
+        // The newest go first, so that none is deferred for a rollback that only newer ones need.
+        let snapshots =
+            session.snapshots(Some(name)).await?.into_iter().rev().filter(|snapshot| !snapshot.is_deleted());
+        let snapshots: Vec<_> = snapshots.map(|snapshot| snapshot.target).collect();
+        deleted = delete_each(session, &snapshots, false, true).await?;
+    }
     let reply = session.request(OperatorRequest::VolumeDelete { name: name.clone() }).await;
-    let mut deleted = Deleted { targets: vec![live(name)], deferred: Vec::new() };
+    deleted.targets.push(live(name));
     match unless_missing(reply, options.if_exists)? {
-        None => deleted.targets.clear(),
+        None => drop(deleted.targets.pop()),
         Some(OperatorReply::Done) => {}
         Some(OperatorReply::Volume(renamed)) => {
             deleted.defer(session, live(name), "has clones", live(&renamed.name))
@@ -112,8 +155,24 @@ async fn delete_snapshots(
     ranges: &[SnapshotRange],
     options: &DeleteOptions,
 ) -> anyhow::Result<Deleted> {
-    let (all, force) = (expand_all(session, ranges, options.if_exists).await?, options.force);
-    let (mut left, mut deleted) = (&all[..], Deleted::default());
+    let all = expand_all(session, ranges, options.if_exists).await?;
+    let mut deleted = Deleted::default();
+    for run in all.chunk_by(|(_, first), (_, second)| first == second) {
+        let targets: Vec<_> = run.iter().map(|(target, _)| target.clone()).collect();
+        let more = delete_each(session, &targets, options.force, options.if_exists || run[0].1).await?;
+        deleted.targets.extend(more.targets);
+        deleted.deferred.extend(more.deferred);
+    }
+    Ok(deleted)
+}
+
+async fn delete_each(
+    session: &mut Session,
+    mut left: &[Target],
+    force: bool,
+    if_exists: bool,
+) -> anyhow::Result<Deleted> {
+    let mut deleted = Deleted::default();
     while !left.is_empty() {
         let targets = &left[..left.len().min(SNAPSHOTS_PER_DELETE_MAX)];
         let request = match targets {
@@ -121,8 +180,8 @@ async fn delete_snapshots(
             [target] => OperatorRequest::SnapshotDelete { target: target.clone(), force },
             _ => OperatorRequest::SnapshotsDelete { targets: targets.to_vec(), force },
         };
-        let (done, renamed) = match unless_missing(session.request(request).await, options.if_exists)? {
-            // A refusal is about the first snapshot, which somebody else has just deleted.
+        let (done, renamed) = match unless_missing(session.request(request).await, if_exists)? {
+            // One of them was deleted meanwhile, and those before it are deleted now. So the first is gone.
             None => {
                 left = &left[1..];
                 continue;
@@ -151,7 +210,8 @@ async fn reclaimable_bytes(
     ranges: &[SnapshotRange],
     options: &DeleteOptions,
 ) -> anyhow::Result<u64> {
-    let targets = expand_all(session, ranges, options.if_exists).await?;
+    let targets: Vec<_> =
+        expand_all(session, ranges, options.if_exists).await?.into_iter().map(|(target, _)| target).collect();
     match targets.len() {
         0 => Ok(0),
         1..=SNAPSHOTS_PER_CREATE_MAX => {
@@ -164,22 +224,22 @@ async fn reclaimable_bytes(
     }
 }
 
-/// Every snapshot in the ranges, each once.
+/// Every snapshot in the ranges, each once, and whether it is one of several in its range. A schedule may prune those meanwhile.
 async fn expand_all(
     session: &mut Session,
     ranges: &[SnapshotRange],
     if_exists: bool,
-) -> anyhow::Result<Vec<Target>> {
+) -> anyhow::Result<Vec<(Target, bool)>> {
     let mut all = Vec::new();
     for range in ranges {
         let targets = unless_missing(expand(session, range).await, if_exists)?.unwrap_or_default();
         match &targets[..] {
             [only] if if_exists && unless_missing(session.snapshot(only).await, true)?.is_none() => {}
-            _ => all.extend(targets),
+            _ => all.extend(targets.iter().map(|target| (target.clone(), targets.len() > 1))),
         }
     }
     let mut seen = BTreeSet::new();
-    all.retain(|target| seen.insert(target.clone()));
+    all.retain(|(target, _)| seen.insert(target.clone()));
     Ok(all)
 }
 

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use csnap_proto::Name;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
 use csnap_store::message::{Replica, Role};
 
@@ -14,7 +15,7 @@ use crate::error::one_line;
 use crate::internal::{stores, text};
 use crate::observation::{Observation, Site};
 use crate::schedule::Schedule;
-use crate::status::Node;
+use crate::status::{Agent, Node};
 use crate::volume::Volume;
 
 /// A cluster without a server gets this long to finish a failover before it counts as down.
@@ -24,6 +25,12 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// A pool is nearly full with less than this share of its space, or fewer than this many bytes, free.
 const FREE_PERCENT_MIN: u64 = 10;
 const FREE_BYTES_MIN: u64 = 1 << 30;
+
+/// With less than this free, Ceph and the stores refuse rewrites too.
+const FULL_BELOW_BYTES: u64 = 1 << 20;
+
+/// Clocks may differ by this much. They date snapshots and certificates.
+const CLOCK_SECONDS_MAX: i64 = 5;
 
 const DAY_SECONDS: i64 = 86_400;
 const CERTIFICATE_DAYS_MIN: i64 = 30;
@@ -106,7 +113,9 @@ type Finding = (Severity, String, String);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 12] = [
+const CHECKS: [(&str, Check); 14] = [
+    // First, because an expired certificate is the cause of whatever else is down.
+    ("certificates", certificates),
     ("replicas", replicas),
     ("server", server),
     ("standby", standby),
@@ -116,9 +125,10 @@ const CHECKS: [(&str, Check); 12] = [
     ("writers", writers),
     ("space", space),
     ("damage", damage),
-    ("certificates", certificates),
     ("schedules", schedules),
     ("versions", versions),
+    ("members", members),
+    ("clocks", clocks),
 ];
 
 impl Cluster {
@@ -149,7 +159,9 @@ impl Cluster {
             let seen = site.observe().await;
             let has_stores =
                 seen.status.daemons.stores.as_ref().is_none_or(|stores| stores.outage().is_none());
-            if (seen.status.pool.is_some() && has_stores)
+            if (seen.status.pool.is_some()
+                && has_stores
+                && seen.local.iter().all(|node| !node.is_exporter_silent))
                 || seen.local.is_empty()
                 || tokio::time::Instant::now() >= until
             {
@@ -197,9 +209,10 @@ fn standby(seen: &Observation) -> Vec<Finding> {
     let (Some(node), Some(address)) = (&seen.status.server.node, &seen.status.server.address) else {
         return Vec::new();
     };
-    // One node whose server no other host can reach was never meant to have a standby.
-    let is_alone =
-        seen.status.nodes.len() == 1 && address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
+    // A cluster of one host, or one node whose server no other host can reach, was never meant to have a standby.
+    let is_alone = seen.status.nodes.len() == 1
+        && (seen.status.daemons.hosts.members.len() == 1
+            || address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback()));
     let cure = "start another node's agent, and give it a priority above 0";
     let is_lacking = !is_alone && seen.status.standbys().next().is_none();
     Vec::from_iter(is_lacking.then(|| warning(format!("no standby can take over from {node}"), cure)))
@@ -214,7 +227,11 @@ fn quorum(seen: &Observation) -> Vec<Finding> {
         }
         Some(lockds) if lockds.voters().0 < lockds.voters().1 => Some(warning(
             format!("a lockd is down: {}", lockds.summary()),
-            "start it, or run csnap lockd remove NODE",
+            if seen.status.daemons.hosts.authority.is_some() {
+                "start it, or run csnap cluster replace NODE --with OTHER"
+            } else {
+                "start it, or run csnap lockd remove NODE"
+            },
         )),
         None if seen.status.daemons.lockd.is_none() && !seen.local.is_empty() => Some(warning(lost, restore)),
         _ => None,
@@ -229,7 +246,11 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
     if (1..3).contains(&survey.members().len()) && seen.status.nodes.len() >= 3 {
         found.push(warning(
             "with fewer than 3 replicas, the loss of one stops all guests",
-            "add one with csnap store add",
+            if seen.status.daemons.hosts.authority.is_some() {
+                "run csnap cluster replace with the removed host and another"
+            } else {
+                "add one with csnap store add"
+            },
         ));
     }
     let running = survey.members().iter().filter(|member| member.role != Role::Away);
@@ -277,6 +298,10 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
 
 fn nodes(seen: &Observation) -> Vec<Finding> {
     let finding = |Node { name, agent }: &Node| match agent {
+        None if seen.status.daemons.hosts.silent.iter().any(|(silent, _)| silent == name) => Some(warning(
+            format!("node {name} is down"),
+            format!("start the host, or run csnap cluster remove {name}"),
+        )),
         None => Some(warning(format!("node {name} is down"), "start its agent")),
         Some(agent) => {
             Some(warning(format!("node {name}: {}", agent.trouble.as_ref()?), "see its agent's log"))
@@ -293,8 +318,45 @@ fn exporter(seen: &Observation) -> Vec<Finding> {
     without
         .iter()
         .map(|(node, _)| (severity, format!("node {node} has no exporter"), "see its agent's log".to_owned()))
+        .chain(seen.local.iter().filter(|node| node.is_exporter_silent).map(|node| {
+            let cure = "unless it is being replaced, continue the process or kill it; see csnap status";
+            (Severity::Down, format!("the exporter of {} does not answer", node.name), cure.to_owned())
+        }))
         .chain(hung_requests(seen))
         .collect()
+}
+
+fn members(seen: &Observation) -> Vec<Finding> {
+    let hosts = &seen.status.daemons.hosts;
+    let silent = hosts.silent.iter().filter(|(name, _)| agent_of(seen, name).is_some()).map(|(name, why)| {
+        warning(
+            format!("the host daemon of {name} does not answer: {why}"),
+            "start csnap-host there, and open port 7004",
+        )
+    });
+    silent.chain(hosts.warnings.iter().map(|(message, cure)| warning(message, cure))).collect()
+}
+
+fn clocks(seen: &Observation) -> Vec<Finding> {
+    let finding = |(name, ahead): &(Name, i64)| {
+        let direction = if *ahead > 0 { "ahead of" } else { "behind" };
+        warning(
+            format!("the clock of {name} is {} s {direction} this host's", ahead.abs()),
+            "synchronise the clocks, with chrony for example",
+        )
+    };
+    seen.status
+        .daemons
+        .hosts
+        .clocks
+        .iter()
+        .filter(|(_, ahead)| ahead.abs() > CLOCK_SECONDS_MAX)
+        .map(finding)
+        .collect()
+}
+
+fn agent_of<'a>(seen: &'a Observation, name: &Name) -> Option<&'a Agent> {
+    seen.status.nodes.iter().find(|node| node.name == *name)?.agent.as_ref()
 }
 
 fn hung_requests(seen: &Observation) -> Vec<Finding> {
@@ -316,10 +378,13 @@ fn hung_requests(seen: &Observation) -> Vec<Finding> {
 fn writers(seen: &Observation) -> Vec<Finding> {
     let finding = |volume: &Volume| {
         let lost = volume.writers().find(|writer| !writer.is_present)?;
-        let cure = format!(
-            "start that node's agent, or power the node off and run csnap node fence {} --fenced",
-            lost.node
-        );
+        let is_running = agent_of(seen, &lost.node).is_some_and(|agent| agent.exporter_pid == Some(lost.pid));
+        let first = if is_running {
+            "its exporter still runs, so check the volume's disk"
+        } else {
+            "start that node's agent"
+        };
+        let cure = format!("{first}, or power the node off and run csnap node fence {} --fenced", lost.node);
         Some(warning(format!("the writer of {} on node {} is lost", volume.name, lost.node), cure))
     };
     seen.status.volumes.iter().flatten().filter_map(finding).collect()
@@ -331,6 +396,10 @@ fn space(seen: &Observation) -> Vec<Finding> {
         let message = "Ceph's monitors or its manager do not answer, or the Ceph pool was renamed, so free space is unknown, and attaching and failover may wait";
         return Vec::from_iter(seen.is_on_ceph.then(|| warning(message, "run ceph status")));
     };
+    if free < FULL_BELOW_BYTES && (seen.is_on_ceph || seen.status.daemons.stores.is_some()) {
+        let cure = "add space, or delete volumes or snapshots; see csnap du --why";
+        return vec![(Severity::Down, "the pool is full, and all writes fail".to_owned(), cure.to_owned())];
+    }
     let is_low = free < FREE_BYTES_MIN.max(free.saturating_add(pool.used_bytes) / 100 * FREE_PERCENT_MIN);
     let message =
         format!("the pool is nearly full: {} free, {} used", text::size(free), text::size(pool.used_bytes));
@@ -372,15 +441,31 @@ fn damage(seen: &Observation) -> Vec<Finding> {
 }
 
 fn certificates(seen: &Observation) -> Vec<Finding> {
-    let renew = "renew it with csnap cert ROLE NAME --renew, and copy it here";
+    let authority = seen.status.daemons.hosts.authority.as_ref();
+    let renew = match authority {
+        Some((node, _)) => &format!(
+            "check the clock, and start csnap-host here and on {node}, which renews the hosts' certificates"
+        ),
+        None => "renew it with csnap cert ROLE NAME --renew, and copy it here",
+    };
+    // The authority renews with a third of the lifetime left.
+    let soon =
+        authority.map_or(i64::MAX, |(_, lifetime)| lifetime / 6).min(CERTIFICATE_DAYS_MIN * DAY_SECONDS);
     let finding = |(file, expiry): (&PathBuf, &Result<i64, String>)| match expiry
         .as_ref()
-        .map(|expiry| (expiry - seen.now).div_euclid(DAY_SECONDS))
+        .map(|expiry| expiry - seen.now)
     {
         Err(why) => Some(warning(why, "restore the certificate")),
-        Ok(..0) => Some(warning(format!("{} has expired", file.display()), renew)),
-        Ok(days @ ..CERTIFICATE_DAYS_MIN) => {
-            Some(warning(format!("{} expires in {days} days", file.display()), renew))
+        Ok(..0) => {
+            let severity = if seen.status.pool.is_none() { Severity::Down } else { Severity::Warning };
+            Some((
+                severity,
+                format!("{} has expired, so new connections are refused", file.display()),
+                renew.to_owned(),
+            ))
+        }
+        Ok(left) if left < soon => {
+            Some(warning(format!("{} expires in {} days", file.display(), left / DAY_SECONDS), renew))
         }
         Ok(_) => None,
     };
@@ -395,7 +480,17 @@ fn schedules(seen: &Observation) -> Vec<Finding> {
             "the run is then repeated",
         ))
     };
-    seen.schedules.iter().filter_map(finding).collect()
+    let unfrozen = |of: &Schedule| {
+        let why = of.unfrozen_because.as_ref()?;
+        Some(warning(
+            format!(
+                "the last scheduled snapshot of {} is only crash-consistent: {why}",
+                text::names(&of.volumes)
+            ),
+            "check the hook and the guest's agent",
+        ))
+    };
+    seen.schedules.iter().filter_map(|of| finding(of).or_else(|| unfrozen(of))).collect()
 }
 
 fn versions(seen: &Observation) -> Vec<Finding> {
@@ -420,8 +515,7 @@ fn versions(seen: &Observation) -> Vec<Finding> {
                 ));
             }
         }
-        let agent =
-            seen.status.nodes.iter().find(|one| one.name == node.name).and_then(|one| one.agent.as_ref());
+        let agent = agent_of(seen, &node.name);
         if own_features.exporter != own_features.agent
             || node.exporter.as_ref().is_some_and(|exporter| exporter.version != own.version)
         {

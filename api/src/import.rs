@@ -220,7 +220,7 @@ impl<'a> Import<'a> {
     /// Creates and attaches the volume, for a source of `length` bytes.
     async fn create_hidden(&mut self, length: u64) -> anyhow::Result<Arc<Attached>> {
         let size_bytes = self.size_for(length)?;
-        create(self.session, self.name, size_bytes, hidden(self.options.layout), self.options).await?;
+        create(self.session, self.name, size_bytes, hidden, self.options).await?;
         attach(&self.config, &live(self.name)).await
     }
 }

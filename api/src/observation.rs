@@ -8,20 +8,22 @@ use std::time::{Duration, SystemTime};
 
 use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
-use csnap_nbd_export::exporter::{ExporterStats, longest_waits, stats};
+use csnap_nbd_export::exporter::{ExportId, ExporterStats, longest_waits, relabel, stats};
 use csnap_proto::message::local::{AgentDetails, FromAgent, ToAgent};
 use csnap_proto::message::policy::Marked;
-use csnap_proto::{Name, Target, VolumeId};
+use csnap_proto::{Name, Target};
 use csnap_storage::rados;
 use csnap_transport::{Tls, TlsConfig};
 use futures_util::future::join_all;
 use serde::Deserialize;
 use tokio::time::timeout;
 
+use crate::error::unless_missing;
 use crate::internal::agents::{self, AgentSocket};
 use crate::internal::stores::Stores;
 use crate::internal::{group, lockds};
 use crate::schedule::{self, Schedule};
+use crate::session::{Session, live};
 use crate::status::{ServerState, Status};
 
 /// For all questions to the server. Prometheus gives a scrape 10 s.
@@ -55,6 +57,8 @@ pub struct LocalNode {
     pub name: Name,
     pub details: Option<AgentDetails>,
     pub exporter: Option<ExporterStats>,
+    /// The exporter has its control socket open, but does not answer.
+    pub(crate) is_exporter_silent: bool,
     /// The age of each export's oldest unanswered request, in seconds.
     pub(crate) longest_waits: Vec<(Target, u64)>,
 }
@@ -144,15 +148,62 @@ impl Observation {
         let mut session = self.status.ask_server().await?;
         if session.has_policies().await {
             (self.schedules, self.marked) = (schedule::list(&mut session).await?, session.marked().await?);
-            let used = session.used_bytes().await?;
-            for volume in self.status.volumes.iter_mut().flatten() {
-                volume.used_bytes =
-                    VolumeId::from_file_name(&volume.id).and_then(|id| used.get(&id).copied());
-            }
+            let usage = session.usage().await?;
+            self.status.volumes.iter_mut().flatten().for_each(|volume| volume.add_usage(&usage));
         }
+        self.relabel_exports(&mut session).await?;
         session.close().await;
         Ok(())
     }
+
+    /// Has the exporters' counters follow renames and deletes.
+    async fn relabel_exports(&mut self, session: &mut Session) -> anyhow::Result<()> {
+        let tell = async |socket: PathBuf, changes| {
+            timeout(agents::ANSWER_WITHIN, relabel(&socket, changes)).await.ok()?.ok()
+        };
+        for (node, (_, socket)) in self.local.iter_mut().zip(&self.status.daemons.agents) {
+            if node.exporter.as_ref().is_none_or(|exporter| exporter.exports.is_empty()) {
+                continue;
+            }
+            let changes =
+                renamed(session, tell(socket.clone(), Vec::new()).await.unwrap_or_default()).await?;
+            if !changes.is_empty() && tell(socket.clone(), changes).await.is_some() {
+                node.exporter = exporter_stats(socket).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The exports that have another name by now, or none.
+async fn renamed(
+    session: &mut Session,
+    exports: Vec<(ExportId, Target)>,
+) -> anyhow::Result<Vec<(ExportId, Option<Target>)>> {
+    let mut names: BTreeMap<ExportId, Target> =
+        session.volumes().await?.into_iter().map(|volume| ((volume.id, None), live(&volume.name))).collect();
+    let (mut listed, mut changes) = (BTreeSet::new(), Vec::new());
+    for (id, old) in exports {
+        if id.1.is_some()
+            && !listed.contains(&id.0)
+            && let Some(parent) = names.get(&(id.0, None)).cloned()
+        {
+            // A volume may have thousands of snapshots, so they are listed only if this one has lost its name.
+            let same = unless_missing(session.snapshot(&old).await, true)?;
+            if same.is_some_and(|same| (same.volume, Some(same.epoch)) == id) {
+                continue;
+            }
+            listed.insert(id.0);
+            let all = session.snapshots(Some(&parent.volume)).await?;
+            names.extend(
+                all.into_iter().map(|snapshot| ((snapshot.volume, Some(snapshot.epoch)), snapshot.target)),
+            );
+        }
+        if names.get(&id) != Some(&old) {
+            changes.push((id, names.get(&id).cloned()));
+        }
+    }
+    Ok(changes)
 }
 
 /// Also returns the certificates that the agent uses.
@@ -161,12 +212,20 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
     let waits = timeout(agents::ANSWER_WITHIN, longest_waits(socket));
     let (details, exporter, access, waits) =
         tokio::join!(agents::details(socket), exporter_stats(socket), access, waits);
+    // The queue of a socket that is never accepted fills up at last.
+    let is_unanswered = waits.as_ref().map_or(true, |waits| {
+        waits.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+    });
+    let is_exporter_silent = is_unanswered && exporter.is_none();
     let longest_waits = waits.ok().and_then(Result::ok).unwrap_or_default();
     let tls = match access {
         Ok(FromAgent::ServerAccess { tls: Some(tls), .. }) => vec![tls.ca.into(), tls.cert.into()],
         _ => Vec::new(),
     };
-    (LocalNode { name: name.clone(), details: details.ok(), exporter, longest_waits }, tls)
+    (
+        LocalNode { name: name.clone(), details: details.ok(), exporter, is_exporter_silent, longest_waits },
+        tls,
+    )
 }
 
 pub async fn exporter_stats(agent: &Path) -> Option<ExporterStats> {

@@ -76,7 +76,7 @@ impl Cluster {
         path: &Path,
         options: &VolumeOptions,
     ) -> Result<VolumeInfo> {
-        if options.layout == Layout::Thin {
+        if options.layout == Some(Layout::Thin) {
             fail!(
                 Invalid,
                 "--origin requires the in-place layout; use --from to copy the image into a thin volume"
@@ -96,7 +96,7 @@ impl Cluster {
                 &mut session,
                 name,
                 options.size_bytes.unwrap_or(size_bytes),
-                Source::Adopt { path },
+                |_| Source::Adopt { path },
                 options,
             )
             .await

@@ -20,6 +20,7 @@ use crate::cluster::Cluster;
 use crate::copy::{
     Before, PIECE_BYTES, PIECES_AT_ONCE, attach, clear, copy, data_between, differs, put, release, without,
 };
+use crate::create::default_layout;
 use crate::diff;
 use crate::error::{Result, fail};
 use crate::event::Progress;
@@ -39,7 +40,7 @@ type Items = mpsc::Receiver<anyhow::Result<Item>>;
 #[non_exhaustive]
 #[must_use]
 pub struct ReceiveOptions {
-    layout: Layout,
+    layout: Option<Layout>,
     resumable: bool,
     stream_bytes: Option<u64>,
 }
@@ -50,9 +51,9 @@ impl ReceiveOptions {
         Self::default()
     }
 
-    /// The layout of a new volume. The default is [`Layout::InPlace`].
+    /// The layout of a new volume. The default is the [pool's](crate::VolumeOptions::layout).
     pub fn layout(self, layout: Layout) -> Self {
-        Self { layout, ..self }
+        Self { layout: Some(layout), ..self }
     }
 
     /// Keeps a partially received new volume, so that a [resumed](crate::SendOptions::resume_at) stream can complete it. Set this
@@ -142,11 +143,10 @@ async fn receive(
     if !(1..=VOLUME_BYTES_MAX).contains(&header.size_bytes) {
         fail!(Damaged, "the stream is damaged: invalid volume size of {} bytes", header.size_bytes);
     }
+    let layout = options.layout.unwrap_or(default_layout(&session.pool_toml().await?));
     match &header.since {
-        None if options.resumable => {
-            receive_resumably(session, config, name, header, options.layout, items).await
-        }
-        None => receive_new(session, config, name, header, options.layout, items).await,
+        None if options.resumable => receive_resumably(session, config, name, header, layout, items).await,
+        None => receive_new(session, config, name, header, layout, items).await,
         Some(since) => receive_next(session, config, name, header, since, items).await,
     }
 }

@@ -1,13 +1,18 @@
 //! Snapshot schedules. The server runs them.
 
+mod time_of_day;
+
 use std::time::{Duration, SystemTime};
 
-use csnap_proto::Name;
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
-use csnap_proto::message::policy::{self, KEEP_MAX, PolicyReply, PolicyRequest, ScheduleInfo};
+use csnap_proto::message::policy::{
+    self, KEEP_MAX, PolicyReply, PolicyRequest, ScheduleDetails, ScheduleInfo,
+};
+use csnap_proto::{Name, Target};
 
+pub use self::time_of_day::TimeOfDay;
 use crate::cluster::Cluster;
-use crate::error::{Result, fail};
+use crate::error::{Result, fail, unless_missing};
 use crate::internal::text::{self, system_time};
 use crate::session::Session;
 
@@ -40,6 +45,70 @@ impl Rule {
     pub fn new(every: Duration, keep: u32) -> Self {
         Self { every, keep, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 }
     }
+
+    fn from_wire(
+        policy::Rule { every_ms, keep, keep_daily, keep_weekly, keep_monthly }: policy::Rule,
+    ) -> Self {
+        Self { every: Duration::from_millis(every_ms), keep, keep_daily, keep_weekly, keep_monthly }
+    }
+
+    fn to_wire(self) -> anyhow::Result<policy::Rule> {
+        let Self { every, keep, keep_daily, keep_weekly, keep_monthly } = self;
+        let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
+        let rule = policy::Rule { every_ms, keep, keep_daily, keep_weekly, keep_monthly };
+        if !rule.is_valid() {
+            fail!(
+                Invalid,
+                "a schedule needs an interval from 1s to 366d, and keeps from 1 to {KEEP_MAX} snapshots"
+            );
+        }
+        Ok(rule)
+    }
+}
+
+/// The volumes that a schedule is for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Scope {
+    /// Up to 1,024 volumes, which are snapshotted at one instant.
+    Volumes(Vec<Name>),
+    /// A name with `*` or `?`. Each volume that matches, now or later, gets a schedule of its own. A longer pattern overrides a shorter
+    /// one, and a schedule that names the volume overrides both.
+    Pattern(String),
+}
+
+impl Scope {
+    fn to_wire(&self) -> anyhow::Result<policy::Scope> {
+        match self.clone() {
+            Self::Pattern(pattern) if policy::is_pattern(&pattern) => Ok(policy::Scope::Pattern(pattern)),
+            Self::Pattern(text) => {
+                fail!(Invalid, "{text:?} is not a pattern; give a volume's name with * or ? in it")
+            }
+            Self::Volumes(volumes) => match volumes.len() {
+                0 => fail!(Invalid, "a schedule needs a volume"),
+                1..=SNAPSHOTS_PER_CREATE_MAX => Ok(policy::Scope::Volumes(volumes)),
+                count => {
+                    fail!(Invalid, "a schedule has at most {SNAPSHOTS_PER_CREATE_MAX} volumes, not {count}")
+                }
+            },
+        }
+    }
+}
+
+/// The settings of a schedule beside its [`Rule`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScheduleOptions {
+    /// Runs are aligned to this time, instead of midnight in UTC.
+    pub at: Option<TimeOfDay>,
+    /// Each run [freezes](Cluster::create_frozen_snapshots) the guests. If that fails, it takes the snapshots all the same.
+    pub freeze: bool,
+}
+
+impl ScheduleOptions {
+    fn from_wire(options: policy::ScheduleOptions) -> Self {
+        Self { at: options.at.map(TimeOfDay), freeze: options.freeze }
+    }
 }
 
 /// A schedule and its state.
@@ -56,6 +125,12 @@ pub struct Schedule {
     pub next_run: SystemTime,
     /// Why the run that is due has not succeeded.
     pub missed_because: Option<String>,
+    /// The time of day, and the freeze.
+    pub options: ScheduleOptions,
+    /// The pattern that gave the volume this schedule.
+    pub pattern: Option<String>,
+    /// Why the last run could not freeze its guests.
+    pub unfrozen_because: Option<String>,
 }
 
 impl Cluster {
@@ -70,23 +145,57 @@ impl Cluster {
     ///
     /// Returns the schedule, unless somebody else has removed it at once.
     pub async fn set_schedule(&self, volumes: &[Name], rule: &Rule) -> Result<Option<Schedule>> {
-        let Rule { every, keep, keep_daily, keep_weekly, keep_monthly } = *rule;
-        let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
-        let rule = policy::Rule { every_ms, keep, keep_daily, keep_weekly, keep_monthly };
-        match volumes.len() {
-            _ if !rule.is_valid() => {
-                fail!(
-                    Invalid,
-                    "a schedule needs an interval from 1s to 366d, and keeps from 1 to {KEEP_MAX} snapshots"
-                )
-            }
-            0 => fail!(Invalid, "a schedule needs a volume"),
-            1..=SNAPSHOTS_PER_CREATE_MAX => {}
-            count => fail!(Invalid, "a schedule has at most {SNAPSHOTS_PER_CREATE_MAX} volumes, not {count}"),
-        }
+        Ok(self
+            .set_schedule_with(&Scope::Volumes(volumes.to_vec()), rule, &ScheduleOptions::default())
+            .await?
+            .pop())
+    }
+
+    /// The same with a pattern or with options. Returns the resulting schedules.
+    pub async fn set_schedule_with(
+        &self,
+        scope: &Scope,
+        rule: &Rule,
+        options: &ScheduleOptions,
+    ) -> Result<Vec<Schedule>> {
+        let (scope, rule) = (scope.to_wire()?, rule.to_wire()?);
+        let options =
+            policy::ScheduleOptions { at: options.at.clone().map(|at| at.0), freeze: options.freeze };
         let mut session = self.session().await?;
-        let schedule = set(&mut session, volumes, rule).await;
-        session.finish(schedule).await
+        let schedules = set(&mut session, scope, rule, options).await;
+        session.finish(schedules).await
+    }
+
+    /// The existing snapshots that the counts of a new rule would not cover, and that it would therefore delete. Changes nothing.
+    pub async fn pruned_by(&self, scope: &Scope, rule: &Rule) -> Result<Vec<Target>> {
+        let (scope, rule) = (scope.to_wire()?, rule.to_wire()?);
+        let mut session = self.session().await?;
+        let rows = session.list::<(_, Target)>(
+            |last| PolicyRequest::SchedulePreview {
+                scope: scope.clone(),
+                rule,
+                after: last.map(|(id, _)| *id),
+            },
+            |reply| if let PolicyReply::Snapshots(rows) = reply { Some(rows) } else { None },
+        );
+        let rows = rows.await;
+        Ok(session.finish(rows).await?.into_iter().map(|(_, target)| target).collect())
+    }
+
+    /// All patterns, also those that match no volume.
+    pub async fn schedule_patterns(&self) -> Result<Vec<(String, Rule, ScheduleOptions)>> {
+        let mut session = self.session().await?;
+        let patterns = patterns(&mut session).await;
+        session.finish(patterns).await
+    }
+
+    /// Removes a pattern and its schedules, and returns whether it existed. Their snapshots stay.
+    pub async fn unschedule_pattern(&self, pattern: &str, if_exists: bool) -> Result<bool> {
+        Scope::Pattern(pattern.to_owned()).to_wire()?;
+        let mut session = self.session().await?;
+        let removed =
+            unless_missing(session.policy(PolicyRequest::PatternRemove(pattern.to_owned())).await, if_exists);
+        Ok(session.finish(removed).await?.is_some())
     }
 
     /// Takes volumes out of their schedules, and returns those that had one. Their snapshots stay.
@@ -100,36 +209,81 @@ impl Cluster {
 }
 
 pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
-    let rows = session.list::<ScheduleInfo>(
-        |last| PolicyRequest::ScheduleList { after: last.map_or(0, |last| last.number) },
-        |reply| if let PolicyReply::Schedules(rows) = reply { Some(rows) } else { None },
+    let is_extended = session.has_extended_policies().await?;
+    let rows = session.list::<(ScheduleInfo, ScheduleDetails)>(
+        |last| {
+            let after = last.map_or(0, |(last, _)| last.number);
+            if is_extended {
+                PolicyRequest::ScheduleListWith { after }
+            } else {
+                PolicyRequest::ScheduleList { after }
+            }
+        },
+        |reply| match reply {
+            PolicyReply::SchedulesWith(rows) => Some(rows),
+            PolicyReply::Schedules(rows) => {
+                Some(rows.into_iter().map(|info| (info, ScheduleDetails::default())).collect())
+            }
+            _ => None,
+        },
     );
-    let schedule = |info: ScheduleInfo| {
-        let policy::Rule { every_ms, keep, keep_daily, keep_weekly, keep_monthly } = info.rule;
-        Schedule {
-            volumes: info.volumes,
-            rule: Rule {
-                every: Duration::from_millis(every_ms),
-                keep,
-                keep_daily,
-                keep_weekly,
-                keep_monthly,
-            },
-            last_run: info.last_run.map(system_time),
-            next_run: system_time(info.next_run),
-            missed_because: info.missed_because,
-        }
+    let schedule = |(info, details): (ScheduleInfo, ScheduleDetails)| Schedule {
+        volumes: info.volumes,
+        rule: Rule::from_wire(info.rule),
+        last_run: info.last_run.map(system_time),
+        next_run: system_time(info.next_run),
+        missed_because: info.missed_because,
+        options: ScheduleOptions::from_wire(details.options),
+        pattern: details.pattern,
+        unfrozen_because: details.unfrozen_because,
     };
     Ok(rows.await?.into_iter().map(schedule).collect())
 }
 
+async fn patterns(session: &mut Session) -> anyhow::Result<Vec<(String, Rule, ScheduleOptions)>> {
+    if !session.has_extended_policies().await? {
+        return Ok(Vec::new());
+    }
+    let rows = session.list::<(String, _, _)>(
+        |last| PolicyRequest::PatternList(last.map(|(pattern, ..)| pattern.clone()).unwrap_or_default()),
+        |reply| if let PolicyReply::Patterns(rows) = reply { Some(rows) } else { None },
+    );
+    Ok(rows
+        .await?
+        .into_iter()
+        .map(|(pattern, rule, options)| (pattern, Rule::from_wire(rule), ScheduleOptions::from_wire(options)))
+        .collect())
+}
+
 async fn set(
     session: &mut Session,
-    volumes: &[Name],
+    scope: policy::Scope,
     rule: policy::Rule,
-) -> anyhow::Result<Option<Schedule>> {
+    options: policy::ScheduleOptions,
+) -> anyhow::Result<Vec<Schedule>> {
     let before = list(session).await?;
-    session.policy(PolicyRequest::ScheduleSet { volumes: volumes.to_vec(), rule }).await?;
+    let request = match scope.clone() {
+        // Earlier releases and their pools have only this request.
+        policy::Scope::Volumes(volumes) if options == policy::ScheduleOptions::default() => {
+            PolicyRequest::ScheduleSet { volumes, rule }
+        }
+        scope => PolicyRequest::ScheduleSetWith { scope, rule, options },
+    };
+    session.policy(request).await?;
+    let mut after = list(session).await?;
+    match scope {
+        policy::Scope::Pattern(pattern) => {
+            after.retain(|schedule| schedule.pattern.as_ref() == Some(&pattern))
+        }
+        policy::Scope::Volumes(volumes) => {
+            after.retain(|schedule| schedule.volumes.contains(&volumes[0]));
+            tell_of_splits(session, before, &volumes);
+        }
+    }
+    Ok(after)
+}
+
+fn tell_of_splits(session: &Session, before: Vec<Schedule>, volumes: &[Name]) {
     for schedule in before {
         let (moved, left): (Vec<_>, Vec<_>) =
             schedule.volumes.into_iter().partition(|name| volumes.contains(name));
@@ -140,7 +294,6 @@ async fn set(
             ));
         }
     }
-    Ok(list(session).await?.into_iter().find(|schedule| schedule.volumes.contains(&volumes[0])))
 }
 
 async fn remove(session: &mut Session, mut volumes: Vec<Name>, if_exists: bool) -> anyhow::Result<Vec<Name>> {

@@ -12,7 +12,8 @@ use csnap_proto::message::operate::{
     OperatorReply, OperatorRequest, Refusal, ServerStatus, SnapshotInfo, VolumeInfo,
 };
 use csnap_proto::message::policy::{Marked, PolicyReply, PolicyRequest, Usage};
-use csnap_proto::{InstanceId, Name, Target, Term, VolumeId};
+use csnap_proto::{Feature, InstanceId, Name, Target, Term, VolumeId};
+use csnap_server::term::PoolToml;
 use nix::unistd::{Uid, User};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,6 +43,7 @@ pub(crate) struct Session {
     /// The newest term that serves.
     serves: watch::Receiver<Term>,
     has_policies: Option<bool>,
+    is_extended: bool,
     pub(crate) events: Events,
 }
 
@@ -51,7 +53,15 @@ impl Session {
         let serves = agents::serving_term(agent.clone());
         let operator =
             |id| Ok(Operator::new(ServerSource::Agents(all), node.clone(), id)?.told_by(serves.clone()));
-        Ok(Self { instance: Instance::new(operator)?, agent, node, serves, has_policies: None, events })
+        Ok(Self {
+            instance: Instance::new(operator)?,
+            agent,
+            node,
+            serves,
+            has_policies: None,
+            is_extended: false,
+            events,
+        })
     }
 
     /// Ends the session, and passes on the operation's result.
@@ -201,8 +211,31 @@ impl Session {
         self.has_policies == Some(true)
     }
 
+    /// Whether every node understands the [extended](PolicyRequest::is_extended) requests. Only a sure "no" is `false`, because a
+    /// delete then bypasses the trash.
+    pub(crate) async fn has_extended_policies(&mut self) -> anyhow::Result<bool> {
+        self.is_extended = self.is_extended
+            || agents::require(&self.agent, Feature::ExtendedPolicies).await.is_ok()
+            || self.pool_toml().await?.features.has(Feature::ExtendedPolicies);
+        Ok(self.is_extended)
+    }
+
+    pub(crate) async fn require_extended_policies(&mut self) -> anyhow::Result<()> {
+        if self.has_extended_policies().await? {
+            Ok(())
+        } else {
+            agents::require(&self.agent, Feature::ExtendedPolicies).await
+        }
+    }
+
+    pub(crate) async fn pool_toml(&self) -> anyhow::Result<PoolToml> {
+        Ok(pool::open(&pool::path_of(&self.agent).await?).await?.toml)
+    }
+
     pub(crate) async fn policy(&mut self, request: PolicyRequest) -> anyhow::Result<OperatorReply> {
-        if !self.has_policies().await {
+        if request.is_extended() {
+            self.require_extended_policies().await?;
+        } else if !self.has_policies().await {
             agents::require_current(&self.agent).await?;
         }
         self.request(OperatorRequest::Policy(request)).await
@@ -211,7 +244,7 @@ impl Session {
     /// Every row of a paged list. `after` makes the request for the page that follows a row.
     pub(crate) async fn list<T>(
         &mut self,
-        after: fn(Option<&T>) -> PolicyRequest,
+        after: impl Fn(Option<&T>) -> PolicyRequest,
         rows: fn(PolicyReply) -> Option<Vec<T>>,
     ) -> anyhow::Result<Vec<T>> {
         let mut all = Vec::new();
@@ -237,8 +270,8 @@ impl Session {
         .await
     }
 
-    /// Each volume's space, as the last [`Self::status`] measured it. Empty while an older release runs.
-    pub(crate) async fn used_bytes(&mut self) -> anyhow::Result<BTreeMap<VolumeId, u64>> {
+    /// Each volume's space as the last [`Self::status`] measured it, and its limit. Empty while an older release runs.
+    pub(crate) async fn usage(&mut self) -> anyhow::Result<BTreeMap<VolumeId, Usage>> {
         if !self.has_policies().await {
             return Ok(BTreeMap::new());
         }
@@ -246,7 +279,7 @@ impl Session {
             |last| PolicyRequest::UsageList { after: last.map(|last| last.volume) },
             |reply| if let PolicyReply::Usage(rows) = reply { Some(rows) } else { None },
         );
-        Ok(rows.await?.into_iter().map(|usage| (usage.volume, usage.used_bytes)).collect())
+        Ok(rows.await?.into_iter().map(|usage| (usage.volume, usage)).collect())
     }
 }
 

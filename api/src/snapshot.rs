@@ -1,6 +1,5 @@
-//! Creates, lists, renames and holds snapshots.
+//! Creates, lists and renames snapshots.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
@@ -10,6 +9,7 @@ use csnap_proto::{Name, RequestToken, Target};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail, unless_missing};
+use crate::hold::{self, Holds};
 use crate::internal::random::draw;
 use crate::internal::text::system_time;
 use crate::session::{Session, expect_snapshot, unexpected};
@@ -34,12 +34,15 @@ pub struct Snapshot {
     pub readers: Vec<Attachment>,
     /// See [`Cluster::hold`].
     pub is_held: bool,
+    /// The owners of its holds.
+    pub held_by: Vec<Name>,
 }
 
 impl Snapshot {
-    fn new(info: SnapshotInfo, held: &BTreeSet<Target>) -> Self {
+    fn new(info: SnapshotInfo, held: &Holds) -> Self {
         Self {
-            is_held: held.contains(&info.target),
+            is_held: held.contains_key(&info.target),
+            held_by: held.get(&info.target).cloned().unwrap_or_default(),
             target: info.target,
             epoch: info.epoch.0,
             size_bytes: info.size_bytes,
@@ -81,6 +84,16 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn create_snapshots(&self, targets: &[Target]) -> Result<Created> {
+        self.create_together(targets, false).await
+    }
+
+    /// The same while the guests are frozen, by the freeze hook of each node that has one of the volumes attached. Fails if such a node
+    /// has no hook, or its hook fails. The guests are thawed whatever becomes of this process.
+    pub async fn create_frozen_snapshots(&self, targets: &[Target]) -> Result<Created> {
+        self.create_together(targets, true).await
+    }
+
+    async fn create_together(&self, targets: &[Target], freeze: bool) -> Result<Created> {
         targets.iter().try_for_each(expect_snapshot)?;
         targets.iter().filter_map(|target| target.snapshot.as_ref()).try_for_each(check_new_name)?;
         match targets.len() {
@@ -92,14 +105,14 @@ impl Cluster {
             ),
         }
         let mut session = self.session().await?;
-        let created = create(&mut session, targets).await;
+        let created = create(&mut session, targets, freeze).await;
         session.finish(created).await
     }
 
     /// The snapshots of one volume or of all, sorted by volume, and then oldest first.
     pub async fn snapshots(&self, volume: Option<&Name>) -> Result<Vec<Snapshot>> {
         let mut session = self.session().await?;
-        let listed = async { Ok((session.snapshots(volume).await?, held(&mut session).await?)) }.await;
+        let listed = async { Ok((session.snapshots(volume).await?, hold::list(&mut session).await?)) }.await;
         let (snapshots, held) = session.finish(listed).await?;
         Ok(snapshots.into_iter().map(|info| Snapshot::new(info, &held)).collect())
     }
@@ -108,7 +121,8 @@ impl Cluster {
     pub async fn snapshot(&self, target: &Target) -> Result<Snapshot> {
         let mut session = self.session().await?;
         let found =
-            async { Ok(Snapshot::new(session.snapshot(target).await?, &held(&mut session).await?)) }.await;
+            async { Ok(Snapshot::new(session.snapshot(target).await?, &hold::list(&mut session).await?)) }
+                .await;
         session.finish(found).await
     }
 
@@ -131,31 +145,6 @@ impl Cluster {
         self.done(OperatorRequest::SnapshotPriority { target: target.clone(), priority: Some(priority) })
             .await
     }
-
-    /// Protects snapshots from every kind of deletion. Changes nothing unless all of them exist.
-    pub async fn hold(&self, targets: &[Target]) -> Result<()> {
-        self.set_holds(targets, true).await
-    }
-
-    /// Undoes [`Self::hold`].
-    pub async fn release_hold(&self, targets: &[Target]) -> Result<()> {
-        self.set_holds(targets, false).await
-    }
-
-    async fn set_holds(&self, targets: &[Target], is_held: bool) -> Result<()> {
-        let mut session = self.session().await?;
-        let set = async {
-            for target in targets {
-                session.snapshot(target).await?;
-            }
-            for target in targets {
-                session.policy(PolicyRequest::Hold { target: target.clone(), is_held }).await?;
-            }
-            Ok(())
-        };
-        let set = set.await;
-        session.finish(set).await
-    }
 }
 
 /// A repeated delete of a name with two dots would take it for a range.
@@ -166,9 +155,13 @@ fn check_new_name(name: &Name) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn create(session: &mut Session, targets: &[Target]) -> anyhow::Result<Created> {
+async fn create(session: &mut Session, targets: &[Target], freeze: bool) -> anyhow::Result<Created> {
     let token = RequestToken(draw()?);
     let request = match targets {
+        _ if freeze => {
+            session.require_extended_policies().await?;
+            OperatorRequest::Policy(PolicyRequest::CreateFrozen { targets: targets.to_vec(), token })
+        }
         [target] => OperatorRequest::SnapshotCreate { target: target.clone(), token },
         _ => OperatorRequest::SnapshotsCreate { targets: targets.to_vec(), token },
     };
@@ -182,18 +175,13 @@ async fn create(session: &mut Session, targets: &[Target]) -> anyhow::Result<Cre
         }
     }
     Ok(Created {
-        snapshots: created.into_iter().map(|info| Snapshot::new(info, &BTreeSet::new())).collect(),
+        snapshots: created.into_iter().map(|info| Snapshot::new(info, &Holds::new())).collect(),
         took,
     })
 }
 
-async fn held(session: &mut Session) -> anyhow::Result<BTreeSet<Target>> {
-    let marked = session.marked().await?.into_iter();
-    Ok(marked.filter(|marked| marked.marks.is_held).map(|marked| marked.target).collect())
-}
-
 async fn details(session: &mut Session, target: &Target) -> anyhow::Result<SnapshotDetails> {
-    let (info, held) = (session.snapshot(target).await?, held(session).await?);
+    let (info, held) = (session.snapshot(target).await?, hold::list(session).await?);
     let reply =
         session.request(OperatorRequest::SnapshotPriority { target: target.clone(), priority: None }).await?;
     let OperatorReply::Priority(priority) = reply else { return Err(unexpected()) };

@@ -6,7 +6,7 @@ use csnap_proto::message::operate::{HELD_ROWS_MAX, HeldPage, HeldSpace, Operator
 use csnap_proto::{Epoch, Name};
 
 use crate::cluster::Cluster;
-use crate::error::Result;
+use crate::error::{Result, unless_missing};
 use crate::session::{Session, unexpected};
 
 /// The space that the snapshots of one volume hold.
@@ -71,13 +71,15 @@ async fn snapshot_space(
     };
     let mut all = Vec::new();
     for volume in volumes {
-        let rows = if breakdown { held(session, &volume.name, None).await?.rows } else { Vec::new() };
+        let measured = async {
+            let rows = if breakdown { held(session, &volume.name, None).await?.rows } else { Vec::new() };
+            Ok((rows, if lacks_punch { Some(unreclaimable(session, &volume.name).await?) } else { None }))
+        };
+        let Some((rows, unreclaimable_bytes)) = unless_missing(measured.await, only.is_none())? else {
+            continue;
+        };
         all.push(SnapshotSpace {
-            unreclaimable_bytes: if lacks_punch {
-                Some(unreclaimable(session, &volume.name).await?)
-            } else {
-                None
-            },
+            unreclaimable_bytes,
             volume: volume.name,
             snapshots: volume.snapshots,
             held_bytes: volume.store_bytes,

@@ -15,6 +15,7 @@ use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::event::Events;
 use crate::internal::agents::{self, AgentSocket};
+use crate::internal::installed::HostSummary;
 use crate::internal::stores::{Stores, Survey};
 use crate::internal::{group, lockds};
 use crate::session::Session;
@@ -26,7 +27,7 @@ use crate::volume::Volume;
 pub struct Status {
     /// The active server.
     pub server: Server,
-    /// Every node that is up, or has a directory on this host. n2 comes before n10.
+    /// Every node that is up, is a member of the cluster, or has a directory on this host. n2 comes before n10.
     pub nodes: Vec<Node>,
     /// `None` if the server did not answer.
     pub pool: Option<PoolSpace>,
@@ -46,6 +47,7 @@ pub struct Daemons {
     /// What the lockds themselves say.
     pub lockds: Option<group::Gathered>,
     pub stores: Option<Survey>,
+    pub hosts: HostSummary,
     /// The agents that answered, with their sockets.
     pub agents: Vec<(Name, PathBuf)>,
     /// Why this user may ask no agent. Then nothing is known of the nodes.
@@ -217,7 +219,9 @@ impl Status {
         daemons.lockd = statuses.iter().find_map(|status| status.lockd.clone());
         let vacancy = statuses.iter().find_map(|status| status.vacancy.clone());
         let vacancy = vacancy.or(daemons.denial.clone()).or(silence.filter(|_| statuses.is_empty()));
-        let nodes = nodes(sockets, &statuses);
+        daemons.hosts =
+            sockets.iter().find_map(|socket| HostSummary::read(socket.path.parent()?)).unwrap_or_default();
+        let nodes = nodes(sockets, &daemons.hosts.members, &statuses);
         Self {
             server: server(newest_server(&statuses), &nodes, vacancy),
             nodes,
@@ -247,9 +251,10 @@ impl Status {
 }
 
 /// An agent's report on its own node overrides what the others have from lockd.
-fn nodes(sockets: &[AgentSocket], statuses: &[AgentStatus]) -> Vec<Node> {
+fn nodes(sockets: &[AgentSocket], members: &[Name], statuses: &[AgentStatus]) -> Vec<Node> {
     let mut all: BTreeMap<&Name, Option<&NodeInfo>> =
         sockets.iter().filter_map(|socket| Some((socket.node.as_ref()?, None))).collect();
+    all.extend(members.iter().map(|name| (name, None)));
     all.extend(statuses.iter().flat_map(|status| &status.nodes).map(|node| (&node.node, Some(&node.info))));
     for status in statuses {
         all.insert(

@@ -16,7 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::cluster::Cluster;
 use crate::copy::{PIECES_AT_ONCE, pieces, release, total};
 use crate::diff;
-use crate::error::{Error, Result, fail};
+use crate::error::{Error, Result, fail, unless_missing};
 use crate::event::Events;
 use crate::hash_tree::HashTree;
 use crate::session::{Session, unexpected};
@@ -40,7 +40,7 @@ pub enum Verdict {
     },
     /// The snapshot cannot be read.
     Unreadable(Error),
-    /// The snapshot was deleted or renamed before its turn.
+    /// The snapshot was deleted or renamed meanwhile.
     Gone,
 }
 
@@ -131,7 +131,9 @@ impl Verifier {
         let (volume, epoch) = (snapshot.volume, snapshot.epoch);
         let result = self.reader.verify(session, snapshot).await?;
         let is_damaged = result.verdict.is_bad();
-        if is_damaged != self.marked_damaged.contains(&(volume, epoch)) {
+        if !matches!(result.verdict, Verdict::Gone)
+            && is_damaged != self.marked_damaged.contains(&(volume, epoch))
+        {
             // A pool that is not upgraded refuses this, and the verdict stands all the same.
             let _ = session.policy(PolicyRequest::Verified { volume, epoch, is_damaged }).await;
         }
@@ -147,7 +149,7 @@ pub(crate) async fn against_recorded(
 ) -> anyhow::Result<usize> {
     let (mut reader, mut verified) = (Reader { config: session.attach_config().await?, last: None }, 0);
     for snapshot in snapshots {
-        if recorded_hash(session, &snapshot, None).await?.is_none() {
+        if unless_missing(recorded_hash(session, &snapshot, None).await, true)?.flatten().is_none() {
             continue;
         }
         let Verification { target, verdict, .. } = reader.verify(session, snapshot).await?;
@@ -199,8 +201,14 @@ impl Reader {
         let (mut read_bytes, events) = (0, session.events.clone());
         let found = session.during(hash(&self.config, &snapshot, &mut tree, &mut read_bytes, &events)).await;
         let (verdict, found) = match found {
-            Ok(Some(found)) => (judge(session, &snapshot, found).await?, Some(found.to_string())),
+            Ok(Some(found)) => (
+                unless_missing(judge(session, &snapshot, found).await, true)?.unwrap_or(Verdict::Gone),
+                Some(found.to_string()),
+            ),
             Ok(None) => (Verdict::Gone, None),
+            Err(_) if unless_missing(recorded_hash(session, &snapshot, None).await, true)?.is_none() => {
+                (Verdict::Gone, None)
+            }
             Err(error) => (Verdict::Unreadable(error.into()), None),
         };
         let target = snapshot.target.clone();

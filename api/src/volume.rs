@@ -1,16 +1,19 @@
 //! Lists, renames and limits volumes.
 
-use std::time::SystemTime;
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
 use csnap_proto::message::operate::{self, OperatorReply, OperatorRequest, VolumeInfo};
-use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
+use csnap_proto::message::policy::{Limit, PolicyReply, PolicyRequest, Usage};
 use csnap_proto::message::volume::Head;
-use csnap_proto::{Name, Target};
+use csnap_proto::{Name, Target, VolumeId};
 
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::internal::text::system_time;
 use crate::session::unexpected;
+
+const MEASURE_WITHIN: Duration = Duration::from_secs(2);
 
 /// How a volume preserves data for its snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,8 +63,10 @@ pub struct Volume {
     pub epoch: u64,
     /// Space that only the snapshots hold.
     pub snapshot_bytes: u64,
-    /// Space that the volume and its snapshots take. Only [`Cluster::volumes_with_usage`] measures it.
+    /// Space that the volume and its snapshots take. Only [`Cluster::volumes_with_usage`] and [`Cluster::volume_with_usage`] measure it.
     pub used_bytes: Option<u64>,
+    /// The rate limits. They are known where `used_bytes` is.
+    pub limits: Option<Limits>,
     /// The writers first, then the readers of snapshots. A long list is cut short.
     pub attachments: Vec<Attachment>,
     /// Why the volume cannot be attached, or what its writer waits for.
@@ -87,9 +92,16 @@ impl Volume {
             epoch: info.epoch.0,
             snapshot_bytes: info.store_bytes,
             used_bytes: None,
+            limits: None,
             attachments: info.attached.into_iter().map(Attachment::new).collect(),
             blocked: info.blocked,
         }
+    }
+
+    pub(crate) fn add_usage(&mut self, all: &BTreeMap<VolumeId, Usage>) {
+        let usage = VolumeId::from_file_name(&self.id).and_then(|id| all.get(&id));
+        (self.used_bytes, self.limits) =
+            usage.map(|usage| (usage.used_bytes, Limits::new(usage.limit))).unzip();
     }
 
     /// The attachments of the volume itself, without the readers of its snapshots.
@@ -131,6 +143,14 @@ pub struct Limits {
     pub bytes_per_second: Option<u64>,
 }
 
+impl Limits {
+    fn new(limit: Limit) -> Self {
+        let [iops, bytes_per_second] =
+            [limit.iops, limit.bytes_per_second].map(|most| (most > 0).then_some(most));
+        Self { iops, bytes_per_second }
+    }
+}
+
 impl Cluster {
     /// All volumes, sorted by name.
     pub async fn volumes(&self) -> Result<Vec<Volume>> {
@@ -144,13 +164,26 @@ impl Cluster {
         let mut session = self.session().await?;
         let volumes = async {
             session.status().await?;
-            let (volumes, used) = (session.volumes().await?, session.used_bytes().await?);
-            let with_usage =
-                |info: VolumeInfo| Volume { used_bytes: used.get(&info.id).copied(), ..Volume::new(info) };
-            Ok(volumes.into_iter().map(with_usage).collect())
+            let (volumes, usage) = (session.volumes().await?, session.usage().await?);
+            let mut volumes: Vec<_> = volumes.into_iter().map(Volume::new).collect();
+            volumes.iter_mut().for_each(|volume| volume.add_usage(&usage));
+            Ok(volumes)
         };
         let volumes = volumes.await;
         session.finish(volumes).await
+    }
+
+    /// As [`Self::volume`], with the used space and the limits. If the storage does not answer within 2 s, the space is an earlier figure.
+    pub async fn volume_with_usage(&self, name: &Name) -> Result<Volume> {
+        let mut session = self.session().await?;
+        let volume = async {
+            let mut volume = Volume::new(session.volume(name).await?);
+            let _ = tokio::time::timeout(MEASURE_WITHIN, session.status()).await;
+            volume.add_usage(&session.usage().await?);
+            Ok(volume)
+        };
+        let volume = volume.await;
+        session.finish(volume).await
     }
 
     /// One volume.
@@ -188,8 +221,6 @@ impl Cluster {
         let OperatorReply::Policy(PolicyReply::Limit(limit)) = session.finish(reply).await? else {
             return Err(unexpected().into());
         };
-        let [iops, bytes_per_second] =
-            [limit.iops, limit.bytes_per_second].map(|most| (most > 0).then_some(most));
-        Ok(Limits { iops, bytes_per_second })
+        Ok(Limits::new(limit))
     }
 }

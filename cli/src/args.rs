@@ -16,6 +16,7 @@ mod node;
 mod schedule;
 mod snapshot;
 mod store;
+mod trash;
 pub(crate) mod value;
 mod volume;
 
@@ -39,6 +40,7 @@ pub(crate) use self::node::Node;
 pub(crate) use self::schedule::Schedule;
 pub(crate) use self::snapshot::Snapshot;
 pub(crate) use self::store::{Store, StoreAction};
+pub(crate) use self::trash::Trash;
 use self::value::Layout;
 pub(crate) use self::volume::{Volume, VolumeCreate};
 use crate::output;
@@ -81,7 +83,7 @@ pub(crate) enum Command {
     ///
     /// Creates the directory given by --dir if needed, with a pool and a 1 GiB volume named `demo`.
     Up(Up),
-    /// Set up a cluster of several hosts.
+    /// Set up a cluster, and add, replace, remove and upgrade its hosts.
     #[command(subcommand)]
     Cluster(Cluster),
     /// Check configuration files.
@@ -98,6 +100,9 @@ pub(crate) enum Command {
     Store(Store),
     /// Run a node's agent, which starts and supervises the node's server and exporter.
     Agent(Daemon),
+    /// Run an installed host's daemon, which keeps its members, addresses and certificates up to date.
+    #[command(mut_arg("config", |config| config.help("Path of the host's /etc/csnap/operator.toml")))]
+    Host(Daemon),
     /// Show or move the active server.
     ///
     /// With --config, run a node's server. The agent normally does this.
@@ -116,6 +121,11 @@ pub(crate) enum Command {
     /// Take snapshots at an interval, and delete the old ones.
     #[command(subcommand)]
     Schedule(Schedule),
+    /// List and empty the trash, which keeps deleted volumes for a while.
+    ///
+    /// When the pool has less than `full_below_bytes` free, the trash is emptied early, before any snapshot is dropped.
+    #[command(subcommand)]
+    Trash(Trash),
     /// Create a writable clone of a snapshot.
     ///
     /// The clone is a thin volume and is ready at once. The snapshot is kept as long as the clone depends on
@@ -131,7 +141,7 @@ pub(crate) enum Command {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Show how much space snapshots use.
+    /// Show how much space volumes and their snapshots use, largest first.
     Du {
         /// Show only this volume.
         volume: Option<Name>,
@@ -190,9 +200,9 @@ pub(crate) enum Command {
     Receive {
         /// Volume to create or update.
         name: Name,
-        /// Layout of a newly created volume.
-        #[arg(long, value_enum, default_value_t = Layout::InPlace)]
-        layout: Layout,
+        /// Layout of a newly created volume. The default is that of `csnap volume create`.
+        #[arg(long, value_enum)]
+        layout: Option<Layout>,
         /// Keep a partially received new volume, so that `csnap send --resume` can complete it. Give this
         /// option again when resuming.
         #[arg(long)]
@@ -423,7 +433,7 @@ impl Command {
     /// Whether it runs a daemon, whose working directory says nothing about its peers.
     pub(crate) fn is_daemon(&self) -> bool {
         match self {
-            Self::Agent(_) | Self::Export(_) => true,
+            Self::Agent(_) | Self::Export(_) | Self::Host(_) => true,
             Self::Store(store) => store.action.is_none(),
             Self::Lockd(lockd) => matches!(lockd.usage(), Ok(LockdUse::Daemon(_))),
             Self::Server(server) => matches!(server.usage(), Ok(ServerUse::Daemon(_))),

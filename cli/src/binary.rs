@@ -1,6 +1,7 @@
 //! The path of this program, for starting it again.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
@@ -14,4 +15,10 @@ pub(crate) fn path() -> io::Result<&'static PathBuf> {
     }
     let path = std::env::current_exe()?;
     Ok(PATH.get_or_init(|| path))
+}
+
+/// Whether a process runs the file that is at [`path`] now.
+pub(crate) fn is_run_by(pid: u32) -> io::Result<bool> {
+    let (running, installed) = (std::fs::metadata(format!("/proc/{pid}/exe"))?, path()?.metadata()?);
+    Ok((running.dev(), running.ino()) == (installed.dev(), installed.ino()))
 }

@@ -56,6 +56,13 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     if let Some(address) = config.metrics_listen {
         endpoint::start(address, Site::of_node(&config, &daemon.config)?)?;
     }
+    let hook = std::path::absolute(daemon.config.with_file_name("freeze-hook"))?;
+    let freezes = csnap::freeze::serve(hook, config.agent_sock.clone(), config.node.clone());
+    // On a thread of its own, so that no slow disk delays the agent's lease.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    std::thread::Builder::new()
+        .name("csnap-freeze".into())
+        .spawn(move || runtime.block_on(Box::pin(freezes)))?;
     block_on(async { csnap_agent::shell::run(config, programs, ready_until(shutdown()?)).await })
 }
 
@@ -108,6 +115,7 @@ pub(crate) fn store(store: &crate::args::Store) -> anyhow::Result<()> {
     // As for the exporter: the kernel may need this process in order to free memory.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let config = StoreConfig::parse(&read(&daemon)?.0, &daemon.config)?;
+    crate::cluster::replica_dir::check_mounted(&daemon.config, &config.dir)?;
     block_on(async { csnap_store::shell::run_boxed(config, Box::pin(ready_until(shutdown()?))).await })
 }
 
@@ -189,7 +197,7 @@ pub(crate) fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
 }
 
 /// Ties the process to its supervisor, logs to stderr, and raises what it may have open.
-fn start(daemon: &Daemon) -> anyhow::Result<()> {
+pub(crate) fn start(daemon: &Daemon) -> anyhow::Result<()> {
     if let Some(supervisor) = daemon.supervisor_pid {
         supervisor::tie_to(supervisor)?;
     }
@@ -238,7 +246,7 @@ pub(crate) fn block_on(daemon: impl Future<Output = anyhow::Result<()>>) -> anyh
 }
 
 /// Tells systemd that the daemon is ready when it begins to wait for `shutdown`: by then its sockets listen.
-async fn ready_until(shutdown: impl Future<Output = ()>) {
+pub(crate) async fn ready_until(shutdown: impl Future<Output = ()>) {
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!("cannot notify systemd: {error}");
     }

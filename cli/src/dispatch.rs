@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::args::{self, Command, Config, LockdUse, ServerUse};
 use crate::commands::{
     attach, cert, check, config, du, guest, health, history, lockd, lockspace, manual, node, pool, salvage,
-    schedule, snapshot, status, top, transfer, volume,
+    schedule, snapshot, status, top, transfer, trash, volume,
 };
 use crate::monitor::metrics;
 use crate::{cluster, daemon, device, output, stores};
@@ -25,7 +25,8 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(4);
 
 pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<ExitCode> {
     // An installation brings its own certificate.
-    if let Command::Cluster(install @ args::Cluster::Install { .. }) = command {
+    if let Command::Cluster(install @ (args::Cluster::Install { .. } | args::Cluster::Join { .. })) = command
+    {
         return block_on(explained(dir, cluster::run(dir, json, install))).map(|()| ExitCode::SUCCESS);
     }
     use_certificate_under(dir, |why| output::note(why));
@@ -91,6 +92,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::Volume(command) => volume::run(cluster, json, command).await,
         Command::Snapshot(command) => snapshot::run(cluster, json, command).await,
         Command::Schedule(command) => schedule::run(cluster, json, command).await,
+        Command::Trash(command) => trash::run(cluster, json, command).await,
         Command::Clone { source, name, if_not_exists } => {
             volume::clone(cluster, json, &source, &name, if_not_exists).await
         }
@@ -117,7 +119,9 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
                 cluster,
                 json,
                 &name,
-                ReceiveOptions::new().layout(layout.into()).resumable(resumable),
+                layout
+                    .map_or_else(ReceiveOptions::new, |layout| ReceiveOptions::new().layout(layout.into()))
+                    .resumable(resumable),
             )
             .await
         }
@@ -130,6 +134,14 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
             Ok(ServerUse::Action(action)) => node::server(cluster, json, action).await,
             Ok(ServerUse::Daemon(_)) | Err(_) => bail!("csnap server needs a command"),
         },
+        Command::Pool(args::Pool::Upgrade) => {
+            pool::run(cluster, json, args::Pool::Upgrade).await?;
+            // The pool works without a member record.
+            cluster::create_record_if_missing(dir)
+                .await
+                .unwrap_or_else(|error| output::note(csnap::internal::one_line(&error)));
+            Ok(())
+        }
         Command::Pool(command) => pool::run(cluster, json, command).await,
         Command::Cluster(command) => cluster::run(dir, json, command).await,
         Command::Config(Config::Check { file }) => config::run(&file, json),
@@ -152,6 +164,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         | Command::Health
         | Command::Up(_)
         | Command::Agent(_)
+        | Command::Host(_)
         | Command::Export(_) => {
             bail!("internal error: this command was dispatched to the wrong handler")
         }

@@ -48,6 +48,15 @@ pub(crate) fn millis(time: SystemTime) -> u64 {
         .unwrap_or(u64::MAX)
 }
 
+/// In the largest unit that divides it.
+pub(crate) fn interval(interval: std::time::Duration) -> String {
+    let millis = interval.as_millis();
+    let units = [(604_800_000, "w"), (86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let (length, unit) =
+        units.into_iter().find(|(length, _)| millis.is_multiple_of(*length)).unwrap_or((1, "ms"));
+    format!("{}{unit}", millis / length)
+}
+
 /// One property on each line.
 pub(crate) fn properties(rows: &[(&str, String)]) -> anyhow::Result<()> {
     print(&rows.iter().map(|(key, value)| format!("{key:<10} {value}\n")).collect::<String>())

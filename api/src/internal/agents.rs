@@ -165,11 +165,16 @@ pub(crate) async fn details(socket: &Path) -> anyhow::Result<AgentDetails> {
 
 /// Fails while any agent, and so any server, is of a release before [`Feature::Policies`].
 pub(crate) async fn require_current(socket: &Path) -> anyhow::Result<()> {
+    require(socket, Feature::Policies).await
+}
+
+/// Fails while any agent, and so any server, does not know the feature.
+pub(crate) async fn require(socket: &Path, feature: Feature) -> anyhow::Result<()> {
     let older = match details(socket).await {
         Ok(details) => details
             .nodes
             .into_iter()
-            .find(|(_, features, _)| !features.agent.has(Feature::Policies))
+            .find(|(_, features, _)| !features.agent.has(feature))
             .map(|(node, ..)| node),
         Err(_) => Some(status(socket).await?.node),
     };

@@ -42,7 +42,7 @@ pub struct Gathered {
     silent: Vec<(Address, Unreached)>,
 }
 
-/// Asks all given lockds at once, and then the other members if the leader was not among them.
+/// Asks all given lockds at once, and then the other members, except those that the leader cannot reach.
 pub async fn gather(lockds: &Lockds) -> Gathered {
     let mut gathered = Gathered::default();
     gathered.ask(lockds, lockds.addresses()).await;
@@ -50,12 +50,11 @@ pub async fn gather(lockds: &Lockds) -> Gathered {
     let answered: BTreeSet<_> = gathered.views().map(|view| view.own).collect();
     let others =
         gathered.views().flat_map(|view| &view.replicas).filter(|one| !answered.contains(&one.replica));
-    let known = others.flat_map(|one| one.listens.clone());
+    let has_leader = gathered.leader_view().is_some();
+    let known = others.filter(|one| one.reached || !has_leader).flat_map(|one| one.listens.clone());
     let more: BTreeSet<Address> =
         known.map(Address::Tcp).filter(|address| !lockds.addresses().contains(address)).collect();
-    if gathered.leader_view().is_none() && !more.is_empty() {
-        gathered.ask(lockds, &more.into_iter().collect::<Vec<_>>()).await;
-    }
+    gathered.ask(lockds, &more.into_iter().collect::<Vec<_>>()).await;
     gathered
 }
 

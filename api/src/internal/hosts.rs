@@ -1,14 +1,20 @@
 //! Host names in addresses. They are resolved once, when a command or a daemon starts; everything below works with numbers.
 //!
 //! An agent passes what it has resolved to its server and its exporter, which it may have to start during a failover.
+//!
+//! The name of a dead peer may no longer resolve. It then gets a loopback address where nothing listens, and so counts as a peer that is
+//! down. Leaving it out would let the others found a group without it.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
 use csnap_transport::Address;
 use serde::Deserialize;
 use toml::Spanned;
+
+/// The last byte tells the unresolved names apart.
+const UNRESOLVED: [u8; 3] = [127, 255, 254];
 
 /// Names that have been resolved.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +24,7 @@ pub struct Hosts(BTreeMap<String, IpAddr>);
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Addresses {
+    node: String,
     server_listen: Option<Spanned<String>>,
     nbd_tcp: Option<Spanned<String>>,
     metrics_listen: Option<Spanned<String>>,
@@ -33,25 +40,67 @@ struct Addresses {
 impl Hosts {
     /// The text of a configuration file with numbers in place of host names. Whatever else is wrong with it is left to its parser.
     pub fn resolve_in(&mut self, text: &str, path: &Path) -> anyhow::Result<String> {
-        let found: Addresses = toml::from_str(text).unwrap_or_default();
-        let single = [found.server_listen, found.nbd_tcp, found.metrics_listen, found.peer_listen]
-            .into_iter()
-            .flatten();
-        let lists = [found.lockd, found.listen, found.peers, found.etcd.unwrap_or_default().endpoints];
-        let mut values: Vec<_> =
-            single.chain(lists.into_iter().flatten()).chain(found.replicas.into_values()).collect();
+        let mut found: Addresses = toml::from_str(text).unwrap_or_default();
+        let own = [
+            found.server_listen,
+            found.nbd_tcp,
+            found.metrics_listen,
+            found.peer_listen,
+            found.replicas.remove(&found.node),
+        ];
+        let lists = [
+            found.lockd,
+            found.peers,
+            found.etcd.unwrap_or_default().endpoints,
+            found.replicas.into_values().collect(),
+        ];
+        let at_line = |value: &Spanned<String>, why| {
+            anyhow::anyhow!(
+                "{}: line {}: {why}",
+                path.display(),
+                text[..value.span().start].matches('\n').count() + 1
+            )
+        };
+        let mut values: Vec<_> = own.into_iter().flatten().chain(found.listen).collect();
+        for value in &values {
+            self.resolve(value.get_ref()).map_err(|why| at_line(value, why))?;
+        }
+        for peers in lists {
+            let failed: Vec<_> =
+                peers.iter().filter_map(|peer| Some((peer, self.resolve(peer.get_ref()).err()?))).collect();
+            for (peer, why) in &failed {
+                // The resolver may not be ready yet, so a restart can help.
+                if failed.len() == peers.len() {
+                    return Err(at_line(peer, why.clone()));
+                }
+                self.give_up(peer.get_ref(), why);
+            }
+            values.extend(peers);
+        }
         values.sort_by_key(|value| std::cmp::Reverse(value.span().start));
         let mut resolved = text.to_owned();
         for value in values {
-            let line = text[..value.span().start].matches('\n').count() + 1;
-            let address = self
-                .resolve(value.get_ref())
-                .map_err(|why| anyhow::anyhow!("{}: line {line}: {why}", path.display()))?;
+            let address = self.resolve(value.get_ref()).map_err(|why| at_line(&value, why))?;
             if let Some(address) = address {
                 resolved.replace_range(value.span(), &format!("\"{address}\""));
             }
         }
         Ok(resolved)
+    }
+
+    fn give_up(&mut self, peer: &str, why: &str) {
+        let [a, b, c] = UNRESOLVED;
+        let ip = Ipv4Addr::new(a, b, c, u8::try_from(self.unresolved().count() + 1).unwrap_or(u8::MAX));
+        tracing::warn!("{why}; that peer counts as down, at {ip}");
+        self.0.insert(peer.rsplit_once(':').map_or(peer, |(host, _)| host).to_owned(), ip.into());
+    }
+
+    /// The names of peers that have no address.
+    pub fn unresolved(&self) -> impl Iterator<Item = &String> {
+        self.0
+            .iter()
+            .filter(|(_, ip)| matches!(ip, IpAddr::V4(ip) if ip.octets().starts_with(&UNRESOLVED)))
+            .map(|(host, _)| host)
     }
 
     /// `None` unless `text` is `NAME:PORT`. Of several addresses every node takes the same: the lowest, IPv4 first.

@@ -1,6 +1,10 @@
 //! Where an installed node keeps its files, and how commands find it without `--dir`.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use csnap_proto::Name;
+use serde::{Deserialize, Serialize};
 
 /// The directory of `csnap up` and `csnap cert`, unless another is given.
 pub const LOCAL_DIR: &str = "./csnap-data";
@@ -24,6 +28,49 @@ impl Installed {
     /// The node whose sockets are in `dir`, if that is an installed one's.
     pub fn running_in(dir: &Path) -> Option<Self> {
         dir.ancestors().nth(2).filter(|_| dir.ends_with("run/csnap")).map(Self::under)
+    }
+
+    /// This host's copy of the cluster's member record.
+    pub fn record_file(&self) -> PathBuf {
+        self.config.join("members.json")
+    }
+
+    /// Where the host daemon publishes its [`HostSummary`].
+    pub fn summary_file(&self) -> PathBuf {
+        self.run.join("hosts.json")
+    }
+}
+
+/// What the host daemon tells `status` and `health`. It rewrites the file every few seconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostSummary {
+    /// The hosts that should be up.
+    pub members: Vec<Name>,
+    /// The members whose host daemon does not answer, and why.
+    pub silent: Vec<(Name, String)>,
+    /// The members whose clock is ahead of this host's, in seconds.
+    pub clocks: Vec<(Name, i64)>,
+    /// Further problems, each with its cure.
+    pub warnings: Vec<(String, String)>,
+    /// The host that renews certificates, and their lifetime in seconds.
+    pub authority: Option<(Name, i64)>,
+}
+
+impl HostSummary {
+    /// `None` unless `dir` has the sockets of a member of a cluster.
+    pub(crate) fn read(dir: &Path) -> Option<Self> {
+        const STALE_AFTER: Duration = Duration::from_secs(60);
+        let file = Installed::running_in(dir).filter(|node| node.record_file().exists())?.summary_file();
+        let summary: Self =
+            std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+        let written = file.metadata().and_then(|metadata| metadata.modified());
+        if written.is_ok_and(|at| at.elapsed().unwrap_or_default() < STALE_AFTER) {
+            return Some(summary);
+        }
+        let message = "the host daemon does not run here, so this host gets no new certificates or members";
+        let warnings = vec![(message.to_owned(), "run systemctl restart csnap-host".to_owned())];
+        Some(Self { warnings, silent: Vec::new(), clocks: Vec::new(), ..summary })
     }
 }
 

@@ -76,7 +76,8 @@ pub(crate) fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
     }
 }
 
-fn load_tls(path: &Path) -> anyhow::Result<Tls> {
+/// Loads the `[tls]` table of a file.
+pub fn load_tls(path: &Path) -> anyhow::Result<Tls> {
     let file: TlsFile = toml::from_str(&std::fs::read_to_string(path)?)
         .map_err(|error| anyhow::anyhow!("{}", error.message()))?;
     file.tls.check("tls").and_then(|()| Tls::load(&file.tls)).map_err(anyhow::Error::msg)

@@ -80,10 +80,11 @@ pub async fn create(
     {
         rados.prepare().await?;
     }
-    Ok((
-        create_pool(storage, &PoolToml::for_storage(PoolId(draw()?), shared, report.capabilities)).await?,
-        report,
-    ))
+    let toml = PoolToml::for_storage(PoolId(draw()?), shared, report.capabilities)
+        .with(Feature::TrashByDefault.into());
+    // No other program can open a volume's file there, which is the only advantage of the in-place layout.
+    let toml = if is_directory(path) { toml } else { toml.with(Feature::ThinByDefault.into()) };
+    Ok((create_pool(storage, &toml).await?, report))
 }
 
 /// Creates the pool, finishes a half-created one, or checks that this version can use the existing one.

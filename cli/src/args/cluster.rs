@@ -3,8 +3,23 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use csnap_proto::{Name, quantity};
 
 use super::host::Host;
+
+const DAY_SECONDS: u64 = 86_400;
+
+fn seconds(
+    allowed: std::ops::RangeInclusive<u64>,
+    shown: &'static str,
+) -> impl Fn(&str) -> Result<i64, String> + Clone {
+    move |text| {
+        Some(quantity::duration(text)?.as_secs())
+            .filter(|seconds| allowed.contains(seconds))
+            .map(u64::cast_signed)
+            .ok_or(format!("it must be from {shown}"))
+    }
+}
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cluster {
@@ -19,16 +34,19 @@ pub(crate) enum Cluster {
         /// Use no shared storage: the first three hosts each keep a replica of the pool in this directory, on a local disk.
         #[arg(long, value_name = "DIR", conflicts_with = "pool")]
         replicated: Option<PathBuf>,
-        /// Directory for the authority and the bundles. Keep it private, and keep it for `cluster add` and `cert`.
+        /// Directory for the authority and the bundles. Keep it private, leave it in place, and back it up.
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
+        /// How long the hosts' certificates last, from 1m to 3650d. They are renewed in the last third of that time.
+        #[arg(long, value_name = "DURATION", default_value = "730d", value_parser = seconds(60..=3650 * DAY_SECONDS, "1m to 3650d"))]
+        certificate_lifetime: i64,
         /// Each host's node name, and its IP address or host name.
         #[arg(required = true, value_name = "NAME=ADDRESS")]
         hosts: Vec<Host>,
     },
     /// Create the bundle for one more host.
     ///
-    /// The host runs an agent, and no lockd or store. The other hosts need no change.
+    /// The host runs an agent, and no lockd or store. With `csnap cluster token`, no private key has to be copied.
     Add {
         /// The host's node name, and its IP address or host name.
         #[arg(value_name = "NAME=ADDRESS")]
@@ -49,6 +67,66 @@ pub(crate) enum Cluster {
         #[arg(long, value_name = "DIR")]
         root: Option<PathBuf>,
     },
+    /// Print a token with which one more host can join.
+    ///
+    /// The token works once, and replaces an earlier one for the same name. Until it is used, it gives full access to the cluster.
+    Token {
+        /// The new host's node name, and its IP address or host name.
+        #[arg(value_name = "NAME=ADDRESS")]
+        host: Host,
+        /// How long the token works, up to 7d.
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = seconds(1..=7 * DAY_SECONDS, "1s to 7d"))]
+        expires: i64,
+    },
+    /// Make this host a member of a cluster, and start its services.
+    ///
+    /// The host gets a lockd and a replica only if the cluster has fewer than three. After an interruption, repeat the command with the same token.
+    Join {
+        /// The output of `csnap cluster token`, or - to read it from standard input.
+        token: String,
+        /// Install under this directory instead of /, and do not use systemd. Commands then need `--dir DIR/run/csnap`.
+        #[arg(long, value_name = "DIR")]
+        root: Option<PathBuf>,
+    },
+    /// List the hosts, what each runs, and the changes in progress.
+    Show,
+    /// Move the lockd and the replica of a living or dead host to another member.
+    ///
+    /// The old host stays a member, and keeps its guests. The change goes on if the command is interrupted. To give it up, remove the new host.
+    Replace {
+        /// The host that has them now, or had them until it was removed.
+        old: Name,
+        /// The host that takes them over.
+        #[arg(long, value_name = "NEW")]
+        with: Name,
+    },
+    /// Take a host out of the cluster, and revoke its certificates.
+    ///
+    /// Refused while the host has guests or the authority, or if a quorum or the last copy depends on it. No file on the host is deleted.
+    /// Its name and its address can be used again.
+    Remove {
+        /// The host's node name.
+        host: Name,
+    },
+    /// Move a host's daemons to another address, which the host must have already.
+    SetAddress {
+        /// The host's node name, and its new IP address or host name.
+        #[arg(value_name = "NAME=ADDRESS")]
+        host: Host,
+    },
+    /// Make this host the one that admits hosts and renews certificates.
+    ///
+    /// Use it before you remove the host that has the authority, or after that host is lost. It also creates the member record of a cluster
+    /// that has none.
+    SetAuthority {
+        /// The directory that `cluster init` wrote, or a copy of any age. It must stay in place.
+        directory: PathBuf,
+    },
+    /// Restart the daemons of all hosts with the installed version, under running guests.
+    ///
+    /// Install the new version on every host first. The command restarts agents, exporters, lockds and stores, one at a time, and stops at
+    /// the first problem. A second run goes on from there.
+    Upgrade,
     /// Keep an installed node's daemons running, where there is no systemd.
     #[command(hide = true)]
     Supervise { root: PathBuf },

@@ -6,7 +6,7 @@ use clap::Command;
 
 /// Each heading, with its commands.
 pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
-    ("Volumes", &["volume", "snapshot", "clone", "schedule", "du", "history"]),
+    ("Volumes", &["volume", "snapshot", "clone", "schedule", "trash", "du", "history"]),
     ("Guests", &["attach", "detach", "qemu", "libvirt"]),
     ("Backup", &["backup", "diff", "send", "receive"]),
     (
@@ -18,7 +18,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
     ),
     ("Recovery", &["scrub", "check", "salvage"]),
     ("Locks", &["lock", "kv", "lockspace", "lockd"]),
-    ("Daemons", &["up", "agent", "export"]),
+    ("Daemons", &["up", "agent", "export", "host"]),
     ("Shell", &["completions"]),
 ];
 

@@ -17,6 +17,12 @@ pub(crate) struct Host {
 }
 
 impl Host {
+    /// Whether this machine can listen at the address.
+    pub(crate) fn is_this_machine(&self) -> bool {
+        csnap::internal::hosts::socket_address(&self.at(0))
+            .is_ok_and(|address| std::net::TcpListener::bind(address).is_ok())
+    }
+
     /// As a configuration file has it.
     pub(crate) fn at(&self, port: u16) -> String {
         if self.address.contains(':') {

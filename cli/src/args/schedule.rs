@@ -2,7 +2,7 @@
 
 use clap::builder::RangedI64ValueParser;
 use clap::{Subcommand, value_parser};
-use csnap_proto::message::policy::{EVERY_MS, KEEP_MAX};
+use csnap_proto::message::policy::{EVERY_MS, KEEP_MAX, is_pattern};
 use csnap_proto::{Name, quantity};
 
 #[derive(Debug, Subcommand)]
@@ -14,9 +14,10 @@ pub(crate) enum Schedule {
     /// are aligned to UTC, and weeks begin on Monday. A snapshot stays while any count covers it, and while it is attached,
     /// cloned or held.
     Set {
-        /// Volumes to snapshot together; at most 1024.
-        #[arg(required = true)]
-        volumes: Vec<Name>,
+        /// Volumes to snapshot together; at most 1024. Or one pattern with * or ?, in quotes: each volume that matches, now or later, is then
+        /// snapshotted by itself. The longest pattern applies, unless a schedule names the volume.
+        #[arg(required = true, value_parser = parse_volume)]
+        volumes: Vec<String>,
         /// The interval, such as 15m, 1h or 1d; from 1s to 366d.
         #[arg(long, value_name = "DURATION", value_parser = parse_every)]
         every: u64,
@@ -32,6 +33,19 @@ pub(crate) enum Schedule {
         /// Also keep the first snapshot of each of the last N months.
         #[arg(long, value_name = "N", default_value_t = 0, value_parser = count(0))]
         keep_monthly: u32,
+        /// Align the runs to this time of day, instead of midnight.
+        #[arg(long, value_name = "HH:MM", value_parser = parse_time)]
+        at: Option<(u8, u8)>,
+        /// The time zone of --at, such as Europe/Berlin.
+        #[arg(long, default_value = "UTC", requires = "at")]
+        zone: String,
+        /// Freeze the guests for each run, as `snapshot create --freeze` does. If that fails, the run takes its snapshots all the same,
+        /// and `csnap health` warns.
+        #[arg(long)]
+        freeze: bool,
+        /// Change nothing; list the existing snapshots that the new counts would delete.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// List schedules, with their last and next runs.
     #[command(visible_alias = "ls")]
@@ -41,13 +55,23 @@ pub(crate) enum Schedule {
     /// Their snapshots stay, and no later schedule deletes them.
     #[command(visible_alias = "rm")]
     Remove {
-        /// Volumes to stop snapshotting.
-        #[arg(required = true)]
-        volumes: Vec<Name>,
+        /// Volumes to stop snapshotting, or one pattern as it was set.
+        #[arg(required = true, value_parser = parse_volume)]
+        volumes: Vec<String>,
         /// Skip a volume that has no schedule.
         #[arg(long)]
         if_exists: bool,
     },
+}
+
+fn parse_volume(text: &str) -> Result<String, csnap::NameError> {
+    if is_pattern(text) { Ok(text.to_owned()) } else { Name::new(text).map(|name| name.to_string()) }
+}
+
+fn parse_time(text: &str) -> Result<(u8, u8), &'static str> {
+    let time =
+        text.trim().split_once(':').and_then(|(hour, minute)| hour.parse().ok().zip(minute.parse().ok()));
+    time.ok_or("expected HH:MM, such as 02:30; give the time zone with --zone")
 }
 
 fn count(least: i64) -> RangedI64ValueParser<u32> {

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use csnap::{Name, Selector, SnapshotRange, Target};
 
-use super::value;
+use super::value::{self, Owner};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
@@ -20,6 +20,9 @@ pub(crate) enum Snapshot {
         /// could not capture the same instant.
         #[arg(long)]
         if_not_exists: bool,
+        /// Freeze the guests' file systems meanwhile, with the `freeze-hook` of each node that has one of the volumes attached.
+        #[arg(long)]
+        freeze: bool,
     },
     /// List snapshots.
     #[command(visible_alias = "ls")]
@@ -60,12 +63,16 @@ pub(crate) enum Snapshot {
         /// Snapshots to hold, as VOL@SNAP.
         #[arg(required = true, value_parser = value::snapshot)]
         targets: Vec<Selector>,
+        #[command(flatten)]
+        owner: Owner,
     },
     /// Remove the hold of snapshots.
     Release {
         /// Snapshots to release, as VOL@SNAP.
         #[arg(required = true, value_parser = value::snapshot)]
         targets: Vec<Selector>,
+        #[command(flatten)]
+        owner: Owner,
     },
     /// Read snapshots and compare each with its recorded BLAKE3 hash.
     ///

@@ -51,3 +51,10 @@ impl From<Layout> for csnap::Layout {
         }
     }
 }
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Owner {
+    /// The person or program that the hold belongs to. Each owner's hold is released separately.
+    #[arg(long = "owner", id = "owner", value_name = "NAME", default_value = csnap::DEFAULT_OWNER)]
+    pub(crate) name: csnap::Name,
+}

@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use csnap::{Format, NewSize};
 use csnap_proto::{ChunkSize, Name};
 
-use super::value::{self, Layout};
+use super::value::{self, Layout, Owner};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Volume {
@@ -50,10 +50,10 @@ pub(crate) enum Volume {
         /// New name.
         to: Name,
     },
-    /// Delete a volume that is detached and has no snapshots.
+    /// Delete a detached volume.
     ///
-    /// If the only snapshots left are deleted ones that clones still depend on, the volume is removed with
-    /// the last of those clones. An adopted origin (--origin) is left untouched.
+    /// The name is free at once. The volume goes to the trash, if that is on. Data that clones depend on stays until the last of them is
+    /// gone. A volume with an adopted origin (--origin) never goes to the trash, and the origin is left untouched.
     #[command(visible_alias = "rm")]
     Delete {
         /// Volume to delete.
@@ -61,6 +61,39 @@ pub(crate) enum Volume {
         /// Succeed if the volume does not exist.
         #[arg(long)]
         if_exists: bool,
+        /// Delete its snapshots too. Nothing is deleted if one of them is held or attached. Clones stay.
+        #[arg(long, short)]
+        recursive: bool,
+        /// Delete for good, without the trash.
+        #[arg(long)]
+        now: bool,
+    },
+    /// Bring a volume back from the trash, with its snapshots, limits and schedule.
+    Undelete {
+        /// The name that the volume had, or its ID in `csnap trash list`.
+        #[arg(value_name = "NAME")]
+        volume: String,
+        /// Give it this name.
+        #[arg(long = "as", value_name = "NEW")]
+        new_name: Option<Name>,
+    },
+    /// Protect volumes from deletion.
+    ///
+    /// A held volume can still be written, resized and rolled back. Its snapshots are not held.
+    Hold {
+        /// Volumes to hold.
+        #[arg(required = true)]
+        names: Vec<Name>,
+        #[command(flatten)]
+        owner: Owner,
+    },
+    /// Remove a hold of volumes.
+    Release {
+        /// Volumes to release.
+        #[arg(required = true)]
+        names: Vec<Name>,
+        #[command(flatten)]
+        owner: Owner,
     },
     /// Limit the requests and bytes per second of a volume, or show its limits.
     ///
@@ -106,9 +139,10 @@ pub(crate) struct VolumeCreate {
     /// Size: bytes, or a number with a unit, such as 10G, 1.5T or 512MiB. All units are powers of 1024, GB too. Required unless --origin or --from is given.
     #[arg(long, value_parser = parse_size, required_unless_present_any = ["origin", "from"])]
     pub(crate) size: Option<u64>,
-    /// How the volume preserves data for its snapshots.
-    #[arg(long, value_enum, default_value_t = Layout::InPlace)]
-    pub(crate) layout: Layout,
+    /// How the volume preserves data for its snapshots. The default is thin in RADOS and replicated pools that version 0.3 or later
+    /// has created, and otherwise in-place.
+    #[arg(long, value_enum)]
+    pub(crate) layout: Option<Layout>,
     /// Chunk size, the unit of copy-on-write: a power of two from 4K to 4M. The default is 4K for a thin
     /// volume, and otherwise `chunk_bytes` in the pool's pool.toml (4K).
     #[arg(long, value_parser = parse_chunk)]

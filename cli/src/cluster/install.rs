@@ -1,91 +1,59 @@
 //! `csnap cluster install`. Everything that can be checked is checked before the first file is written.
 
 use std::fs::Permissions;
-use std::net::TcpListener;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::fail;
 use csnap::internal::hosts::{self, Hosts};
 use csnap::internal::installed::Installed;
-use csnap::internal::pool;
 use csnap::internal::stores::{self, Stores};
+use csnap::internal::{fail, pool};
 use csnap_agent::NodeConfig;
+use csnap_proto::Role;
 use csnap_server::term::names;
 use csnap_storage::Storage;
 use csnap_storage::pool::is_directory;
 use csnap_storage::posix::directory;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-use toml::Value;
 
-use super::bundle::{self, Bundle, LOCKD_PORT, PEER_PORT, SERVER_PORT, STORE_PORT};
-use super::services::{Manager, NBD_GROUP, write_unless_present};
+use super::bundle::{Bundle, Shared};
+use super::core::record::{Member, Record, Service};
+use super::files::{self, ADMINISTRATOR, DAEMONS, PUBLIC, Template, write_unless_present};
+use super::members::Local;
+use super::replica_dir;
+use super::services::Manager;
+use super::wire::Request;
 use crate::args::Host;
 use crate::commands::config;
 use crate::output;
 
-/// Modes of the files. They belong to the installing user, and to the group of the daemons.
-const PUBLIC: u32 = 0o644;
-const DAEMONS: u32 = 0o640;
-const ADMINISTRATOR: u32 = 0o600;
-
 const STORES_ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// A file's name, its content and its mode.
-type File = (String, String, u32);
-
 pub(super) async fn run(json: bool, bundle: &Path, root: Option<&Path>) -> anyhow::Result<()> {
-    let bundle: Bundle = bundle::read(bundle, "a bundle")?;
-    if root.is_none() && !rustix::process::geteuid().is_root() {
-        fail!(Denied, "installing into /etc/csnap needs root; use sudo, or pass --root");
+    let (bundle, manager) = (Bundle::read(bundle)?, Manager::choose(root)?);
+    let (layout, addresses) = (manager.layout(), bundle.cluster.addresses(&bundle.host));
+    check_address(&bundle.host, &bundle.cluster.lockds)
+        .with_context(|| format!("this bundle is for {}", bundle.host))?;
+    check_not_another_node(&bundle, &layout)?;
+    let services: Vec<_> =
+        [Service::Store, Service::Lockd].into_iter().filter(|service| addresses.runs(*service)).collect();
+    if services.contains(&Service::Store) {
+        replica_dir::check_is_own(&manager.dir_of(Service::Store, bundle.cluster.replica_dir.as_deref()))?;
     }
-    let manager = Manager::choose(root)?;
-    let layout = Installed::under(manager.root());
-    let files = files(&bundle, manager.root(), matches!(manager, Manager::Systemd))?;
-    check_host(&bundle, &layout)?;
-    let pool = Path::new(&bundle.cluster.pool);
-    let is_unused = bundle.cluster.replica_dir.is_none() && check_pool(pool, &bundle.cluster.pool_id).await?;
-    let replica = bundle
-        .cluster
-        .replica_dir
-        .as_deref()
-        .filter(|_| bundle.lockd.is_some())
-        .map(|dir| under(manager.root(), dir));
-    replica.as_deref().map_or(Ok(()), check_replica_dir)?;
-
-    let account = manager.account()?;
-    if let Some((uid, gid)) = account.filter(|_| is_directory(pool)) {
-        give_pool(pool, is_unused, uid, gid)?;
+    prepare_host(&bundle.host, &bundle.cluster, &manager).await?;
+    let how = unpack(&bundle, &services, &manager).await?;
+    if let Some(dir) =
+        bundle.authority.filter(|dir| dir.join("ca.key").exists() && !layout.record_file().exists())
+    {
+        Local::new(&layout.run)?.ask_own::<()>(&Request::TakeAuthority { dir, is_install: true }).await?;
     }
-    if let Some(dir) = &replica {
-        let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.and_then(|()| {
-            account.map_or(Ok(()), |(uid, gid)| std::os::unix::fs::chown(dir, Some(uid), Some(gid)))
-        })
-        .with_context(|| format!("cannot create {}", dir.display()))?;
+    if services.contains(&Service::Store) {
+        found_pool(&layout).await?;
     }
-    std::fs::create_dir_all(&layout.config)
-        .with_context(|| format!("cannot create {}", layout.config.display()))?;
-    std::fs::set_permissions(&layout.config, Permissions::from_mode(0o755))?;
-    for (name, text, mode) in &files {
-        let path = layout.config.join(name);
-        write_unless_present(&path, text, *mode, account.map(|(_, gid)| gid))
-            .with_context(|| format!("cannot write {}", path.display()))?;
-    }
-    let daemons =
-        &["store", "lockd", "agent"][usize::from(replica.is_none()) + usize::from(bundle.lockd.is_none())..];
-    for daemon in daemons {
-        config::check(&layout.config.join(format!("{daemon}.toml")))?;
-    }
-    let mount =
-        replica.as_deref().map(|dir| ("store", dir)).or(is_directory(pool).then_some(("agent", pool)));
-    let how = manager.start(daemons, mount).await?;
-    if replica.is_some() {
-        found_pool(pool, &layout).await?;
-    }
+    let daemons: Vec<_> = services.iter().map(|service| service.daemon()).chain(["agent"]).collect();
     let (node, [config, run]) =
         (&bundle.host.name, [&layout.config, &layout.run].map(|dir| dir.to_string_lossy()));
     if json {
@@ -98,24 +66,57 @@ pub(super) async fn run(json: bool, bundle: &Path, root: Option<&Path>) -> anyho
     ))
 }
 
-fn under(root: &Path, dir: &str) -> PathBuf {
-    root.join(dir.trim_start_matches('/'))
+/// Checks that an agent could run here. Then creates the daemons' user and the directory for their configuration.
+pub(super) async fn prepare_host(host: &Host, cluster: &Shared, manager: &Manager) -> anyhow::Result<()> {
+    let (layout, pool) = (&manager.layout(), Path::new(&cluster.pool));
+    let template = Template { layout, addresses: &cluster.addresses(host), settings: &cluster.settings };
+    let file = files::config(layout, "agent");
+    NodeConfig::parse(&Hosts::default().resolve_in(&template.agent(&cluster.pool, false), &file)?, &file)?;
+    let is_unused = cluster.replica_dir.is_none() && check_pool(pool, &cluster.pool_id).await?;
+    if let Some((uid, gid)) = manager.create_account().await?.filter(|_| is_directory(pool)) {
+        give_pool(pool, is_unused, uid, gid)?;
+    }
+    std::fs::create_dir_all(&layout.config)
+        .with_context(|| format!("cannot create {}", layout.config.display()))?;
+    Ok(std::fs::set_permissions(&layout.config, Permissions::from_mode(0o755))?)
 }
 
-/// The directory must be new, empty, or a replica already.
-fn check_replica_dir(dir: &Path) -> anyhow::Result<()> {
-    let names: Vec<_> =
-        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name()).collect();
-    if names.iter().any(|name| name != "lost+found")
-        && names.iter().all(|name| name != csnap_store::state::PRIVATE)
-    {
-        fail!(Exists, "{} is not empty; a replica needs a directory of its own", dir.display());
+/// Writes the files that are missing, starts the daemons, and says how.
+pub(super) async fn unpack(
+    bundle: &Bundle,
+    services: &[Service],
+    manager: &Manager,
+) -> anyhow::Result<String> {
+    let (layout, account, cluster) = (&manager.layout(), manager.account()?, &bundle.cluster);
+    let write =
+        |path: &Path, text: &str, mode| write_unless_present(path, text, mode, account.map(|(_, gid)| gid));
+    write(&layout.config.join("ca.pem"), &bundle.ca, PUBLIC)?;
+    for (role, credentials) in bundle.credentials() {
+        let file = |extension| files::credential(&layout.config, role, &bundle.host.name, extension);
+        write(&file("key"), &credentials.key, if role == Role::Operator { ADMINISTRATOR } else { DAEMONS })?;
+        write(&file("pem"), &credentials.cert, PUBLIC)?;
     }
-    Ok(())
+    let template =
+        Template { layout, addresses: &cluster.addresses(&bundle.host), settings: &cluster.settings };
+    // An old bundle must not bring back a daemon that has moved to another host.
+    let is_retired = |file: &Path| !file.exists() && file.with_added_extension("retired").exists();
+    for &service in services.iter().filter(|service| !is_retired(&files::config(layout, service.daemon()))) {
+        manager.set_up(service, &manager.dir_of(service, cluster.replica_dir.as_deref()), &template).await?;
+        config::check(&files::config(layout, service.daemon()))?;
+    }
+    if is_directory(Path::new(&cluster.pool)) {
+        manager.wait_for_mount("agent", Path::new(&cluster.pool)).await?;
+    }
+    write(&files::config(layout, "agent"), &template.agent(&cluster.pool, account.is_some()), PUBLIC)?;
+    config::check(&files::config(layout, "agent"))?;
+    write(&files::config(layout, "host"), &template.tls(Role::Operator), PUBLIC)?;
+    manager.start().await
 }
 
 /// The host whose store is the last to start creates the pool.
-async fn found_pool(pool: &Path, layout: &Installed) -> anyhow::Result<()> {
+async fn found_pool(layout: &Installed) -> anyhow::Result<()> {
+    let agent = files::keys(layout, "agent");
+    let pool = Path::new(agent.get("pool").and_then(toml::Value::as_str).unwrap_or_default());
     stores::use_certificate_under(&layout.run, |why| output::note(why));
     let Some(stores) = Stores::of_pool(pool) else { return Ok(()) };
     let until = Instant::now() + STORES_ANSWER_WITHIN;
@@ -133,15 +134,39 @@ async fn found_pool(pool: &Path, layout: &Installed) -> anyhow::Result<()> {
     pool::create_unless_present(pool).await
 }
 
-/// Refuses another host's bundle, and a host that is a node already, unless by this bundle.
-fn check_host(bundle: &Bundle, layout: &Installed) -> anyhow::Result<()> {
+/// Refuses an address that this machine does not have, or at which the `others` could not reach it.
+pub(super) fn check_address(host: &Host, others: &[Host]) -> anyhow::Result<()> {
+    let ip_of = |host: &Host| hosts::socket_address(&host.at(0)).map(|address| address.ip());
+    let ip = ip_of(host).map_err(anyhow::Error::msg)?;
+    if !host.is_this_machine() {
+        fail!(Invalid, "the host does not have the address {ip}");
+    }
+    let is_meant = host.address.contains("localhost") || host.address == ip.to_string();
+    if ip.is_loopback()
+        && (!is_meant || others.iter().any(|other| ip_of(other).is_ok_and(|ip| !ip.is_loopback())))
+    {
+        let why = format!(
+            "{} is the loopback address {ip} here, which other hosts cannot reach; correct /etc/hosts, or use an IP address",
+            host.address
+        );
+        if others.iter().any(|other| other.name != host.name) {
+            fail!(Invalid, "{why}");
+        }
+        output::note(why);
+    }
+    Ok(())
+}
+
+/// Refuses a host that is a node already, unless by this bundle.
+fn check_not_another_node(bundle: &Bundle, layout: &Installed) -> anyhow::Result<()> {
     let host = &bundle.host;
-    let address = hosts::socket_address(&host.at(0)).map_err(anyhow::Error::msg)?;
-    if TcpListener::bind(address).is_err() {
+    if files::read_json::<Record>(&layout.record_file())
+        .is_some_and(|record| record.member(&host.name).is_ok_and(Member::is_dismissed))
+    {
         fail!(
-            Invalid,
-            "this bundle is for {host}, but this host does not have the address {}; install the host's own bundle",
-            address.ip()
+            Denied,
+            "{} was removed from its cluster; let it join again with csnap cluster token",
+            host.name
         );
     }
     let (agent, ca) = (layout.config.join("agent.toml"), layout.config.join("ca.pem"));
@@ -196,89 +221,4 @@ fn give_pool(pool: &Path, is_unused: bool, uid: u32, gid: u32) -> anyhow::Result
             pool.display()
         ),
     }
-}
-
-/// Fails if the daemons would refuse the configuration.
-fn files(bundle: &Bundle, root: &Path, has_nbd_group: bool) -> anyhow::Result<Vec<File>> {
-    let layout = &Installed::under(root);
-    let (host, name) = (&bundle.host, &bundle.host.name);
-    let path = |dir: &Path, name: &str| Value::from(dir.join(name).to_string_lossy().as_ref());
-    let at = |port| Value::from(host.at(port));
-    let lockds = |port| {
-        Value::from(bundle.cluster.lockds.iter().map(|lockd: &Host| lockd.at(port)).collect::<Vec<_>>())
-    };
-    let config = |role: &str, keys: &[(&str, Value)]| {
-        let lines = |keys: &[(&str, Value)]| {
-            keys.iter().map(|(key, value)| format!("{key} = {value}\n")).collect::<String>()
-        };
-        let tls = [
-            ("ca", "ca.pem".to_owned()),
-            ("cert", format!("{role}-{name}.pem")),
-            ("key", format!("{role}-{name}.key")),
-        ];
-        let tls = lines(&tls.map(|(key, file)| (key, path(&layout.config, &file))));
-        format!(
-            "# Written by csnap cluster install. Put further keys above [tls], and test the file with csnap config check.\n{}\n[tls]\n{tls}",
-            lines(keys)
-        )
-    };
-    let mut agent = vec![
-        ("node", name.as_str().into()),
-        ("pool", bundle.cluster.pool.as_str().into()),
-        ("lockd", lockds(LOCKD_PORT)),
-        ("server_listen", at(SERVER_PORT)),
-        ("state", path(&layout.state, "agent")),
-        ("agent_sock", path(&layout.run, "agent.sock")),
-        ("nbd_unix", path(&layout.run, "nbd.sock")),
-    ];
-    agent.extend(has_nbd_group.then(|| ("nbd_unix_group", NBD_GROUP.into())));
-    let (agent, file) = (config("node", &agent), layout.config.join("agent.toml"));
-    NodeConfig::parse(&Hosts::default().resolve_in(&agent, &file)?, &file)?;
-
-    let mut files = vec![("ca.pem".to_owned(), bundle.ca.clone(), PUBLIC)];
-    for (role, credentials, mode) in [
-        ("node", Some(&bundle.node), DAEMONS),
-        ("lockd", bundle.lockd.as_ref(), DAEMONS),
-        ("operator", Some(&bundle.operator), ADMINISTRATOR),
-    ] {
-        if let Some(credentials) = credentials {
-            files.extend([
-                (format!("{role}-{name}.key"), credentials.key.clone(), mode),
-                (format!("{role}-{name}.pem"), credentials.cert.clone(), PUBLIC),
-            ]);
-        }
-    }
-    if bundle.lockd.is_some() {
-        let lockd = [
-            ("node", name.as_str().into()),
-            ("dir", path(&layout.state, "lockd")),
-            ("listen", vec![at(LOCKD_PORT)].into()),
-            ("peer_listen", at(PEER_PORT)),
-            ("peers", lockds(PEER_PORT)),
-        ];
-        files.push(("lockd.toml".to_owned(), config("lockd", &lockd), PUBLIC));
-        if let Some(dir) = &bundle.cluster.replica_dir {
-            let replicas: toml::Table = bundle
-                .cluster
-                .lockds
-                .iter()
-                .map(|host| (host.name.to_string(), host.at(STORE_PORT).into()))
-                .collect();
-            let store = [
-                ("node", name.as_str().into()),
-                ("dir", under(root, dir).to_string_lossy().as_ref().into()),
-                ("replicas", replicas.into()),
-            ];
-            files.push(("store.toml".to_owned(), config("node", &store), PUBLIC));
-        }
-    }
-    files.extend([
-        (
-            "operator.toml".to_owned(),
-            config("operator", &[]).split_once("\n\n").map_or_else(String::new, |(_, tls)| tls.to_owned()),
-            PUBLIC,
-        ),
-        ("agent.toml".to_owned(), agent, PUBLIC),
-    ]);
-    Ok(files)
 }

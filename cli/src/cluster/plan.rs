@@ -3,16 +3,20 @@
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 use csnap::internal::fail;
 use csnap::internal::pool;
-use csnap_proto::Role;
+use csnap_proto::{Name, Role};
 use csnap_storage::posix::directory;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::bundle::{self, Bundle, Credentials, FORMAT, Shared};
+use super::core::changes::check_new;
+use super::core::record::{ROLES, Settings, VOTERS};
+use super::files::{self, ADMINISTRATOR, PUBLIC};
 use crate::args::Host;
 use crate::args::cert::{AUTHORITY_DAYS, CERTIFICATE_DAYS};
 use crate::commands::{self, cert};
@@ -20,14 +24,67 @@ use crate::output;
 
 const PLAN: &str = "cluster.toml";
 
-/// Enough to survive the loss of one host. Two would survive none, and fail twice as often as one.
-const LOCKDS: usize = 3;
-
+/// `cluster.toml`. Once the cluster has a member record, the authority keeps this file equal to it.
 #[derive(Serialize, Deserialize)]
-struct Plan {
+pub(super) struct Plan {
     format: u32,
-    hosts: Vec<Host>,
-    cluster: Shared,
+    pub(super) hosts: Vec<Host>,
+    /// The host that has this directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) authority: Option<Name>,
+    #[serde(default = "default_certificate_seconds")]
+    pub(super) certificate_seconds: i64,
+    pub(super) cluster: Shared,
+}
+
+fn default_certificate_seconds() -> i64 {
+    i64::from(CERTIFICATE_DAYS) * 86_400
+}
+
+impl Plan {
+    pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
+        bundle::read(&dir.join(PLAN), "a cluster.toml")
+    }
+
+    pub(super) fn write(&self, dir: &Path) -> anyhow::Result<()> {
+        files::write(&dir.join(PLAN), &toml::to_string(self)?, PUBLIC, None).map(drop)
+    }
+
+    fn add_host(&self, dir: &Path, host: &Host) -> anyhow::Result<PathBuf> {
+        let lifetime = Duration::from_secs(self.certificate_seconds.unsigned_abs());
+        for role in
+            ROLES.into_iter().filter(|role| *role != Role::Lockd || self.cluster.lockds.contains(host))
+        {
+            cert::issue(dir, role, host.name.clone(), std::slice::from_ref(&host.address), lifetime)?;
+        }
+        let file = bundle_file(dir, &host.name);
+        files::write(&file, &self.bundle(dir, host)?.to_text()?, ADMINISTRATOR, None).map(|_| file)
+    }
+
+    /// From the files as they are now. Fails if the host has kept a key to itself.
+    pub(super) fn bundle(&self, dir: &Path, host: &Host) -> anyhow::Result<Bundle> {
+        let read =
+            |role, extension| commands::config::read(&files::credential(dir, role, &host.name, extension));
+        let credentials =
+            |role| anyhow::Ok(Credentials { cert: read(role, "pem")?, key: read(role, "key")? });
+        Ok(Bundle {
+            format: FORMAT,
+            checksum: None,
+            host: host.clone(),
+            authority: (self.authority.as_ref() == Some(&host.name))
+                .then(|| dir.canonicalize())
+                .transpose()?,
+            cluster: self.cluster.clone(),
+            ca: commands::config::read(&dir.join("ca.pem"))?,
+            node: credentials(Role::Node)?,
+            operator: credentials(Role::Operator)?,
+            lockd: self.cluster.lockds.contains(host).then(|| credentials(Role::Lockd)).transpose()?,
+        })
+    }
+}
+
+pub(super) fn bundle_file(dir: &Path, host: &Name) -> PathBuf {
+    dir.join(format!("{host}.bundle"))
 }
 
 /// `pool` is a location, or else the directory of each replica.
@@ -36,12 +93,13 @@ pub(super) async fn init(
     pool: &Path,
     is_replicated: bool,
     out: &Path,
+    certificate_seconds: i64,
     hosts: Vec<Host>,
 ) -> anyhow::Result<()> {
-    if is_replicated && (hosts.len() < LOCKDS || !pool.is_absolute()) {
+    if is_replicated && (hosts.len() < VOTERS || !pool.is_absolute()) {
         fail!(
             Invalid,
-            "--replicated needs at least {LOCKDS} hosts, and the absolute path of a directory on them"
+            "--replicated needs at least {VOTERS} hosts, and the absolute path of a directory on them"
         );
     }
     hosts.iter().enumerate().try_for_each(|(nth, host)| check_new(&hosts[..nth], host))?;
@@ -67,25 +125,27 @@ pub(super) async fn init(
         .mode(0o700)
         .create(out)
         .with_context(|| format!("cannot create {}", out.display()))?;
-    let lockds = hosts[..if hosts.len() >= LOCKDS { LOCKDS } else { 1 }].to_vec();
-    let cluster = if is_replicated {
-        let pool = csnap_storage::replicated::Address::location(
-            lockds.iter().map(|host| host.at(bundle::STORE_PORT)),
-        );
-        Shared { pool, pool_id: String::new(), lockds, replica_dir: Some(pool_text.to_owned()) }
+    let lockds = hosts[..if hosts.len() >= VOTERS { VOTERS } else { 1 }].to_vec();
+    let (pool, pool_id, replica_dir) = if is_replicated {
+        (files::replicated_pool(&lockds), String::new(), Some(pool_text.to_owned()))
     } else {
         let pool_id =
             shared_pool(&pool).await.inspect_err(|_| drop(is_new.then(|| std::fs::remove_dir(out))))?;
-        Shared { pool: pool_text.to_owned(), pool_id, lockds, replica_dir: None }
+        (pool_text.to_owned(), pool_id, None)
     };
-    let plan = Plan { format: FORMAT, hosts, cluster };
+    let cluster = Shared { pool, pool_id, lockds, replica_dir, replicas: None, settings: Settings::new() };
+    let authority = hosts.iter().find(|host| host.is_this_machine()).map(|host| host.name.clone());
+    let plan = Plan { format: FORMAT, hosts, authority, certificate_seconds, cluster };
     cert::create_authority(out, &"csnap".parse()?, AUTHORITY_DAYS)?;
-    let bundles = plan
-        .hosts
-        .iter()
-        .map(|host| write_bundle(out, &plan.cluster, host))
-        .collect::<anyhow::Result<Vec<_>>>()?;
-    cert::replace(&out.join(PLAN), &toml::to_string(&plan)?)?;
+    let bundles =
+        plan.hosts.iter().map(|host| plan.add_host(out, host)).collect::<anyhow::Result<Vec<_>>>()?;
+    plan.write(out)?;
+    if plan.authority.is_none() {
+        output::note(format_args!(
+            "this machine is none of the hosts; for tokens and renewals, copy {} to one, and run csnap cluster set-authority there",
+            out.display()
+        ));
+    }
     if plan.hosts.len() == 2 {
         output::note(format_args!(
             "with two hosts only {} runs lockd, and no server can take over while it is down",
@@ -96,11 +156,12 @@ pub(super) async fn init(
 }
 
 pub(super) fn add(json: bool, out: &Path, host: Host) -> anyhow::Result<()> {
-    let mut plan: Plan = bundle::read(&out.join(PLAN), "a cluster.toml")?;
+    let _lock = cert::lock(out);
+    let mut plan = Plan::read(out)?;
     check_new(&plan.hosts, &host)?;
-    let bundle = write_bundle(out, &plan.cluster, &host)?;
+    let bundle = plan.add_host(out, &host)?;
     plan.hosts.push(host.clone());
-    cert::replace(&out.join(PLAN), &toml::to_string(&plan)?)?;
+    plan.write(out)?;
     report(json, &[host], &[bundle])
 }
 
@@ -114,15 +175,6 @@ pub(super) fn find(dir: &Path) -> anyhow::Result<PathBuf> {
     {
         [only] => Ok(only.clone()),
         _ => fail!(NotFound, "cannot tell which directory csnap cluster init wrote; name it with --out"),
-    }
-}
-
-fn check_new(known: &[Host], new: &Host) -> anyhow::Result<()> {
-    match known.iter().find(|host| host.name == new.name || host.address == new.address) {
-        Some(host) => {
-            fail!(Exists, "{new} conflicts with {host}; every host needs a name and an address of its own")
-        }
-        None => Ok(()),
     }
 }
 
@@ -144,30 +196,6 @@ async fn shared_pool(path: &Path) -> anyhow::Result<String> {
         ),
         Err(_) => Ok(commands::pool::create(path, true).await?.0.to_string()),
     }
-}
-
-fn write_bundle(out: &Path, cluster: &Shared, host: &Host) -> anyhow::Result<PathBuf> {
-    let issue = |role| {
-        let issued =
-            cert::issue(out, role, host.name.clone(), std::slice::from_ref(&host.address), CERTIFICATE_DAYS)?;
-        anyhow::Ok(Credentials { cert: issued.cert, key: issued.key })
-    };
-    let bundle = Bundle {
-        format: FORMAT,
-        host: host.clone(),
-        cluster: cluster.clone(),
-        ca: commands::config::read(&out.join("ca.pem"))?,
-        node: issue(Role::Node)?,
-        operator: issue(Role::Operator)?,
-        lockd: cluster.lockds.contains(host).then(|| issue(Role::Lockd)).transpose()?,
-    };
-    let file = out.join(format!("{}.bundle", host.name));
-    let text = format!(
-        "# For csnap cluster install on {host}. This file holds private keys.\n{}",
-        toml::to_string(&bundle)?
-    );
-    cert::create(&file, &text, cert::KEY_MODE)?;
-    Ok(file)
 }
 
 fn report(json: bool, hosts: &[Host], bundles: &[PathBuf]) -> anyhow::Result<()> {

@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use csnap::internal::fail;
 use csnap_proto::{Caller, Name, Principal, Role};
+use csnap_transport::certificate::{Certificate, Roots};
 use csnap_transport::issue::{Authority, Issued, Validity, make_authority};
 use serde_json::json;
 
@@ -23,13 +24,14 @@ use crate::args::cert::Cert;
 use crate::output;
 
 /// Of a key: nobody but its owner.
-pub(crate) const KEY_MODE: u32 = 0o600;
+const KEY_MODE: u32 = 0o600;
 
 /// Of a certificate, which everybody may see.
 const CERTIFICATE_MODE: u32 = 0o644;
 
 /// Makes what is wanted; `dir` is the authority's.
 pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
+    let _lock = lock(dir);
     let (role, wanted) = match cert {
         Cert::Ca { path, cluster, days } => {
             create_authority(&path, &cluster, days)?;
@@ -53,7 +55,7 @@ pub(crate) fn run(dir: &Path, json: bool, cert: Cert) -> anyhow::Result<()> {
         replace(&files.replaced(), &replaced)?;
         replace(&files.cert, &renewed)?;
     } else {
-        issue(dir, role, wanted.name, &wanted.host, wanted.days)?;
+        issue(dir, role, wanted.name, &wanted.host, lifetime(wanted.days))?;
     }
     show(&ca.cert, &files, json)
 }
@@ -64,12 +66,14 @@ pub(crate) fn issue(
     role: Role,
     name: Name,
     hosts: &[String],
-    days: u32,
+    lifetime: Duration,
 ) -> anyhow::Result<Issued> {
     let ((_, authority), files) = (load_authority(dir)?, Files::new(dir, &format!("{role}-{name}")));
     files.check_absent("use another name, or --renew")?;
     let principal = Principal { cluster: authority.cluster().clone(), caller: Caller { role, name } };
-    let issued = authority.issue(&principal, hosts, validity(days)).map_err(anyhow::Error::msg)?;
+    let issued = authority
+        .issue(&principal, hosts, Validity::from_now(now(), lifetime))
+        .map_err(anyhow::Error::msg)?;
     files.write(&issued)?;
     Ok(issued)
 }
@@ -88,20 +92,20 @@ fn load_authority(dir: &Path) -> anyhow::Result<(Files, Authority)> {
 }
 
 fn revoke(dir: &Path, json: bool, name: &str) -> anyhow::Result<()> {
-    const LIST_BEGINS: &str = "-----BEGIN X509 CRL-----";
-    const LIST_ENDS: &str = "-----END X509 CRL-----";
     let ((ca, authority), files) = (load_authority(dir)?, Files::new(dir, name));
     let replaced = Some(files.replaced()).filter(|path| path.exists());
     let revoked: Vec<&Path> = [&files.cert].into_iter().chain(&replaced).map(PathBuf::as_path).collect();
-    let list = authority.revoke(&ca.cert, &revoked, now()).map_err(anyhow::Error::msg)?;
-    let mut text = std::fs::read_to_string(&ca.cert)?;
-    // The new list has every entry of the old one.
-    while let Some((begin, end)) =
-        text.find(LIST_BEGINS).zip(text.find(LIST_ENDS)).filter(|(begin, end)| begin < end)
-    {
-        text.replace_range(begin..end + LIST_ENDS.len(), "");
-    }
-    replace(&ca.cert, &format!("{}\n{list}", text.trim_end()))?;
+    let texts = revoked.iter().map(|path| super::config::read(path)).collect::<anyhow::Result<String>>()?;
+    let certificates: Vec<_> = Certificate::all_in(&texts).collect();
+    anyhow::ensure!(
+        certificates.len() == texts.matches("BEGIN CERTIFICATE").count().max(1),
+        "{} is damaged",
+        files.cert.display()
+    );
+    let text = std::fs::read_to_string(&ca.cert)?;
+    let text =
+        Roots::parse(&text).and_then(|roots| authority.with_revoked(&text, &roots, &certificates, now()));
+    replace(&ca.cert, &text.map_err(anyhow::Error::msg)?)?;
     for path in revoked.into_iter().chain([files.key.as_path()]).filter(|path| path.exists()) {
         std::fs::rename(path, path.with_added_extension("revoked"))
             .with_context(|| format!("cannot rename {}", path.display()))?;
@@ -110,7 +114,10 @@ fn revoke(dir: &Path, json: bool, name: &str) -> anyhow::Result<()> {
     if json {
         output::json(&json!({ "ca": ca }))
     } else {
-        output::print(&format!("revoked {name}; copy {} to every machine\n", ca.display()))
+        output::print(&format!(
+            "revoked {name}; copy {} to every machine that csnap cluster show does not list\n",
+            ca.display()
+        ))
     }
 }
 
@@ -122,12 +129,21 @@ pub(crate) fn create_authority(dir: &Path, cluster: &Name, days: u32) -> anyhow:
 }
 
 #[expect(clippy::disallowed_methods, reason = "certificates are dated by the wall clock")]
-fn now() -> SystemTime {
+pub(crate) fn now() -> SystemTime {
     SystemTime::now()
 }
 
 fn validity(days: u32) -> Validity {
-    Validity::from_now(now(), Duration::from_secs(u64::from(days) * 24 * 3600))
+    Validity::from_now(now(), lifetime(days))
+}
+
+fn lifetime(days: u32) -> Duration {
+    Duration::from_secs(u64::from(days) * 24 * 3600)
+}
+
+/// Keeps other commands and the host daemon out of the authority's directory, where its file system allows that.
+pub(crate) fn lock(dir: &Path) -> Option<File> {
+    File::open(dir).ok().filter(|dir| dir.lock().is_ok())
 }
 
 /// The lines that a configuration file needs.
@@ -177,7 +193,7 @@ impl Files {
 }
 
 /// Writes a file that is not there yet.
-pub(crate) fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let file = File::options().write(true).create_new(true).mode(mode).open(path);
     let written = file.and_then(|mut file| {
         file.write_all(text.as_bytes())?;
@@ -187,7 +203,7 @@ pub(crate) fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
 }
 
 /// Puts a file in the place of one, whole or not at all.
-pub(crate) fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
+fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
     let new = PathBuf::from(format!("{}.new", path.display()));
     match std::fs::remove_file(&new) {
         Err(error) if error.kind() != ErrorKind::NotFound => {

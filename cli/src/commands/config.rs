@@ -28,7 +28,15 @@ struct OnlyTls {
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub(crate) fn run(file: &Path, json: bool) -> anyhow::Result<()> {
-    let daemon = check(file)?;
+    let (daemon, mut hosts) = (check(file)?, Hosts::default());
+    hosts.resolve_in(&read(file)?, file)?;
+    if let Some(host) = hosts.unresolved().next() {
+        fail!(
+            Invalid,
+            "{}: cannot resolve the host name {host}; the daemon would take that peer to be down",
+            file.display()
+        );
+    }
     if json {
         output::json(&json!({ "file": file.display().to_string(), "daemon": daemon, "valid": true }))
     } else {

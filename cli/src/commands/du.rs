@@ -1,43 +1,76 @@
-//! `csnap du`: how much space snapshots hold, and which of them.
+//! `csnap du`: how much space volumes and their snapshots take.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use csnap::internal::text::size;
-use csnap::{Cluster, HeldBy, Name, SnapshotSpace};
-use serde_json::json;
+use csnap::{Cluster, HeldBy, Name, SnapshotSpace, Volume};
+use serde_json::{Value, json};
 
 use crate::output;
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, only: Option<Name>, why: bool) -> anyhow::Result<()> {
-    let all = cluster.snapshot_space(only.as_ref(), why).await?;
+    let spaces = cluster.snapshot_space(only.as_ref(), why).await?;
+    let mut volumes: BTreeMap<_, _> =
+        cluster.volumes_with_usage().await?.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
+    let mut all: Vec<_> =
+        spaces.into_iter().filter_map(|space| Some((volumes.remove(&space.volume)?, space))).collect();
     if json {
-        let held_by = |HeldBy { oldest, newest, snapshots, bytes, .. }: &HeldBy| json!({ "oldest": oldest, "youngest": newest, "snapshots": snapshots, "bytes": bytes });
-        let row = |space: &SnapshotSpace| {
-            let mut row = json!({
-                "volume": space.volume,
-                "snapshots": space.snapshots,
-                "held_bytes": space.held_bytes,
-                "unreclaimable_bytes": space.unreclaimable_bytes.unwrap_or(0),
-            });
-            if why {
-                row["held_by"] = space.held_by.iter().map(held_by).collect();
-            }
-            row
-        };
-        return output::json(&all.iter().map(row).collect());
+        return output::json(&all.iter().map(|(volume, space)| as_json(volume, space, why)).collect());
     }
+    all.sort_by_key(|(volume, space)| Reverse((volume.used_bytes, space.held_bytes)));
+    output::print(&table(&all))?;
+    if only.is_some() {
+        return Ok(());
+    }
+    let provisioned = all.iter().fold(0, |sum: u64, (volume, _)| sum.saturating_add(volume.size_bytes));
+    let in_trash = cluster.trash().await?.iter().filter_map(|entry| entry.used_bytes).sum();
+    let pool = cluster.status().await?.pool;
+    let [used, free] =
+        [pool.as_ref().map(|pool| pool.used_bytes), pool.and_then(|pool| pool.free_bytes)].map(known);
+    output::print(&format!(
+        "\nprovisioned {}, used {used} ({} in the trash), free {free}\n",
+        size(provisioned),
+        size(in_trash)
+    ))
+}
+
+fn known(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "-".to_owned(), size)
+}
+
+fn table(all: &[(Volume, SnapshotSpace)]) -> String {
+    let mut headings = vec!["VOLUME", "HELD", "SNAPSHOTS"];
+    headings.extend(
+        all.iter().any(|(_, space)| space.unreclaimable_bytes.is_some()).then_some("NOT RECLAIMABLE"),
+    );
+    headings.extend(["USED", "SIZE"]);
     let mut rows = Vec::new();
-    for space in &all {
-        let stays = size(space.unreclaimable_bytes.unwrap_or(0));
-        rows.push(vec![space.volume.to_string(), size(space.held_bytes), space.snapshots.to_string(), stays]);
-        rows.extend(
-            space
-                .held_by
-                .iter()
-                .map(|held| vec![String::new(), size(held.bytes), range(held), String::new()]),
-        );
+    for (volume, space) in all {
+        let mut row = vec![space.volume.to_string(), size(space.held_bytes), space.snapshots.to_string()];
+        row.extend(space.unreclaimable_bytes.map(size));
+        row.extend([known(volume.used_bytes), size(volume.size_bytes)]);
+        rows.push(row);
+        rows.extend(space.held_by.iter().map(|held| vec![String::new(), size(held.bytes), range(held)]));
     }
-    let headings = ["VOLUME", "HELD", "SNAPSHOTS", "NOT RECLAIMABLE"];
-    let columns = 3 + usize::from(all.iter().any(|space| space.unreclaimable_bytes.is_some()));
-    output::print(&output::table(&headings[..columns], &rows))
+    rows.iter_mut().for_each(|row| row.resize(headings.len(), String::new()));
+    output::table(&headings, &rows)
+}
+
+fn as_json(volume: &Volume, space: &SnapshotSpace, why: bool) -> Value {
+    let held_by = |HeldBy { oldest, newest, snapshots, bytes, .. }: &HeldBy| json!({ "oldest": oldest, "youngest": newest, "snapshots": snapshots, "bytes": bytes });
+    let mut row = json!({
+        "volume": space.volume,
+        "size_bytes": volume.size_bytes,
+        "used_bytes": volume.used_bytes,
+        "snapshots": space.snapshots,
+        "held_bytes": space.held_bytes,
+        "unreclaimable_bytes": space.unreclaimable_bytes.unwrap_or(0),
+    });
+    if why {
+        row["held_by"] = space.held_by.iter().map(held_by).collect();
+    }
+    row
 }
 
 /// As `snapshot delete` takes it.

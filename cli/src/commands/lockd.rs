@@ -41,7 +41,7 @@ async fn show(lockds: &Lockds, json: bool) -> anyhow::Result<()> {
 }
 
 /// The new one says itself who it is.
-async fn add(lockds: &Lockds, new: &Whom) -> anyhow::Result<String> {
+pub(crate) async fn add(lockds: &Lockds, new: &Whom) -> anyhow::Result<String> {
     let address = match new {
         Whom::Address(address) => address.clone(),
         Whom::Replica(_) | Whom::Node(_) => find_new(&group::gather(lockds).await, new)?,

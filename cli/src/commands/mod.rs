@@ -20,4 +20,5 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod transfer;
+pub(crate) mod trash;
 pub(crate) mod volume;

@@ -2,64 +2,173 @@
 
 use std::time::Duration;
 
+use csnap::internal::fail;
 use csnap::internal::text::{names, utc};
-use csnap::{Cluster, Rule, Schedule};
+use csnap::{Cluster, Code, Name, Rule, Schedule, ScheduleOptions, Scope, Target, TimeOfDay};
+use csnap_proto::message::policy::is_pattern;
 use serde_json::{Value, json};
 
 use crate::{args, output};
 
+type Pattern = (String, Rule, ScheduleOptions);
+
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Schedule) -> anyhow::Result<()> {
     match command {
-        args::Schedule::Set { volumes, every, keep, keep_daily, keep_weekly, keep_monthly } => {
+        args::Schedule::Set {
+            volumes,
+            every,
+            keep,
+            keep_daily,
+            keep_weekly,
+            keep_monthly,
+            at,
+            zone,
+            freeze,
+            dry_run,
+        } => {
             let mut rule = Rule::new(Duration::from_millis(every), keep);
             (rule.keep_daily, rule.keep_weekly, rule.keep_monthly) = (keep_daily, keep_weekly, keep_monthly);
-            let set = cluster.set_schedule(&volumes, &rule).await?;
-            if json { output::json(&set.as_ref().map(as_json).into()) } else { show(false, set.as_slice()) }
+            let mut options = ScheduleOptions::default();
+            (options.at, options.freeze) =
+                (at.map(|(hour, minute)| TimeOfDay::new(hour, minute, &zone)).transpose()?, freeze);
+            if dry_run {
+                preview(cluster, json, &scope(&volumes)?, &rule).await
+            } else {
+                set(cluster, json, scope(&volumes)?, rule, options).await
+            }
         }
-        args::Schedule::List => show(json, &cluster.schedules().await?),
+        args::Schedule::List => {
+            let (patterns, schedules) = (cluster.schedule_patterns().await?, cluster.schedules().await?);
+            if json {
+                output::json(
+                    &schedules.iter().map(as_json).chain(patterns.iter().map(pattern_json)).collect(),
+                )
+            } else {
+                show(&patterns, &schedules)
+            }
+        }
         args::Schedule::Remove { volumes, if_exists } => {
-            output::done(json, &json!({ "unscheduled": cluster.unschedule(&volumes, if_exists).await? }))
+            let removed = match scope(&volumes)? {
+                Scope::Volumes(volumes) => json!(cluster.unschedule(&volumes, if_exists).await?),
+                _ if cluster.unschedule_pattern(&volumes[0], if_exists).await? => json!(volumes),
+                _ => json!([]),
+            };
+            output::done(json, &json!({ "unscheduled": removed }))
         }
     }
 }
 
-fn show(json: bool, schedules: &[Schedule]) -> anyhow::Result<()> {
-    if json {
-        return output::json(&schedules.iter().map(as_json).collect());
+fn scope(words: &[String]) -> anyhow::Result<Scope> {
+    match words {
+        [only] if is_pattern(only) => Ok(Scope::Pattern(only.clone())),
+        _ if words.iter().any(|word| is_pattern(word)) => {
+            fail!(Invalid, "give either volumes or one pattern")
+        }
+        _ => Ok(Scope::Volumes(words.iter().map(|word| word.parse::<Name>()).collect::<Result<_, _>>()?)),
     }
-    let row = |schedule: &Schedule| {
-        let Rule { every, keep, keep_daily, keep_weekly, keep_monthly, .. } = schedule.rule;
-        let mut row = vec![names(&schedule.volumes), interval(every.as_millis())];
-        row.extend([keep, keep_daily, keep_weekly, keep_monthly].map(|count| count.to_string()));
+}
+
+async fn preview(cluster: &Cluster, json: bool, scope: &Scope, rule: &Rule) -> anyhow::Result<()> {
+    let pruned: Vec<_> = cluster.pruned_by(scope, rule).await?.iter().map(Target::to_string).collect();
+    match &pruned[..] {
+        _ if json => output::json(&json!({ "deletes": pruned })),
+        [] => output::print("would delete no snapshot\n"),
+        _ => {
+            output::print(&pruned.iter().map(|target| format!("would delete {target}\n")).collect::<String>())
+        }
+    }
+}
+
+async fn set(
+    cluster: &Cluster,
+    json: bool,
+    scope: Scope,
+    rule: Rule,
+    options: ScheduleOptions,
+) -> anyhow::Result<()> {
+    let pruned = match cluster.pruned_by(&scope, &rule).await {
+        // A server of an older release cannot tell, but can set the schedule.
+        Err(error) if error.code() == Code::Unavailable => Vec::new(),
+        pruned => pruned?,
+    };
+    let schedules = cluster.set_schedule_with(&scope, &rule, &options).await?;
+    let pattern = if let Scope::Pattern(pattern) = scope { Some((pattern, rule, options)) } else { None };
+    if json {
+        let mut shown = pattern.as_ref().map(pattern_json).or(schedules.first().map(as_json));
+        shown.iter_mut().for_each(|shown| shown["deletes"] = pruned.iter().map(Target::to_string).collect());
+        return output::json(&shown.into());
+    }
+    match &pruned[..] {
+        [] => {}
+        [only] => output::note(format_args!("the new counts delete {only}")),
+        [first, .., last] => output::note(format_args!(
+            "the new counts delete {} snapshots, from {first} to {last}",
+            pruned.len()
+        )),
+    }
+    show(pattern.as_slice(), &schedules)
+}
+
+fn show(patterns: &[Pattern], schedules: &[Schedule]) -> anyhow::Result<()> {
+    let row = |volumes: String,
+               rule: &Rule,
+               runs: [String; 2],
+               options: &ScheduleOptions,
+               pattern: Option<&String>| {
+        let counts =
+            [rule.keep, rule.keep_daily, rule.keep_weekly, rule.keep_monthly].map(|count| count.to_string());
+        let notes = [
+            options.at.as_ref().map(|at| format!("at {at}")),
+            options.freeze.then(|| "freeze".to_owned()),
+            pattern.map(|pattern| format!("by {pattern}")),
+        ];
+        let notes = notes.into_iter().flatten().collect::<Vec<_>>().join(", ");
+        [&[volumes, output::interval(rule.every)][..], &counts, &runs, &[notes]].concat()
+    };
+    let of_pattern = |(pattern, rule, options): &Pattern| {
+        row(pattern.clone(), rule, ["-"; 2].map(str::to_owned), options, None)
+    };
+    let of_schedule = |schedule: &Schedule| {
         let missed = schedule.missed_because.as_ref().map(|why| format!(" (missed: {why})"));
-        row.extend([
+        let runs = [
             schedule.last_run.map_or("-".to_owned(), utc),
             utc(schedule.next_run) + &missed.unwrap_or_default(),
-        ]);
-        row
+        ];
+        row(names(&schedule.volumes), &schedule.rule, runs, &schedule.options, schedule.pattern.as_ref())
     };
-    let headings = ["VOLUMES", "EVERY", "KEEP", "DAILY", "WEEKLY", "MONTHLY", "LAST RUN", "NEXT RUN"];
-    output::print(&output::table(&headings, &schedules.iter().map(row).collect::<Vec<_>>()))
+    let headings = ["VOLUMES", "EVERY", "KEEP", "DAILY", "WEEKLY", "MONTHLY", "LAST RUN", "NEXT RUN", ""];
+    output::print(&output::table(
+        &headings,
+        &patterns.iter().map(of_pattern).chain(schedules.iter().map(of_schedule)).collect::<Vec<_>>(),
+    ))
 }
 
-/// In the largest unit that divides it.
-fn interval(millis: u128) -> String {
-    let units = [(604_800_000, "w"), (86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let (length, unit) =
-        units.into_iter().find(|(length, _)| millis.is_multiple_of(*length)).unwrap_or((1, "ms"));
-    format!("{}{unit}", millis / length)
+/// Like a schedule without volumes, which never runs.
+fn pattern_json((pattern, rule, options): &Pattern) -> Value {
+    json!({
+        "volumes": [],
+        "pattern": pattern,
+        "every_ms": rule.every.as_millis(),
+        "keep": rule.keep,
+        "keep_daily": rule.keep_daily,
+        "keep_weekly": rule.keep_weekly,
+        "keep_monthly": rule.keep_monthly,
+        "at": options.at.as_ref().map(TimeOfDay::to_string),
+        "freeze": options.freeze,
+        "last_run_ms": null,
+        "next_run_ms": null,
+        "missed_because": null,
+        "unfrozen_because": null,
+    })
 }
 
 fn as_json(schedule: &Schedule) -> Value {
-    json!({
-        "volumes": schedule.volumes,
-        "every_ms": schedule.rule.every.as_millis(),
-        "keep": schedule.rule.keep,
-        "keep_daily": schedule.rule.keep_daily,
-        "keep_weekly": schedule.rule.keep_weekly,
-        "keep_monthly": schedule.rule.keep_monthly,
-        "last_run_ms": schedule.last_run.map(output::millis),
-        "next_run_ms": output::millis(schedule.next_run),
-        "missed_because": schedule.missed_because,
-    })
+    let mut shown = pattern_json(&(String::new(), schedule.rule, schedule.options.clone()));
+    shown["volumes"] = json!(schedule.volumes);
+    shown["pattern"] = json!(schedule.pattern);
+    shown["last_run_ms"] = json!(schedule.last_run.map(output::millis));
+    shown["next_run_ms"] = json!(output::millis(schedule.next_run));
+    shown["missed_because"] = json!(schedule.missed_because);
+    shown["unfrozen_because"] = json!(schedule.unfrozen_because);
+    shown
 }

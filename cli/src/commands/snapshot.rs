@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use csnap::internal::fail;
-use csnap::internal::text::{size, utc};
+use csnap::internal::text::{names, size, utc};
 use csnap::{Cluster, Code, DeleteOptions, Selector, Snapshot, SnapshotDetails, Target, Verdict, Verifier};
 use serde_json::{Value, json};
 
@@ -12,8 +12,8 @@ use crate::{args, output};
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Snapshot) -> anyhow::Result<()> {
     match command {
-        args::Snapshot::Create { targets, if_not_exists } => {
-            create(cluster, json, &targets, if_not_exists).await
+        args::Snapshot::Create { targets, if_not_exists, freeze } => {
+            create(cluster, json, &targets, if_not_exists, freeze).await
         }
         args::Snapshot::List { volume } => list(json, &cluster.snapshots(volume.as_ref()).await?),
         args::Snapshot::Show { target } => {
@@ -34,14 +34,14 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Snapshot) 
                 output::print(&(size(bytes) + "\n"))
             }
         }
-        args::Snapshot::Hold { targets } => {
+        args::Snapshot::Hold { targets, owner } => {
             let targets = resolve_all(cluster, &targets).await?;
-            cluster.hold(&targets).await?;
+            cluster.hold_as(&targets, &owner.name).await?;
             output::done(json, &json!({ "held": names_of(&targets) }))
         }
-        args::Snapshot::Release { targets } => {
+        args::Snapshot::Release { targets, owner } => {
             let targets = resolve_all(cluster, &targets).await?;
-            cluster.release_hold(&targets).await?;
+            cluster.release_hold_as(&targets, &owner.name).await?;
             output::done(json, &json!({ "released": names_of(&targets) }))
         }
         args::Snapshot::Verify { targets } => {
@@ -92,8 +92,14 @@ async fn create(
     json: bool,
     targets: &[Target],
     if_not_exists: bool,
+    freeze: bool,
 ) -> anyhow::Result<()> {
-    let (snapshots, took) = match cluster.create_snapshots(targets).await {
+    let created = if freeze {
+        cluster.create_frozen_snapshots(targets).await
+    } else {
+        cluster.create_snapshots(targets).await
+    };
+    let (snapshots, took) = match created {
         Ok(created) => (created.snapshots, Some(created.took)),
         Err(error) if if_not_exists && error.code() == Code::Exists => {
             (existing(cluster, targets).await?, None)
@@ -155,7 +161,7 @@ fn list(json: bool, snapshots: &[Snapshot]) -> anyhow::Result<()> {
     if json {
         let row = |snapshot: &Snapshot| {
             let mut row = as_json(snapshot);
-            row["held"] = snapshot.is_held.into();
+            (row["held"], row["held_by"]) = (json!(snapshot.is_held), json!(snapshot.held_by));
             row
         };
         return output::json(&snapshots.iter().map(row).collect());
@@ -182,6 +188,7 @@ fn show(
         let mut shown = as_json(snapshot);
         (shown["priority"], shown["shared_bytes"], shown["held"]) =
             (json!(priority), json!(shared_bytes), json!(snapshot.is_held));
+        shown["held_by"] = json!(snapshot.held_by);
         return output::json(&shown);
     }
     output::properties(&[
@@ -193,6 +200,7 @@ fn show(
         ("priority", priority.to_string()),
         ("readers", attached_to(&snapshot.readers)),
         ("held", if snapshot.is_held { "yes" } else { "no" }.to_owned()),
+        ("held by", if snapshot.is_held { names(&snapshot.held_by) } else { "-".to_owned() }),
     ])
 }
 

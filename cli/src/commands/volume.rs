@@ -5,13 +5,14 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use csnap::internal::text::size;
+use csnap::internal::text::{self, size};
 use csnap::{
-    Attachment, Cluster, Code, DeleteOptions, Deleted, Name, Selector, Source, Target, Volume, VolumeOptions,
+    Attachment, Cluster, Code, DeleteOptions, Deleted, Limits, Name, Selector, Source, Target, Volume,
+    VolumeOptions,
 };
 use serde_json::{Value, json};
 
-use super::lineage;
+use super::{lineage, trash};
 use crate::args::{self, VolumeCreate, value};
 use crate::output;
 
@@ -22,28 +23,43 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
         }
         args::Volume::List => list(json, &cluster.volumes_with_usage().await?),
         args::Volume::Tree { name } => lineage::run(cluster, json, name).await,
-        args::Volume::Show { name } => show(json, &cluster.volume(&name).await?),
+        args::Volume::Show { name } => show_in_full(cluster, json, &name).await,
         args::Volume::Rename { from, to } => {
             cluster.rename_volume(&from, &to).await?;
             output::done(json, &json!({ "renamed": from, "to": to }))
         }
-        args::Volume::Delete { name, if_exists } => {
-            let deleted = cluster.delete_volume(&name, &DeleteOptions::new().if_exists(if_exists)).await?;
-            output::done(json, &deleted_json(&deleted))
-        }
-        args::Volume::Limit { name, iops, bandwidth } => {
-            let csnap::Limits { iops, bytes_per_second, .. } = cluster.limit(&name, iops, bandwidth).await?;
-            if json {
-                return output::json(
-                    &json!({ "name": name, "iops": iops, "bytes_per_second": bytes_per_second }),
-                );
+        args::Volume::Delete { name, if_exists, recursive, now } => {
+            let options = DeleteOptions::new().if_exists(if_exists).recursive(recursive).now(now);
+            let deleted = cluster.delete_volume(&name, &options).await?;
+            if let Some(entry) = deleted.trashed.as_ref().filter(|_| !json && std::io::stderr().is_terminal())
+            {
+                output::note(format_args!(
+                    "{name} is in the trash until {}, or until the pool runs low",
+                    text::utc(entry.expires)
+                ));
             }
-            let unlimited = || "unlimited".to_owned();
-            output::properties(&[
-                ("iops", iops.map_or_else(unlimited, |iops| iops.to_string())),
-                ("bandwidth", bytes_per_second.map_or_else(unlimited, |bytes| size(bytes) + "/s")),
-            ])
+            let mut shown = deleted_json(&deleted);
+            shown["trashed"] = deleted.trashed.as_ref().map(trash::as_json).into();
+            output::done(json, &shown)
         }
+        args::Volume::Undelete { volume, new_name } => {
+            let entry = trash::find(&cluster.trash().await?, &volume)?;
+            show(json, &cluster.undelete(&entry, new_name.as_ref().unwrap_or(&entry.name)).await?)
+        }
+        args::Volume::Hold { names, owner } => {
+            cluster.hold_as(&names.iter().map(live).collect::<Vec<_>>(), &owner.name).await?;
+            output::done(json, &json!({ "held": names }))
+        }
+        args::Volume::Release { names, owner } => {
+            cluster.release_hold_as(&names.iter().map(live).collect::<Vec<_>>(), &owner.name).await?;
+            output::done(json, &json!({ "released": names }))
+        }
+        args::Volume::Limit { name, iops, bandwidth } => match cluster.limit(&name, iops, bandwidth).await? {
+            Limits { iops, bytes_per_second, .. } if json => {
+                output::json(&json!({ "name": name, "iops": iops, "bytes_per_second": bytes_per_second }))
+            }
+            limits => output::properties(&limit_rows(limits)),
+        },
         args::Volume::Resize { name, size, force } => {
             let csnap::Resized { old_size_bytes, size_bytes, .. } =
                 cluster.resize(&name, size, force).await?;
@@ -103,8 +119,9 @@ async fn create_unless_present(
 }
 
 async fn create(cluster: &Cluster, new: &VolumeCreate) -> anyhow::Result<Volume> {
-    let options = VolumeOptions::new()
-        .layout(new.layout.into())
+    let options = new
+        .layout
+        .map_or_else(VolumeOptions::new, |layout| VolumeOptions::new().layout(layout.into()))
         .chunk_bytes(new.chunk)
         .size_bytes(new.size)
         .format(new.format);
@@ -160,10 +177,40 @@ fn list(json: bool, volumes: &[Volume]) -> anyhow::Result<()> {
     output::print(&output::table(&headings, &volumes.iter().map(row).collect::<Vec<_>>()))
 }
 
-fn show(json: bool, volume: &Volume) -> anyhow::Result<()> {
+fn live(name: &Name) -> Target {
+    Target { volume: name.clone(), snapshot: None }
+}
+
+async fn show_in_full(cluster: &Cluster, json: bool, name: &Name) -> anyhow::Result<()> {
+    let volume = cluster.volume_with_usage(name).await?;
+    let owners = cluster.holds().await?.remove(&live(name)).unwrap_or_default();
     if json {
-        return output::json(&as_json(volume));
+        let mut shown = as_json(&volume);
+        (shown["used_bytes"], shown["held_by"]) = (json!(volume.used_bytes), json!(owners));
+        shown["iops"] = json!(volume.limits.and_then(|limits| limits.iops));
+        shown["bytes_per_second"] = json!(volume.limits.and_then(|limits| limits.bytes_per_second));
+        return output::json(&shown);
     }
+    let mut rows = properties(&volume);
+    rows.extend(volume.used_bytes.map(|bytes| ("used", size(bytes))));
+    rows.extend(volume.limits.into_iter().flat_map(limit_rows));
+    rows.extend((!owners.is_empty()).then(|| ("held by", text::names(&owners))));
+    output::properties(&rows)
+}
+
+fn limit_rows(limits: Limits) -> [(&'static str, String); 2] {
+    let unlimited = || "unlimited".to_owned();
+    [
+        ("iops", limits.iops.map_or_else(unlimited, |iops| iops.to_string())),
+        ("bandwidth", limits.bytes_per_second.map_or_else(unlimited, |bytes| size(bytes) + "/s")),
+    ]
+}
+
+fn show(json: bool, volume: &Volume) -> anyhow::Result<()> {
+    if json { output::json(&as_json(volume)) } else { output::properties(&properties(volume)) }
+}
+
+fn properties(volume: &Volume) -> Vec<(&'static str, String)> {
     let mut rows = vec![
         ("name", volume.name.to_string()),
         ("size", size(volume.size_bytes)),
@@ -176,7 +223,7 @@ fn show(json: bool, volume: &Volume) -> anyhow::Result<()> {
     ];
     rows.extend(volume.clone_of.as_ref().map(|of| ("clone of", of.to_string())));
     rows.extend(volume.blocked.clone().map(|why| ("blocked", why)));
-    output::properties(&rows)
+    rows
 }
 
 /// For a cell of a table.

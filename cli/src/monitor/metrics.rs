@@ -156,6 +156,22 @@ impl Families {
                 labels,
                 volume.snapshot_bytes as f64,
             );
+            if let Some(iops) = volume.limits.and_then(|limits| limits.iops) {
+                self.gauge(
+                    "volume_limit_iops",
+                    "The volume's limit of requests per second.",
+                    labels,
+                    iops as f64,
+                );
+            }
+            if let Some(bytes) = volume.limits.and_then(|limits| limits.bytes_per_second) {
+                self.gauge(
+                    "volume_limit_bytes_per_second",
+                    "The volume's limit of bytes per second.",
+                    labels,
+                    bytes as f64,
+                );
+            }
             if let Some(used_bytes) = volume.used_bytes {
                 self.gauge(
                     "volume_used_bytes",

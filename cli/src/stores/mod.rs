@@ -44,11 +44,7 @@ pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::
         StoreAction::Show { .. } if json => output::json(&as_json(&survey)),
         StoreAction::Show { .. } => output::print(&table(&survey)),
         StoreAction::Add { replica: (node, address), .. } => {
-            check_new(&survey, &node, address).await?;
-            order(&stores, Order::Add { node: node.clone(), address }, |survey| {
-                survey.member(&node).is_some()
-            })
-            .await?;
+            add(&stores, &survey, &node, address).await?;
             output::done(json, &json!({ "added": node, "address": address }))
         }
         StoreAction::Remove { node, .. } => {
@@ -140,6 +136,16 @@ fn table(survey: &Survey) -> String {
     table + &survey.outage().map(|why| format!("{why}; guests wait\n")).unwrap_or_default()
 }
 
+pub(crate) async fn add(
+    stores: &Stores,
+    survey: &Survey,
+    node: &Name,
+    address: SocketAddr,
+) -> anyhow::Result<()> {
+    check_new(survey, node, address).await?;
+    order(stores, Order::Add { node: node.clone(), address }, |survey| survey.member(node).is_some()).await
+}
+
 /// A typing mistake must not become a member.
 async fn check_new(survey: &Survey, node: &Name, address: SocketAddr) -> anyhow::Result<()> {
     if let Some(known) =
@@ -164,7 +170,11 @@ async fn check_new(survey: &Survey, node: &Name, address: SocketAddr) -> anyhow:
 }
 
 /// Gives the leader an order, until it is done or refused. `is_done` recognises one whose answer was lost.
-async fn order(stores: &Stores, order: Order, is_done: impl Fn(&Survey) -> bool) -> anyhow::Result<()> {
+pub(crate) async fn order(
+    stores: &Stores,
+    order: Order,
+    is_done: impl Fn(&Survey) -> bool,
+) -> anyhow::Result<()> {
     let until = Instant::now() + ORDER_WITHIN;
     loop {
         let survey = stores.survey().await;

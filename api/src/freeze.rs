@@ -1,0 +1,80 @@
+//! Runs a node's freeze hook when the server asks for it.
+//!
+//! Not part of the API: this is visible only because the `csnap` binary runs it beside the agent.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::Context;
+use csnap_proto::Name;
+use csnap_proto::message::operate::OperatorReply;
+use csnap_proto::message::policy::{
+    FREEZE_SECONDS_MAX, FROZEN_SECONDS_MAX, PolicyReply, PolicyRequest, TEXT_BYTES_MAX,
+};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+use crate::event::Events;
+use crate::session::{Session, unexpected};
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Serves for ever. The hook may be installed and removed at any time.
+pub async fn serve(hook: PathBuf, agent_sock: PathBuf, node: Name) {
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        if hook.exists()
+            && let Err(error) = follow_server(&hook, &agent_sock, &node).await
+        {
+            tracing::debug!("cannot wait for freeze requests: {error:#}");
+        }
+    }
+}
+
+async fn follow_server(hook: &Path, agent_sock: &Path, node: &Name) -> anyhow::Result<()> {
+    let mut session =
+        Session::new(vec![agent_sock.to_owned()], agent_sock.to_owned(), node.clone(), Events::default())?;
+    let (mut held, mut guard) = (None, None);
+    while held.is_some() || hook.exists() {
+        let reply = session.policy(PolicyRequest::AwaitFreeze(held.clone())).await?;
+        let OperatorReply::Policy(PolicyReply::Freeze(job)) = reply else { return Err(unexpected()) };
+        if job.as_ref().map(|(id, _)| id) == held.as_ref().map(|(id, _)| id) {
+            continue;
+        }
+        drop((held.take(), guard.take()));
+        if let Some((id, volumes)) = job {
+            let frozen = session.during(freeze(hook, &agent_sock.with_extension("freeze"), &volumes)).await;
+            let reason = |error: anyhow::Error| {
+                let why = crate::error::one_line(&error);
+                why[..why.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+            };
+            held = Some((id, frozen.map(|child| guard = Some(child)).map_err(reason)));
+        }
+    }
+    Ok(())
+}
+
+/// Starts `freeze-guard.sh`, which thaws when the result is dropped.
+async fn freeze(hook: &Path, lock: &Path, volumes: &[Name]) -> anyhow::Result<Child> {
+    let mut guard = Command::new("/bin/sh")
+        .args(["-c", include_str!("freeze-guard.sh"), "csnap-freeze"])
+        .args([hook, lock])
+        .args([FREEZE_SECONDS_MAX, FROZEN_SECONDS_MAX].map(|seconds| seconds.to_string()))
+        .args(volumes.iter().map(Name::as_str))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .process_group(0)
+        .spawn()
+        .context("cannot start /bin/sh")?;
+    let mut line = Vec::new();
+    BufReader::new(guard.stdout.take().expect("it is piped")).read_until(b'\n', &mut line).await?;
+    match String::from_utf8_lossy(&line).split_once(' ') {
+        Some(("0", _)) => Ok(guard),
+        Some(("137", _)) => anyhow::bail!("it took more than {FREEZE_SECONDS_MAX} s"),
+        Some((status, said)) => {
+            anyhow::bail!("exit status {status}: {}", said.replace(char::is_control, " "))
+        }
+        None => anyhow::bail!("it could not be started; see the agent's log"),
+    }
+}

@@ -1,0 +1,407 @@
+//! The authority: it signs, renews and revokes the members' certificates.
+//!
+//! Its directory and the record follow each other. What `csnap cert` and `csnap cluster add` write there enters the record, and the
+//! directory's certificates and bundles stay current. So any copy of the directory, however old, can take over.
+
+use std::convert::Infallible;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use csnap::internal::fail;
+use csnap_proto::{Caller, Name, Principal, Role};
+use csnap_transport::certificate::{Certificate, Roots, new_key, public_key};
+use csnap_transport::issue::{Authority, Validity};
+use futures_util::future::join_all;
+
+use super::state::{Daemon, TICK};
+use super::{gossip, groups};
+use crate::cluster::bundle::Shared;
+use crate::cluster::core::record::{Duty, Member, ROLES, Record, Service, State, Version, newest};
+use crate::cluster::core::{changes, steps};
+use crate::cluster::files::{self, ADMINISTRATOR, PUBLIC};
+use crate::cluster::plan::{self, Plan};
+use crate::cluster::token::{self, Secret};
+use crate::cluster::wire;
+use crate::commands::{cert, config};
+
+/// So many of a host's expired certificates are kept, since the clock may be wrong.
+const EXPIRED_KEPT: usize = 6;
+
+pub(super) async fn run(host: &Daemon) -> Infallible {
+    host.has_asked_all().await;
+    loop {
+        host.note("act as the authority", if host.own_record().is_ok() { keep_up(host) } else { Ok(()) });
+        host.pause(host.version(), TICK).await;
+    }
+}
+
+/// Brings the record and the directory up to date with each other, with the hosts, and with the time.
+pub(super) fn keep_up(host: &Daemon) -> anyhow::Result<()> {
+    let directory = Directory::open(&host.own_record()?.authority_dir)?;
+    host.change(|record| {
+        directory.import(record)?;
+        take_in_reports(host, record)?;
+        directory.renew(record)
+    })?;
+    directory.export(&*host.record()?)
+}
+
+fn take_in_reports(host: &Daemon, record: &mut Record) -> anyhow::Result<()> {
+    let roots = roots(&record.ca)?;
+    // The settings of the first host prevail.
+    for (name, report) in host.all_reports().into_iter().rev() {
+        let (Some(member), Ok(report)) = (record.members.get_mut(&name), report) else { continue };
+        if member.state == State::Absent {
+            member.state = State::Joined;
+        }
+        take_in(member, &name, report.certificates, &roots);
+        record.settings.extend(report.settings);
+    }
+    record.settings.retain(|_, keys| !keys.is_empty());
+    Ok(())
+}
+
+/// Adds certificates that were made without the record. An expired one counts only as the first of its role.
+fn take_in(
+    member: &mut Member,
+    name: &Name,
+    certificates: impl IntoIterator<Item = Certificate>,
+    roots: &Roots,
+) {
+    for certificate in certificates {
+        let (caller, now) = (&certificate.principal.caller, wire::now());
+        let is_of_use =
+            certificate.validity.end > now || newest(&member.certificates, caller.role, now).is_none();
+        if caller.name == *name
+            && is_of_use
+            && !member.certificates.contains(&certificate)
+            && roots.accept(&certificate)
+        {
+            member.certificates.push(certificate);
+        }
+    }
+}
+
+fn roots(ca: &str) -> anyhow::Result<Roots> {
+    Roots::parse(ca).map_err(anyhow::Error::msg).context("ca.pem")
+}
+
+pub(super) fn join(
+    host: &Daemon,
+    secret: &Secret,
+    keys: [(Role, Vec<u8>); 2],
+    is_trial: bool,
+) -> anyhow::Result<Record> {
+    let redeem = |record: &mut Record| changes::redeem(record, &token::hash(secret), &keys[0].1, wire::now());
+    let mut trial = Record::clone(&*host.own_record()?);
+    let name = redeem(&mut trial)?.name;
+    if is_trial || !trial.member(&name)?.certificates.is_empty() {
+        return Ok(trial);
+    }
+    let directory = Directory::open(&trial.authority_dir)?;
+    host.change(|record| {
+        redeem(record)?;
+        keys.iter().try_for_each(|(role, key)| directory.certify(record, &name, *role, key))
+    })?;
+    tracing::info!("{name} has used its token");
+    Ok(Record::clone(&*host.record()?))
+}
+
+pub(super) fn revoke(host: &Daemon, name: &Name) -> anyhow::Result<()> {
+    let directory = Directory::open(&host.own_record()?.authority_dir)?;
+    host.change(|record| {
+        directory.import(record)?;
+        let member =
+            record.members.remove(name).filter(Member::is_dismissed).context("the removal was given up")?;
+        record.ca = directory.ca_with(record, &member.certificates)?;
+        record.removed.insert(name.clone());
+        Ok(())
+    })?;
+    directory.export(&*host.record()?)
+}
+
+/// Moves the authority to this host, or creates the record.
+pub(super) async fn take(host: &Daemon, dir: PathBuf, is_install: bool) -> anyhow::Result<()> {
+    let planned = Directory::open(&dir)?.first_record(host)?;
+    let others = host.record().map_or_else(|_| planned.hosts(|_| true), |record| record.hosts(|_| true));
+    join_all(
+        others.iter().filter(|other| other.name != host.node).map(|other| gossip::exchange(host, other)),
+    )
+    .await;
+    let mut record = match host.record() {
+        Ok(record) if is_install || (&record.authority, &record.authority_dir) == (&host.node, &dir) => {
+            return Ok(());
+        }
+        Ok(record) => Record::clone(&record),
+        Err(_) if is_install || files::is_customised(&host.layout) => planned,
+        Err(_) => with_present_groups(host, planned).await?,
+    };
+    // Otherwise the newest version, with its revocations, might be among those that do not answer.
+    let expected = record.hosts(|member| member.state == State::Joined);
+    let answering = expected.iter().filter(|other| host.answers(&other.name)).count();
+    let is_expired = host.certificates().iter().any(|own| own.validity.end < wire::now());
+    if 2 * answering < expected.len()
+        && !is_expired
+        && groups::look(host, &record).await.len() < record.services().len()
+    {
+        fail!(
+            Unavailable,
+            "only {answering} of {} hosts answer; start at least half of them first",
+            expected.len()
+        );
+    }
+    Directory::open(&dir)?.import(&mut record)?;
+    ensure!(record.member(&host.node)?.state != State::Leaving, "this host is being removed");
+    (record.authority, record.authority_dir) = (host.node.clone(), dir);
+    record.tokens.clear();
+    record.version = Version { epoch: host.version().epoch + 1, number: 0, nonce: getrandom::u32()? };
+    host.adopt(record)?;
+    keep_up(host)
+}
+
+/// Hosts may have been replaced or moved by hand since `cluster init`.
+async fn with_present_groups(host: &Daemon, mut record: Record) -> anyhow::Result<Record> {
+    let groups = groups::look(host, &record).await;
+    if let Some(service) = record.services().iter().find(|service| !groups.contains_key(service)) {
+        fail!(
+            Unavailable,
+            "the {service}s at the addresses in cluster.toml have no leader; see csnap health"
+        );
+    }
+    steps::follow(&mut record, &groups, |name| host.answers(name));
+    for (name, seat) in groups.values().flat_map(|group| &group.seats) {
+        if wire::resolve(&record.host(name)?, 0)
+            .await
+            .is_ok_and(|address| address.ip().to_string() != seat.address)
+        {
+            record.member_mut(name)?.address.clone_from(&seat.address);
+        }
+    }
+    Ok(record)
+}
+
+/// The authority's directory, locked against commands. It must not be kept across an `await`.
+pub(super) struct Directory {
+    path: PathBuf,
+    signer: Authority,
+    ca: String,
+    _lock: Option<File>,
+}
+
+impl Directory {
+    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
+        let (lock, ca) = (cert::lock(path), path.join("ca.pem"));
+        match Authority::load(&ca, &path.join("ca.key")) {
+            Ok(signer) => Ok(Self { path: path.to_owned(), signer, ca: config::read(&ca)?, _lock: lock }),
+            Err(why) => fail!(
+                NotFound,
+                "{why}; restore the authority's directory, or name its place with csnap cluster set-authority"
+            ),
+        }
+    }
+
+    /// The record by `cluster.toml`. Fails unless the directory can sign for this host's cluster.
+    fn first_record(&self, host: &Daemon) -> anyhow::Result<Record> {
+        let (Plan { hosts, certificate_seconds, cluster, .. }, ours) =
+            (Plan::read(&self.path)?, files::text(&host.layout.config.join("ca.pem")));
+        let key = new_key().and_then(|key| public_key(&key)).map_err(anyhow::Error::msg)?;
+        if !roots(&ours)?.accept(&self.sign(&host.node, Role::Client, &[], 1, &key)?) {
+            fail!(Invalid, "{} has the CA of another cluster", self.path.display());
+        }
+        let member = |host: crate::args::Host| {
+            let services = Service::ALL.into_iter().filter(|service| cluster.addresses(&host).runs(*service));
+            let duties = services.map(|service| (service, Duty::Active)).collect();
+            (host.name, Member { duties, ..Member::at(host.address) })
+        };
+        Ok(Record {
+            version: Version::default(),
+            authority: host.node.clone(),
+            authority_dir: self.path.clone(),
+            ca: ours,
+            certificate_seconds,
+            members: hosts.into_iter().map(member).collect(),
+            pool: cluster.pool,
+            pool_id: cluster.pool_id,
+            replica_dir: cluster.replica_dir,
+            settings: cluster.settings,
+            tokens: [].into(),
+            removed: [].into(),
+        })
+    }
+
+    /// The directory's CAs, with every revocation that it or the record knows, and with these.
+    fn ca_with(&self, record: &Record, revoked: &[Certificate]) -> anyhow::Result<String> {
+        self.signer
+            .with_revoked(&self.ca, &roots(&record.ca)?, revoked, cert::now())
+            .map_err(anyhow::Error::msg)
+    }
+
+    fn certificates_of(&self, name: &Name) -> Vec<Certificate> {
+        let texts = ROLES.into_iter().flat_map(|role| {
+            ["pem.replaced", "pem"]
+                .map(|extension| files::text(&files::credential(&self.path, role, name, extension)))
+        });
+        Certificate::all_in(&texts.collect::<String>()).collect()
+    }
+
+    fn import(&self, record: &mut Record) -> anyhow::Result<()> {
+        let (ca, now) = (self.ca_with(record, &[])?, wire::now());
+        let roots = roots(&ca)?;
+        let is_orphaned = |own: &Certificate| !roots.accept(own) && !roots.has_revoked(own);
+        if let Some(host) = record
+            .hosts(|member| newest(&member.certificates, Role::Node, now).is_some_and(is_orphaned))
+            .pop()
+        {
+            fail!(
+                Invalid,
+                "{}/ca.pem lacks the CA that signed the certificate of {}; put that CA back",
+                self.path.display(),
+                host.name
+            );
+        }
+        record.ca = ca;
+        // An old copy of the directory also lists hosts that have been removed since.
+        for host in Plan::read(&self.path)?.hosts {
+            let is_valid =
+                |certificate: &Certificate| certificate.validity.contains(&now) && roots.accept(certificate);
+            if changes::check_new(&record.hosts(|_| true), &host).is_ok()
+                && self.certificates_of(&host.name).iter().any(is_valid)
+            {
+                record.members.insert(host.name, Member::at(host.address));
+            }
+        }
+        for (name, member) in &mut record.members {
+            take_in(member, name, self.certificates_of(name), &roots);
+        }
+        Ok(())
+    }
+
+    /// Renews each certificate in the last third of its life, and one that lacks its host's address or is from a former CA.
+    fn renew(&self, record: &mut Record) -> anyhow::Result<()> {
+        let (roots, signing, now) = (roots(&record.ca)?, self.signing_root()?, wire::now());
+        for (name, member) in record.members.clone() {
+            for old in ROLES.into_iter().filter_map(|role| newest(&member.certificates, role, now)) {
+                let is_ending = old.validity.end - now <= record.certificate_seconds / 3
+                    && old.validity.end < self.signer.expiry();
+                let is_due = is_ending
+                    || old.validity.start > now
+                    || !old.hosts.contains(&member.address)
+                    || !signing.accept(old);
+                if is_due && !roots.has_revoked(old) {
+                    self.certify(record, &name, old.principal.caller.role, &old.public_key)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The first CA in `ca.pem`.
+    fn signing_root(&self) -> anyhow::Result<Roots> {
+        Roots::of(&roots(&self.ca)?.authorities()[..1]).map_err(anyhow::Error::msg)
+    }
+
+    fn sign(
+        &self,
+        name: &Name,
+        role: Role,
+        hosts: &[String],
+        seconds: i64,
+        public_key: &[u8],
+    ) -> anyhow::Result<Certificate> {
+        ensure!(wire::now() < self.signer.expiry(), "the CA has expired; check the clock, or replace the CA");
+        let principal =
+            Principal { cluster: self.signer.cluster().clone(), caller: Caller { role, name: name.clone() } };
+        let validity = Validity::from_now(cert::now(), Duration::from_secs(seconds.unsigned_abs()));
+        let certificate =
+            self.signer.certify(&principal, hosts, validity, public_key).map_err(anyhow::Error::msg)?;
+        ensure!(
+            self.signing_root()?.accept(&certificate),
+            "{}/ca.key is not the key of the first CA in ca.pem",
+            self.path.display()
+        );
+        Ok(certificate)
+    }
+
+    /// Gives a member a new certificate, for its address and for the names of the one before.
+    pub(super) fn certify(
+        &self,
+        record: &mut Record,
+        name: &Name,
+        role: Role,
+        public_key: &[u8],
+    ) -> anyhow::Result<()> {
+        let (seconds, now, member) = (record.certificate_seconds, wire::now(), record.member_mut(name)?);
+        let old = newest(&member.certificates, role, now);
+        // The new one would not count as the newest, and would be made again and again.
+        let old_start = old.filter(|old| old.validity.contains(&now)).map(|old| old.validity.start);
+        let mut hosts = old.map(|old| old.hosts.clone()).unwrap_or_default();
+        hosts.retain(|host| *host != member.address);
+        hosts.push(member.address.clone());
+        let new = self.sign(name, role, &hosts, seconds, public_key)?;
+        if old_start <= Some(new.validity.start) {
+            member.certificates.push(new);
+        }
+        let is_expired = |certificate: &Certificate| certificate.validity.end < now;
+        if member.certificates.iter().filter(|certificate| is_expired(certificate)).count() > EXPIRED_KEPT {
+            let oldest = member
+                .certificates
+                .iter()
+                .position(|old| is_expired(old) && old.principal.caller.role == role);
+            oldest.map(|index| member.certificates.remove(index));
+        }
+        Ok(())
+    }
+
+    fn export(&self, record: &Record) -> anyhow::Result<()> {
+        let (roots, mut plan) = (roots(&record.ca)?, Plan::read(&self.path)?);
+        files::write(&self.path.join("ca.pem"), &record.ca, PUBLIC, None)?;
+        for gone in plan
+            .hosts
+            .iter()
+            .filter(|host| record.removed.contains(&host.name) && !record.members.contains_key(&host.name))
+        {
+            let credentials = ROLES.into_iter().flat_map(|role| {
+                ["key", "pem", "pem.replaced"]
+                    .map(|extension| files::credential(&self.path, role, &gone.name, extension))
+            });
+            credentials
+                .chain([plan::bundle_file(&self.path, &gone.name)])
+                .try_for_each(|file| files::set_aside(&file, "revoked"))?;
+        }
+        (plan.hosts, plan.authority, plan.cluster) =
+            (record.hosts(|_| true), Some(record.authority.clone()), Shared::of(record));
+        for host in &plan.hosts {
+            let certificates = &record.member(&host.name)?.certificates;
+            for current in ROLES
+                .into_iter()
+                .filter_map(|role| newest(certificates, role, wire::now()))
+                .filter(|current| !roots.has_revoked(current))
+            {
+                let file = |extension| {
+                    files::credential(&self.path, current.principal.caller.role, &host.name, extension)
+                };
+                let replaced: String = certificates
+                    .iter()
+                    .filter(|other| other.principal == current.principal && *other != current)
+                    .map(Certificate::pem)
+                    .collect();
+                if !replaced.is_empty() {
+                    files::write(&file("pem.replaced"), &replaced, PUBLIC, None)?;
+                }
+                files::write(&file("pem"), current.pem(), PUBLIC, None)?;
+                if public_key(&files::text(&file("key"))).is_ok_and(|key| key != current.public_key) {
+                    files::set_aside(&file("key"), "replaced")?;
+                }
+            }
+            let file = plan::bundle_file(&self.path, &host.name);
+            match plan.bundle(&self.path, host) {
+                _ if !file.exists() => {}
+                Ok(bundle) => drop(files::write(&file, &bundle.to_text()?, ADMINISTRATOR, None)?),
+                Err(_) => files::set_aside(&file, "replaced")?,
+            }
+        }
+        plan.write(&self.path)
+    }
+}

@@ -1,0 +1,197 @@
+//! The host daemon's protocol: on each TLS connection, one line of JSON in each direction. Both ends have an operator's certificate,
+//! except for the requests that say otherwise. They may be of different releases, so a new field needs a default.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use csnap::Code;
+use csnap::internal::{code_of, hosts, one_line};
+use csnap_proto::{Name, Role};
+use csnap_transport::certificate::{Certificate, Roots};
+use csnap_transport::{Stream, Tls};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::core::changes::Change;
+use super::core::record::{Record, Service, Settings, Version};
+use super::token::Secret;
+use crate::args::Host;
+use crate::commands::cert;
+
+pub(super) const PORT: u16 = 7004;
+
+/// The record of a thousand hosts fits.
+const MESSAGE_BYTES_MAX: u64 = 16 << 20;
+
+pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(3);
+
+/// Each request with the type of its answer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// → [`Report`].
+    Report,
+    /// → [`Record`].
+    Record,
+    /// A version that may be newer than the host's.
+    Adopt(Box<Record>),
+    /// → [`Overview`].
+    Overview,
+    /// Checks that the host can listen at this address.
+    CheckAddress(Host),
+    /// Checks that the host can take on a service. → The public key of its lockd, for that service.
+    Prepare(Service),
+    /// → Whether this process runs the installed binary.
+    IsCurrent { pid: u32 },
+    /// Restarts the daemon of a service, or else the agent.
+    Restart(Option<Service>),
+    /// Makes the host the authority. With `is_install`, only if the cluster has no record yet.
+    TakeAuthority { dir: PathBuf, is_install: bool },
+    /// For the authority.
+    Change(Change),
+    /// For the authority, and without a certificate. → [`Record`], with the host's certificates unless it is a trial.
+    Join { secret: Secret, node_key: Vec<u8>, operator_key: Vec<u8>, is_trial: bool },
+    /// Without a certificate, for a host whose own have expired. → Its [`Certificate`]s.
+    Certificates(Name),
+}
+
+impl Request {
+    fn answered_within(&self) -> Duration {
+        match self {
+            Self::Restart(_) => Duration::from_secs(200),
+            Self::TakeAuthority { .. } | Self::Change(_) | Self::Prepare(_) | Self::Join { .. } => {
+                Duration::from_secs(40)
+            }
+            _ => CONNECT_WITHIN,
+        }
+    }
+}
+
+/// What a host says of itself.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    /// The version of its record, and the last one that its files and daemons agree with.
+    pub(super) version: Version,
+    pub(super) applied: Version,
+    /// As `csnap --version` prints it. `None` while the daemon has yet to restart with a new binary.
+    pub(super) release: Option<String>,
+    pub(super) seconds: i64,
+    pub(super) certificates: Vec<Certificate>,
+    pub(super) settings: Settings,
+    /// What keeps it from agreeing with the record, or from acting as the authority.
+    pub(super) troubles: Vec<String>,
+}
+
+/// What a host knows of the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Overview {
+    pub(super) record: Record,
+    /// The last answer of each host, or why there was none.
+    pub(super) reports: BTreeMap<Name, Result<Report, String>>,
+    /// What the changes in progress wait for. Only the authority knows.
+    pub(super) progress: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Failure {
+    code: String,
+    message: String,
+}
+
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Self {
+        Self { code: code_of(&error).as_str().to_owned(), message: one_line(&error) }
+    }
+}
+
+impl From<Failure> for anyhow::Error {
+    fn from(Failure { code, message }: Failure) -> Self {
+        let known = [
+            Code::Invalid,
+            Code::NotFound,
+            Code::Exists,
+            Code::Busy,
+            Code::NoSpace,
+            Code::Denied,
+            Code::Unavailable,
+        ];
+        csnap::Error::new(
+            known.into_iter().find(|known| known.as_str() == code).unwrap_or(Code::Failed),
+            message,
+        )
+        .into()
+    }
+}
+
+/// A request got no answer. It may have been carried out.
+#[derive(Debug)]
+pub(super) struct Unanswered(pub(super) Host);
+
+impl std::fmt::Display for Unanswered {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "cannot reach the host daemon of {} at {}", self.0.name, self.0.at(PORT))
+    }
+}
+
+/// How a client connects.
+#[derive(Clone)]
+pub(super) enum Client {
+    Operator(Tls),
+    Anonymous(Roots),
+}
+
+impl Client {
+    pub(super) async fn ask<T: DeserializeOwned>(&self, host: &Host, request: &Request) -> anyhow::Result<T> {
+        let exchange = async {
+            let mut stream =
+                timeout(CONNECT_WITHIN, self.connect(host)).await.ok().context("timed out")??;
+            let answer = async {
+                send(&mut stream, request).await?;
+                receive::<Result<T, Failure>>(&mut stream).await
+            };
+            timeout(request.answered_within(), answer).await.ok().context("timed out")?
+        };
+        let answer =
+            Box::pin(exchange).await.map_err(|error| csnap::Error::new(Code::Unavailable, one_line(&error)));
+        Ok(answer.with_context(|| Unanswered(host.clone()))??)
+    }
+
+    async fn connect(&self, host: &Host) -> anyhow::Result<Stream> {
+        let socket = TcpStream::connect(resolve(host, PORT).await?).await?;
+        socket.set_nodelay(true)?;
+        let (stream, peer) = match self {
+            Self::Operator(tls) => tls.connect(socket).await?,
+            Self::Anonymous(roots) => roots.connect_anonymously(socket).await?,
+        };
+        anyhow::ensure!(peer.role == Role::Operator && peer.name == host.name, "{peer} answers there");
+        Ok(stream)
+    }
+}
+
+pub(super) async fn resolve(host: &Host, port: u16) -> anyhow::Result<std::net::SocketAddr> {
+    let text = host.at(port);
+    tokio::task::spawn_blocking(move || hosts::socket_address(&text)).await?.map_err(anyhow::Error::msg)
+}
+
+pub(super) async fn send(stream: &mut Stream, message: &impl Serialize) -> anyhow::Result<()> {
+    stream.write_all((serde_json::to_string(message)? + "\n").as_bytes()).await?;
+    Ok(stream.flush().await?)
+}
+
+pub(super) async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> anyhow::Result<T> {
+    let mut line = Vec::new();
+    let read = BufReader::new(stream.take(MESSAGE_BYTES_MAX)).read_until(b'\n', &mut line).await;
+    read.map_err(|error| anyhow::anyhow!(csnap_transport::explain(&error)))?;
+    anyhow::ensure!(line.ends_with(b"\n"), "the connection was closed");
+    serde_json::from_slice(&line).context("the peer is of another version")
+}
+
+/// This host's clock, in seconds since 1970.
+pub(super) fn now() -> i64 {
+    cert::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed()
+}
