@@ -16,13 +16,16 @@ class Cluster:
         self.harness, self.binary = harness, binary
         self.dir = harness.root / "cluster"
 
+    def command(self, *words: str | Path) -> list[str]:
+        return [self.binary, "--dir", str(self.dir), *map(str, words)]
+
     def run(self, *words: str | Path) -> subprocess.CompletedProcess[str]:
         """Runs a command that may fail."""
-        command = [self.binary, "--dir", str(self.dir), *map(str, words)]
+        command = self.command(*words)
         try:
             return subprocess.run(command, check=False, capture_output=True, text=True, timeout=2 * TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired as error:
-            raise Failure(f"csnap {' '.join(command[3:])} hangs") from error
+            raise Failure(f"csnap {' '.join(map(str, words))} hangs") from error
 
     def must(self, *words: str | Path) -> str:
         """Returns the output of a command that must succeed."""

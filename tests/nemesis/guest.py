@@ -15,7 +15,7 @@ from typing import Any
 
 import nbd  # type: ignore[import-not-found, import-untyped, unused-ignore]
 from harness import Failure, log
-from stores import Stores
+from launcher import Cluster
 
 BLOCK_BYTES = 4096
 BLOCKS = 3072
@@ -76,12 +76,12 @@ class Image:
 class Guest(threading.Thread):
     """Makes random requests, and runs the jobs that `submit` gives it in between."""
 
-    def __init__(self, stores: Stores, node: str, layout: str, seed: int) -> None:
+    def __init__(self, cluster: Cluster, node: str, layout: str, seed: int) -> None:
         super().__init__(daemon=True)
-        self.stores, self.random = stores, random.Random(f"{seed} {layout}")
-        self.socket = stores.cluster.dir / node / "nbd.sock"
-        stores.cluster.must("volume", "create", layout, "--size", str(BLOCKS * BLOCK_BYTES), "--layout", layout)
-        stores.harness.wait_until(f"{node} exports", self.socket.exists)
+        self.cluster, self.random = cluster, random.Random(f"{seed} {layout}")
+        self.socket = cluster.dir / node / "nbd.sock"
+        cluster.must("volume", "create", layout, "--size", str(BLOCKS * BLOCK_BYTES), "--layout", layout)
+        cluster.harness.wait_until(f"{node} exports", self.socket.exists)
         self.volume = self.open(layout, [0] * BLOCKS)
         self.snapshots: list[Image] = []
         self.jobs: SimpleQueue[tuple[Callable[[Guest], None], threading.Event]] = SimpleQueue()
@@ -114,7 +114,7 @@ class Guest(threading.Thread):
                 time.sleep(0.004)
         except Exception as error:  # noqa: BLE001 - Every error of this thread must fail the test.
             text = str(error) if isinstance(error, Failure) else f"a request of the guest on {self.volume.name} failed: {error!r}"
-            self.stores.harness.guest_failures.append(text)
+            self.cluster.harness.guest_failures.append(text)
 
     def make_request(self) -> None:
         count = self.random.choice([1, 1, 1, 2, 5, 16, 64])
@@ -154,10 +154,10 @@ class Guest(threading.Thread):
             oldest = self.snapshots.pop(0)
             oldest.check_all()
             oldest.disk.shutdown()
-            self.stores.cluster.run("snapshot", "delete", oldest.name)
+            self.cluster.run("snapshot", "delete", oldest.name)
         self.commit_a_write()
         name = f"{self.volume.name}@after-{self.last_write}"
-        if (result := self.stores.cluster.run("snapshot", "create", name)).returncode != 0:
+        if (result := self.cluster.run("snapshot", "create", name)).returncode != 0:
             log(f"no snapshot {name}: {result.stderr.strip()}")
             return
         try:
@@ -194,9 +194,9 @@ class Guest(threading.Thread):
 class Guests:
     """A guest with an in-place volume on the first node, and one with a thin volume on the second."""
 
-    def __init__(self, stores: Stores, seed: int) -> None:
-        self.harness = stores.harness
-        self.all = [Guest(stores, "n1", "in-place", seed), Guest(stores, "n2", "thin", seed)]
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        self.harness = cluster.harness
+        self.all = [Guest(cluster, "n1", "in-place", seed), Guest(cluster, "n2", "thin", seed)]
         for guest in self.all:
             guest.start()
         self.expect_service()

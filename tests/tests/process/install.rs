@@ -69,7 +69,7 @@ impl Hosts {
 impl Drop for Hosts {
     fn drop(&mut self) {
         for (host, _) in HOSTS.iter().filter(|_| std::thread::panicking()) {
-            for daemon in ["store", "lockd", "agent"] {
+            for daemon in ["store", "lockd", "agent", "host"] {
                 let log =
                     std::fs::read_to_string(self.root(host).join(format!("var/log/csnap/{daemon}.log")))
                         .unwrap_or_default();
@@ -174,4 +174,63 @@ fn bad_arguments_and_files_are_refused_and_leave_nothing() {
         assert!(error.contains(why) && error.lines().count() == 1, "{line}: {error}");
         assert_eq!(dir.path().read_dir().unwrap().count(), 1, "{line}");
     }
+}
+
+#[test]
+fn a_damaged_bundle_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let csnap = |line: &str| outcome(Command::new(binary()).current_dir(&dir).args(words(line)));
+    csnap("cluster init --replicated /replica --out ca n1=127.0.0.1 n2=127.0.0.2 n3=127.0.0.3").unwrap();
+    let text = std::fs::read_to_string(dir.path().join("ca/n1.bundle")).unwrap();
+    let cuts = text.trim_end().match_indices('\n').map(|(at, _)| text[..at].to_owned());
+    let changes = [("n2=127.0.0.2", "n2=127.0.0.9"), ("\"/replica", "\"/repliqa"), ("MIIB", "MIIC")]
+        .map(|(old, new)| text.replace(old, new));
+    for damaged in cuts.chain(changes) {
+        assert_ne!(damaged, text);
+        std::fs::write(dir.path().join("damaged"), damaged).unwrap();
+        let error = csnap("cluster install damaged --root root").unwrap_err();
+        assert!(error.contains("incomplete") && !dir.path().join("root").exists(), "{error}");
+    }
+}
+
+#[test]
+fn one_host_grows_to_three_lockds_by_tokens_without_systemd() {
+    let hosts = Hosts::new("grow");
+    hosts.csnap("n1", "cluster init --pool pool --out ca n1=10.77.0.1").unwrap();
+    hosts.install("n1");
+    hosts.wait_for_nodes("n1", 1);
+    hosts.csnap("n1", "volume create guest --size 4M").unwrap();
+    let guest = Writer::start_paced(
+        &hosts.run_dir("n1").join("nbd.sock"),
+        "guest",
+        1024,
+        std::time::Duration::from_millis(5),
+    );
+    for (host, number) in &HOSTS[1..] {
+        let token = hosts.csnap("n1", &format!("cluster token {host}=10.77.0.{number}")).unwrap();
+        hosts.csnap(host, &format!("cluster join {} --root {host}", token.trim())).unwrap();
+    }
+    hosts.csnap("n3", "cluster replace n2 --with n4").unwrap();
+    hosts.csnap("n3", "cluster remove n2").unwrap();
+    wait_until("n4 has the lockd of n2", || {
+        hosts.csnap("n3", "lockd show").is_ok_and(|shown| {
+            shown.contains("3 of 3 voters up") && shown.contains("n4") && !shown.contains("n2")
+        })
+    });
+    assert!(hosts.csnap("n2", "lockd show --lockd 10.77.0.1:7000").unwrap_err().contains("revoked"));
+    assert!(std::fs::read_to_string(hosts.root("ca").join("n1.bundle")).unwrap().contains("X509 CRL"));
+    guest.stop_and_verify();
+}
+
+#[test]
+fn a_store_begins_no_replica_where_its_disk_should_be_mounted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (config, replica) = (dir.path().join("store.toml"), dir.path().join("replica"));
+    std::fs::write(&config, format!("node = 'n1'\ndir = {replica:?}\nreplicas.n1 = '127.0.0.1:7003'"))
+        .unwrap();
+    std::fs::write(config.with_extension("mount"), dir.path().to_str().unwrap()).unwrap();
+    let error =
+        outcome(Command::new("timeout").arg("20").arg(binary()).args(["store", "--config"]).arg(config))
+            .unwrap_err();
+    assert!(error.contains("is not mounted") && !replica.exists(), "{error}");
 }

@@ -243,3 +243,42 @@ fn up_bounds_its_logs() {
     signal(cluster.server().pid, "KILL");
     wait_until("the daemons log on", || (1..1 << 20).contains(&log.metadata().unwrap().len()));
 }
+
+#[test]
+fn an_exporter_that_hangs_is_service_down() {
+    let cluster = Cluster::start(1);
+    let exporter = cluster.pid("n1", "export_pid");
+    signal(exporter, "STOP");
+    assert_eq!(expect_health(&cluster, &["exporter"])["status"], "down");
+    signal(exporter, "CONT");
+    expect_health(&cluster, &[]);
+}
+
+#[test]
+fn series_follow_a_rename_and_end_with_a_delete() {
+    const WRITE_ZEROES: u16 = 6;
+    const FAST_WITHOUT_HOLE: u16 = 1 << 4 | 1 << 1;
+    let cluster = Cluster::start(1);
+    let has = |series: &str| cluster.csnap(&["metrics"]).contains(series);
+    ask(&cluster, "volume limit demo --iops 7000");
+    ask(&cluster, "snapshot create demo@a");
+    let mut guest = Nbd::must_open(&cluster.socket(1), "demo");
+    guest.send_with_flags(FAST_WITHOUT_HOLE, WRITE_ZEROES, 0, 4096);
+    assert_ne!(guest.reply().1, 0);
+    Nbd::must_open(&cluster.socket(1), "demo@a").read(0, 512).unwrap();
+    ask(&cluster, "snapshot rename demo@a b");
+    ask(&cluster, "volume rename demo v");
+    wait_until("they have the new names", || {
+        has(r#"requests_total{node="n1",operation="read",snapshot="b",volume="v"} 1"#)
+    });
+    assert!(
+        has(r#"errors_total{node="n1",operation="discard",volume="v"} 0"#)
+            && has(r#"limit_iops{volume="v"} 7000"#)
+            && !has("demo")
+    );
+    ask(&cluster, "snapshot delete v@b --force");
+    wait_until("the snapshot's are gone", || !has("snapshot=\""));
+    drop(guest);
+    wait_until("it is deleted", || cluster.run(&["volume", "delete", "v"]).status.success());
+    wait_until("the volume's are gone", || !has("volume=\""));
+}

@@ -141,3 +141,64 @@ fn the_server_leaves_an_overloaded_node_once() {
     hog.wait().unwrap();
     assert_eq!((last.node.as_str(), last.term), (other, first.term + 1));
 }
+
+#[test]
+fn a_pattern_covers_later_volumes_and_lower_counts_are_announced() {
+    let cluster = Cluster::start(1);
+    ask(&cluster, "schedule set vm-* --every 1s --keep 100");
+    ask(&cluster, "schedule set vm-slow-* --every 7d --at 02:30 --zone Asia/Kolkata --keep 1");
+    for volume in ["vm-a", "vm-slow-b"] {
+        ask(&cluster, &format!("volume create {volume} --size 1M"));
+    }
+    wait_until("it has run thrice", || {
+        snapshots(&cluster, "vm-a").len() >= 3
+            && ask(&cluster, "schedule list")[1]["volumes"] == json!(["vm-slow-b"])
+    });
+    assert_eq!(
+        ask(&cluster, "schedule list")[1]["next_run_ms"].as_u64().unwrap() % 86_400_000,
+        21 * 3_600_000
+    );
+    assert_eq!(code(&cluster, "schedule set demo --every 1d --at 2:30 --zone Mars --keep 1"), "invalid");
+
+    let oldest = snapshots(&cluster, "vm-a").remove(0);
+    assert_eq!(
+        ask(&cluster, "schedule set vm-* --every 1s --keep 2 --dry-run")["deletes"][0],
+        format!("vm-a@{oldest}")
+    );
+    assert_eq!(ask(&cluster, "schedule list")[0]["keep"], 100);
+    assert_eq!(
+        ask(&cluster, "schedule set vm-* --every 1s --keep 2")["deletes"][0],
+        format!("vm-a@{oldest}")
+    );
+    wait_until("it is pruned", || !snapshots(&cluster, "vm-a").contains(&oldest));
+
+    ask(&cluster, "volume rename vm-a vm-slow-a");
+    assert_eq!(ask(&cluster, "schedule set vm-slow-* --every 7d --keep 1 --dry-run")["deletes"], json!([]));
+    ask(&cluster, "schedule remove vm-*");
+    ask(&cluster, "schedule remove vm-slow-*");
+    assert!(ask(&cluster, "schedule list") == json!([]) && snapshots(&cluster, "demo").is_empty());
+}
+
+#[test]
+fn commands_that_walk_many_objects_skip_those_that_are_deleted_meanwhile() {
+    let cluster = Cluster::start(1);
+    std::thread::scope(|scope| {
+        let deleter = scope.spawn(|| {
+            for _ in 0..40 {
+                for line in [
+                    "volume create v --size 4M",
+                    "snapshot create v@a v@b v@c",
+                    "snapshot delete v@a..c --force",
+                    "volume delete v --now",
+                ] {
+                    ask(&cluster, line);
+                }
+            }
+        });
+        while !deleter.is_finished() {
+            [&["scrub"][..], &["du", "--why"], &["volume", "tree"]]
+                .iter()
+                .for_each(|line| drop(cluster.csnap(line)));
+        }
+    });
+}
