@@ -199,7 +199,12 @@ async fn delete_each(
         deleted.targets.extend_from_slice(&left[..done]);
         left = &left[done..];
         for (target, renamed) in renamed {
-            deleted.defer(session, target, "has clones, or its volume was rolled back to it", renamed);
+            deleted.defer(
+                session,
+                target,
+                "has clones (perhaps in the trash), or its volume was rolled back to it",
+                renamed,
+            );
         }
     }
     Ok(deleted)

@@ -46,7 +46,10 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Trash) -> 
 
 /// The one entry with this name or ID.
 pub(super) fn find(all: &[TrashEntry], volume: &str) -> anyhow::Result<TrashEntry> {
-    match all.iter().filter(|entry| entry.id == volume || entry.name.as_str() == volume).collect::<Vec<_>>()[..]
+    match all
+        .iter()
+        .filter(|entry| volume.rsplit(".deleted-").next() == Some(&entry.id) || entry.name.as_str() == volume)
+        .collect::<Vec<_>>()[..]
     {
         [only] => Ok(only.clone()),
         [] => fail!(NotFound, "{} is not in the trash; see csnap trash list", output::quoted(volume)),

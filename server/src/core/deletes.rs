@@ -68,7 +68,9 @@ impl ServerCore {
         let stays = |epoch| self.state.is_doomed(id, epoch) || self.state.is_needed(id, epoch);
         if volume.origin != Origin::Pool && self.state.snapshots(id).any(|snapshot| stays(snapshot.epoch)) {
             // Its owner would take the origin for free.
-            return busy(format!("clones still read the origin of {name}; delete or flatten them first"));
+            return busy(format!(
+                "clones still read the origin of {name}; delete or flatten them first, and empty them from the trash"
+            ));
         }
         Ok(())
     }
@@ -108,6 +110,7 @@ impl ServerCore {
 
     pub(super) fn delete_snapshot(&mut self, target: &Target, force: bool) -> Result<OperatorReply, Refusal> {
         let (volume, epoch) = self.snapshot_id(target)?;
+        self.check_not_trashed(volume)?;
         self.check_not_held(volume, Some(epoch))?;
         if !force {
             self.check_unread(volume, epoch)
@@ -253,7 +256,10 @@ impl ServerCore {
         let named = clones.filter(|clone| self.state.volume(clone.id).is_some());
         let shown = |clone: &Volume| match clone.importer {
             Some(_) => "a writable view (close its connections)".to_owned(),
-            None => clone.name.to_string(),
+            None => match self.state.policies().trash().get(&clone.id) {
+                Some(trashed) => format!("{} (in the trash)", trashed.name),
+                None => clone.name.to_string(),
+            },
         };
         let names: Vec<String> = named.take(CLONES_SHOWN + 1).map(shown).collect();
         if names.is_empty() {

@@ -504,12 +504,13 @@ impl ServerCore {
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         self.record(Record::VolumeRename { volume, name: to });
-        self.leave_pattern_after_rename(volume);
+        self.leave_outdated_pattern(volume);
         Ok(OperatorReply::Done)
     }
 
     fn rename_snapshot(&mut self, target: &Target, to: Name) -> Result<OperatorReply, Refusal> {
         let (volume, epoch) = self.snapshot_id(target)?;
+        self.check_not_trashed(volume)?;
         if self.state.snapshot_by_name(volume, &to).is_some() {
             let reason = format!("{}@{to} exists; choose another name", target.volume);
             return Err(Refusal::new(RefusalKind::Exists, reason));

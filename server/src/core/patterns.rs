@@ -114,14 +114,15 @@ impl ServerCore {
         }
     }
 
-    /// Takes a renamed volume out of a pattern that no longer applies, so that no other pattern's counts prune its snapshots.
-    pub(super) fn leave_pattern_after_rename(&mut self, volume: VolumeId) {
+    /// Takes a renamed or undeleted volume out of a pattern that no longer applies or has changed. No command has announced what the new
+    /// counts would prune, so its snapshots become ordinary ones.
+    pub(super) fn leave_outdated_pattern(&mut self, volume: VolumeId) {
         let policies = self.state.policies();
-        let Some(old) = policies.schedule_of(volume).and_then(|number| policies.pattern_of(number)) else {
-            return;
-        };
+        let Some(number) = policies.schedule_of(volume) else { return };
+        let Some(old) = policies.pattern_of(number) else { return };
         let matcher = Matcher::new(policies.patterns().keys().map(String::as_str));
-        if self.state.volume(volume).and_then(|volume| matcher.best(volume)) != Some(old) {
+        let applies = self.state.volume(volume).and_then(|volume| matcher.best(volume)) == Some(old);
+        if !applies || policies.patterns()[old].0 != policies.schedules()[&number].rule {
             self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
         }
     }

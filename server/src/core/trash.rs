@@ -89,7 +89,7 @@ impl ServerCore {
         }
         self.record(Record::Policy(PolicyRecord::Trashed(volume, None)));
         self.record(Record::VolumeRename { volume, name });
-        self.leave_pattern_after_rename(volume);
+        self.leave_outdated_pattern(volume);
         Ok(OperatorReply::Volume(self.volume_info(volume)))
     }
 
