@@ -1,6 +1,6 @@
 //! Unpacks a compressed stream with the program that made it.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::process::{Child, ChildStdout, Stdio};
 use std::thread::JoinHandle;
 
@@ -12,18 +12,24 @@ use crate::event::Events;
 /// What is kept of the program's complaints, bytes.
 const COMPLAINT_BYTES_MAX: u64 = 4096;
 
+/// The longest signature after gzip data, with the footer before it.
+const TAIL_BYTES: usize = 4096;
+
 /// The program's output. It ends in an error, not in an end of file, unless the program has unpacked all of its input, or all but a short trailer.
 struct Unpacked {
     program: &'static str,
     child: Child,
     events: Events,
     output: ChildStdout,
+    /// The checksum and the length of the output, as a gzip footer has them.
+    crc: crc32fast::Hasher,
+    length: u64,
     /// `None` after the end.
     threads: Option<Threads>,
 }
 
 /// One feeds the program, and one collects its complaints.
-type Threads = (JoinHandle<io::Result<u64>>, JoinHandle<Vec<u8>>);
+type Threads = (JoinHandle<io::Result<Vec<u8>>>, JoinHandle<Vec<u8>>);
 
 pub(super) fn unpack(
     program: &'static str,
@@ -38,19 +44,56 @@ pub(super) fn unpack(
     else {
         unreachable!("all three are piped")
     };
-    let feeder = std::thread::spawn(move || io::copy(&mut packed, &mut input));
+    let feeder = std::thread::spawn(move || feed(&mut packed, &mut input));
     let listener = std::thread::spawn(move || {
         let mut complaints = Vec::new();
         let _ = (&mut errors).take(COMPLAINT_BYTES_MAX).read_to_end(&mut complaints);
         let _ = io::copy(&mut errors, &mut io::sink());
         complaints
     });
-    Ok(Box::new(Unpacked { program, child, events, output, threads: Some((feeder, listener)) }))
+    Ok(Box::new(Unpacked {
+        program,
+        child,
+        events,
+        output,
+        crc: crc32fast::Hasher::new(),
+        length: 0,
+        threads: Some((feeder, listener)),
+    }))
+}
+
+/// Copies everything, and returns the last bytes.
+fn feed(from: &mut impl Read, to: &mut impl Write) -> io::Result<Vec<u8>> {
+    let mut tail = Vec::new();
+    loop {
+        let start = tail.len();
+        if from.by_ref().take(64 << 10).read_to_end(&mut tail)? == 0 {
+            return Ok(tail);
+        }
+        to.write_all(&tail[start..])?;
+        tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+    }
+}
+
+impl Unpacked {
+    /// gzip also takes a further stream with a damaged header for a trailer. So a signature must be short, must follow the only stream,
+    /// and must have no byte of a header in its place.
+    fn ends_in_signature(&self, tail: &[u8]) -> bool {
+        const HEADER: [u8; 3] = [0x1f, 0x8b, 8];
+        let footer = [&self.crc.clone().finalize().to_le_bytes(), &self.length.to_le_bytes()[..4]].concat();
+        let trailer =
+            tail.windows(footer.len()).position(|bytes| bytes == footer).map(|at| &tail[at + footer.len()..]);
+        trailer.is_some_and(|trailer| {
+            !trailer.is_empty() && trailer.iter().zip(HEADER).all(|(byte, magic)| *byte != magic)
+        })
+    }
 }
 
 impl Read for Unpacked {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.output.read(buffer)?;
+        self.crc.update(&buffer[..count]);
+        self.length += count as u64;
         let Some((feeder, listener)) = self.threads.take_if(|_| count == 0 && !buffer.is_empty()) else {
             return Ok(count);
         };
@@ -60,27 +103,25 @@ impl Read for Unpacked {
         }
         let complaints = listener.join().unwrap_or_default();
         let complaints = String::from_utf8_lossy(complaints.trim_ascii());
-        // gzip and bzip2 say this after they have verified the stream. Only gzip then exits with 2.
-        let has_trailer = complaints.contains("trailing garbage")
-            && complaints.lines().count() == 1
-            && matches!(status.code(), Some(0 | 2));
-        let corrupt = || {
-            io::Error::other(format!(
-                "it is truncated or corrupt; {program} says: {complaints} ({status}). If the file matches its published checksum, it only has a signature at its end: unpack it with {program} -dc, and import the result"
-            ))
-        };
-        if !status.success() && !has_trailer {
-            return Err(corrupt());
+        // gzip and bzip2 say this after they have verified the data before it. bzip2 then exits with 0.
+        let has_trailer = complaints.contains("trailing garbage") && complaints.lines().count() == 1;
+        let fed = || feeder.join().map_err(|_| io::Error::other("reading the image panicked"))?;
+        if status.success() && !has_trailer {
+            return fed().map(|_| 0);
         }
-        match feeder.join().map_err(|_| io::Error::other("reading the image panicked"))? {
-            // More is left than a pipe holds. That is no signature, but may be a further stream with a damaged header.
-            Err(error) if has_trailer && error.kind() == io::ErrorKind::BrokenPipe => return Err(corrupt()),
-            fed => fed?,
-        };
-        if has_trailer {
-            self.events.notice(&format!("ignored some bytes after the {program} data; unless they are a signature, the image is incomplete"));
+        if has_trailer && fed().is_ok_and(|tail| self.ends_in_signature(&tail)) {
+            self.events.notice("ignored a signature after the gzip data");
+            return Ok(0);
         }
-        Ok(0)
+        let cure = match program {
+            // Unlike the others, xz can tell whether its first stream is whole.
+            "xz" => "; if it matches its published checksum, its publisher appends a signature, and xz -dc --single-stream succeeds, import the output of that".to_owned(),
+            _ if has_trailer || complaints.contains("unsupported format") => format!("; if it matches its published checksum, and its publisher appends a signature, import the output of {program} -dc"),
+            _ => String::new(),
+        };
+        Err(io::Error::other(format!(
+            "it is truncated or corrupt; {program} says: {complaints} ({status}){cure}"
+        )))
     }
 }
 

@@ -241,14 +241,14 @@ fn a_container_is_not_adopted_unless_it_is_called_raw() {
 #[test]
 fn a_sound_image_with_a_signature_or_from_a_crash_is_imported_and_advice_gives_the_disk() {
     let mut bench = Bench::new();
+    bench
+        .imports("{ gzip -c disk.raw; echo signed by the vendor; } | create --from -", "ignored a signature");
     for program in ["gzip", "bzip2"] {
-        bench.imports(
-            &format!("{{ {program} -c disk.raw; echo signed by the vendor; }} | create --from -"),
-            "ignored some bytes",
-        );
+        let damaged_stream = format!("printf X; head -c 1M /dev/zero | {program} | tail -c +2");
+        let refusal = bench
+            .try_import(&format!("{{ {program} -c disk.raw; {damaged_stream}; }} | create --from -"), &[]);
+        assert!(refusal.unwrap_err().contains("truncated or corrupt"));
     }
-    let second_stream_is_damaged = "{ gzip -c disk.raw; gzip -c disk.raw | tail -c +2; } | create --from -";
-    assert!(bench.try_import(second_stream_is_damaged, &[]).unwrap_err().contains("truncated or corrupt"));
 
     bench.sh("qemu-img create -f qcow2 -o lazy_refcounts=on open.qcow2 4M").unwrap();
     bench.sh("qemu-io -c 'write -s disk.raw 0 4M' -c flush -c 'sigraise 9' open.qcow2").unwrap_err();
