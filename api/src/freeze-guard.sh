@@ -7,7 +7,7 @@ trap '' HUP INT TERM PIPE
 
 # An earlier guard must finish its thaw first. The file also takes the hook's output, since a child of the hook could keep a pipe open.
 exec 9>>"$lock"
-flock 9 || exit
+flock --wait 10 9 || { echo 1 an earlier thaw has not finished && exit; }
 timeout --signal KILL "$hook_seconds" "$hook" freeze "$@" </dev/null >"$lock" 2>&1 9>&-
 status=$?
 printf '%s %s\n' "$status" "$(tail -c 200 "$lock" | tr '\n' ' ')" &&
@@ -16,6 +16,8 @@ printf '%s %s\n' "$status" "$(tail -c 200 "$lock" | tr '\n' ' ')" &&
 # A freeze that failed may have frozen some of the guests.
 for pause in 0 1 5; do
   sleep "$pause"
-  timeout --signal KILL "$hook_seconds" "$hook" thaw "$@" </dev/null >&2 9>&- && exit
+  timeout --signal KILL "$hook_seconds" "$hook" thaw "$@" </dev/null >&2 9>&- && exec rm -f "$lock-failed-$1"
 done
 echo "csnap: $hook failed to thaw $*" >&2
+# For csnap health.
+: >"$lock-failed-$1"

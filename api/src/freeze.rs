@@ -55,6 +55,19 @@ async fn follow_server(hook: &Path, agent_sock: &Path, node: &Name) -> anyhow::R
     Ok(())
 }
 
+/// The volumes whose last thaw has failed, each with the file in which the guard has noted that.
+pub(crate) fn failed_thaws(agent_sock: &Path) -> Vec<(String, PathBuf)> {
+    let prefix = agent_sock.with_extension("freeze-failed-").to_string_lossy().into_owned();
+    let files = agent_sock
+        .parent()
+        .and_then(|dir| dir.read_dir().ok())
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    files.filter_map(|file| Some((file.to_str()?.strip_prefix(&prefix)?.to_owned(), file))).collect()
+}
+
 /// Starts `freeze-guard.sh`, which thaws when the result is dropped.
 async fn freeze(hook: &Path, lock: &Path, volumes: &[Name]) -> anyhow::Result<Child> {
     let mut guard = Command::new("/bin/sh")
@@ -71,7 +84,7 @@ async fn freeze(hook: &Path, lock: &Path, volumes: &[Name]) -> anyhow::Result<Ch
     BufReader::new(guard.stdout.take().expect("it is piped")).read_until(b'\n', &mut line).await?;
     match String::from_utf8_lossy(&line).split_once(' ') {
         Some(("0", _)) => Ok(guard),
-        Some(("137", _)) => anyhow::bail!("it took more than {FREEZE_SECONDS_MAX} s"),
+        Some(("137", _)) => anyhow::bail!("it was killed, or took more than {FREEZE_SECONDS_MAX} s"),
         Some((status, said)) => {
             anyhow::bail!("exit status {status}: {}", said.replace(char::is_control, " "))
         }

@@ -113,7 +113,7 @@ type Finding = (Severity, String, String);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 14] = [
+const CHECKS: [(&str, Check); 15] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", certificates),
     ("replicas", replicas),
@@ -129,6 +129,7 @@ const CHECKS: [(&str, Check); 14] = [
     ("versions", versions),
     ("members", members),
     ("clocks", clocks),
+    ("freeze", freeze),
 ];
 
 impl Cluster {
@@ -353,6 +354,16 @@ fn clocks(seen: &Observation) -> Vec<Finding> {
         .filter(|(_, ahead)| ahead.abs() > CLOCK_SECONDS_MAX)
         .map(finding)
         .collect()
+}
+
+fn freeze(seen: &Observation) -> Vec<Finding> {
+    let finding = |(volume, file): &(String, PathBuf)| {
+        warning(
+            format!("the hook failed to thaw the guest of {volume}, which may still be frozen"),
+            format!("thaw it, and delete {}", file.display()),
+        )
+    };
+    seen.local.iter().flat_map(|node| &node.failed_thaws).map(finding).collect()
 }
 
 fn agent_of<'a>(seen: &'a Observation, name: &Name) -> Option<&'a Agent> {

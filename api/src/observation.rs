@@ -59,6 +59,7 @@ pub struct LocalNode {
     pub exporter: Option<ExporterStats>,
     /// The exporter has its control socket open, but does not answer.
     pub(crate) is_exporter_silent: bool,
+    pub(crate) failed_thaws: Vec<(String, PathBuf)>,
     /// The age of each export's oldest unanswered request, in seconds.
     pub(crate) longest_waits: Vec<(Target, u64)>,
 }
@@ -223,7 +224,14 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
         _ => Vec::new(),
     };
     (
-        LocalNode { name: name.clone(), details: details.ok(), exporter, is_exporter_silent, longest_waits },
+        LocalNode {
+            name: name.clone(),
+            details: details.ok(),
+            exporter,
+            is_exporter_silent,
+            failed_thaws: crate::freeze::failed_thaws(socket),
+            longest_waits,
+        },
         tls,
     )
 }

@@ -25,6 +25,9 @@ const CONNECTS_WITHIN: Duration = Duration::from_secs(3);
 /// The hook's own timeout comes first, and gives the better reason.
 const FREEZES_WITHIN: Duration = Duration::from_secs(FREEZE_SECONDS_MAX + 3);
 
+/// A command waits this long for its turn, so that it has an answer before its own timeout. A schedule waits without a limit.
+const BEGINS_WITHIN: Duration = Duration::from_secs(25);
+
 /// An open request is answered after this, even if nothing has changed.
 const ANSWER_EVERY: Duration = Duration::from_secs(20);
 
@@ -45,6 +48,7 @@ struct Job {
     volumes: Vec<VolumeId>,
     /// The volumes that each node wrote when the job began. Empty before that.
     nodes: BTreeMap<Name, Vec<Name>>,
+    asked: Time,
     began: Option<Time>,
     is_creating: bool,
 }
@@ -75,6 +79,7 @@ impl ServerCore {
             token,
             volumes,
             nodes: BTreeMap::new(),
+            asked: self.now,
             began: None,
             is_creating: false,
         });
@@ -146,6 +151,9 @@ impl ServerCore {
 
     /// Whether all guests of a job are frozen now. `None` while that is undecided.
     fn outcome_of(&self, job: &Job) -> Option<Result<(), String>> {
+        if job.began.is_none() && job.key.session != SCHEDULER && self.now >= job.asked.after(BEGINS_WITHIN) {
+            return Some(Err("other freezes are keeping the node busy; try again".to_owned()));
+        }
         let (began, mut is_frozen) = (job.began?, true);
         for node in job.nodes.keys() {
             let hook = self
@@ -157,7 +165,9 @@ impl ServerCore {
                 Some((_, Ok(()))) => continue,
                 Some((_, Err(why))) => format!("the freeze hook of node {node} failed: {why}"),
                 None if hook.is_none() && self.now >= began.after(CONNECTS_WITHIN) => {
-                    format!("node {node} has no file freeze-hook beside its agent.toml, or its agent is down")
+                    format!(
+                        "node {node} has no file freeze-hook beside its agent.toml, or its agent is down, or is still busy with a freeze from before a failover"
+                    )
                 }
                 None if self.now >= began.after(FREEZES_WITHIN) => {
                     format!("the freeze hook of node {node} did not answer in time")
