@@ -9,13 +9,16 @@ use anyhow::Context;
 use csnap::internal::hosts::{self, Hosts};
 use csnap::internal::installed::Installed;
 use csnap::internal::stores::{self, Stores};
-use csnap::internal::{fail, pool};
+use csnap::internal::{fail, group, lockds, pool};
 use csnap_agent::NodeConfig;
+use csnap_lockd::client::Lockds;
 use csnap_proto::Role;
+use csnap_proto::message::lock::ReplicaView;
 use csnap_server::term::names;
 use csnap_storage::Storage;
 use csnap_storage::pool::is_directory;
 use csnap_storage::posix::directory;
+use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -25,9 +28,9 @@ use super::files::{self, ADMINISTRATOR, DAEMONS, PUBLIC, Template, write_unless_
 use super::members::Local;
 use super::replica_dir;
 use super::services::Manager;
-use super::wire::Request;
-use crate::args::Host;
-use crate::commands::config;
+use super::wire::{self, Request};
+use crate::args::{Host, Whom};
+use crate::commands::{config, lockd};
 use crate::output;
 
 const STORES_ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -46,12 +49,17 @@ pub(super) async fn run(json: bool, bundle: &Path, root: Option<&Path>) -> anyho
     prepare_host(&bundle.host, &bundle.cluster, &manager).await?;
     let how = unpack(&bundle, &services, &manager).await?;
     if let Some(dir) =
-        bundle.authority.filter(|dir| dir.join("ca.key").exists() && !layout.record_file().exists())
+        bundle.authority.clone().filter(|dir| dir.join("ca.key").exists() && !layout.record_file().exists())
     {
         Local::new(&layout.run)?.ask_own::<()>(&Request::TakeAuthority { dir, is_install: true }).await?;
     }
     if services.contains(&Service::Store) {
         found_pool(&layout).await?;
+    }
+    if services.contains(&Service::Lockd)
+        && let Err(error) = Box::pin(readmit_lockd(&bundle, &layout)).await
+    {
+        output::note(format_args!("this host's lockd is not in the group: {error:#}; repeat this command"));
     }
     let daemons: Vec<_> = services.iter().map(|service| service.daemon()).chain(["agent"]).collect();
     let (node, [config, run]) =
@@ -111,6 +119,22 @@ pub(super) async fn unpack(
     config::check(&files::config(layout, "agent"))?;
     write(&files::config(layout, "host"), &template.tls(Role::Operator), PUBLIC)?;
     manager.start().await
+}
+
+/// The lockd of a reinstalled host is a new replica, which has to take the place of the former one.
+async fn readmit_lockd(bundle: &Bundle, layout: &Installed) -> anyhow::Result<()> {
+    let addresses =
+        join_all(bundle.cluster.lockds.iter().map(|host| wire::resolve(host, files::LOCKD_PORT))).await;
+    let tls = lockds::load_tls(&files::config(layout, "host"))?;
+    let lockds = Lockds::new(addresses.into_iter().flatten().map(Into::into).collect(), Some(tls));
+    let (gathered, node) = (group::gather(&lockds).await, &bundle.host.name);
+    let is_own = |lockd: &ReplicaView| lockd.node.as_ref() == Some(node);
+    let is_outside = gathered.find(is_own).iter().any(|(_, view)| !gathered.is_member(view.own));
+    let has_seat = gathered.replicas().iter().any(|lockd| is_own(lockd) && gathered.is_member(lockd.replica));
+    if gathered.leader().is_some() && is_outside && has_seat {
+        lockd::add(&lockds, &Whom::Node(node.clone())).await?;
+    }
+    Ok(())
 }
 
 /// The host whose store is the last to start creates the pool.

@@ -17,11 +17,13 @@ use tokio::time::{Instant, sleep};
 
 use super::core::changes::Change;
 use super::core::record::{Duty, Member, Record, Service, State, VOTERS, Version, newest};
+use super::host::{self, groups};
 use super::token::{self, Token};
 use super::wire::{self, Client, Overview, Report, Request, Unanswered};
 use super::{files, plan};
 use crate::args::Host;
 use crate::output;
+use crate::stores::scrub;
 
 /// A host daemon that is restarting is back within this.
 const BACK_WITHIN: Duration = Duration::from_secs(10);
@@ -86,7 +88,7 @@ impl Local {
             Err(error) if error.is::<Unanswered>() && !format!("{error:#}").contains("certificate") => {
                 fail!(
                     Unavailable,
-                    "{error:#}; that host has the authority, so start it, or see csnap help cluster set-authority"
+                    "{error:#}; that host has the authority, so start it, run csnap cluster set-address there if it has a new one, or see csnap help cluster set-authority"
                 )
             }
             answer => answer,
@@ -162,7 +164,7 @@ fn awaited(
     }
     let version = *complete_at.get_or_insert(record.version);
     let must_answer =
-        |name| matches!(change, Change::Fill(_) | Change::SetAddress(_)) && change.hosts().contains(&name);
+        |name| matches!(change, Change::Fill(_) | Change::SetAddress(..)) && change.hosts().contains(&name);
     record.members.keys().find_map(|name| match reports.get(name) {
         Some(Ok(report)) if report.applied >= version => None,
         Some(Ok(Report { troubles, .. })) if !troubles.is_empty() => Some(troubles.join("; ")),
@@ -197,6 +199,13 @@ pub(super) async fn change(dir: &Path, json: bool, change: Change) -> anyhow::Re
         fail!(Invalid, "{} cannot remove itself; run the command on a host that stays", local.node);
     }
     let before = local.record()?;
+    if let Change::Remove(name) = &change
+        && before.members.get(name).is_some_and(|member| member.keeps(Service::Store))
+    {
+        // A scrub takes long, so the other reasons to refuse come first.
+        local.ask_authority::<()>(&Request::Check(change.clone())).await?;
+        scrub::before_removal(&groups::stores(&before).await.survey().await, name).await?;
+    }
     local.ask_authority::<()>(&Request::Change(change.clone())).await?;
     let record = local.wait_until_settled(&change).await?;
     let (done, text) = match &change {
@@ -224,7 +233,7 @@ pub(super) async fn change(dir: &Path, json: bool, change: Change) -> anyhow::Re
             }
             (json!({ "removed": name }), format!("{name} is removed, and its certificates are revoked"))
         }
-        Change::SetAddress(Host { name, address }) => {
+        Change::SetAddress(Host { name, address }, _) => {
             (json!({ "node": name, "address": address }), format!("{name} is at {address}"))
         }
         Change::Invite { .. } | Change::Fill(_) => unreachable!("they are parts of other commands"),
@@ -242,6 +251,8 @@ pub(super) fn duties(member: &Member) -> &'static str {
 }
 
 pub(super) async fn set_authority(dir: &Path, json: bool, directory: &Path) -> anyhow::Result<()> {
+    let Local { layout, node, .. } = Local::new(dir)?;
+    host::renew_expired(&layout, &node, directory)?;
     let local = Local::new(dir)?;
     take_authority(&local, directory).await?;
     if json {

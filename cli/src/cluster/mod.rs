@@ -52,7 +52,11 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
             members::change(dir, json, Change::Replace { old, new: with }).await
         }
         Cluster::Remove { host } => members::change(dir, json, Change::Remove(host)).await,
-        Cluster::SetAddress { host } => members::change(dir, json, Change::SetAddress(host)).await,
+        Cluster::SetAddress { host } => {
+            let resolved =
+                Some(wire::resolve(&host, 0).await?.ip()).filter(|ip| ip.to_string() != host.address);
+            members::change(dir, json, Change::SetAddress(host, resolved)).await
+        }
         Cluster::SetAuthority { directory } => members::set_authority(dir, json, &directory).await,
         Cluster::Upgrade => upgrade::run(dir, json).await,
         Cluster::Supervise { .. } => anyhow::bail!("a daemon is not a command"),

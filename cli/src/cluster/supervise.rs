@@ -43,8 +43,8 @@ pub(super) async fn restart(layout: &Installed, daemon: &str) -> anyhow::Result<
     Ok(())
 }
 
-pub(super) async fn start(root: &Path) -> anyhow::Result<String> {
-    let layout = Installed::under(root);
+/// `/run` is empty after a reboot.
+fn create_directories(layout: &Installed) -> anyhow::Result<()> {
     for (dir, mode) in [(&layout.run, 0o755), (&layout.state, 0o700), (&layout.logs, 0o750)] {
         dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         DirBuilder::new()
@@ -53,6 +53,12 @@ pub(super) async fn start(root: &Path) -> anyhow::Result<String> {
             .create(dir)
             .with_context(|| format!("cannot create {}", dir.display()))?;
     }
+    Ok(())
+}
+
+pub(super) async fn start(root: &Path) -> anyhow::Result<String> {
+    let layout = Installed::under(root);
+    create_directories(&layout)?;
     // A second supervisor exits at once.
     let mut supervisor = Command::new(binary::path()?);
     supervisor
@@ -101,6 +107,14 @@ pub(crate) fn supervise(root: &Path) -> anyhow::Result<()> {
     // It fails only if this process has left its terminal already.
     let _ = rustix::process::setsid();
     let layout = Installed::under(root);
+    if !layout.config.is_dir() {
+        fail!(
+            NotFound,
+            "{} does not exist; run csnap cluster install or join first",
+            layout.config.display()
+        );
+    }
+    create_directories(&layout)?;
     let mut pid_file = File::options().append(true).create(true).open(layout.run.join("supervisor.pid"))?;
     pid_file.try_lock().context("another supervisor is running")?;
     pid_file.set_len(0)?;

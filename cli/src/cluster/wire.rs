@@ -53,19 +53,25 @@ pub(super) enum Request {
     TakeAuthority { dir: PathBuf, is_install: bool },
     /// For the authority.
     Change(Change),
+    /// For the authority. Fails if it would refuse the change.
+    Check(Change),
     /// For the authority, and without a certificate. → [`Record`], with the host's certificates unless it is a trial.
     Join { secret: Secret, node_key: Vec<u8>, operator_key: Vec<u8>, is_trial: bool },
     /// Without a certificate, for a host whose own have expired. → Its [`Certificate`]s.
     Certificates(Name),
+    /// Without a certificate, for an authority that is refused. → The [`Version`] of the host's record.
+    Version,
 }
 
 impl Request {
     fn answered_within(&self) -> Duration {
         match self {
             Self::Restart(_) => Duration::from_secs(200),
-            Self::TakeAuthority { .. } | Self::Change(_) | Self::Prepare(_) | Self::Join { .. } => {
-                Duration::from_secs(40)
-            }
+            Self::TakeAuthority { .. }
+            | Self::Change(_)
+            | Self::Check(_)
+            | Self::Prepare(_)
+            | Self::Join { .. } => Duration::from_secs(40),
             _ => CONNECT_WITHIN,
         }
     }

@@ -1,7 +1,7 @@
 //! `csnap store`: shows and changes the replicas of a replicated pool.
 
 mod recover;
-mod scrub;
+pub(crate) mod scrub;
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -94,6 +94,10 @@ struct Scrub {
     checked_bytes: u64,
     problems: Vec<String>,
     problem_count: usize,
+    /// The replicas with a good copy of a block that is damaged on another, or that differs.
+    needed: BTreeSet<Name>,
+    skipped: Vec<String>,
+    files: usize,
 }
 
 impl Scrub {
@@ -129,7 +133,9 @@ impl Scrub {
                 let damaged =
                     self.replicas.iter().zip(&all).filter(|(_, (piece, _))| piece.damaged.contains(&block));
                 let damaged: Vec<_> = damaged.map(|(replica, _)| replica.node.as_str()).collect();
+                let sound = self.replicas.iter().filter(|replica| !damaged.contains(&replica.node.as_str()));
                 if !damaged.is_empty() {
+                    self.needed.extend(sound.map(|replica| replica.node.clone()));
                     self.complain(format!(
                         "{path}: the block at {block} is damaged on {}, and could not be repaired",
                         damaged.join(", ")
@@ -137,6 +143,7 @@ impl Scrub {
                 } else if differ(&all, block)
                     && let Some(sides) = self.lasting_difference(file, block).await?
                 {
+                    self.needed.extend(self.replicas.iter().map(|replica| replica.node.clone()));
                     self.complain(format!("{path}: the block at {block} differs between {sides}"));
                 }
             }
@@ -170,14 +177,14 @@ fn differ(all: &[Sums], block: u64) -> bool {
     all.iter().any(|(_, sums)| sums.get(&block) != all[0].1.get(&block))
 }
 
-pub(super) async fn run(survey: &Survey, json: bool) -> anyhow::Result<()> {
+async fn scrub(survey: &Survey) -> anyhow::Result<Scrub> {
     if survey.leader().is_none() {
         fail!(Unavailable, "{}", survey.outage().unwrap_or_default());
     }
-    let (mut scrub, mut skipped) = (Scrub::default(), Vec::new());
+    let mut scrub = Scrub::default();
     for member in survey.members() {
         match member.role {
-            Role::Resyncing | Role::Away => skipped.push(member.node.as_str()),
+            Role::Resyncing | Role::Away => scrub.skipped.push(member.node.to_string()),
             role => {
                 let replica = Replica {
                     node: member.node.clone(),
@@ -199,25 +206,44 @@ pub(super) async fn run(survey: &Survey, json: bool) -> anyhow::Result<()> {
         scrub.check_file(*file, path).await?;
     }
     progress.finish_and_clear();
+    Ok(Scrub { files: files.len(), ..scrub })
+}
 
-    let Scrub { replicas, checked_bytes, problems, problem_count } = scrub;
+/// Repairs the other replicas while this one, which may have the last good copy of a block, is still there.
+pub(crate) async fn before_removal(survey: &Survey, node: &Name) -> anyhow::Result<()> {
+    if survey.leader().is_some()
+        && survey.member(node).is_none_or(|member| matches!(member.role, Role::Resyncing | Role::Away))
+    {
+        return Ok(());
+    }
+    output::note(format_args!("verifying the replicas before that of {node} is removed"));
+    let Scrub { needed, problems, .. } = scrub(survey).await?;
+    if needed.contains(node) {
+        fail!(
+            Damaged,
+            "{node} may have the last good copy of some data ({}); see csnap store scrub",
+            problems[0]
+        );
+    }
+    Ok(())
+}
+
+pub(super) async fn run(survey: &Survey, json: bool) -> anyhow::Result<()> {
+    let Scrub { replicas, checked_bytes, problems, problem_count, skipped, files, .. } =
+        scrub(survey).await?;
     let repaired: BTreeMap<_, _> =
         replicas.iter().map(|replica| (&replica.node, replica.repaired_blocks)).collect();
     if json {
         output::json(
-            &json!({ "files": files.len(), "checked_bytes": checked_bytes, "repaired_blocks": repaired, "skipped": skipped, "problems": problems }),
+            &json!({ "files": files, "checked_bytes": checked_bytes, "repaired_blocks": repaired, "skipped": skipped, "problems": problems }),
         )?;
     } else {
         let repairs = repaired
             .iter()
             .filter(|(_, count)| **count > 0)
             .map(|(node, count)| format!("{node}: blocks with a wrong checksum, now repaired: {count}"));
-        let total = format!(
-            "compared {} in {} files on {} replicas",
-            size(checked_bytes),
-            files.len(),
-            replicas.len()
-        );
+        let total =
+            format!("compared {} in {files} files on {} replicas", size(checked_bytes), replicas.len());
         output::print(
             &problems
                 .iter()

@@ -1,5 +1,7 @@
 //! Admits an operator's change into the record, or refuses it with the reason. Asking again for a change that was admitted does nothing.
 
+use std::net::IpAddr;
+
 use csnap::internal::fail;
 use csnap_proto::Name;
 use serde::{Deserialize, Serialize};
@@ -9,6 +11,7 @@ use super::steps::{Group, Groups};
 use crate::args::Host;
 
 const TOKENS_MAX: usize = 256;
+const HOST_NAME_BYTES_MAX: usize = 253;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
@@ -25,7 +28,8 @@ pub(crate) enum Change {
     /// Give the host a lockd and a replica, if the cluster has too few.
     Fill(Name),
     Remove(Name),
-    SetAddress(Host),
+    /// For a host name, with what it now resolves to.
+    SetAddress(Host, Option<IpAddr>),
 }
 
 impl Change {
@@ -51,7 +55,7 @@ impl Change {
                 Ok(())
             }
             Self::Remove(name) => remove(record, groups, name),
-            Self::SetAddress(host) => set_address(record, groups, host),
+            Self::SetAddress(host, resolved) => set_address(record, groups, host, *resolved),
         }
     }
 
@@ -60,12 +64,19 @@ impl Change {
         match self {
             Self::Invite { .. } => Vec::new(),
             Self::Replace { old, new } => vec![old, new],
-            Self::Fill(name) | Self::Remove(name) | Self::SetAddress(Host { name, .. }) => vec![name],
+            Self::Fill(name) | Self::Remove(name) | Self::SetAddress(Host { name, .. }, _) => vec![name],
         }
     }
 }
 
 pub(crate) fn check_new(known: &[Host], new: &Host) -> anyhow::Result<()> {
+    if new.address.contains('_') || new.address.len() > HOST_NAME_BYTES_MAX {
+        fail!(
+            Invalid,
+            "a certificate cannot name {}; use an IP address, or a host name of letters, digits, hyphens and dots",
+            new.address
+        );
+    }
     match known.iter().find(|host| host.name == new.name || host.address == new.address) {
         Some(host) => {
             fail!(Exists, "{new} conflicts with {host}; every host needs a name and an address of its own")
@@ -234,9 +245,15 @@ fn remove(record: &mut Record, groups: &Groups, name: &Name) -> anyhow::Result<(
     Ok(())
 }
 
-fn set_address(record: &mut Record, groups: &Groups, host: &Host) -> anyhow::Result<()> {
+fn set_address(
+    record: &mut Record,
+    groups: &Groups,
+    host: &Host,
+    resolved: Option<IpAddr>,
+) -> anyhow::Result<()> {
     let name = &host.name;
-    if record.member(name)?.address == host.address {
+    let old = record.member(name)?;
+    if (&old.address, old.resolved) == (&host.address, resolved) {
         return Ok(());
     }
     check_new(
@@ -253,6 +270,7 @@ fn set_address(record: &mut Record, groups: &Groups, host: &Host) -> anyhow::Res
             );
         }
     }
-    record.member_mut(name)?.address.clone_from(&host.address);
+    let member = record.member_mut(name)?;
+    (member.address, member.resolved) = (host.address.clone(), resolved);
     Ok(())
 }

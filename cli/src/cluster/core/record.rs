@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use csnap::internal::fail;
@@ -57,6 +58,8 @@ pub(crate) struct Record {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) address: String,
+    /// What a host name resolved to at the last `cluster set-address`. Daemons resolve names when they start, so a change restarts them.
+    pub(crate) resolved: Option<IpAddr>,
     pub(crate) state: State,
     pub(crate) duties: BTreeMap<Service, Duty>,
     /// The host that takes over its duties. They end only when that host has them.

@@ -139,7 +139,10 @@ fn what_would_cost_a_quorum_or_the_last_copy_is_refused() {
     world.set(3, Condition::Away);
     assert!(world.ask(&Change::Remove(n(2))).unwrap_err().contains("no majority"));
     assert!(
-        world.ask(&Change::SetAddress("n2=10.0.0.9".parse().unwrap())).unwrap_err().contains("only 2 of 3")
+        world
+            .ask(&Change::SetAddress("n2=10.0.0.9".parse().unwrap(), None))
+            .unwrap_err()
+            .contains("only 2 of 3")
     );
     assert!(world.ask(&Change::Remove(n(5))).unwrap_err().contains("set-authority"));
     world.ask(&Change::Remove(n(3))).unwrap();
@@ -164,4 +167,24 @@ fn a_token_works_once_and_not_after_it_expires() {
     assert!(redeem(&mut world.record.clone(), "right", b"key", 60).is_err());
     assert_eq!(redeem(&mut world.record, "right", b"key", 59).unwrap().name, n(6));
     assert!(redeem(&mut world.record, "right", b"another key", 59).is_err());
+}
+
+#[test]
+fn an_address_that_no_certificate_can_name_is_refused() {
+    let host = || "n2=rack_2".parse().unwrap();
+    for change in
+        [Change::SetAddress(host(), None), Change::Invite { host: host(), hash: String::new(), seconds: 1 }]
+    {
+        assert!(World::new().ask(&change).unwrap_err().contains("cannot name rack_2"));
+    }
+}
+
+#[test]
+fn a_host_name_with_a_new_ip_address_is_a_change() {
+    let (mut world, at) =
+        (World::new(), |last| Change::SetAddress("n2=two".parse().unwrap(), Some([10, 0, 0, last].into())));
+    world.ask(&at(2)).unwrap();
+    world.set(3, Condition::Away);
+    world.ask(&at(2)).unwrap();
+    assert!(world.ask(&at(9)).unwrap_err().contains("must restart"));
 }

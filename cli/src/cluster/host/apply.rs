@@ -3,14 +3,15 @@
 //! Invariants: a file changes only when the record's part in it has changed, so an operator's edit stays until then. A lockd or a store
 //! is stopped only when its group's leader confirms that it is no member. Its data is deleted only to make room for a new one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use csnap::internal::installed::Installed;
 use csnap::internal::{agents, fail};
-use csnap_proto::Role;
+use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Certificate, Roots, new_key, public_key};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,7 @@ use crate::commands::config;
 #[serde(default)]
 pub(crate) struct Applied {
     pub(crate) addresses: Option<Addresses>,
+    pub(crate) resolved: BTreeMap<Name, IpAddr>,
     /// Daemons whose file may have changed since they started. Saved before the change.
     pub(crate) restarts: BTreeSet<String>,
     /// Services whose directory has data that their group no longer counts on.
@@ -85,7 +87,13 @@ fn apply_certificates(host: &Daemon, record: &Record) -> anyhow::Result<()> {
         host.certificates().iter().all(|own| roots.accept(own) || own.principal.caller.role == Role::Lockd),
         "its own are from another CA than the authority's; run csnap cluster set-authority with that CA's directory"
     );
-    files::write(&file, &record.ca, PUBLIC, None)?;
+    // What the operator has added to the file stays until the record's text changes.
+    let (present, last) = (files::text(&file), file.with_added_extension("applied"));
+    let is_complete = Roots::parse(&present).is_ok() && record.ca.lines().all(|line| present.contains(line));
+    if !is_complete || files::text(&last) != record.ca {
+        files::write(&file, &record.ca, PUBLIC, None)?;
+        files::write(&last, &record.ca, PUBLIC, None)?;
+    }
     install_certificates(host, offered)
 }
 
@@ -112,6 +120,9 @@ pub(super) fn install_certificates(host: &Daemon, offered: &[Certificate]) -> an
 }
 
 async fn apply(host: &Daemon, record: &Record) -> anyhow::Result<()> {
+    if !record.members.contains_key(&host.node) && record.removed.contains(&host.node) {
+        return leave_late(host, record).await;
+    }
     apply_certificates(host, record)?;
     let (layout, own, wanted) =
         (&host.layout, record.member(&host.node)?, Addresses::of(record, &host.node)?);
@@ -151,6 +162,7 @@ async fn apply(host: &Daemon, record: &Record) -> anyhow::Result<()> {
     if applied.addresses.as_ref() != Some(&wanted) {
         write_addresses(layout, wanted, &mut applied)?;
     }
+    follow_host_names(host, record, &mut applied);
     applied.write(layout)?;
     // The stores come first, and the agent last. One that fails does not keep the others at an old address.
     let mut result = Ok(());
@@ -193,6 +205,15 @@ fn write_addresses(layout: &Installed, wanted: Addresses, applied: &mut Applied)
     }
     applied.addresses = Some(wanted);
     Ok(())
+}
+
+fn follow_host_names(host: &Daemon, record: &Record, applied: &mut Applied) {
+    for (name, member) in &record.members {
+        if member.resolved.is_some_and(|ip| applied.resolved.insert(name.clone(), ip) != Some(ip)) {
+            let own = Service::ALL.into_iter().filter(|service| *name == host.node && member.runs(*service));
+            applied.restarts.extend(own.map(Service::daemon).chain(["agent"]).map(str::to_owned));
+        }
+    }
 }
 
 async fn check_is_no_member(host: &Daemon, record: &Record, service: Service) -> anyhow::Result<()> {
@@ -267,6 +288,23 @@ fn empty(dir: &Path) -> anyhow::Result<()> {
         if entry.is_dir() { std::fs::remove_dir_all(entry) } else { std::fs::remove_file(entry) }?;
     }
     Ok(())
+}
+
+/// For a former authority that was removed while it was cut off, and that has renewed its own certificates meanwhile.
+async fn leave_late(host: &Daemon, record: &Record) -> anyhow::Result<()> {
+    let (layout, mut applied) = (&host.layout, Applied::read(&host.layout));
+    for &service in
+        record.services().iter().filter(|service| files::config(layout, service.daemon()).exists())
+    {
+        check_is_no_member(host, record, service).await?;
+        applied.obsolete.insert(service);
+    }
+    applied.write(layout)?;
+    leave(host).await?;
+    ROLES.into_iter().try_for_each(|role| {
+        files::set_aside(&files::credential(&layout.config, role, &host.node, "key"), "retired")
+    })?;
+    host.manager.retire("host").await
 }
 
 async fn leave(host: &Daemon) -> anyhow::Result<()> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use csnap::internal::fail;
+use csnap::internal::installed::Installed;
 use csnap_proto::{Caller, Name, Principal, Role};
 use csnap_transport::certificate::{Certificate, Roots, new_key, public_key};
 use csnap_transport::issue::{Authority, Validity};
@@ -41,9 +42,14 @@ pub(super) async fn run(host: &Daemon) -> Infallible {
 pub(super) fn keep_up(host: &Daemon) -> anyhow::Result<()> {
     let directory = Directory::open(&host.own_record()?.authority_dir)?;
     host.change(|record| {
+        let (reports, ca) = (host.all_reports(), record.ca.clone());
         directory.import(record)?;
         take_in_reports(host, record)?;
-        directory.renew(record)
+        let has_applied =
+            |name| matches!(reports.get(name), Some(Ok(report)) if report.applied >= record.version);
+        let all_trust_ca = ca == record.ca
+            && record.members.iter().all(|(name, member)| member.state != State::Joined || has_applied(name));
+        directory.renew(record, all_trust_ca)
     })?;
     directory.export(&*host.record()?)
 }
@@ -130,6 +136,9 @@ pub(super) async fn take(host: &Daemon, dir: PathBuf, is_install: bool) -> anyho
         others.iter().filter(|other| other.name != host.node).map(|other| gossip::exchange(host, other)),
     )
     .await;
+    if !is_install {
+        host.check_is_not_superseded()?;
+    }
     let mut record = match host.record() {
         Ok(record) if is_install || (&record.authority, &record.authority_dir) == (&host.node, &dir) => {
             return Ok(());
@@ -141,7 +150,8 @@ pub(super) async fn take(host: &Daemon, dir: PathBuf, is_install: bool) -> anyho
     // Otherwise the newest version, with its revocations, might be among those that do not answer.
     let expected = record.hosts(|member| member.state == State::Joined);
     let answering = expected.iter().filter(|other| host.answers(&other.name)).count();
-    let is_expired = host.certificates().iter().any(|own| own.validity.end < wire::now());
+    let is_expired = newest(&record.member(&host.node)?.certificates, Role::Operator, wire::now())
+        .is_some_and(|own| own.validity.end < wire::now());
     if 2 * answering < expected.len()
         && !is_expired
         && groups::look(host, &record).await.len() < record.services().len()
@@ -159,6 +169,27 @@ pub(super) async fn take(host: &Daemon, dir: PathBuf, is_install: bool) -> anyho
     record.version = Version { epoch: host.version().epoch + 1, number: 0, nonce: getrandom::u32()? };
     host.adopt(record)?;
     keep_up(host)
+}
+
+/// Renews a host's expired certificates in place, without which no command could reach its daemon.
+pub(crate) fn renew_expired(layout: &Installed, node: &Name, dir: &Path) -> anyhow::Result<()> {
+    for role in ROLES {
+        let file = files::credential(&layout.config, role, node, "pem");
+        let old = Certificate::try_from(files::text(&file)).ok();
+        let Some(old) = old.filter(|old| old.validity.end < wire::now()) else { continue };
+        let new = Directory::open(dir)?.sign(
+            node,
+            role,
+            &old.hosts,
+            Plan::read(dir)?.certificate_seconds,
+            &old.public_key,
+        )?;
+        if !roots(&files::text(&layout.config.join("ca.pem")))?.accept(&new) {
+            fail!(Invalid, "{} has the CA of another cluster", dir.display());
+        }
+        files::write(&file, new.pem(), PUBLIC, None)?;
+    }
+    Ok(())
 }
 
 /// Hosts may have been replaced or moved by hand since `cluster init`.
@@ -279,7 +310,7 @@ impl Directory {
     }
 
     /// Renews each certificate in the last third of its life, and one that lacks its host's address or is from a former CA.
-    fn renew(&self, record: &mut Record) -> anyhow::Result<()> {
+    fn renew(&self, record: &mut Record, all_trust_ca: bool) -> anyhow::Result<()> {
         let (roots, signing, now) = (roots(&record.ca)?, self.signing_root()?, wire::now());
         for (name, member) in record.members.clone() {
             for old in ROLES.into_iter().filter_map(|role| newest(&member.certificates, role, now)) {
@@ -288,7 +319,7 @@ impl Directory {
                 let is_due = is_ending
                     || old.validity.start > now
                     || !old.hosts.contains(&member.address)
-                    || !signing.accept(old);
+                    || all_trust_ca && !signing.accept(old);
                 if is_due && !roots.has_revoked(old) {
                     self.certify(record, &name, old.principal.caller.role, &old.public_key)?;
                 }

@@ -20,7 +20,7 @@ use crate::cluster::wire::{self, Request};
 /// Between two looks at a change in progress.
 const LOOK_SOON: Duration = Duration::from_millis(300);
 
-pub(super) async fn admit(host: &Daemon, change: &Change) -> anyhow::Result<()> {
+pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> anyhow::Result<()> {
     host.own_record()?;
     host.has_asked_all().await;
     if files::is_customised(&host.layout) {
@@ -39,6 +39,9 @@ pub(super) async fn admit(host: &Daemon, change: &Change) -> anyhow::Result<()> 
     let mut after = Record::clone(&before);
     change.apply(&mut after, &groups, wire::now())?;
     let lockd_keys = check_hosts(host, &before, &after).await?;
+    if is_trial {
+        return Ok(());
+    }
     let directory = Directory::open(&before.authority_dir)?;
     host.change(|record| {
         let has_same_duties = |other: &Record| {
@@ -61,7 +64,7 @@ async fn check_hosts(host: &Daemon, before: &Record, after: &Record) -> anyhow::
     let mut lockd_keys = Vec::new();
     for (name, new) in &after.members {
         let (old, at) = (before.member(name)?, after.host(name)?);
-        if new.address != old.address {
+        if (&new.address, new.resolved) != (&old.address, old.resolved) {
             let checked = host.ask::<()>(&at, &Request::CheckAddress(at.clone())).await;
             checked.with_context(|| format!("{name} must have its new address first"))?;
         }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::apply;
 use super::state::{Daemon, TICK};
 use crate::args::Host;
-use crate::cluster::core::record::{Member, Record, State};
+use crate::cluster::core::record::{Member, Record, State, Version};
 use crate::cluster::files::{self, PUBLIC};
 use crate::cluster::wire::{self, Client, Report, Request};
 
@@ -92,7 +92,12 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
                 let _ = host.ask::<()>(other, &Request::Adopt(Box::new(Record::clone(&record)))).await;
             }
         }
-        Err(_) => drop(renew_if_expired(host, other).await),
+        Err(error) => {
+            if error.root_cause().to_string() != "timed out" {
+                // The report already says why the other host is of no help.
+                let _ = ask_anonymously(host, other).await;
+            }
+        }
     }
     if host.record().ok().is_none_or(|record| record.host(&other.name).is_ok_and(|still| still == *other)) {
         host.reports
@@ -102,14 +107,13 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
     ahead
 }
 
-/// The authority renews a certificate also while its host is down. That host can fetch it only without one.
-async fn renew_if_expired(host: &Daemon, other: &Host) -> anyhow::Result<()> {
-    if host.certificates().iter().all(|certificate| certificate.validity.contains(&wire::now())) {
-        return Ok(());
-    }
+/// Learns what a host that is refused must know: whether the authority has moved, and whether its certificates were renewed.
+async fn ask_anonymously(host: &Daemon, other: &Host) -> anyhow::Result<()> {
     let roots = Roots::parse(&files::text(&host.layout.config.join("ca.pem"))).map_err(anyhow::Error::msg)?;
-    let certificates: Vec<Certificate> =
-        Client::Anonymous(roots).ask(other, &Request::Certificates(host.node.clone())).await?;
+    let client = Client::Anonymous(roots);
+    let version: Version = client.ask(other, &Request::Version).await?;
+    host.epoch_elsewhere.update(|epoch| epoch.max(version.epoch));
+    let certificates: Vec<Certificate> = client.ask(other, &Request::Certificates(host.node.clone())).await?;
     apply::install_certificates(host, &certificates)
 }
 
@@ -134,6 +138,14 @@ fn summary(
         troubles.map(|trouble| warning(trouble, "the host daemon keeps trying")).collect();
     for Host { name, .. } in record.hosts(Member::is_changing) {
         warnings.push(warning(format!("a change of {name} is in progress"), "see csnap cluster show"));
+    }
+    for &service in record.services().iter().filter(|_| !record.removed.is_empty()) {
+        if record.hosts(|member| member.keeps(service)).len() == 2 {
+            warnings.push(warning(
+                format!("only two {service}s are left, so neither may fail"),
+                "let a host join, or run csnap cluster replace REMOVED --with OTHER",
+            ));
+        }
     }
     // A peer that refuses a certificate, or is refused, looks like one that is down.
     for (name, why) in silent.iter().filter(|(_, why)| why.contains("certificate")) {

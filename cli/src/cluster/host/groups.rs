@@ -36,7 +36,7 @@ async fn lockds(host: &Daemon, record: &Record) -> Lockds {
     )
 }
 
-async fn stores(record: &Record) -> Stores {
+pub(crate) async fn stores(record: &Record) -> Stores {
     Stores(addresses(record, Service::Store, STORE_PORT).await.collect())
 }
 

@@ -8,7 +8,7 @@ mod apply;
 mod authority;
 mod conduct;
 mod gossip;
-mod groups;
+pub(super) mod groups;
 mod serve;
 mod state;
 
@@ -20,6 +20,7 @@ use anyhow::Context;
 use tokio::task::LocalSet;
 
 pub(super) use self::apply::Applied;
+pub(super) use self::authority::renew_expired;
 use self::state::Daemon;
 use super::services::Manager;
 use crate::{args, binary, daemon};

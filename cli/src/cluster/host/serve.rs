@@ -84,6 +84,7 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
             )?)?)
         }
         Request::Certificates(name) => Ok(to_value(&host.record()?.member(&name)?.certificates)?),
+        Request::Version => Ok(to_value(host.version())?),
         _ if !is_operator => fail!(Denied, "this request needs an operator's certificate"),
         Request::Report => Ok(to_value(host.report())?),
         Request::Record => Ok(to_value(&*host.record()?)?),
@@ -109,6 +110,7 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
         Request::TakeAuthority { dir, is_install } => {
             Box::pin(authority::take(host, dir, is_install)).await.map(done)
         }
-        Request::Change(change) => Box::pin(conduct::admit(host, &change)).await.map(done),
+        Request::Change(change) => Box::pin(conduct::admit(host, &change, false)).await.map(done),
+        Request::Check(change) => Box::pin(conduct::admit(host, &change, true)).await.map(done),
     }
 }

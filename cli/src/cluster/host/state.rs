@@ -33,6 +33,8 @@ pub(super) struct Daemon {
     record: watch::Sender<Option<Rc<Record>>>,
     /// The last version that this host agrees with.
     pub(super) applied: Cell<Version>,
+    /// The highest epoch that a host which refuses this one has named.
+    pub(super) epoch_elsewhere: Cell<u64>,
     /// The last answer of each other host, or why there was none.
     pub(super) reports: RefCell<BTreeMap<Name, Result<Report, String>>>,
     /// What the changes in progress wait for.
@@ -55,6 +57,7 @@ impl Daemon {
             layout,
             tls,
             applied: Cell::default(),
+            epoch_elsewhere: Cell::default(),
             reports: RefCell::default(),
             progress: RefCell::default(),
             troubles: RefCell::default(),
@@ -78,7 +81,20 @@ impl Daemon {
         if record.authority != self.node {
             fail!(Unavailable, "the authority is on {} now; try again", record.authority);
         }
+        self.check_is_not_superseded()?;
         Ok(record)
+    }
+
+    /// A former authority still has the CA's key, and must not sign itself back in after its removal.
+    pub(super) fn check_is_not_superseded(&self) -> anyhow::Result<()> {
+        if self.epoch_elsewhere.get() > self.version().epoch {
+            fail!(
+                Denied,
+                "the authority has moved, and the other hosts refuse {}; see csnap cluster show there",
+                self.node
+            );
+        }
+        Ok(())
     }
 
     /// Ends once every other host has answered or failed to. They may have moved the authority while this host was down.
