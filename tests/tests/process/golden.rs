@@ -35,11 +35,11 @@ fn images(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 #[test]
 fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
-    for archive in ["pool-2", "pool-3", "pool-3-policies"] {
+    for archive in ["pool-2", "pool-3", "pool-3-policies", "pool-3-trash"] {
         let (mut cluster, dir) = opened(archive);
         let salvaged = dir.join("salvaged");
         cluster.csnap(&["salvage", "--pool", path(&cluster.data().join("pool")), "--to", path(&salvaged)]);
-        must("diff", &["-r", path(&salvaged), path(&dir.join("images"))]);
+        must("diff", &["-r", "--exclude=old.deleted-*", path(&salvaged), path(&dir.join("images"))]);
         cluster.up();
         assert_eq!(cluster.csnap(&["kv", "get", "golden"]), "value");
         assert!(cluster.csnap(&["lock", "list"]).contains("golden"));
@@ -83,6 +83,16 @@ fn golden_policies_are_read() {
 }
 
 #[test]
+fn golden_holds_patterns_and_trash_settings_are_read() {
+    let (mut cluster, _) = opened("pool-3-trash");
+    cluster.up();
+    assert!(cluster.csnap(&["snapshot", "show", "plain@b"]).contains("backup"));
+    assert!(cluster.refused(1, &["volume", "delete", "thin", "--recursive"]).contains("held"));
+    assert!(cluster.csnap(&["schedule", "list"]).contains("Europe/Berlin"));
+    assert!(cluster.csnap(&["trash", "keep"]).contains("366"));
+}
+
+#[test]
 fn a_golden_catalogue_is_read() {
     let (cluster, dir) = opened("pool-3");
     let (pool, to) = (cluster.data().join("pool"), dir.join("salvaged"));
@@ -105,7 +115,7 @@ fn a_new_kind_of_record_waits_for_pool_upgrade() {
     cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
     assert!(cluster.refused(1, &["volume", "readopt", "v"]).contains("\"readopt\"; run csnap pool upgrade"));
     assert!(std::fs::read(&settings).unwrap() == before, "the last release can still open the pool");
-    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 4);
+    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 5);
     cluster.csnap(&["volume", "readopt", "v"]);
     assert!(cluster.csnap(&["pool", "upgrade"]).contains("already"));
 }
