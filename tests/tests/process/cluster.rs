@@ -203,7 +203,7 @@ impl Cluster {
         self.up = Some(up);
         wait_until("the cluster serves", || self.serves());
         if are_thin() && !std::mem::replace(&mut self.has_thin, true) {
-            self.csnap(&["volume", "delete", "demo"]);
+            self.csnap(&["volume", "delete", "demo", "--now"]);
             self.csnap(&["volume", "create", "demo", "--size", "1G"]);
         }
     }
@@ -249,7 +249,7 @@ impl Cluster {
     /// Makes `demo` anew where volumes are thin: for a test of what only in-place ones do.
     pub(crate) fn in_place(self) -> Self {
         if are_thin() {
-            self.csnap(&["volume", "delete", "demo"]);
+            self.csnap(&["volume", "delete", "demo", "--now"]);
             self.csnap(&["volume", "create", "demo", "--layout", "in-place", "--size", "1G"]);
         }
         self

@@ -64,7 +64,7 @@ fn others_go_on(io: &str, is_device: bool) {
     drop(frozen);
     assert!((0..WRITES).all(|_| hung.reply().1 == 0));
     drop((hung, others));
-    wait_until("it is detached", || cluster.run(&["volume", "delete", "hung"]).status.success());
+    wait_until("it is detached", || cluster.run(&["volume", "delete", "hung", "--now"]).status.success());
     cluster.down();
 }
 

@@ -62,7 +62,7 @@ fn a_clone_is_made_flat_under_its_guest_and_its_parent_goes() {
         wait_until("its parent is gone", || {
             json(&cluster, &["snapshot", "list"]).as_array().is_some_and(Vec::is_empty)
         });
-        wait_until("and its volume", || cluster.run(&["volume", "delete", "v"]).status.success());
+        wait_until("and its volume", || cluster.run(&["volume", "delete", "v", "--now"]).status.success());
         writer.wait_for(100);
         check_rest();
         println!("of a {layout} parent: longest stall {}", ms(writer.take_stall()));

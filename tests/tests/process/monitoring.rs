@@ -91,7 +91,7 @@ fn health_reports_damage_a_full_pool_and_an_expiring_certificate() {
     cluster.csnap(&["cert", "ca", path(&cluster.data())]);
     std::fs::write(cluster.data().join("operator.toml"), cluster.csnap(&words("cert operator ann --days 5")))
         .unwrap();
-    expect_health(&cluster, &["space", "damage", "certificates"]);
+    expect_health(&cluster, &["certificates", "space", "damage"]);
     ask(&cluster, "snapshot rm demo@a");
     ask(&cluster, "cert operator ann --renew");
     expect_health(&cluster, &["space"]);

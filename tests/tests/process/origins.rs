@@ -113,9 +113,10 @@ fn a_frozen_file_system_stops_only_the_volumes_on_it() {
             super::clients::run("fsfreeze", &["--unfreeze", self.0]);
         }
     }
+    let scratch = tempfile::tempdir().unwrap();
+    let mount = scratch.path().join("mount");
+    let _disk = super::disk::Disk::mount(&scratch.path().join("image"), 64 << 20, &mount);
     let cluster = Cluster::start(1);
-    let mount = cluster.scratch().join("mount");
-    let _disk = super::disk::Disk::mount(&cluster.scratch().join("image"), 64 << 20, &mount);
     let mut guests = ["a", "b", "c", "d"].map(|name| {
         std::fs::write(mount.join(name), vec![0; 1 << 20]).unwrap();
         cluster.csnap(&["volume", "create", name, "--origin", path(&mount.join(name))]);

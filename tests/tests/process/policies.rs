@@ -191,7 +191,7 @@ fn commands_that_walk_many_objects_skip_those_that_are_deleted_meanwhile() {
                     "snapshot delete v@a..c --force",
                     "volume delete v --now",
                 ] {
-                    ask(&cluster, line);
+                    cluster.csnap(&line.split(' ').collect::<Vec<_>>());
                 }
             }
         });

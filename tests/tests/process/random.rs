@@ -259,7 +259,7 @@ impl Random {
         let name = self.images[volume].name.clone();
         // Snapshots that it was rolled back to may be on their way out.
         wait_until("the volume is deleted", || {
-            self.cluster.run(&["volume", "delete", &name]).status.success()
+            self.cluster.run(&["volume", "delete", &name, "--now"]).status.success()
         });
         self.images.remove(volume);
         self.did("volumes deleted");

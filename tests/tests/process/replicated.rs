@@ -165,7 +165,7 @@ pub(crate) fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
 #[test]
 fn guests_ride_through_killed_leaders_and_wait_without_a_quorum() {
     let cluster = start();
-    csnap(&cluster, "volume delete demo");
+    csnap(&cluster, "volume delete demo --now");
     let guests = ["in-place", "thin"].map(|layout| {
         csnap(&cluster, &format!("volume create {layout} --size 4M --layout {layout}"));
         Writer::start(&cluster.socket(2), layout, 1024)
@@ -229,7 +229,7 @@ fn guests_ride_through_killed_leaders_and_wait_without_a_quorum() {
 fn a_replica_gets_what_it_lacks_and_no_more() {
     let mut cluster = start();
     configure_stores(&mut cluster, "journal_bytes = 268435456", "journal_bytes = '64M'");
-    csnap(&cluster, "volume delete demo");
+    csnap(&cluster, "volume delete demo --now");
     csnap(&cluster, "store move n1");
     let mut disk = filled(&cluster, "v", 64);
     let copied_after = |disk: &mut Nbd, rewrites: usize| {
@@ -347,7 +347,9 @@ fn a_full_pool_refuses_writes_and_still_fails_over_and_deletes() {
     signal(pid(&member(&cluster, 1)), "KILL");
     assert!(disk.read(0, MIB) == Ok(vec![7; MIB]));
     drop(disk);
-    wait_until("the volume is deleted", || cluster.run(&["volume", "delete", "demo"]).status.success());
+    wait_until("the volume is deleted", || {
+        cluster.run(&["volume", "delete", "demo", "--now"]).status.success()
+    });
     wait_until("its space is back", || cluster.status()["pool"]["free_bytes"].as_u64() > Some(16 << 20));
     filled(&cluster, "v", 8);
     cluster.down();

@@ -114,7 +114,7 @@ impl History {
             (8 | 9, Some(snapshot)) if self.does(&["snapshot", "delete", &snapshot]) => {
                 drop(self.model.remove(&snapshot))
             }
-            (10, _) if self.does(&["volume", "delete", &volume]) => drop(self.model.remove(&volume)),
+            (10, _) if self.does(&["volume", "delete", &volume, "--now"]) => drop(self.model.remove(&volume)),
             (11, _) if self.does(&["volume", "flatten", &volume]) => {}
             (12, _) => {
                 let size = (8 + self.below(16)) << 14;
@@ -190,7 +190,7 @@ impl History {
 fn history(seed: u32, steps: usize) -> History {
     println!("seed {seed}");
     let cluster = Cluster::start(1);
-    cluster.csnap(&["volume", "delete", "demo"]);
+    cluster.csnap(&["volume", "delete", "demo", "--now"]);
     let mut history = History {
         cluster,
         model: BTreeMap::new(),
@@ -205,7 +205,7 @@ fn history(seed: u32, steps: usize) -> History {
 /// Stops the cluster once its catalogue has every change. A delete marks the catalogue as stale until then.
 fn stop_in_order(cluster: &mut Cluster) {
     cluster.csnap(&["volume", "create", "last", "--size", "4K"]);
-    cluster.csnap(&["volume", "delete", "last"]);
+    cluster.csnap(&["volume", "delete", "last", "--now"]);
     let catalogue = cluster.data().join("pool/catalogue");
     wait_until("the catalogue is current", || !must("ls", &[path(&catalogue)]).contains(".stale"));
     cluster.down();

@@ -349,7 +349,7 @@ fn a_server_frozen_at_each_step_of_the_write_path_changes_nothing_and_ends() {
 #[test]
 fn a_server_frozen_at_each_step_of_a_commit_changes_nothing_and_ends() {
     let cluster = start();
-    cluster.csnap(&["volume", "delete", "demo"]);
+    cluster.csnap(&["volume", "delete", "demo", "--now"]);
     cluster.csnap(&["volume", "create", "demo", "--layout", "thin", "--size", "1G"]);
     let mut story = Story::new(&cluster, 3);
     let mut tried = Tried::default();

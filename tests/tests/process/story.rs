@@ -188,7 +188,7 @@ fn an_adopted_image_is_used_where_it_lies_and_left_alone() {
     assert_eq!(disk.write(4096, &[4; 4096]), 0);
     assert_eq!(disk.flush(), 0);
     drop(disk);
-    wait_until("it can be deleted", || cluster.run(&["volume", "delete", "old"]).status.success());
+    wait_until("it can be deleted", || cluster.run(&["volume", "delete", "old", "--now"]).status.success());
     let content = std::fs::read(&image).expect("it is still there");
     assert!(content.len() == 1 << 20 && content[4096] == 4 && content[0] == 3);
 }

@@ -65,9 +65,9 @@ fn snapshots_and_clones_keep_what_they_held() {
     same(&cluster, kept, &second);
     cluster.csnap(&["snapshot", "delete", kept]);
     cluster.csnap(&["snapshot", "delete", "c@b"]);
-    cluster.csnap(&["volume", "delete", "c"]);
+    cluster.csnap(&["volume", "delete", "c", "--now"]);
     same(&cluster, "d", &changed);
-    cluster.csnap(&["volume", "delete", "d"]);
+    cluster.csnap(&["volume", "delete", "d", "--now"]);
     wait_until("nothing is left of what was deleted", || {
         names("v").is_empty() && json(&cluster, &["volume", "list"]).as_array().map(Vec::len) == Some(2)
     });
@@ -160,7 +160,7 @@ fn an_image_in_place_has_clones_which_can_do_without_it() {
     for snapshot in ["golden@old", "golden@v1"] {
         done(&["snapshot", "delete", snapshot]);
     }
-    done(&["volume", "delete", "golden"]);
+    done(&["volume", "delete", "golden", "--now"]);
     same(&cluster, "c@s", &changed);
     cluster.csnap(&["snapshot", "rollback", "c@s"]);
     same(&cluster, "c", &changed);

@@ -58,7 +58,7 @@ fn a_clone_outlives_the_trash_and_takes_its_parent_along() {
     ask(&cluster, "volume create v --size 1M");
     put(&cluster, "v", 0, &data);
     wait_until_detached(&cluster, "v");
-    for line in ["snapshot create v@a v@b", "clone v@a c", "volume delete v -r"] {
+    for line in ["snapshot create v@a", "snapshot create v@b", "clone v@a c", "volume delete v -r"] {
         ask(&cluster, line);
     }
     wait_until("only the clone's snapshot is left", || names(&cluster, "snapshot list").len() == 1);
@@ -72,7 +72,7 @@ fn a_clone_outlives_the_trash_and_takes_its_parent_along() {
 #[test]
 fn each_owner_releases_only_its_own_hold_and_a_refused_delete_deletes_nothing() {
     let cluster = Cluster::start(1);
-    ask(&cluster, "snapshot create demo@a demo@b demo@c");
+    cluster.csnap(&["snapshot", "create", "demo@a", "demo@b", "demo@c"]);
     let holds = [
         "snapshot ? demo@b",
         "snapshot ? demo@b --owner one",
@@ -95,4 +95,26 @@ fn each_owner_releases_only_its_own_hold_and_a_refused_delete_deletes_nothing() 
         ask(&cluster, "volume delete demo -r --now")["deleted"],
         json!(["demo@c", "demo@b", "demo@a", "demo"])
     );
+}
+
+#[test]
+fn counts_that_were_lowered_meanwhile_prune_nothing_that_comes_back() {
+    let cluster = Cluster::start(1);
+    ask(&cluster, "schedule set d* --every 1s --keep 100");
+    wait_until("it has run twice", || names(&cluster, "snapshot list").len() >= 2);
+    let before = names(&cluster, "snapshot list");
+    wait_until("it is deleted", || cluster.run(&["volume", "delete", "demo", "-r"]).status.success());
+    let hidden = format!("demo.deleted-{}", ask(&cluster, "trash list")[0]["id"].as_str().unwrap());
+    assert_eq!(code(&cluster, &format!("snapshot delete {}", before[0].replace("demo", &hidden))), "busy");
+    ask(&cluster, "schedule set d* --every 1s --keep 1");
+    ask(&cluster, "volume undelete demo");
+    assert_eq!(
+        ask(&cluster, "schedule set d* --every 1s --keep 1 --dry-run")["deletes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|one| **one == before[0]),
+        None
+    );
+    assert!(names(&cluster, "snapshot list").starts_with(&before));
 }

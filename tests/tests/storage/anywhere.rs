@@ -75,11 +75,11 @@ fn a_volume_is_written_snapshotted_cloned_moved_grown_and_deleted() {
 
         pair.csnap_soon(2, &format!("snapshot rollback {volume}@a"));
         snapshot.assert_in(&mut pair.open(2, volume));
-        pair.csnap_soon(2, "volume delete clone");
+        pair.csnap_soon(2, "volume delete clone --now");
         for row in pair.csnap(2, &format!("snapshot list {volume}")).lines().skip(1) {
             pair.csnap_soon(2, &format!("snapshot delete {}", row.split(' ').next().expect("a name")));
         }
-        pair.csnap_soon(2, &format!("volume delete {volume}"));
+        pair.csnap_soon(2, &format!("volume delete {volume} --now"));
     }
     wait_until("the volumes' files are gone", || pair.heads(pair.serving()).is_empty());
 }

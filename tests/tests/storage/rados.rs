@@ -183,7 +183,7 @@ fn trims_and_deletes_free_what_a_huge_volume_wrote() {
         disk.send(super::nbd::TRIM, 1 << 43, 1 << 30, &[]);
         assert_eq!((disk.reply().1, left()), (0, 3));
         drop(disk);
-        pair.csnap_soon(1, &format!("volume delete {volume}"));
+        pair.csnap_soon(1, &format!("volume delete {volume} --now"));
         wait_until("its objects are gone", || left() == 0);
     }
 }
@@ -336,7 +336,7 @@ mod alone {
         let term = pair.status(1)["server"]["term"].as_u64();
         signal(pair.pid(pair.serving(), "server_pid"), "KILL");
         drop(filler);
-        pair.csnap_soon(1, "volume delete filler");
+        pair.csnap_soon(1, "volume delete filler --now");
         assert!(pair.status(1)["server"]["term"].as_u64() > term);
         images.iter().zip(&mut disks).for_each(|(image, disk)| image.assert_in(disk));
 
@@ -376,7 +376,7 @@ mod alone {
 
         let term = pair.status(1)["server"]["term"].as_u64();
         signal(pair.pid(pair.serving(), "server_pid"), "KILL");
-        pair.csnap_soon(1, "volume delete unwanted");
+        pair.csnap_soon(1, "volume delete unwanted --now");
         assert!(pair.status(1)["server"]["term"].as_u64() > term);
         for (volume, image) in LAYOUTS.iter().zip(&images) {
             let mut disk = pair.open(2, volume);
