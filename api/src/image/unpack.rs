@@ -15,6 +15,9 @@ const COMPLAINT_BYTES_MAX: u64 = 4096;
 /// The longest signature after gzip data, with the footer before it.
 const TAIL_BYTES: usize = 4096;
 
+/// An empty gzip stream.
+const STREAM_BYTES_MIN: usize = 20;
+
 /// The program's output. It ends in an error, not in an end of file, unless the program has unpacked all of its input, or all but a short trailer.
 struct Unpacked {
     program: &'static str,
@@ -77,14 +80,16 @@ fn feed(from: &mut impl Read, to: &mut impl Write) -> io::Result<Vec<u8>> {
 
 impl Unpacked {
     /// gzip also takes a further stream with a damaged header for a trailer. So a signature must be short, must follow the only stream,
-    /// and must have no byte of a header in its place.
+    /// and must begin as text or end as OpenWrt's do.
     fn ends_in_signature(&self, tail: &[u8]) -> bool {
-        const HEADER: [u8; 3] = [0x1f, 0x8b, 8];
+        let is_text =
+            |bytes: &[u8]| bytes.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
         let footer = [&self.crc.clone().finalize().to_le_bytes(), &self.length.to_le_bytes()[..4]].concat();
         let trailer =
             tail.windows(footer.len()).position(|bytes| bytes == footer).map(|at| &tail[at + footer.len()..]);
         trailer.is_some_and(|trailer| {
-            !trailer.is_empty() && trailer.iter().zip(HEADER).all(|(byte, magic)| *byte != magic)
+            trailer.get(..16).is_some_and(is_text)
+                || trailer.last_chunk::<16>().is_some_and(|end| end.starts_with(b"FWx0"))
         })
     }
 }
@@ -107,7 +112,13 @@ impl Read for Unpacked {
         let has_trailer = complaints.contains("trailing garbage") && complaints.lines().count() == 1;
         let fed = || feeder.join().map_err(|_| io::Error::other("reading the image panicked"))?;
         if status.success() && !has_trailer {
-            return fed().map(|_| 0);
+            // These two take zeros for padding, also where a further stream was lost.
+            if fed()?.ends_with(&[0; STREAM_BYTES_MIN]) && matches!(program, "gzip" | "xz") {
+                return Err(io::Error::other(format!(
+                    "it ends in zeros, so it may be truncated or corrupt; if it matches its published checksum, import the output of {program} -dc"
+                )));
+            }
+            return Ok(0);
         }
         if has_trailer && fed().is_ok_and(|tail| self.ends_in_signature(&tail)) {
             self.events.notice("ignored a signature after the gzip data");
@@ -116,7 +127,7 @@ impl Read for Unpacked {
         let cure = match program {
             // Unlike the others, xz can tell whether its first stream is whole.
             "xz" => "; if it matches its published checksum, its publisher appends a signature, and xz -dc --single-stream succeeds, import the output of that".to_owned(),
-            _ if has_trailer || complaints.contains("unsupported format") => format!("; if it matches its published checksum, and its publisher appends a signature, import the output of {program} -dc"),
+            _ if has_trailer || complaints.is_empty() && program == "lz4" || complaints.contains("unsupported format") => format!("; if it matches its published checksum, and its publisher appends a signature, import the output of {program} -dc"),
             _ => String::new(),
         };
         Err(io::Error::other(format!(

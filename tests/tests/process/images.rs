@@ -249,6 +249,14 @@ fn a_sound_image_with_a_signature_or_from_a_crash_is_imported_and_advice_gives_t
             .try_import(&format!("{{ {program} -c disk.raw; {damaged_stream}; }} | create --from -"), &[]);
         assert!(refusal.unwrap_err().contains("truncated or corrupt"));
     }
+    for damaged in [
+        "gzip -c disk.raw; head -c 16 /dev/zero; echo rest",
+        "gzip -c disk.raw; head -c 64 /dev/zero",
+        "xz -0c disk.raw; head -c 64 /dev/zero",
+    ] {
+        let refusal = bench.try_import(&format!("{{ {damaged}; }} | create --from -"), &[]);
+        assert!(refusal.unwrap_err().contains("truncated or corrupt"));
+    }
 
     bench.sh("qemu-img create -f qcow2 -o lazy_refcounts=on open.qcow2 4M").unwrap();
     bench.sh("qemu-io -c 'write -s disk.raw 0 4M' -c flush -c 'sigraise 9' open.qcow2").unwrap_err();
