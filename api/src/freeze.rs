@@ -22,12 +22,27 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Serves for ever. The hook may be installed and removed at any time.
 pub async fn serve(hook: PathBuf, agent_sock: PathBuf, node: Name) {
+    let freezes = async {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            if hook.exists()
+                && let Err(error) = follow_server(&hook, &agent_sock, &node).await
+            {
+                tracing::debug!("cannot wait for freeze requests: {error:#}");
+            }
+        }
+    };
+    tokio::join!(freezes, thaw_for_killed_guards(&hook, &agent_sock));
+}
+
+async fn thaw_for_killed_guards(hook: &Path, agent_sock: &Path) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         if hook.exists()
-            && let Err(error) = follow_server(&hook, &agent_sock, &node).await
+            && !marked(agent_sock, "frozen").is_empty()
+            && let Err(error) = guard(hook, agent_sock).status().await
         {
-            tracing::debug!("cannot wait for freeze requests: {error:#}");
+            tracing::warn!("cannot start /bin/sh to thaw guests: {error}");
         }
     }
 }
@@ -44,7 +59,7 @@ async fn follow_server(hook: &Path, agent_sock: &Path, node: &Name) -> anyhow::R
         }
         drop((held.take(), guard.take()));
         if let Some((id, volumes)) = job {
-            let frozen = session.during(freeze(hook, &agent_sock.with_extension("freeze"), &volumes)).await;
+            let frozen = session.during(freeze(hook, agent_sock, &volumes)).await;
             let reason = |error: anyhow::Error| {
                 let why = crate::error::one_line(&error);
                 why[..why.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
@@ -57,7 +72,11 @@ async fn follow_server(hook: &Path, agent_sock: &Path, node: &Name) -> anyhow::R
 
 /// The volumes whose last thaw has failed, each with the file in which the guard has noted that.
 pub(crate) fn failed_thaws(agent_sock: &Path) -> Vec<(String, PathBuf)> {
-    let prefix = agent_sock.with_extension("freeze-failed-").to_string_lossy().into_owned();
+    marked(agent_sock, "failed")
+}
+
+fn marked(agent_sock: &Path, state: &str) -> Vec<(String, PathBuf)> {
+    let prefix = agent_sock.with_extension(format!("freeze-{state}-")).to_string_lossy().into_owned();
     let files = agent_sock
         .parent()
         .and_then(|dir| dir.read_dir().ok())
@@ -68,16 +87,22 @@ pub(crate) fn failed_thaws(agent_sock: &Path) -> Vec<(String, PathBuf)> {
     files.filter_map(|file| Some((file.to_str()?.strip_prefix(&prefix)?.to_owned(), file))).collect()
 }
 
-/// Starts `freeze-guard.sh`, which thaws when the result is dropped.
-async fn freeze(hook: &Path, lock: &Path, volumes: &[Name]) -> anyhow::Result<Child> {
-    let mut guard = Command::new("/bin/sh")
+fn guard(hook: &Path, agent_sock: &Path) -> Command {
+    let mut command = Command::new("/bin/sh");
+    command
         .args(["-c", include_str!("freeze-guard.sh"), "csnap-freeze"])
-        .args([hook, lock])
+        .args([hook, &agent_sock.with_extension("freeze")])
         .args([FREEZE_SECONDS_MAX, FROZEN_SECONDS_MAX].map(|seconds| seconds.to_string()))
+        .process_group(0);
+    command
+}
+
+/// Starts `freeze-guard.sh`, which thaws when the result is dropped.
+async fn freeze(hook: &Path, agent_sock: &Path, volumes: &[Name]) -> anyhow::Result<Child> {
+    let mut guard = guard(hook, agent_sock)
         .args(volumes.iter().map(Name::as_str))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .process_group(0)
         .spawn()
         .context("cannot start /bin/sh")?;
     let mut line = Vec::new();
@@ -88,6 +113,6 @@ async fn freeze(hook: &Path, lock: &Path, volumes: &[Name]) -> anyhow::Result<Ch
         Some((status, said)) => {
             anyhow::bail!("exit status {status}: {}", said.replace(char::is_control, " "))
         }
-        None => anyhow::bail!("it could not be started; see the agent's log"),
+        None => anyhow::bail!("it was killed, or could not be started; see the agent's log"),
     }
 }

@@ -66,3 +66,13 @@ fn a_guest_is_thawed_when_the_command_the_agent_and_the_server_die() {
     std::fs::write(go, "").unwrap();
     wait_until("it is thawed", || log() == "freeze demo 0\nthaw demo 0\n");
 }
+
+#[test]
+fn the_agent_thaws_for_a_guard_that_was_killed() {
+    let cluster = Cluster::start(2);
+    let _guest = Nbd::must_open(&cluster.socket(2), "demo");
+    // The hook's parent is `timeout`, whose parent is the guard.
+    let log = install_hook(&cluster, "kill -KILL $(cut -d' ' -f4 /proc/$PPID/stat)");
+    assert!(cluster.refused(1, &["snapshot", "create", "--freeze", "demo@a"]).contains("killed"));
+    wait_until("it is thawed", || log() == "freeze demo 0\nthaw demo 0\n");
+}
