@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::Context;
 use csnap_proto::limits::{SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
@@ -120,6 +121,11 @@ async fn delete_volume(
         };
         let OperatorReply::Policy(PolicyReply::Trash(mut entries)) = reply else { return Err(unexpected()) };
         if let Some(entry) = entries.pop() {
+            if entry.expires == entry.deleted {
+                session
+                    .events
+                    .notice(&format!("the pool is low on space, so the trash will not keep {name}"));
+            }
             if let Some(renamed) = &entry.parent_name {
                 deleted.defer(session, live(name), "has clones", live(renamed));
             }
@@ -135,11 +141,17 @@ async fn delete_volume(
         let snapshots =
             session.snapshots(Some(name)).await?.into_iter().rev().filter(|snapshot| !snapshot.is_deleted());
         let snapshots: Vec<_> = snapshots.map(|snapshot| snapshot.target).collect();
-        deleted = delete_each(session, &snapshots, false, true).await?;
+        deleted = delete_each(session, &snapshots, false, true)
+            .await
+            .with_context(|| format!("the newer snapshots of {name} may be deleted already"))?;
     }
     let reply = session.request(OperatorRequest::VolumeDelete { name: name.clone() }).await;
+    let mut reply = unless_missing(reply, options.if_exists);
+    if !deleted.targets.is_empty() {
+        reply = reply.with_context(|| format!("the snapshots of {name} are deleted, but the volume is not"));
+    }
     deleted.targets.push(live(name));
-    match unless_missing(reply, options.if_exists)? {
+    match reply? {
         None => drop(deleted.targets.pop()),
         Some(OperatorReply::Done) => {}
         Some(OperatorReply::Volume(renamed)) => {

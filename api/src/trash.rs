@@ -28,7 +28,7 @@ pub struct TrashEntry {
     pub snapshots: u64,
     /// By the server's clock.
     pub deleted: SystemTime,
-    /// When it will be deleted for good, unless the pool runs low before.
+    /// When it will be deleted for good, unless the pool runs low before. While the pool is low, this equals `deleted`.
     pub expires: SystemTime,
     volume: VolumeId,
 }

@@ -31,7 +31,10 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
         args::Volume::Delete { name, if_exists, recursive, now } => {
             let options = DeleteOptions::new().if_exists(if_exists).recursive(recursive).now(now);
             let deleted = cluster.delete_volume(&name, &options).await?;
-            if let Some(entry) = deleted.trashed.as_ref().filter(|_| !json && std::io::stderr().is_terminal())
+            if let Some(entry) = deleted
+                .trashed
+                .as_ref()
+                .filter(|entry| entry.expires > entry.deleted && !json && std::io::stderr().is_terminal())
             {
                 output::note(format_args!(
                     "{name} is in the trash until {}, or until the pool runs low",

@@ -41,7 +41,7 @@ pub(super) struct Watch {
     looks: bool,
     next: Time,
     /// There was little, and people were told.
-    is_low: bool,
+    pub(super) is_low: bool,
     /// What was free above the mark at the last look; none if the store could not grow since.
     pub(super) spare_bytes: u64,
     /// At the last look.

@@ -182,6 +182,7 @@ impl ServerCore {
 
     fn trash_info(&self, volume: VolumeId, trashed: &Trashed) -> Option<TrashInfo> {
         let of = self.state.volume(volume)?;
+        let expires = WallMillis(self.wall.0.saturating_add(self.left_ms(trashed)?));
         Some(TrashInfo {
             volume,
             name: trashed.name.clone(),
@@ -189,7 +190,7 @@ impl ServerCore {
             size_bytes: of.size_bytes,
             snapshots: self.kept_snapshots(volume).count() as u64,
             deleted: trashed.deleted.wall,
-            expires: WallMillis(self.wall.0.saturating_add(self.left_ms(trashed)?)),
+            expires: if self.watch.is_low { trashed.deleted.wall } else { expires },
         })
     }
 }
