@@ -174,6 +174,11 @@ fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
     csnap_storage::replicated::use_tls(move || {
         Tls::load(&tls?).inspect_err(|why| tracing::error!("{why}")).ok()
     });
+    let file = daemon.config.clone();
+    csnap_storage::replicated::use_locator(move || {
+        let keys: toml::Table = std::fs::read_to_string(&file).ok()?.parse().ok()?;
+        csnap_storage::replicated::Address::of(keys.get("pool")?.as_str()?.as_ref())?.ok()
+    });
     Ok((config, hosts))
 }
 

@@ -1,6 +1,7 @@
 //! The thread that carries a session's calls. A process has one for each pool, and never renews the session: a process that was fenced
 //! must stay fenced.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
@@ -41,6 +42,36 @@ pub fn tls() -> Option<&'static Tls> {
     TLS.get()?.as_ref()
 }
 
+type Locator = Box<dyn Fn() -> Option<Address> + Send + Sync>;
+
+static LOCATOR: OnceLock<Locator> = OnceLock::new();
+
+/// Says how to find the stores again, should all of them move at once. Only the first call counts.
+pub fn use_locator(locate: impl Fn() -> Option<Address> + Send + Sync + 'static) {
+    let _ = LOCATOR.set(Box::new(locate));
+}
+
+/// Looks the stores up again while connections fail.
+#[derive(Default)]
+struct Search {
+    attempts: Cell<usize>,
+    found: Cell<Vec<SocketAddr>>,
+}
+
+impl Search {
+    async fn run(&self) {
+        let Some(locate) = LOCATOR.get() else { return };
+        loop {
+            tokio::time::sleep(ASK_EVERY).await;
+            if self.attempts.take() > 1
+                && let Ok(Some(found)) = tokio::task::spawn_blocking(move || locate()?.resolve().ok()).await
+            {
+                self.found.set(found);
+            }
+        }
+    }
+}
+
 /// The process's session with this pool, made at the first call. The error is one line for people.
 pub(super) async fn session(address: &Address) -> Result<Arc<Session>, String> {
     static ALL: tokio::sync::Mutex<BTreeMap<Address, Arc<Session>>> =
@@ -77,7 +108,8 @@ async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Se
     let (refusals, count) = (Arc::new(Mutex::new(BTreeMap::new())), replicas.len());
     let mut link = Link::new(Arc::clone(&session), replicas);
     pool.into_iter().for_each(|pool| link.keep_to(pool));
-    let mut carrier = std::pin::pin!(carry(&session, link, &refusals));
+    let search = Search::default();
+    let mut carrier = std::pin::pin!(carry(&session, link, &refusals, &search));
     let refused = || {
         let refusals = refusals.lock().unwrap_or_else(PoisonError::into_inner);
         (
@@ -101,7 +133,7 @@ async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Se
             .unwrap_or_else(|| "the stores do not answer, or have no quorum; see csnap store show".to_owned())
     };
     if tell.send(is_found.then_some(()).ok_or_else(why)).is_ok() && is_found {
-        tokio::join!(carrier, stay_in_touch(&session));
+        tokio::join!(carrier, stay_in_touch(&session), search.run());
     }
 }
 
@@ -153,13 +185,17 @@ struct Connection {
     frames: Option<mpsc::UnboundedSender<Vec<u8>>>,
 }
 
-async fn carry(session: &Arc<Session>, mut link: Link, refusals: &Refusals) {
+async fn carry(session: &Arc<Session>, mut link: Link, refusals: &Refusals, search: &Search) {
     let start = Instant::now();
     let (mut connection, mut events) = (None::<Connection>, Vec::new());
     loop {
         while let Some(action) = link.poll(start.elapsed()) {
             match action {
-                Action::Connect(address) => connection = Some(connect(address, session, refusals)),
+                Action::Connect(address) => {
+                    connection = Some(connect(address, session, refusals));
+                    search.attempts.update(|count| count + 1);
+                    link.learn(search.found.take());
+                }
                 Action::Close => connection = None,
                 Action::Send(requests) => {
                     let mut frames = Vec::with_capacity(

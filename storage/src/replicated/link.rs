@@ -124,7 +124,7 @@ impl Link {
 
     /// The replica said something.
     pub fn on_reply(&mut self, now: Duration, reply: Reply) {
-        let Phase::Connected { expecting_since } = &mut self.phase else { return };
+        let Phase::Connected { .. } = self.phase else { return };
         match reply {
             Reply::Outcome(id, outcome) => {
                 self.session.answer(id, outcome);
@@ -137,12 +137,7 @@ impl Link {
             }
             Reply::Pool(pool, members) => {
                 self.named_pool = Some(pool);
-                let new =
-                    members.into_iter().take(REPLICAS_MAX).filter(|member| !self.replicas.contains(member));
-                for member in Vec::from_iter(new) {
-                    self.replicas.insert(1, member);
-                }
-                self.replicas.truncate(4 * REPLICAS_MAX);
+                self.learn(members);
             }
             Reply::Alive => {}
             Reply::Redirect(leader) => {
@@ -156,7 +151,16 @@ impl Link {
                 return;
             }
         }
-        *expecting_since = (!self.session.is_idle()).then_some(now);
+        self.phase = Phase::Connected { expecting_since: (!self.session.is_idle()).then_some(now) };
+    }
+
+    /// Addresses that are new are tried next.
+    pub(super) fn learn(&mut self, members: Vec<SocketAddr>) {
+        let new = members.into_iter().take(REPLICAS_MAX).filter(|member| !self.replicas.contains(member));
+        for member in Vec::from_iter(new) {
+            self.replicas.insert(1, member);
+        }
+        self.replicas.truncate(4 * REPLICAS_MAX);
     }
 
     fn rest(&mut self, now: Duration) {

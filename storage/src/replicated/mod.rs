@@ -25,7 +25,7 @@ pub mod wire;
 #[cfg(feature = "shell")]
 pub use self::address::Address;
 #[cfg(feature = "shell")]
-pub use self::connection::{tls, use_tls};
+pub use self::connection::{tls, use_locator, use_tls};
 #[cfg(feature = "shell")]
 pub use self::link::{Action, Link};
 #[cfg(feature = "shell")]
