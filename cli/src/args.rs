@@ -100,7 +100,7 @@ pub(crate) enum Command {
     Store(Store),
     /// Run a node's agent, which starts and supervises the node's server and exporter.
     Agent(Daemon),
-    /// Run an installed host's daemon, which keeps its members, addresses and certificates up to date.
+    /// Run an installed host's daemon, which keeps its addresses and certificates current.
     #[command(mut_arg("config", |config| config.help("Path of the host's /etc/csnap/operator.toml")))]
     Host(Daemon),
     /// Show or move the active server.

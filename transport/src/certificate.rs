@@ -154,6 +154,13 @@ impl Roots {
         &self.trust.revoked
     }
 
+    /// Lets [`Self::connect_anonymously`] reach a server whose certificate has expired. Tell it no secret.
+    #[must_use]
+    pub fn ignoring_expiry(mut self) -> Self {
+        Arc::make_mut(&mut self.trust).ignores_expiry = true;
+        self
+    }
+
     /// Connects to [`Tls::accept_anyone`](crate::Tls::accept_anyone) without a certificate, and returns who the server is.
     ///
     /// # Errors

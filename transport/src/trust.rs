@@ -26,6 +26,8 @@ pub(crate) struct Trust {
     pub(crate) revoked: Vec<Serial>,
     /// A client may come without a certificate.
     pub(crate) admits_anonymous: bool,
+    /// A server's certificate may have expired.
+    pub(crate) ignores_expiry: bool,
 }
 
 impl Trust {
@@ -52,6 +54,7 @@ impl Trust {
             webpki: webpki.map_err(|error| error.to_string())?,
             revoked,
             admits_anonymous: false,
+            ignores_expiry: false,
         })
     }
 
@@ -100,7 +103,17 @@ impl ServerCertVerifier for Trust {
     ) -> Result<ServerCertVerified, Error> {
         let (parsed, algorithms) =
             (ParsedCertificate::try_from(certificate)?, self.provider.signature_verification_algorithms.all);
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+        let verify = |at| {
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, at, algorithms)
+        };
+        match verify(now) {
+            Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }))
+                if self.ignores_expiry =>
+            {
+                verify(not_after)
+            }
+            verdict => verdict,
+        }?;
         self.check_not_revoked(certificate).map(|()| ServerCertVerified::assertion())
     }
 

@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep};
 use super::bundle::{Bundle, Shared};
 use super::core::record::{Member, Record, Service};
 use super::files::{self, ADMINISTRATOR, DAEMONS, PUBLIC, Template, write_unless_present};
+use super::host::Applied;
 use super::members::Local;
 use super::replica_dir;
 use super::services::Manager;
@@ -47,6 +48,10 @@ pub(super) async fn run(json: bool, bundle: &Path, root: Option<&Path>) -> anyho
         replica_dir::check_is_own(&manager.dir_of(Service::Store, bundle.cluster.replica_dir.as_deref()))?;
     }
     prepare_host(&bundle.host, &bundle.cluster, &manager).await?;
+    if !files::config(&layout, "agent").exists() {
+        // The record may have newer addresses than the bundle.
+        Applied { addresses: Some(addresses), ..Applied::read(&layout) }.write(&layout)?;
+    }
     let how = unpack(&bundle, &services, &manager).await?;
     if let Some(dir) =
         bundle.authority.clone().filter(|dir| dir.join("ca.key").exists() && !layout.record_file().exists())

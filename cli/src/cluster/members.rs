@@ -200,11 +200,11 @@ pub(super) async fn change(dir: &Path, json: bool, change: Change) -> anyhow::Re
     }
     let before = local.record()?;
     if let Change::Remove(name) = &change
-        && before.members.get(name).is_some_and(|member| member.keeps(Service::Store))
+        && before.members.get(name).is_some_and(|member| member.duty(Service::Store) == Some(Duty::Active))
     {
         // A scrub takes long, so the other reasons to refuse come first.
         local.ask_authority::<()>(&Request::Check(change.clone())).await?;
-        scrub::before_removal(&groups::stores(&before).await.survey().await, name).await?;
+        scrub_before_removal(&before, name, json).await?;
     }
     local.ask_authority::<()>(&Request::Change(change.clone())).await?;
     let record = local.wait_until_settled(&change).await?;
@@ -239,6 +239,19 @@ pub(super) async fn change(dir: &Path, json: bool, change: Change) -> anyhow::Re
         Change::Invite { .. } | Change::Fill(_) => unreachable!("they are parts of other commands"),
     };
     if json { output::json(&done) } else { output::print(&(text + "\n")) }
+}
+
+async fn scrub_before_removal(record: &Record, name: &Name, json: bool) -> anyhow::Result<()> {
+    let survey = groups::stores(record).await.survey().await;
+    if survey.leader().is_some() && survey.member(name).is_none() {
+        return Ok(());
+    }
+    if !json {
+        output::note(format_args!("verifying the replicas first; csnap store remove {name} would skip that"));
+    }
+    let otherwise =
+        format!("run csnap store scrub while it is up, or accept the loss with csnap store remove {name}");
+    scrub::check_is_dispensable(&survey, name, &otherwise).await
 }
 
 pub(super) fn duties(member: &Member) -> &'static str {

@@ -209,21 +209,17 @@ async fn scrub(survey: &Survey) -> anyhow::Result<Scrub> {
     Ok(Scrub { files: files.len(), ..scrub })
 }
 
-/// Repairs the other replicas while this one, which may have the last good copy of a block, is still there.
-pub(crate) async fn before_removal(survey: &Survey, node: &Name) -> anyhow::Result<()> {
-    if survey.leader().is_some()
-        && survey.member(node).is_none_or(|member| matches!(member.role, Role::Resyncing | Role::Away))
+/// Repairs what can be repaired, and fails if the replica of `node`, which may be away, could have the last good copy of a block.
+pub(crate) async fn check_is_dispensable(
+    survey: &Survey,
+    node: &Name,
+    otherwise: &str,
+) -> anyhow::Result<()> {
+    let Scrub { replicas, needed, problems, .. } = scrub(survey).await?;
+    if let Some(problem) = problems.first()
+        && (needed.contains(node) || replicas.iter().all(|replica| replica.node != *node))
     {
-        return Ok(());
-    }
-    output::note(format_args!("verifying the replicas before that of {node} is removed"));
-    let Scrub { needed, problems, .. } = scrub(survey).await?;
-    if needed.contains(node) {
-        fail!(
-            Damaged,
-            "{node} may have the last good copy of some data ({}); see csnap store scrub",
-            problems[0]
-        );
+        fail!(Damaged, "{node} may have the last good copy of some data ({problem}); {otherwise}");
     }
     Ok(())
 }

@@ -17,10 +17,11 @@ use serde::{Deserialize, Serialize};
 
 use super::groups;
 use super::state::{Daemon, TICK};
-use crate::cluster::core::record::{Duty, ROLES, Record, Service, newest};
+use crate::cluster::core::record::{Duty, Member, ROLES, Record, Service, newest};
 use crate::cluster::files::{self, Addresses, DAEMONS, PUBLIC, Template};
 use crate::cluster::{replica_dir, wire};
 use crate::commands::config;
+use crate::stores::scrub;
 
 /// How far this host has followed the record.
 #[derive(Default, Serialize, Deserialize)]
@@ -120,7 +121,7 @@ pub(super) fn install_certificates(host: &Daemon, offered: &[Certificate]) -> an
 }
 
 async fn apply(host: &Daemon, record: &Record) -> anyhow::Result<()> {
-    if !record.members.contains_key(&host.node) && record.removed.contains(&host.node) {
+    if was_removed(host, record) {
         return leave_late(host, record).await;
     }
     apply_certificates(host, record)?;
@@ -162,10 +163,9 @@ async fn apply(host: &Daemon, record: &Record) -> anyhow::Result<()> {
     if applied.addresses.as_ref() != Some(&wanted) {
         write_addresses(layout, wanted, &mut applied)?;
     }
-    follow_host_names(host, record, &mut applied);
+    let mut result = follow_host_names(host, record, &mut applied).await;
     applied.write(layout)?;
     // The stores come first, and the agent last. One that fails does not keep the others at an old address.
-    let mut result = Ok(());
     for daemon in applied.restarts.clone().into_iter().rev() {
         tracing::info!("restarting the {daemon}");
         let restarted = host.manager.restart(&daemon).await;
@@ -207,13 +207,22 @@ fn write_addresses(layout: &Installed, wanted: Addresses, applied: &mut Applied)
     Ok(())
 }
 
-fn follow_host_names(host: &Daemon, record: &Record, applied: &mut Applied) {
+async fn follow_host_names(host: &Daemon, record: &Record, applied: &mut Applied) -> anyhow::Result<()> {
     for (name, member) in &record.members {
-        if member.resolved.is_some_and(|ip| applied.resolved.insert(name.clone(), ip) != Some(ip)) {
-            let own = Service::ALL.into_iter().filter(|service| *name == host.node && member.runs(*service));
-            applied.restarts.extend(own.map(Service::daemon).chain(["agent"]).map(str::to_owned));
+        let Some(ip) = member.resolved.filter(|ip| applied.resolved.get(name) != Some(ip)) else { continue };
+        if let Ok(here) = wire::resolve(&record.host(name)?, 0).await {
+            ensure!(
+                here.ip() == ip,
+                "{} resolves to {} there, not to {ip}; correct the name, or repeat csnap cluster set-address",
+                member.address,
+                here.ip()
+            );
         }
+        let own = Service::ALL.into_iter().filter(|service| *name == host.node && member.runs(*service));
+        applied.restarts.extend(own.map(Service::daemon).chain(["agent"]).map(str::to_owned));
+        applied.resolved.insert(name.clone(), ip);
     }
+    Ok(())
 }
 
 async fn check_is_no_member(host: &Daemon, record: &Record, service: Service) -> anyhow::Result<()> {
@@ -260,6 +269,11 @@ async fn take_on(
     let (layout, dir) = (&host.layout, host.manager.dir_of(service, record.replica_dir.as_deref()));
     if applied.obsolete.contains(&service) {
         check_is_no_member(host, record, service).await?;
+        if service == Service::Store && replica_dir::has_replica(&dir) {
+            let otherwise = format!("move everything out of {}, or delete the damaged volume", dir.display());
+            scrub::check_is_dispensable(&groups::stores(record).await.survey().await, &host.node, &otherwise)
+                .await?;
+        }
         let old = dir.clone();
         tokio::task::spawn_blocking(move || empty(&old))
             .await?
@@ -290,14 +304,26 @@ fn empty(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Another machine, with keys of its own, may have taken the name since.
+fn was_removed(host: &Daemon, record: &Record) -> bool {
+    let own = host.certificates();
+    let is_foreign = |listed: &Certificate| own.iter().all(|own| own.public_key != listed.public_key);
+    let is_another = |member: &Member| {
+        member.token.is_some() && !own.is_empty() && member.certificates.iter().all(is_foreign)
+    };
+    record.removed.contains(&host.node) && record.members.get(&host.node).is_none_or(is_another)
+}
+
 /// For a former authority that was removed while it was cut off, and that has renewed its own certificates meanwhile.
 async fn leave_late(host: &Daemon, record: &Record) -> anyhow::Result<()> {
     let (layout, mut applied) = (&host.layout, Applied::read(&host.layout));
     for &service in
         record.services().iter().filter(|service| files::config(layout, service.daemon()).exists())
     {
-        check_is_no_member(host, record, service).await?;
-        applied.obsolete.insert(service);
+        if !record.members.contains_key(&host.node) {
+            check_is_no_member(host, record, service).await?;
+            applied.obsolete.insert(service);
+        }
     }
     applied.write(layout)?;
     leave(host).await?;

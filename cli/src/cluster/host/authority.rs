@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 
 use super::state::{Daemon, TICK};
 use super::{gossip, groups};
+use crate::args::Host;
 use crate::cluster::bundle::Shared;
 use crate::cluster::core::record::{Duty, Member, ROLES, Record, Service, State, Version, newest};
 use crate::cluster::core::{changes, steps};
@@ -147,21 +148,7 @@ pub(super) async fn take(host: &Daemon, dir: PathBuf, is_install: bool) -> anyho
         Err(_) if is_install || files::is_customised(&host.layout) => planned,
         Err(_) => with_present_groups(host, planned).await?,
     };
-    // Otherwise the newest version, with its revocations, might be among those that do not answer.
-    let expected = record.hosts(|member| member.state == State::Joined);
-    let answering = expected.iter().filter(|other| host.answers(&other.name)).count();
-    let is_expired = newest(&record.member(&host.node)?.certificates, Role::Operator, wire::now())
-        .is_some_and(|own| own.validity.end < wire::now());
-    if 2 * answering < expected.len()
-        && !is_expired
-        && groups::look(host, &record).await.len() < record.services().len()
-    {
-        fail!(
-            Unavailable,
-            "only {answering} of {} hosts answer; start at least half of them first",
-            expected.len()
-        );
-    }
+    check_has_newest(host, &record).await?;
     Directory::open(&dir)?.import(&mut record)?;
     ensure!(record.member(&host.node)?.state != State::Leaving, "this host is being removed");
     (record.authority, record.authority_dir) = (host.node.clone(), dir);
@@ -169,6 +156,24 @@ pub(super) async fn take(host: &Daemon, dir: PathBuf, is_install: bool) -> anyho
     record.version = Version { epoch: host.version().epoch + 1, number: 0, nonce: getrandom::u32()? };
     host.adopt(record)?;
     keep_up(host)
+}
+
+/// A new epoch overrides all other versions, with their members and revocations.
+async fn check_has_newest(host: &Daemon, record: &Record) -> anyhow::Result<()> {
+    let expected = record.hosts(|member| member.state == State::Joined);
+    // One whose certificates have expired can only name its version.
+    let silent: Vec<_> = expected.iter().filter(|other| !host.answers(&other.name)).collect();
+    let ask =
+        async |other: &&Host| Some((gossip::ask_anonymously(host, other).await.ok()?, other.name.clone()));
+    let versions: Vec<_> = join_all(silent.iter().map(ask)).await.into_iter().flatten().collect();
+    if let Some((_, name)) = versions.iter().max().filter(|(version, _)| *version > record.version) {
+        fail!(Busy, "{name} has a newer member record than this host; run the command there");
+    }
+    let (answering, all) = (expected.len() - silent.len() + versions.len(), expected.len());
+    if 2 * answering < all && groups::look(host, record).await.len() < record.services().len() {
+        fail!(Unavailable, "only {answering} of {all} hosts answer; start at least half of them first");
+    }
+    Ok(())
 }
 
 /// Renews a host's expired certificates in place, without which no command could reach its daemon.
@@ -241,7 +246,7 @@ impl Directory {
         if !roots(&ours)?.accept(&self.sign(&host.node, Role::Client, &[], 1, &key)?) {
             fail!(Invalid, "{} has the CA of another cluster", self.path.display());
         }
-        let member = |host: crate::args::Host| {
+        let member = |host: Host| {
             let services = Service::ALL.into_iter().filter(|service| cluster.addresses(&host).runs(*service));
             let duties = services.map(|service| (service, Duty::Active)).collect();
             (host.name, Member { duties, ..Member::at(host.address) })

@@ -108,13 +108,17 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
 }
 
 /// Learns what a host that is refused must know: whether the authority has moved, and whether its certificates were renewed.
-async fn ask_anonymously(host: &Daemon, other: &Host) -> anyhow::Result<()> {
+pub(super) async fn ask_anonymously(host: &Daemon, other: &Host) -> anyhow::Result<Version> {
     let roots = Roots::parse(&files::text(&host.layout.config.join("ca.pem"))).map_err(anyhow::Error::msg)?;
-    let client = Client::Anonymous(roots);
+    let client = Client::Anonymous(roots.ignoring_expiry());
     let version: Version = client.ask(other, &Request::Version).await?;
     host.epoch_elsewhere.update(|epoch| epoch.max(version.epoch));
-    let certificates: Vec<Certificate> = client.ask(other, &Request::Certificates(host.node.clone())).await?;
-    apply::install_certificates(host, &certificates)
+    if let Ok(offered) =
+        client.ask::<Vec<Certificate>>(other, &Request::Certificates(host.node.clone())).await
+    {
+        apply::install_certificates(host, &offered)?;
+    }
+    Ok(version)
 }
 
 fn summary(
