@@ -214,7 +214,7 @@ async fn delete_each(
             deleted.defer(
                 session,
                 target,
-                "has clones (perhaps in the trash), or its volume was rolled back to it",
+                "has clones, perhaps in the trash, or its volume was rolled back to it",
                 renamed,
             );
         }

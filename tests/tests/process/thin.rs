@@ -48,10 +48,7 @@ fn snapshots_and_clones_keep_what_they_held() {
     // What clones need is deleted all the same: it goes with the last of them.
     let told = cluster.run(&["snapshot", "delete", "v@a"]);
     let told = String::from_utf8_lossy(&told.stderr).into_owned();
-    assert!(
-        told.contains("v@a has clones, or") && told.contains("it is renamed to v@a.deleted-1\n"),
-        "{told}"
-    );
+    assert!(told.contains("v@a has clones,") && told.contains("it is renamed to v@a.deleted-1\n"), "{told}");
     let names = |volume: &str| {
         let rows = json(&cluster, &["snapshot", "list", volume]);
         let names = rows.as_array().expect("rows").iter().map(|row| row["name"].to_string());
