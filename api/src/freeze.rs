@@ -7,15 +7,17 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap_nbd_export::exporter::opened_names;
 use csnap_proto::Name;
 use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::message::policy::{
     FREEZE_SECONDS_MAX, FROZEN_SECONDS_MAX, PolicyReply, PolicyRequest, TEXT_BYTES_MAX,
 };
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::event::Events;
+use crate::internal::agents;
 use crate::session::{Session, unexpected};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -48,18 +50,29 @@ async fn thaw_for_killed_guards(hook: &Path, agent_sock: &Path) {
 }
 
 async fn follow_server(hook: &Path, agent_sock: &Path, node: &Name) -> anyhow::Result<()> {
-    let mut session =
-        Session::new(vec![agent_sock.to_owned()], agent_sock.to_owned(), node.clone(), Events::default())?;
-    let (mut held, mut guard) = (None, None);
+    let connect =
+        || Session::new(vec![agent_sock.to_owned()], agent_sock.to_owned(), node.clone(), Events::default());
+    let (mut session, mut held, mut guard) = (connect()?, None, None);
     while held.is_some() || hook.exists() {
-        let reply = session.policy(PolicyRequest::AwaitFreeze(held.clone())).await?;
+        let reply = tokio::select! {
+            reply = session.policy(PolicyRequest::AwaitFreeze(held.clone())) => reply?,
+            Some(()) = thaw_begins(&mut guard) => {
+                held = held.map(|(id, _)| (id, Err("the freeze has ended early".to_owned())));
+                // The session's request is still open.
+                (session, guard) = (connect()?, None);
+                continue;
+            }
+        };
         let OperatorReply::Policy(PolicyReply::Freeze(job)) = reply else { return Err(unexpected()) };
         if job.as_ref().map(|(id, _)| id) == held.as_ref().map(|(id, _)| id) {
             continue;
         }
         drop((held.take(), guard.take()));
         if let Some((id, volumes)) = job {
-            let frozen = session.during(freeze(hook, agent_sock, &volumes)).await;
+            let frozen = match as_opened(&mut session, agent_sock, &volumes).await {
+                Ok(volumes) => session.during(freeze(hook, agent_sock, &volumes)).await,
+                Err(error) => Err(error),
+            };
             let reason = |error: anyhow::Error| {
                 let why = crate::error::one_line(&error);
                 why[..why.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
@@ -68,6 +81,24 @@ async fn follow_server(hook: &Path, agent_sock: &Path, node: &Name) -> anyhow::R
         }
     }
     Ok(())
+}
+
+/// The guard closes its output before it thaws, and when it is killed.
+async fn thaw_begins(guard: &mut Option<Child>) -> Option<()> {
+    let _ = guard.as_mut()?.stdout.as_mut()?.read_u8().await;
+    Some(())
+}
+
+/// A hypervisor knows a volume by the name that it opened. After renames, the present one may even be that of another guest's disk.
+async fn as_opened(session: &mut Session, agent_sock: &Path, volumes: &[Name]) -> anyhow::Result<Vec<Name>> {
+    let opened = tokio::time::timeout(agents::ANSWER_WITHIN, opened_names(agent_sock)).await;
+    let opened = opened.ok().and_then(Result::ok).context("the exporter does not answer")?;
+    let mut names = Vec::new();
+    for name in volumes {
+        let id = session.volume(name).await?.id;
+        names.push(opened.get(&(id, None)).map_or(name, |target| &target.volume).clone());
+    }
+    Ok(names)
 }
 
 /// The volumes whose last thaw has failed, each with the file in which the guard has noted that.
@@ -106,7 +137,7 @@ async fn freeze(hook: &Path, agent_sock: &Path, volumes: &[Name]) -> anyhow::Res
         .spawn()
         .context("cannot start /bin/sh")?;
     let mut line = Vec::new();
-    BufReader::new(guard.stdout.take().expect("it is piped")).read_until(b'\n', &mut line).await?;
+    BufReader::new(guard.stdout.as_mut().expect("it is piped")).read_until(b'\n', &mut line).await?;
     match String::from_utf8_lossy(&line).split_once(' ') {
         Some(("0", _)) => Ok(guard),
         Some(("137", _)) => anyhow::bail!("it was killed, or took more than {FREEZE_SECONDS_MAX} s"),

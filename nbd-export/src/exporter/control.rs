@@ -38,6 +38,8 @@ pub(super) enum Request {
     TakeOver,
     /// See [`super::relabel`].
     Relabel(Vec<(super::ExportId, Option<csnap_proto::Target>)>),
+    /// See [`super::opened_names`].
+    OpenedNames,
 }
 
 pub(super) fn path(agent_sock: &Path) -> PathBuf {
@@ -67,6 +69,9 @@ pub(super) async fn next_successor(listener: Option<&UnixListener>, volumes: &Vo
             }
             Ok(Ok(Request::Relabel(changes))) => {
                 drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.relabel(changes))).await)
+            }
+            Ok(Ok(Request::OpenedNames)) => {
+                drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.opened_names())).await)
             }
             Ok(Err(_)) | Err(_) => {}
         }

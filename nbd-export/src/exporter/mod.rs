@@ -52,7 +52,7 @@ use tracing::{info, warn};
 
 use self::handover::{Offer, Sockets};
 pub use self::single::serve_volume;
-pub use self::stats::{ExportId, ExportStats, ExporterStats, longest_waits, relabel, stats};
+pub use self::stats::{ExportId, ExportStats, ExporterStats, longest_waits, opened_names, relabel, stats};
 use self::visitor::Visitor;
 use self::volumes::Volumes;
 use crate::shell::serve::Server;

@@ -75,6 +75,16 @@ pub async fn relabel(
     line.receive().await
 }
 
+/// Asks the same exporter for the names by which its clients know the attached exports, whatever those are called now.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn opened_names(agent_sock: &Path) -> io::Result<BTreeMap<ExportId, Target>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::OpenedNames).await?;
+    line.receive::<Vec<_>>().await.map(BTreeMap::from_iter)
+}
+
 /// The counters of one export.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
@@ -119,6 +129,7 @@ impl Tally {
 struct Entry {
     id: ExportId,
     target: Target,
+    opened_as: Target,
     tally: Arc<Tally>,
 }
 
@@ -146,7 +157,12 @@ impl Tallies {
             let oldest = all.iter().position(|entry| !entry.is_attached());
             oldest.and_then(|index| all.remove(index));
         }
-        all.push_back(Entry { id, target: target.clone(), tally: Arc::clone(&tally) });
+        all.push_back(Entry {
+            id,
+            target: target.clone(),
+            opened_as: target.clone(),
+            tally: Arc::clone(&tally),
+        });
         tally
     }
 
@@ -162,6 +178,14 @@ impl Tallies {
             None => true,
         });
         all.iter().map(|entry| (entry.id, entry.target.clone())).collect()
+    }
+
+    pub(super) fn opened_names(&self) -> Vec<(ExportId, Target)> {
+        self.all()
+            .iter()
+            .filter(|entry| entry.is_attached())
+            .map(|entry| (entry.id, entry.opened_as.clone()))
+            .collect()
     }
 
     pub(super) fn longest_waits(&self) -> Vec<(Target, u64)> {

@@ -67,6 +67,11 @@ impl ServerCore {
     pub(super) fn create_frozen(&mut self, key: RequestKey, targets: Vec<Target>, token: RequestToken) {
         let volumes = match self.names_to_create(&targets, token, Then::Nothing) {
             Ok(names) if !names.is_empty() => names.into_iter().map(|(volume, _)| volume).collect(),
+            Ok(_) if key.session != SCHEDULER && !targets.is_empty() => {
+                let reason =
+                    "the snapshots were created, but may be only crash-consistent: the server failed over";
+                return self.answer(key, Err(Refusal::new(RefusalKind::TimedOut, reason)));
+            }
             // The request is refused or already done, so no guest needs to pause.
             _ => return self.create_snapshots(key, &targets, token, Then::Nothing),
         };

@@ -76,3 +76,13 @@ fn the_agent_thaws_for_a_guard_that_was_killed() {
     assert!(cluster.refused(1, &["snapshot", "create", "--freeze", "demo@a"]).contains("killed"));
     wait_until("it is thawed", || log() == "freeze demo 0\nthaw demo 0\n");
 }
+
+#[test]
+fn the_hook_gets_the_name_that_the_guest_opened() {
+    let cluster = Cluster::start(2);
+    let (_guest, log) = (Nbd::must_open(&cluster.socket(2), "demo"), install_hook(&cluster, "true"));
+    ask(&cluster, "volume rename demo web");
+    cluster.csnap(&["metrics"]);
+    ask(&cluster, "snapshot create --freeze web@a");
+    wait_until("it is thawed", || log() == "freeze demo 0\nthaw demo 1\n");
+}
