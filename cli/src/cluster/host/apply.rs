@@ -15,13 +15,12 @@ use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Certificate, Roots, new_key, public_key};
 use serde::{Deserialize, Serialize};
 
-use super::groups;
 use super::state::{Daemon, TICK};
+use super::{groups, last_copy};
 use crate::cluster::core::record::{Duty, Member, ROLES, Record, Service, newest};
 use crate::cluster::files::{self, Addresses, DAEMONS, PUBLIC, Template};
 use crate::cluster::{replica_dir, wire};
 use crate::commands::config;
-use crate::stores::scrub;
 
 /// How far this host has followed the record.
 #[derive(Default, Serialize, Deserialize)]
@@ -270,9 +269,11 @@ async fn take_on(
     if applied.obsolete.contains(&service) {
         check_is_no_member(host, record, service).await?;
         if service == Service::Store && replica_dir::has_replica(&dir) {
-            let otherwise = format!("move everything out of {}, or delete the damaged volume", dir.display());
-            scrub::check_is_dispensable(&groups::stores(record).await.survey().await, &host.node, &otherwise)
-                .await?;
+            let otherwise = format!(
+                "move everything out of {} to keep it, or delete the damaged volume with --now",
+                dir.display()
+            );
+            last_copy::check(host, record, &host.node, &otherwise).await?;
         }
         let old = dir.clone();
         tokio::task::spawn_blocking(move || empty(&old))

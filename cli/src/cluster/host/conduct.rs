@@ -3,14 +3,14 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use csnap::Cluster;
 use csnap::internal::{fail, one_line};
 use csnap_proto::{Name, Role};
 
 use super::authority::{self, Directory};
 use super::state::{Daemon, TICK};
-use super::{gossip, groups};
+use super::{gossip, groups, last_copy};
 use crate::cluster::core::changes::Change;
 use crate::cluster::core::record::{Duty, Member, Record, Service, State};
 use crate::cluster::core::steps::{self, Condition, Groups, Step};
@@ -139,6 +139,9 @@ async fn advance(host: &Daemon) -> anyhow::Result<Vec<String>> {
             Err(error) => waits.push(one_line(&error)),
         }
     }
+    if groups.contains_key(&Service::Lockd) {
+        waits.extend(groups::remove_displaced_lockd(host, &record).await.err().as_ref().map(one_line));
+    }
     waits.dedup();
     Ok(waits)
 }
@@ -158,6 +161,16 @@ async fn take(host: &Daemon, record: &Record, groups: &Groups, step: &Step) -> a
             Ok(format!("added the {service} of {name}"))
         }
         Step::Remove(service, name) => {
+            // Without a successor, the command has checked this before it asked.
+            if *service == Service::Store && record.member(name)?.successor.is_some() {
+                let otherwise = format!("start its store, or accept the loss with csnap store remove {name}");
+                last_copy::check(host, record, name, &otherwise).await?;
+                let groups = groups::look(host, record).await;
+                ensure!(
+                    steps::due(&*host.own_record()?, &groups).contains(step),
+                    "the replicas have changed"
+                );
+            }
             groups::remove(host, record, *service, name)
                 .await
                 .with_context(|| format!("cannot remove the {service} of {name}"))?;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use anyhow::Context;
 use csnap::internal::group;
-use csnap::internal::stores::Stores;
+use csnap::internal::stores::{Stores, Survey};
 use csnap_lockd::client::Lockds;
 use csnap_proto::Name;
 use csnap_proto::message::lock::{GroupRequest, ReplicaView};
@@ -76,7 +76,10 @@ async fn look_at_lockds(host: &Daemon, record: &Record) -> Option<Group> {
 }
 
 async fn look_at_stores(record: &Record) -> Option<Group> {
-    let survey = stores(record).await.survey().await;
+    of_stores(&stores(record).await.survey().await)
+}
+
+pub(super) fn of_stores(survey: &Survey) -> Option<Group> {
     survey.leader()?;
     let seat = |member: &MemberView| {
         let condition = match member.role {
@@ -103,6 +106,23 @@ pub(super) async fn add(host: &Daemon, record: &Record, service: Service, new: &
             let stores = stores(record).await;
             stores::add(&stores, &stores.survey().await, &new.name, resolve(new, STORE_PORT).await?).await
         }
+    }
+}
+
+/// A reinstalled host's lockd displaces its predecessor by itself only if it was added at the same address.
+pub(super) async fn remove_displaced_lockd(host: &Daemon, record: &Record) -> anyhow::Result<()> {
+    let lockds = lockds(host, record).await;
+    let gathered = group::gather(&lockds).await;
+    let members: Vec<_> =
+        gathered.replicas().into_iter().filter(|lockd| gathered.is_member(lockd.replica)).collect();
+    let is_displaced = |old: &&ReplicaView| {
+        !old.reached
+            && old.node.is_some()
+            && members.iter().any(|new| new.node == old.node && new.reached && new.voter)
+    };
+    match members.iter().find(is_displaced) {
+        Some(old) => group::request(&lockds, GroupRequest::Remove { replica: old.replica }).await.map(drop),
+        None => Ok(()),
     }
 }
 

@@ -9,6 +9,7 @@ mod authority;
 mod conduct;
 mod gossip;
 pub(super) mod groups;
+mod last_copy;
 mod serve;
 mod state;
 

@@ -15,6 +15,7 @@ use csnap_transport::certificate::Certificate;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
+use super::last_copy;
 use crate::args::Host;
 use crate::binary;
 use crate::cluster::core::record::{ROLES, Record, Settings, Version};
@@ -39,6 +40,8 @@ pub(super) struct Daemon {
     pub(super) reports: RefCell<BTreeMap<Name, Result<Report, String>>>,
     /// What the changes in progress wait for.
     pub(super) progress: RefCell<Vec<String>>,
+    /// The replicas that a scrub has found to be needed.
+    pub(super) last_copy: RefCell<BTreeMap<Name, last_copy::Refusal>>,
     /// The last failure of each task.
     troubles: RefCell<BTreeMap<&'static str, String>>,
 }
@@ -60,6 +63,7 @@ impl Daemon {
             epoch_elsewhere: Cell::default(),
             reports: RefCell::default(),
             progress: RefCell::default(),
+            last_copy: RefCell::default(),
             troubles: RefCell::default(),
         })
     }
