@@ -130,6 +130,7 @@ pub enum Flaw {
 pub struct Broken {
     #[cfg(feature = "canary")]
     rule: Option<Canary>,
+    #[cfg(feature = "canary")]
     flaw: Option<Flaw>,
 }
 
@@ -148,8 +149,15 @@ impl Broken {
         Self { rule: None, flaw: Some(flaw) }
     }
 
+    #[cfg(feature = "canary")]
     pub(crate) fn has(self, flaw: Flaw) -> bool {
-        cfg!(feature = "canary") && self.flaw == Some(flaw)
+        self.flaw == Some(flaw)
+    }
+
+    #[cfg(not(feature = "canary"))]
+    #[allow(clippy::unused_self, reason = "only tests break rules")]
+    pub(crate) fn has(self, _: Flaw) -> bool {
+        false
     }
 
     /// Whether to break `rule`.
