@@ -249,8 +249,9 @@ async fn scrub_before_removal(record: &Record, name: &Name, json: bool) -> anyho
     if !json {
         output::note(format_args!("verifying the replicas first; csnap store remove {name} would skip that"));
     }
-    let otherwise =
-        format!("run csnap store scrub while it is up, or accept the loss with csnap store remove {name}");
+    let otherwise = format!(
+        "copy its replica's directory, and run csnap store scrub while it is up, or accept the loss with csnap store remove {name}"
+    );
     scrub::check_is_dispensable(&survey, name, &otherwise).await
 }
 

@@ -163,7 +163,9 @@ async fn take(host: &Daemon, record: &Record, groups: &Groups, step: &Step) -> a
         Step::Remove(service, name) => {
             // Without a successor, the command has checked this before it asked.
             if *service == Service::Store && record.member(name)?.successor.is_some() {
-                let otherwise = format!("start its store, or accept the loss with csnap store remove {name}");
+                let otherwise = format!(
+                    "copy its replica's directory and start its store, or accept the loss with csnap store remove {name}"
+                );
                 last_copy::check(host, record, name, &otherwise).await?;
                 let groups = groups::look(host, record).await;
                 ensure!(
