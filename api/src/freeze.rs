@@ -92,11 +92,19 @@ async fn thaw_begins(guard: &mut Option<Child>) -> Option<()> {
 /// A hypervisor knows a volume by the name that it opened. After renames, the present one may even be that of another guest's disk.
 async fn as_opened(session: &mut Session, agent_sock: &Path, volumes: &[Name]) -> anyhow::Result<Vec<Name>> {
     let opened = tokio::time::timeout(agents::ANSWER_WITHIN, opened_names(agent_sock)).await;
-    let opened = opened.ok().and_then(Result::ok).context("the exporter does not answer")?;
+    let opened = opened
+        .ok()
+        .and_then(Result::ok)
+        .context("the exporter hangs, or is of an older release; see csnap node restart-exporter")?;
     let mut names = Vec::new();
     for name in volumes {
         let id = session.volume(name).await?.id;
-        names.push(opened.get(&(id, None)).map_or(name, |target| &target.volume).clone());
+        let mut known = opened.get(&(id, None)).into_iter().flatten();
+        names.push(known.next().unwrap_or(name).clone());
+        anyhow::ensure!(
+            known.next().is_none(),
+            "{name} was opened both before and after a rename; detach it once"
+        );
     }
     Ok(names)
 }

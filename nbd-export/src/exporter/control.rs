@@ -71,7 +71,7 @@ pub(super) async fn next_successor(listener: Option<&UnixListener>, volumes: &Vo
                 drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.relabel(changes))).await)
             }
             Ok(Ok(Request::OpenedNames)) => {
-                drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.opened_names())).await)
+                drop(timeout(PEER_TIME_MAX, line.send(&volumes.opened_names())).await)
             }
             Ok(Err(_)) | Err(_) => {}
         }

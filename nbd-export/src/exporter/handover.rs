@@ -222,6 +222,7 @@ pub(super) struct Offer {
 impl Offer {
     /// Asks the running exporter. Its guests wait from now on.
     pub(super) async fn receive(agent_sock: &Path) -> anyhow::Result<(Self, Sockets)> {
+        let names = super::opened_names(agent_sock).await.unwrap_or_default();
         let mut line = Line::connect(agent_sock).await.context("cannot reach the running exporter")?;
         line.send(&Request::TakeOver).await?;
         let (mut sockets, mut parcels) = (Sockets::default(), Vec::<Parcel>::new());
@@ -237,9 +238,11 @@ impl Offer {
                 Item::TcpListener => {
                     sockets.listeners.push(Listener::Tcp(TcpListener::from_std(descriptor?.into())?))
                 }
-                Item::Attachment(handed) => {
-                    parcels.push(Parcel { handed, connections: Vec::new(), export: None })
-                }
+                Item::Attachment(handed) => parcels.push(Parcel {
+                    handed: handed.with_names(&names),
+                    connections: Vec::new(),
+                    export: None,
+                }),
                 Item::Connection(agreed) => {
                     let parcel = parcels.last_mut().context("a connection came before its volume")?;
                     parcel.connections.push(Parked {

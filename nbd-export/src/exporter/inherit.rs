@@ -5,16 +5,18 @@
 //! - A writable view is hidden from everyone else anyway. The successor inherits the session that owns it.
 //! - `+shared` and `+multi` volumes are open to other nodes at any time, and need no reservation.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::Context;
 use csnap_client::{Loan, SessionTicket};
-use csnap_proto::Target;
+use csnap_proto::{Name, Target};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::lookup::{Identity, Mode, not_done};
 use super::scratch::{HandedView, View};
+use super::stats::ExportId;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
 use crate::export::OpenError;
@@ -28,9 +30,17 @@ pub(super) struct Handed {
     mode: Mode,
     loan: Option<SessionTicket>,
     view: Option<HandedView>,
+    /// The names that its clients opened. The released message has no room for them, so a successor asks separately.
+    #[serde(skip)]
+    names: BTreeSet<Name>,
 }
 
 impl Handed {
+    pub(super) fn with_names(self, opened: &BTreeMap<ExportId, BTreeSet<Name>>) -> Self {
+        let names = opened.get(&(self.identity.volume, self.identity.snapshot)).cloned();
+        Self { names: names.unwrap_or_else(|| [self.target.volume.clone()].into()), ..self }
+    }
+
     pub(super) fn is_snapshot(&self) -> bool {
         self.identity.snapshot.is_some()
     }
@@ -77,8 +87,14 @@ impl Volumes {
             });
             loan = Some(ticket.await?.with_context(|| format!("cannot reserve {target}"))?);
         }
-        let handed =
-            Handed { identity, target, mode, loan, view: view.as_ref().and_then(|view| view.handed()) };
+        let handed = Handed {
+            identity,
+            target,
+            mode,
+            loan,
+            names: self.names_of(identity),
+            view: view.as_ref().and_then(|view| view.handed()),
+        };
         Ok(Reservation { handed, keep_loan, view })
     }
 
@@ -103,6 +119,7 @@ impl Volumes {
         let connections = u32::try_from(connections).unwrap_or(u32::MAX);
         let attached =
             self.attach_as(handed.identity, (&target, handed.mode), view, &mut loan.0, connections).await?;
+        self.set_names(handed.identity, &handed.names);
         attached.ok_or_else(|| OpenError::NotFound(format!("{target} was replaced meanwhile")))
     }
 }

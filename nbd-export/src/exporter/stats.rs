@@ -2,12 +2,12 @@
 //!
 //! The exporter hears of no rename and no delete. A reader of the counters looks the exports up, and tells it with [`relabel`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use csnap_proto::{Epoch, Target, VolumeId};
+use csnap_proto::{Epoch, Name, Target, VolumeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -75,11 +75,11 @@ pub async fn relabel(
     line.receive().await
 }
 
-/// Asks the same exporter for the names by which its clients know the attached exports, whatever those are called now.
+/// Asks the same exporter for the names by which its clients have opened the attached volumes, whatever those are called now.
 ///
 /// # Errors
 /// No exporter runs, or it is of an older release.
-pub async fn opened_names(agent_sock: &Path) -> io::Result<BTreeMap<ExportId, Target>> {
+pub async fn opened_names(agent_sock: &Path) -> io::Result<BTreeMap<ExportId, BTreeSet<Name>>> {
     let mut line = Line::connect(agent_sock).await?;
     line.send(&Request::OpenedNames).await?;
     line.receive::<Vec<_>>().await.map(BTreeMap::from_iter)
@@ -129,7 +129,6 @@ impl Tally {
 struct Entry {
     id: ExportId,
     target: Target,
-    opened_as: Target,
     tally: Arc<Tally>,
 }
 
@@ -157,12 +156,7 @@ impl Tallies {
             let oldest = all.iter().position(|entry| !entry.is_attached());
             oldest.and_then(|index| all.remove(index));
         }
-        all.push_back(Entry {
-            id,
-            target: target.clone(),
-            opened_as: target.clone(),
-            tally: Arc::clone(&tally),
-        });
+        all.push_back(Entry { id, target: target.clone(), tally: Arc::clone(&tally) });
         tally
     }
 
@@ -178,14 +172,6 @@ impl Tallies {
             None => true,
         });
         all.iter().map(|entry| (entry.id, entry.target.clone())).collect()
-    }
-
-    pub(super) fn opened_names(&self) -> Vec<(ExportId, Target)> {
-        self.all()
-            .iter()
-            .filter(|entry| entry.is_attached())
-            .map(|entry| (entry.id, entry.opened_as.clone()))
-            .collect()
     }
 
     pub(super) fn longest_waits(&self) -> Vec<(Target, u64)> {

@@ -11,13 +11,13 @@
 //! An attachment that ended (a sync failed, the session was fenced) is given to nobody else, and there is no other one while
 //! somebody has it: a flush on any connection covers what was acknowledged on all, and that may be lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, Sharing, Volume};
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::volume::Geometry;
-use csnap_proto::{Epoch, Target, Term};
+use csnap_proto::{Epoch, Name, Target, Term};
 use csnap_storage::posix::Backend;
 use tokio::sync::{Notify, OnceCell, watch};
 use tracing::{info, warn};
@@ -26,7 +26,7 @@ use super::bitmaps;
 use super::lookup::{Found, Identity, Mode, description, not_attached, not_done};
 use super::reactors::Reactors;
 use super::scratch;
-use super::stats::Tallies;
+use super::stats::{ExportId, Tallies};
 use super::tenancy::Tenancy;
 use super::volume::{Behind, VolumeExport};
 use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
@@ -57,6 +57,8 @@ pub struct Volumes {
 struct Reported {
     /// By the name that it was opened by last.
     target: Target,
+    /// All that the volume was opened by since it was attached, also in earlier exporters.
+    names: BTreeSet<Name>,
     export: Arc<VolumeExport>,
     connections: u32,
 }
@@ -105,6 +107,23 @@ impl Volumes {
             waiting: reported.export.waiting(),
         };
         ClientReport::first_that_fit(attached.values().map(report))
+    }
+
+    pub(super) fn opened_names(&self) -> Vec<(ExportId, BTreeSet<Name>)> {
+        locked(&self.attached)
+            .iter()
+            .map(|(id, reported)| ((id.volume, id.snapshot), reported.names.clone()))
+            .collect()
+    }
+
+    pub(super) fn names_of(&self, identity: Identity) -> BTreeSet<Name> {
+        locked(&self.attached).get(&identity).map(|reported| reported.names.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn set_names(&self, identity: Identity, names: &BTreeSet<Name>) {
+        if let Some(reported) = locked(&self.attached).get_mut(&identity) {
+            reported.names.clone_from(names);
+        }
     }
 
     pub(super) fn exports(&self) -> Vec<Arc<VolumeExport>> {
@@ -278,8 +297,14 @@ impl Volumes {
         export.is_called(target);
         slot.export = Some(Arc::clone(&export));
         slot.connections += connections;
-        let reported =
-            Reported { target: target.clone(), export: Arc::clone(&export), connections: slot.connections };
+        let mut names = self.names_of(identity);
+        names.insert(target.volume.clone());
+        let reported = Reported {
+            target: target.clone(),
+            names,
+            export: Arc::clone(&export),
+            connections: slot.connections,
+        };
         locked(&self.attached).insert(identity, reported);
         self.changed.notify_one();
         Ok(Some(export))

@@ -82,7 +82,9 @@ fn the_hook_gets_the_name_that_the_guest_opened() {
     let cluster = Cluster::start(2);
     let (_guest, log) = (Nbd::must_open(&cluster.socket(2), "demo"), install_hook(&cluster, "true"));
     ask(&cluster, "volume rename demo web");
-    cluster.csnap(&["metrics"]);
+    for line in ["metrics", "node restart-exporter n2", "node restart-exporter n2"] {
+        cluster.csnap(&line.split(' ').collect::<Vec<_>>());
+    }
     ask(&cluster, "snapshot create --freeze web@a");
     wait_until("it is thawed", || log() == "freeze demo 0\nthaw demo 1\n");
 }
