@@ -222,6 +222,8 @@ pub(super) async fn change(dir: &Path, json: bool, change: Change) -> anyhow::Re
             fail!(Busy, "{name} stays, because the host that was to replace it was removed")
         }
         Change::Remove(name) => {
+            // The hosts have the revocation list, and each daemon looks at that file once a second.
+            tokio::time::sleep(Duration::from_secs(1)).await;
             for &service in record.services() {
                 let [had, left] =
                     [&before, &record].map(|record| record.hosts(|member| member.keeps(service)).len());

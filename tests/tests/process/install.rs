@@ -217,7 +217,9 @@ fn one_host_grows_to_three_lockds_by_tokens_without_systemd() {
             shown.contains("3 of 3 voters up") && shown.contains("n4") && !shown.contains("n2")
         })
     });
-    assert!(hosts.csnap("n2", "lockd show --lockd 10.77.0.1:7000").unwrap_err().contains("revoked"));
+    wait_until("lockd refuses the certificate of n2", || {
+        hosts.csnap("n2", "lockd show --lockd 10.77.0.1:7000").is_err_and(|error| error.contains("revoked"))
+    });
     assert!(std::fs::read_to_string(hosts.root("ca").join("n1.bundle")).unwrap().contains("X509 CRL"));
     guest.stop_and_verify();
 }
