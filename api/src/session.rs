@@ -32,8 +32,11 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
 /// How long an operation waits for the end of its session. The rest happens in the background.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
-/// Between attempts while a lost node is being fenced.
-const FENCE_PAUSE: Duration = Duration::from_millis(100);
+/// Between attempts while a lost node is being fenced, or a `+shared` attachment may be ending.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// After its last connection has closed, a `+shared` volume is synced, and then reserved for 3 s.
+const SHARED_USE_ENDS_WITHIN: Duration = Duration::from_secs(8);
 
 pub(crate) struct Session {
     instance: Instance,
@@ -76,18 +79,22 @@ impl Session {
         }
     }
 
-    /// Sends one request. Waits through failovers, and while a lost node is being fenced.
+    /// Sends one request. Waits through failovers, while a lost node is being fenced, and while a `+shared` attachment ends.
     pub(crate) async fn request(&mut self, request: OperatorRequest) -> anyhow::Result<OperatorReply> {
         if request.is_mutating() {
             // Introduces the user, for the history.
             self.has_policies().await;
         }
+        let mut first_refused = None;
+        let mut may_pass = |refusal: &Refusal| {
+            refusal.is_for_fencing()
+                || refusal.is_for_shared_use()
+                    && first_refused.get_or_insert_with(Instant::now).elapsed() < SHARED_USE_ENDS_WITHIN
+        };
         loop {
             let asking = Box::pin(self.instance.operator().request(request.clone()));
             match with_server(&self.agent, &self.events, asking).await {
-                Err(error) if error.downcast_ref().is_some_and(Refusal::is_for_fencing) => {
-                    sleep(FENCE_PAUSE).await
-                }
+                Err(error) if error.downcast_ref().is_some_and(&mut may_pass) => sleep(RETRY_PAUSE).await,
                 answer => return answer,
             }
         }

@@ -131,7 +131,8 @@ impl ServerCore {
         let mut taken: Vec<Name> =
             self.freezes.jobs.iter().flat_map(|job| job.nodes.keys().cloned()).collect();
         for index in 0..self.freezes.jobs.len() {
-            if self.freezes.jobs[index].began.is_some() {
+            let job = &self.freezes.jobs[index];
+            if job.began.is_some() || job.volumes.iter().any(|volume| self.is_between_nodes(*volume)) {
                 continue;
             }
             let nodes = self.writing_nodes(&self.freezes.jobs[index].volumes);
@@ -142,6 +143,11 @@ impl ServerCore {
             }
             taken.extend(free);
         }
+    }
+
+    /// Whether a guest may have the volume open as `+shared` although no node holds it, as after a cancelled migration.
+    fn is_between_nodes(&self, volume: VolumeId) -> bool {
+        self.state.writer_of(volume).is_none() && !self.in_turn.is_free(volume, self.now)
     }
 
     fn writing_nodes(&self, volumes: &[VolumeId]) -> BTreeMap<Name, Vec<Name>> {

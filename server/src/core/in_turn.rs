@@ -59,7 +59,7 @@ impl InTurn {
         }
     }
 
-    fn is_free(&self, volume: VolumeId, now: Time) -> bool {
+    pub(super) fn is_free(&self, volume: VolumeId, now: Time) -> bool {
         self.held.get(&volume).is_none_or(|until| until.is_some_and(|until| until <= now))
     }
 }
@@ -69,6 +69,11 @@ impl ServerCore {
     pub(super) fn keeps(&self, holder: &Session) -> bool {
         let peer = self.connections.of_session(holder.id).and_then(|conn| self.connections.peer(conn));
         peer.is_some_and(|peer| !peer.hands_over)
+    }
+
+    /// Whether the holder of a volume is connected, and has attached it as `+shared`.
+    pub(super) fn hands_over(&self, holder: &Session) -> bool {
+        self.connections.of_session(holder.id).is_some() && !self.keeps(holder)
     }
 
     /// Somebody could not have a volume: whoever has it in turn hears of that, and the next one is who asked.

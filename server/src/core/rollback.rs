@@ -5,7 +5,7 @@
 //! process copies it back ([`super::restore`]).
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
-use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
+use csnap_proto::{Epoch, Name, RequestToken, SHARED, Target, VolumeId};
 
 use super::ServerCore;
 use super::create::Then;
@@ -58,8 +58,9 @@ impl ServerCore {
         let was = self.state.snapshot(of.id, to).map_or(is, |snapshot| snapshot.size_bytes);
         let Some(writer) = self.state.holder_of(of.id).filter(|_| was != is) else { return Ok(()) };
         let who = format!("node {} (pid {})", writer.node, writer.pid);
+        let how = if self.hands_over(writer) { SHARED } else { "" };
         let reason = format!(
-            "cannot roll back {name} while it is attached: its size would change from {is} to {was} bytes; \
+            "cannot roll back {name}{how} while it is attached: its size would change from {is} to {was} bytes; \
              detach it on {who}"
         );
         Err(Refusal::new(RefusalKind::Busy, reason))

@@ -10,7 +10,7 @@ use csnap_proto::limits::{MULTI_BLOCK_BYTES, SESSIONS_MAX, WRITERS_MAX};
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::{Attach, Forget, FromServer, Geometry, Identify, IdentifyOk};
 use csnap_proto::{
-    Epoch, Feature, FreeBatchId, InstanceId, MULTI, Name, RequestId, SessionId, Target, VolumeId,
+    Epoch, Feature, FreeBatchId, InstanceId, MULTI, Name, RequestId, SHARED, SessionId, Target, VolumeId,
 };
 
 use super::connection::Peer;
@@ -192,7 +192,11 @@ impl ServerCore {
             Some(_) => ("attached", "detach it first".to_owned()),
             None => ("attached by a lost client", self.cure_for_lost(&holder.node)),
         };
-        let how = if matches!(holder.attached, Attached::Multi(_)) { MULTI } else { "" };
+        let how = match holder.attached {
+            Attached::Multi(_) => MULTI,
+            _ if self.hands_over(holder) => SHARED,
+            _ => "",
+        };
         let reason = format!("{name}{how} is {state} on node {} (pid {}); {hint}", holder.node, holder.pid);
         Refusal::new(RefusalKind::Busy, reason)
     }

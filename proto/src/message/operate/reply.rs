@@ -322,6 +322,12 @@ impl Refusal {
         self.reason.ends_with(FENCING)
     }
 
+    /// Whether the obstacle is a `+shared` attachment. The server counts one for a few seconds after its last connection has closed.
+    #[must_use]
+    pub fn is_for_shared_use(&self) -> bool {
+        self.kind == RefusalKind::Busy && self.reason.contains(crate::SHARED)
+    }
+
     /// A refusal with its reason, cut to what a message may carry.
     #[must_use]
     pub fn new(kind: RefusalKind, reason: impl Into<String>) -> Self {
