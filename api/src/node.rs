@@ -6,7 +6,7 @@ use anyhow::bail;
 use csnap_agent::config::PRIORITY_MAX;
 use csnap_proto::message::local::{PRIORITY_AUTO, ToAgent};
 use csnap_proto::message::operate::{Fenced, OperatorRequest};
-use csnap_proto::{Features, MULTI, Name, SHARED, Target};
+use csnap_proto::{Feature, Features, MULTI, Name, RECONNECT, SHARED, Target};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
@@ -91,6 +91,16 @@ impl Cluster {
             );
         }
         Ok(uris)
+    }
+
+    /// The export name for a client that reconnects and resends its requests, as QEMU does with `reconnect-delay`. After the volume has
+    /// grown, the exporter makes such a client reconnect. While an exporter of an older release runs, this is [`Sharing::export_name`].
+    pub async fn reconnecting_export_name(&self, target: &Target, sharing: Sharing) -> Result<String> {
+        let (agent, _) = agents::any(self.dir()).await?;
+        let is_known = agents::details(&agent).await.is_ok_and(|details| {
+            details.nodes.iter().all(|(_, knows, _)| knows.exporter.has(Feature::ExtendedPolicies))
+        });
+        Ok(sharing.export_name(target) + if is_known && target.snapshot.is_none() { RECONNECT } else { "" })
     }
 
     /// Releases the volumes of a lost node.

@@ -94,7 +94,7 @@ async fn grow(
     if let Some(writer) = writer {
         session.events.notice(&format!(
             "{name} is attached on node {}: devices from csnap attach pick up the new size automatically; \
-             for QEMU, see csnap qemu {name} --grown",
+             for QEMU, send block_resize, or see csnap qemu {name} --grown",
             writer.node
         ));
     }

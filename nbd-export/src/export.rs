@@ -157,6 +157,16 @@ pub trait Export: Send + Sync + 'static {
     /// Size by now, bytes. NBD cannot tell a connection of growth; a client that learnt of it on another one may use the space on all.
     fn size_bytes(&self) -> u64;
 
+    /// Whether a new connection would be told a size above `size_bytes`. Must not wait.
+    fn has_outgrown(&self, size_bytes: u64) -> bool {
+        self.size_bytes() > size_bytes
+    }
+
+    /// Whether a new connection that asks for `name` would get this export.
+    fn is_named(&self, _name: &str) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
+
     /// The runtime that its connections are to move to. By default they stay where they were accepted.
     #[cfg(feature = "shell")]
     fn runtime(&self) -> Option<tokio::runtime::Handle> {

@@ -269,6 +269,9 @@ pub struct Target {
 /// Behind the name of a volume, in the name of its export: exporters have it in turn.
 pub const SHARED: &str = "+shared";
 
+/// At the end of the export name of a volume: the client reconnects and resends its requests if its connection is closed.
+pub const RECONNECT: &str = "+reconnect";
+
 /// Behind the name of a volume, in the name of its export: several nodes write it at the same time.
 pub const MULTI: &str = "+multi";
 

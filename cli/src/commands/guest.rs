@@ -24,20 +24,23 @@ const NODE_NAME_BYTES_MAX: usize = 31;
 struct GuestDisk {
     target: Target,
     sharing: Sharing,
+    export: String,
 }
 
 impl GuestDisk {
-    async fn resolve(cluster: &Cluster, args: &DiskArgs) -> anyhow::Result<Self> {
+    async fn resolve(cluster: &Cluster, args: &DiskArgs, reconnects: bool) -> anyhow::Result<Self> {
         let sharing = match (args.multi, args.movable) {
             (true, _) => Sharing::Multi,
             (false, true) => Sharing::Movable,
             (false, false) => Sharing::Exclusive,
         };
-        Ok(Self { target: cluster.resolve(&args.target).await?, sharing })
-    }
-
-    fn export(&self) -> String {
-        self.sharing.export_name(&self.target)
+        let target = cluster.resolve(&args.target).await?;
+        let export = if reconnects {
+            cluster.reconnecting_export_name(&target, sharing).await?
+        } else {
+            sharing.export_name(&target)
+        };
+        Ok(Self { target, sharing, export })
     }
 }
 
@@ -47,7 +50,7 @@ pub(crate) async fn qemu(
     json: bool,
     QemuDisk { disk, grown }: &QemuDisk,
 ) -> anyhow::Result<()> {
-    let disk = &GuestDisk::resolve(cluster, disk).await?;
+    let disk = &GuestDisk::resolve(cluster, disk, true).await?;
     let socket = socket(cluster, &disk.target).await?;
     if *grown {
         ensure!(disk.target.snapshot.is_none(), "--grown applies only to volumes; a snapshot cannot grow");
@@ -65,9 +68,9 @@ pub(crate) async fn qemu(
 
 /// The element of a domain.
 pub(crate) async fn libvirt(cluster: &Cluster, json: bool, wanted: &LibvirtDisk) -> anyhow::Result<()> {
-    let disk = GuestDisk::resolve(cluster, &wanted.disk).await?;
     let version = wanted.libvirt_version.or_else(installed_libvirt);
     let reconnects = version.is_some_and(|version| version >= LIBVIRT_RECONNECTS);
+    let disk = GuestDisk::resolve(cluster, &wanted.disk, reconnects).await?;
     let element = element(&socket(cluster, &disk.target).await?, &disk, reconnects);
     if !reconnects {
         let why = match version {
@@ -102,7 +105,7 @@ async fn socket(cluster: &Cluster, target: &Target) -> anyhow::Result<String> {
 }
 
 fn options(socket: &str, disk: &GuestDisk) -> (String, String) {
-    let (target, export) = (&disk.target, disk.export());
+    let (target, export) = (&disk.target, &disk.export);
     // A comma ends a value unless it is doubled.
     let socket = socket.replace(',', ",,");
     let name = node_name(target);
@@ -128,7 +131,7 @@ fn growth(socket: &str, disk: &GuestDisk, size_bytes: u64) -> [Value; 3] {
     let unique = blake3::hash(format!("{} {size_bytes}", disk.target).as_bytes()).to_hex();
     let below = format!("csnap-nbd-{}", &unique[..12]);
     let nbd = json!({
-        "driver": "nbd", "node-name": below, "server": { "type": "unix", "path": socket }, "export": disk.export(),
+        "driver": "nbd", "node-name": below, "server": { "type": "unix", "path": socket }, "export": disk.export,
         "reconnect-delay": RECONNECT_SECONDS, "discard": "unmap",
     });
     let raw = json!({ "driver": "raw", "node-name": name, "file": below, "discard": "unmap" });
@@ -152,7 +155,7 @@ fn node_name(target: &Target) -> String {
 }
 
 fn element(socket: &str, disk: &GuestDisk, reconnects: bool) -> String {
-    let (target, export) = (&disk.target, disk.export());
+    let (target, export) = (&disk.target, &disk.export);
     let mut escaped = String::new();
     for character in socket.chars() {
         match character {
@@ -189,7 +192,11 @@ mod tests {
 
     #[test]
     fn odd_paths_stay_what_they_are() {
-        let disk = |target: Target, sharing| GuestDisk { target, sharing };
+        let disk = |target: Target, sharing: Sharing| GuestDisk {
+            export: sharing.export_name(&target),
+            target,
+            sharing,
+        };
         let snapshot = disk("vm1@a".parse().expect("a target"), Sharing::Exclusive);
         let (blockdev, device) = options("/run/a, b/nbd.sock", &snapshot);
         assert!(blockdev.contains("server.path=/run/a,, b/nbd.sock,file.export=vm1@a,"), "{blockdev}");

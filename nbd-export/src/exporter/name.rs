@@ -1,12 +1,12 @@
 //! What the name of an export asks for: `VOL` a volume, `VOL@SNAP` a snapshot, and `VOL@-15m` or `VOL@2026-11-20T10:00Z` the youngest
 //! snapshot of that time, whatever it is called; no snapshot can be called so. With `+rw` behind a snapshot it is a writable view
 //! of it, with `+shared` behind a volume one that exporters have in turn, with `+multi` one that they write at the same
-//! time. The empty name leaves the choice to the exporter.
+//! time. The empty name leaves the choice to the exporter. A final `+reconnect` describes the client, and means the same export.
 
 use std::str::FromStr;
 
 use csnap_client::Moment;
-use csnap_proto::{MULTI, Name, SHARED, Target};
+use csnap_proto::{MULTI, Name, RECONNECT, SHARED, Target};
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +34,12 @@ impl FromStr for ExportName {
     fn from_str(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Ok(Self::Default);
+        }
+        if let Some(of) = text.strip_suffix(RECONNECT) {
+            if of.is_empty() || of.contains('@') || of.contains(RECONNECT) {
+                return Err(format!("{RECONNECT} must follow the export name of a volume"));
+            }
+            return of.parse();
         }
         if let Some(of) = text.strip_suffix(SHARED) {
             return Name::new(of)
@@ -108,7 +114,11 @@ mod tests {
             assert_eq!(named(&format!("{snapshot}+rw")), of);
         }
         assert_eq!(named("vm+shared"), Name::new("vm").ok().map(ExportName::InTurn));
+        assert_eq!(named("vm+shared+reconnect"), named("vm+shared"));
         for name in [
+            "+reconnect",
+            "vm+reconnect+shared",
+            "vm@daily+rw+reconnect",
             "vm+rw",
             "+rw",
             "vm@daily+rw+rw",

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use csnap_client::{ErrnoClass, Operator, Reactor, RequestError, Volume};
 use csnap_proto::Target;
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::policy::Limit;
 use csnap_proto::message::volume::Geometry;
 use csnap_transport::Complaints;
@@ -40,6 +41,7 @@ pub struct VolumeExport {
     size_bytes: AtomicU64,
     /// As it was called when it was opened last.
     target: std::sync::Mutex<Target>,
+    operator: Arc<Mutex<Operator>>,
     bitmaps: bitmaps::Known,
     complaints: std::sync::Mutex<Complaints>,
     /// FAST_ZERO is a promise that can be kept.
@@ -95,13 +97,14 @@ impl VolumeExport {
         tally: Arc<Tally>,
     ) -> Self {
         let target = std::sync::Mutex::new(behind.geometry().target.clone());
-        let (bitmaps, complaints) = (bitmaps::Known::new(operator), std::sync::Mutex::default());
+        let (bitmaps, complaints) = (bitmaps::Known::new(Arc::clone(&operator)), std::sync::Mutex::default());
         let size_bytes = AtomicU64::new(behind.geometry().size_bytes);
         Self {
             behind,
             reactor,
             size_bytes,
             target,
+            operator,
             bitmaps,
             complaints,
             zeroes_fast,
@@ -245,6 +248,16 @@ fn attempted(result: Result<csnap_client::Attempt, RequestError>) -> Attempt {
 impl Export for VolumeExport {
     fn size_bytes(&self) -> u64 {
         self.size_bytes.load(Ordering::Acquire)
+    }
+
+    fn has_outgrown(&self, size_bytes: u64) -> bool {
+        self.attached().is_some_and(|volume| volume.size_bytes() > size_bytes && volume.ended().is_none())
+    }
+
+    async fn is_named(&self, export: &str) -> bool {
+        let Some(Ok(name)) = export.split('+').next().map(str::parse) else { return false };
+        let shown = self.operator.lock().await.request(OperatorRequest::VolumeShow { name }).await;
+        matches!(shown, Ok(OperatorReply::Volume(volume)) if volume.id == self.geometry().volume)
     }
 
     fn runtime(&self) -> Option<Handle> {

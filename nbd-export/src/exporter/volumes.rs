@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, Sharing, Volume};
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::volume::Geometry;
-use csnap_proto::{Epoch, Name, Target, Term};
+use csnap_proto::{Epoch, Name, RECONNECT, Target, Term};
 use csnap_storage::posix::Backend;
 use tokio::sync::{Notify, OnceCell, watch};
 use tracing::{info, warn};
@@ -388,7 +388,11 @@ impl Exports for Volumes {
                 return self.open_scratch(&target).await;
             }
             if let Some((info, export)) = self.open_target(&target, mode, None).await? {
-                return Ok((mode.shown(&target, info), export));
+                let mut info = mode.shown(&target, info);
+                if name.ends_with(RECONNECT) {
+                    info.name += RECONNECT;
+                }
+                return Ok((info, export));
             }
         }
         Err(OpenError::Busy(format!("the target of {name} keeps changing; try again")))

@@ -2,7 +2,9 @@
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
+use csnap_proto::RECONNECT;
 use csnap_transport::Stream as Socket;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -23,13 +25,19 @@ use crate::core::request::Terms;
 use crate::core::window::Window;
 use crate::export::{Export, Exports};
 
+/// A volume stays attached for this long after its client was made to reconnect, so that no other node takes it in between.
+const RECONNECTS_WITHIN: Duration = Duration::from_secs(2);
+
 /// What a connection has negotiated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Agreed {
-    /// The export's name, for the log.
+    /// The export's name.
     name: String,
     terms: Terms,
     contexts: Vec<Context>,
+    /// The size in the handshake, if the client reconnects.
+    #[serde(default)]
+    reconnects_beyond_bytes: Option<u64>,
 }
 
 /// A connection between two requests: every earlier one is answered.
@@ -53,8 +61,16 @@ impl<E> Opened<E> {
         match negotiated {
             Ok(Negotiated::Attached(attached)) => {
                 info!(export = attached.info.name, form = ?attached.terms.form, "attached");
-                let agreed =
-                    Agreed { name: attached.info.name, terms: attached.terms, contexts: attached.contexts };
+                let agreed = Agreed {
+                    reconnects_beyond_bytes: attached
+                        .info
+                        .name
+                        .ends_with(RECONNECT)
+                        .then_some(attached.info.size_bytes),
+                    name: attached.info.name,
+                    terms: attached.terms,
+                    contexts: attached.contexts,
+                };
                 let buffered = Buffered { input: input.filled().to_vec(), output: Vec::new() };
                 return Some(Self { agreed, buffered, export: attached.export });
             }
@@ -111,6 +127,9 @@ pub(super) async fn attend<X: Exports, S: Stream>(
         let mut connection = Connection::new(stream, agreed.terms, agreed.contexts.clone(), served, &input);
         drop(input);
         connection.put_unsent(output);
+        if let Some(size_bytes) = agreed.reconnects_beyond_bytes {
+            connection.close_on_growth(agreed.name.clone(), size_bytes);
+        }
         let (stream, terms, buffered) = connection.run_until_paused(&mut stopped, pause).await?;
         let socket = (kind.descriptor)(&stream)
             .ok_or(std::io::Error::from(std::io::ErrorKind::NotConnected))?
@@ -126,6 +145,9 @@ pub(super) async fn attend<X: Exports, S: Stream>(
         Ok(Err(end)) => end,
         Err(panic) => End::Inside(panic),
     };
+    if end.is_for_growth() {
+        tokio::time::sleep(RECONNECTS_WITHIN).await;
+    }
     exports.release(export).await;
     match end {
         End::Violation(_) | End::Stalled | End::Inside(_) => warn!(export = name, "connection closed: {end}"),

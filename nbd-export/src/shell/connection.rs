@@ -13,6 +13,7 @@
 
 mod bodies;
 mod credit;
+mod growth;
 mod pace;
 mod pause;
 mod read;
@@ -100,6 +101,7 @@ pub struct Connection<S, E> {
     work: Work<E>,
     credit: Credit,
     pace: Pace,
+    growth: Option<growth::Growth>,
     /// The next request has been started, and waits in the input for its payload.
     is_started: bool,
     /// No further request is taken.
@@ -141,6 +143,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             next_write: 0,
             credit: Credit::default(),
             pace: Pace::default(),
+            growth: None,
             is_started: false,
             pausing: false,
             listening: true,
@@ -214,7 +217,12 @@ impl<S: Stream, E: Export> Connection<S, E> {
             if let Err(end) = self.handle() {
                 return end;
             }
-            if let Err(end) = poll_fn(|cx| self.poll_progress(cx)).await {
+            let moved = if self.must_decide_on_growth() {
+                Box::pin(self.decide_on_growth()).await
+            } else {
+                poll_fn(|cx| self.poll_progress(cx)).await
+            };
+            if let Err(end) = moved {
                 return end;
             }
         }
@@ -354,6 +362,9 @@ impl<S: Stream, E: Export> Connection<S, E> {
             return Err(End::Violation("a request without its magic"));
         };
         let verdict = if self.refusing { turn_away(&header, form) } else { judge(&header, &self.terms) };
+        if self.is_held_for_growth(&verdict) {
+            return Ok(false);
+        }
         // A connection that is closing finishes its requests without regard to the limit.
         self.is_started = self.is_started || self.pace.start(&*self.export, &verdict, self.listening);
         let is_taken = self.is_started && self.take_judged(verdict)?;
