@@ -20,7 +20,7 @@ pub enum Feature {
     Readopt = 3,
     /// The journal may hold schedules, holds, limits and the history, and sessions may pass from one process to another.
     Policies = 4,
-    /// The journal may hold the trash, holds with owners, and the patterns and options of schedules.
+    /// The journal may hold the trash, holds with owners, labels, snapshots of deleted volumes, and the patterns and options of schedules.
     ExtendedPolicies = 5,
     /// The trash is on until an operator turns it off. Chosen at creation.
     TrashByDefault = 6,

@@ -1,5 +1,6 @@
 //! What is said, family by family. One file a conversation; docs/internals/protocol.md has a row for every message.
 
+pub mod label;
 pub mod local;
 pub mod lock;
 pub mod operate;

@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::label::{self, Creation, Labels, ObjectId};
 use crate::ids::{Epoch, Name, RequestToken, Target, Term, VolumeId};
 use crate::limits::{NAME_BYTES_MAX, SNAPSHOTS_PER_CREATE_MAX};
 use crate::units::WallMillis;
@@ -274,6 +275,26 @@ pub enum PolicyRequest {
     /// From a node that has a freeze hook, with the job that it holds and the hook's result. → [`PolicyReply::Freeze`], when the node has
     /// another job than that, or after some seconds.
     AwaitFreeze(Option<(FreezeId, Result<(), String>)>),
+    /// Creates a volume or snapshots, with labels from their first instant. Answered like the plain request.
+    CreateLabelled(Creation, Labels),
+    /// Changes labels, or only asks for them. → [`PolicyReply::Labels`] with one row.
+    Label {
+        /// Whose labels.
+        of: ObjectId,
+        /// Keys with their new values. `None` removes a label.
+        changes: Vec<(String, Option<String>)>,
+        /// Changes nothing unless this key has this value, or none.
+        only_if: Option<(String, Option<String>)>,
+    },
+    /// The labels of all volumes outside the trash, or of their snapshots. → [`PolicyReply::Labels`].
+    LabelList {
+        /// Which of the two.
+        of_snapshots: bool,
+        /// Continue after this volume or snapshot.
+        after: Option<ObjectId>,
+    },
+    /// Deletes a volume and keeps its snapshots. Answered like a plain delete that is deferred.
+    DeleteKeepingSnapshots(Name),
 }
 
 /// Identifies a freeze: the server's term, and a number within it.
@@ -319,6 +340,9 @@ impl PolicyRequest {
                 Err("number of snapshots")
             }
             Self::AwaitFreeze(Some((_, Err(why)))) if why.len() > TEXT_BYTES_MAX => Err("length of a reason"),
+            Self::CreateLabelled(creation, labels) => {
+                label::check(labels, creation.objects()).and_then(|()| creation.clone().into_plain().check())
+            }
             _ => Ok(()),
         }
     }
@@ -338,7 +362,10 @@ impl PolicyRequest {
             | Self::Undelete { .. }
             | Self::Purge(_)
             | Self::TrashPeriod(Some(_))
-            | Self::CreateFrozen { .. } => true,
+            | Self::CreateFrozen { .. }
+            | Self::CreateLabelled(..)
+            | Self::DeleteKeepingSnapshots(_) => true,
+            Self::Label { changes, .. } => !changes.is_empty(),
             Self::Limit { iops, bytes_per_second, .. } => iops.is_some() || bytes_per_second.is_some(),
             _ => false,
         }
@@ -372,6 +399,8 @@ pub enum PolicyReply {
     TrashPeriod(u64),
     /// The job that the node is to hold, with the volumes whose guests it freezes. `None` thaws.
     Freeze(Option<(FreezeId, Vec<Name>)>),
+    /// By volume id and epoch.
+    Labels(Vec<(ObjectId, Labels)>),
 }
 
 /// What is shown of a schedule beside its [`ScheduleInfo`].

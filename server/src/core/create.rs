@@ -310,7 +310,7 @@ impl ServerCore {
             self.record(Record::SnapshotCreate { volume, epoch, name, size_bytes, created, token });
             made.push((volume, epoch));
             match then {
-                Then::Nothing => {}
+                Then::Nothing => self.label_created(key, (volume, Some(epoch))),
                 Then::Flatten => {
                     made.pop();
                     self.record(Record::SnapshotDelete { volume, epoch });

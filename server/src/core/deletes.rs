@@ -31,12 +31,25 @@ impl ServerCore {
         Ok(self.remove_or_defer_volume(name, id))
     }
 
-    /// Refuses unless the volume can be deleted; with `recursive`, together with all its snapshots.
-    pub(super) fn check_deletable(&self, id: VolumeId, recursive: bool) -> Result<(), Refusal> {
+    /// The volume is renamed, and removed with its last snapshot.
+    pub(super) fn delete_keeping_snapshots(&mut self, name: &Name) -> Result<OperatorReply, Refusal> {
+        let id = self.volume_id(name)?;
+        if self.kept_snapshots(id).next().is_none() {
+            return self.delete_volume(name);
+        }
+        if self.check_unused(id)?.origin != Origin::Pool {
+            let reason =
+                format!("the snapshots of {name} need its adopted origin, so they cannot outlive it");
+            return Err(Refusal::new(RefusalKind::Invalid, reason));
+        }
+        Ok(self.remove_or_defer_volume(name, id))
+    }
+
+    /// Refuses to delete a volume for any reason but the snapshots that it has.
+    fn check_unused(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         let volume = self.state.volume(id).expect("the caller looked it up");
-        let (name, busy) = (&volume.name, |reason| Err(Refusal::new(RefusalKind::Busy, reason)));
         if let Some(holder) = self.state.holder_of(id) {
-            return Err(self.held_by(name.as_str(), holder));
+            return Err(self.held_by(volume.name.as_str(), holder));
         }
         self.check_free(id)?;
         self.check_not_doomed(id)?;
@@ -44,15 +57,28 @@ impl ServerCore {
         if volume.restoring.is_some() {
             return Err(self.restoring(volume));
         }
+        if self.creates.are_wanted(id) {
+            let reason =
+                format!("a snapshot of {} is being created; delete that snapshot first", volume.name);
+            return Err(Refusal::new(RefusalKind::Busy, reason));
+        }
+        Ok(volume)
+    }
+
+    /// Refuses unless the volume can be deleted; with `recursive`, together with all its snapshots.
+    pub(super) fn check_deletable(&self, id: VolumeId, recursive: bool) -> Result<(), Refusal> {
+        let volume = self.check_unused(id)?;
+        let (name, busy) = (&volume.name, |reason| Err(Refusal::new(RefusalKind::Busy, reason)));
         match self.kept_snapshots(id).count() {
             1 if !recursive => {
-                return busy(format!("{name} has a snapshot; delete it first, or add --recursive"));
+                return busy(format!(
+                    "{name} has a snapshot; delete it first, or add --recursive or --keep-snapshots"
+                ));
             }
             count @ 2.. if !recursive => {
-                return busy(format!("{name} has {count} snapshots; delete them first, or add --recursive"));
-            }
-            _ if self.creates.are_wanted(id) => {
-                return busy(format!("a snapshot of {name} is being created; delete that snapshot first"));
+                return busy(format!(
+                    "{name} has {count} snapshots; delete them first, or add --recursive or --keep-snapshots"
+                ));
             }
             _ => {}
         }
@@ -83,7 +109,7 @@ impl ServerCore {
             .filter(move |epoch| !self.state.is_doomed(volume, *epoch))
     }
 
-    /// The volume has no snapshots but those that are marked for deletion.
+    /// A volume that has snapshots is removed with the last of them.
     pub(super) fn remove_or_defer_volume(&mut self, name: &Name, id: VolumeId) -> OperatorReply {
         if self.state.snapshot_count(id) == 0 {
             self.record(Record::VolumeDelete { volume: id });
@@ -245,6 +271,9 @@ impl ServerCore {
 
     /// Why a doomed volume is still there.
     pub(super) fn why_doomed(&self, volume: &Volume) -> String {
+        if self.kept_snapshots(volume.id).next().is_some() {
+            return format!("{} was deleted, and will be removed with its last snapshot", volume.name);
+        }
         let snapshots = self.state.snapshots(volume.id).map(|snapshot| snapshot.epoch);
         format!("{} {}", volume.name, self.waits_for(volume.id, snapshots))
     }

@@ -86,6 +86,16 @@ impl ServerCore {
                 (action, format!("{target} --owner {owner}"))
             }
             R::Policy(P::Trash { volume, .. }) => ("volume delete", volume.to_string()),
+            R::Policy(P::DeleteKeepingSnapshots(name)) => {
+                ("volume delete", format!("{name} --keep-snapshots"))
+            }
+            // A conditional change is the claim of a kernel device, and attachments are not logged.
+            R::Policy(P::Label { of: (volume, None), only_if: None, .. }) => {
+                ("volume label", name_of(*volume)?)
+            }
+            R::Policy(P::Label { of: (volume, Some(epoch)), .. }) => {
+                ("snapshot label", self.target(*volume, *epoch)?.to_string())
+            }
             R::Policy(P::Undelete { name, .. }) => ("volume undelete", name.to_string()),
             R::Policy(P::Purge(volume)) => {
                 ("trash empty", self.state.policies().trash().get(volume)?.name.to_string())

@@ -37,6 +37,7 @@ mod holds;
 mod holes;
 mod in_turn;
 mod io;
+mod labels;
 mod layers;
 mod loans;
 mod locks;

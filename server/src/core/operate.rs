@@ -8,12 +8,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use csnap_proto::frame::BODY_BYTES_MAX;
 use csnap_proto::limits::VOLUME_BYTES_MAX;
+use csnap_proto::message::label::Labels;
 use csnap_proto::message::operate::{
     ContentHash, OperatorReply, OperatorRequest, Refusal, RefusalKind, Source,
 };
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{ChunkSize, Epoch, Features, Name, RequestId, Sequence, SessionId, Target, VolumeId};
+use csnap_proto::{
+    ChunkSize, Epoch, Feature, Features, Name, RequestId, Sequence, SessionId, Target, VolumeId,
+};
 
 use super::canary::Canary;
 use super::create::Then;
@@ -88,6 +91,8 @@ enum NewLayout {
 pub(super) struct Operations {
     in_hand: BTreeMap<RequestKey, Route>,
     pub(super) intents: BTreeMap<RequestKey, Intent>,
+    /// For what each request creates.
+    pub(super) labels: BTreeMap<RequestKey, Labels>,
     /// Asked for, under way or not.
     tasks: BTreeMap<TaskId, Purpose>,
     to_start: VecDeque<(TaskId, Task)>,
@@ -138,7 +143,10 @@ fn volumes_wanted(request: &OperatorRequest) -> Vec<&Name> {
         | R::VolumeBorrow { target }
         | R::VolumeRestore { target, .. }
         | R::VolumeRollback { target, .. } => vec![&target.volume],
-        R::VolumeDelete { name } | R::Policy(PolicyRequest::Trash { volume: name, .. }) => vec![name],
+        R::VolumeDelete { name }
+        | R::Policy(
+            PolicyRequest::Trash { volume: name, .. } | PolicyRequest::DeleteKeepingSnapshots(name),
+        ) => vec![name],
         _ => Vec::new(),
     }
 }
@@ -160,6 +168,14 @@ impl ServerCore {
             return self.send(conn, id, FromServer::Refused(refusal));
         }
         let key = RequestKey { session: peer.session, sequence };
+        let (request, labels) = match request {
+            OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels))
+                if self.features.has(Feature::ExtendedPolicies) =>
+            {
+                (creation.into_plain(), Some(labels))
+            }
+            request => (request, None),
+        };
         let mutating = request.is_mutating();
         let route = Route { conn, id, mutating, lowest_unanswered };
         let again = self.config.broken.breaks(Canary::ApplyTwice);
@@ -186,6 +202,7 @@ impl ServerCore {
                 );
             }
             self.operations.intents.extend(self.intent(conn, &request).map(|intent| (key, intent)));
+            self.operations.labels.extend(labels.map(|labels| (key, labels)));
         }
         let wanted: Vec<VolumeId> =
             volumes_wanted(&request).into_iter().filter_map(|name| self.volume_id(name).ok()).collect();
@@ -257,6 +274,7 @@ impl ServerCore {
     /// Records the result of a mutating request and sends it to whoever asked last.
     pub(super) fn answer(&mut self, key: RequestKey, result: Result<OperatorReply, Refusal>) {
         let result = self.end_freeze(key, result);
+        self.operations.labels.remove(&key);
         if key.session == SCHEDULER {
             return self.end_run(key.sequence.0, result.err());
         }
@@ -456,6 +474,7 @@ impl ServerCore {
         if let Some((from, parent)) = thin {
             self.record(Record::VolumeThin { volume: volume.id, from, parent });
         }
+        self.label_created(key, (volume.id, None));
         let info = self.volume_info(volume.id);
         self.answer(key, Ok(OperatorReply::Volume(info)));
     }

@@ -132,7 +132,10 @@ impl ServerCore {
                     ]);
                 }
             }
-            R::VolumeDelete { name } => {
+            R::Policy(PolicyRequest::CreateLabelled(creation, _)) => {
+                self.rehearse_request(&creation.clone().into_plain())
+            }
+            R::VolumeDelete { name } | R::Policy(PolicyRequest::DeleteKeepingSnapshots(name)) => {
                 drop(self.volume_id(name).map(|volume| self.state.store_bytes(volume)))
             }
             R::SnapshotDelete { target, .. } => self.rehearse_deletes(std::slice::from_ref(target)),

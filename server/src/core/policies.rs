@@ -52,6 +52,11 @@ impl ServerCore {
                 self.log_request(key, trashed.len());
                 return Ok(OperatorReply::Policy(PolicyReply::Trash(trashed)));
             }
+            PolicyRequest::Label { of, changes, only_if } => {
+                let labels = self.label(of, changes, only_if)?;
+                return Ok(OperatorReply::Policy(PolicyReply::Labels(vec![(of, labels)])));
+            }
+            PolicyRequest::DeleteKeepingSnapshots(name) => return self.delete_keeping_snapshots(&name),
             PolicyRequest::Undelete { volume, name } => return self.undelete(volume, name),
             PolicyRequest::Purge(volume) => drop(self.begin_purge(volume)?),
             PolicyRequest::TrashPeriod(period_ms) => {
@@ -100,6 +105,9 @@ impl ServerCore {
                 ))
             }
             PolicyRequest::HoldList { after } => PolicyReply::Holds(page_of(self.holds_after(after))),
+            PolicyRequest::LabelList { of_snapshots, after } => {
+                PolicyReply::Labels(page_of(self.labels_after(after, of_snapshots)))
+            }
             PolicyRequest::TrashList { after } => PolicyReply::Trash(page_of(self.trash_after(after))),
             PolicyRequest::MarkedList { after } => {
                 let rest = policies

@@ -169,10 +169,11 @@ impl<S: Storage> Salvage<S> {
         let volumes: Vec<&VolumeEntry> =
             of_state.as_ref().map_or_else(|| self.volumes.values().collect(), |all| all.iter().collect());
         let mut images = Vec::new();
-        for volume in volumes.into_iter().filter(|volume| !volume.is_deleted) {
+        for volume in volumes {
             let snapshots = volume.snapshots.iter().filter(|snapshot| !snapshot.is_deleted);
             let views = snapshots.map(|snapshot| (Some(snapshot), snapshot.size_bytes));
-            for (snapshot, size_bytes) in [(None, volume.size_bytes)].into_iter().chain(views) {
+            let live = (!volume.is_deleted).then_some((None, volume.size_bytes));
+            for (snapshot, size_bytes) in live.into_iter().chain(views) {
                 let epoch = snapshot.map(|snapshot| snapshot.epoch);
                 let is_in_state = |epoch| {
                     self.state.as_ref().is_some_and(|state| state.snapshot(volume.id, epoch).is_some())

@@ -194,10 +194,6 @@ impl Volume {
         report.expect(!self.deleted || live.is_empty(), || {
             format!("volume {name}: it is deleted, but has snapshots")
         });
-        let goes = !self.doomed || live.iter().all(|epoch| self.snapshots.fate(*epoch).doomed);
-        report.expect(goes, || {
-            format!("volume {name}: its deletion is deferred, but it has a snapshot that is not deleted")
-        });
         let goes_on =
             self.lineage.rollbacks().all(|rollback| live.contains(&rollback.to) && rollback.at <= self.epoch);
         report.expect(goes_on, || {

@@ -61,9 +61,9 @@ impl State {
             return Err(Corrupt::new("the volume's deletion is deferred, but it is still in use"));
         }
         let volume = self.volume_mut(id)?;
-        if volume.doomed || volume.restoring.is_some() || !volume.is_all_doomed() {
+        if volume.doomed || volume.restoring.is_some() || volume.snapshots.len() == 0 {
             return Err(Corrupt::new(
-                "the volume's deletion is deferred, but it has snapshots that are not deleted",
+                "the volume's deletion is deferred, but it is deleted, is being rolled back, or has no snapshot",
             ));
         }
         volume.doomed = true;

@@ -8,6 +8,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
+use csnap_proto::message::label::{self, Labels, ObjectId};
 use csnap_proto::message::policy::{
     Actor, Event, Limit, Marks, OWNERS_MAX, Rule, ScheduleOptions, is_pattern,
 };
@@ -91,6 +92,8 @@ pub enum PolicyRecord {
     Trashed(VolumeId, Option<Trashed>),
     /// For how many milliseconds the trash keeps the volumes that are deleted from now on.
     TrashPeriod(u64),
+    /// The labels of a volume or one of its snapshots, from now on.
+    Labelled(ObjectId, Labels),
 }
 
 impl PolicyRecord {
@@ -108,6 +111,7 @@ impl PolicyRecord {
                     && schedule.as_ref().is_none_or(|(rule, options)| rule.is_valid() && options.is_valid())
             }
             Self::Held(.., owners) => owners.len() <= OWNERS_MAX,
+            Self::Labelled(_, labels) => label::check(labels, 1).is_ok(),
             _ => true,
         }
     }
@@ -130,6 +134,7 @@ pub struct Policies {
     holds: BTreeMap<(VolumeId, Option<Epoch>), BTreeSet<Name>>,
     trash: BTreeMap<VolumeId, Trashed>,
     trash_period_ms: Option<u64>,
+    labels: BTreeMap<ObjectId, Rc<Labels>>,
 }
 
 impl Policies {
@@ -154,6 +159,10 @@ impl Policies {
     /// The holds that have owners.
     pub(crate) fn holds(&self) -> &BTreeMap<(VolumeId, Option<Epoch>), BTreeSet<Name>> {
         &self.holds
+    }
+
+    pub(crate) fn labels(&self) -> &BTreeMap<ObjectId, Rc<Labels>> {
+        &self.labels
     }
 
     pub(crate) fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
@@ -268,6 +277,7 @@ impl Policies {
                     .map(|(volume, trashed)| PolicyRecord::Trashed(*volume, Some(trashed.clone()))),
             )
             .chain(self.trash_period_ms.map(PolicyRecord::TrashPeriod))
+            .chain(self.labels.iter().map(|(id, labels)| PolicyRecord::Labelled(*id, Labels::clone(labels))))
     }
 
     fn apply(&mut self, record: &PolicyRecord) {
@@ -315,6 +325,9 @@ impl Policies {
             PolicyRecord::Trashed(volume, Some(trashed)) => drop(self.trash.insert(*volume, trashed.clone())),
             PolicyRecord::Trashed(volume, None) => drop(self.trash.remove(volume)),
             PolicyRecord::TrashPeriod(period_ms) => self.trash_period_ms = Some(*period_ms),
+            PolicyRecord::Labelled(id, labels) => {
+                set_unless_default(&mut self.labels, *id, Rc::new(labels.clone()))
+            }
         }
     }
 
@@ -368,11 +381,12 @@ impl State {
             PolicyRecord::Stamped(volume, epoch, _) => {
                 scheduled.contains_key(volume) && has_snapshot(*volume, *epoch)
             }
-            PolicyRecord::Marked(volume, epoch, _) | PolicyRecord::Held(volume, Some(epoch), _) => {
-                has_snapshot(*volume, *epoch)
-            }
+            PolicyRecord::Marked(volume, epoch, _)
+            | PolicyRecord::Held(volume, Some(epoch), _)
+            | PolicyRecord::Labelled((volume, Some(epoch)), _) => has_snapshot(*volume, *epoch),
             PolicyRecord::Limited(volume, _)
             | PolicyRecord::Held(volume, None, _)
+            | PolicyRecord::Labelled((volume, None), _)
             | PolicyRecord::Trashed(volume, _) => has_volume(volume),
             PolicyRecord::Clock(_) | PolicyRecord::Pattern(..) | PolicyRecord::TrashPeriod(_) => true,
             PolicyRecord::Event(event) => event.number > self.policies.last_event(),
@@ -397,12 +411,14 @@ impl State {
                 policies.unstamp(volume, epoch);
                 policies.marks.remove(&(volume, epoch));
                 policies.holds.remove(&(volume, Some(epoch)));
+                policies.labels.remove(&(volume, Some(epoch)));
             }
             Record::VolumeDelete { volume } | Record::VolumeDoom { volume, .. } => {
                 let policies = Rc::make_mut(&mut self.policies);
                 policies.unschedule(volume);
                 policies.limits.remove(&volume);
                 policies.holds.remove(&(volume, None));
+                policies.labels.remove(&(volume, None));
                 policies.trash.remove(&volume);
             }
             _ => {}

@@ -427,7 +427,7 @@ pub enum Record {
         /// What it is called until then, free in that volume.
         name: Name,
     },
-    /// A volume was deleted that has doomed snapshots, and no others: it goes with the last of them.
+    /// A volume was deleted that has snapshots: it goes with the last of them.
     VolumeDoom {
         /// Which; nobody writes it.
         volume: VolumeId,

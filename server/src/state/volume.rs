@@ -298,15 +298,10 @@ impl Volume {
         snapshots.set_fate(epoch, Fate { doomed: true, ..fate })
     }
 
-    /// Whether it was deleted, and stays for the clones of its snapshots.
+    /// Whether it was deleted, and stays for its snapshots or their clones.
     #[must_use]
     pub fn is_doomed(&self) -> bool {
         self.doomed
-    }
-
-    /// Whether it has snapshots, and all of them go with their clones.
-    pub(super) fn is_all_doomed(&self) -> bool {
-        self.snapshots.len() > 0 && self.snapshots.doomed().count() == self.snapshots.len()
     }
 
     pub(super) fn restore(&mut self, restoring: Option<Restoring>) -> Result<(), Corrupt> {

@@ -215,8 +215,7 @@ impl Pool {
     fn delete_volume(&mut self, volume: usize) {
         let Model { id, snapshots, .. } = &self.volumes[volume];
         let (id, all) = (*id, snapshots.len());
-        let doomed = snapshots.keys().filter(|epoch| self.world.state.is_doomed(id, **epoch)).count();
-        if volume == 0 || doomed < all {
+        if volume == 0 {
             return;
         }
         if all == 0 {

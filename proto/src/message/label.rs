@@ -1,0 +1,90 @@
+//! Labels: keys and values that programs attach to volumes and snapshots. The server stores them, and acts on none.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::operate::{OperatorRequest, Source};
+use super::policy::PolicyRequest;
+use crate::{ChunkSize, Epoch, Name, RequestToken, Target, VolumeId};
+
+/// The labels of one volume or snapshot.
+pub type Labels = BTreeMap<String, String>;
+
+/// A volume, or one of its snapshots.
+pub type ObjectId = (VolumeId, Option<Epoch>);
+
+const LABELS_MAX: usize = 32;
+const KEY_BYTES_MAX: usize = 64;
+/// Every name of a Kubernetes object fits.
+const VALUE_BYTES_MAX: usize = 256;
+
+/// Of all snapshots of one request together. They are recorded in one batch of the journal.
+const CREATION_BYTES_MAX: usize = 128 << 10;
+
+/// Checks the labels that each of `objects` volumes or snapshots is to have.
+///
+/// # Errors
+/// The rule that they break.
+pub fn check(labels: &Labels, objects: usize) -> Result<(), &'static str> {
+    if labels.len() > LABELS_MAX {
+        return Err("a volume or snapshot can have at most 32 labels");
+    }
+    labels.iter().try_for_each(|(key, value)| check_one(key, value))?;
+    let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if bytes.saturating_mul(objects) > CREATION_BYTES_MAX {
+        return Err("the labels of snapshots that are created together can take at most 128 KiB");
+    }
+    Ok(())
+}
+
+/// # Errors
+/// The rule that the label breaks.
+pub fn check_one(key: &str, value: &str) -> Result<(), &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte);
+    if !(1..=KEY_BYTES_MAX).contains(&key.len()) || !key.bytes().all(is_allowed) {
+        return Err("the key of a label has 1 to 64 letters, digits, dots, underscores, hyphens or slashes");
+    }
+    if value.len() > VALUE_BYTES_MAX || value.contains(char::is_control) {
+        return Err("the value of a label has at most 256 bytes, and no control characters");
+    }
+    Ok(())
+}
+
+/// A request that creates something which can have labels.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are those of the plain requests")]
+pub enum Creation {
+    /// See [`OperatorRequest::VolumeCreate`].
+    Volume { name: Name, size_bytes: u64, chunk: ChunkSize, source: Source },
+    /// See [`OperatorRequest::SnapshotsCreate`] and [`PolicyRequest::CreateFrozen`].
+    Snapshots { targets: Vec<Target>, token: RequestToken, freeze: bool },
+}
+
+impl Creation {
+    /// How many volumes or snapshots it creates.
+    #[must_use]
+    pub fn objects(&self) -> usize {
+        match self {
+            Self::Volume { .. } => 1,
+            Self::Snapshots { targets, .. } => targets.len(),
+        }
+    }
+
+    /// The request without labels, in the form that the oldest servers know.
+    #[must_use]
+    pub fn into_plain(self) -> OperatorRequest {
+        match self {
+            Self::Volume { name, size_bytes, chunk, source } => {
+                OperatorRequest::VolumeCreate { name, size_bytes, chunk, source }
+            }
+            Self::Snapshots { targets, token, freeze: true } => {
+                OperatorRequest::Policy(PolicyRequest::CreateFrozen { targets, token })
+            }
+            Self::Snapshots { targets, token, .. } => match <[_; 1]>::try_from(targets) {
+                Ok([target]) => OperatorRequest::SnapshotCreate { target, token },
+                Err(targets) => OperatorRequest::SnapshotsCreate { targets, token },
+            },
+        }
+    }
+}
