@@ -1,7 +1,8 @@
 //! Creates empty volumes and clones.
 
 use anyhow::Context;
-use csnap_proto::message::operate::{OperatorRequest, Source, VolumeInfo};
+use csnap_proto::message::label::Creation;
+use csnap_proto::message::operate::{Source, VolumeInfo};
 use csnap_proto::message::volume::Head;
 use csnap_proto::{ChunkSize, Feature, Name, Target};
 use csnap_server::term::PoolToml;
@@ -11,6 +12,7 @@ use crate::error::{Result, fail};
 use crate::event::Events;
 use crate::image::Format;
 use crate::internal::pool;
+use crate::label::{self, Labels};
 use crate::session::{Session, expect_snapshot};
 use crate::volume::{Layout, Volume};
 
@@ -29,6 +31,7 @@ pub struct VolumeOptions {
     chunk_bytes: Option<u64>,
     pub(crate) size_bytes: Option<u64>,
     pub(crate) format: Option<Format>,
+    pub(crate) labels: Labels,
 }
 
 impl VolumeOptions {
@@ -48,7 +51,12 @@ impl VolumeOptions {
         Self { chunk_bytes: bytes.into(), ..self }
     }
 
-    /// For [`Cluster::create_volume_from`]: the volume's size, instead of the source's.
+    /// The volume has these labels from its first instant.
+    pub fn labels(self, labels: Labels) -> Self {
+        Self { labels, ..self }
+    }
+
+    /// For [`Cluster::create_volume_from`] and [`Cluster::clone_snapshot_with`]: the volume's size, instead of the source's.
     pub fn size_bytes(self, bytes: impl Into<Option<u64>>) -> Self {
         Self { size_bytes: bytes.into(), ..self }
     }
@@ -73,17 +81,27 @@ impl Cluster {
         let created = create(&mut session, name, size_bytes, source, options).await;
         let created = session.finish(created).await?;
         warn_if_unaligned(&self.events, size_bytes);
-        Ok(Volume::new(created))
+        Ok(Volume::new(created, options.labels.clone()))
     }
 
     /// Creates a writable, thin clone of a snapshot. No data is copied.
     ///
     /// An in-place parent becomes thin if it is detached, and unchanged since the snapshot.
     pub async fn clone_snapshot(&self, snapshot: &Target, name: &Name) -> Result<Volume> {
+        self.clone_snapshot_with(snapshot, name, &VolumeOptions::new()).await
+    }
+
+    /// As [`Self::clone_snapshot`], with the labels and the size of `options`. A clone is never smaller than its snapshot.
+    pub async fn clone_snapshot_with(
+        &self,
+        snapshot: &Target,
+        name: &Name,
+        options: &VolumeOptions,
+    ) -> Result<Volume> {
         expect_snapshot(snapshot)?;
         let mut session = self.session().await?;
-        let cloned = clone(&mut session, snapshot, name).await;
-        session.finish(cloned.map(Volume::new)).await
+        let cloned = clone(&mut session, snapshot, name, options).await;
+        session.finish(cloned.map(|info| Volume::new(info, options.labels.clone()))).await
     }
 }
 
@@ -107,21 +125,30 @@ pub(crate) async fn create(
             ChunkSize::from_bytes(pool.chunk_bytes).context("pool.toml has an invalid chunk_bytes")?
         }
     };
-    session
-        .request_volume(OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source })
-        .await
+    let creation = Creation::Volume { name: name.clone(), size_bytes, chunk, source };
+    let request = label::request_for(session, creation, &options.labels).await?;
+    session.request_volume(request).await
 }
 
 pub(crate) fn default_layout(pool: &PoolToml) -> Layout {
     if pool.features.has(Feature::ThinByDefault) { Layout::Thin } else { Layout::InPlace }
 }
 
-async fn clone(session: &mut Session, snapshot: &Target, name: &Name) -> anyhow::Result<VolumeInfo> {
+async fn clone(
+    session: &mut Session,
+    snapshot: &Target,
+    name: &Name,
+    options: &VolumeOptions,
+) -> anyhow::Result<VolumeInfo> {
     let (parent, source) = (&snapshot.volume, Source::Clone { of: snapshot.clone() });
     let was_in_place = session.volume(parent).await?.head == Head::Pool;
-    // The server ignores this size and chunk size, and takes the snapshot's.
-    let request =
-        OperatorRequest::VolumeCreate { name: name.clone(), size_bytes: 0, chunk: ChunkSize::THIN, source };
+    let size_bytes = options.size_bytes.unwrap_or(0);
+    if size_bytes > 0 {
+        pool::check_size(session.pool_toml().await?.shared, size_bytes)?;
+    }
+    // The server ignores this chunk size, and takes the snapshot's.
+    let creation = Creation::Volume { name: name.clone(), size_bytes, chunk: ChunkSize::THIN, source };
+    let request = label::request_for(session, creation, &options.labels).await?;
     let clone = session.request_volume(request).await?;
     if was_in_place && session.volume(parent).await.is_ok_and(|now| now.head != Head::Pool) {
         session.events.notice(&format!(

@@ -23,6 +23,7 @@ pub struct DeleteOptions {
     if_exists: bool,
     recursive: bool,
     now: bool,
+    keep_snapshots: bool,
 }
 
 impl DeleteOptions {
@@ -39,6 +40,12 @@ impl DeleteOptions {
     /// Deletes a volume together with its snapshots. Nothing is deleted if one of them is held or attached.
     pub fn recursive(self, recursive: bool) -> Self {
         Self { recursive, ..self }
+    }
+
+    /// Deletes a volume for good, and keeps its snapshots, under the new name in [`Deleted::deferred`]. This overrides
+    /// [`Self::recursive`]. The volume's space returns with its last snapshot.
+    pub fn keep_snapshots(self, keep_snapshots: bool) -> Self {
+        Self { keep_snapshots, ..self }
     }
 
     /// Deletes a volume for good, instead of moving it to the trash.
@@ -58,7 +65,7 @@ impl DeleteOptions {
 pub struct Deleted {
     /// What was deleted. These names are free again.
     pub targets: Vec<Target>,
-    /// Those of them that clones still depend on, each with its new name. They are removed with their last clone.
+    /// Those of them that clones or snapshots still depend on, each with its new name. They are removed with the last of those.
     pub deferred: Vec<(Target, Target)>,
     /// Set if a volume went to the trash.
     pub trashed: Option<TrashEntry>,
@@ -78,7 +85,11 @@ impl Cluster {
     /// adopted origin, which is left untouched.
     pub async fn delete_volume(&self, name: &Name, options: &DeleteOptions) -> Result<Deleted> {
         let mut session = self.session().await?;
-        let deleted = delete_volume(&mut session, name, options).await;
+        let deleted = if options.keep_snapshots {
+            delete_keeping_snapshots(&mut session, name, options.if_exists).await
+        } else {
+            delete_volume(&mut session, name, options).await
+        };
         session.finish(deleted).await
     }
 
@@ -105,6 +116,20 @@ impl Cluster {
         let bytes = reclaimable_bytes(&mut session, ranges, options).await;
         session.finish(bytes).await
     }
+}
+
+async fn delete_keeping_snapshots(
+    session: &mut Session,
+    name: &Name,
+    if_exists: bool,
+) -> anyhow::Result<Deleted> {
+    let reply = session.policy(PolicyRequest::DeleteKeepingSnapshots(name.clone())).await;
+    let Some(reply) = unless_missing(reply, if_exists)? else { return Ok(Deleted::default()) };
+    let mut deleted = Deleted { targets: vec![live(name)], ..Deleted::default() };
+    if let OperatorReply::Volume(renamed) = reply {
+        deleted.defer(session, live(name), "has snapshots", live(&renamed.name));
+    }
+    Ok(deleted)
 }
 
 async fn delete_volume(

@@ -72,7 +72,7 @@ impl Cluster {
             }
         };
         warn_if_unaligned(&self.events, created.size_bytes);
-        Ok(Volume::new(created))
+        Ok(Volume::new(created, options.labels.clone()))
     }
 
     async fn import_snapshot(

@@ -57,6 +57,7 @@ mod import;
 mod instance;
 #[doc(hidden)]
 pub mod internal;
+mod label;
 mod node;
 #[doc(hidden)]
 pub mod observation;
@@ -95,6 +96,7 @@ pub use self::history::{Actor, HistoryEntry};
 pub use self::hold::{DEFAULT_OWNER, Holds};
 pub use self::image::Format;
 pub use self::import::Source;
+pub use self::label::Labels;
 pub use self::node::{PoolUpgrade, Priority, Sharing};
 pub use self::receive::{ReceiveOptions, Received};
 pub use self::resize::{NewSize, Resized};
@@ -102,7 +104,7 @@ pub use self::rollback::RolledBack;
 pub use self::schedule::{Rule, Schedule, ScheduleOptions, Scope, TimeOfDay};
 pub use self::selector::{Selector, SnapshotRange};
 pub use self::send::SendOptions;
-pub use self::snapshot::{Created, Snapshot, SnapshotDetails};
+pub use self::snapshot::{Created, Snapshot, SnapshotDetails, SnapshotOptions};
 pub use self::space::{HeldBy, SnapshotSpace};
 pub use self::status::{Agent, Node, PoolSpace, Server, ServerState, Status};
 pub use self::trash::TrashEntry;

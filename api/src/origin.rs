@@ -67,7 +67,8 @@ impl Cluster {
     pub async fn readopt(&self, name: &Name, moved_to: Option<&Path>) -> Result<Volume> {
         let mut session = self.session().await?;
         let volume = readopt(&mut session, name, moved_to).await;
-        session.finish(volume.map(Volume::new)).await
+        let volume = Volume::with_labels(&mut session, volume).await;
+        session.finish(volume).await
     }
 
     pub(crate) async fn adopt(

@@ -39,12 +39,50 @@ impl Cluster {
     /// If the rollback of an in-place volume is cancelled, the volume stays blocked until another rollback completes.
     pub async fn rollback(&self, snapshot: &Target) -> Result<RolledBack> {
         let mut session = self.session().await?;
-        let undo = match roll_back_thin(&mut session, snapshot).await {
-            Ok(None) => Box::pin(roll_back_in_place(&mut session, snapshot)).await,
-            done => done,
-        };
+        let undo = roll_back(&mut session, snapshot, true).await;
         Ok(RolledBack { undo: session.finish(undo).await? })
     }
+
+    /// As [`Self::rollback`], but the previous contents are lost. Their snapshot stays only if the rollback is interrupted.
+    pub async fn rollback_without_undo(&self, snapshot: &Target) -> Result<()> {
+        let mut session = self.session().await?;
+        let done = roll_back(&mut session, snapshot, false).await;
+        session.finish(done.map(drop)).await
+    }
+}
+
+async fn roll_back(
+    session: &mut Session,
+    target: &Target,
+    keeps_undo: bool,
+) -> anyhow::Result<Option<Target>> {
+    let (mut undo, guest) = match roll_back_thin(session, target).await? {
+        Some(undo) => {
+            let attached = session.volume(&target.volume).await?.attached;
+            let writer = attached.iter().find(|by| by.snapshot.is_none());
+            (Some(undo), writer.map(|writer| format!(" on node {} (pid {})", writer.node, writer.pid)))
+        }
+        None => {
+            let (undo, was_suspended) = Box::pin(roll_back_in_place(session, target)).await?;
+            (undo, was_suspended.then(String::new))
+        }
+    };
+    // An interrupted rollback may have been repeated in order to undo it.
+    if let Some(undo) = undo.take_if(|undo| !keeps_undo && undo != target) {
+        let deleted =
+            session.request(OperatorRequest::SnapshotDelete { target: undo.clone(), force: false }).await;
+        deleted.with_context(|| format!("{} is rolled back, but {undo} remains", target.volume))?;
+    }
+    if let Some(location) = guest {
+        let or_undo =
+            undo.as_ref().map(|undo| format!(", or undo the rollback with csnap snapshot rollback {undo}"));
+        session.events.notice(&format!(
+            "{} is attached{location}: a guest that has it mounted now has stale caches; reset the guest{}",
+            target.volume,
+            or_undo.unwrap_or_default()
+        ));
+    }
+    Ok(undo)
 }
 
 /// Returns the undo snapshot, or `None` if the volume has to be copied.
@@ -57,20 +95,18 @@ async fn roll_back_thin(session: &mut Session, target: &Target) -> anyhow::Resul
         keep,
         token,
     };
-    let undo = match session.request(request).await? {
-        OperatorReply::Snapshot(undo) => undo.target,
-        OperatorReply::MustCopy => return Ok(None),
-        _ => return Err(unexpected()),
-    };
-    if let Some(writer) =
-        session.volume(&target.volume).await?.attached.iter().find(|by| by.snapshot.is_none())
-    {
-        warn_of_guest(session, &format!(" on node {} (pid {})", writer.node, writer.pid), &undo);
+    match session.request(request).await? {
+        OperatorReply::Snapshot(undo) => Ok(Some(undo.target)),
+        OperatorReply::MustCopy => Ok(None),
+        _ => Err(unexpected()),
     }
-    Ok(Some(undo))
 }
 
-async fn roll_back_in_place(session: &mut Session, target: &Target) -> anyhow::Result<Option<Target>> {
+/// Returns the undo snapshot, and whether a guest was suspended.
+async fn roll_back_in_place(
+    session: &mut Session,
+    target: &Target,
+) -> anyhow::Result<(Option<Target>, bool)> {
     let (name, config) = (&target.volume, session.attach_config().await?);
     // An open snapshot cannot be deleted.
     let snapshot = attach(&config, target).await?;
@@ -95,20 +131,9 @@ async fn roll_back_in_place(session: &mut Session, target: &Target) -> anyhow::R
                 or_undo.unwrap_or_default()
             )
         })?;
-        if let Some(undo) = undo.as_ref().filter(|_| is_suspended) {
-            warn_of_guest(session, "", undo);
-        }
-        Ok(undo)
+        Ok((undo, is_suspended))
     };
     release(&snapshot, undo.await).await
-}
-
-fn warn_of_guest(session: &Session, location: &str, undo: &Target) {
-    session.events.notice(&format!(
-        "{} is attached{location}: a guest that has it mounted now has stale caches; reset the guest, or undo the \
-         rollback with csnap snapshot rollback {undo}",
-        undo.volume
-    ));
 }
 
 /// Blocks the volume of an open snapshot. Also returns whether an exporter has suspended a guest for that.

@@ -101,7 +101,7 @@ impl Scope {
 pub struct ScheduleOptions {
     /// Runs are aligned to this time, instead of midnight in UTC.
     pub at: Option<TimeOfDay>,
-    /// Each run [freezes](Cluster::create_frozen_snapshots) the guests. If that fails, it takes the snapshots all the same.
+    /// Each run [freezes](crate::SnapshotOptions::freeze) the guests. If that fails, it takes the snapshots all the same.
     pub freeze: bool,
 }
 

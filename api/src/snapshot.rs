@@ -3,15 +3,16 @@
 use std::time::{Duration, SystemTime};
 
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
+use csnap_proto::message::label::Creation;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
-use csnap_proto::message::policy::PolicyRequest;
-use csnap_proto::{Name, RequestToken, Target};
+use csnap_proto::{Epoch, Name, RequestToken, Target};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail, unless_missing};
 use crate::hold::{self, Holds};
 use crate::internal::random::draw;
 use crate::internal::text::system_time;
+use crate::label::{self, Labels};
 use crate::session::{Session, expect_snapshot, unexpected};
 use crate::space;
 use crate::volume::Attachment;
@@ -36,11 +37,17 @@ pub struct Snapshot {
     pub is_held: bool,
     /// The owners of its holds.
     pub held_by: Vec<Name>,
+    /// See [`Cluster::label`]. A deleted snapshot has none.
+    pub labels: Labels,
+    /// It was deleted, and stays under another name until nothing depends on it.
+    pub is_deleted: bool,
 }
 
 impl Snapshot {
-    fn new(info: SnapshotInfo, held: &Holds) -> Self {
+    fn new(info: SnapshotInfo, held: &Holds, labels: Labels) -> Self {
         Self {
+            labels,
+            is_deleted: info.is_deleted(),
             is_held: held.contains_key(&info.target),
             held_by: held.get(&info.target).cloned().unwrap_or_default(),
             target: info.target,
@@ -50,6 +57,49 @@ impl Snapshot {
             own_bytes: info.own_bytes,
             readers: info.readers.into_iter().map(Attachment::new).collect(),
         }
+    }
+
+    async fn named(session: &mut Session, target: &Target) -> anyhow::Result<Self> {
+        let info = session.snapshot(target).await?;
+        let labels = label::of(session, (info.volume, Some(info.epoch))).await?;
+        Ok(Self::new(info, &hold::list(session).await?, labels))
+    }
+
+    async fn all(session: &mut Session, volume: Option<&Name>) -> anyhow::Result<Vec<Self>> {
+        let snapshots = session.snapshots(volume).await?;
+        let (held, mut labels) = (hold::list(session).await?, label::list(session, true).await?);
+        let labelled = |info: SnapshotInfo| {
+            let labels = labels.remove(&(info.volume, Some(info.epoch))).unwrap_or_default();
+            Self::new(info, &held, labels)
+        };
+        Ok(snapshots.into_iter().map(labelled).collect())
+    }
+}
+
+/// The settings of new snapshots.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+#[must_use]
+pub struct SnapshotOptions {
+    freeze: bool,
+    labels: Labels,
+}
+
+impl SnapshotOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Freezes the guests meanwhile, by the freeze hook of each node that has one of the volumes attached. The create fails if such a node
+    /// has no hook, or its hook fails. The guests are thawed whatever becomes of this process.
+    pub fn freeze(self, freeze: bool) -> Self {
+        Self { freeze, ..self }
+    }
+
+    /// Each snapshot has these labels from its first instant.
+    pub fn labels(self, labels: Labels) -> Self {
+        Self { labels, ..self }
     }
 }
 
@@ -84,16 +134,15 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn create_snapshots(&self, targets: &[Target]) -> Result<Created> {
-        self.create_together(targets, false).await
+        self.create_snapshots_with(targets, &SnapshotOptions::new()).await
     }
 
-    /// The same while the guests are frozen, by the freeze hook of each node that has one of the volumes attached. Fails if such a node
-    /// has no hook, or its hook fails. The guests are thawed whatever becomes of this process.
-    pub async fn create_frozen_snapshots(&self, targets: &[Target]) -> Result<Created> {
-        self.create_together(targets, true).await
-    }
-
-    async fn create_together(&self, targets: &[Target], freeze: bool) -> Result<Created> {
+    /// As [`Self::create_snapshots`], with labels or frozen guests.
+    pub async fn create_snapshots_with(
+        &self,
+        targets: &[Target],
+        options: &SnapshotOptions,
+    ) -> Result<Created> {
         targets.iter().try_for_each(expect_snapshot)?;
         targets.iter().filter_map(|target| target.snapshot.as_ref()).try_for_each(check_new_name)?;
         match targets.len() {
@@ -105,24 +154,21 @@ impl Cluster {
             ),
         }
         let mut session = self.session().await?;
-        let created = create(&mut session, targets, freeze).await;
+        let created = create(&mut session, targets, options).await;
         session.finish(created).await
     }
 
     /// The snapshots of one volume or of all, sorted by volume, and then oldest first.
     pub async fn snapshots(&self, volume: Option<&Name>) -> Result<Vec<Snapshot>> {
         let mut session = self.session().await?;
-        let listed = async { Ok((session.snapshots(volume).await?, hold::list(&mut session).await?)) }.await;
-        let (snapshots, held) = session.finish(listed).await?;
-        Ok(snapshots.into_iter().map(|info| Snapshot::new(info, &held)).collect())
+        let listed = Snapshot::all(&mut session, volume).await;
+        session.finish(listed).await
     }
 
     /// One snapshot.
     pub async fn snapshot(&self, target: &Target) -> Result<Snapshot> {
         let mut session = self.session().await?;
-        let found =
-            async { Ok(Snapshot::new(session.snapshot(target).await?, &hold::list(&mut session).await?)) }
-                .await;
+        let found = Snapshot::named(&mut session, target).await;
         session.finish(found).await
     }
 
@@ -155,16 +201,14 @@ fn check_new_name(name: &Name) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn create(session: &mut Session, targets: &[Target], freeze: bool) -> anyhow::Result<Created> {
+async fn create(
+    session: &mut Session,
+    targets: &[Target],
+    options: &SnapshotOptions,
+) -> anyhow::Result<Created> {
     let token = RequestToken(draw()?);
-    let request = match targets {
-        _ if freeze => {
-            session.require_extended_policies().await?;
-            OperatorRequest::Policy(PolicyRequest::CreateFrozen { targets: targets.to_vec(), token })
-        }
-        [target] => OperatorRequest::SnapshotCreate { target: target.clone(), token },
-        _ => OperatorRequest::SnapshotsCreate { targets: targets.to_vec(), token },
-    };
+    let creation = Creation::Snapshots { targets: targets.to_vec(), token, freeze: options.freeze };
+    let request = label::request_for(session, creation, &options.labels).await?;
     let (reply, took) = session.timed(request).await?;
     let mut created = Vec::new();
     if let OperatorReply::Snapshot(only) = reply {
@@ -175,16 +219,19 @@ async fn create(session: &mut Session, targets: &[Target], freeze: bool) -> anyh
         }
     }
     Ok(Created {
-        snapshots: created.into_iter().map(|info| Snapshot::new(info, &Holds::new())).collect(),
+        snapshots: created
+            .into_iter()
+            .map(|info| Snapshot::new(info, &Holds::new(), options.labels.clone()))
+            .collect(),
         took,
     })
 }
 
 async fn details(session: &mut Session, target: &Target) -> anyhow::Result<SnapshotDetails> {
-    let (info, held) = (session.snapshot(target).await?, hold::list(session).await?);
+    let snapshot = Snapshot::named(session, target).await?;
     let reply =
         session.request(OperatorRequest::SnapshotPriority { target: target.clone(), priority: None }).await?;
     let OperatorReply::Priority(priority) = reply else { return Err(unexpected()) };
-    let shared_bytes = space::held(session, &target.volume, Some(info.epoch)).await?.bytes;
-    Ok(SnapshotDetails { snapshot: Snapshot::new(info, &held), priority, shared_bytes })
+    let shared_bytes = space::held(session, &target.volume, Some(Epoch(snapshot.epoch))).await?.bytes;
+    Ok(SnapshotDetails { snapshot, priority, shared_bytes })
 }

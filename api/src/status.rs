@@ -236,8 +236,8 @@ impl Status {
         let (node, agent) = self.daemons.agents.first().context("no agent is responding")?.clone();
         let all = self.daemons.agents.iter().map(|(_, socket)| socket.clone()).collect();
         let mut session = Session::new(all, agent, node, Events::default())?;
-        let (pool, volumes) = (session.status().await?, session.volumes().await?);
-        self.volumes = Some(volumes.into_iter().map(Volume::new).collect());
+        let (pool, volumes) = (session.status().await?, Volume::all(&mut session).await?);
+        self.volumes = Some(volumes);
         self.daemons.creates = Some(pool.creates);
         self.pool = Some(PoolSpace {
             id: pool.pool.to_string(),

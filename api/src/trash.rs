@@ -67,7 +67,7 @@ impl Cluster {
         let OperatorReply::Volume(volume) = session.finish(reply).await? else {
             return Err(unexpected().into());
         };
-        Ok(Volume::new(volume))
+        self.volume(&volume.name).await
     }
 
     /// Deletes volumes in the trash for good, and skips those that have left it. Space is reclaimed in the background.

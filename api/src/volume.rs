@@ -11,7 +11,8 @@ use csnap_proto::{Name, Target, VolumeId};
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::internal::text::system_time;
-use crate::session::unexpected;
+use crate::label::{self, Labels};
+use crate::session::{Session, unexpected};
 
 const MEASURE_WITHIN: Duration = Duration::from_secs(2);
 
@@ -71,10 +72,12 @@ pub struct Volume {
     pub attachments: Vec<Attachment>,
     /// Why the volume cannot be attached, or what its writer waits for.
     pub blocked: Option<String>,
+    /// See [`Cluster::label`]. A deleted volume has none.
+    pub labels: Labels,
 }
 
 impl Volume {
-    pub(crate) fn new(info: VolumeInfo) -> Self {
+    pub(crate) fn new(info: VolumeInfo, labels: Labels) -> Self {
         let (layout, clone_of) = match &info.head {
             Head::Thin { clone_of, .. } => (Layout::Thin, clone_of.clone()),
             Head::Pool | Head::Adopted { .. } => (Layout::InPlace, None),
@@ -95,7 +98,31 @@ impl Volume {
             limits: None,
             attachments: info.attached.into_iter().map(Attachment::new).collect(),
             blocked: info.blocked,
+            labels,
         }
+    }
+
+    pub(crate) async fn with_labels(
+        session: &mut Session,
+        info: anyhow::Result<VolumeInfo>,
+    ) -> anyhow::Result<Self> {
+        let info = info?;
+        let labels = label::of(session, (info.id, None)).await?;
+        Ok(Self::new(info, labels))
+    }
+
+    async fn named(session: &mut Session, name: &Name) -> anyhow::Result<Self> {
+        let info = session.volume(name).await;
+        Self::with_labels(session, info).await
+    }
+
+    pub(crate) async fn all(session: &mut Session) -> anyhow::Result<Vec<Self>> {
+        let (volumes, mut labels) = (session.volumes().await?, label::list(session, false).await?);
+        let labelled = |info: VolumeInfo| {
+            let labels = labels.remove(&(info.id, None)).unwrap_or_default();
+            Self::new(info, labels)
+        };
+        Ok(volumes.into_iter().map(labelled).collect())
     }
 
     pub(crate) fn add_usage(&mut self, all: &BTreeMap<VolumeId, Usage>) {
@@ -155,8 +182,8 @@ impl Cluster {
     /// All volumes, sorted by name.
     pub async fn volumes(&self) -> Result<Vec<Volume>> {
         let mut session = self.session().await?;
-        let volumes = session.volumes().await;
-        Ok(session.finish(volumes).await?.into_iter().map(Volume::new).collect())
+        let volumes = Volume::all(&mut session).await;
+        session.finish(volumes).await
     }
 
     /// As [`Self::volumes`], with [`Volume::used_bytes`]. The server has to measure every volume's files for that.
@@ -164,8 +191,7 @@ impl Cluster {
         let mut session = self.session().await?;
         let volumes = async {
             session.status().await?;
-            let (volumes, usage) = (session.volumes().await?, session.usage().await?);
-            let mut volumes: Vec<_> = volumes.into_iter().map(Volume::new).collect();
+            let (mut volumes, usage) = (Volume::all(&mut session).await?, session.usage().await?);
             volumes.iter_mut().for_each(|volume| volume.add_usage(&usage));
             Ok(volumes)
         };
@@ -177,7 +203,7 @@ impl Cluster {
     pub async fn volume_with_usage(&self, name: &Name) -> Result<Volume> {
         let mut session = self.session().await?;
         let volume = async {
-            let mut volume = Volume::new(session.volume(name).await?);
+            let mut volume = Volume::named(&mut session, name).await?;
             let _ = tokio::time::timeout(MEASURE_WITHIN, session.status()).await;
             volume.add_usage(&session.usage().await?);
             Ok(volume)
@@ -199,8 +225,8 @@ impl Cluster {
     /// ```
     pub async fn volume(&self, name: &Name) -> Result<Volume> {
         let mut session = self.session().await?;
-        let volume = session.volume(name).await;
-        session.finish(volume.map(Volume::new)).await
+        let volume = Volume::named(&mut session, name).await;
+        session.finish(volume).await
     }
 
     /// Existing attachments are unaffected. New connections must use the new name.

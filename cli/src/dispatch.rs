@@ -93,8 +93,8 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::Snapshot(command) => snapshot::run(cluster, json, command).await,
         Command::Schedule(command) => schedule::run(cluster, json, command).await,
         Command::Trash(command) => trash::run(cluster, json, command).await,
-        Command::Clone { source, name, if_not_exists } => {
-            volume::clone(cluster, json, &source, &name, if_not_exists).await
+        Command::Clone { source, name, if_not_exists, labels } => {
+            volume::clone(cluster, json, &source, &name, if_not_exists, &labels.to_map()).await
         }
         Command::Du { volume, why } => du::run(cluster, json, volume, why).await,
         Command::Scrub { volume } => snapshot::verify(json, cluster.scrub(volume.as_ref()).await?).await,

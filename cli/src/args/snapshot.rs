@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use csnap::{Name, Selector, SnapshotRange, Target};
 
+use super::label::{LabelChanges, LabelFilter, NewLabels};
 use super::value::{self, Owner};
 
 #[derive(Debug, Subcommand)]
@@ -23,12 +24,24 @@ pub(crate) enum Snapshot {
         /// Freeze the guests' file systems meanwhile, with the `freeze-hook` of each node that has one of the volumes attached.
         #[arg(long)]
         freeze: bool,
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// List snapshots.
     #[command(visible_alias = "ls")]
     List {
         /// List only the snapshots of this volume.
         volume: Option<Name>,
+        #[command(flatten)]
+        filter: LabelFilter,
+    },
+    /// Set or remove labels of a snapshot, and print its labels.
+    Label {
+        /// Snapshot to label, as VOL@SNAP.
+        #[arg(value_parser = value::snapshot)]
+        target: Selector,
+        #[command(flatten)]
+        changes: LabelChanges,
     },
     /// Show the properties of a snapshot, including its priority.
     Show {
@@ -97,6 +110,9 @@ pub(crate) enum Snapshot {
         /// Snapshot to roll back to, as VOL@SNAP.
         #[arg(value_parser = value::snapshot)]
         target: Selector,
+        /// Discard the previous contents. Their snapshot stays only if the command is interrupted.
+        #[arg(long)]
+        no_undo: bool,
     },
     /// Rename a snapshot.
     Rename {

@@ -7,6 +7,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use csnap::{Format, NewSize};
 use csnap_proto::{ChunkSize, Name};
 
+use super::label::{LabelChanges, LabelFilter, NewLabels};
 use super::value::{self, Layout, Owner};
 
 #[derive(Debug, Subcommand)]
@@ -15,7 +16,14 @@ pub(crate) enum Volume {
     Create(VolumeCreate),
     /// List volumes.
     #[command(visible_alias = "ls")]
-    List,
+    List(LabelFilter),
+    /// Set or remove labels of a volume, and print its labels.
+    Label {
+        /// Volume to label.
+        name: Name,
+        #[command(flatten)]
+        changes: LabelChanges,
+    },
     /// Draw volumes with their snapshots, and the clones of those.
     Tree {
         /// Draw only this volume and what descends from it.
@@ -67,6 +75,9 @@ pub(crate) enum Volume {
         /// Delete for good, without the trash.
         #[arg(long)]
         now: bool,
+        /// Delete the volume for good, and keep its snapshots as NAME.deleted-ID@SNAP. Its space returns with the last of them.
+        #[arg(long, conflicts_with = "recursive")]
+        keep_snapshots: bool,
     },
     /// Bring a volume back from the trash, with its snapshots, limits and schedule.
     Undelete {
@@ -162,9 +173,11 @@ pub(crate) struct VolumeCreate {
     /// every check, also for --origin. Always use it for a disk that an untrusted guest has written.
     #[arg(long, value_parser = format_parser(), requires = "source")]
     pub(crate) format: Option<Format>,
-    /// Succeed without a change if a volume of that name exists, whatever its size and contents.
+    /// Succeed without a change if a volume of that name exists. Reports each given option that it differs from; contents are not compared.
     #[arg(long)]
     pub(crate) if_not_exists: bool,
+    #[command(flatten)]
+    pub(crate) labels: NewLabels,
 }
 
 fn format_parser() -> impl TypedValueParser<Value = Format> {

@@ -4,18 +4,30 @@ use std::time::Duration;
 
 use csnap::internal::fail;
 use csnap::internal::text::{names, size, utc};
-use csnap::{Cluster, Code, DeleteOptions, Selector, Snapshot, SnapshotDetails, Target, Verdict, Verifier};
+use csnap::{
+    Cluster, Code, DeleteOptions, Labels, Selector, Snapshot, SnapshotDetails, SnapshotOptions, Target,
+    Verdict, Verifier,
+};
 use serde_json::{Value, json};
 
+use super::difference::Differences;
+use super::label;
 use super::volume::{attached_to, attachments_json, deleted_json};
 use crate::{args, output};
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Snapshot) -> anyhow::Result<()> {
     match command {
-        args::Snapshot::Create { targets, if_not_exists, freeze } => {
-            create(cluster, json, &targets, if_not_exists, freeze).await
+        args::Snapshot::Create { targets, if_not_exists, freeze, labels } => {
+            create(cluster, json, &targets, if_not_exists, freeze, &labels.to_map()).await
         }
-        args::Snapshot::List { volume } => list(json, &cluster.snapshots(volume.as_ref()).await?),
+        args::Snapshot::List { volume, filter } => {
+            let mut snapshots = cluster.snapshots(volume.as_ref()).await?;
+            snapshots.retain(|snapshot| filter.matches(&snapshot.labels));
+            list(json, &snapshots)
+        }
+        args::Snapshot::Label { target, changes } => {
+            label::run(cluster, json, &cluster.resolve(&target).await?, &changes).await
+        }
         args::Snapshot::Show { target } => {
             show(json, &cluster.snapshot_details(&cluster.resolve(&target).await?).await?)
         }
@@ -47,9 +59,14 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Snapshot) 
         args::Snapshot::Verify { targets } => {
             verify(json, cluster.verify(&resolve_all(cluster, &targets).await?).await?).await
         }
-        args::Snapshot::Rollback { target } => {
+        args::Snapshot::Rollback { target, no_undo } => {
             let target = cluster.resolve(&target).await?;
-            match cluster.rollback(&target).await?.undo.map(|undo| undo.to_string()) {
+            let undo = if no_undo {
+                cluster.rollback_without_undo(&target).await.map(|()| None)?
+            } else {
+                cluster.rollback(&target).await?.undo
+            };
+            match undo.map(|undo| undo.to_string()) {
                 undo if json => output::json(
                     &json!({ "volume": target.volume, "rolled_back_to": target.to_string(), "undo": undo }),
                 ),
@@ -93,13 +110,10 @@ async fn create(
     targets: &[Target],
     if_not_exists: bool,
     freeze: bool,
+    labels: &Labels,
 ) -> anyhow::Result<()> {
-    let created = if freeze {
-        cluster.create_frozen_snapshots(targets).await
-    } else {
-        cluster.create_snapshots(targets).await
-    };
-    let (snapshots, took) = match created {
+    let options = SnapshotOptions::new().freeze(freeze).labels(labels.clone());
+    let (snapshots, took) = match cluster.create_snapshots_with(targets, &options).await {
         Ok(created) => (created.snapshots, Some(created.took)),
         Err(error) if if_not_exists && error.code() == Code::Exists => {
             (existing(cluster, targets).await?, None)
@@ -110,6 +124,11 @@ async fn create(
     snapshots.iter().try_for_each(|snapshot| {
         let mut shown = as_json(snapshot);
         (shown["took_us"], shown["changed"]) = (took_us.into(), took.is_some().into());
+        let differences = Differences::default().compare_labels(&snapshot.labels, labels);
+        shown["differs"] = differences.to_json();
+        if !json {
+            differences.warn(&snapshot.target);
+        }
         output::done(json, &shown)
     })
 }
@@ -191,7 +210,7 @@ fn show(
         shown["held_by"] = json!(snapshot.held_by);
         return output::json(&shown);
     }
-    output::properties(&[
+    let mut rows = vec![
         ("name", snapshot.target.to_string()),
         ("size", size(snapshot.size_bytes)),
         ("created", utc(snapshot.created)),
@@ -201,7 +220,9 @@ fn show(
         ("readers", attached_to(&snapshot.readers)),
         ("held", if snapshot.is_held { "yes" } else { "no" }.to_owned()),
         ("held by", if snapshot.is_held { names(&snapshot.held_by) } else { "-".to_owned() }),
-    ])
+    ];
+    rows.extend(label::rows(&snapshot.labels));
+    output::properties(&rows)
 }
 
 fn as_json(snapshot: &Snapshot) -> Value {
@@ -214,5 +235,6 @@ fn as_json(snapshot: &Snapshot) -> Value {
         "created_ms": output::millis(snapshot.created),
         "own_bytes": snapshot.own_bytes,
         "readers": attachments_json(&snapshot.readers),
+        "labels": snapshot.labels,
     })
 }

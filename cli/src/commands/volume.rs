@@ -7,29 +7,41 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use csnap::internal::text::{self, size};
 use csnap::{
-    Attachment, Cluster, Code, DeleteOptions, Deleted, Limits, Name, Selector, Source, Target, Volume,
-    VolumeOptions,
+    Attachment, Cluster, Code, DeleteOptions, Deleted, Labels, Layout, Limits, Name, Selector, Source,
+    Target, Volume, VolumeOptions,
 };
 use serde_json::{Value, json};
 
-use super::{lineage, trash};
+use super::difference::Differences;
+use super::{label, lineage, trash};
 use crate::args::{self, VolumeCreate, value};
 use crate::output;
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) -> anyhow::Result<()> {
     match command {
         args::Volume::Create(new) => {
-            create_unless_present(cluster, json, &new.name, new.if_not_exists, create(cluster, &new)).await
+            let compare = async |existing: &Volume| differences(existing, &new);
+            create_unless_present(cluster, json, &new.name, new.if_not_exists, create(cluster, &new), compare)
+                .await
         }
-        args::Volume::List => list(json, &cluster.volumes_with_usage().await?),
+        args::Volume::List(filter) => {
+            let mut volumes = cluster.volumes_with_usage().await?;
+            volumes.retain(|volume| filter.matches(&volume.labels));
+            list(json, &volumes)
+        }
+        args::Volume::Label { name, changes } => label::run(cluster, json, &live(&name), &changes).await,
         args::Volume::Tree { name } => lineage::run(cluster, json, name).await,
         args::Volume::Show { name } => show_in_full(cluster, json, &name).await,
         args::Volume::Rename { from, to } => {
             cluster.rename_volume(&from, &to).await?;
             output::done(json, &json!({ "renamed": from, "to": to }))
         }
-        args::Volume::Delete { name, if_exists, recursive, now } => {
-            let options = DeleteOptions::new().if_exists(if_exists).recursive(recursive).now(now);
+        args::Volume::Delete { name, if_exists, recursive, now, keep_snapshots } => {
+            let options = DeleteOptions::new()
+                .if_exists(if_exists)
+                .recursive(recursive)
+                .now(now)
+                .keep_snapshots(keep_snapshots);
             let deleted = cluster.delete_volume(&name, &options).await?;
             if let Some(entry) = deleted
                 .trashed
@@ -87,18 +99,38 @@ pub(crate) async fn clone(
     of: &Selector,
     name: &Name,
     if_not_exists: bool,
+    labels: &Labels,
 ) -> anyhow::Result<()> {
-    let creating = async { Ok(cluster.clone_snapshot(&cluster.resolve(of).await?, name).await?) };
-    create_unless_present(cluster, json, name, if_not_exists, creating).await
+    let options = VolumeOptions::new().labels(labels.clone());
+    let creating =
+        async { Ok(cluster.clone_snapshot_with(&cluster.resolve(of).await?, name, &options).await?) };
+    let compare = async |existing: &Volume| {
+        let requested = cluster.resolve(of).await.ok().map(|parent| parent.to_string());
+        Differences::default()
+            .compare("clone_of", existing.clone_of.as_ref().map(Target::to_string), requested)
+            .compare_labels(&existing.labels, labels)
+    };
+    create_unless_present(cluster, json, name, if_not_exists, creating, compare).await
 }
 
-/// Shows the volume that `creating` makes. With `if_not_exists`, an existing one will do, and its source is not even looked at.
+fn differences(existing: &Volume, new: &VolumeCreate) -> Differences {
+    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned()).display().to_string();
+    Differences::default()
+        .compare("size_bytes", existing.size_bytes, new.size)
+        .compare("layout", existing.layout.as_str(), new.layout.map(|layout| Layout::from(layout).as_str()))
+        .compare("chunk_bytes", existing.chunk_bytes, new.chunk)
+        .compare("origin", existing.origin.as_ref().map(Path::new).map(real), new.origin.as_deref().map(real))
+        .compare_labels(&existing.labels, &new.labels.to_map())
+}
+
+/// Shows the volume that `creating` makes. With `if_not_exists`, an existing one will do, even if its source is gone.
 async fn create_unless_present(
     cluster: &Cluster,
     json: bool,
     name: &Name,
     if_not_exists: bool,
     creating: impl Future<Output = anyhow::Result<Volume>>,
+    compare: impl AsyncFnOnce(&Volume) -> Differences,
 ) -> anyhow::Result<()> {
     let (volume, is_new) = match if if_not_exists { Some(cluster.volume(name).await) } else { None } {
         Some(Ok(present)) => (present, false),
@@ -110,14 +142,16 @@ async fn create_unless_present(
             created => (created?, true),
         },
     };
+    let differences = if is_new { Differences::default() } else { compare(&volume).await };
     if !json {
         if !is_new {
             output::note(format_args!("{name} exists already, and was not changed"));
         }
+        differences.warn(name);
         return show(false, &volume);
     }
     let mut shown = as_json(&volume);
-    shown["changed"] = is_new.into();
+    (shown["changed"], shown["differs"]) = (is_new.into(), differences.to_json());
     output::json(&shown)
 }
 
@@ -127,7 +161,8 @@ async fn create(cluster: &Cluster, new: &VolumeCreate) -> anyhow::Result<Volume>
         .map_or_else(VolumeOptions::new, |layout| VolumeOptions::new().layout(layout.into()))
         .chunk_bytes(new.chunk)
         .size_bytes(new.size)
-        .format(new.format);
+        .format(new.format)
+        .labels(new.labels.to_map());
     let source = match (&new.origin, &new.from) {
         (Some(origin), _) => Source::Origin(origin.clone()),
         (None, Some(from)) if from == Path::new("-") => {
@@ -226,6 +261,7 @@ fn properties(volume: &Volume) -> Vec<(&'static str, String)> {
     ];
     rows.extend(volume.clone_of.as_ref().map(|of| ("clone of", of.to_string())));
     rows.extend(volume.blocked.clone().map(|why| ("blocked", why)));
+    rows.extend(label::rows(&volume.labels));
     rows
 }
 
@@ -258,6 +294,7 @@ pub(crate) fn as_json(volume: &Volume) -> Value {
         "store_bytes": volume.snapshot_bytes,
         "attached": attachments_json(&volume.attachments),
         "blocked": volume.blocked,
+        "labels": volume.labels,
     })
 }
 
