@@ -13,7 +13,8 @@ use csnap_storage::StorageError;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The kind of an error. These are the codes of `csnap --json`, and none is ever renamed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Code {
     /// A command line is wrong. This crate never returns it.

@@ -27,7 +27,8 @@ pub enum Priority {
 }
 
 /// Which nodes may write a volume that is attached over NBD.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Sharing {
     /// One node.

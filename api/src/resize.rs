@@ -23,6 +23,8 @@ pub enum NewSize {
     Plus(u64),
     /// Smaller by this.
     Minus(u64),
+    /// This, unless the volume is larger already.
+    AtLeast(u64),
 }
 
 /// The result of [`Cluster::resize`].
@@ -56,6 +58,7 @@ async fn resize(
     let volume = session.volume(name).await?;
     let size_bytes = match size {
         NewSize::To(size_bytes) => Some(size_bytes),
+        NewSize::AtLeast(size_bytes) => Some(size_bytes.max(volume.size_bytes)),
         NewSize::Plus(by) => volume.size_bytes.checked_add(by),
         NewSize::Minus(by) => volume.size_bytes.checked_sub(by),
     };

@@ -106,6 +106,8 @@ pub(crate) enum Command {
     /// Run an installed host's daemon, which keeps its addresses and certificates current.
     #[command(mut_arg("config", |config| config.help("Path of the host's /etc/csnap/operator.toml")))]
     Host(Daemon),
+    /// Run the service that keeps a node's kernel devices connected.
+    Devices(Daemon),
     /// Show or move the active server.
     ///
     /// With --config, run a node's server. The agent normally does this.
@@ -216,12 +218,12 @@ pub(crate) enum Command {
     /// Print the NBD URI of a volume or snapshot, or connect a kernel NBD device to it.
     ///
     /// The URI points to the exporter of the node whose agent answers. Connecting a device needs root, the
-    /// `nbd` module and Linux 5.14 or later. A background process reconnects the device when the exporter
-    /// restarts.
+    /// `nbd` module and Linux 5.14 or later. The device reconnects when the exporter restarts. If it is connected
+    /// already, the command waits until it has the volume's current size.
     Attach(Attach),
     /// Disconnect a kernel NBD device.
     Detach {
-        /// The device, such as /dev/nbd0.
+        /// The device, such as /dev/nbd0, or the volume or snapshot that it has.
         device: PathBuf,
     },
     /// Print the QEMU options that give a guest a volume or snapshot as a disk.
@@ -438,7 +440,7 @@ impl Command {
     /// Whether it runs a daemon, whose working directory says nothing about its peers.
     pub(crate) fn is_daemon(&self) -> bool {
         match self {
-            Self::Agent(_) | Self::Export(_) | Self::Host(_) => true,
+            Self::Agent(_) | Self::Export(_) | Self::Host(_) | Self::Devices(_) => true,
             Self::Store(store) => store.action.is_none(),
             Self::Lockd(lockd) => matches!(lockd.usage(), Ok(LockdUse::Daemon(_))),
             Self::Server(server) => matches!(server.usage(), Ok(ServerUse::Daemon(_))),

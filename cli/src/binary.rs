@@ -4,6 +4,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::OnceLock;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 static PATH: OnceLock<PathBuf> = OnceLock::new();
 
@@ -21,4 +24,20 @@ pub(crate) fn path() -> io::Result<&'static PathBuf> {
 pub(crate) fn is_run_by(pid: u32) -> io::Result<bool> {
     let (running, installed) = (std::fs::metadata(format!("/proc/{pid}/exe"))?, path()?.metadata()?);
     Ok((running.dev(), running.ino()) == (installed.dev(), installed.ino()))
+}
+
+/// Ends when a new binary is installed and works. The daemon is then started again.
+pub(crate) async fn replaced() {
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        if let (Ok(false), Ok(path)) = (is_run_by(std::process::id()), path())
+            && tokio::process::Command::new(path)
+                .arg("--version")
+                .output()
+                .await
+                .is_ok_and(|output| output.status.success())
+        {
+            return tracing::info!("restarting with the new binary");
+        }
+    }
 }

@@ -167,7 +167,7 @@ fn run_exporter(config: NodeConfig, takes_over: bool) -> anyhow::Result<()> {
 }
 
 /// What every daemon of a node does first, while it has one thread.
-fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
+pub(crate) fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
     let (text, hosts) = read(daemon)?;
     let config = NodeConfig::parse(&text, &daemon.config)?;
     let tls = config.tls.clone();

@@ -102,9 +102,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
 
         Command::Attach(command) => attach::run(cluster, json, &command).await,
         Command::Detach { device } => {
-            let detached = json!({ "detached": device.to_string_lossy() });
-            tokio::task::spawn_blocking(move || device::detach(&device)).await??;
-            output::done(json, &detached)
+            output::done(json, &json!({ "detached": device::detach(dir, &device).await?.to_string_lossy() }))
         }
         Command::Qemu(disk) => guest::qemu(cluster, json, &disk).await,
         Command::Libvirt(disk) => guest::libvirt(cluster, json, &disk).await,
@@ -165,6 +163,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         | Command::Up(_)
         | Command::Agent(_)
         | Command::Host(_)
+        | Command::Devices(_)
         | Command::Export(_) => {
             bail!("internal error: this command was dispatched to the wrong handler")
         }

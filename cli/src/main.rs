@@ -63,6 +63,7 @@ fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<ExitCode> {
             device::keep(remote, device, attach.shape)?
         }
         Command::Host(daemon) => cluster::run_host(&daemon)?,
+        Command::Devices(daemon) => device::service::run(&daemon)?,
         Command::Up(up) => up::run(dir, up)?,
         Command::Cluster(Cluster::Supervise { root }) => cluster::supervise(&root)?,
         Command::Lock(lock) => return Ok(lock::run(dir, json, lock)),

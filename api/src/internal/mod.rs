@@ -3,6 +3,7 @@
 //! Not part of the API: this is visible only because the `csnap` binary also starts and administers those daemons.
 
 pub mod agents;
+pub mod devices;
 mod diagnosis;
 pub mod group;
 pub mod hosts;
@@ -10,6 +11,7 @@ pub mod installed;
 pub mod lockds;
 pub mod pool;
 pub mod random;
+pub mod reservation;
 pub mod stores;
 pub mod text;
 

@@ -1,19 +1,19 @@
 //! The command line of `csnap attach`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
 use csnap::Selector;
 
-use crate::device::{DeviceShape, Remote};
+use crate::device::{AUTO, DeviceShape, Remote};
 
 #[derive(Debug, Args)]
 pub(crate) struct Attach {
     /// The volume (VOL) or snapshot (VOL@SNAP). With --uri, give the device here instead.
     #[arg(value_name = "VOL", required_unless_present = "list")]
     what: Option<What>,
-    /// Kernel device to connect, such as /dev/nbd0. Without it, the URI is printed.
+    /// Kernel device to connect, such as /dev/nbd0, or `auto` to choose a free one and print it. Without it, the URI is printed.
     device: Option<PathBuf>,
     /// Connect the device to this export of any NBD server, without TLS: `nbd://HOST:PORT/EXPORT` or
     /// `nbd+unix:///EXPORT?socket=PATH`. Needs no agent.
@@ -26,6 +26,9 @@ pub(crate) struct Attach {
     /// size is 4096 bytes.
     #[arg(long, conflicts_with_all = ["list", "uri"])]
     pub(crate) multi: bool,
+    /// Let other nodes attach the volume with this option too, for a guest's live migration. Never mount a file system on two of them.
+    #[arg(long, conflicts_with_all = ["list", "uri", "multi"])]
+    pub(crate) movable: bool,
     #[command(flatten)]
     pub(crate) shape: DeviceShape,
     /// Run as the background process that reconnects a device.
@@ -35,7 +38,7 @@ pub(crate) struct Attach {
 
 #[derive(Clone, Debug)]
 enum What {
-    Export(Selector),
+    Export(Selector, String),
     Device(PathBuf),
 }
 
@@ -46,36 +49,41 @@ impl FromStr for What {
         if text.starts_with('/') {
             return Ok(Self::Device(text.into()));
         }
-        text.parse().map(Self::Export)
+        text.parse().map(|target| Self::Export(target, text.to_owned()))
     }
 }
 
-/// What is meant by `csnap attach`.
+/// What is meant by `csnap attach`. A device of `None` is any free one.
 #[derive(Debug)]
 pub(crate) enum AttachUse<'a> {
     /// Say where it is.
     Locate(&'a Selector),
     /// Connect a device to it.
-    Connect(&'a Selector, &'a PathBuf),
+    Connect(&'a Selector, Option<&'a Path>),
     /// Connect a device to what this names.
-    ConnectTo(&'a Remote, &'a PathBuf),
+    ConnectTo(&'a Remote, Option<&'a Path>),
     /// Connect it, and stay behind it.
-    Keep(&'a Remote, &'a PathBuf),
+    Keep(&'a Remote, Option<&'a Path>),
     List,
 }
 
 impl Attach {
     /// The use, if the arguments are of one.
     pub(crate) fn usage(&self) -> Result<AttachUse<'_>, &'static str> {
+        let by_uri = |uri, device| {
+            Ok(if self.keep { AttachUse::Keep(uri, device) } else { AttachUse::ConnectTo(uri, device) })
+        };
         match (&self.what, &self.device, &self.uri) {
             (None, ..) => Ok(AttachUse::List),
-            (Some(What::Export(target)), ..) if self.multi && target.is_snapshot() => {
+            (Some(What::Export(target, _)), ..) if self.multi && target.is_snapshot() => {
                 Err("--multi applies only to volumes; any number of nodes can attach a snapshot without it")
             }
-            (Some(What::Export(target)), None, None) => Ok(AttachUse::Locate(target)),
-            (Some(What::Export(target)), Some(device), None) => Ok(AttachUse::Connect(target, device)),
-            (Some(What::Device(device)), None, Some(uri)) if self.keep => Ok(AttachUse::Keep(uri, device)),
-            (Some(What::Device(device)), None, Some(uri)) => Ok(AttachUse::ConnectTo(uri, device)),
+            (Some(What::Export(target, _)), None, None) => Ok(AttachUse::Locate(target)),
+            (Some(What::Export(target, _)), Some(device), None) => {
+                Ok(AttachUse::Connect(target, (device != AUTO).then_some(device)))
+            }
+            (Some(What::Device(device)), None, Some(uri)) => by_uri(uri, Some(device)),
+            (Some(What::Export(_, word)), None, Some(uri)) if word == AUTO => by_uri(uri, None),
             _ => Err("csnap attach takes VOL, VOL DEVICE, --uri URI DEVICE, or --list"),
         }
     }

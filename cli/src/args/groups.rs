@@ -18,7 +18,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
     ),
     ("Recovery", &["scrub", "check", "salvage"]),
     ("Locks", &["lock", "kv", "lockspace", "lockd"]),
-    ("Daemons", &["up", "agent", "export", "host"]),
+    ("Daemons", &["up", "agent", "export", "host", "devices"]),
     ("Shell", &["completions"]),
 ];
 

@@ -54,6 +54,8 @@ fn every_command_of_the_reference_parses() {
         "csnap attach v /dev/nbd0 --block-size 4096",
         "csnap attach --uri nbd://10.0.0.1/v /dev/nbd0",
         "csnap attach --list",
+        "csnap attach v auto --movable",
+        "csnap attach --uri nbd://10.0.0.1/v auto",
         "csnap detach /dev/nbd0",
         "csnap qemu v",
         "csnap libvirt v@a",

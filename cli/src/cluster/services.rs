@@ -22,10 +22,11 @@ const USER: &str = "csnap";
 
 /// The package's own files, for a binary that was installed without the package.
 const SYSUSERS: &str = include_str!("../../../packaging/csnap.sysusers");
-const UNITS: [(&str, &str); 4] = [
+const UNITS: [(&str, &str); 5] = [
     ("csnap-store.service", include_str!("../../../packaging/csnap-store.service")),
     ("csnap-lockd.service", include_str!("../../../packaging/csnap-lockd.service")),
     ("csnap-agent.service", include_str!("../../../packaging/csnap-agent.service")),
+    ("csnap-devices.service", include_str!("../../../packaging/csnap-devices.service")),
     ("csnap-host.service", include_str!("../../../packaging/csnap-host.service")),
 ];
 const PACKAGED_BINARY: &str = "/usr/bin/csnap";
@@ -160,6 +161,15 @@ impl Manager {
                 .await;
         }
         files::set_aside(&files::config(&layout, daemon), "retired")?;
+        if daemon == "agent" {
+            // It has the same file, and must not keep the node's name. A host of an earlier release may lack it.
+            let _ = self.stop("devices").await;
+        }
+        self.stop(daemon).await
+    }
+
+    async fn stop(&self, daemon: &str) -> anyhow::Result<()> {
+        let layout = self.layout();
         match self {
             Self::Systemd => must_run("systemctl", ["stop", &format!("csnap-{daemon}")]).await,
             Self::Supervisor(_) if supervise::is_running(&layout) => {

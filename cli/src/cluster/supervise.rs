@@ -121,7 +121,7 @@ pub(crate) fn supervise(root: &Path) -> anyhow::Result<()> {
     writeln!(pid_file, "{}", std::process::id())?;
     daemon::block_on(async {
         let mut shutdown = std::pin::pin!(daemon::shutdown()?);
-        let mut daemons = ["store", "lockd", "agent", "host"].map(|daemon| (daemon, None));
+        let mut daemons = ["store", "lockd", "agent", "devices", "host"].map(|daemon| (daemon, None));
         loop {
             for (daemon, running) in &mut daemons {
                 let request = restart_request(&layout, daemon);
@@ -129,8 +129,10 @@ pub(crate) fn supervise(root: &Path) -> anyhow::Result<()> {
                     up::stop_all(Vec::from_iter(running.take())).await;
                     let _ = std::fs::remove_file(request);
                 }
-                let (config, log) =
-                    (files::config(&layout, daemon), layout.logs.join(format!("{daemon}.log")));
+                let (config, log) = (
+                    files::config(&layout, if *daemon == "devices" { "agent" } else { daemon }),
+                    layout.logs.join(format!("{daemon}.log")),
+                );
                 if running.is_none() && config.exists() {
                     *running =
                         Some(Supervised::start(Program { name: (*daemon).to_owned(), daemon, config, log }));
@@ -140,10 +142,10 @@ pub(crate) fn supervise(root: &Path) -> anyhow::Result<()> {
                 break;
             }
         }
-        let [store, lockd, agent, host] = daemons.map(|(_, running)| running);
+        let [store, lockd, agent, devices, host] = daemons.map(|(_, running)| running);
         let _ =
             agents::ask(&layout.run.join("agent.sock"), ToAgent::StopExporter, up::EXPORTERS_WITHIN).await;
-        up::stop_all(host.into_iter().chain(agent).collect()).await;
+        up::stop_all(host.into_iter().chain(devices).chain(agent).collect()).await;
         up::stop_all(lockd.into_iter().chain(store).collect()).await;
         Ok(())
     })

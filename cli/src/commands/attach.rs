@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::bail;
-use csnap::{Cluster, Sharing};
+use csnap::{Cluster, Sharing, Target};
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use serde_json::json;
 
@@ -12,7 +12,11 @@ use crate::device::{self, DeviceShape, Remote};
 use crate::output;
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, attach: &Attach) -> anyhow::Result<()> {
-    let sharing = if attach.multi { Sharing::Multi } else { Sharing::Exclusive };
+    let sharing = match (attach.multi, attach.movable) {
+        (true, _) => Sharing::Multi,
+        (false, true) => Sharing::Movable,
+        (false, false) => Sharing::Exclusive,
+    };
     match attach.usage().map_err(anyhow::Error::msg)? {
         AttachUse::Locate(target) => {
             let uris = cluster.nbd_uris(&cluster.resolve(target).await?, sharing).await?;
@@ -23,26 +27,37 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, attach: &Attach) -> anyho
             }
         }
         AttachUse::Connect(target, device) => {
-            let uri = cluster.nbd_uris(&cluster.resolve(target).await?, sharing).await?.swap_remove(0);
+            let target = cluster.resolve(target).await?;
+            let uri = cluster.nbd_uris(&target, sharing).await?.swap_remove(0);
             let block_size = if attach.multi { MULTI_BLOCK_BYTES } else { attach.shape.block_size };
             connect(
                 json,
                 uri.parse().map_err(anyhow::Error::msg)?,
+                Some((cluster, target, sharing)),
                 device,
                 DeviceShape { block_size, ..attach.shape },
             )
             .await
         }
-        AttachUse::ConnectTo(remote, device) => connect(json, remote.clone(), device, attach.shape).await,
+        AttachUse::ConnectTo(remote, device) => {
+            connect(json, remote.clone(), None, device, attach.shape).await
+        }
         AttachUse::List => device::list(json),
         AttachUse::Keep(..) => bail!("internal error: this command was dispatched to the wrong handler"),
     }
 }
 
-/// On a thread that may wait, so that ^C still ends the command.
-async fn connect(json: bool, remote: Remote, device: &Path, shape: DeviceShape) -> anyhow::Result<()> {
-    let attached = json!({ "attached": device.to_string_lossy(), "uri": remote.to_string() });
-    let device = device.to_owned();
-    tokio::task::spawn_blocking(move || device::attach(&remote, &device, shape)).await??;
-    output::done(json, &attached)
+async fn connect(
+    json: bool,
+    remote: Remote,
+    of: Option<(&Cluster, Target, Sharing)>,
+    wanted: Option<&Path>,
+    shape: DeviceShape,
+) -> anyhow::Result<()> {
+    let uri = remote.to_string();
+    let device = device::attach(remote, of, wanted, shape).await?;
+    if wanted.is_none() && !json {
+        return output::print(&format!("{}\n", device.display()));
+    }
+    output::done(json, &json!({ "attached": wanted.unwrap_or(&device).to_string_lossy(), "uri": uri }))
 }

@@ -1,8 +1,6 @@
-//! The process behind a device: it connects it, and again whenever its exporter was restarted; and tells it when its volume has grown.
+//! Connects one device, reconnects it whenever its exporter has restarted, and tells it when its volume has grown.
 
-use std::io::Write;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -11,17 +9,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{Shutdown, shutdown};
 
-use super::kernel::{Device, Kept};
+use super::kernel::{Device, Kept, Record};
 use super::negotiate::{self, Export};
 use super::netlink::{Connect, Driver};
 use super::remote::Remote;
 use super::shape::DeviceShape;
 
-/// What it says when the device is there.
-pub(super) const CONNECTED: &str = "connected\n";
-
-/// How long the kernel keeps requests when nothing is behind the device, seconds: longer than anybody takes to start an exporter.
-const DEAD_SECONDS: u64 = 3600;
+/// How long the kernel keeps requests without a connection. A background process may be killed for good, so its device gives up after an
+/// hour. The service is restarted, so no outage need ever become an error.
+const PROCESS_DEAD_SECONDS: u64 = 3600;
+const SERVICE_DEAD_SECONDS: u64 = 365 * 86_400;
 
 /// How often the kernel looks whether a request was lost with its connection, and sends it again, milliseconds. With several
 /// connections it does so with every request that is so old, so there it keeps its own 30 s.
@@ -48,35 +45,30 @@ const STRANGER_PAUSE: Duration = Duration::from_secs(5);
 /// How long a device that nobody uses may be looked at by others, as udev does when it comes.
 const IDLE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Connects the device and says so; stays until it is disconnected.
-pub(crate) fn keep(remote: &Remote, path: &Path, shape: DeviceShape) -> anyhow::Result<()> {
-    let device = Device::at(path)?;
-    let mut driver = Driver::open()?;
-    if device.is_connected() {
-        let by = device.keeper().map(|kept| format!(" to {}", kept.uri)).unwrap_or_default();
-        fail!(Busy, "{} is already connected{by}", path.display());
+/// What the owner of a keeper decides and learns.
+pub(super) trait Owner {
+    /// Whether no other node can have had the volume as a device since this one was connected.
+    fn still_has_volume(&self) -> anyhow::Result<bool> {
+        Ok(true)
     }
-    let kept = Kept { pid: std::process::id(), uri: remote.uri().to_owned() };
-    let (sockets, export) = connect_all(remote, shape.connections)?;
-    let connect = Connect {
-        index: device.0,
-        size_bytes: export.size_bytes,
-        block_bytes: shape.block_size.max(export.block_bytes_min).into(),
-        server_flags: export.flags.into(),
-        dead_seconds: DEAD_SECONDS,
-        backend: &kept.to_backend(),
-        sockets: &sockets,
-    };
-    connect_idle(&mut driver, &connect).with_context(|| format!("cannot connect {}", path.display()))?;
-    let stayed = Keeper { remote, device, kept, export, driver: &mut driver }.stay(sockets);
-    if stayed.is_err() {
-        // Nobody would connect it again.
-        let _ = driver.disconnect(device.0);
-    }
-    stayed
+
+    /// Why requests wait or fail; `None` when the device is connected again.
+    fn report(&self, _trouble: Option<String>) {}
 }
 
-fn connect_all(remote: &Remote, connections: u8) -> anyhow::Result<(Vec<OwnedFd>, Export)> {
+pub(super) const TAKEN_OVER: &str =
+    "the volume was deleted or attached elsewhere while this node was away; unmount and detach the device";
+
+pub(super) fn check_free(device: Option<Device>) -> anyhow::Result<()> {
+    Driver::open()?;
+    if let Some(device) = device.filter(|device| device.is_connected()) {
+        let by = device.keeper().map(|kept| format!(" to {}", kept.uri())).unwrap_or_default();
+        fail!(Busy, "{} is already connected{by}", device.path().display());
+    }
+    Ok(())
+}
+
+pub(super) fn connect_all(remote: &Remote, connections: u8) -> anyhow::Result<(Vec<OwnedFd>, Export)> {
     let (first, export) = negotiate::connect(remote)?;
     let mut sockets = vec![first];
     for _ in 1..connections {
@@ -89,7 +81,7 @@ fn connect_all(remote: &Remote, connections: u8) -> anyhow::Result<(Vec<OwnedFd>
 }
 
 #[allow(clippy::disallowed_methods, reason = "others take real time")]
-fn connect_idle(driver: &mut Driver, connect: &Connect<'_>) -> std::io::Result<()> {
+fn connect_idle(driver: &mut Driver, connect: &Connect<'_>) -> std::io::Result<u32> {
     let began = Instant::now();
     loop {
         match driver.connect(connect) {
@@ -104,40 +96,100 @@ fn connect_idle(driver: &mut Driver, connect: &Connect<'_>) -> std::io::Result<(
 }
 
 /// Of a device that is connected.
-struct Keeper<'a> {
-    remote: &'a Remote,
-    device: Device,
-    kept: Kept,
+pub(super) struct Keeper {
+    remote: Remote,
+    pub(super) device: Device,
+    backend: String,
     /// What it was connected to at first, with the size that the device has.
     export: Export,
-    driver: &'a mut Driver,
+    driver: Driver,
+    connections: usize,
+    /// Those that the kernel was offered. After an adoption, it may still use an earlier process's instead.
+    sockets: Vec<OwnedFd>,
 }
 
-impl Keeper<'_> {
-    #[allow(clippy::disallowed_methods, reason = "exporters take real time")]
-    fn stay(mut self, mut sockets: Vec<OwnedFd>) -> anyhow::Result<()> {
-        if !self.is_ours() {
-            bail!("{} needs Linux 5.14 or later", self.device.path().display());
+impl Keeper {
+    /// Connects the given device, or a free one.
+    pub(super) fn connect(
+        wanted: Option<Device>,
+        kept: &Kept,
+        shape: DeviceShape,
+        (sockets, export): (Vec<OwnedFd>, Export),
+    ) -> anyhow::Result<Self> {
+        let (mut driver, backend, connections) = (Driver::open()?, kept.to_backend()?, sockets.len());
+        let remote = kept.uri().parse().map_err(anyhow::Error::msg)?;
+        let connect = Connect {
+            index: wanted.map(|device| device.0),
+            size_bytes: export.size_bytes,
+            block_bytes: shape.block_size.max(export.block_bytes_min).into(),
+            server_flags: export.flags.into(),
+            dead_seconds: if matches!(kept, Kept::ByService(_)) {
+                SERVICE_DEAD_SECONDS
+            } else {
+                PROCESS_DEAD_SECONDS
+            },
+            backend: &backend,
+            sockets: &sockets,
+        };
+        let device = connect_idle(&mut driver, &connect).map(Device).with_context(|| {
+            format!("cannot connect {}", wanted.map_or_else(|| "a device".into(), Device::path).display())
+        })?;
+        let mut keeper = Self { remote, device, backend, export, driver, connections, sockets };
+        if !keeper.is_ours() {
+            let _ = keeper.driver.disconnect(device.0);
+            bail!("{} needs Linux 5.14 or later", device.path().display());
         }
-        let connections = sockets.len();
+        Ok(keeper)
+    }
+
+    /// Takes over a device of an earlier process. Its connections are not disturbed.
+    pub(super) fn adopt(device: Device, record: &Record) -> anyhow::Result<Self> {
+        let mut export = record.export.clone();
+        export.size_bytes = export.size_bytes.max(device.size_bytes());
+        Ok(Self {
+            remote: record.uri.parse().map_err(anyhow::Error::msg)?,
+            device,
+            backend: device.attribute("backend").context("the device was disconnected")?,
+            export,
+            driver: Driver::open()?,
+            connections: record.shape.connections.into(),
+            sockets: Vec::new(),
+        })
+    }
+
+    /// Runs until the device is disconnected.
+    #[allow(clippy::disallowed_methods, reason = "exporters take real time")]
+    pub(super) fn stay(mut self, owner: &impl Owner) {
+        let connections = self.connections;
         let lost_after = if connections == 1 { LOST_AFTER_MS } else { LOST_AMONG_SEVERAL_AFTER_MS };
         // A kernel that does not take it looks every 30 s.
         let _ = std::fs::write(format!("/sys/block/nbd{}/queue/io_timeout", self.device.0), lost_after);
-        tell_connected()?;
-        let (mut owed, mut changed, mut sized) = (0, None, Instant::now());
+        let (mut owed, mut changed, mut sized) = (connections - self.sockets.len(), None, Instant::now());
         while self.is_ours() {
-            let dead = forget_dead(&mut sockets)?;
+            let dead = forget_dead(&mut self.sockets);
             if dead > 0 {
                 (owed, changed) = (connections.min(owed + dead), Some(Instant::now()));
                 std::thread::sleep(RETRY_EVERY);
             }
-            let has_time_passed = changed.is_some_and(|at: Instant| at.elapsed() > WAITS_AFTER_CHANGE);
-            let is_stuck = has_time_passed && sockets.len() < connections + SPARES_MAX && self.has_requests();
-            owed = owed.max(is_stuck.into());
-            while owed > 0
-                && let Some(socket) = self.offer()
-            {
-                sockets.push(socket);
+            if changed.is_some_and(|at: Instant| at.elapsed() > WAITS_AFTER_CHANGE) {
+                if connections > 1 {
+                    owed = owed
+                        .max((self.sockets.len() < connections + SPARES_MAX && self.has_requests()).into());
+                } else if let Some(socket) = self.sockets.first() {
+                    // The kernel ignores it unless its only socket is dead. With several, it could come to use this one twice.
+                    let _ = self.driver.reconnect(self.device.0, &self.backend, socket);
+                    changed = Some(Instant::now());
+                }
+            }
+            while owed > 0 && self.is_ours() {
+                match self.offer(owner) {
+                    Ok(true) => owner.report(None),
+                    Ok(false) => return self.give_up(owner),
+                    Err(error) => {
+                        owner.report(Some(format!("requests wait: {error:#}")));
+                        break;
+                    }
+                }
                 (owed, changed) = (owed - 1, Some(Instant::now()));
             }
             if owed == 0 && self.export.may_grow() && sized.elapsed() > SIZE_EVERY {
@@ -145,53 +197,69 @@ impl Keeper<'_> {
                 sized = Instant::now();
             }
         }
-        Ok(())
+    }
+
+    /// Makes all requests fail, because the kernel's caches are stale.
+    fn give_up(mut self, owner: &impl Owner) {
+        if self.is_ours() {
+            owner.report(Some(TAKEN_OVER.to_owned()));
+            let _ = self.driver.disconnect(self.device.0); // It gets no new connection either way.
+        }
     }
 
     fn follow_growth(&mut self) -> anyhow::Result<()> {
         let has_grown = |now: &Export| now.size_bytes > self.export.size_bytes && now.replaces(&self.export);
-        if !has_grown(&negotiate::look(self.remote)?) {
+        if !has_grown(&negotiate::look(&self.remote)?) {
             return Ok(());
         }
         // What an exporter tells one who attaches, it serves on all connections.
-        let (_socket, now) = negotiate::connect(self.remote)?;
+        let (_socket, now) = negotiate::connect(&self.remote)?;
         if has_grown(&now) {
-            self.driver.resize(self.device.0, &self.kept.to_backend(), now.size_bytes)?;
+            self.driver.resize(self.device.0, &self.backend, now.size_bytes)?;
             self.export.size_bytes = now.size_bytes;
         }
         Ok(())
     }
 
     fn is_ours(&self) -> bool {
-        self.device.is_connected() && self.device.keeper().as_ref() == Some(&self.kept)
+        self.device.is_connected() && self.device.attribute("backend").as_ref() == Some(&self.backend)
     }
 
     /// Whether requests are under way.
     fn has_requests(&self) -> bool {
-        let counts = std::fs::read_to_string(format!("/sys/block/nbd{}/inflight", self.device.0));
-        counts.is_ok_and(|counts| counts.split_whitespace().any(|count| count != "0"))
+        self.device
+            .attribute("inflight")
+            .is_some_and(|counts| counts.split_whitespace().any(|count| count != "0"))
     }
 
     /// Gives the kernel a new socket, if the export is there and still the same one, by whatever version it is served.
-    fn offer(&mut self) -> Option<OwnedFd> {
-        let (socket, export) = negotiate::connect(self.remote).ok()?;
+    /// `false` if the device must never have one again.
+    fn offer(&mut self, owner: &impl Owner) -> anyhow::Result<bool> {
+        let connected = negotiate::connect(&self.remote);
+        // In this order, so that the connection keeps the answer true.
+        let has_volume = owner.still_has_volume();
+        if matches!(has_volume, Ok(false)) {
+            return Ok(false);
+        }
+        let (socket, export) = connected?;
+        has_volume?;
         if !export.replaces(&self.export) {
             drop(socket);
             std::thread::sleep(STRANGER_PAUSE);
-            return None;
+            bail!("{} is another volume now, or has shrunk", self.remote.export);
         }
-        self.driver.reconnect(self.device.0, &self.kept.to_backend(), &socket).ok()?;
-        Some(socket)
+        self.driver.reconnect(self.device.0, &self.backend, &socket).context("cannot reconnect")?;
+        self.sockets.push(socket);
+        Ok(true)
     }
 }
 
 /// Waits a moment for the end of a connection; how many ended.
-fn forget_dead(sockets: &mut Vec<OwnedFd>) -> anyhow::Result<usize> {
+fn forget_dead(sockets: &mut Vec<OwnedFd>) -> usize {
     // Errors and the end of both directions are told unasked.
     let mut looks: Vec<PollFd> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::RDHUP)).collect();
-    match poll(&mut looks, Some(&LOOK_EVERY)) {
-        Ok(_) | Err(Errno::INTR) => {}
-        Err(error) => return Err(error.into()),
+    if poll(&mut looks, Some(&LOOK_EVERY)).is_err() {
+        std::thread::sleep(RETRY_EVERY);
     }
     let mut is_dead = looks.iter().map(|look| !look.revents().is_empty()).collect::<Vec<_>>().into_iter();
     let before = sockets.len();
@@ -203,15 +271,5 @@ fn forget_dead(sockets: &mut Vec<OwnedFd>) -> anyhow::Result<usize> {
         }
         !is_dead
     });
-    Ok(before - sockets.len())
-}
-
-/// Whoever started us waits for this, and for the end of our output.
-fn tell_connected() -> anyhow::Result<()> {
-    let mut out = std::io::stdout();
-    out.write_all(CONNECTED.as_bytes())?;
-    out.flush()?;
-    let null = std::fs::File::options().write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdout(&null)?;
-    Ok(rustix::stdio::dup2_stderr(&null)?)
+    before - sockets.len()
 }

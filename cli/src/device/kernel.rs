@@ -3,9 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use csnap::Target;
+use csnap_proto::VolumeId;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
+use serde::{Deserialize, Serialize};
+
+use super::negotiate::Export;
+use super::shape::DeviceShape;
 
 /// `/dev/nbdN`, as the kernel counts it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Device(pub(super) u32);
 
 impl Device {
@@ -22,25 +29,52 @@ impl Device {
         format!("/dev/nbd{}", self.0).into()
     }
 
-    /// What the kernel was told that stands behind it; none if it is not connected, or by somebody else.
+    /// Every device that csnap has connected, in order.
+    pub(super) fn all() -> anyhow::Result<Vec<(Self, Kept)>> {
+        let mut devices = Vec::new();
+        for entry in std::fs::read_dir("/sys/block").context("cannot list devices")? {
+            let name = entry?.file_name();
+            let device = name.to_str().and_then(|name| name.strip_prefix("nbd")?.parse().ok()).map(Self);
+            devices.extend(device.and_then(|device| Some((device, device.keeper()?))));
+        }
+        devices.sort_unstable_by_key(|(device, _)| *device);
+        Ok(devices)
+    }
+
+    pub(super) fn attribute(self, name: &str) -> Option<String> {
+        let text = std::fs::read_to_string(format!("/sys/block/nbd{}/{name}", self.0)).ok()?;
+        Some(text.trim_end().to_owned())
+    }
+
+    pub(super) fn size_bytes(self) -> u64 {
+        self.attribute("size").and_then(|sectors| sectors.parse::<u64>().ok()).unwrap_or(0) * 512
+    }
+
+    /// `None` unless csnap has connected the device.
     pub(super) fn keeper(self) -> Option<Kept> {
-        let text = std::fs::read_to_string(format!("/sys/block/nbd{}/backend", self.0)).ok()?;
-        let (pid, uri) = text.trim_end().strip_prefix("csnap ")?.split_once(' ')?;
-        Some(Kept { pid: pid.parse().ok()?, uri: uri.to_owned() })
+        Kept::from_backend(&self.attribute("backend")?)
     }
 
     /// A process that has it or one of its partitions open.
     pub(super) fn user(self) -> Option<u32> {
-        let path = self.path();
-        let is_it = |file: PathBuf| {
-            let rest = file.to_str()?.strip_prefix(path.to_str()?)?.to_owned();
-            Some(rest.is_empty() || rest.starts_with('p'))
+        // By number, because a container has its own name for a device.
+        let entries = std::fs::read_dir(format!("/sys/block/nbd{}", self.0)).ok()?.flatten();
+        let partitions = entries
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .filter(|name| name.starts_with("nbd"));
+        let numbers: Vec<_> = partitions
+            .filter_map(|name| self.attribute(&format!("{name}/dev")))
+            .chain(self.attribute("dev"))
+            .collect();
+        let is_it = |file: std::fs::DirEntry| {
+            // Without a sync, so that a file on a hung network file system does not block.
+            statx(CWD, file.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).is_ok_and(|found| {
+                FileType::from_raw_mode(found.stx_mode.into()) == FileType::BlockDevice
+                    && numbers.contains(&format!("{}:{}", found.stx_rdev_major, found.stx_rdev_minor))
+            })
         };
         let uses = |pid: &u32| {
-            let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-            files
-                .filter_map(|file| std::fs::read_link(file.path()).ok())
-                .any(|file| is_it(file) == Some(true))
+            std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().any(is_it)
         };
         let processes = std::fs::read_dir("/proc").ok()?.flatten();
         processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find(uses)
@@ -51,22 +85,58 @@ impl Device {
     }
 }
 
-/// Who keeps a device connected, and to what.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Kept {
-    pub(super) pid: u32,
+/// Who keeps a device connected. The kernel stores it with the device, as its backend identifier.
+#[derive(Clone, Debug)]
+pub(super) enum Kept {
+    ByProcess { pid: u32, uri: String },
+    ByService(Box<Record>),
+}
+
+/// All that the service needs to adopt a device. A later release reads it too, so a new field needs a default.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The directory of the service's socket. A host may have a node in each of several pools.
+    pub(super) dir: PathBuf,
+    pub(super) target: Target,
     pub(super) uri: String,
+    pub(super) shape: DeviceShape,
+    /// As it was at the first connection.
+    pub(super) export: Export,
+    /// The volume, if it is reserved for this node.
+    pub(super) reserved: Option<VolumeId>,
+    /// Tells the device from an earlier one of the same number and volume.
+    pub(super) nonce: u64,
 }
 
 impl Kept {
-    /// As the kernel keeps it: at most 4095 bytes of any text.
-    pub(super) fn to_backend(&self) -> String {
-        format!("csnap {} {}", self.pid, self.uri)
+    fn from_backend(text: &str) -> Option<Self> {
+        if let Some(record) = text.strip_prefix("csnap-devices ") {
+            return serde_json::from_str(record).ok().map(Self::ByService);
+        }
+        let (pid, uri) = text.strip_prefix("csnap ")?.split_once(' ')?;
+        Some(Self::ByProcess { pid: pid.parse().ok()?, uri: uri.to_owned() })
     }
 
-    /// Whether that process is still there, and no other one that has its number by now.
-    pub(super) fn lives(&self) -> bool {
-        let words = std::fs::read_to_string(format!("/proc/{}/cmdline", self.pid));
-        words.is_ok_and(|words| words.split('\0').any(|word| word == "--keep"))
+    /// As the kernel keeps it: at most 4095 bytes of any text.
+    pub(super) fn to_backend(&self) -> anyhow::Result<String> {
+        Ok(match self {
+            Self::ByProcess { pid, uri } => format!("csnap {pid} {uri}"),
+            Self::ByService(record) => format!("csnap-devices {}", serde_json::to_string(record)?),
+        })
+    }
+
+    pub(super) fn uri(&self) -> &str {
+        match self {
+            Self::ByProcess { uri, .. } => uri,
+            Self::ByService(record) => &record.uri,
+        }
+    }
+
+    /// The device's own background process, unless it has exited. Another process may have its number by now.
+    pub(super) fn process(&self) -> Option<rustix::process::Pid> {
+        let Self::ByProcess { pid, .. } = self else { return None };
+        let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        words.split('\0').find(|word| *word == "--keep")?;
+        rustix::process::Pid::from_raw(i32::try_from(*pid).ok()?)
     }
 }

@@ -1,68 +1,63 @@
 //! Kernel devices: `csnap attach VOL /dev/nbdN`, and `csnap detach`.
 //!
 //! The kernel speaks NBD itself over sockets that it is given. What it cannot do is connect anew when the exporter was restarted, and
-//! the stock client's `-persist` does not do it either. So a [`keeper`] stays in the background for as long as the device is
-//! connected: requests wait in the kernel until it brings a new socket.
+//! the stock client's `-persist` does not do it either. So a [`keeper`] stays with each device, in the node's [`service`] or else in a
+//! [`background`] process: requests wait in the kernel until it brings a new socket.
 //!
 //! One socket unless more are asked for, since the kernel sends a request that takes long again if it has another one, while the first may still be carried out:
 //! after whatever was written there since.
 
+mod background;
+mod connected;
 mod keeper;
 mod kernel;
 mod negotiate;
 mod netlink;
 mod remote;
+pub(crate) mod service;
 mod shape;
 
-use std::io::Read;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::bail;
+use csnap::internal::devices::{self, Request};
 use csnap::internal::fail;
-use csnap_transport::listener;
+use csnap::{Cluster, Sharing, Target};
 use serde_json::json;
+use tokio::task::spawn_blocking;
 
 use crate::output;
-pub(crate) use keeper::keep;
+pub(crate) use background::{AUTO, keep};
 use kernel::{Device, Kept};
-use netlink::Driver;
 pub(crate) use remote::Remote;
 pub(crate) use shape::DeviceShape;
 
-/// How long a device is waited for that was told to disconnect.
-const GONE_WITHIN: Duration = Duration::from_secs(10);
-
-/// Connects a device, and leaves a keeper behind.
-pub(crate) fn attach(remote: &Remote, path: &Path, shape: DeviceShape) -> anyhow::Result<()> {
-    let device = Device::at(path)?;
+/// Connects the device at `path` or a free one, and returns its path. The node's service keeps it if `of` says which volume it is.
+pub(crate) async fn attach(
+    remote: Remote,
+    of: Option<(&Cluster, Target, Sharing)>,
+    path: Option<&Path>,
+    shape: DeviceShape,
+) -> anyhow::Result<PathBuf> {
+    let wanted = path.map(Device::at).transpose()?;
     if !may_configure_devices() {
-        bail!(
-            "connecting a device requires root; use sudo, or have root run: {}",
-            remote.nbd_client(&device.path(), shape)
-        );
+        let command = remote.nbd_client(&wanted.unwrap_or(Device(0)).path(), shape);
+        bail!("connecting a device requires root; use sudo, or have root run: {command}");
     }
-    let mut keeper = Command::new(crate::binary::path()?);
-    // It is there for long, and must not hold a file system by its directory.
-    keeper.current_dir("/").args(["attach", "--keep", "--uri", remote.uri()]).arg(device.path());
-    keeper.arg("--block-size").arg(shape.block_size.to_string());
-    keeper.arg("--connections").arg(shape.connections.to_string());
-    let trusted: Vec<_> = listener::trusted_users().iter().map(u32::to_string).collect();
-    keeper.env(listener::TRUSTED_USERS_VARIABLE, trusted.join(","));
-    keeper.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    // A ^C here is not for it.
-    let mut keeper = std::os::unix::process::CommandExt::process_group(&mut keeper, 0).spawn()?;
-    let mut told = String::new();
-    keeper.stdout.take().context("it has one")?.read_to_string(&mut told)?;
-    if told == keeper::CONNECTED {
-        return Ok(());
+    let Some((cluster, target, sharing)) =
+        of.filter(|(cluster, ..)| devices::socket(cluster.dir()).is_some())
+    else {
+        return spawn_blocking(move || background::attach(&remote, wanted, shape)).await?;
+    };
+    if let Some(from_before_the_service) =
+        spawn_blocking(move || background::existing(&remote, wanted, shape)).await??
+    {
+        return Ok(from_before_the_service);
     }
-    let mut why = String::new();
-    keeper.stderr.take().context("it has one")?.read_to_string(&mut why)?;
-    keeper.wait()?;
-    bail!("{}", why.trim().trim_start_matches("csnap: "))
+    let DeviceShape { block_size: block_bytes, connections } = shape;
+    let request =
+        Request::Attach { target, sharing, path: wanted.map(Device::path), block_bytes, connections };
+    Ok(devices::ask::<csnap::Device>(cluster.dir(), &request).await?.path)
 }
 
 /// Whether this process has `CAP_SYS_ADMIN`; where that is not known, the kernel will say.
@@ -74,54 +69,49 @@ fn may_configure_devices() -> bool {
     effective.is_none_or(|capabilities| capabilities & CAP_SYS_ADMIN != 0)
 }
 
-/// Disconnects a device that nobody uses, and waits until nothing of it is left.
-pub(crate) fn detach(path: &Path) -> anyhow::Result<()> {
-    let device = Device::at(path)?;
-    if !device.is_connected() {
-        fail!(NotFound, "{} is not connected", path.display());
-    }
-    let held = std::fs::File::options().read(true).custom_flags(exclusively()).open(path);
-    if held.is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy) {
-        fail!(Busy, "{} is in use: unmount it first", path.display());
-    }
-    if let Some(pid) = device.user() {
-        fail!(Busy, "{} is open in process {pid}: stop that process first", path.display());
-    }
-    let keeper = device.keeper();
-    Driver::open()?.disconnect(device.0).with_context(|| format!("cannot disconnect {}", path.display()))?;
-    if let Some(kept) = keeper.as_ref().filter(|kept| kept.lives())
-        && let Some(pid) = i32::try_from(kept.pid).ok().and_then(rustix::process::Pid::from_raw)
-    {
-        // It would notice by itself, unless it is just reaching for its exporter.
-        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-    }
-    let is_left = || device.is_connected() || keeper.as_ref().is_some_and(Kept::lives);
-    #[allow(clippy::disallowed_methods, reason = "the kernel takes real time")]
-    let began = Instant::now();
-    while is_left() {
-        if began.elapsed() > GONE_WITHIN {
-            bail!("{} was disconnected, but a process still has it open", path.display());
+/// Disconnects the device at a path, or that of a volume or snapshot. Returns its path.
+pub(crate) async fn detach(dir: &Path, what: &Path) -> anyhow::Result<PathBuf> {
+    let (device, path) = match (Device::at(what), what.to_str().and_then(|name| name.parse().ok())) {
+        (Err(_), Some(target)) => device_of(dir, &target).map(|device| (device, device.path()))?,
+        (device, _) => (device?, what.to_owned()),
+    };
+    match device.keeper() {
+        // Without the service, the volume stays reserved until the service is back.
+        Some(Kept::ByService(record))
+            if tokio::net::UnixStream::connect(record.dir.join(devices::SOCKET)).await.is_ok() =>
+        {
+            devices::ask(&record.dir, &Request::Detach { path: device.path(), target: record.target }).await?
         }
-        std::thread::sleep(Duration::from_millis(20));
+        _ => spawn_blocking(move || connected::disconnect(device)).await??,
     }
-    Ok(())
+    Ok(path)
 }
 
-/// Of a block device: only if nothing else has it, a file system above all.
-fn exclusively() -> i32 {
-    rustix::fs::OFlags::EXCL.bits().cast_signed()
+/// Among the devices of the nodes under `dir`.
+fn device_of(dir: &Path, target: &Target) -> anyhow::Result<Device> {
+    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let is_here = |other: &Path| real(other).starts_with(real(dir));
+    let mut devices = Device::all()?;
+    devices.retain(|(_, kept)| match kept {
+        Kept::ByService(record) => record.target == *target && is_here(&record.dir),
+        Kept::ByProcess { uri, .. } => uri.parse().is_ok_and(|remote: Remote| {
+            [Sharing::Exclusive, Sharing::Movable, Sharing::Multi]
+                .iter()
+                .any(|sharing| sharing.export_name(target) == remote.export)
+                && remote.socket().is_some_and(is_here)
+        }),
+    });
+    match devices[..] {
+        [(device, _)] => Ok(device),
+        [] => fail!(NotFound, "{target} has no device on this host; see csnap attach --list"),
+        _ => fail!(Invalid, "{target} has several devices; name one from csnap attach --list"),
+    }
 }
 
 /// Every device that was connected by `csnap attach`.
 pub(crate) fn list(json: bool) -> anyhow::Result<()> {
-    let mut devices: Vec<(u32, Kept)> = Vec::new();
-    for entry in std::fs::read_dir("/sys/block").context("cannot list devices")? {
-        let name = entry?.file_name();
-        let number = name.to_str().and_then(|name| name.strip_prefix("nbd")?.parse().ok());
-        devices.extend(number.and_then(|number| Some((number, Device(number).keeper()?))));
-    }
-    devices.sort_unstable_by_key(|(number, _)| *number);
-    let row = |(number, kept): &(u32, Kept)| (Device(*number).path().display().to_string(), kept.uri.clone());
+    let devices = Device::all()?;
+    let row = |(device, kept): &(Device, Kept)| (device.path().display().to_string(), kept.uri().to_owned());
     let rows = devices.iter().map(row);
     if json {
         return output::json(&rows.map(|(device, uri)| json!({ "device": device, "uri": uri })).collect());

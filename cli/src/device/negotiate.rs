@@ -11,8 +11,10 @@ use csnap_nbd_export::core::wire::{
     GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option, option_reply,
     transmission_flag,
 };
+use csnap_proto::VolumeId;
 use csnap_transport::listener::{self, Also};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
+use serde::{Deserialize, Serialize};
 
 use super::remote::{Address, Remote};
 
@@ -30,7 +32,7 @@ const KEEPALIVES: u32 = 3;
 const REPLY_BYTES_MAX: u32 = 64 << 10;
 
 /// What the server says of an export.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Export {
     pub(super) size_bytes: u64,
     /// Transmission flags, as the kernel takes them.
@@ -49,6 +51,13 @@ pub(super) fn connect(remote: &Remote) -> anyhow::Result<(OwnedFd, Export)> {
 /// What the export is by now; attaches nothing.
 pub(super) fn look(remote: &Remote) -> anyhow::Result<Export> {
     open(remote, option::INFO, LOOK_WITHIN).map(|(_, export)| export)
+}
+
+/// The same, through a failover.
+pub(super) fn look_patiently(remote: &Remote) -> anyhow::Result<Export> {
+    open(remote, option::INFO, ANSWERS_WITHIN)
+        .map(|(_, export)| export)
+        .with_context(|| format!("cannot attach {remote}"))
 }
 
 fn open(remote: &Remote, option: u32, patience: Duration) -> anyhow::Result<(OwnedFd, Export)> {
@@ -140,6 +149,15 @@ impl Export {
         let last = self.description.rsplit(|byte| *byte == b' ').next()?;
         let is_hex = |digits: &[u8]| digits.iter().all(u8::is_ascii_hexdigit);
         (is_hex(last.get(..8)?) && last.get(8) == Some(&b'-') && is_hex(last.get(9..17)?)).then_some(last)
+    }
+
+    pub(super) fn is_same_volume(&self, other: &Self) -> bool {
+        self.identity() == other.identity()
+    }
+
+    /// `None` for a snapshot, and for another server's export.
+    pub(super) fn volume(&self) -> Option<VolumeId> {
+        VolumeId::from_file_name(std::str::from_utf8(self.identity()?).ok()?)
     }
 
     /// Only of csnap's volumes is it known that a larger one is the same.

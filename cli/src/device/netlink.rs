@@ -44,7 +44,8 @@ const COMMAND_BYTES: usize = 4;
 /// What a device is to be.
 #[derive(Debug)]
 pub(super) struct Connect<'a> {
-    pub(super) index: u32,
+    /// `None` lets the kernel choose an unused device, or add one.
+    pub(super) index: Option<u32>,
     pub(super) size_bytes: u64,
     pub(super) block_bytes: u64,
     pub(super) server_flags: u64,
@@ -85,10 +86,11 @@ impl Driver {
         Ok(driver)
     }
 
-    pub(super) fn connect(&mut self, device: &Connect<'_>) -> io::Result<()> {
+    /// Returns the device's number.
+    pub(super) fn connect(&mut self, device: &Connect<'_>) -> io::Result<u32> {
         let Connect { index, size_bytes, block_bytes, server_flags, dead_seconds, backend, sockets } = device;
         let attributes = [
-            number(INDEX, *index),
+            index.map(|index| number(INDEX, index)).unwrap_or_default(),
             long(SIZE_BYTES, *size_bytes),
             long(BLOCK_SIZE_BYTES, *block_bytes),
             long(SERVER_FLAGS, *server_flags),
@@ -96,7 +98,9 @@ impl Driver {
             text(BACKEND_IDENTIFIER, backend),
             connections(sockets),
         ];
-        self.ask(CONNECT, &attributes.concat()).map(drop)
+        let told = self.ask(CONNECT, &attributes.concat())?;
+        let chosen = find(&told, INDEX).and_then(|index| index.try_into().ok()).map(u32::from_ne_bytes);
+        chosen.or(*index).ok_or_else(|| io::Error::other("the kernel did not name the device"))
     }
 
     /// Gives a device a new socket in place of a dead one. The kernel does not say whether it took it.

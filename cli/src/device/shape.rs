@@ -6,7 +6,7 @@ use clap::Args;
 const BLOCK_BYTES: u32 = 512;
 
 /// How a kernel device is set up.
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Args, serde::Serialize, serde::Deserialize)]
 pub(crate) struct DeviceShape {
     /// Logical block size of the device in bytes: 512, 1024, 2048 or 4096. Always use the same value for a
     /// volume, or its partitions will not be found.

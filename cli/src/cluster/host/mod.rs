@@ -15,7 +15,6 @@ mod state;
 
 use std::path::Path;
 use std::rc::Rc;
-use std::time::Duration;
 
 use anyhow::Context;
 use tokio::task::LocalSet;
@@ -25,8 +24,6 @@ pub(super) use self::authority::renew_expired;
 use self::state::Daemon;
 use super::services::Manager;
 use crate::{args, binary, daemon};
-
-const LOOK_AT_BINARY_EVERY: Duration = Duration::from_secs(1);
 
 /// `csnap host`
 pub(crate) fn run(options: &args::Daemon) -> anyhow::Result<()> {
@@ -42,7 +39,7 @@ pub(crate) fn run(options: &args::Daemon) -> anyhow::Result<()> {
         let listener = serve::listen(&host.layout).await?;
         tokio::select! {
             () = daemon::ready_until(daemon::shutdown()?) => Ok(()),
-            () = binary_replaced() => Ok(()),
+            () = binary::replaced() => Ok(()),
             never = serve::run(&host, listener) => match never {},
             never = gossip::run(&host) => match never {},
             never = apply::run(&host) => match never {},
@@ -50,20 +47,4 @@ pub(crate) fn run(options: &args::Daemon) -> anyhow::Result<()> {
             never = conduct::run(&host) => match never {},
         }
     })))
-}
-
-/// Ends when a new binary is installed and works. The daemon is then started again.
-async fn binary_replaced() {
-    loop {
-        tokio::time::sleep(LOOK_AT_BINARY_EVERY).await;
-        if let (Ok(false), Ok(path)) = (binary::is_run_by(std::process::id()), binary::path())
-            && tokio::process::Command::new(path)
-                .arg("--version")
-                .output()
-                .await
-                .is_ok_and(|output| output.status.success())
-        {
-            return tracing::info!("restarting with the new binary");
-        }
-    }
 }

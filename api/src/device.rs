@@ -1,0 +1,57 @@
+//! Kernel devices that this node's device service keeps connected.
+
+use std::path::{Path, PathBuf};
+
+use csnap_proto::Target;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::Cluster;
+use crate::error::Result;
+use crate::internal::devices::{self, Request};
+use crate::node::Sharing;
+
+/// A volume or snapshot as a block device of this node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Device {
+    /// `/dev/nbdN`.
+    pub path: PathBuf,
+    /// By the name that it was attached under.
+    pub target: Target,
+    /// The size that the kernel knows.
+    pub size_bytes: u64,
+    /// Why its requests wait or fail, if the device is not connected to the exporter.
+    pub trouble: Option<String>,
+}
+
+/// These methods need root, and the service `csnap-devices`, which every installed node runs. A device outlives this process.
+impl Cluster {
+    /// Connects a free device, or returns the one that the volume has on this node, once that has the volume's current size.
+    ///
+    /// Without an exporter the device's requests wait. No other node gets a device for an [exclusive](Sharing::Exclusive) one meanwhile,
+    /// unless this node is down. After that, this device only returns errors.
+    pub async fn attach_device(&self, target: &Target, sharing: Sharing) -> Result<Device> {
+        let request =
+            Request::Attach { target: target.clone(), sharing, path: None, block_bytes: 512, connections: 1 };
+        Ok(devices::ask(self.dir(), &request).await?)
+    }
+
+    /// Disconnects a device. Fails with [`Code::Busy`](crate::Code::Busy) while it is mounted or open.
+    pub async fn detach_device(&self, device: &Device) -> Result<()> {
+        let request = Request::Detach { path: device.path.clone(), target: device.target.clone() };
+        Ok(devices::ask(self.dir(), &request).await?)
+    }
+
+    /// The devices that the service keeps. Answers also while the cluster is down.
+    pub async fn devices(&self) -> Result<Vec<Device>> {
+        Ok(devices::ask(self.dir(), &Request::List).await?)
+    }
+}
+
+impl Device {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(path: &Path, target: Target, size_bytes: u64, trouble: Option<String>) -> Self {
+        Self { path: path.to_owned(), target, size_bytes, trouble }
+    }
+}

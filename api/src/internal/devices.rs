@@ -1,0 +1,86 @@
+//! The protocol of the device service: one line of JSON in each direction, on a unix socket beside the agent's.
+//!
+//! The two ends may be of different releases, so a new field needs a default.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use csnap_proto::Target;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::time::{Instant, sleep};
+
+use super::agents;
+use crate::error::{Code, Error, fail};
+use crate::node::Sharing;
+
+pub const SOCKET: &str = "devices.sock";
+
+/// The list of some ten thousand devices.
+const LINE_BYTES_MAX: u64 = 16 << 20;
+
+/// systemd restarts the service after a second.
+const RESTARTS_WITHIN: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// → a [`Device`](crate::Device).
+    Attach { target: Target, sharing: Sharing, path: Option<PathBuf>, block_bytes: u32, connections: u8 },
+    /// Names both, because a device's number is reused. → nothing.
+    Detach { path: PathBuf, target: Target },
+    /// → all devices.
+    List,
+}
+
+pub type Reply<T> = Result<T, (Code, String)>;
+
+/// The socket of the first node under `dir` that has the service. The file stays while the service restarts.
+pub fn socket(dir: &Path) -> Option<PathBuf> {
+    let of_nodes =
+        agents::find(dir).unwrap_or_default().into_iter().map(|agent| agent.path.with_file_name(SOCKET));
+    std::iter::once(dir.join(SOCKET)).chain(of_nodes).find(|socket| socket.exists())
+}
+
+pub async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> anyhow::Result<T> {
+    let mut stream = connect(&socket(dir).unwrap_or_else(|| dir.join(SOCKET))).await?;
+    let reply = async {
+        send(&mut stream, request).await?;
+        receive::<Reply<T>>(&mut stream).await
+    };
+    match reply.await {
+        Ok(reply) => Ok(reply.map_err(|(code, message)| Error::new(code, message))?),
+        Err(error) => fail!(Unavailable, "the service csnap-devices did not answer: {error:#}; try again"),
+    }
+}
+
+async fn connect(socket: &Path) -> anyhow::Result<UnixStream> {
+    let began = Instant::now();
+    loop {
+        match UnixStream::connect(socket).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+                fail!(Denied, "kernel devices require root; use sudo")
+            }
+            Err(_) if began.elapsed() < RESTARTS_WITHIN => sleep(RETRY_PAUSE).await,
+            Err(error) => fail!(
+                Unavailable,
+                "cannot connect to {}: {error}; run systemctl start csnap-devices on this host",
+                socket.display()
+            ),
+        }
+    }
+}
+
+pub async fn send(stream: &mut UnixStream, message: &impl Serialize) -> anyhow::Result<()> {
+    Ok(stream.write_all((serde_json::to_string(message)? + "\n").as_bytes()).await?)
+}
+
+pub async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> anyhow::Result<T> {
+    let mut line = String::new();
+    BufReader::new(stream.take(LINE_BYTES_MAX)).read_line(&mut line).await?;
+    Ok(serde_json::from_str(line.strip_suffix('\n').context("the connection was closed")?)?)
+}

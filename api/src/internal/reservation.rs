@@ -1,0 +1,87 @@
+//! Reserves a volume for the node that has it as an exclusive kernel device.
+//!
+//! An attachment ends when its exporter crashes, but the device and its mounted file system stay. Another node could mount the volume in
+//! that gap, and the first would later write from its stale cache. So the volume has a label with the node's name.
+//!
+//! Invariant: the kernel gets a connection only after its node has read its own name there while that connection held the volume.
+
+use csnap_proto::message::policy::PolicyRequest;
+use csnap_proto::{Feature, Name, VolumeId};
+
+use crate::cluster::Cluster;
+use crate::error::{Result, fail};
+use crate::label;
+use crate::volume::Volume;
+
+const KEY: &str = "csnap/device";
+
+/// One node's view of the reservations.
+#[derive(Clone, Debug)]
+pub struct Reservations {
+    pub cluster: Cluster,
+    pub node: Name,
+}
+
+impl Volume {
+    /// The node that has the volume as an [exclusive device](Cluster::attach_device), also while its exporter is down.
+    #[must_use]
+    pub fn reserved_for(&self) -> Option<&str> {
+        self.labels.get(KEY).map(String::as_str)
+    }
+}
+
+impl Reservations {
+    /// To be called for a new writable device, while its connection holds the volume. Ends the reservation of a node that is down.
+    /// Returns whether the volume is now reserved for this node.
+    pub async fn admit(&self, id: VolumeId, name: &Name, is_exclusive: bool) -> Result<bool> {
+        if !self.cluster.session().await?.pool_toml().await?.features.has(Feature::ExtendedPolicies) {
+            return Ok(false);
+        }
+        let holder = self.holder(id).await?;
+        if let Some(other) = holder.as_deref().filter(|holder| *holder != self.node.as_str())
+            && !self.is_down(other).await?
+        {
+            fail!(
+                Busy,
+                "{name} is a kernel device on node {other}; detach it there, or start csnap-devices there"
+            );
+        }
+        let wanted = is_exclusive.then(|| self.node.to_string());
+        if holder != wanted && self.swap(id, holder, wanted.clone()).await? != wanted {
+            fail!(Busy, "another node is attaching {name}; try again");
+        }
+        Ok(is_exclusive)
+    }
+
+    pub async fn is_ours(&self, id: VolumeId) -> Result<bool> {
+        Ok(self.holder(id).await?.as_deref() == Some(self.node.as_str()))
+    }
+
+    /// Leaves the reservation of another node alone.
+    pub async fn release(&self, id: VolumeId) -> Result<()> {
+        self.swap(id, Some(self.node.to_string()), None).await.map(drop)
+    }
+
+    /// An agent that has lost lockd knows nothing of the other nodes.
+    async fn is_down(&self, other: &str) -> Result<bool> {
+        let status = self.cluster.node_status().await?;
+        let is_up = status.nodes.iter().any(|node| node.name.as_str() == other && node.agent.is_some());
+        Ok(!is_up && status.server.state == crate::ServerState::Serving)
+    }
+
+    async fn holder(&self, id: VolumeId) -> Result<Option<String>> {
+        self.ask(PolicyRequest::Label { of: (id, None), changes: Vec::new(), only_if: None }).await
+    }
+
+    async fn swap(&self, id: VolumeId, old: Option<String>, new: Option<String>) -> Result<Option<String>> {
+        let (changes, only_if) = (vec![(KEY.to_owned(), new)], Some((KEY.to_owned(), old)));
+        self.ask(PolicyRequest::Label { of: (id, None), changes, only_if }).await
+    }
+
+    /// Returns the holder after the request.
+    async fn ask(&self, request: PolicyRequest) -> Result<Option<String>> {
+        let mut session = self.cluster.session().await?;
+        let labels = label::ask(&mut session, request).await;
+        Ok(session.finish(labels).await?.remove(KEY))
+    }
+}
