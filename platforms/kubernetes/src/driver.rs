@@ -1,0 +1,65 @@
+//! What all calls share. Each other module adds its calls to [`Driver`].
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use csnap::{Cluster, Name, Target};
+
+use crate::error::{Result, fail};
+
+/// The labels of the driver. They are stored data, so none may change its meaning.
+pub(crate) mod label {
+    /// The name in the create call. The driver lists and deletes only what has it.
+    pub(crate) const NAME: &str = "kubernetes/name";
+    /// The id of the volume or snapshot that a volume was cloned from.
+    pub(crate) const SOURCE: &str = "kubernetes/source";
+    /// The id of a snapshot's group.
+    pub(crate) const GROUP: &str = "kubernetes/group";
+    /// A snapshot that the call which took it also deletes.
+    pub(crate) const TEMPORARY: &str = "kubernetes/temporary";
+    /// A volume that was blank when `mkfs` started, and that no pod has had since.
+    pub(crate) const FORMATTING: &str = "kubernetes/formatting";
+}
+
+#[derive(Clone)]
+pub(crate) struct Driver {
+    pub(crate) cluster: Cluster,
+    pub(crate) node_id: String,
+    in_progress: Arc<Mutex<BTreeSet<Name>>>,
+}
+
+/// Keeps other calls off some volumes or snapshots until it is dropped.
+#[must_use]
+pub(crate) struct Turn<'a>(&'a Driver, BTreeSet<Name>);
+
+impl Driver {
+    pub(crate) fn new(cluster: Cluster, node_id: String) -> Self {
+        Self { cluster, node_id, in_progress: Arc::default() }
+    }
+
+    /// Refuses rather than waits, because a call that waited could run after its caller has changed its mind.
+    pub(crate) fn begin<'a>(&self, names: impl IntoIterator<Item = &'a Name>) -> Result<Turn<'_>> {
+        let (names, mut in_progress): (BTreeSet<_>, _) =
+            (names.into_iter().cloned().collect(), self.in_progress());
+        if let Some(name) = names.intersection(&in_progress).next() {
+            fail!(Aborted, "another call for {name} is in progress; if this lasts, see csnap health");
+        }
+        in_progress.extend(names.iter().cloned());
+        Ok(Turn(self, names))
+    }
+
+    fn in_progress(&self) -> MutexGuard<'_, BTreeSet<Name>> {
+        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.in_progress().retain(|name| !self.1.contains(name));
+    }
+}
+
+/// The volume itself, as opposed to its snapshots.
+pub(crate) fn live(volume: &Name) -> Target {
+    Target { volume: volume.clone(), snapshot: None }
+}

@@ -1,0 +1,142 @@
+//! Reads and changes this node's mounts. Reading touches no mounted file system, which may be paused or shut down.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use tokio::process::Command;
+
+use crate::error::{Result, fail, io};
+
+const TABLE: &str = "/proc/self/mountinfo";
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct Mount {
+    pub(crate) point: PathBuf,
+    pub(crate) device: PathBuf,
+    /// `None` if the device file itself is bound there.
+    pub(crate) file_system: Option<String>,
+    pub(crate) is_read_only: bool,
+    /// The kernel has made the file system read-only, after an error.
+    pub(crate) has_failed: bool,
+}
+
+impl Mount {
+    /// The format is that of proc_pid_mountinfo(5).
+    fn parse(line: &str) -> Option<Self> {
+        let (own, shared) = line.split_once(" - ")?;
+        let [_, _, _, root, point, options, ..] = own.split(' ').collect::<Vec<_>>()[..] else { return None };
+        let [kind, source, shared_options, ..] = shared.split(' ').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let is_read_only = |options: &str| {
+            options.split(',').any(|option| ["ro", "emergency_ro", "shutdown"].contains(&option))
+        };
+        let is_raw = kind == "devtmpfs";
+        Some(Self {
+            point: unescape(point),
+            device: if is_raw { format!("/dev{root}").into() } else { source.into() },
+            file_system: (!is_raw).then(|| kind.to_owned()),
+            is_read_only: is_read_only(options),
+            has_failed: is_read_only(shared_options) && !is_read_only(options),
+        })
+    }
+}
+
+/// The kernel writes white space and backslashes as a backslash and three octal digits.
+fn unescape(text: &str) -> PathBuf {
+    let mut parts = text.split('\\');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
+        bytes.extend(u8::from_str_radix(digits, 8).into_iter().chain(rest.bytes()));
+    }
+    OsString::from_vec(bytes).into()
+}
+
+fn all() -> Result<Vec<Mount>> {
+    let table = std::fs::read(TABLE).map_err(io("read", TABLE))?;
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(Mount::parse).collect())
+}
+
+/// A path of a request, as the kernel would list it.
+pub(crate) fn point(field: &str, path: &str) -> Result<PathBuf> {
+    let path = Path::new(path);
+    match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) if path.is_absolute() => {
+            Ok(parent.canonicalize().unwrap_or_else(|_| parent.to_owned()).join(name))
+        }
+        _ => fail!(InvalidArgument, "{field} is missing, or is not absolute"),
+    }
+}
+
+/// The topmost.
+pub(crate) fn at(point: &Path) -> Result<Option<Mount>> {
+    Ok(all()?.into_iter().rfind(|mount| mount.point == point))
+}
+
+pub(crate) fn of(device: &Path) -> Result<Vec<Mount>> {
+    Ok(all()?.into_iter().filter(|mount| mount.device == device).collect())
+}
+
+pub(crate) async fn mount(kind: &str, options: &str, source: &Path, point: &Path) -> Result<()> {
+    run(Command::new("mount").args(["-t", kind, "-o", options]).arg(source).arg(point), &[0]).await.map(drop)
+}
+
+pub(crate) async fn make_read_only(point: &Path) -> Result<()> {
+    run(Command::new("mount").args(["-o", "remount,bind,ro"]).arg(point), &[0]).await.map(drop)
+}
+
+/// Refuses if anything but `device` is mounted there.
+pub(crate) async fn unmount(device: Option<&Path>, point: &Path) -> Result<()> {
+    while let Some(mount) = at(point)? {
+        if device != Some(&mount.device) {
+            fail!(
+                FailedPrecondition,
+                "{} has {}, which is not this volume",
+                point.display(),
+                mount.device.display()
+            );
+        }
+        run(Command::new("umount").arg(point), &[0]).await?;
+    }
+    Ok(())
+}
+
+/// Returns the program's output if it exits with one of the `accepted` statuses.
+pub(crate) async fn run(command: &mut Command, accepted: &[i32]) -> Result<String> {
+    let program = command.as_std().get_program().to_owned();
+    let output = command.stdin(Stdio::null()).output().await.map_err(io("run", &program))?;
+    let [printed, complaints] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    if !output.status.code().is_some_and(|code| accepted.contains(&code)) {
+        let words: Vec<_> =
+            complaints.split_whitespace().chain(printed.split_whitespace()).take(100).collect();
+        fail!(Internal, "{} failed ({}): {}", program.display(), output.status, words.join(" "));
+    }
+    Ok(printed.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_names_its_device_however_it_is_mounted() {
+        let raw =
+            Mount::parse(r"90 25 0:5 /nbd12 /pods/a\040-\040b\134 ro,nosuid shared:2 - devtmpfs udev rw")
+                .unwrap();
+        assert_eq!((raw.point.to_str(), raw.device.to_str()), (Some(r"/pods/a - b\"), Some("/dev/nbd12")));
+        assert!(raw.file_system.is_none() && raw.is_read_only && !raw.has_failed);
+        for (options, has_failed) in
+            [("rw,errors=remount-ro", false), ("ro,discard", true), ("rw,emergency_ro", true)]
+        {
+            let mount =
+                Mount::parse(&format!("91 25 43:0 / /stage rw,relatime - ext4 /dev/nbd0 {options}")).unwrap();
+            assert_eq!(
+                (mount.device.to_str(), mount.has_failed),
+                (Some("/dev/nbd0"), has_failed),
+                "{options}"
+            );
+        }
+    }
+}
