@@ -1,0 +1,129 @@
+package PVE::Storage::Custom::Csnap::Pool;
+
+# The part of a csnap pool that belongs to one Proxmox storage.
+#
+# A volume belongs to the storage if it is named OWNER.IMAGE and has the label proxmox/owner=OWNER.
+# IMAGE is Proxmox's name, such as vm-100-disk-0. Every word from outside passes `checked` before
+# it reaches a command, which also satisfies Perl's taint mode.
+
+use v5.36;
+
+use Exporter qw(import);
+use JSON qw(decode_json);
+use PVE::Tools ();
+
+our @EXPORT_OK = qw(checked);
+
+my $LABEL = 'proxmox/owner';
+
+# csnap itself waits 60 s for a server, and 30 s more for a busy guest to drain.
+my $COMMAND_SECONDS = 100;
+
+# pvestatd polls every storage in turn, each 10 s. A server's failover takes about 2 s.
+my $POLL_SECONDS = 4;
+
+my %SYNTAX = (
+    'storage ID' => qr/[[:alpha:]][\w.-]*/ax,
+    'image name' => qr/(?:vm|base)-\d+-[\w.-]+/ax,
+    # csnap reads "a..b" as a range of snapshots, and "-1h" as a time.
+    'snapshot name' => qr/[[:alpha:]][\w-]*(?:[.][\w-]+)*/ax,
+    'csnap-owner' => qr/[[:alnum:]][\w-]{0,47}/ax,
+    # The directory appears unescaped in URIs and in QEMU's options.
+    'csnap-dir' => qr{/[\w./-]+}ax,
+    device => qr{/dev/nbd\d+}ax,
+    size => qr/\d+/ax,
+);
+
+sub checked ($kind, $text) {
+    die "csnap: $kind is not set\n" if !defined $text;
+    my ($clean) = $text =~ /\A($SYNTAX{$kind})\z/x or die "csnap: invalid $kind '$text'\n";
+    return $clean;
+}
+
+sub new ($class, $storeid, $scfg) {
+    return bless {
+        storeid => checked('storage ID', $storeid),
+        owner => checked('csnap-owner', $scfg->{'csnap-owner'}),
+        dir => checked('csnap-dir', $scfg->{'csnap-dir'} // '/run/csnap'),
+    }, $class;
+}
+
+sub storeid ($self) { return $self->{storeid} }
+sub label ($self) { return "$LABEL=$self->{owner}" }
+sub nbd_socket ($self) { return "$self->{dir}/nbd.sock" }
+
+# Runs csnap, and returns its decoded output, or nothing if it fails with the code `tolerate`.
+# The other options are those of run_command.
+sub run_with ($self, $options, @words) {
+    my %options = (timeout => $COMMAND_SECONDS, %$options);
+    my $tolerated = delete $options{tolerate} // '';
+    my ($output, $last_error) = ('', '');
+    my $succeeded = eval {
+        PVE::Tools::run_command(
+            ['csnap', '--json', '--dir', $self->{dir}, @words],
+            outfunc => sub ($line) { $output = $line },
+            errfunc => sub ($line) { $last_error = $line if length $line },
+            %options,
+        );
+        1;
+    };
+    return decode_json($output || '{}') if $succeeded;
+
+    chomp(my $failure = $@);
+    my $error = eval { decode_json($last_error) }
+        // { code => 'failed', message => "$failure; " . ($last_error || 'check `csnap health`') };
+    return if $error->{code} eq $tolerated;
+    die "csnap storage '$self->{storeid}': $error->{message}\n";
+}
+
+sub run ($self, @words) { return $self->run_with({}, @words) }
+sub poll ($self, @words) { return $self->run_with({ timeout => $POLL_SECONDS }, @words) }
+
+# csnap's name for an image, or for its snapshot.
+sub name ($self, $image, $snapshot = undef) {
+    my $name = "$self->{owner}." . checked('image name', $image);
+    return $name if !length $snapshot;
+    return "$name\@" . checked('snapshot name', $snapshot);
+}
+
+# The inverse of `name`; nothing if the name is not of this storage.
+sub image ($self, $name) {
+    return $name =~ /\A\Q$self->{owner}\E[.]($SYNTAX{'image name'})\z/x ? "$1" : ();
+}
+
+# Proxmox can migrate any guest, so every connection to a volume permits a handover.
+sub export ($self, $image, $snapshot = undef) {
+    my $name = $self->name($image, $snapshot);
+    return $name =~ /@/x ? $name : "$name+shared";
+}
+
+sub uri ($self, $export) { return "nbd+unix:///$export?socket=" . $self->nbd_socket }
+
+# The image names that are in use, including those of volumes without the label.
+sub taken ($self) {
+    return map { $self->image($_->{name}) } $self->run(qw(volume list))->@*;
+}
+
+# The properties of an image's volume, or nothing. Dies if the volume is not this storage's.
+sub find ($self, $image, %options) {
+    my $name = $self->name($image);
+    my $volume = $self->run_with({ %options, tolerate => 'not_found' }, qw(volume show), $name);
+    return if !$volume;
+    return $volume if ($volume->{labels}{$LABEL} // '') eq $self->{owner};
+    my $label = $self->label;
+    die "csnap volume $name does not belong to storage '$self->{storeid}'; "
+        . "to adopt it, run `csnap volume label $name $label`\n";
+}
+
+sub get ($self, $image, %options) {
+    return $self->find($image, %options)
+        // die "csnap storage '$self->{storeid}': $image does not exist\n";
+}
+
+# As `name`, but dies unless the volume exists and is this storage's.
+sub owned ($self, $image, $snapshot = undef) {
+    $self->get($image);
+    return $self->name($image, $snapshot);
+}
+
+1;
