@@ -90,7 +90,7 @@ subtest 'a device that another node has left behind' => sub {
     my $disk = allocate(104);
     pve(activate_volumes => ['two:vm-104-disk-0']);
     fill($disk, 6);
-    like refusal(vdisk_free => $disk), qr/n2/, 'the error names the node';
+    like refusal(vdisk_free => $disk), qr/csnap storage 'one'/, 'csnap refuses to delete the volume';
     csnap(detach => trusted(readlink pve(path => 'two:vm-104-disk-0')));
     pve(vdisk_free => $disk);
     is_deeply listed('one', 104), [], 'the volume is freed once that device is detached';

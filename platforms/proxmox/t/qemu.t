@@ -59,6 +59,6 @@ sub life ($style, $vmid) {
 }
 
 Lab::start();
-subtest 'machine versions before 10.0', \&life, drive => 100;
 subtest 'machine versions from 10.0', \&life, blockdev => 101 if PVE::Storage->can('qemu_blockdev_options');
+subtest 'machine versions before 10.0', \&life, drive => 100;
 done_testing;

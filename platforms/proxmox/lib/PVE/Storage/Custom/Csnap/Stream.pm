@@ -19,7 +19,7 @@ sub write_image ($pool, $fh, $image, $snapshot) {
     my $uri = $pool->uri($pool->export($image, $snapshot));
     open my $source, '-|', 'nbdcopy', $uri, '-' or die "cannot run nbdcopy: $!\n";
     my $error = _copy($source, $fh, $bytes);
-    close $source or $error //= 'nbdcopy failed';
+    $error //= 'nbdcopy failed' if !close $source;
     die "cannot export $image: $error\n" if $error;
     return;
 }
