@@ -33,14 +33,14 @@ pub(super) fn existing(
             && wanted.is_none_or(|wanted| wanted == *device)
     };
     let Some((device, kept)) = Device::all()?.into_iter().find(is_it) else { return Ok(None) };
-    if kept.process().is_none() {
+    let (Kept::ByProcess { export: Some(export), .. }, Some(_)) = (&kept, kept.process()) else {
         fail!(
             Busy,
-            "{} is already connected to {remote}, but its background process is gone; detach it first",
+            "{} is already connected to {remote}, by a process that is gone or of an older release; detach it first",
             device.path().display()
         );
-    }
-    connected::check_and_follow(device, remote, shape)?;
+    };
+    connected::check_and_follow(device, export, remote, shape)?;
     Ok(Some(device.path()))
 }
 
@@ -82,8 +82,13 @@ pub(crate) fn keep(remote: &Remote, path: Option<&Path>, shape: DeviceShape) -> 
     let wanted = path.map(Device::at).transpose()?;
     keeper::check_free(wanted)?;
     let null = std::fs::File::options().write(true).open("/dev/null")?;
-    let kept = Kept::ByProcess { pid: std::process::id(), uri: remote.uri().to_owned() };
-    let keeper = Keeper::connect(wanted, &kept, shape, keeper::connect_all(remote, shape.connections)?)?;
+    let (sockets, export) = keeper::connect_all(remote, shape.connections)?;
+    let kept = Kept::ByProcess {
+        pid: std::process::id(),
+        uri: remote.uri().to_owned(),
+        export: Some(export.identifying()),
+    };
+    let keeper = Keeper::connect(wanted, &kept, shape, (sockets, export))?;
     // If the command was interrupted, the next one finds the device.
     let _ = write!(std::io::stdout(), "{}", keeper.device.path().display())
         .and_then(|()| std::io::stdout().flush());

@@ -7,7 +7,7 @@ use anyhow::Context;
 use csnap::internal::fail;
 
 use super::kernel::{Device, Kept};
-use super::negotiate;
+use super::negotiate::{self, Export};
 use super::netlink::Driver;
 use super::remote::Remote;
 use super::shape::DeviceShape;
@@ -22,8 +22,16 @@ const GONE_WITHIN: Duration = Duration::from_secs(10);
 const GROWN_WITHIN: Duration = Duration::from_secs(20);
 
 /// For a repeated attach: checks that the device is as requested, and waits until it has the export's size.
-pub(super) fn check_and_follow(device: Device, remote: &Remote, shape: DeviceShape) -> anyhow::Result<()> {
+pub(super) fn check_and_follow(
+    device: Device,
+    has: &Export,
+    remote: &Remote,
+    shape: DeviceShape,
+) -> anyhow::Result<()> {
     let (path, export) = (device.path(), negotiate::look_patiently(remote)?);
+    if !export.is_same_volume(has) {
+        fail!(Busy, "{} is connected to an earlier {}; detach it first", path.display(), remote.export);
+    }
     let block_bytes = shape.block_size.max(export.block_bytes_min);
     if let Some(other) =
         device.attribute("queue/logical_block_size").filter(|has| *has != block_bytes.to_string())

@@ -88,7 +88,12 @@ impl Device {
 /// Who keeps a device connected. The kernel stores it with the device, as its backend identifier.
 #[derive(Clone, Debug)]
 pub(super) enum Kept {
-    ByProcess { pid: u32, uri: String },
+    /// Release 0.1.0 did not store the export.
+    ByProcess {
+        pid: u32,
+        uri: String,
+        export: Option<Export>,
+    },
     ByService(Box<Record>),
 }
 
@@ -113,14 +118,23 @@ impl Kept {
         if let Some(record) = text.strip_prefix("csnap-devices ") {
             return serde_json::from_str(record).ok().map(Self::ByService);
         }
+        if let Some(fields) = text.strip_prefix("csnap-attach ") {
+            return serde_json::from_str(fields).ok().map(|(pid, uri, export)| Self::ByProcess {
+                pid,
+                uri,
+                export,
+            });
+        }
         let (pid, uri) = text.strip_prefix("csnap ")?.split_once(' ')?;
-        Some(Self::ByProcess { pid: pid.parse().ok()?, uri: uri.to_owned() })
+        Some(Self::ByProcess { pid: pid.parse().ok()?, uri: uri.to_owned(), export: None })
     }
 
     /// As the kernel keeps it: at most 4095 bytes of any text.
     pub(super) fn to_backend(&self) -> anyhow::Result<String> {
         Ok(match self {
-            Self::ByProcess { pid, uri } => format!("csnap {pid} {uri}"),
+            Self::ByProcess { pid, uri, export } => {
+                format!("csnap-attach {}", serde_json::to_string(&(pid, uri, export))?)
+            }
             Self::ByService(record) => format!("csnap-devices {}", serde_json::to_string(record)?),
         })
     }

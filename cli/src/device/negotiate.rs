@@ -151,6 +151,11 @@ impl Export {
         (is_hex(last.get(..8)?) && last.get(8) == Some(&b'-') && is_hex(last.get(9..17)?)).then_some(last)
     }
 
+    /// Without the rest of the description, which another server can make longer than the kernel stores.
+    pub(super) fn identifying(&self) -> Self {
+        Self { description: self.identity().unwrap_or_default().iter().copied().take(64).collect(), ..*self }
+    }
+
     pub(super) fn is_same_volume(&self, other: &Self) -> bool {
         self.identity() == other.identity()
     }

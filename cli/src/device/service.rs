@@ -24,11 +24,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::connected;
 use super::keeper::{self, Keeper, Owner, TAKEN_OVER};
 use super::kernel::{Device, Kept, Record};
 use super::remote::Remote;
 use super::shape::DeviceShape;
-use super::{connected, negotiate};
 use crate::{args, binary, daemon};
 
 /// A reboot or a crash leaves reservations without devices.
@@ -167,7 +167,9 @@ impl Service {
             if record.target == target || volume.is_some() && record.export.volume() == volume {
                 self.check_serves(device, &record, &remote).await?;
                 if wanted.is_none_or(|wanted| wanted == device) {
-                    spawn_blocking(move || connected::check_and_follow(device, &remote, shape)).await??;
+                    let has = record.export.clone();
+                    spawn_blocking(move || connected::check_and_follow(device, &has, &remote, shape))
+                        .await??;
                     return Ok((device, record));
                 }
             }
@@ -186,7 +188,7 @@ impl Service {
             target,
             uri,
             shape,
-            export: export.clone(),
+            export: export.identifying(),
             reserved: is_reserved.then_some(id),
             nonce,
         };
@@ -199,9 +201,9 @@ impl Service {
         Ok((device, record))
     }
 
-    /// Refuses unless an existing device works, and has what `remote` names now.
+    /// Refuses unless an existing device is connected under the same name, and has not lost its volume.
     async fn check_serves(&self, device: Device, record: &Record, remote: &Remote) -> anyhow::Result<()> {
-        let (path, remote) = (device.path(), remote.clone());
+        let path = device.path();
         if record.uri != remote.uri() {
             fail!(Busy, "{} is already connected to {}; detach it first", path.display(), record.uri);
         }
@@ -209,10 +211,6 @@ impl Service {
             && !self.reservations.is_ours(id).await?
         {
             fail!(Busy, "{}: {TAKEN_OVER}", path.display());
-        }
-        if !spawn_blocking(move || negotiate::look_patiently(&remote)).await??.is_same_volume(&record.export)
-        {
-            fail!(Busy, "{} is connected to an earlier {}; detach it first", path.display(), record.target);
         }
         Ok(())
     }
