@@ -123,6 +123,10 @@ pub enum Flaw {
     UndeleteWhilePurging,
     /// Call a snapshot consistent although a guest may have been thawed before it.
     TrustOldFreeze,
+    /// A `+shared` volume that no node holds at the moment is taken to have no guest.
+    FreezeBetweenNodes,
+    /// A label is changed although its condition does not hold, so one node can end another's reservation.
+    IgnoreLabelCondition,
 }
 
 /// The one rule that this server breaks: none, outside tests.

@@ -147,7 +147,9 @@ impl ServerCore {
 
     /// Whether a guest may have the volume open as `+shared` although no node holds it, as after a cancelled migration.
     fn is_between_nodes(&self, volume: VolumeId) -> bool {
-        self.state.writer_of(volume).is_none() && !self.in_turn.is_free(volume, self.now)
+        self.state.writer_of(volume).is_none()
+            && !self.in_turn.is_free(volume, self.now)
+            && !self.config.broken.has(Flaw::FreezeBetweenNodes)
     }
 
     fn writing_nodes(&self, volumes: &[VolumeId]) -> BTreeMap<Name, Vec<Name>> {

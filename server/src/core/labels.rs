@@ -8,6 +8,7 @@ use csnap_proto::message::label::{self, Labels, ObjectId};
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 
 use super::ServerCore;
+use super::canary::Flaw;
 use super::operate::RequestKey;
 use crate::state::{PolicyRecord, Record};
 
@@ -28,6 +29,7 @@ impl ServerCore {
     ) -> Result<Labels, Refusal> {
         let stored = self.state.policies().labels().get(&id).filter(|_| !self.is_trashed(id.0));
         let before = stored.map(|labels| Labels::clone(labels)).unwrap_or_default();
+        let only_if = only_if.filter(|_| !self.config.broken.has(Flaw::IgnoreLabelCondition));
         if changes.is_empty() || only_if.is_some_and(|(key, value)| before.get(&key) != value.as_ref()) {
             return Ok(before);
         }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
-use csnap_proto::message::volume::{Attach, FromServer};
+use csnap_proto::message::volume::{Attach, FromServer, ToServer};
 use csnap_proto::{Features, PoolId, Term};
-use csnap_server::core::Config;
 use csnap_server::core::canary::Broken;
+use csnap_server::core::{Config, ConnId};
 use csnap_server::state::State;
 
 use crate::desk::Desk;
@@ -60,4 +60,33 @@ fn a_thaw_before_the_snapshot_is_reported() {
 #[cfg(feature = "canary")]
 fn canary_trust_old_freeze() {
     assert_eq!(create_frozen(Broken::flaw(csnap_server::core::canary::Flaw::TrustOldFreeze), true), None);
+}
+
+/// The node that held the volume has let go, and the guest's node has not noticed yet.
+fn is_created_between_nodes(broken: Broken) -> bool {
+    let mut desk =
+        Desk::with(Config { broken, ..Config::of(name("n1")) }, Term(1), State::new(PoolId([7; 16])))
+            .and_writer();
+    desk.core.set_features(Features::STANDARD);
+    desk.ask(ConnId(2), ToServer::Release);
+    desk.connect(3, 3, Attach::InTurn(name("v")));
+    desk.ask(ConnId(3), ToServer::Release);
+    let request = PolicyRequest::CreateFrozen { targets: vec![target("v@a")], token: token(2) };
+    let create = desk.start(1, 2, OperatorRequest::Policy(request));
+    desk.pass(Duration::from_secs(1));
+    let is_early = desk.answer_to(create).is_some();
+    desk.pass(Duration::from_secs(3));
+    assert_eq!(refused(desk.answer_to(create).expect("no guest has come back")), None);
+    is_early
+}
+
+#[test]
+fn a_freeze_waits_until_a_shared_volume_has_a_node_or_is_free() {
+    assert!(!is_created_between_nodes(Broken::default()));
+}
+
+#[test]
+#[cfg(feature = "canary")]
+fn canary_freeze_between_nodes() {
+    assert!(is_created_between_nodes(Broken::flaw(csnap_server::core::canary::Flaw::FreezeBetweenNodes)));
 }

@@ -11,6 +11,7 @@ mod freezes;
 mod full;
 mod grants;
 mod imports;
+mod labels;
 mod limited;
 mod lists;
 mod locks;

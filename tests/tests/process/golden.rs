@@ -35,7 +35,7 @@ fn images(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 #[test]
 fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
-    for archive in ["pool-2", "pool-3", "pool-3-policies", "pool-3-trash"] {
+    for archive in ["pool-2", "pool-3", "pool-3-policies", "pool-3-trash", "pool-3-labels"] {
         let (mut cluster, dir) = opened(archive);
         let salvaged = dir.join("salvaged");
         cluster.csnap(&["salvage", "--pool", path(&cluster.data().join("pool")), "--to", path(&salvaged)]);
@@ -90,6 +90,14 @@ fn golden_holds_patterns_and_trash_settings_are_read() {
     assert!(cluster.refused(1, &["volume", "delete", "thin", "--recursive"]).contains("held"));
     assert!(cluster.csnap(&["schedule", "list"]).contains("Europe/Berlin"));
     assert!(cluster.csnap(&["trash", "keep"]).contains("366"));
+}
+
+#[test]
+fn golden_labels_are_read() {
+    let (mut cluster, _) = opened("pool-3-labels");
+    cluster.up();
+    assert_eq!(cluster.csnap(&["volume", "label", "thin"]), "owner=golden\n");
+    assert!(cluster.csnap(&["snapshot", "list", "--label", "job=7"]).contains("kept.deleted-"));
 }
 
 #[test]

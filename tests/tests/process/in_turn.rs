@@ -142,14 +142,24 @@ fn a_volume_that_somebody_has_open_in_turn_is_nobody_elses() {
     let mut last = Nbd::must_open(&cluster.socket(1), "demo+shared");
     write(&mut last, 1, 7);
     drop(last);
-    for _ in 0..20 {
-        let line = cluster.refused(1, &["volume", "delete", "demo"]);
-        assert!(line.contains("demo+shared") || line.contains("attached on node"), "{line}");
-        let refused = Nbd::open(&cluster.socket(1), "demo").map(drop).expect_err("it is not free");
-        assert!(refused.message.contains("demo"), "{refused:?}");
-    }
-    wait_until("the idle one has it", || {
-        cluster.refused(1, &["volume", "delete", "demo"]).contains("attached on node n2")
+    std::thread::scope(|scope| {
+        let deleting = scope.spawn(|| cluster.refused(1, &["volume", "delete", "demo"]));
+        for _ in 0..20 {
+            let refused = Nbd::open(&cluster.socket(1), "demo").map(drop).expect_err("it is not free");
+            assert!(refused.message.contains("demo"), "{refused:?}");
+        }
+        let line = deleting.join().expect("it was refused");
+        assert!(line.contains("demo+shared"), "{line}");
     });
+    wait_until("the idle one has it", || cluster.csnap(&["volume", "show", "demo"]).contains("n2:"));
     assert_eq!(read(&mut idle, 1), stamped(1, 7));
+}
+
+#[test]
+fn rename_and_delete_wait_for_the_end_of_a_shared_attachment() {
+    let cluster = Cluster::start(1);
+    write(&mut Nbd::must_open(&cluster.socket(1), "demo+shared"), 1, 7);
+    cluster.csnap(&["volume", "rename", "demo", "v"]);
+    assert_eq!(read(&mut Nbd::must_open(&cluster.socket(1), "v+shared"), 1), stamped(1, 7));
+    cluster.csnap(&["volume", "delete", "v"]);
 }

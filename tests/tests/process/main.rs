@@ -40,6 +40,7 @@ mod inject;
 mod inject_others;
 mod install;
 mod integrity;
+mod labels;
 mod library;
 mod libvirt;
 mod lifecycle;

@@ -97,15 +97,21 @@ impl Guest {
     }
 
     fn ask(&mut self, command: &str, arguments: &Value) -> Value {
+        self.try_ask(command, arguments).unwrap_or_else(|error| panic!("{command}: {error}"))
+    }
+
+    fn try_ask(&mut self, command: &str, arguments: &Value) -> Result<Value, Value> {
         let request = json!({ "execute": command, "arguments": arguments });
         writeln!(self.monitor.get_mut(), "{request}").expect("QEMU listens");
         loop {
             let mut line = String::new();
             assert!(self.monitor.read_line(&mut line).expect("an answer") > 0, "QEMU is gone");
             let answer: Value = serde_json::from_str(&line).expect("JSON");
-            assert!(answer.get("error").is_none(), "{command}: {answer}");
+            if answer.get("error").is_some() {
+                return Err(answer);
+            }
             if let Some(result) = answer.get("return") {
-                return result.clone();
+                return Ok(result.clone());
             }
         }
     }
@@ -230,4 +236,27 @@ fn a_running_qemu_learns_that_its_disk_has_grown() {
     guest.wait_for(100);
     guest.ask("stop", &json!({}));
     check_counts(&mut Nbd::must_open(&cluster.socket(1), "vm"));
+}
+
+#[test]
+fn block_resize_works_and_breaks_no_client_that_could_not_come_back() {
+    let cluster = Cluster::start(1);
+    install(&cluster, "vm");
+    let mut guest = Guest::start(&cluster, (1, "vm"), None);
+    let [mut plain, mut idle] =
+        ["vm", "vm+reconnect"].map(|export| Nbd::must_open(&cluster.socket(1), export));
+    for size in [2u64 << 20, 1 << 30] {
+        cluster.csnap(&["volume", "resize", "vm", "--size", &size.to_string()]);
+        let arguments = json!({ "node-name": "csnap-vm", "size": size });
+        wait_until("QEMU has reconnected", || guest.try_ask("block_resize", &arguments).is_ok());
+        assert_eq!(guest.ask("query-block", &json!({}))[0]["inserted"]["image"]["virtual-size"], size);
+        cluster.csnap(&["node", "restart-exporter", "n1"]);
+        guest.wait_for(100);
+    }
+    // A reconnection would now lead to another volume.
+    cluster.csnap(&["volume", "rename", "vm", "old"]);
+    cluster.csnap(&["volume", "rename", "demo", "vm"]);
+    guest.ask("stop", &json!({}));
+    check_counts(&mut plain);
+    check_counts(&mut idle);
 }

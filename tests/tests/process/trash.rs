@@ -2,11 +2,12 @@
 
 use serde_json::json;
 
+use super::clients::path;
 use super::cluster::{Cluster, signal, wait_until};
 use super::data::{content, noise, put, wait_until_detached};
 use super::scripts::{ask, code};
 
-fn names(cluster: &Cluster, line: &str) -> Vec<String> {
+pub(crate) fn names(cluster: &Cluster, line: &str) -> Vec<String> {
     ask(cluster, line)
         .as_array()
         .expect("a list")
@@ -117,4 +118,36 @@ fn counts_that_were_lowered_meanwhile_prune_nothing_that_comes_back() {
         None
     );
     assert!(names(&cluster, "snapshot list").starts_with(&before));
+}
+
+#[test]
+fn snapshots_outlive_their_volume_and_take_it_along() {
+    let mut cluster = Cluster::start(1);
+    let [a, b, lost] = [1, 2, 3].map(|seed| noise(seed, 1 << 20));
+    for layout in ["thin", "in-place"] {
+        ask(&cluster, &format!("volume create v --size 1M --layout {layout}"));
+        for (data, then) in [(&a, "create v@a"), (&b, "create v@b"), (&lost, "rollback v@a --no-undo")] {
+            put(&cluster, "v", 0, data);
+            wait_until_detached(&cluster, "v");
+            ask(&cluster, &format!("snapshot {then}"));
+        }
+        assert!(content(&cluster, "v") == a && names(&cluster, "snapshot list") == ["v@a", "v@b"]);
+        wait_until_detached(&cluster, "v");
+        let old =
+            ask(&cluster, "volume delete v --keep-snapshots")["deferred"]["v"].as_str().unwrap().to_owned();
+        assert_eq!(code(&cluster, &format!("snapshot rollback {old}@a")), "busy");
+
+        cluster.down();
+        let salvaged = cluster.scratch().join(layout);
+        cluster.csnap(&["salvage", "--pool", path(&cluster.data().join("pool")), "--to", path(&salvaged)]);
+        assert!(std::fs::read(salvaged.join(format!("{old}@b.raw"))).unwrap() == b);
+        cluster.up();
+
+        ask(&cluster, &format!("clone {old}@b v"));
+        ask(&cluster, &format!("snapshot delete {old}@a {old}@b"));
+        assert!(content(&cluster, "v") == b);
+        wait_until_detached(&cluster, "v");
+        ask(&cluster, "volume delete v --keep-snapshots");
+        wait_until("nothing of it is left", || names(&cluster, "volume list") == ["demo"]);
+    }
 }
