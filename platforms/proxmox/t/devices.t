@@ -40,8 +40,10 @@ subtest 'a container' => sub {
     like refusal(vdisk_free => $disk), qr/in use/, 'a mounted volume is not freed';
     ok -b $path, 'the mounted volume keeps its link';
     run('umount', $root);
+    pve(volume_snapshot => $disk, 'cloned');
+    pve(activate_volumes => [$disk], 'cloned');
     pve(deactivate_volumes => [$disk]) for 1, 2;
-    ok !-l $path && !devices(), 'deactivating removes the link and the device';
+    ok !-l $path && !devices(), 'deactivating removes the link, and the devices of the volume and its snapshot';
 
     $disk =~ s/\Aone:/two:/;
     run(qw(mount -t ext4), pve(map_volume => $disk), $root);

@@ -177,7 +177,8 @@ sub free_image ($class, $storeid, $scfg, $volname, @) {
 
 sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snapshot = undef, @) {
     die "csnap cannot resize a snapshot\n" if $snapshot;
-    my (undef, $image, $vmid) = $class->parse_volname($volname);
+    my ($image, $vmid, $is_template) = ($class->parse_volname($volname))[1, 2, 5];
+    die "cannot resize the template $volname; resize its clones\n" if $is_template;
     my $pool = _pool($storeid, $scfg);
     my ($name, $bytes) = ($pool->name($image), checked(size => $size));
     die "cannot shrink $volname\n" if $bytes < $pool->get($image)->{size_bytes};
@@ -279,7 +280,14 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snapshot = undef, @) {
     return 1;
 }
 
-sub deactivate_volume ($class, @arguments) { return $class->unmap_volume(@arguments) }
+# Proxmox leaves a snapshot active after cloning it, which would block its deletion on other nodes.
+sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapshot = undef, @) {
+    $class->unmap_volume($storeid, $scfg, $volname, $snapshot);
+    return 1 if $snapshot;
+    my $pool = _pool($storeid, $scfg);
+    PVE::Storage::Custom::Csnap::Devices::detach_idle_snapshots($pool, $pool->name(_image($volname)));
+    return 1;
+}
 
 sub map_volume ($class, $storeid, $scfg, $volname, $snapshot = undef, @) {
     my $pool = _pool($storeid, $scfg);

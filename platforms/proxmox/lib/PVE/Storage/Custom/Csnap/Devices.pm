@@ -61,7 +61,7 @@ sub _is_stale ($pool, $name) {
         && !any { $_->{name} eq $name && _leads_to($link, $_->{device}) } _connected($pool);
 }
 
-# `csnap detach` refuses a mounted device, but QEMU and swtpm do not open a device exclusively.
+# `csnap detach` would refuse too, but the link must not vanish meanwhile under a running guest.
 sub _wait_until_closed ($device, $name) {
     my $pid;
     for my $second (0 .. $CLOSE_SECONDS) {
@@ -117,6 +117,16 @@ sub detach ($pool, $name) {
 
 sub detach_with_snapshots ($pool, $volume) {
     detach($pool, $_) for $volume, grep {/\A\Q$volume\E@/x} map { $_->{name} } _connected($pool);
+    return;
+}
+
+# A backup may still have one of them mounted.
+sub detach_idle_snapshots ($pool, $volume) {
+    for my $name (grep {/\A\Q$volume\E@/x} map { $_->{name} } _connected($pool)) {
+        next if !-l _link($pool, $name) || eval { detach($pool, $name); 1 };
+        chomp(my $error = $@);
+        warn "$error\n";
+    }
     return;
 }
 

@@ -48,9 +48,10 @@ sub _copy ($from, $to, $bytes) {
     return;
 }
 
-# csnap takes the end of its input for the end of the image, so the bytes are counted here.
+# csnap takes the end of its input for the end of the image, so the bytes are counted here. In case this
+# process is killed, the volume has a name that Proxmox does not list until the count is right.
 sub read_image ($pool, $fh, $image) {
-    my ($name, $bytes) = ($pool->name($image), _read_size($fh));
+    my ($name, $bytes) = (sprintf('partial-%08x.%s', int rand 2**32, $pool->name($image)), _read_size($fh));
     pipe my $reader, my $writer or die "cannot create a pipe: $!\n";
     my $error;
     my $feed = sub (@) {
@@ -63,7 +64,8 @@ sub read_image ($pool, $fh, $image) {
         { input => '<&' . fileno $reader, afterfork => $feed, timeout => 0 },
         qw(volume create --layout thin --from - --format raw --label), $pool->label, $name,
     );
-    return if !$error;
+    return if !$error && eval { $pool->run(qw(volume rename), $name, $pool->name($image)) };
+    chomp($error ||= $@);
     $pool->run(qw(volume delete --now), $name);
     die "cannot import $image: $error\n";
 }
