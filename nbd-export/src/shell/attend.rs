@@ -119,7 +119,7 @@ pub(super) async fn attend<X: Exports, S: Stream>(
     pause: Option<watch::Receiver<bool>>,
 ) -> Option<(Parked, Arc<X::Export>)> {
     let (name, runtime, served) = (agreed.name.clone(), export.runtime(), Arc::clone(&export));
-    let is_moved = runtime.is_some();
+    let (is_moved, interruptions) = (runtime.is_some(), (stopped.clone(), pause.clone()));
     let transmit = async move {
         if is_moved {
             (kind.on_move)(&mut stream);
@@ -146,7 +146,7 @@ pub(super) async fn attend<X: Exports, S: Stream>(
         Err(panic) => End::Inside(panic),
     };
     if end.is_for_growth() {
-        tokio::time::sleep(RECONNECTS_WITHIN).await;
+        wait_for_reconnection(interruptions).await;
     }
     exports.release(export).await;
     match end {
@@ -154,4 +154,13 @@ pub(super) async fn attend<X: Exports, S: Stream>(
         _ => info!(export = name, "connection closed: {end}"),
     }
     None
+}
+
+/// Ends early for a stop or a handover, which all other guests wait for.
+async fn wait_for_reconnection((mut stopped, pause): (Stopped, Option<watch::Receiver<bool>>)) {
+    tokio::select! {
+        () = tokio::time::sleep(RECONNECTS_WITHIN) => {}
+        _ = stopped.wait_for(Option::is_some) => {}
+        Some(()) = async { pause?.wait_for(|is_paused| *is_paused).await.ok().map(drop) } => {}
+    }
 }

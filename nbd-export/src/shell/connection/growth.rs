@@ -6,11 +6,18 @@
 //! It is closed when the next request arrives, because an idle QEMU would not notice, and its volume would be released.
 
 use std::io;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
 
 use super::{Connection, End};
 use crate::core::request::Verdict;
 use crate::export::Export;
 use crate::shell::listen::Stream;
+
+/// Without a server the client could not reconnect, but its connection can still serve most requests.
+const SERVER_WITHIN: Duration = Duration::from_millis(500);
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// The state of a connection whose client reconnects.
 pub(super) struct Growth {
@@ -20,6 +27,8 @@ pub(super) struct Growth {
     size_bytes: u64,
     /// A request waits in the input for the decision.
     is_due: bool,
+    /// When the last decision was to keep the connection.
+    kept_at: Option<Instant>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +43,7 @@ impl End {
 
 impl<S: Stream, E: Export> Connection<S, E> {
     pub(in crate::shell) fn close_on_growth(&mut self, name: String, size_bytes: u64) {
-        self.growth = Some(Growth { name, size_bytes, is_due: false });
+        self.growth = Some(Growth { name, size_bytes, is_due: false, kept_at: None });
     }
 
     /// Whether the next request is left to the client's next connection.
@@ -43,7 +52,8 @@ impl<S: Stream, E: Export> Connection<S, E> {
         growth.is_due = self.listening
             && !self.is_started
             && matches!(next, Verdict::Accept(_))
-            && self.export.has_outgrown(growth.size_bytes);
+            && self.export.has_outgrown(growth.size_bytes)
+            && growth.kept_at.is_none_or(|at| at.elapsed() >= ASK_AGAIN_AFTER);
         growth.is_due
     }
 
@@ -51,14 +61,13 @@ impl<S: Stream, E: Export> Connection<S, E> {
         self.growth.as_ref().is_some_and(|growth| growth.is_due) && self.is_answered()
     }
 
-    /// Ends the connection, or leaves it at its old size for good.
+    /// Ends the connection, unless the volume was renamed or no server answers.
     pub(super) async fn decide_on_growth(&mut self) -> Result<(), End> {
-        let name = &self.growth.as_ref().expect("a decision is due").name;
-        if self.export.is_named(name).await {
+        let growth = self.growth.as_mut().expect("a decision is due");
+        if timeout(SERVER_WITHIN, self.export.is_named(&growth.name)).await == Ok(true) {
             return Err(io::Error::other(Outgrown).into());
         }
-        tracing::warn!(export = name, "the volume was renamed, so its client cannot learn the new size");
-        self.growth = None;
+        (growth.is_due, growth.kept_at) = (false, Some(Instant::now()));
         Ok(())
     }
 }
