@@ -77,7 +77,7 @@ impl Cluster {
                 None => drop(session.volume(&target.volume).await?),
                 Some(_) => drop(session.snapshot(target).await?),
             }
-            agents::status(&session.agent).await
+            agents::status_within(&session.agent, agents::LAST_RESORT_WITHIN).await
         };
         let status = status.await;
         let status = session.finish(status).await?;
@@ -95,12 +95,9 @@ impl Cluster {
     }
 
     /// The export name for a client that reconnects and resends its requests, as QEMU does with `reconnect-delay`. After the volume has
-    /// grown, the exporter makes such a client reconnect. While an exporter of an older release runs, this is [`Sharing::export_name`].
+    /// grown, the exporter makes such a client reconnect. In a pool that an older release can still serve, this is [`Sharing::export_name`].
     pub async fn reconnecting_export_name(&self, target: &Target, sharing: Sharing) -> Result<String> {
-        let (agent, _) = agents::any(self.dir()).await?;
-        let is_known = agents::details(&agent).await.is_ok_and(|details| {
-            details.nodes.iter().all(|(_, knows, _)| knows.exporter.has(Feature::ExtendedPolicies))
-        });
+        let is_known = self.session().await?.pool_toml().await?.features.has(Feature::ExtendedPolicies);
         Ok(sharing.export_name(target) + if is_known && target.snapshot.is_none() { RECONNECT } else { "" })
     }
 

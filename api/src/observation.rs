@@ -212,7 +212,7 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
     let access = agents::ask(socket, ToAgent::ServerAccess, agents::ANSWER_WITHIN);
     let waits = timeout(agents::ANSWER_WITHIN, longest_waits(socket));
     let (details, exporter, access, waits) =
-        tokio::join!(agents::details(socket), exporter_stats(socket), access, waits);
+        tokio::join!(agents::details(socket, agents::ANSWER_WITHIN), exporter_stats(socket), access, waits);
     // The queue of a socket that is never accepted fills up at last.
     let is_unanswered = waits.as_ref().map_or(true, |waits| {
         waits.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)

@@ -166,8 +166,10 @@ impl Cluster {
     pub async fn node_status(&self) -> Result<Status> {
         let mut status = Status::of_agents(&agents::find(self.dir())?).await;
         if let Some((_, socket)) = status.daemons.agents.first() {
-            for (name, _, details) in
-                agents::details(socket).await.into_iter().flat_map(|details| details.nodes)
+            for (name, _, details) in agents::details(socket, agents::ANSWER_WITHIN)
+                .await
+                .into_iter()
+                .flat_map(|details| details.nodes)
             {
                 let node = status.nodes.iter_mut().find(|node| node.name == name);
                 node.and_then(|node| node.agent.as_mut())

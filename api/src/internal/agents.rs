@@ -17,6 +17,9 @@ use crate::error::{Code, Error, fail};
 /// An agent answers within 100 ms; one that takes this long is frozen.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
+/// An operation that has no other agent to turn to waits longer, because its host may only be overloaded.
+pub(crate) const LAST_RESORT_WITHIN: Duration = Duration::from_secs(5);
+
 /// An agent gives a request ten seconds.
 pub(crate) const REQUEST_WITHIN: Duration = Duration::from_secs(15);
 
@@ -89,7 +92,11 @@ pub async fn ask(socket: &Path, question: ToAgent, within: Duration) -> anyhow::
 
 /// The status of one agent.
 pub async fn status(socket: &Path) -> anyhow::Result<AgentStatus> {
-    match ask(socket, ToAgent::Status, ANSWER_WITHIN).await? {
+    status_within(socket, ANSWER_WITHIN).await
+}
+
+pub(crate) async fn status_within(socket: &Path, within: Duration) -> anyhow::Result<AgentStatus> {
+    match ask(socket, ToAgent::Status, within).await? {
         FromAgent::Status(status) => Ok(*status),
         _ => bail!("unexpected reply from the agent at {}", socket.display()),
     }
@@ -112,9 +119,10 @@ pub(crate) fn serving_term(socket: PathBuf) -> watch::Receiver<Term> {
 
 /// The first agent that answers, with its status.
 pub(crate) async fn any(dir: &Path) -> anyhow::Result<(PathBuf, AgentStatus)> {
-    let mut last = None;
-    for agent in find(dir)? {
-        match status(&agent.path).await {
+    let (agents, mut last) = (find(dir)?, None);
+    let within = if agents.len() == 1 { LAST_RESORT_WITHIN } else { ANSWER_WITHIN };
+    for agent in agents {
+        match status_within(&agent.path, within).await {
             Ok(status) => return Ok((agent.path, status)),
             Err(error) => last = Some(error),
         }
@@ -156,8 +164,8 @@ pub(crate) async fn supported(socket: &Path) -> anyhow::Result<Vec<(Name, NodeFe
 }
 
 /// An agent of an older release hangs up at this question.
-pub(crate) async fn details(socket: &Path) -> anyhow::Result<AgentDetails> {
-    match ask(socket, ToAgent::Details, ANSWER_WITHIN).await? {
+pub(crate) async fn details(socket: &Path, within: Duration) -> anyhow::Result<AgentDetails> {
+    match ask(socket, ToAgent::Details, within).await? {
         FromAgent::Details(details) => Ok(details),
         _ => bail!("unexpected reply from the agent at {}", socket.display()),
     }
@@ -170,7 +178,7 @@ pub(crate) async fn require_current(socket: &Path) -> anyhow::Result<()> {
 
 /// Fails while any agent, and so any server, does not know the feature.
 pub(crate) async fn require(socket: &Path, feature: Feature) -> anyhow::Result<()> {
-    let older = match details(socket).await {
+    let older = match details(socket, LAST_RESORT_WITHIN).await {
         Ok(details) => details
             .nodes
             .into_iter()
