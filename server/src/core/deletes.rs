@@ -272,7 +272,10 @@ impl ServerCore {
     /// Why a doomed volume is still there.
     pub(super) fn why_doomed(&self, volume: &Volume) -> String {
         if self.kept_snapshots(volume.id).next().is_some() {
-            return format!("{} was deleted, and will be removed with its last snapshot", volume.name);
+            return format!(
+                "{} was deleted, and will be removed with its last snapshot: use csnap snapshot delete",
+                volume.name
+            );
         }
         let snapshots = self.state.snapshots(volume.id).map(|snapshot| snapshot.epoch);
         format!("{} {}", volume.name, self.waits_for(volume.id, snapshots))

@@ -56,7 +56,10 @@ impl ServerCore {
     pub(super) fn check_size_stays(&self, of: &Volume, to: Epoch) -> Result<(), Refusal> {
         let (name, is) = (&of.name, of.size_bytes);
         let was = self.state.snapshot(of.id, to).map_or(is, |snapshot| snapshot.size_bytes);
-        let Some(writer) = self.state.holder_of(of.id).filter(|_| was != is) else { return Ok(()) };
+        if was == is {
+            return Ok(());
+        }
+        let Some(writer) = self.state.holder_of(of.id) else { return self.check_free(of.id) };
         let who = format!("node {} (pid {})", writer.node, writer.pid);
         let how = if self.hands_over(writer) { SHARED } else { "" };
         let reason = format!(
