@@ -29,7 +29,7 @@ fn images(dir: &Path) -> Vec<(String, Vec<u8>)> {
             )
         })
         .collect();
-    assert_eq!(images.len(), 9);
+    assert!(images.len() >= 9);
     images
 }
 

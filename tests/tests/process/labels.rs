@@ -30,7 +30,7 @@ fn labels_follow_their_object_through_a_rename_the_trash_a_failover_and_a_restar
         "volume rename v w",
         "volume delete w --recursive",
     ] {
-        ask(&cluster, line);
+        cluster.csnap(&line.split(' ').collect::<Vec<_>>());
     }
     assert_eq!(names(&cluster, "volume list --label team/app"), ["c", "copy"]);
     signal(cluster.server().pid, "KILL");
