@@ -60,6 +60,9 @@ pub(super) fn disconnect(device: Device) -> anyhow::Result<()> {
     if held.is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy) {
         fail!(Busy, "{} is in use: unmount it first", path.display());
     }
+    if let Some(alias) = device.alias() {
+        fail!(Busy, "{} is in use as {alias}: unmount or detach that first", path.display());
+    }
     if !wait(CLOSED_WITHIN, || device.user().is_none())
         && let Some(pid) = device.user()
     {

@@ -20,6 +20,10 @@ use super::shape::DeviceShape;
 const PROCESS_DEAD_SECONDS: u64 = 3600;
 const SERVICE_DEAD_SECONDS: u64 = 365 * 86_400;
 
+/// Since Linux 6.11, a resize waits for the device's requests while it holds the lock that every device needs to reconnect. If the exporter
+/// dies just then, only this timeout ends the deadlock.
+const RESIZING_DEAD_SECONDS: u64 = 5;
+
 /// How often the kernel looks whether a request was lost with its connection, and sends it again, milliseconds. With several
 /// connections it does so with every request that is so old, so there it keeps its own 30 s.
 const LOST_AFTER_MS: &str = "5000";
@@ -56,8 +60,7 @@ pub(super) trait Owner {
     fn report(&self, _trouble: Option<String>) {}
 }
 
-pub(super) const TAKEN_OVER: &str =
-    "the volume was deleted or attached elsewhere while this node was away; unmount and detach the device";
+pub(super) const GIVEN_UP: &str = "requests fail: the device was disconnected, or its volume was taken while this node was away; unmount and detach it";
 
 pub(super) fn check_free(device: Option<Device>) -> anyhow::Result<()> {
     Driver::open()?;
@@ -104,6 +107,7 @@ pub(super) struct Keeper {
     export: Export,
     driver: Driver,
     connections: usize,
+    dead_seconds: u64,
     /// Those that the kernel was offered. After an adoption, it may still use an earlier process's instead.
     sockets: Vec<OwnedFd>,
 }
@@ -131,14 +135,22 @@ impl Keeper {
             backend: &backend,
             sockets: &sockets,
         };
+        // The kernel chooses no open device. These would show the new volume to the user of an earlier one.
+        let stale =
+            Device::bound().into_iter().filter(|(device, _)| wanted.is_none() && !device.is_connected());
+        let _passed_over: Vec<_> = stale.map(|(device, _)| std::fs::File::open(device.path())).collect();
         let device = connect_idle(&mut driver, &connect).map(Device).with_context(|| {
             format!("cannot connect {}", wanted.map_or_else(|| "a device".into(), Device::path).display())
         })?;
-        let mut keeper = Self { remote, device, backend, export, driver, connections, sockets };
+        let dead_seconds = connect.dead_seconds;
+        let mut keeper = Self { dead_seconds, remote, device, backend, export, driver, connections, sockets };
         if !keeper.is_ours() {
             let _ = keeper.driver.disconnect(device.0);
             bail!("{} needs Linux 5.14 or later", device.path().display());
         }
+        let lost_after = if connections == 1 { LOST_AFTER_MS } else { LOST_AMONG_SEVERAL_AFTER_MS };
+        // Not after an adoption, because this may wait for requests that need a reconnection. A kernel that does not take it looks every 30 s.
+        let _ = std::fs::write(format!("/sys/block/nbd{}/queue/io_timeout", device.0), lost_after);
         Ok(keeper)
     }
 
@@ -153,6 +165,7 @@ impl Keeper {
             export,
             driver: Driver::open()?,
             connections: record.shape.connections.into(),
+            dead_seconds: SERVICE_DEAD_SECONDS,
             sockets: Vec::new(),
         })
     }
@@ -160,10 +173,9 @@ impl Keeper {
     /// Runs until the device is disconnected.
     #[allow(clippy::disallowed_methods, reason = "exporters take real time")]
     pub(super) fn stay(mut self, owner: &impl Owner) {
+        // An earlier process may have been killed during a resize.
+        let _ = self.driver.set_dead_seconds(self.device.0, &self.backend, self.dead_seconds);
         let connections = self.connections;
-        let lost_after = if connections == 1 { LOST_AFTER_MS } else { LOST_AMONG_SEVERAL_AFTER_MS };
-        // A kernel that does not take it looks every 30 s.
-        let _ = std::fs::write(format!("/sys/block/nbd{}/queue/io_timeout", self.device.0), lost_after);
         let (mut owed, mut changed, mut sized) = (connections - self.sockets.len(), None, Instant::now());
         while self.is_ours() {
             let dead = forget_dead(&mut self.sockets);
@@ -202,7 +214,7 @@ impl Keeper {
     /// Makes all requests fail, because the kernel's caches are stale.
     fn give_up(mut self, owner: &impl Owner) {
         if self.is_ours() {
-            owner.report(Some(TAKEN_OVER.to_owned()));
+            owner.report(Some(GIVEN_UP.to_owned()));
             let _ = self.driver.disconnect(self.device.0); // It gets no new connection either way.
         }
     }
@@ -213,12 +225,34 @@ impl Keeper {
             return Ok(());
         }
         // What an exporter tells one who attaches, it serves on all connections.
-        let (_socket, now) = negotiate::connect(&self.remote)?;
-        if has_grown(&now) {
-            self.driver.resize(self.device.0, &self.backend, now.size_bytes)?;
+        let (socket, now) = negotiate::connect(&self.remote)?;
+        if has_grown(&now) && self.is_flowing() && !self.sockets.iter().chain([&socket]).any(is_closed) {
+            let Self { driver, device: Device(index), backend, .. } = self;
+            driver.set_dead_seconds(*index, backend, RESIZING_DEAD_SECONDS)?;
+            let resized = driver.resize(*index, backend, now.size_bytes);
+            driver.set_dead_seconds(*index, backend, self.dead_seconds).and(resized)?;
             self.export.size_bytes = now.size_bytes;
         }
         Ok(())
+    }
+
+    /// Whether the device's requests would drain at once: it has none, or completes more of each kind in a moment than are under way.
+    fn is_flowing(&self) -> bool {
+        let numbers = |name| -> Vec<u64> {
+            self.device.attribute(name).unwrap_or_default().split_whitespace().flat_map(str::parse).collect()
+        };
+        let completed = || numbers("stat").into_iter().step_by(4).take(2);
+        let before = completed();
+        for _ in 0..100 {
+            if !self.has_requests() {
+                return true;
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        completed()
+            .zip(before)
+            .zip(numbers("inflight"))
+            .all(|((now, before), waiting)| now.wrapping_sub(before) >= waiting)
     }
 
     fn is_ours(&self) -> bool {
@@ -248,10 +282,18 @@ impl Keeper {
             std::thread::sleep(STRANGER_PAUSE);
             bail!("{} is another volume now, or has shrunk", self.remote.export);
         }
-        self.driver.reconnect(self.device.0, &self.backend, &socket).context("cannot reconnect")?;
+        match self.driver.reconnect(self.device.0, &self.backend, &socket) {
+            // Another program has disconnected the device, and it is still open.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => return Ok(false),
+            offered => offered.context("cannot reconnect")?,
+        }
         self.sockets.push(socket);
         Ok(true)
     }
+}
+
+fn is_closed(socket: &OwnedFd) -> bool {
+    poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())) != Ok(0)
 }
 
 /// Waits a moment for the end of a connection; how many ended.

@@ -55,6 +55,29 @@ impl Device {
         Kept::from_backend(&self.attribute("backend")?)
     }
 
+    /// The devices whose file is mounted elsewhere, as a pod's raw device is, each with that place. This does not keep a device open.
+    pub(super) fn bound() -> Vec<(Self, String)> {
+        let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+        let parse = |line: &str| {
+            let mut fields = line.split_once(" - devtmpfs ")?.0.split(' ').skip(3);
+            let device = Self(fields.next()?.strip_prefix("/nbd")?.parse().ok()?);
+            // A container may have the device's own path in this way.
+            Some((device, fields.next().filter(|point| device.path() != Path::new(point))?.to_owned()))
+        };
+        String::from_utf8_lossy(&table).lines().filter_map(parse).collect()
+    }
+
+    /// A loop device on top of this one, or a place where its file is mounted.
+    pub(super) fn alias(self) -> Option<String> {
+        let is_on_top = |other: &std::fs::DirEntry| {
+            let file = std::fs::read_to_string(other.path().join("loop/backing_file"));
+            file.is_ok_and(|file| self.path() == Path::new(file.trim_end()))
+        };
+        let on_top = std::fs::read_dir("/sys/block").ok()?.flatten().find(is_on_top);
+        let bound = || Some(Self::bound().into_iter().find(|(device, _)| *device == self)?.1);
+        on_top.map(|other| format!("/dev/{}", other.file_name().display())).or_else(bound)
+    }
+
     /// A process that has it or one of its partitions open.
     pub(super) fn user(self) -> Option<u32> {
         // By number, because a container has its own name for a device.

@@ -120,6 +120,13 @@ impl Driver {
         self.ask(RECONFIGURE, &attributes.concat()).map(drop)
     }
 
+    /// Changes [`Connect::dead_seconds`].
+    pub(super) fn set_dead_seconds(&mut self, index: u32, backend: &str, seconds: u64) -> io::Result<()> {
+        let attributes =
+            [number(INDEX, index), text(BACKEND_IDENTIFIER, backend), long(DEAD_CONN_TIMEOUT, seconds)];
+        self.ask(RECONFIGURE, &attributes.concat()).map(drop)
+    }
+
     pub(super) fn disconnect(&mut self, index: u32) -> io::Result<()> {
         self.ask(DISCONNECT, &number(INDEX, index)).map(drop)
     }

@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::connected;
-use super::keeper::{self, Keeper, Owner, TAKEN_OVER};
+use super::keeper::{self, GIVEN_UP, Keeper, Owner};
 use super::kernel::{Device, Kept, Record};
 use super::remote::Remote;
 use super::shape::DeviceShape;
@@ -207,10 +207,12 @@ impl Service {
         if record.uri != remote.uri() {
             fail!(Busy, "{} is already connected to {}; detach it first", path.display(), record.uri);
         }
-        if let Some(id) = record.reserved
-            && !self.reservations.is_ours(id).await?
-        {
-            fail!(Busy, "{}: {TAKEN_OVER}", path.display());
+        let is_taken = match record.reserved {
+            Some(id) => !self.reservations.is_ours(id).await?,
+            None => false,
+        };
+        if is_taken || locked(&self.troubles).get(&record.nonce).is_some_and(|why| why == GIVEN_UP) {
+            fail!(Busy, "{}: {GIVEN_UP}", path.display());
         }
         Ok(())
     }
