@@ -84,6 +84,7 @@ impl Cluster {
     /// Deletes a volume that is detached and has no snapshots. It goes to the [trash](Self::trash) if that is on, unless it has an
     /// adopted origin, which is left untouched.
     pub async fn delete_volume(&self, name: &Name, options: &DeleteOptions) -> Result<Deleted> {
+        self.check_unreserved(name).await?;
         let mut session = self.session().await?;
         let deleted = if options.keep_snapshots {
             delete_keeping_snapshots(&mut session, name, options.if_exists).await

@@ -113,7 +113,7 @@ type Finding = (Severity, String, String);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 15] = [
+const CHECKS: [(&str, Check); 16] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", certificates),
     ("replicas", replicas),
@@ -130,6 +130,7 @@ const CHECKS: [(&str, Check); 15] = [
     ("members", members),
     ("clocks", clocks),
     ("freeze", freeze),
+    ("devices", devices),
 ];
 
 impl Cluster {
@@ -364,6 +365,14 @@ fn freeze(seen: &Observation) -> Vec<Finding> {
         )
     };
     seen.local.iter().flat_map(|node| &node.failed_thaws).map(finding).collect()
+}
+
+fn devices(seen: &Observation) -> Vec<Finding> {
+    let finding = |device: &crate::Device| {
+        let message = format!("{} of {}: {}", device.path.display(), device.target, device.trouble.as_ref()?);
+        Some((Severity::Down, message, "see journalctl -u csnap-devices".to_owned()))
+    };
+    seen.local.iter().flat_map(|node| &node.devices).filter_map(finding).collect()
 }
 
 fn agent_of<'a>(seen: &'a Observation, name: &Name) -> Option<&'a Agent> {

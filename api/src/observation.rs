@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use crate::error::unless_missing;
 use crate::internal::agents::{self, AgentSocket};
 use crate::internal::stores::Stores;
-use crate::internal::{group, lockds};
+use crate::internal::{devices, group, lockds};
 use crate::schedule::{self, Schedule};
 use crate::session::{Session, live};
 use crate::status::{ServerState, Status};
@@ -59,6 +59,7 @@ pub struct LocalNode {
     pub exporter: Option<ExporterStats>,
     /// The exporter has its control socket open, but does not answer.
     pub(crate) is_exporter_silent: bool,
+    pub(crate) devices: Vec<crate::Device>,
     pub(crate) failed_thaws: Vec<(String, PathBuf)>,
     /// The age of each export's oldest unanswered request, in seconds.
     pub(crate) longest_waits: Vec<(Target, u64)>,
@@ -225,6 +226,7 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
     };
     (
         LocalNode {
+            devices: devices::beside(socket).await,
             name: name.clone(),
             details: details.ok(),
             exporter,

@@ -43,12 +43,13 @@ impl Cluster {
     /// A relative size counts from the size at the start of the call, so two calls at once do not add up. A cancelled shrink may leave the old size, with part of the end zeroed.
     pub async fn resize(&self, name: &Name, size: NewSize, discard_data: bool) -> Result<Resized> {
         let mut session = self.session().await?;
-        let resized = resize(&mut session, name, size, discard_data).await;
+        let resized = resize(self, &mut session, name, size, discard_data).await;
         session.finish(resized).await
     }
 }
 
 async fn resize(
+    cluster: &Cluster,
     session: &mut Session,
     name: &Name,
     size: NewSize,
@@ -70,6 +71,7 @@ async fn resize(
     if size_bytes >= volume.size_bytes {
         grow(session, &config, &volume, size_bytes).await?;
     } else {
+        cluster.check_unreserved(name).await?;
         resize_detached(session, &config, name, size_bytes, discard_data).await?;
     }
     warn_if_unaligned(&session.events, size_bytes);

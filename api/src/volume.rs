@@ -231,7 +231,12 @@ impl Cluster {
 
     /// Existing attachments are unaffected. New connections must use the new name.
     pub async fn rename_volume(&self, from: &Name, to: &Name) -> Result<()> {
-        self.done(OperatorRequest::VolumeRename { from: from.clone(), to: to.clone() }).await
+        let volume = self.volume(from).await?;
+        self.done(OperatorRequest::VolumeRename { from: from.clone(), to: to.clone() }).await?;
+        if let Some(node) = volume.reserved_for() {
+            self.events.notice(&format!("warning: a kernel device on node {node} reconnects only under the name that it was attached by"));
+        }
+        Ok(())
     }
 
     /// Changes a volume's limits, and returns the new ones. `None` keeps a limit, and 0 removes it. A running guest is affected at once.

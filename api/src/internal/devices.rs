@@ -57,6 +57,16 @@ pub async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> anyhow::
     }
 }
 
+/// The devices of the node with this agent. Empty unless its service answers at once.
+pub(crate) async fn beside(agent: &Path) -> Vec<crate::Device> {
+    let listed = async {
+        let mut stream = UnixStream::connect(agent.with_file_name(SOCKET)).await.ok()?;
+        send(&mut stream, &Request::List).await.ok()?;
+        receive::<Reply<_>>(&mut stream).await.ok()?.ok()
+    };
+    tokio::time::timeout(agents::ANSWER_WITHIN, listed).await.ok().flatten().unwrap_or_default()
+}
+
 async fn connect(socket: &Path) -> anyhow::Result<UnixStream> {
     let began = Instant::now();
     loop {

@@ -9,8 +9,9 @@ use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::{Feature, Name, VolumeId};
 
 use crate::cluster::Cluster;
-use crate::error::{Result, fail};
+use crate::error::{Code, Result, fail};
 use crate::label;
+use crate::status::ServerState;
 use crate::volume::Volume;
 
 const KEY: &str = "csnap/device";
@@ -30,6 +31,46 @@ impl Volume {
     }
 }
 
+impl Cluster {
+    /// Refuses a volume that a node has as a device, although its exporter does not hold the volume at the moment. Returns the volume
+    /// if that node is down.
+    #[doc(hidden)]
+    pub async fn check_unreserved(&self, name: &Name) -> Result<Option<Volume>> {
+        let volume = match self.volume(name).await {
+            Err(error) if error.code() == Code::NotFound => return Ok(None),
+            volume => volume?,
+        };
+        let Some(node) = volume.reserved_for().filter(|_| volume.writers().next().is_none()) else {
+            return Ok(None);
+        };
+        self.check_is_down(node, name).await?;
+        Ok(Some(volume))
+    }
+
+    /// Before the contents of a volume are replaced: the same, and the device of a node that is down never reconnects.
+    pub(crate) async fn end_reservation(&self, name: &Name) -> Result<()> {
+        if let Some(volume) = self.check_unreserved(name).await?
+            && let Some((id, node)) = VolumeId::from_file_name(&volume.id).zip(volume.reserved_for())
+        {
+            Reservations { cluster: self.clone(), node: node.parse()? }.release(id).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_is_down(&self, holder: &str, volume: &Name) -> Result<()> {
+        let status = self.node_status().await?;
+        let is_up = status.nodes.iter().any(|node| node.name.as_str() == holder && node.agent.is_some());
+        // An agent that has lost lockd knows nothing of the other nodes.
+        if is_up || status.server.state != ServerState::Serving {
+            fail!(
+                Busy,
+                "{volume} is a kernel device on node {holder}; detach it there, or start csnap-devices there"
+            );
+        }
+        Ok(())
+    }
+}
+
 impl Reservations {
     /// To be called for a new writable device, while its connection holds the volume. Ends the reservation of a node that is down.
     /// Returns whether the volume is now reserved for this node.
@@ -38,13 +79,8 @@ impl Reservations {
             return Ok(false);
         }
         let holder = self.holder(id).await?;
-        if let Some(other) = holder.as_deref().filter(|holder| *holder != self.node.as_str())
-            && !self.is_down(other).await?
-        {
-            fail!(
-                Busy,
-                "{name} is a kernel device on node {other}; detach it there, or start csnap-devices there"
-            );
+        if let Some(other) = holder.as_deref().filter(|holder| *holder != self.node.as_str()) {
+            self.cluster.check_is_down(other, name).await?;
         }
         let wanted = is_exclusive.then(|| self.node.to_string());
         if holder != wanted && self.swap(id, holder, wanted.clone()).await? != wanted {
@@ -60,13 +96,6 @@ impl Reservations {
     /// Leaves the reservation of another node alone.
     pub async fn release(&self, id: VolumeId) -> Result<()> {
         self.swap(id, Some(self.node.to_string()), None).await.map(drop)
-    }
-
-    /// An agent that has lost lockd knows nothing of the other nodes.
-    async fn is_down(&self, other: &str) -> Result<bool> {
-        let status = self.cluster.node_status().await?;
-        let is_up = status.nodes.iter().any(|node| node.name.as_str() == other && node.agent.is_some());
-        Ok(!is_up && status.server.state == crate::ServerState::Serving)
     }
 
     async fn holder(&self, id: VolumeId) -> Result<Option<String>> {
