@@ -15,7 +15,7 @@ pub(crate) mod label {
     pub(crate) const SOURCE: &str = "kubernetes/source";
     /// The id of a snapshot's group.
     pub(crate) const GROUP: &str = "kubernetes/group";
-    /// A snapshot that the call which took it also deletes.
+    /// A snapshot that the driver took for itself. It goes with its volume at the latest.
     pub(crate) const TEMPORARY: &str = "kubernetes/temporary";
     /// A volume that was blank when `mkfs` started, and that no pod has had since.
     pub(crate) const FORMATTING: &str = "kubernetes/formatting";

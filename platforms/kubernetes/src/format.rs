@@ -5,10 +5,12 @@
 
 use csnap::{Device, Disk, Name};
 use csnap_proto::blob::is_zero;
+use tokio::process::Command;
 
 use crate::driver::{Driver, label, live};
 use crate::error::{Result, fail};
 use crate::filesystem::FileSystem;
+use crate::mounts::run;
 
 const READ_BYTES: usize = 1 << 20;
 
@@ -43,10 +45,20 @@ impl Driver {
                 "{name} holds data but no ext4 or xfs, so it is not formatted; repair it, or use volumeMode: Block"
             );
         }
+        if !is_blank {
+            // An operator may have written to the volume since the driver was interrupted.
+            let purpose = format!("before-format-{}", self.cluster.volume(name).await?.epoch);
+            self.take_temporary(name, &purpose).await?;
+        }
         let new = wanted.unwrap_or_default();
         self.cluster.label(&live(name), &[(label::FORMATTING, Some(new.name()))]).await?;
         tracing::info!("formatting {name} as {}", new.name());
-        new.create(&device.path, is_blank).await.map(|()| new)
+        let created = new.create(&device.path, is_blank).await;
+        // Blank again, the volume needs no permission that could outlive this attempt.
+        if created.is_err() && run(Command::new("blkdiscard").arg(&device.path), &[0]).await.is_ok() {
+            self.forbid_formatting(name).await?;
+        }
+        created.map(|()| new)
     }
 
     /// Must succeed before a pod gets the volume in any form.

@@ -87,6 +87,24 @@ pub(crate) async fn make_read_only(point: &Path) -> Result<()> {
     run(Command::new("mount").args(["-o", "remount,bind,ro"]).arg(point), &[0]).await.map(drop)
 }
 
+/// Makes a device refuse writes, which a read-only mount of its file does not, or undoes that. The flag outlives the device's volume.
+pub(crate) async fn protect(device: &Path, is_read_only: bool) -> Result<()> {
+    let flag = Path::new("/sys/block").join(device.file_name().unwrap_or_default()).join("ro");
+    if std::fs::read_to_string(&flag).map_err(io("read", &flag))?.starts_with('1') == is_read_only {
+        return Ok(());
+    }
+    if let Some(other) = of(device)?.first() {
+        fail!(
+            FailedPrecondition,
+            "the pods of a node must agree on readOnly for a raw device; it is in use at {}",
+            other.point.display()
+        );
+    }
+    run(Command::new("blockdev").arg(if is_read_only { "--setro" } else { "--setrw" }).arg(device), &[0])
+        .await
+        .map(drop)
+}
+
 /// Refuses if anything but `device` is mounted there.
 pub(crate) async fn unmount(device: Option<&Path>, point: &Path) -> Result<()> {
     while let Some(mount) = at(point)? {

@@ -92,6 +92,11 @@ impl Driver {
         if let Some(mount) = mounts::of(&device.path)?.first() {
             fail!(FailedPrecondition, "{} is still in use at {}", device.target, mount.point.display());
         }
+        // A device that has failed is freed by its unmount.
+        if self.device_of(&device.target.volume).await?.is_none() {
+            return Ok(());
+        }
+        mounts::protect(&device.path, false).await?;
         Ok(self.cluster.detach_device(device).await?)
     }
 
@@ -121,6 +126,9 @@ impl Driver {
                 fail!(FailedPrecondition, "{name} is ReadWriteOncePod, and another pod has it")
             }
             None => {
+                if access.mount.is_none() {
+                    mounts::protect(&device.path, is_read_only).await?;
+                }
                 create_mount_point(&target, access.mount.is_some()).map_err(io("create", &target))?;
                 mounts::mount("none", "bind", source, &target).await?;
             }
@@ -143,6 +151,11 @@ impl Driver {
             mounts::at(&target)?.filter(|mount| mount.file_system.is_none()).map(|mount| mount.device);
         let device = self.device_of(&name).await?.map(|device| device.path).or(stale);
         mounts::unmount(device.as_deref(), &target).await?;
+        if let Some(device) = device
+            && mounts::of(&device)?.is_empty()
+        {
+            mounts::protect(&device, false).await?;
+        }
         remove_mount_point(&target).map_err(io("remove", &target))?;
         Ok(NodeUnpublishVolumeResponse {})
     }

@@ -111,6 +111,7 @@ impl Driver {
         if let Some(writer) = volume.writers().find(|writer| writer.is_present) {
             fail!(FailedPrecondition, "{name} is attached on node {}", writer.node);
         }
+        self.cluster.check_unreserved(name).await?;
         if self.cluster.holds().await?.contains_key(&live(name)) {
             fail!(FailedPrecondition, "{name} is held; see csnap volume show {name}");
         }
