@@ -21,7 +21,8 @@ const PROCESS_DEAD_SECONDS: u64 = 3600;
 const SERVICE_DEAD_SECONDS: u64 = 365 * 86_400;
 
 /// Since Linux 6.11, a resize waits for the device's requests while it holds the lock that every device needs to reconnect. If the exporter
-/// dies just then, only this timeout ends the deadlock.
+/// dies just then, only these timeouts end the deadlock.
+const RESIZING_REQUEST_SECONDS: u64 = 60;
 const RESIZING_DEAD_SECONDS: u64 = 5;
 
 /// How often the kernel looks whether a request was lost with its connection, and sends it again, milliseconds. With several
@@ -148,9 +149,7 @@ impl Keeper {
             let _ = keeper.driver.disconnect(device.0);
             bail!("{} needs Linux 5.14 or later", device.path().display());
         }
-        let lost_after = if connections == 1 { LOST_AFTER_MS } else { LOST_AMONG_SEVERAL_AFTER_MS };
-        // Not after an adoption, because this may wait for requests that need a reconnection. A kernel that does not take it looks every 30 s.
-        let _ = std::fs::write(format!("/sys/block/nbd{}/queue/io_timeout", device.0), lost_after);
+        keeper.set_io_timeout();
         Ok(keeper)
     }
 
@@ -173,8 +172,10 @@ impl Keeper {
     /// Runs until the device is disconnected.
     #[allow(clippy::disallowed_methods, reason = "exporters take real time")]
     pub(super) fn stay(mut self, owner: &impl Owner) {
-        // An earlier process may have been killed during a resize.
-        let _ = self.driver.set_dead_seconds(self.device.0, &self.backend, self.dead_seconds);
+        // An earlier process was killed during a resize.
+        if self.device.attribute("queue/io_timeout") == Some((RESIZING_REQUEST_SECONDS * 1000).to_string()) {
+            let _ = self.driver.set_timeouts(self.device.0, &self.backend, 0, self.dead_seconds);
+        }
         let connections = self.connections;
         let (mut owed, mut changed, mut sized) = (connections - self.sockets.len(), None, Instant::now());
         while self.is_ours() {
@@ -211,6 +212,14 @@ impl Keeper {
         }
     }
 
+    /// On a thread of its own, because some kernels first wait for the device's requests, and those may need a reconnection.
+    fn set_io_timeout(&self) {
+        let lost_after = if self.connections == 1 { LOST_AFTER_MS } else { LOST_AMONG_SEVERAL_AFTER_MS };
+        let file = format!("/sys/block/nbd{}/queue/io_timeout", self.device.0);
+        // A kernel that does not take it looks every 30 s.
+        std::thread::spawn(move || std::fs::write(file, lost_after));
+    }
+
     /// Makes all requests fail, because the kernel's caches are stale.
     fn give_up(mut self, owner: &impl Owner) {
         if self.is_ours() {
@@ -228,10 +237,11 @@ impl Keeper {
         let (socket, now) = negotiate::connect(&self.remote)?;
         if has_grown(&now) && self.is_flowing() && !self.sockets.iter().chain([&socket]).any(is_closed) {
             let Self { driver, device: Device(index), backend, .. } = self;
-            driver.set_dead_seconds(*index, backend, RESIZING_DEAD_SECONDS)?;
+            driver.set_timeouts(*index, backend, RESIZING_REQUEST_SECONDS, RESIZING_DEAD_SECONDS)?;
             let resized = driver.resize(*index, backend, now.size_bytes);
-            driver.set_dead_seconds(*index, backend, self.dead_seconds).and(resized)?;
+            driver.set_timeouts(*index, backend, 0, self.dead_seconds).and(resized)?;
             self.export.size_bytes = now.size_bytes;
+            self.set_io_timeout();
         }
         Ok(())
     }

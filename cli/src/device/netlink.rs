@@ -23,6 +23,7 @@ const RECONFIGURE: u8 = 3;
 const INDEX: u16 = 1;
 const SIZE_BYTES: u16 = 2;
 const BLOCK_SIZE_BYTES: u16 = 3;
+const TIMEOUT: u16 = 4;
 const SERVER_FLAGS: u16 = 5;
 const SOCKETS: u16 = 7;
 const DEAD_CONN_TIMEOUT: u16 = 8;
@@ -120,10 +121,20 @@ impl Driver {
         self.ask(RECONFIGURE, &attributes.concat()).map(drop)
     }
 
-    /// Changes [`Connect::dead_seconds`].
-    pub(super) fn set_dead_seconds(&mut self, index: u32, backend: &str, seconds: u64) -> io::Result<()> {
-        let attributes =
-            [number(INDEX, index), text(BACKEND_IDENTIFIER, backend), long(DEAD_CONN_TIMEOUT, seconds)];
+    /// Changes [`Connect::dead_seconds`], and after how long a request ends its connection; 0 is never. This resets `io_timeout`.
+    pub(super) fn set_timeouts(
+        &mut self,
+        index: u32,
+        backend: &str,
+        request_seconds: u64,
+        dead_seconds: u64,
+    ) -> io::Result<()> {
+        let attributes = [
+            number(INDEX, index),
+            text(BACKEND_IDENTIFIER, backend),
+            long(TIMEOUT, request_seconds),
+            long(DEAD_CONN_TIMEOUT, dead_seconds),
+        ];
         self.ask(RECONFIGURE, &attributes.concat()).map(drop)
     }
 
