@@ -368,11 +368,9 @@ fn freeze(seen: &Observation) -> Vec<Finding> {
 }
 
 fn devices(seen: &Observation) -> Vec<Finding> {
-    let finding = |device: &crate::Device| {
-        let message = format!("{} of {}: {}", device.path.display(), device.target, device.trouble.as_ref()?);
-        Some((Severity::Down, message, "see journalctl -u csnap-devices".to_owned()))
-    };
-    seen.local.iter().flat_map(|node| &node.devices).filter_map(finding).collect()
+    let finding =
+        |trouble: &String| (Severity::Down, trouble.clone(), "see systemctl status csnap-devices".to_owned());
+    seen.local.iter().flat_map(|node| &node.device_troubles).map(finding).collect()
 }
 
 fn agent_of<'a>(seen: &'a Observation, name: &Name) -> Option<&'a Agent> {

@@ -59,7 +59,7 @@ pub struct LocalNode {
     pub exporter: Option<ExporterStats>,
     /// The exporter has its control socket open, but does not answer.
     pub(crate) is_exporter_silent: bool,
-    pub(crate) devices: Vec<crate::Device>,
+    pub(crate) device_troubles: Vec<String>,
     pub(crate) failed_thaws: Vec<(String, PathBuf)>,
     /// The age of each export's oldest unanswered request, in seconds.
     pub(crate) longest_waits: Vec<(Target, u64)>,
@@ -226,7 +226,7 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
     };
     (
         LocalNode {
-            devices: devices::beside(socket).await,
+            device_troubles: devices::troubles(socket).await,
             name: name.clone(),
             details: details.ok(),
             exporter,

@@ -14,6 +14,7 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 
 use super::agents;
+use crate::device::Device;
 use crate::error::{Code, Error, fail};
 use crate::node::Sharing;
 
@@ -28,7 +29,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// → a [`Device`](crate::Device).
+    /// → a [`Device`].
     Attach { target: Target, sharing: Sharing, path: Option<PathBuf>, block_bytes: u32, connections: u8 },
     /// Names both, because a device's number is reused. → nothing.
     Detach { path: PathBuf, target: Target },
@@ -57,14 +58,31 @@ pub async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> anyhow::
     }
 }
 
-/// The devices of the node with this agent. Empty unless its service answers at once.
-pub(crate) async fn beside(agent: &Path) -> Vec<crate::Device> {
+/// What is wrong with the devices of the node with this agent, as far as this user may ask.
+pub(crate) async fn troubles(agent: &Path) -> Vec<String> {
+    let socket = agent.with_file_name(SOCKET);
     let listed = async {
-        let mut stream = UnixStream::connect(agent.with_file_name(SOCKET)).await.ok()?;
-        send(&mut stream, &Request::List).await.ok()?;
-        receive::<Reply<_>>(&mut stream).await.ok()?.ok()
+        let mut stream = UnixStream::connect(&socket).await?;
+        send(&mut stream, &Request::List).await?;
+        anyhow::Ok(receive::<Reply<Vec<Device>>>(&mut stream).await?.unwrap_or_default())
     };
-    tokio::time::timeout(agents::ANSWER_WITHIN, listed).await.ok().flatten().unwrap_or_default()
+    let describe =
+        |device: Device| Some(format!("{} of {}: {}", device.path.display(), device.target, device.trouble?));
+    match tokio::time::timeout(agents::LAST_RESORT_WITHIN, listed).await {
+        Ok(Ok(devices)) => devices.into_iter().filter_map(describe).collect(),
+        _ if rustix::process::geteuid().is_root() && socket.exists() && has_devices() => {
+            vec!["the service csnap-devices does not answer, so no kernel device reconnects".to_owned()]
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn has_devices() -> bool {
+    let mut disks = std::fs::read_dir("/sys/block").into_iter().flatten().flatten();
+    disks.any(|disk| {
+        std::fs::read_to_string(disk.path().join("backend"))
+            .is_ok_and(|text| text.starts_with("csnap-devices "))
+    })
 }
 
 async fn connect(socket: &Path) -> anyhow::Result<UnixStream> {

@@ -40,7 +40,8 @@ impl Cluster {
             Err(error) if error.code() == Code::NotFound => return Ok(None),
             volume => volume?,
         };
-        let Some(node) = volume.reserved_for().filter(|_| volume.writers().next().is_none()) else {
+        let Some(node) = volume.reserved_for().filter(|_| !volume.writers().any(|writer| writer.is_present))
+        else {
             return Ok(None);
         };
         self.check_is_down(node, name).await?;

@@ -41,7 +41,7 @@ pub(super) fn check_and_follow(
     if !wait(GROWN_WITHIN, || device.size_bytes() + u64::from(block_bytes) > export.size_bytes) {
         fail!(
             TimedOut,
-            "{} has not grown to the size of {}; see csnap health",
+            "{} has not grown to the size of {}; it waits while its requests are slow, so see csnap health and csnap volume limit",
             path.display(),
             remote.export
         );

@@ -149,6 +149,10 @@ impl Keeper {
             let _ = keeper.driver.disconnect(device.0);
             bail!("{} needs Linux 5.14 or later", device.path().display());
         }
+        // The flag of an earlier volume's read-only pod. A read-only export has another, which this does not clear.
+        if device.attribute("ro").as_deref() == Some("1") {
+            let _ = std::process::Command::new("blockdev").arg("--setrw").arg(device.path()).output();
+        }
         keeper.set_io_timeout();
         Ok(keeper)
     }
