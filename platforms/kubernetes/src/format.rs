@@ -55,7 +55,10 @@ impl Driver {
         tracing::info!("formatting {name} as {}", new.name());
         let created = new.create(&device.path, is_blank).await;
         // Blank again, the volume needs no permission that could outlive this attempt.
-        if created.is_err() && run(Command::new("blkdiscard").arg(&device.path), &[0]).await.is_ok() {
+        if created.is_err()
+            && run(Command::new("blkdiscard").arg(&device.path), &[0]).await.is_ok()
+            && self.is_blank(name).await?
+        {
             self.forbid_formatting(name).await?;
         }
         created.map(|()| new)

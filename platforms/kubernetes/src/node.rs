@@ -133,6 +133,10 @@ impl Driver {
                 mounts::mount("none", "bind", source, &target).await?;
             }
         }
+        if is_read_only && access.mount.is_none() {
+            // Refuses if the target was published as writable before.
+            mounts::protect(&device.path, true).await?;
+        }
         if is_read_only {
             mounts::make_read_only(&target).await?;
         }
@@ -177,7 +181,10 @@ impl Driver {
                 None => fail!(NotFound, "{name} is not staged on this node"),
                 Some(device) if device.size_bytes >= size_bytes / 512 * 512 => break device,
                 Some(_) if began.elapsed() < GROWN_WITHIN => sleep(LOOK_EVERY).await,
-                Some(_) => fail!(Unavailable, "the device of {name} has not grown yet; see csnap health"),
+                Some(_) => fail!(
+                    Unavailable,
+                    "the device of {name} has not grown yet; it waits while its requests are slow, so see csnap health and csnap volume limit"
+                ),
             }
         };
         filesystem::grow(&device.path).await?;
