@@ -61,7 +61,7 @@ pub(super) trait Owner {
     fn report(&self, _trouble: Option<String>) {}
 }
 
-pub(super) const GIVEN_UP: &str = "requests fail: the device was disconnected, or its volume was taken while this node was away; unmount and detach it";
+pub(super) const GIVEN_UP: &str = "requests fail: the device was disconnected, or its volume was taken or shrunk while this node was away; unmount and detach it";
 
 pub(super) fn check_free(device: Option<Device>) -> anyhow::Result<()> {
     Driver::open()?;
@@ -153,7 +153,7 @@ impl Keeper {
         if device.attribute("ro").as_deref() == Some("1") {
             let _ = std::process::Command::new("blockdev").arg("--setrw").arg(device.path()).output();
         }
-        keeper.set_io_timeout();
+        keeper.settle();
         Ok(keeper)
     }
 
@@ -216,12 +216,17 @@ impl Keeper {
         }
     }
 
-    /// On a thread of its own, because some kernels first wait for the device's requests, and those may need a reconnection.
-    fn set_io_timeout(&self) {
+    /// After a connect or a resize. On a thread of its own, because some kernels first wait for the device's requests, and those may need a reconnection.
+    fn settle(&self) {
         let lost_after = if self.connections == 1 { LOST_AFTER_MS } else { LOST_AMONG_SEVERAL_AFTER_MS };
         let file = format!("/sys/block/nbd{}/queue/io_timeout", self.device.0);
-        // A kernel that does not take it looks every 30 s.
-        std::thread::spawn(move || std::fs::write(file, lost_after));
+        let path = self.device.path();
+        std::thread::spawn(move || {
+            // A kernel that does not take it looks every 30 s.
+            let _ = std::fs::write(file, lost_after);
+            // The first open reads the partition table. Without udev, that would make a detach wait for an exporter.
+            let _ = std::fs::File::open(path);
+        });
     }
 
     /// Makes all requests fail, because the kernel's caches are stale.
@@ -245,7 +250,7 @@ impl Keeper {
             let resized = driver.resize(*index, backend, now.size_bytes);
             driver.set_timeouts(*index, backend, 0, self.dead_seconds).and(resized)?;
             self.export.size_bytes = now.size_bytes;
-            self.set_io_timeout();
+            self.settle();
         }
         Ok(())
     }
@@ -291,10 +296,17 @@ impl Keeper {
         }
         let (socket, export) = connected?;
         has_volume?;
+        // The kernel may have cached data that was cut off.
+        if export.may_grow()
+            && export.is_same_volume(&self.export)
+            && export.size_bytes < self.export.size_bytes
+        {
+            return Ok(false);
+        }
         if !export.replaces(&self.export) {
             drop(socket);
             std::thread::sleep(STRANGER_PAUSE);
-            bail!("{} is another volume now, or has shrunk", self.remote.export);
+            bail!("{} is another volume now", self.remote.export);
         }
         match self.driver.reconnect(self.device.0, &self.backend, &socket) {
             // Another program has disconnected the device, and it is still open.
