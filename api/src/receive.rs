@@ -102,6 +102,9 @@ impl Cluster {
         let Some(What::Header(header)) = queue.recv().await.transpose()?.map(|item| item.what) else {
             fail!(Damaged, "the stream is damaged: the header is missing");
         };
+        if header.since.is_some() {
+            self.check_unreserved(name).await?;
+        }
         let mut session = self.session().await?;
         let received = Box::pin(receive(&mut session, name, &header, options, queue)).await;
         session.finish(received).await?;

@@ -71,7 +71,7 @@ async fn resize(
     if size_bytes >= volume.size_bytes {
         grow(session, &config, &volume, size_bytes).await?;
     } else {
-        cluster.end_reservation(name).await?;
+        cluster.check_unreserved(name).await?;
         resize_detached(session, &config, name, size_bytes, discard_data).await?;
     }
     warn_if_unaligned(&session.events, size_bytes);

@@ -38,8 +38,7 @@ impl Cluster {
     ///
     /// If the rollback of an in-place volume is cancelled, the volume stays blocked until another rollback completes.
     pub async fn rollback(&self, snapshot: &Target) -> Result<RolledBack> {
-        self.snapshot(snapshot).await?;
-        self.end_reservation(&snapshot.volume).await?;
+        self.check_unreserved(&snapshot.volume).await?;
         let mut session = self.session().await?;
         let undo = roll_back(&mut session, snapshot, true).await;
         Ok(RolledBack { undo: session.finish(undo).await? })
@@ -47,8 +46,7 @@ impl Cluster {
 
     /// As [`Self::rollback`], but the previous contents are lost. Their snapshot stays only if the rollback is interrupted.
     pub async fn rollback_without_undo(&self, snapshot: &Target) -> Result<()> {
-        self.snapshot(snapshot).await?;
-        self.end_reservation(&snapshot.volume).await?;
+        self.check_unreserved(&snapshot.volume).await?;
         let mut session = self.session().await?;
         let done = roll_back(&mut session, snapshot, false).await;
         session.finish(done.map(drop)).await

@@ -5,6 +5,7 @@
 //!
 //! Invariant: the kernel gets a connection only after its node has read its own name there while that connection held the volume.
 
+use csnap_proto::message::label::RESERVATION;
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::{Feature, Name, VolumeId};
 
@@ -13,8 +14,6 @@ use crate::error::{Code, Result, fail};
 use crate::label;
 use crate::status::ServerState;
 use crate::volume::Volume;
-
-const KEY: &str = "csnap/device";
 
 /// One node's view of the reservations.
 #[derive(Clone, Debug)]
@@ -27,35 +26,24 @@ impl Volume {
     /// The node that has the volume as an [exclusive device](Cluster::attach_device), also while its exporter is down.
     #[must_use]
     pub fn reserved_for(&self) -> Option<&str> {
-        self.labels.get(KEY).map(String::as_str)
+        self.labels.get(RESERVATION).map(String::as_str)
     }
 }
 
 impl Cluster {
-    /// Refuses a volume that a node has as a device, although its exporter does not hold the volume at the moment. Returns the volume
-    /// if that node is down.
+    /// Refuses a volume that a live node has as a device, although its exporter does not hold the volume at the moment.
     #[doc(hidden)]
-    pub async fn check_unreserved(&self, name: &Name) -> Result<Option<Volume>> {
+    pub async fn check_unreserved(&self, name: &Name) -> Result<()> {
         let volume = match self.volume(name).await {
-            Err(error) if error.code() == Code::NotFound => return Ok(None),
+            Err(error) if error.code() == Code::NotFound => return Ok(()),
             volume => volume?,
         };
-        let Some(node) = volume.reserved_for().filter(|_| !volume.writers().any(|writer| writer.is_present))
-        else {
-            return Ok(None);
-        };
-        self.check_is_down(node, name).await?;
-        Ok(Some(volume))
-    }
-
-    /// Before the contents of a volume are replaced: the same, and the device of a node that is down never reconnects.
-    pub(crate) async fn end_reservation(&self, name: &Name) -> Result<()> {
-        if let Some(volume) = self.check_unreserved(name).await?
-            && let Some((id, node)) = VolumeId::from_file_name(&volume.id).zip(volume.reserved_for())
-        {
-            Reservations { cluster: self.clone(), node: node.parse()? }.release(id).await?;
+        match volume.reserved_for() {
+            Some(node) if !volume.writers().any(|writer| writer.is_present) => {
+                self.check_is_down(node, name).await
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     async fn check_is_down(&self, holder: &str, volume: &Name) -> Result<()> {
@@ -104,7 +92,7 @@ impl Reservations {
     }
 
     async fn swap(&self, id: VolumeId, old: Option<String>, new: Option<String>) -> Result<Option<String>> {
-        let (changes, only_if) = (vec![(KEY.to_owned(), new)], Some((KEY.to_owned(), old)));
+        let (changes, only_if) = (vec![(RESERVATION.to_owned(), new)], Some((RESERVATION.to_owned(), old)));
         self.ask(PolicyRequest::Label { of: (id, None), changes, only_if }).await
     }
 
@@ -112,6 +100,6 @@ impl Reservations {
     async fn ask(&self, request: PolicyRequest) -> Result<Option<String>> {
         let mut session = self.cluster.session().await?;
         let labels = label::ask(&mut session, request).await;
-        Ok(session.finish(labels).await?.remove(KEY))
+        Ok(session.finish(labels).await?.remove(RESERVATION))
     }
 }

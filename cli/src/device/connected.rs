@@ -29,7 +29,7 @@ pub(super) fn check_and_follow(
     shape: DeviceShape,
 ) -> anyhow::Result<()> {
     let (path, export) = (device.path(), negotiate::look_patiently(remote)?);
-    if !export.is_same_volume(has) {
+    if !export.is_same_volume(has) || device.size_bytes() > export.size_bytes {
         fail!(Busy, "{} is connected to an earlier {}; detach it first", path.display(), remote.export);
     }
     let block_bytes = shape.block_size.max(export.block_bytes_min);

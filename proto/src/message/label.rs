@@ -1,4 +1,4 @@
-//! Labels: keys and values that programs attach to volumes and snapshots. The server stores them, and acts on none.
+//! Labels: keys and values that programs attach to volumes and snapshots.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,10 @@ pub type Labels = BTreeMap<String, String>;
 
 /// A volume, or one of its snapshots.
 pub type ObjectId = (VolumeId, Option<Epoch>);
+
+/// The key whose value names the node that has a volume as an exclusive kernel device. The device reconnects only while that is so. The
+/// server removes the label when the volume may no longer be as that node's kernel remembers it.
+pub const RESERVATION: &str = "csnap/device";
 
 const LABELS_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 64;

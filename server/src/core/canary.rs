@@ -127,6 +127,8 @@ pub enum Flaw {
     FreezeBetweenNodes,
     /// A label is changed although its condition does not hold, so one node can end another's reservation.
     IgnoreLabelCondition,
+    /// A kernel device may reconnect after its node was fenced, or its volume was rolled back without it.
+    KeepStaleReservation,
 }
 
 /// The one rule that this server breaks: none, outside tests.

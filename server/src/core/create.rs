@@ -304,6 +304,11 @@ impl ServerCore {
             let created =
                 if let Then::Open { created: Some(created), .. } = then { created } else { self.wall };
             let token = identity(volume, token, then);
+            if matches!(then, Then::RollBack { .. } | Then::Block { .. })
+                && self.state.holder_of(volume).is_none()
+            {
+                self.end_reservation(volume, None);
+            }
             if matches!(then, Then::Flatten) {
                 self.record(Record::VolumeFlattened { volume });
             }

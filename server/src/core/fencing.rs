@@ -171,7 +171,7 @@ impl ServerCore {
                 layers: Vec::new(),
             });
         }
-        ids.into_iter().for_each(|session| self.expel(session));
+        ids.into_iter().for_each(|session| self.expel_as(session, Fate::Lost));
         self.end_terms(terms);
         self.answer(key, Ok(OperatorReply::Done));
     }
@@ -270,7 +270,7 @@ impl ServerCore {
         fence.layers = self.layers_shared_by(&fence.processes);
         let task = Task::Fence { runs, fate: fence.fate, layers: fence.layers.clone() };
         if self.config.broken.breaks(Canary::FreeBeforeFence) {
-            self.expel_all(&fence.processes);
+            self.expel_all(&fence.processes, fence.fate);
         }
         self.start_task(Purpose::Fence(fence), task);
     }
@@ -286,7 +286,7 @@ impl ServerCore {
         }
         let Fence { processes, terms, fate, causes, .. } = fence;
         if result.is_ok() {
-            self.expel_all(&processes);
+            self.expel_all(&processes, fate);
             processes.into_iter().filter(|_| fate != Fate::Lost).for_each(|process| self.over.died(process));
             self.end_terms(terms);
         }
@@ -304,14 +304,26 @@ impl ServerCore {
         }
     }
 
-    fn expel_all(&mut self, processes: &BTreeSet<InstanceId>) {
+    fn expel_all(&mut self, processes: &BTreeSet<InstanceId>, fate: Fate) {
         let sessions: Vec<SessionId> = self
             .state
             .sessions()
             .filter(|session| processes.contains(&session.instance))
             .map(|session| session.id)
             .collect();
-        sessions.into_iter().for_each(|session| self.expel(session));
+        sessions.into_iter().for_each(|session| self.expel_as(session, fate));
+    }
+
+    /// The unflushed writes of a lost writer may be gone, whereas an agent recovers those of a dead one.
+    fn expel_as(&mut self, session: SessionId, fate: Fate) {
+        if let Some(&Session {
+            attached: Attached::Writer(volume) | Attached::Lender(volume), ref node, ..
+        }) = self.state.session(session)
+            && fate == Fate::Lost
+        {
+            self.end_reservation(volume, Some(&node.clone()));
+        }
+        self.expel(session);
     }
 
     pub(super) fn end_terms(&mut self, terms: Vec<Term>) {

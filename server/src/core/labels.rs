@@ -4,8 +4,9 @@
 
 use std::ops::Bound;
 
-use csnap_proto::message::label::{self, Labels, ObjectId};
+use csnap_proto::message::label::{self, Labels, ObjectId, RESERVATION};
 use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::{Name, VolumeId};
 
 use super::ServerCore;
 use super::canary::Flaw;
@@ -46,6 +47,17 @@ impl ServerCore {
             self.record(Record::Policy(PolicyRecord::Labelled(id, after.clone())));
         }
         Ok(after)
+    }
+
+    /// Keeps the kernel device of this node, or of any, from ever reconnecting to the volume.
+    pub(super) fn end_reservation(&mut self, volume: VolumeId, of: Option<&Name>) {
+        let Some(labels) = self.state.policies().labels().get(&(volume, None)) else { return };
+        let mut labels = Labels::clone(labels);
+        let ends =
+            labels.remove(RESERVATION).is_some_and(|holder| of.is_none_or(|node| node.as_str() == holder));
+        if ends && !self.config.broken.has(Flaw::KeepStaleReservation) {
+            self.record(Record::Policy(PolicyRecord::Labelled((volume, None), labels)));
+        }
     }
 
     fn check_can_be_labelled(&self, (volume, epoch): ObjectId) -> Result<(), Refusal> {

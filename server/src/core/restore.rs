@@ -57,6 +57,7 @@ impl ServerCore {
             let reason = format!("writes to {name} are still in flight; try again");
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
+        self.end_reservation(volume, None);
         self.record(Record::VolumeResize { volume, size_bytes });
         Ok(OperatorReply::Done)
     }
