@@ -100,6 +100,17 @@ impl ServerCore {
         }
     }
 
+    /// A new exporter on a lost writer's own node means that the agent is back. It gets a lease's time to report the writer dead, which
+    /// keeps the unflushed writes that a fence would drop under a running guest.
+    pub(super) fn awaits_agent(&mut self, volume: VolumeId, asker: &Name) -> bool {
+        let lost =
+            self.state.writers_of(volume).find(|writer| writer.node == *asker && self.has_expired(writer));
+        lost.is_some_and(|lost| {
+            self.now
+                < self.lost_nodes.back_since(asker, lost.instance, self.now).after(self.config.client_lease)
+        })
+    }
+
     fn fence_lost(&mut self, node: Name, asker: Option<&Name>) {
         let on_node = || self.state.sessions().filter(|session| session.node == node);
         let present: BTreeSet<InstanceId> =

@@ -38,6 +38,7 @@ impl ServerCore {
             && self.state.session(identify.session).is_none()
             && identify.cached_epoch.is_none()
             && let Ok(volume) = self.volume_id(name)
+            && !self.awaits_agent(volume, &identify.node)
         {
             self.fence_lost_holders(volume, Some(&identify.node));
         }

@@ -143,3 +143,24 @@ fn canary_expire_a_lease_during_a_stall() {
     let desk = Desk::with(config, Term(1), csnap_server::state::State::new(csnap_proto::PoolId([7; 16])));
     assert_eq!(seconds_until_fenced(desk.and_writer(), false), Some(0));
 }
+
+#[test]
+fn a_node_that_is_back_gets_a_lease_to_recover_its_own_writer() {
+    let seconds_until_fenced_for = |asker| {
+        let mut desk = Desk::with_writer();
+        let mut capabilities = csnap_storage::Capabilities::ALL;
+        capabilities.fence = true;
+        desk.core.set_capabilities(capabilities);
+        desk.say(ConnId(2), ToServer::Release);
+        desk.connect_from("n2", 3, 3, Attach::Writer(name("v")));
+        desk.give(Input::Closed { conn: ConnId(3) });
+        (0..20).for_each(|_| desk.pass(Duration::from_secs(1)));
+        desk.held.tasks = true;
+        (0..60).find(|second| {
+            desk.connect_from(asker, 100 + second, 4, Attach::Writer(name("v")));
+            desk.pass(Duration::from_secs(1));
+            desk.waiting.iter().any(|output| matches!(output, Output::Start { what: Task::Fence { .. }, .. }))
+        })
+    };
+    assert_eq!(["n3", "n2"].map(seconds_until_fenced_for), [Some(0), Some(15)]);
+}

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use csnap_proto::{Name, Time};
+use csnap_proto::{InstanceId, Name, Time};
 
 /// After a failure, a node is left alone for this long.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -15,6 +15,8 @@ pub(in crate::core) struct LostNodes {
     under_way: BTreeSet<Name>,
     /// Why the last attempt failed, and when the next may begin.
     failed: BTreeMap<Name, (String, Time)>,
+    /// When each node first asked for a volume of a lost process of its own.
+    back: BTreeMap<Name, BTreeMap<InstanceId, Time>>,
 }
 
 impl LostNodes {
@@ -38,6 +40,10 @@ impl LostNodes {
         self.failed.get(node).map(|(why, _)| why.as_str())
     }
 
+    pub(super) fn back_since(&mut self, node: &Name, lost: InstanceId, now: Time) -> Time {
+        *self.back.entry(node.clone()).or_default().entry(lost).or_insert(now)
+    }
+
     pub(super) fn may_begin(&self, node: &Name, now: Time) -> bool {
         !self.is_under_way(node) && self.failed.get(node).is_none_or(|(_, retry_at)| *retry_at <= now)
     }
@@ -50,7 +56,10 @@ impl LostNodes {
         assert!(self.under_way.remove(node), "only an attempt that has begun can end");
         match failure {
             Some(why) => self.failed.insert(node.clone(), (why, now.after(RETRY_AFTER))),
-            None => self.failed.remove(node),
+            None => {
+                self.back.remove(node);
+                self.failed.remove(node)
+            }
         };
     }
 }
