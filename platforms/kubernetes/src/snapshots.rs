@@ -107,8 +107,13 @@ impl Driver {
     pub(crate) async fn find_snapshot(&self, id: &str) -> Result<Option<csnap::Snapshot>> {
         let Ok(target @ Target { snapshot: Some(_), .. }) = id.parse() else { return Ok(None) };
         let snapshot = match found(self.cluster.snapshot(&target).await)? {
-            None => self.cluster.snapshots(None).await?.into_iter().find(|snapshot| id_of(snapshot) == id),
-            under_its_volume => under_its_volume,
+            Some(snapshot) if is_ours(&snapshot) => Some(snapshot),
+            // A newer volume of the same name may have an operator's snapshot of the same name.
+            foreign => {
+                let mut all = self.cluster.snapshots(None).await?;
+                all.retain(|snapshot| id_of(snapshot) == id);
+                all.iter().find(|snapshot| is_ours(snapshot)).cloned().or(foreign).or(all.pop())
+            }
         };
         Ok(snapshot.filter(|snapshot| !snapshot.is_deleted))
     }

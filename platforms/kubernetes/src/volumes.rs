@@ -91,12 +91,9 @@ impl Driver {
         let snapshots =
             self.cluster.snapshots(Some(&name)).await?.into_iter().filter(|snapshot| !snapshot.is_deleted);
         let (incidental, wanted): (Vec<_>, Vec<_>) = snapshots.partition(goes_with_its_volume);
-        let options = if wanted.is_empty() {
-            DeleteOptions::new().recursive(!incidental.is_empty())
-        } else {
-            self.delete_all(&incidental).await?;
-            DeleteOptions::new().keep_snapshots(true)
-        };
+        // A recursive delete would also take a snapshot that has been created since the list.
+        self.delete_all(&incidental).await?;
+        let options = DeleteOptions::new().keep_snapshots(!wanted.is_empty());
         found(self.cluster.delete_volume(&name, &options).await)?;
         Ok(DeleteVolumeResponse {})
     }

@@ -104,12 +104,15 @@ async fn volumes_snapshots_and_clones_are_deleted_in_any_order() {
     lab.create(clone("copy", MIB, "v")).await.unwrap();
     lab.delete("v").await.unwrap();
     assert_eq!(lab.snapshot("v", "s").await.unwrap(), snapshot);
+    lab.csnap("volume create v --size 1M");
+    lab.csnap("snapshot create v@s");
     assert_eq!(
         lab.create(clone("restored", 2 * MIB, &snapshot.snapshot_id)).await.unwrap().capacity_bytes,
         2 * MIB
     );
     lab.delete(&snapshot.snapshot_id).await.unwrap();
     assert_eq!([lab.read("restored").await, lab.read("copy").await], [1, 2]);
+    lab.csnap("volume delete v --recursive --now");
     for id in ["v", "v@s", "restored", "copy", "copy", "no such id"] {
         lab.delete(id).await.unwrap();
     }
