@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::message::label::{self, Labels, ObjectId};
@@ -134,7 +135,7 @@ pub struct Policies {
     holds: BTreeMap<(VolumeId, Option<Epoch>), BTreeSet<Name>>,
     trash: BTreeMap<VolumeId, Trashed>,
     trash_period_ms: Option<u64>,
-    labels: BTreeMap<ObjectId, Rc<Labels>>,
+    labels: BTreeMap<ObjectId, Arc<Labels>>,
 }
 
 impl Policies {
@@ -161,7 +162,7 @@ impl Policies {
         &self.holds
     }
 
-    pub(crate) fn labels(&self) -> &BTreeMap<ObjectId, Rc<Labels>> {
+    pub(crate) fn labels(&self) -> &BTreeMap<ObjectId, Arc<Labels>> {
         &self.labels
     }
 
@@ -326,7 +327,7 @@ impl Policies {
             PolicyRecord::Trashed(volume, None) => drop(self.trash.remove(volume)),
             PolicyRecord::TrashPeriod(period_ms) => self.trash_period_ms = Some(*period_ms),
             PolicyRecord::Labelled(id, labels) => {
-                set_unless_default(&mut self.labels, *id, Rc::new(labels.clone()))
+                set_unless_default(&mut self.labels, *id, Arc::new(labels.clone()))
             }
         }
     }
