@@ -108,7 +108,7 @@ async fn grow(
     Ok(())
 }
 
-/// Fails if the file of an in-place volume has lost its end. A write there would put zeros into the volume's snapshots.
+/// Fails if the head file of a volume has lost its end. A write there would put zeros into the volume's snapshots.
 pub(crate) async fn check_not_truncated(config: &ClientConfig, volume: &VolumeInfo) -> anyhow::Result<()> {
     Ok(SpareHead::open(config, volume).await.map(drop)?)
 }

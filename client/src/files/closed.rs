@@ -17,6 +17,7 @@ use csnap_storage::{Access, StorageError, VolumeStorage};
 use tokio::sync::Semaphore;
 
 use super::cache::{FileId, OpenFiles};
+use super::data::Padding;
 use super::merge::{self, Span};
 use super::{BlockRun, Caches, DataFile, Verified, as_len, lock, padded};
 use crate::core::IoFailure;
@@ -97,7 +98,12 @@ pub(super) struct ClosedFile<S: VolumeStorage> {
 impl<S: VolumeStorage> ClosedFile<S> {
     async fn open(storage: &S, id: FileId, verified: Verified) -> Result<Self, IoFailure> {
         let (file, sums) = (storage.open_data(&id.path(), Access::Read).await?, OnceLock::new());
-        let mut data = DataFile::new(storage, file.clone(), id.path(), matches!(id, FileId::Layer(_)));
+        let padding = match id {
+            FileId::Layer(layer) if layer == Layer::head(layer.volume) => Padding::LastBlock,
+            FileId::Layer(_) => Padding::All,
+            FileId::Arena(..) => Padding::None,
+        };
+        let mut data = DataFile::new(storage, file.clone(), id.path(), padding);
         let summer = match id {
             FileId::Layer(layer) => {
                 if layer == Layer::head(layer.volume) {

@@ -166,6 +166,9 @@ async fn the_missing_end_of_a_truncated_head_is_no_hole() {
     assert_eq!(head.runs(131_072..SIZE, 9).await, Ok(vec![run(131_072, false)]));
     assert_eq!(head.runs_of_unchanged(0..4096, 9).await, Ok(vec![run(4096, true)]));
     assert_eq!(head.runs_of_unchanged(0..SIZE, 9).await, runs, "also after an earlier search");
+    let of_thin = pool.files().await.closed.get(FileId::Layer(Layer::head(VOLUME))).await.unwrap();
+    assert_eq!(of_thin.runs(0..SIZE, 9).await, runs);
+    assert!(is_error_with(of_thin.read(None, 65536, 1).await, "shorter than its volume"));
 }
 
 #[tokio::test]
