@@ -446,7 +446,9 @@ fn damage(seen: &Observation) -> Vec<Finding> {
                         "a request to {} on node {} failed {seconds} s ago: {why}",
                         export.target, node.name
                     ),
-                    if why.contains("fenced") {
+                    if why.contains("lost unflushed writes") {
+                        "restart that volume's guest"
+                    } else if why.contains("fenced") {
                         "stop that node's guests, and send its exporter SIGTERM"
                     } else {
                         "check the storage, and run csnap scrub"

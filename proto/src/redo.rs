@@ -7,6 +7,11 @@
 //!
 //! A file is the epoch, 8 bytes little-endian, and a bit for every chunk of the volume. It means nothing after the machine
 //! restarted, for the data may be gone; so it lies in a directory that is named after the boot.
+//!
+//! If the writer is fenced before its agent has done that, those writes are lost, while their guest may still run. So a *mark* beside
+//! the redo file holds the last time at which the writer had writes that the server had not recorded, or zero if it has none: 8 bytes
+//! little-endian, in microseconds since boot. The agent removes the mark when it has recovered the writes. A mark that stays keeps out
+//! every client that was already running at its time.
 
 use std::path::{Path, PathBuf};
 
@@ -33,6 +38,15 @@ pub fn file_name(writer: InstanceId, volume: VolumeId) -> String {
 #[must_use]
 pub fn lost_name(volume: VolumeId) -> String {
     format!("lost-{}", volume.file_name())
+}
+
+/// The extension that a mark adds to the name of its redo file.
+pub const MARK_EXTENSION: &str = "unflushed";
+
+/// The time in a mark, unless all writes were recorded.
+#[must_use]
+pub fn marked_time(mark: &[u8]) -> Option<crate::Time> {
+    Some(u64::from_le_bytes(mark.try_into().ok()?)).filter(|micros| *micros != 0).map(crate::Time)
 }
 
 /// Appends the runs of chunks whose bits are set, in order, joined to the last where they go on. `bits` begins with that of

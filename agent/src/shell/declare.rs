@@ -83,12 +83,19 @@ async fn declare(
     let mut until = Instant::now() + DECLARE_WITHIN;
     let mut call = within(until, caller.call(tcp)).await?;
     let (mut declaration, mut next) = Declaration::begin(dead);
+    // The volume whose redo file is being sent, while the server accepts it.
+    let mut recovering = None;
     loop {
+        let is_redo = matches!(next, Next::Ask(OperatorRequest::Redo { .. }));
+        if let Some(recovered) = recovering.take_if(|_| !is_redo) {
+            redo.remove_mark(recovered).context("cannot remove the mark of unflushed writes")?;
+        }
         next = match next {
             Next::Ask(request) => {
-                let (is_redo, began) = (matches!(request, OperatorRequest::Redo { .. }), Instant::now());
+                let began = Instant::now();
                 let answer = within(until, caller.operate(&mut call, request)).await?;
                 if is_redo {
+                    recovering.take_if(|_| answer.is_err());
                     until += began.elapsed();
                 }
                 declaration.on_answer(answer)
@@ -102,6 +109,7 @@ async fn declare(
                 let (redo, pool, began) = (redo.clone(), pool.to_path_buf(), Instant::now());
                 let found = bounded(async move { redo.read(&pool, head).await }).await?;
                 until += began.elapsed();
+                recovering = found.is_ok().then_some(head);
                 declaration.on_redo(head, found.map_err(|error| format!("{error:#}")))
             }
             Next::Done => {

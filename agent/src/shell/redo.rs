@@ -71,16 +71,32 @@ impl RedoFiles {
         Ok(Some((layer, messages(&runs))))
     }
 
-    /// The server knows everything that this process wrote.
+    /// The server has recorded this writer's unflushed writes, so its guests may reconnect.
+    pub(super) fn remove_mark(&self, head: ThinHead) -> std::io::Result<()> {
+        let redo = self.dir.join(redo::file_name(head.writer, head.volume));
+        match std::fs::remove_file(redo.with_extension(redo::MARK_EXTENSION)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// The server has ended this process's sessions. Only the marks of lost writes stay.
     pub(super) fn remove_of(&self, writer: InstanceId) {
         let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let name = writer.to_string();
         for file in files.filter(|file| file.file_name().to_string_lossy().starts_with(&name)) {
-            if let Err(error) = std::fs::remove_file(file.path()) {
+            if !marks_a_loss(&file.path())
+                && let Err(error) = std::fs::remove_file(file.path())
+            {
                 warn!("cannot remove {}: {error}", file.path().display());
             }
         }
     }
+}
+
+fn marks_a_loss(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == redo::MARK_EXTENSION)
+        && std::fs::read(path).is_ok_and(|mark| redo::marked_time(&mark).is_some())
 }
 
 fn read(file: &mut File) -> std::io::Result<(Epoch, Vec<ChunkRange>)> {

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use csnap::internal::fail;
+use csnap_nbd_export::shell::age;
+use csnap_proto::Time;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{Shutdown, shutdown};
@@ -61,7 +63,7 @@ pub(super) trait Owner {
     fn report(&self, _trouble: Option<String>) {}
 }
 
-pub(super) const GIVEN_UP: &str = "requests fail: the device was disconnected, or its volume was taken or shrunk while this node was away; unmount and detach it";
+pub(super) const GIVEN_UP: &str = "requests fail: the device was disconnected, or its volume lost writes, or was taken or shrunk while this node was away; unmount and detach it";
 
 pub(super) fn check_free(device: Option<Device>) -> anyhow::Result<()> {
     Driver::open()?;
@@ -109,6 +111,8 @@ pub(super) struct Keeper {
     driver: Driver,
     connections: usize,
     dead_seconds: u64,
+    /// When the device was first connected.
+    since: Time,
     /// Those that the kernel was offered. After an adoption, it may still use an earlier process's instead.
     sockets: Vec<OwnedFd>,
 }
@@ -123,6 +127,7 @@ impl Keeper {
     ) -> anyhow::Result<Self> {
         let (mut driver, backend, connections) = (Driver::open()?, kept.to_backend()?, sockets.len());
         let remote = kept.uri().parse().map_err(anyhow::Error::msg)?;
+        let since = age::now();
         let connect = Connect {
             index: wanted.map(|device| device.0),
             size_bytes: export.size_bytes,
@@ -144,7 +149,8 @@ impl Keeper {
             format!("cannot connect {}", wanted.map_or_else(|| "a device".into(), Device::path).display())
         })?;
         let dead_seconds = connect.dead_seconds;
-        let mut keeper = Self { dead_seconds, remote, device, backend, export, driver, connections, sockets };
+        let mut keeper =
+            Self { dead_seconds, since, remote, device, backend, export, driver, connections, sockets };
         if !keeper.is_ours() {
             let _ = keeper.driver.disconnect(device.0);
             bail!("{} needs Linux 5.14 or later", device.path().display());
@@ -169,6 +175,7 @@ impl Keeper {
             driver: Driver::open()?,
             connections: record.shape.connections.into(),
             dead_seconds: SERVICE_DEAD_SECONDS,
+            since: Time(record.since_micros),
             sockets: Vec::new(),
         })
     }
@@ -288,10 +295,11 @@ impl Keeper {
     /// Gives the kernel a new socket, if the export is there and still the same one, by whatever version it is served.
     /// `false` if the device must never have one again.
     fn offer(&mut self, owner: &impl Owner) -> anyhow::Result<bool> {
-        let connected = negotiate::connect(&self.remote);
+        let connected = negotiate::reconnect(&self.remote, self.since);
+        let has_lost = connected.as_ref().is_err_and(|error| format!("{error:#}").contains(age::LOST_WRITES));
         // In this order, so that the connection keeps the answer true.
         let has_volume = owner.still_has_volume();
-        if matches!(has_volume, Ok(false)) {
+        if has_lost || matches!(has_volume, Ok(false)) {
             return Ok(false);
         }
         let (socket, export) = connected?;

@@ -134,6 +134,9 @@ pub(super) struct Record {
     pub(super) reserved: Option<VolumeId>,
     /// Tells the device from an earlier one of the same number and volume.
     pub(super) nonce: u64,
+    /// When the device was connected, after boot.
+    #[serde(default)]
+    pub(super) since_micros: u64,
 }
 
 impl Kept {

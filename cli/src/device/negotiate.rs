@@ -3,7 +3,6 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -11,7 +10,8 @@ use csnap_nbd_export::core::wire::{
     GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option, option_reply,
     transmission_flag,
 };
-use csnap_proto::VolumeId;
+use csnap_nbd_export::shell::age;
+use csnap_proto::{Time, VolumeId};
 use csnap_transport::listener::{self, Also};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
 use serde::{Deserialize, Serialize};
@@ -45,22 +45,27 @@ pub(super) struct Export {
 
 /// Connects, and attaches the export: requests may follow.
 pub(super) fn connect(remote: &Remote) -> anyhow::Result<(OwnedFd, Export)> {
-    open(remote, option::GO, ANSWERS_WITHIN).with_context(|| format!("cannot attach {remote}"))
+    reconnect(remote, age::now())
+}
+
+/// The same for a device that was first connected at `since`.
+pub(super) fn reconnect(remote: &Remote, since: Time) -> anyhow::Result<(OwnedFd, Export)> {
+    open(remote, option::GO, ANSWERS_WITHIN, since).with_context(|| format!("cannot attach {remote}"))
 }
 
 /// What the export is by now; attaches nothing.
 pub(super) fn look(remote: &Remote) -> anyhow::Result<Export> {
-    open(remote, option::INFO, LOOK_WITHIN).map(|(_, export)| export)
+    open(remote, option::INFO, LOOK_WITHIN, age::now()).map(|(_, export)| export)
 }
 
 /// The same, through a failover.
 pub(super) fn look_patiently(remote: &Remote) -> anyhow::Result<Export> {
-    open(remote, option::INFO, ANSWERS_WITHIN)
+    open(remote, option::INFO, ANSWERS_WITHIN, age::now())
         .map(|(_, export)| export)
         .with_context(|| format!("cannot attach {remote}"))
 }
 
-fn open(remote: &Remote, option: u32, patience: Duration) -> anyhow::Result<(OwnedFd, Export)> {
+fn open(remote: &Remote, option: u32, patience: Duration, since: Time) -> anyhow::Result<(OwnedFd, Export)> {
     // The kernel would keep to a timeout that is left on a socket.
     match &remote.address {
         Address::Tcp(address) => {
@@ -78,7 +83,7 @@ fn open(remote: &Remote, option: u32, patience: Duration) -> anyhow::Result<(Own
             Ok((stream.into(), export))
         }
         Address::Unix(path) => {
-            let mut stream = UnixStream::connect(path)?;
+            let mut stream = age::connect(path, since)?;
             stream.set_read_timeout(Some(patience))?;
             let export = ask(&mut stream, option, &remote.export)?;
             stream.set_read_timeout(None)?;

@@ -191,6 +191,7 @@ impl Service {
             export: export.identifying(),
             reserved: is_reserved.then_some(id),
             nonce,
+            since_micros: csnap_nbd_export::shell::age::now().0,
         };
         let kept = Kept::ByService(Box::new(record.clone()));
         let keeper =

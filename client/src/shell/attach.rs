@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::config::{ClientConfig, Reactor};
 use super::driver;
+use super::mark::Mark;
 use super::shared::Shared;
 use crate::core::{ClientCore, CoreConfig, IoFailure, RequestError};
 use crate::files::{Caches, Files, Verified};
@@ -136,7 +137,9 @@ fn open_redo(
     volume: VolumeId,
 ) -> Result<bool, RequestError> {
     let opened = boot_id().map(|boot| dir.join(boot)).and_then(|dir| {
-        shared.redo.open(dir.join(redo::file_name(instance, volume)))?;
+        let path = dir.join(redo::file_name(instance, volume));
+        shared.lock().mark = Some(Mark::create(&path)?);
+        shared.redo.open(path)?;
         Ok(shared.redo.find_loss(dir.join(redo::lost_name(volume))))
     });
     let cannot =

@@ -4,7 +4,7 @@
 //! - `shared`: the core behind its mutex, and carrying out what it says; `fast`: what bypasses the core; `answer`: what a request
 //!   found; `room`: how much may be under way;
 //! - [`SpareHead`]: what operators' commands do to a head beside its writer;
-//! - `base`: the in-place snapshot below a clone; `redo`: what the agent must know if this process dies;
+//! - `base`: the in-place snapshot below a clone; `redo`, `mark`: what the agent must know if this process dies;
 //! - `driver`: the task that owns the connection; `link`: connected sockets from the agent; `access`: their authentication;
 //! - [`Operator`]: an operator's requests to the server; [`Loan`]: a writer's hold on a volume that it gives to one.
 
@@ -18,6 +18,7 @@ mod driver;
 mod fast;
 mod link;
 mod loan;
+mod mark;
 mod moment;
 mod operator;
 mod redo;

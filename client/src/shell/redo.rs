@@ -31,15 +31,7 @@ impl Redo {
 
     /// Begins an empty one; before, nothing is kept.
     pub(super) fn open(&self, path: PathBuf) -> io::Result<()> {
-        let dir = path.parent().expect("it is named after a process");
-        std::fs::create_dir_all(dir)?;
-        // Another attachment of this process may still hold the one that is there, and will remove it.
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let file = File::options().read(true).write(true).create_new(true).open(&path)?;
-        give_to_daemons(&path)?;
+        let file = create(&path)?;
         *self.notes() = Some(Notes { path, file, epoch: Epoch::BEFORE_ALL });
         Ok(())
     }
@@ -66,11 +58,29 @@ impl Redo {
     /// Nobody needs the file, for the server has ended the session; or nobody may have it.
     pub(super) fn remove(&self) {
         if let Some(notes) = self.notes().take()
-            && let Err(error) = notes.remove()
+            && let Err(error) = remove_if_same(&notes.path, &notes.file)
         {
             tracing::warn!(redo = %notes.path.display(), %error, "cannot remove a redo file");
         }
     }
+}
+
+pub(super) fn create(path: &Path) -> io::Result<File> {
+    std::fs::create_dir_all(path.parent().expect("it is named after a process"))?;
+    // Another attachment of this process may still hold the one that is there, and will remove it.
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let file = File::options().read(true).write(true).create_new(true).open(path)?;
+    give_to_daemons(path)?;
+    Ok(file)
+}
+
+/// A later attachment may have a file of its own at `path` by now.
+pub(super) fn remove_if_same(path: &Path, file: &File) -> io::Result<()> {
+    let is_ours = std::fs::metadata(path)?.ino() == file.metadata()?.ino();
+    if is_ours { std::fs::remove_file(path) } else { Ok(()) }
 }
 
 /// Whoever runs a command as root must not lock the daemons out: the file and the directories of redo files above it belong to
@@ -96,12 +106,6 @@ impl Notes {
         let found = self.file.read_at(&mut old, HEADER_BYTES + first)?;
         new.iter_mut().zip(&old[..found]).for_each(|(new, old)| *new |= old);
         self.file.write_all_at(&new, HEADER_BYTES + first)
-    }
-
-    /// An attachment that came after this one may have a file of its own there by now.
-    fn remove(&self) -> io::Result<()> {
-        let is_ours = std::fs::metadata(&self.path)?.ino() == self.file.metadata()?.ino();
-        if is_ours { std::fs::remove_file(&self.path) } else { Ok(()) }
     }
 }
 

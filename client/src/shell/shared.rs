@@ -21,6 +21,7 @@ use super::base::BaseReader;
 use super::clock;
 use super::config::{ClientConfig, Reactor, Sharing};
 use super::fast::FastPath;
+use super::mark::Mark;
 use super::redo::Redo;
 use super::room::{self, Room};
 use crate::core::{
@@ -58,6 +59,7 @@ pub(super) struct State {
     waiters: BTreeMap<RequestKey, Waiter>,
     last_key: RequestKey,
     pub(super) fast: FastPath,
+    pub(super) mark: Option<Mark>,
     /// The connection that counts, with what is to be sent on it.
     pub(super) conn: Option<(ConnId, BytesMut)>,
     /// A server is needed; not this one.
@@ -102,6 +104,7 @@ impl Shared {
             waiters: BTreeMap::new(),
             last_key: RequestKey(0),
             fast: FastPath::default(),
+            mark: None,
             conn: None,
             wanted: None,
             attached: None,
@@ -170,6 +173,9 @@ impl Shared {
 
     fn carry_out_all(self: &Arc<Self>, mut state: MutexGuard<'_, State>, started: &mut VecDeque<Io>) {
         let earlier = started.len();
+        if let State { core, mark: Some(mark), ended: None, .. } = &mut *state {
+            mark.update(core.has_uncommitted());
+        }
         while !state.outputs.is_empty() {
             for output in std::mem::take(&mut state.outputs) {
                 self.carry_out(&mut state, output, started);
@@ -323,6 +329,9 @@ impl Shared {
             }
             shared.files.close().await;
             shared.redo.remove();
+            if let Some(mark) = shared.lock().mark.take() {
+                mark.close();
+            }
             shared.lock().released = true;
             shared.wake.notify_one();
             shared.changed.notify_waiters();

@@ -30,6 +30,7 @@ use super::stats::{ExportId, Tallies};
 use super::tenancy::Tenancy;
 use super::volume::{Behind, VolumeExport};
 use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
+use crate::shell::age::{self, LOST_WRITES};
 
 /// Most names in a list; a client that wants others asks for them by name.
 const LISTED_MAX: usize = crate::core::limits::LISTED_MAX as usize;
@@ -152,6 +153,18 @@ impl Volumes {
         let Some(export) = self.attach_as(identity, (target, mode), view, &mut None, 1).await? else {
             return Ok(None);
         };
+        if identity.snapshot.is_none()
+            && let Some(mark) = self.client.mark_of_lost_writes(identity.volume, age::of_this_client())
+        {
+            let why = format!(
+                "{target} {LOST_WRITES} with an earlier exporter, and this client may have made them; restart \
+                 the client, and if it is still refused, remove {}",
+                mark.display()
+            );
+            self.tallies.of((identity.volume, None), target).on_failure(&why);
+            self.release(export).await;
+            return Err(OpenError::Refused(why));
+        }
         let (size_bytes, zeroes_fast) = (export.size_bytes(), export.zeroes_fast());
         let found = Found { identity, size_bytes, zeroes_fast };
         Ok(Some((found.describe(target), export)))

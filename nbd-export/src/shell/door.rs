@@ -11,6 +11,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tracing::{Instrument, info, info_span, warn};
 
+use super::age::{self, CLIENT_SINCE};
 use super::attend::{Kind, MODERATED, Opened, Parked, TCP, UNIX, attend};
 use super::listen::{Accepted, Stream};
 use super::moderated::Moderated;
@@ -190,6 +191,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
         resumed: Option<Opened<X::Export>>,
         counted: Counted,
     ) {
+        let since = age::of_peer(&stream);
         let admit = || {
             let peer = stream.peer_cred().ok()?;
             let uid = peer.uid();
@@ -208,12 +210,16 @@ impl<X: Exports, V: Exports> Door<X, V> {
         };
         match (admit(), resumed) {
             (Some((socket, _seat, peer)), resumed) if self.exports.is_cached() => {
-                self.serve_plain((Moderated::new(socket), MODERATED), resumed, counted)
+                CLIENT_SINCE
+                    .scope(since, self.serve_plain((Moderated::new(socket), MODERATED), resumed, counted))
                     .instrument(peer)
                     .await;
             }
             (Some((socket, _seat, peer)), resumed) => {
-                self.serve_plain((socket, UNIX), resumed, counted).instrument(peer).await
+                CLIENT_SINCE
+                    .scope(since, self.serve_plain((socket, UNIX), resumed, counted))
+                    .instrument(peer)
+                    .await
             }
             (None, Some(opened)) => self.exports.release(opened.export).await,
             (None, None) => {}

@@ -1,7 +1,7 @@
 //! Sockets and tasks around the core.
 //!
 //! - [`listen`]: unix and TCP listeners with their options;
-//! - [`mod@serve`]: accepts connections, pauses them, ends them in order; `door`: who is let in, and how many;
+//! - [`mod@serve`]: accepts connections, pauses them, ends them in order; `door`: who is let in, and how many; [`age`]: since when a client runs;
 //! - [`negotiate`]: one connection until it has its export; `attend` and [`connection`]: from then on;
 //! - `unix`, `moderated`, `polling`: fewer wake-ups on a unix socket; [`Guard`]: what a network is let in by;
 //! - [`work`]: the requests of a connection that wait.
@@ -9,6 +9,7 @@
 //! One task a connection reads *everything that has arrived*, does each request at once where the export can, and sends
 //! *all replies with one write*: that, and not handing a cache hit to another thread, is where the speed comes from.
 
+pub mod age;
 pub(crate) mod attend;
 pub mod connection;
 pub(crate) mod door;

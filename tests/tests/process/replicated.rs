@@ -431,6 +431,36 @@ fn a_frozen_exporter_is_fenced_and_changes_no_byte() {
 }
 
 #[test]
+fn only_a_guest_that_lost_writes_to_a_fence_cannot_reconnect() {
+    let mut cluster = start();
+    cluster.down();
+    cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
+    cluster.up();
+    csnap(&cluster, "server move n1");
+    let [mut flushed, _unflushed] = ["flushed", "unflushed"].map(|name| {
+        csnap(&cluster, &format!("volume create {name} --size 4M --layout thin"));
+        csnap(&cluster, &format!("snapshot create {name}@a"));
+        let mut guest = Nbd::must_open(&cluster.socket(2), name);
+        assert_eq!(guest.write(0, &[1; 4096]), 0);
+        guest
+    });
+    assert_eq!(flushed.flush(), 0);
+    let (agent, exporter) = (cluster.pid("n2", "agent_pid"), cluster.pid("n2", "export_pid"));
+    signal(agent, "STOP");
+    signal(exporter, "KILL");
+    wait_until("node 2 is fenced", || Nbd::open(&cluster.socket(1), "flushed").is_ok());
+    signal(agent, "CONT");
+    let open = |name| Nbd::try_open(&cluster.socket(2), name).is_ok_and(|opened| opened.is_ok());
+    wait_until("a guest that lost nothing reconnects", || open("flushed"));
+    let new_guest = Command::new("qemu-io")
+        .args(["-f", "raw", "-c", "write 0 4k", &cluster.uri(2, "unflushed")])
+        .output();
+    assert!(new_guest.unwrap().status.success());
+    assert!(!open("unflushed"));
+    assert!(health(&cluster).contains("restart that volume's guest"));
+}
+
+#[test]
 fn a_replica_or_a_pool_that_is_taken_is_refused() {
     let mut cluster = start();
     let members = [1, 2, 3].map(|number| member(&cluster, number));

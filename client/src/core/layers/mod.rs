@@ -208,6 +208,12 @@ impl ClientCore {
             .is_some_and(|layers| layers.places.all_at(range, own) && !layers.is_unheard(range))
     }
 
+    /// Whether the server has yet to record a copy-up. Its write would be lost if this process were fenced.
+    #[must_use]
+    pub fn has_uncommitted(&self) -> bool {
+        self.layers.as_ref().is_some_and(|layers| layers.unsaid.len() > 0)
+    }
+
     fn layers(&mut self) -> &mut Layers {
         self.layers.as_mut().expect("only the writer of a thin volume comes here")
     }
