@@ -109,7 +109,7 @@ async fn declare(
                 let (redo, pool, began) = (redo.clone(), pool.to_path_buf(), Instant::now());
                 let found = bounded(async move { redo.read(&pool, head).await }).await?;
                 until += began.elapsed();
-                recovering = found.is_ok().then_some(head);
+                recovering = matches!(found, Ok(Some(_))).then_some(head);
                 declaration.on_redo(head, found.map_err(|error| format!("{error:#}")))
             }
             Next::Done => {

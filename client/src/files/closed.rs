@@ -17,7 +17,7 @@ use csnap_storage::{Access, StorageError, VolumeStorage};
 use tokio::sync::Semaphore;
 
 use super::cache::{FileId, OpenFiles};
-use super::data::Padding;
+use super::data::TOO_SHORT;
 use super::merge::{self, Span};
 use super::{BlockRun, Caches, DataFile, Verified, as_len, lock, padded};
 use crate::core::IoFailure;
@@ -98,12 +98,9 @@ pub(super) struct ClosedFile<S: VolumeStorage> {
 impl<S: VolumeStorage> ClosedFile<S> {
     async fn open(storage: &S, id: FileId, verified: Verified) -> Result<Self, IoFailure> {
         let (file, sums) = (storage.open_data(&id.path(), Access::Read).await?, OnceLock::new());
-        let padding = match id {
-            FileId::Layer(layer) if layer == Layer::head(layer.volume) => Padding::LastBlock,
-            FileId::Layer(_) => Padding::All,
-            FileId::Arena(..) => Padding::None,
-        };
-        let mut data = DataFile::new(storage, file.clone(), id.path(), padding);
+        // A head is always as long as its volume.
+        let is_padded = matches!(id, FileId::Layer(layer) if layer != Layer::head(layer.volume));
+        let mut data = DataFile::new(storage, file.clone(), id.path(), is_padded);
         let summer = match id {
             FileId::Layer(layer) => {
                 if layer == Layer::head(layer.volume) {
@@ -147,7 +144,13 @@ impl<S: VolumeStorage> ClosedFile<S> {
     ) -> Result<Bytes, IoFailure> {
         let skip = as_len(offset % BLOCK);
         let (start, whole) = (offset - skip as u64, (skip + len).next_multiple_of(BLOCK_BYTES));
-        let content = merge::read(&self.data, span, start, whole).await?;
+        let content = match merge::read(&self.data, span, start, whole).await {
+            // A head may end within its last block.
+            Err(IoFailure::Media(why)) if why.ends_with(TOO_SHORT) => {
+                Box::pin(self.data.read_at_least(start, whole, skip + len)).await?
+            }
+            content => content?,
+        };
         self.verify(start, &content).await?;
         Ok(content.slice(skip..skip + len))
     }

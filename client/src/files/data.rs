@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use csnap_proto::message::volume::{Geometry, Head};
-use csnap_proto::sums::BLOCK_BYTES;
 use csnap_proto::{Layer, VolumeId};
 use csnap_storage::{Access, Identity, VolumeStorage, Writer};
 use tokio::sync::Mutex;
@@ -18,12 +17,15 @@ use super::written::WrittenMap;
 use super::{origin, padded};
 use crate::core::{IoFailure, RequestError};
 
+pub(super) const TOO_SHORT: &str = "is shorter than its volume";
+
 /// See the module.
 pub struct DataFile<S: VolumeStorage> {
     storage: S,
     file: S::File,
     path: String,
-    padding: Padding,
+    /// Bytes past its end read as zeros: it is a layer, which may be older than the volume's last growth.
+    is_padded: bool,
     /// Of a head in a pool that keeps such maps.
     written: Option<Box<WrittenMap<S>>>,
     /// The first failure of a sync. Locked while a sync runs.
@@ -32,26 +34,6 @@ pub struct DataFile<S: VolumeStorage> {
     flushes: AtomicUsize,
     cannot_punch: AtomicBool,
     unchanged_extents: Extents,
-}
-
-/// Which bytes past the end of a file read as zeros. Any others are missing because the file was truncated.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Padding {
-    None,
-    /// A closed head is as long as its volume, but is read in whole blocks.
-    LastBlock,
-    /// A layer may be older than the volume's last growth.
-    All,
-}
-
-impl Padding {
-    fn covers(self, missing_bytes: usize) -> bool {
-        match self {
-            Self::None => missing_bytes == 0,
-            Self::LastBlock => missing_bytes < BLOCK_BYTES,
-            Self::All => true,
-        }
-    }
 }
 
 /// Counts a flush for as long as it lives.
@@ -64,14 +46,14 @@ impl Drop for Flush<'_> {
 }
 
 impl<S: VolumeStorage> DataFile<S> {
-    pub(super) fn new(storage: &S, file: S::File, path: String, padding: Padding) -> Self {
+    pub(super) fn new(storage: &S, file: S::File, path: String, is_padded: bool) -> Self {
         let (sync_failure, flushes, cannot_punch, unchanged_extents) = Default::default();
         let storage = storage.clone();
         Self {
             storage,
             file,
             path,
-            padding,
+            is_padded,
             written: None,
             sync_failure,
             flushes,
@@ -91,9 +73,9 @@ impl<S: VolumeStorage> DataFile<S> {
         let file = storage.open_data(&path, access).await.map_err(IoFailure::from)?;
         if let Head::Adopted { device, inode, .. } = geometry.head {
             origin::check(storage, geometry, (&file, &path), Identity { device, inode }).await?;
-            return Ok(Self::new(storage, file, path, Padding::None));
+            return Ok(Self::new(storage, file, path, false));
         }
-        Ok(Self::new(storage, file, path, Padding::None).with_written_map(geometry.volume, writes).await?)
+        Ok(Self::new(storage, file, path, false).with_written_map(geometry.volume, writes).await?)
     }
 
     pub(super) async fn with_written_map(self, volume: VolumeId, writes: bool) -> Result<Self, IoFailure> {
@@ -127,13 +109,23 @@ impl<S: VolumeStorage> DataFile<S> {
     pub fn try_read(&self, offset: u64, buf: &mut [u8]) -> bool {
         let Some(count) = self.storage.try_read(&self.file, offset, buf) else { return false };
         buf[count..].fill(0);
-        count == buf.len() || self.padding == Padding::All
+        count == buf.len() || self.is_padded
     }
 
     pub(super) async fn read(&self, offset: u64, len: usize) -> Result<Bytes, IoFailure> {
+        self.read_at_least(offset, len, len).await
+    }
+
+    /// `len` bytes, of which the file need only have the first `needed`.
+    pub(super) async fn read_at_least(
+        &self,
+        offset: u64,
+        len: usize,
+        needed: usize,
+    ) -> Result<Bytes, IoFailure> {
         let found = self.storage.read(&self.file, offset, len).await?;
-        if !self.padding.covers(len - found.len()) {
-            return Err(IoFailure::Media(format!("{} is shorter than its volume", self.path)));
+        if found.len() < needed && !self.is_padded {
+            return Err(IoFailure::Media(format!("{} {TOO_SHORT}", self.path)));
         }
         Ok(padded(found, len))
     }
@@ -294,7 +286,7 @@ impl<S: VolumeStorage> DataFile<S> {
     /// The missing end of a truncated file is no hole. It counts as data, so that a copy reads it, and fails.
     async fn extents_by_holes(&self, bytes: Range<u64>, most: usize) -> Result<Vec<Range<u64>>, IoFailure> {
         let mut extents = self.storage.extents(&self.file, bytes.clone(), most).await?;
-        if self.padding != Padding::All && extents.last().is_some_and(|last| last.start >= bytes.end) {
+        if !self.is_padded && extents.last().is_some_and(|last| last.start >= bytes.end) {
             let size_bytes = self.storage.stat_file(&self.file).await?.size_bytes;
             if extents.pop_if(|last| last.start > size_bytes).is_some() {
                 let searched = extents.last().map_or(bytes.start, |data| data.end);

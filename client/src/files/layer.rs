@@ -9,7 +9,6 @@ use csnap_proto::Layer;
 use csnap_storage::{Access, StorageError, VolumeStorage};
 use tokio::sync::OnceCell;
 
-use super::data::Padding;
 use super::{Canary, DataFile, Files};
 use crate::core::IoFailure;
 
@@ -79,7 +78,7 @@ impl<S: VolumeStorage> Files<S> {
         let size_bytes = self.state().size_bytes;
         storage.set_len(&file, size_bytes).await?;
         storage.sync(&file).await?;
-        Ok(DataFile::new(storage, file, path, Padding::All))
+        Ok(DataFile::new(storage, file, path, true))
     }
 
     /// `None` if the file has no length.
@@ -88,7 +87,7 @@ impl<S: VolumeStorage> Files<S> {
         if self.storage.stat_file(&file).await?.size_bytes == 0 {
             return Ok(None);
         }
-        let file = DataFile::new(&self.storage, file, layer.path(), Padding::All);
+        let file = DataFile::new(&self.storage, file, layer.path(), true);
         if self.canary == Some(Canary::TrustLength) {
             return Ok(Some(file));
         }

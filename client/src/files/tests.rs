@@ -168,7 +168,9 @@ async fn the_missing_end_of_a_truncated_head_is_no_hole() {
     assert_eq!(head.runs_of_unchanged(0..SIZE, 9).await, runs, "also after an earlier search");
     let of_thin = pool.files().await.closed.get(FileId::Layer(Layer::head(VOLUME))).await.unwrap();
     assert_eq!(of_thin.runs(0..SIZE, 9).await, runs);
-    assert!(is_error_with(of_thin.read(None, 65536, 1).await, "shorter than its volume"));
+    pool.file(&Layer::head(VOLUME).path()).set_len(5000).unwrap();
+    assert!(of_thin.read(None, 4999, 1).await.is_ok());
+    assert!(is_error_with(of_thin.read(None, 5000, 1).await, "shorter than its volume"));
 }
 
 #[tokio::test]

@@ -65,6 +65,9 @@ impl Shared {
         let mut state = self.lock();
         state.fast.running -= 1;
         state.fast.unreported_bytes += written_bytes;
+        if written_bytes > 0 {
+            state.update_mark();
+        }
         let is_report_due = state.fast.unreported_bytes >= REPORT_BYTES;
         if is_report_due {
             let bytes = std::mem::take(&mut state.fast.unreported_bytes);

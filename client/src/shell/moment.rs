@@ -24,16 +24,22 @@ impl Moment {
         text.starts_with('-') || text.contains(':')
     }
 
-    /// The newest of a volume's snapshots that was taken by this moment. Deleted ones that clones still need do not count.
-    pub fn newest_of(self, snapshots: impl IntoIterator<Item = SnapshotInfo>) -> Option<SnapshotInfo> {
+    /// The time that it means now.
+    #[must_use]
+    pub fn resolve(self) -> WallMillis {
         #[expect(clippy::disallowed_methods, reason = "snapshots are dated by the wall clock")]
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let by = match self {
+        match self {
             Self::At(moment) => moment,
             Self::Ago(ago) => {
                 WallMillis(u64::try_from(now.saturating_sub(ago).as_millis()).unwrap_or(u64::MAX))
             }
-        };
+        }
+    }
+
+    /// The newest of a volume's snapshots that was taken by this moment. Deleted ones that clones still need do not count.
+    pub fn newest_of(self, snapshots: impl IntoIterator<Item = SnapshotInfo>) -> Option<SnapshotInfo> {
+        let by = self.resolve();
         let taken = snapshots.into_iter().filter(|snapshot| snapshot.created <= by && !snapshot.is_deleted());
         taken.max_by_key(|snapshot| (snapshot.created, snapshot.epoch))
     }

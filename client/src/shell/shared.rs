@@ -173,9 +173,7 @@ impl Shared {
 
     fn carry_out_all(self: &Arc<Self>, mut state: MutexGuard<'_, State>, started: &mut VecDeque<Io>) {
         let earlier = started.len();
-        if let State { core, mark: Some(mark), ended: None, .. } = &mut *state {
-            mark.update(core.has_uncommitted());
-        }
+        state.update_mark();
         while !state.outputs.is_empty() {
             for output in std::mem::take(&mut state.outputs) {
                 self.carry_out(&mut state, output, started);
@@ -361,6 +359,12 @@ impl Host for Shared {
 }
 
 impl State {
+    pub(super) fn update_mark(&mut self) {
+        if let (Some(mark), Some(has_uncommitted)) = (&mut self.mark, self.core.has_uncommitted()) {
+            mark.update(has_uncommitted);
+        }
+    }
+
     /// Steps the core. [`Shared::proceed`] must follow.
     pub(super) fn step(&mut self, input: Input) {
         self.core.step(clock::now(), input, &mut self.outputs);

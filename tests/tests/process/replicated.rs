@@ -432,12 +432,21 @@ fn a_frozen_exporter_is_fenced_and_changes_no_byte() {
 
 #[test]
 fn only_a_guest_that_lost_writes_to_a_fence_cannot_reconnect() {
+    fence_under_guests(false);
+}
+
+#[test]
+fn a_fenced_exporter_that_wakes_up_hides_no_lost_writes() {
+    fence_under_guests(true);
+}
+
+fn fence_under_guests(wakes_up: bool) {
     let mut cluster = start();
     cluster.down();
     cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
     cluster.up();
     csnap(&cluster, "server move n1");
-    let [mut flushed, _unflushed] = ["flushed", "unflushed"].map(|name| {
+    let [mut flushed, mut unflushed] = ["flushed", "unflushed"].map(|name| {
         csnap(&cluster, &format!("volume create {name} --size 4M --layout thin"));
         csnap(&cluster, &format!("snapshot create {name}@a"));
         let mut guest = Nbd::must_open(&cluster.socket(2), name);
@@ -447,9 +456,14 @@ fn only_a_guest_that_lost_writes_to_a_fence_cannot_reconnect() {
     assert_eq!(flushed.flush(), 0);
     let (agent, exporter) = (cluster.pid("n2", "agent_pid"), cluster.pid("n2", "export_pid"));
     signal(agent, "STOP");
-    signal(exporter, "KILL");
+    signal(exporter, if wakes_up { "STOP" } else { "KILL" });
     wait_until("node 2 is fenced", || Nbd::open(&cluster.socket(1), "flushed").is_ok());
     signal(agent, "CONT");
+    if wakes_up {
+        signal(exporter, "CONT");
+        assert_ne!(unflushed.flush(), 0);
+        signal(exporter, "TERM");
+    }
     let open = |name| Nbd::try_open(&cluster.socket(2), name).is_ok_and(|opened| opened.is_ok());
     wait_until("a guest that lost nothing reconnects", || open("flushed"));
     let new_guest = Command::new("qemu-io")

@@ -208,10 +208,11 @@ impl ClientCore {
             .is_some_and(|layers| layers.places.all_at(range, own) && !layers.is_unheard(range))
     }
 
-    /// Whether the server has yet to record a copy-up. Its write would be lost if this process were fenced.
+    /// Whether the server has yet to record a copy-up, whose write would be lost if this process were fenced. `None` once the
+    /// attachment has failed, which drops such writes.
     #[must_use]
-    pub fn has_uncommitted(&self) -> bool {
-        self.layers.as_ref().is_some_and(|layers| layers.unsaid.len() > 0)
+    pub fn has_uncommitted(&self) -> Option<bool> {
+        self.layers.as_ref().filter(|_| self.end.is_none()).map(|layers| layers.unsaid.len() > 0)
     }
 
     fn layers(&mut self) -> &mut Layers {
