@@ -1,0 +1,260 @@
+//! Opens a repository, and moves its objects in and out.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::error::damage_apart;
+use crate::format::{
+    BLOB_BYTES_MAX, BackupId, Config, FRAME_BLOCKS_MAX, Index, IndexName, Key, Map, OBJECT_BYTES_MAX, PackId,
+    Place, Record, compress, decompress, folder,
+};
+use crate::{Entry, Error, ErrorKind, Host, Result, Store};
+
+/// Small objects that are requested at once.
+pub(super) const REQUESTS_AT_ONCE: usize = 16;
+
+/// Sizes that are the writer's choice. The simulation makes them small.
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    /// A pack is uploaded once it has this length.
+    pub pack_bytes: usize,
+    /// The blocks of a full frame.
+    pub frame_blocks: usize,
+    /// The runs of earlier backups that a changed region keeps. Each costs a restore one request.
+    pub runs_max: usize,
+    /// A checkpoint is written after this many bytes of packs, or else every minute.
+    pub checkpoint_bytes: u64,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self {
+            pack_bytes: 16 << 20,
+            frame_blocks: FRAME_BLOCKS_MAX,
+            runs_max: 63,
+            checkpoint_bytes: 256 << 20,
+        }
+    }
+}
+
+/// Deliberate breaks of safety rules, so that tests can show that they would notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Canary {
+    /// A prune does not spare what running backups build on.
+    PruneClaimed,
+    /// A prune does not spare what running backups have uploaded.
+    PruneUploads,
+    /// A backup does not check that its base has outlived its claim.
+    TrustClaim,
+    /// A backup does not check whether a prune has cancelled it.
+    IgnoreCancellation,
+}
+
+/// An open repository. It is cheap to clone.
+#[derive(Clone)]
+pub struct Repository {
+    pub(super) store: Arc<dyn Store>,
+    pub(super) host: Arc<dyn Host>,
+    pub(super) key: Key,
+    pub(super) tuning: Tuning,
+    /// Always `None` without the feature `canary`.
+    pub(super) canary: Option<Canary>,
+}
+
+/// A part of a pack that was fetched.
+pub(super) struct Span {
+    pack: PackId,
+    offset: u32,
+    bytes: Bytes,
+}
+
+impl Span {
+    pub(super) fn blob(&self, place: Place) -> Option<Bytes> {
+        let start = place.offset.checked_sub(self.offset).filter(|_| place.pack == self.pack)? as usize;
+        Some(self.bytes.slice_ref(self.bytes.get(start..)?.get(..place.length as usize)?))
+    }
+}
+
+pub(super) fn damaged(name: &str) -> Error {
+    ErrorKind::Damaged.because(format!("{name} is damaged"))
+}
+
+pub(super) fn missing(name: &str) -> Error {
+    ErrorKind::Damaged.because(format!("{name} is missing"))
+}
+
+impl Repository {
+    /// Creates a repository in an empty location. Without a passphrase, it is not encrypted.
+    pub async fn create(
+        store: Arc<dyn Store>,
+        host: Arc<dyn Host>,
+        passphrase: Option<&str>,
+    ) -> Result<Self> {
+        if !store.is_empty().await? {
+            let why = "the location is not empty; if it holds a repository, use csnap repo add";
+            return Err(ErrorKind::Exists.because(why));
+        }
+        let key = Config::new_key(&*host, passphrase.is_some());
+        write_config(&*store, Config::encode(&key, passphrase, &*host)).await?;
+        Self::open(store, host, key).await
+    }
+
+    /// Opens a repository with its passphrase.
+    pub async fn unlock(
+        store: Arc<dyn Store>,
+        host: Arc<dyn Host>,
+        passphrase: Option<&str>,
+    ) -> Result<Self> {
+        let key = read_config(&*store).await?.unlock(passphrase)?;
+        Self::open(store, host, key).await
+    }
+
+    /// Opens a repository with its [key](Self::key).
+    pub async fn open(store: Arc<dyn Store>, host: Arc<dyn Host>, key: Key) -> Result<Self> {
+        let this = Self { store, host, key, tuning: Tuning::default(), canary: None };
+        this.check_identity().await.map(|()| this)
+    }
+
+    /// Fails if the location now holds another repository, or none, as when a disk was swapped.
+    pub(super) async fn check_identity(&self) -> Result<()> {
+        if read_config(&*self.store).await?.fits(&self.key) {
+            return Ok(());
+        }
+        Err(ErrorKind::Invalid.because("the location holds another repository than the one that was added"))
+    }
+
+    /// The same with other sizes.
+    #[must_use]
+    pub fn tuned(self, tuning: Tuning) -> Self {
+        Self { tuning, ..self }
+    }
+
+    /// The same with a safety rule broken.
+    #[cfg(feature = "canary")]
+    #[must_use]
+    pub fn breaking(self, canary: Option<Canary>) -> Self {
+        Self { canary, ..self }
+    }
+
+    /// It stays the same when the passphrase changes.
+    #[must_use]
+    pub fn key(&self) -> &Key {
+        &self.key
+    }
+
+    /// Stores the key under another passphrase.
+    pub async fn change_passphrase(&self, passphrase: &str) -> Result<()> {
+        if !self.key.encrypted {
+            return Err(ErrorKind::Invalid.because("it is not encrypted, so it has no passphrase"));
+        }
+        write_config(&*self.store, Config::encode(&self.key, Some(passphrase), &*self.host)).await
+    }
+
+    /// The objects of a folder whose names `parse` accepts. Others are not ours, and are left alone.
+    pub(super) async fn list<T>(
+        &self,
+        folder: &str,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Vec<(T, Entry)>> {
+        let ours = |entry: Entry| Some((parse(entry.name.strip_prefix(folder)?.strip_prefix('/')?)?, entry));
+        Ok(self.store.list(folder).await?.into_iter().filter_map(ours).collect())
+    }
+
+    pub(super) async fn names<T: Ord>(
+        &self,
+        folder: &str,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<BTreeSet<T>> {
+        Ok(self.list(folder, parse).await?.into_iter().map(|(name, _)| name).collect())
+    }
+
+    pub(super) async fn exists(&self, name: String) -> Result<bool> {
+        Ok(self.store.get(&name, None).await?.is_some())
+    }
+
+    pub(super) async fn put_empty(&self, name: String) -> Result<()> {
+        self.store.put(&name, Bytes::new()).await
+    }
+
+    /// Stores an object of one blob, and returns its length.
+    pub(super) async fn put(&self, name: String, plain: Vec<u8>) -> Result<u64> {
+        if plain.len() > (OBJECT_BYTES_MAX - 2 * BLOB_BYTES_MAX) as usize {
+            return Err(ErrorKind::Invalid.because("the snapshot holds too much data for one backup"));
+        }
+        let mut object = Vec::new();
+        let length = self.key.of_object(&name).append(&mut object, self.host.random(), &compress(&plain));
+        self.store.put(&name, object.into()).await.map(|()| length.into())
+    }
+
+    async fn get<T>(&self, name: String, decode: fn(&[u8]) -> Option<T>) -> Result<Option<T>> {
+        let Some(object) = self.store.get(&name, None).await? else { return Ok(None) };
+        let packed = self.key.of_object(&name).open(0, &object);
+        let decoded = packed.and_then(|packed| decode(&decompress(&packed, OBJECT_BYTES_MAX)?));
+        decoded.map(Some).ok_or_else(|| damaged(&name))
+    }
+
+    pub(super) async fn record(&self, id: BackupId) -> Result<Option<Record>> {
+        self.get(id.under(folder::RECORDS), Record::decode).await
+    }
+
+    pub(super) async fn index(&self, name: IndexName) -> Result<Option<Index>> {
+        self.get(name.path(), Index::decode).await
+    }
+
+    /// Fetches two blobs of one pack, and all between them.
+    pub(super) async fn fetch(&self, first: Place, last: Place) -> Result<Span> {
+        let name = first.pack.path();
+        let bytes = self.store.get(&name, Some(first.range().start..last.range().end)).await?;
+        Ok(Span { pack: first.pack, offset: first.offset, bytes: bytes.ok_or_else(|| missing(&name))? })
+    }
+
+    /// Decodes a blob of a [`Span`].
+    pub(super) fn unpack<T>(
+        &self,
+        place: Place,
+        blob: Option<Bytes>,
+        decode: fn(Vec<u8>) -> Option<T>,
+    ) -> Result<T> {
+        let name = place.pack.path();
+        let packed = blob.and_then(|blob| self.key.of_object(&name).open(place.offset, &blob));
+        packed.and_then(|packed| decode(decompress(&packed, BLOB_BYTES_MAX)?)).ok_or_else(|| damaged(&name))
+    }
+
+    /// The map at `place`. Those that are wanted `next` are fetched with it, into `span`, as far as they follow it in its pack.
+    pub(super) async fn map(
+        &self,
+        span: &mut Option<Span>,
+        place: Place,
+        next: &mut (dyn Iterator<Item = Place> + Send),
+    ) -> Result<Map> {
+        if span.as_ref().is_none_or(|span| span.blob(place).is_none()) {
+            let near = place.offset..place.offset.saturating_add(BLOB_BYTES_MAX);
+            let last = next.take_while(|next| next.pack == place.pack && near.contains(&next.offset)).last();
+            *span = Some(self.fetch(place, last.unwrap_or(place)).await?);
+        }
+        self.unpack(place, span.as_ref().and_then(|span| span.blob(place)), |plain| Map::decode(&plain))
+    }
+}
+
+async fn read_config(store: &dyn Store) -> Result<Config> {
+    let mut found =
+        Err(ErrorKind::NotFound.because("there is no repository; check the location, or its mount"));
+    for name in Config::NAMES {
+        if found.is_err()
+            && let Some(bytes) = store.get(name, None).await?
+        {
+            found = damage_apart(Config::decode(&bytes))?;
+        }
+    }
+    found
+}
+
+async fn write_config(store: &dyn Store, config: Vec<u8>) -> Result<()> {
+    for name in Config::NAMES {
+        store.put(name, config.clone().into()).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! Checks every object, and finds the backups that damage affects. It marks damaged packs, so that the next backups replace them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt, stream};
+
+use super::reader::Reader;
+use super::repository::{Repository, damaged, missing};
+use crate::error::damage_apart;
+use crate::format::{BackupId, Config, Image, IndexName, Map, PackId, Place, Stage, folder, length_of_first};
+use crate::{Error, Result};
+
+const PACKS_AT_ONCE: usize = 3;
+
+/// The result of a verification.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Findings {
+    /// How many backups were checked.
+    pub backups: usize,
+    /// One line for each object that is damaged or missing.
+    pub faults: BTreeSet<String>,
+    /// The images that cannot be restored. A backup without a readable record has `None`.
+    pub affected: Vec<(BackupId, Option<Image>)>,
+    /// Why damaged packs could not be marked.
+    pub unmarked: Option<Error>,
+}
+
+struct Verifier<'a> {
+    repository: &'a Repository,
+    lengths: BTreeMap<PackId, u64>,
+    bad: BTreeMap<PackId, Error>,
+    /// By the place of their map, the regions that were tried because of a bad pack.
+    is_readable: BTreeMap<Place, bool>,
+    findings: Findings,
+}
+
+impl Repository {
+    /// Unless it `reads_packs`, it checks only their lengths. `on_progress` gets the bytes that are done, and their total.
+    pub async fn verify(
+        &self,
+        reads_packs: bool,
+        on_progress: &(dyn Fn(u64, u64) + Sync),
+    ) -> Result<Findings> {
+        // In this order, so that all packs of each backup are in the listing.
+        let catalog = self.catalog().await?;
+        let packs = self.list(folder::PACKS, PackId::parse).await?;
+        let mut verifier = Verifier {
+            repository: self,
+            lengths: packs.into_iter().map(|(id, entry)| (id, entry.bytes)).collect(),
+            bad: BTreeMap::new(),
+            is_readable: BTreeMap::new(),
+            findings: Findings {
+                backups: catalog.records.len() + catalog.damaged.len(),
+                ..Findings::default()
+            },
+        };
+        if reads_packs {
+            verifier.read_packs(on_progress).await?;
+        }
+        for id in catalog.damaged {
+            verifier.lose(id, None, &damaged(&id.under(folder::RECORDS)));
+        }
+        for (id, record) in &catalog.records {
+            for image in &record.images {
+                verifier.check_image(*id, image).await?;
+            }
+        }
+        verifier.check_the_rest(&catalog.records.into_keys().collect()).await?;
+        verifier.findings.unmarked = verifier.mark().await.err();
+        verifier.findings.faults.extend(verifier.bad.values().map(Error::to_string));
+        Ok(verifier.findings)
+    }
+
+    /// Whether every blob of a pack is authentic. `None` if the pack is gone.
+    async fn is_sound(self, pack: PackId) -> Result<Option<bool>> {
+        let bytes = match damage_apart(self.store.get(&pack.path(), None).await)? {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => return Ok(None),
+            Err(_) => return Ok(Some(false)),
+        };
+        let sealer = self.key.of_object(&pack.path());
+        let after = |at: &usize| {
+            let blob = bytes[*at..].get(..length_of_first(&bytes[*at..])?)?;
+            sealer.open(u32::try_from(*at).ok()?, blob).map(|_| at + blob.len())
+        };
+        Ok(Some(std::iter::successors(Some(0), after).last() == Some(bytes.len())))
+    }
+}
+
+impl Verifier<'_> {
+    fn lose(&mut self, id: BackupId, image: Option<&Image>, fault: &Error) {
+        self.findings.faults.insert(fault.to_string());
+        self.findings.affected.push((id, image.cloned()));
+    }
+
+    async fn read_packs(&mut self, on_progress: &(dyn Fn(u64, u64) + Sync)) -> Result<()> {
+        let (repository, total, mut done) = (self.repository, self.lengths.values().sum(), 0);
+        let read = |(pack, length)| async move {
+            (pack, length, repository.host.start(repository.clone().is_sound(pack)).await)
+        };
+        let mut packs = stream::iter(self.lengths.clone()).map(read).buffered(PACKS_AT_ONCE);
+        while let Some((pack, length, is_sound)) = packs.next().await {
+            match is_sound? {
+                Some(true) => {}
+                Some(false) => drop(self.bad.insert(pack, damaged(&pack.path()))),
+                None => drop(self.lengths.remove(&pack)),
+            }
+            done += length;
+            on_progress(done, total);
+        }
+        Ok(())
+    }
+
+    async fn check_image(&mut self, id: BackupId, image: &Image) -> Result<()> {
+        let reader = damage_apart(self.repository.reader(id, image).await)?;
+        let mut bad = BTreeMap::new();
+        for (pack, of) in reader.iter().flat_map(|reader| &reader.index.packs) {
+            match self.lengths.get(pack) {
+                Some(length) if *length == u64::from(of.bytes) && !self.bad.contains_key(pack) => {}
+                Some(_) => drop(bad.insert(*pack, damaged(&pack.path()))),
+                None => drop(bad.insert(*pack, missing(&pack.path()))),
+            }
+        }
+        // It may have been forgotten and pruned meanwhile.
+        if reader.is_ok() && bad.is_empty() || self.repository.exists(id.under(folder::FORGOTTEN)).await? {
+            return Ok(());
+        }
+        match reader {
+            Ok(reader) if self.can_read(&reader, &bad).await? => {}
+            Ok(_) => self.findings.affected.push((id, Some(image.clone()))),
+            Err(fault) => self.lose(id, Some(image), &fault),
+        }
+        self.bad.append(&mut bad);
+        Ok(())
+    }
+
+    /// An image may need only the sound frames of its bad packs.
+    async fn can_read(&mut self, reader: &Reader, bad: &BTreeMap<PackId, Error>) -> Result<bool> {
+        let regions: BTreeSet<u64> = bad.keys().flat_map(|pack| reader.index.regions_of(*pack)).collect();
+        let mut span = None;
+        for region in regions {
+            let place = reader.index.maps[&region];
+            let read = async {
+                let map = reader.map(&mut span, region).await?;
+                // Only the difference is read.
+                let sound: Map = map.without(|pack| bad.contains_key(&pack));
+                reader.region(region, &map, &sound).await
+            };
+            let is_readable = match self.is_readable.get(&place) {
+                Some(known) => *known,
+                None => damage_apart(read.await)?.is_ok(),
+            };
+            self.is_readable.insert(place, is_readable);
+            if !is_readable {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The configuration, the indexes that no `checked` backup has, and the backups that have lost their records.
+    async fn check_the_rest(&mut self, checked: &BTreeSet<BackupId>) -> Result<()> {
+        let repository = self.repository;
+        for name in Config::NAMES {
+            match repository.store.get(name, None).await?.map(|bytes| Config::decode(&bytes)) {
+                Some(Ok(config)) if config.fits(&repository.key) => {}
+                Some(_) => drop(self.findings.faults.insert(damaged(name).to_string())),
+                None => drop(self.findings.faults.insert(missing(name).to_string())),
+            }
+        }
+        for name in repository.names(folder::INDEXES, IndexName::parse).await? {
+            if (name.stage != Stage::Complete || !checked.contains(&name.backup))
+                && let Err(fault) = damage_apart(repository.index(name).await)?
+            {
+                self.findings.faults.insert(fault.to_string());
+            }
+        }
+        for id in &repository.names(folder::FINISHED, BackupId::parse).await? - checked {
+            let record = id.under(folder::RECORDS);
+            if !repository.exists(record.clone()).await?
+                && !repository.exists(id.under(folder::FORGOTTEN)).await?
+            {
+                self.lose(id, None, &missing(&record));
+            }
+        }
+        Ok(())
+    }
+
+    async fn mark(&self) -> Result<()> {
+        for pack in self.bad.keys() {
+            self.repository.put_empty(pack.under(folder::DAMAGED)).await?;
+        }
+        Ok(())
+    }
+}
