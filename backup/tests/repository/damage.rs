@@ -1,0 +1,83 @@
+//! Damage is found, is blamed on the right backups, and is not built on.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use csnap_backup::ErrorKind;
+use csnap_backup::core::{Repository, Stored};
+use csnap_storage::sim::Rng;
+
+use crate::bucket::{Bucket, run};
+use crate::cluster::{Cluster, REGION};
+
+fn two_backups(passphrase: Option<&str>) -> (Arc<Bucket>, Repository, Cluster, [Stored; 2]) {
+    let ((bucket, repository), mut cluster) =
+        (Bucket::with_repository(1, passphrase), Cluster::new(REGION + 8));
+    let backups = [REGION - 20..REGION + 8, REGION - 20..REGION - 8].map(|sectors| {
+        cluster.volumes[0].0.write(sectors.clone(), &mut Rng::new(sectors.end));
+        let snapshot = cluster.snapshot(0);
+        run(cluster.back_up(&repository, &[snapshot])).unwrap()
+    });
+    (bucket, repository, cluster, backups)
+}
+
+#[test]
+fn a_changed_byte_in_any_object_is_detected_and_exactly_the_affected_backups_are_named() {
+    for passphrase in [None, Some("secret")] {
+        let (bucket, repository, cluster, backups) = two_backups(passphrase);
+        let (sound, mut outcomes) = (bucket.state().objects.clone(), BTreeSet::new());
+        for (name, (content, _)) in &sound {
+            for at in 0..content.len() {
+                let mut changed = content.to_vec();
+                changed[at] ^= 1 << (at % 8);
+                bucket.state().objects.clone_from(&sound);
+                bucket.state().objects.insert(name.clone(), (changed.into(), 0));
+                let found = run(repository.verify(true, &|_, _| {})).unwrap();
+                assert_eq!(Vec::from_iter(found.faults), [format!("{name} is damaged")], "byte {at}");
+                let is_named = backups.each_ref().map(|it| found.affected.iter().any(|(id, _)| *id == it.id));
+                if outcomes.insert((name, is_named)) {
+                    let records = run(repository.catalog()).unwrap().records;
+                    let is_lost = |it: &Stored| {
+                        records
+                            .get(&it.id)
+                            .is_none_or(|record| cluster.check(&repository, it.id, record).is_err())
+                    };
+                    assert_eq!(is_named, backups.each_ref().map(is_lost), "{name}, byte {at}");
+                }
+            }
+        }
+        assert_eq!(BTreeSet::from_iter(outcomes.into_iter().map(|(_, is_named)| is_named)).len(), 4);
+    }
+}
+
+#[test]
+fn the_next_backup_builds_on_no_object_that_was_lost_cut_or_swapped() {
+    let (bucket, repository, mut cluster, [_, last]) = two_backups(None);
+    let (sound, next) = (bucket.state().objects.clone(), cluster.snapshot(0));
+    let other = sound.iter().find(|(name, _)| name.starts_with("packs/")).unwrap().1.0.clone();
+    for (name, (content, _)) in sound.iter().filter(|(_, (content, _))| !content.is_empty()) {
+        for damaged in [None, Some(content.slice(..content.len() / 2)), Some(other.clone())] {
+            for snapshot in [next, last.record.images[0].token] {
+                bucket.state().objects.clone_from(&sound);
+                bucket.state().apply(name.clone(), None);
+                bucket.state().apply(name.clone(), damaged.clone());
+                run(repository.verify(true, &|_, _| {})).unwrap();
+                let Stored { id, record, .. } = run(cluster.back_up(&repository, &[snapshot])).unwrap();
+                assert_eq!(cluster.check(&repository, id, &record), Ok(()), "{name}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_prune_deletes_no_pack_because_records_or_indexes_are_missing() {
+    for (folder, result) in [("backups/", Ok(0)), ("indexes/", Err(ErrorKind::Damaged))] {
+        let (bucket, repository, ..) = two_backups(None);
+        let packs = bucket.state().bytes_in("packs/");
+        bucket.state().objects.retain(|name, _| !name.starts_with(folder));
+        bucket.state().now_ms = 1 << 40;
+        assert_eq!(run(repository.prune(0)).map(|it| it.freed_bytes).map_err(|error| error.kind), result);
+        assert_eq!(bucket.state().bytes_in("packs/"), packs);
+        assert_eq!(run(repository.verify(false, &|_, _| {})).unwrap().affected.len(), 2);
+    }
+}
