@@ -132,6 +132,20 @@ fn code_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<Code> {
     if let Some(Error { code, .. }) = cause.downcast_ref() {
         return Some(*code);
     }
+    if let Some(error) = cause.downcast_ref::<csnap_backup::Error>() {
+        use csnap_backup::ErrorKind as Kind;
+        return Some(match error.kind {
+            Kind::Invalid => Code::Invalid,
+            Kind::NotFound => Code::NotFound,
+            Kind::Exists => Code::Exists,
+            Kind::Denied => Code::Denied,
+            Kind::NoSpace => Code::NoSpace,
+            Kind::Unavailable => Code::Unavailable,
+            Kind::Damaged => Code::Damaged,
+            Kind::Overtaken => Code::Busy,
+            _ => Code::Io,
+        });
+    }
     if let Some(Refusal { kind, .. }) = cause.downcast_ref() {
         return Some(match kind {
             RefusalKind::NotFound | RefusalKind::Gone => Code::NotFound,

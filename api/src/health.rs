@@ -14,6 +14,7 @@ use crate::cluster::Cluster;
 use crate::error::one_line;
 use crate::internal::{stores, text};
 use crate::observation::{Observation, Site};
+use crate::repo::state::{self, LastBackup};
 use crate::schedule::Schedule;
 use crate::status::{Agent, Node};
 use crate::volume::Volume;
@@ -93,6 +94,8 @@ impl fmt::Display for Problem {
 pub struct Health {
     /// The worst first.
     pub problems: Vec<Problem>,
+    /// The last good backup of each volume that has one.
+    pub backups: Vec<LastBackup>,
 }
 
 impl Health {
@@ -113,7 +116,7 @@ type Finding = (Severity, String, String);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 16] = [
+const CHECKS: [(&str, Check); 17] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", certificates),
     ("replicas", replicas),
@@ -131,6 +134,7 @@ const CHECKS: [(&str, Check); 16] = [
     ("clocks", clocks),
     ("freeze", freeze),
     ("devices", devices),
+    ("backups", backups),
 ];
 
 impl Cluster {
@@ -153,6 +157,7 @@ impl Cluster {
                 let (message, cure) = (one_line(&error), "start the agent".to_owned());
                 return Health {
                     problems: vec![Problem { check: "server", severity: Severity::Down, message, cure }],
+                    backups: Vec::new(),
                 };
             }
         };
@@ -187,7 +192,10 @@ impl Observation {
         });
         let mut problems: Vec<Problem> = found.collect();
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
-        Health { problems }
+        Health {
+            problems,
+            backups: self.status.volumes.iter().flatten().flat_map(Volume::last_backups).collect(),
+        }
     }
 }
 
@@ -511,6 +519,12 @@ fn schedules(seen: &Observation) -> Vec<Finding> {
         ))
     };
     seen.schedules.iter().filter_map(|of| finding(of).or_else(|| unfrozen(of))).collect()
+}
+
+fn backups(seen: &Observation) -> Vec<Finding> {
+    let volumes = seen.status.volumes.as_deref().unwrap_or_default();
+    let troubles = seen.schedules.iter().filter_map(|schedule| state::trouble(schedule, volumes));
+    troubles.map(|(message, cure)| warning(message, cure)).collect()
 }
 
 fn versions(seen: &Observation) -> Vec<Finding> {

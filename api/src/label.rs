@@ -3,16 +3,13 @@
 use std::collections::BTreeMap;
 
 use csnap_proto::Target;
-use csnap_proto::message::label::{self, Creation, ObjectId};
+use csnap_proto::message::label::{self, Creation, ObjectId, RESERVED};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
 
 use crate::cluster::Cluster;
-use crate::error::{Result, fail};
+use crate::error::{Result, fail, unless_missing};
 use crate::session::{Session, unexpected};
-
-/// Keys with this prefix are csnap's own.
-const RESERVED: &str = "csnap/";
 
 /// Up to 32 keys with their values. A key has up to 64 letters, digits and `._-/`, and a value up to 256 bytes of text.
 pub type Labels = BTreeMap<String, String>;
@@ -79,6 +76,17 @@ pub(crate) async fn ask(session: &mut Session, request: PolicyRequest) -> anyhow
         OperatorReply::Policy(PolicyReply::Labels(mut rows)) => Ok(rows.pop().ok_or_else(unexpected)?.1),
         _ => Err(unexpected()),
     }
+}
+
+/// Sets or removes one of csnap's own labels, unless its object was deleted.
+pub(crate) async fn set(
+    session: &mut Session,
+    of: ObjectId,
+    key: String,
+    value: Option<String>,
+) -> anyhow::Result<()> {
+    let request = PolicyRequest::Label { of, changes: vec![(key, value)], only_if: None };
+    unless_missing(ask(session, request).await, true).map(drop)
 }
 
 pub(crate) async fn of(session: &mut Session, of: ObjectId) -> anyhow::Result<Labels> {

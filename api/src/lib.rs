@@ -37,6 +37,7 @@
 //! operation says what it leaves behind. All futures are `Send`.
 
 mod backup;
+mod base;
 mod cluster;
 mod copy;
 mod create;
@@ -44,6 +45,7 @@ mod delete;
 mod device;
 mod diff;
 mod disk;
+mod draft;
 mod error;
 mod event;
 mod flatten;
@@ -64,6 +66,7 @@ mod node;
 pub mod observation;
 mod origin;
 mod receive;
+mod repo;
 mod resize;
 mod rollback;
 mod schedule;
@@ -79,12 +82,14 @@ mod verify;
 mod volume;
 
 pub use bytes::Bytes;
+pub use csnap_backup::core::{Pruned, Retention};
+pub use csnap_backup::shell::{Credentials, S3Options};
 pub use csnap_proto::{Name, NameError, Target};
 /// The runtime that this crate needs.
 #[doc(no_inline)]
 pub use tokio;
 
-pub use self::backup::Backup;
+pub use self::backup::{Backup, BackupOptions};
 pub use self::cluster::Cluster;
 pub use self::create::VolumeOptions;
 pub use self::delete::{DeleteOptions, Deleted};
@@ -101,9 +106,15 @@ pub use self::import::Source;
 pub use self::label::Labels;
 pub use self::node::{PoolUpgrade, Priority, Sharing};
 pub use self::receive::{ReceiveOptions, Received};
+#[doc(hidden)]
+pub use self::repo::runner as backup_runner;
+pub use self::repo::{
+    BackedUp, LastBackup, Location, Repository, RepositoryCheck, RestoreOptions, Restored, StoredBackup,
+    StoredSnapshot,
+};
 pub use self::resize::{NewSize, Resized};
 pub use self::rollback::RolledBack;
-pub use self::schedule::{Rule, Schedule, ScheduleOptions, Scope, TimeOfDay};
+pub use self::schedule::{BackupPlan, Rule, Schedule, ScheduleOptions, Scope, TimeOfDay};
 pub use self::selector::{Selector, SnapshotRange};
 pub use self::send::SendOptions;
 pub use self::snapshot::{Created, Snapshot, SnapshotDetails, SnapshotOptions};

@@ -6,9 +6,12 @@
 //! No position is stored. A resumed stream has hashes in place of the data that came before, and they are compared with the volume. A
 //! resumable new volume is received as an increment to a snapshot of its empty self.
 
+mod retention;
+
 use std::io::Read;
 
 use anyhow::{Context, bail};
+use csnap_backup::core::Retention;
 use csnap_client::{ClientConfig, Volume};
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::operate::{OperatorRequest, SnapshotInfo};
@@ -33,7 +36,7 @@ use crate::stream::{Header, Identity, Item, Reader, What};
 use crate::volume::Layout;
 
 /// The stream's items, up to its end or its first error.
-type Items = mpsc::Receiver<anyhow::Result<Item>>;
+pub(crate) type Items = mpsc::Receiver<anyhow::Result<Item>>;
 
 /// The settings of [`Cluster::receive`].
 #[derive(Clone, Debug, Default)]
@@ -43,6 +46,7 @@ pub struct ReceiveOptions {
     layout: Option<Layout>,
     resumable: bool,
     stream_bytes: Option<u64>,
+    retention: Retention,
 }
 
 impl ReceiveOptions {
@@ -62,6 +66,11 @@ impl ReceiveOptions {
         Self { resumable, ..self }
     }
 
+    /// Afterwards deletes the volume's received snapshots that this rule does not keep, unless they are held, open, cloned or a base.
+    pub fn retention(self, retention: Retention) -> Self {
+        Self { retention, ..self }
+    }
+
     /// The length of the stream. Without it, no progress is reported.
     pub fn stream_bytes(self, bytes: impl Into<Option<u64>>) -> Self {
         Self { stream_bytes: bytes.into(), ..self }
@@ -76,6 +85,8 @@ pub struct Received {
     pub snapshot: Target,
     /// Whether the stream was incremental.
     pub is_incremental: bool,
+    /// The snapshots that the [retention](ReceiveOptions::retention) has deleted.
+    pub deleted: Vec<Target>,
 }
 
 impl Cluster {
@@ -106,10 +117,18 @@ impl Cluster {
             self.check_unreserved(name).await?;
         }
         let mut session = self.session().await?;
-        let received = Box::pin(receive(&mut session, name, &header, options, queue)).await;
-        session.finish(received).await?;
-        let snapshot = Target { volume: name.clone(), snapshot: Some(header.snapshot.name) };
-        Ok(Received { snapshot, is_incremental: header.since.is_some() })
+        let snapshot = Target { volume: name.clone(), snapshot: Some(header.snapshot.name.clone()) };
+        let deleted = async {
+            Box::pin(receive(&mut session, name, &header, options, queue)).await?;
+            let deleted = retention::apply(&mut session, &snapshot, options.retention).await;
+            deleted.with_context(|| format!("{snapshot} was received, but older snapshots were not deleted"))
+        };
+        let deleted = deleted.await;
+        Ok(Received {
+            deleted: session.finish(deleted).await?,
+            snapshot,
+            is_incremental: header.since.is_some(),
+        })
     }
 }
 
@@ -217,7 +236,7 @@ async fn receive_resumably(
     session.request(OperatorRequest::SnapshotDelete { target, force: true }).await.map(drop)
 }
 
-async fn receive_next(
+pub(crate) async fn receive_next(
     session: &mut Session,
     config: &ClientConfig,
     name: &Name,
@@ -334,13 +353,13 @@ async fn is_written(
 }
 
 /// Also flushes after an error, so that a resumed stream finds what has arrived.
-async fn flush_and_release(volume: &Volume, result: anyhow::Result<()>) -> anyhow::Result<()> {
+pub(crate) async fn flush_and_release(volume: &Volume, result: anyhow::Result<()>) -> anyhow::Result<()> {
     let flushed = volume.flush().await;
     release(volume, result.and(flushed.map_err(Into::into))).await
 }
 
 /// Writes the stream's content, and appends its ranges to `written`, in order.
-async fn apply(
+pub(crate) async fn apply(
     volume: &Volume,
     items: Items,
     before: Before,
@@ -390,7 +409,7 @@ fn end_of(ranges: &[(u64, u64)]) -> u64 {
 }
 
 /// Takes the received snapshot, and publishes or unblocks the volume.
-async fn finish(
+pub(crate) async fn finish(
     session: &mut Session,
     name: &Name,
     snapshot: &Identity,

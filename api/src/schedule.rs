@@ -2,8 +2,10 @@
 
 mod time_of_day;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use csnap_backup::core::Retention;
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::message::policy::{
     self, KEEP_MAX, PolicyReply, PolicyRequest, ScheduleDetails, ScheduleInfo,
@@ -52,7 +54,7 @@ impl Rule {
         Self { every: Duration::from_millis(every_ms), keep, keep_daily, keep_weekly, keep_monthly }
     }
 
-    fn to_wire(self) -> anyhow::Result<policy::Rule> {
+    pub(crate) fn to_wire(self) -> anyhow::Result<policy::Rule> {
         let Self { every, keep, keep_daily, keep_weekly, keep_monthly } = self;
         let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
         let rule = policy::Rule { every_ms, keep, keep_daily, keep_weekly, keep_monthly };
@@ -103,11 +105,47 @@ pub struct ScheduleOptions {
     pub at: Option<TimeOfDay>,
     /// Each run [freezes](crate::SnapshotOptions::freeze) the guests. If that fails, it takes the snapshots all the same.
     pub freeze: bool,
+    /// The snapshots are backed up, by a node that has the repository.
+    pub backup: Option<BackupPlan>,
+}
+
+/// Where and how often a schedule's snapshots are backed up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupPlan {
+    /// See [`Cluster::repository`].
+    pub repository: Name,
+    /// Only the first run in each such period is backed up. `None` is every run.
+    pub every: Option<Duration>,
+    /// Which of the schedule's backups are kept.
+    pub retention: Retention,
+}
+
+impl BackupPlan {
+    /// Backs up every run, and keeps every backup.
+    #[must_use]
+    pub fn new(repository: Name) -> Self {
+        Self { repository, every: None, retention: Retention::default() }
+    }
 }
 
 impl ScheduleOptions {
     fn from_wire(options: policy::ScheduleOptions) -> Self {
-        Self { at: options.at.map(TimeOfDay), freeze: options.freeze }
+        let backup = options.backup.map(|plan| BackupPlan {
+            repository: plan.repository,
+            every: (plan.every_ms > 0).then(|| Duration::from_millis(plan.every_ms)),
+            retention: Retention::new(plan.keep),
+        });
+        Self { at: options.at.map(TimeOfDay), freeze: options.freeze, backup }
+    }
+
+    pub(crate) fn to_wire(&self) -> policy::ScheduleOptions {
+        let backup = self.backup.clone().map(|plan| policy::BackupPlan {
+            repository: plan.repository,
+            every_ms: plan.every.unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX),
+            keep: plan.retention.counts(),
+        });
+        policy::ScheduleOptions { at: self.at.clone().map(|at| at.0), freeze: self.freeze, backup }
     }
 }
 
@@ -159,8 +197,10 @@ impl Cluster {
         options: &ScheduleOptions,
     ) -> Result<Vec<Schedule>> {
         let (scope, rule) = (scope.to_wire()?, rule.to_wire()?);
-        let options =
-            policy::ScheduleOptions { at: options.at.clone().map(|at| at.0), freeze: options.freeze };
+        if let Some(plan) = &options.backup {
+            self.repository_location(&plan.repository)?;
+        }
+        let options = options.to_wire();
         let mut session = self.session().await?;
         let schedules = set(&mut session, scope, rule, options).await;
         session.finish(schedules).await
@@ -255,7 +295,7 @@ async fn patterns(session: &mut Session) -> anyhow::Result<Vec<(String, Rule, Sc
         .collect())
 }
 
-async fn set(
+pub(crate) async fn set(
     session: &mut Session,
     scope: policy::Scope,
     rule: policy::Rule,
@@ -271,6 +311,7 @@ async fn set(
     };
     session.policy(request).await?;
     let mut after = list(session).await?;
+    tell_of_ended_backups(session, &before, &after);
     match scope {
         policy::Scope::Pattern(pattern) => {
             after.retain(|schedule| schedule.pattern.as_ref() == Some(&pattern))
@@ -281,6 +322,18 @@ async fn set(
         }
     }
     Ok(after)
+}
+
+fn tell_of_ended_backups(session: &Session, before: &[Schedule], after: &[Schedule]) {
+    let backed_up = |all: &[Schedule]| -> BTreeSet<Name> {
+        all.iter().filter(|it| it.options.backup.is_some()).flat_map(|it| it.volumes.clone()).collect()
+    };
+    let ended = Vec::from_iter(&backed_up(before) - &backed_up(after));
+    if !ended.is_empty() {
+        session
+            .events
+            .notice(&format!("warning: without --backup-to, the backups of {} end", text::names(&ended)));
+    }
 }
 
 fn tell_of_splits(session: &Session, before: Vec<Schedule>, volumes: &[Name]) {

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use anyhow::Context;
 use csnap_client::Moment;
 use csnap_proto::message::operate::SnapshotInfo;
-use csnap_proto::{Name, Target};
+use csnap_proto::{Name, Target, WallMillis};
 
 use crate::cluster::Cluster;
 use crate::error::{Code, Error, Result, fail};
@@ -94,6 +94,15 @@ impl Selector {
     #[must_use]
     pub fn is_snapshot(&self) -> bool {
         self.snapshot.is_some()
+    }
+
+    /// Whether it can mean this snapshot. A volume's name admits each of its snapshots.
+    pub(crate) fn admits(&self, snapshot: &Target, created: WallMillis) -> bool {
+        let admits = |which: &Which| match which {
+            Which::Called(name) => snapshot.snapshot.as_ref() == Some(name),
+            Which::By(moment, _) => created <= moment.resolve(),
+        };
+        self.volume == snapshot.volume && self.snapshot.as_ref().is_none_or(admits)
     }
 }
 

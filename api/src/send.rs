@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use csnap_client::Volume;
-use csnap_proto::Target;
 use csnap_proto::blob::is_zero;
+use csnap_proto::{Name, Target};
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
 use crate::copy::{PIECES_AT_ONCE, attach, data_between, on_thread, pieces, release, total};
-use crate::diff;
 use crate::error::Result;
 use crate::event::Events;
 use crate::selector::SnapshotRange;
 use crate::session::Session;
 use crate::stream::{Header, Identity, Item, What, Writer};
+use crate::{base, diff};
 
 /// The settings of [`Cluster::send`].
 #[derive(Clone, Debug, Default)]
@@ -27,6 +27,7 @@ use crate::stream::{Header, Identity, Item, What, Writer};
 pub struct SendOptions {
     bytes_per_second: Option<u64>,
     resume_at: Option<u64>,
+    keep_base: Option<Name>,
 }
 
 impl SendOptions {
@@ -38,6 +39,11 @@ impl SendOptions {
     /// Limits the rate.
     pub fn bytes_per_second(self, rate: impl Into<Option<u64>>) -> Self {
         Self { bytes_per_second: rate.into(), ..self }
+    }
+
+    /// Keeps schedules from pruning the stream's snapshots, until a stream that gives this name begins at a newer one.
+    pub fn keep_base(self, name: impl Into<Option<Name>>) -> Self {
+        Self { keep_base: name.into(), ..self }
     }
 
     /// Resumes an interrupted stream. Data before this offset of the volume is sent as hashes only.
@@ -92,6 +98,13 @@ async fn send(
         (info.volume, Some(info.epoch)) == (geometry.volume, geometry.snapshot),
         "{newer} was renamed during the command; try again"
     );
+    if let Some(name) = &options.keep_base {
+        base::check_owner(name)?;
+        // Both ends stay, because nothing tells the sender whether the stream arrives.
+        let (owner, since) = (format!("send/{name}"), older.map(|_| (info.volume, changed.of.from)));
+        base::keep(session, &owner, &[since.as_slice(), &[(info.volume, info.epoch)]].concat()).await?;
+        base::release_before(session, &owner, since.as_slice()).await?;
+    }
     let identity = |target: &Target, token| {
         anyhow::Ok(Identity { name: target.snapshot.clone().context("a snapshot has a name")?, token })
     };

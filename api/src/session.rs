@@ -42,7 +42,7 @@ pub(crate) struct Session {
     instance: Instance,
     /// The socket of the agent of `node`, on which this process counts as running.
     pub(crate) agent: PathBuf,
-    node: Name,
+    pub(crate) node: Name,
     /// The newest term that serves.
     serves: watch::Receiver<Term>,
     has_policies: Option<bool>,
@@ -225,6 +225,11 @@ impl Session {
             || agents::require(&self.agent, Feature::ExtendedPolicies).await.is_ok()
             || self.pool_toml().await?.features.has(Feature::ExtendedPolicies);
         Ok(self.is_extended)
+    }
+
+    /// Whether labels can be set: the pool has been upgraded.
+    pub(crate) async fn has_labels(&self) -> anyhow::Result<bool> {
+        Ok(self.pool_toml().await?.features.has(Feature::ExtendedPolicies))
     }
 
     pub(crate) async fn require_extended_policies(&mut self) -> anyhow::Result<()> {

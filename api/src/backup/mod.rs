@@ -14,22 +14,22 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use csnap_client::Volume;
-use csnap_proto::Target;
 use csnap_proto::blob::is_zero;
 use csnap_proto::message::operate::SnapshotInfo;
 use csnap_proto::message::volume::Head;
+use csnap_proto::{Name, Target};
 use csnap_storage::Identity;
 use csnap_storage::pool::is_directory;
 use csnap_storage::posix::identity_of;
-use tempfile::NamedTempFile;
 
 pub(crate) use self::file::hold;
 use self::file::{Found, IN_USE, RECORD_BYTES_MAX, Record, has_byte_locks, is_at, open, resolve};
 use crate::cluster::Cluster;
 use crate::copy::{attach, data_between, for_each_piece, release, total};
-use crate::diff;
-use crate::error::Result;
+use crate::draft::{Draft, publish_new};
+use crate::error::{Result, fail};
 use crate::session::{Session, expect_snapshot};
+use crate::{base, diff, image};
 
 const TAKEN_AWAY: &str =
     "another program deleted, replaced or truncated it during the backup; run the command again";
@@ -48,7 +48,34 @@ pub struct Backup {
     pub copied_bytes: u64,
 }
 
+/// The settings of [`Cluster::backup_with`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+#[must_use]
+pub struct BackupOptions {
+    force: bool,
+    keep_base: Option<Name>,
+}
+
+impl BackupOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Replaces a file even if it is the backup of another volume, or a container such as qcow2.
+    pub fn force(self, force: bool) -> Self {
+        Self { force, ..self }
+    }
+
+    /// Keeps schedules from pruning the snapshot, until the next backup that gives this name.
+    pub fn keep_base(self, name: impl Into<Option<Name>>) -> Self {
+        Self { keep_base: name.into(), ..self }
+    }
+}
+
 struct Job<'a> {
+    force: bool,
     session: &'a mut Session,
     snapshot: &'a Volume,
     id: String,
@@ -62,14 +89,30 @@ impl Cluster {
     /// A cancelled full backup leaves the old file. A cancelled incremental one, or one to a device, leaves a mixture, until the next backup has copied everything.
     /// No other program may write to the file meanwhile.
     pub async fn backup(&self, snapshot: &Target, file: &Path) -> Result<Backup> {
+        self.backup_with(snapshot, file, &BackupOptions::new()).await
+    }
+
+    /// As [`Self::backup`], with options.
+    pub async fn backup_with(
+        &self,
+        snapshot: &Target,
+        file: &Path,
+        options: &BackupOptions,
+    ) -> Result<Backup> {
         expect_snapshot(snapshot)?;
+        options.keep_base.iter().try_for_each(base::check_owner)?;
         let mut session = self.session().await?;
-        let done = Box::pin(backup(&mut session, snapshot, file)).await;
+        let done = Box::pin(backup(&mut session, snapshot, file, options)).await;
         session.finish(done).await
     }
 }
 
-async fn backup(session: &mut Session, target: &Target, file: &Path) -> anyhow::Result<Backup> {
+async fn backup(
+    session: &mut Session,
+    target: &Target,
+    file: &Path,
+    options: &BackupOptions,
+) -> anyhow::Result<Backup> {
     let config = session.attach_config().await?;
     let path = resolve(file).with_context(|| format!("cannot back up {target} to {}", file.display()))?;
     let is_inside = is_directory(&config.pool) && path.starts_with(config.pool.canonicalize()?);
@@ -78,8 +121,18 @@ async fn backup(session: &mut Session, target: &Target, file: &Path) -> anyhow::
     let snapshot = attach(&config, target).await?;
     let copied = async {
         let id = diff::token_of_open(session, &snapshot).await?.to_string();
-        let copied = Job { session, snapshot: &snapshot, id, path }.copy().await;
-        copied.with_context(|| format!("cannot back up {target} to {}", file.display()))
+        let kept =
+            Vec::from_iter(snapshot.geometry().snapshot.map(|epoch| (snapshot.geometry().volume, epoch)));
+        let owner = options.keep_base.as_ref().map(|name| format!("file/{name}"));
+        let copied = Job { force: options.force, session, snapshot: &snapshot, id, path }.copy().await;
+        let copied = copied.with_context(|| format!("cannot back up {target} to {}", file.display()))?;
+        if let Some(owner) = owner {
+            base::keep(session, &owner, &kept)
+                .await
+                .context("the backup is done, but its snapshot is not kept")?;
+            base::release_before(session, &owner, &kept).await?;
+        }
+        Ok(copied)
     };
     let (since, copied_bytes) = release(&snapshot, copied.await).await?;
     Ok(Backup {
@@ -96,6 +149,9 @@ impl Job<'_> {
         let existing = open(&self.path)?;
         self.expect_unused(existing.as_ref()).await?;
         let found = self.replaceable_record()?;
+        if let Some(file) = existing.as_ref().filter(|_| !self.force) {
+            self.expect_own(file, &found).await?;
+        }
         self.remove_record_of_script()?;
         let Some(mut file) = existing else {
             return Ok((Err("the file is new"), self.replace(None).await?));
@@ -137,6 +193,30 @@ impl Job<'_> {
         let copied_bytes = self.write(file.try_clone()?, &ranges, false).await?;
         self.record(&file)?;
         Ok((Ok(since), copied_bytes))
+    }
+
+    /// Refuses the backup of another volume, and a container that no backup has written.
+    async fn expect_own(&mut self, file: &File, found: &Found) -> anyhow::Result<()> {
+        const CURE: &str = "choose another file, or replace it with --force";
+        let (volume, now) = (&self.snapshot.target().volume, file.metadata()?);
+        if let Found::Record(record) = found {
+            let mut is_own = record.snapshot.split('@').next() == Some(volume.as_str());
+            // The volume may have been renamed.
+            for older in self.session.snapshots(Some(volume)).await? {
+                is_own =
+                    is_own || diff::token_of(self.session, &older.target).await?.to_string() == record.id;
+            }
+            if !is_own {
+                fail!(Exists, "it is the backup of {}; {CURE}", record.snapshot.escape_debug());
+            }
+            if (now.ctime(), now.ctime_nsec()) == record.modified {
+                return Ok(());
+            }
+        }
+        if let Some(what) = image::container_of(File::open(&self.path)?)? {
+            fail!(Exists, "it is {what}; {CURE}");
+        }
+        Ok(())
     }
 
     fn replaceable_record(&self) -> anyhow::Result<Found> {
@@ -200,11 +280,10 @@ impl Job<'_> {
     /// Copies everything to a new file, which gets the name, owner and mode of the `old` one.
     async fn replace(&mut self, old: Option<&File>) -> anyhow::Result<u64> {
         let new = self.draft()?;
-        new.as_file().try_lock()?;
-        old.map_or(Ok(()), |old| give_access_of(old, new.as_file()))?;
-        new.as_file().set_len(self.snapshot.size_bytes())?;
+        old.map_or(Ok(()), |old| give_access_of(old, new.file()))?;
+        new.file().set_len(self.snapshot.size_bytes())?;
         let ranges = self.session.during(data_between(self.snapshot, 0, self.snapshot.size_bytes())).await?;
-        let copied_bytes = self.write(new.as_file().try_clone()?, &ranges, true).await?;
+        let copied_bytes = self.write(new.file().try_clone()?, &ranges, true).await?;
         let file = if let Some(old) = old {
             // The copy may have taken hours.
             self.expect_unused(Some(old)).await?;
@@ -261,11 +340,10 @@ impl Job<'_> {
 
     /// Everyone who may read the image may read its record.
     fn save(&self, image: &File, record: &Record) -> anyhow::Result<()> {
-        let mut new = self.draft()?;
+        let new = self.draft()?;
         // Some file systems have no modes.
-        let _ = give_access_of(image, new.as_file());
-        writeln!(new, "{}", serde_json::to_string_pretty(record)?)?;
-        new.as_file().sync_all()?;
+        let _ = give_access_of(image, new.file());
+        writeln!(new.file(), "{}", serde_json::to_string_pretty(record)?)?;
         self.replaceable_record()?;
         self.publish(new, &self.beside("csnap")).map(drop)
     }
@@ -274,23 +352,21 @@ impl Job<'_> {
         self.path.parent().context("it is not the name of a file")
     }
 
-    fn draft(&self) -> anyhow::Result<NamedTempFile> {
-        Ok(tempfile::Builder::new().prefix(".csnap-backup-").tempfile_in(self.directory()?)?)
+    fn draft(&self) -> anyhow::Result<Draft> {
+        Ok(Draft::new(self.directory()?)?)
     }
 
-    fn publish(&self, draft: NamedTempFile, path: &Path) -> anyhow::Result<File> {
-        let file = draft.persist(path)?;
+    fn publish(&self, draft: Draft, path: &Path) -> anyhow::Result<File> {
+        let file = draft.into_named()?.persist(path)?;
         File::open(self.directory()?)?.sync_all()?;
         Ok(file)
     }
 
     /// Fails if another backup has created the file meanwhile.
-    fn publish_first(&self, draft: NamedTempFile) -> anyhow::Result<File> {
-        match draft.persist_noclobber(&self.path) {
-            Ok(file) => Ok(File::open(self.directory()?)?.sync_all().map(|()| file)?),
-            Err(failure) if self.path.exists() => Err(failure.error).context(IN_USE),
-            // Some file systems have neither hard links nor an exclusive rename.
-            Err(failure) => self.publish(failure.file, &self.path),
+    fn publish_first(&self, draft: Draft) -> anyhow::Result<File> {
+        match publish_new(draft.into_named()?, &self.path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(error).context(IN_USE),
+            published => Ok(published?),
         }
     }
 

@@ -95,17 +95,21 @@ fn open_file(path: &Path) -> anyhow::Result<File> {
     Ok(File::open(path)?)
 }
 
-/// Refuses a file that is to be written as a disk but is something else: the first write would destroy it.
-pub(crate) fn check_is_raw(file: File) -> anyhow::Result<()> {
+/// What a file is, unless it is a raw disk.
+pub(crate) fn container_of(file: File) -> anyhow::Result<Option<String>> {
     let source = Source::of_file(file)?;
     let is_fixed_vhd = source.tail()?.is_some_and(|(tail, _)| tail.starts_with(signature::VHD_MAGIC));
-    let what = match source.kind()? {
-        Kind::Disk(Format::Raw) if !is_fixed_vhd => return Ok(()),
-        Kind::Disk(Format::Raw) => "a vhd image".to_owned(),
-        Kind::Disk(format) => format!("a {format} image"),
-        Kind::Compressed(program) => format!("compressed with {program}"),
-        Kind::Other { what, .. } => what.to_owned(),
-    };
+    Ok(match source.kind()? {
+        Kind::Disk(Format::Raw) => is_fixed_vhd.then(|| "a vhd image".to_owned()),
+        Kind::Disk(format) => Some(format!("a {format} image")),
+        Kind::Compressed(program) => Some(format!("compressed with {program}")),
+        Kind::Other { what, .. } => Some(what.to_owned()),
+    })
+}
+
+/// Refuses a file that is to be written as a disk but is something else: the first write would destroy it.
+pub(crate) fn check_is_raw(file: File) -> anyhow::Result<()> {
+    let Some(what) = container_of(file)? else { return Ok(()) };
     bail!(
         "it is {what}, not a raw disk, and the first write would destroy it; import it with --from. Only if a guest has written that header: {AS_IT_IS}"
     )

@@ -18,6 +18,15 @@ pub type ObjectId = (VolumeId, Option<Epoch>);
 /// server removes the label when the volume may no longer be as that node's kernel remembers it.
 pub const RESERVATION: &str = "csnap/device";
 
+/// Keys with this prefix are csnap's own. They do not count towards the user's labels.
+pub const RESERVED: &str = "csnap/";
+
+/// A snapshot with a key of this prefix is the base of a later backup or stream. No retention rule deletes it, but a user can.
+pub const KEEP: &str = "csnap/keep/";
+
+/// The key of a snapshot that came from a stream.
+pub const RECEIVED: &str = "csnap/received";
+
 const LABELS_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 64;
 /// Every name of a Kubernetes object fits.
@@ -31,7 +40,8 @@ const CREATION_BYTES_MAX: usize = 128 << 10;
 /// # Errors
 /// The rule that they break.
 pub fn check(labels: &Labels, objects: usize) -> Result<(), &'static str> {
-    if labels.len() > LABELS_MAX {
+    let reserved = labels.keys().filter(|key| key.starts_with(RESERVED)).count();
+    if reserved.max(labels.len() - reserved) > LABELS_MAX {
         return Err("a volume or snapshot can have at most 32 labels");
     }
     labels.iter().try_for_each(|(key, value)| check_one(key, value))?;

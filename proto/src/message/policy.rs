@@ -69,11 +69,51 @@ pub struct TimeOfDay {
 
 /// The settings of a schedule beside its [`Rule`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(Option<TimeOfDay>, Extras)", into = "(Option<TimeOfDay>, Extras)")]
 pub struct ScheduleOptions {
     /// `None` is midnight in UTC.
     pub at: Option<TimeOfDay>,
     /// Guests are frozen for each run.
     pub freeze: bool,
+    /// The server only keeps this. Nodes make the backups.
+    pub backup: Option<BackupPlan>,
+}
+
+/// Where the snapshots of a schedule are backed up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupPlan {
+    /// The name that the repository has on the nodes.
+    pub repository: Name,
+    /// One run in each such period is backed up. 0 means every run.
+    pub every_ms: u64,
+    /// The counts of a [`Rule`], for the backups. If all are 0, none is forgotten.
+    pub keep: [u32; 4],
+}
+
+/// The first two variants have the encoding of a `bool`, which is what pools without backups hold here.
+#[derive(Serialize, Deserialize)]
+enum Extras {
+    None,
+    Freeze,
+    Backup(bool, BackupPlan),
+}
+
+impl From<(Option<TimeOfDay>, Extras)> for ScheduleOptions {
+    fn from((at, extras): (Option<TimeOfDay>, Extras)) -> Self {
+        match extras {
+            Extras::Backup(freeze, plan) => Self { at, freeze, backup: Some(plan) },
+            extras => Self { at, freeze: matches!(extras, Extras::Freeze), backup: None },
+        }
+    }
+}
+
+impl From<ScheduleOptions> for (Option<TimeOfDay>, Extras) {
+    fn from(ScheduleOptions { at, freeze, backup }: ScheduleOptions) -> Self {
+        match backup {
+            Some(plan) => (at, Extras::Backup(freeze, plan)),
+            None => (at, if freeze { Extras::Freeze } else { Extras::None }),
+        }
+    }
 }
 
 impl ScheduleOptions {
@@ -295,6 +335,15 @@ pub enum PolicyRequest {
     },
     /// Deletes a volume and keeps its snapshots. Answered like a plain delete that is deferred.
     DeleteKeepingSnapshots(Name),
+    /// Takes or renews, for a client's lease, the turn to make the scheduled backups to a repository. → `Done`, or refused as busy.
+    BackupTurn {
+        /// Which.
+        repository: Name,
+        /// Identifies the asking process, across its sessions.
+        runner: RequestToken,
+        /// It has had the turn until now, perhaps from an earlier server.
+        renews: bool,
+    },
 }
 
 /// Identifies a freeze: the server's term, and a number within it.

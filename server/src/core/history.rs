@@ -1,6 +1,7 @@
 //! Writes the history. An entry is recorded in the same step as its change, so a request that is sent again appears once.
 
 use csnap_proto::Feature;
+use csnap_proto::message::label::RESERVED;
 use csnap_proto::message::operate::{Fenced, OperatorRequest, Source};
 use csnap_proto::message::policy::{Actor, Event, OBJECT_BYTES_MAX, PolicyRequest, Scope};
 
@@ -89,7 +90,11 @@ impl ServerCore {
             R::Policy(P::DeleteKeepingSnapshots(name)) => {
                 ("volume delete", format!("{name} --keep-snapshots"))
             }
-            // A conditional change is the claim of a kernel device, and attachments are not logged.
+            R::Policy(P::Label { changes, .. })
+                if changes.iter().all(|(key, _)| key.starts_with(RESERVED)) =>
+            {
+                return None;
+            }
             R::Policy(P::Label { of: (volume, None), only_if: None, .. }) => {
                 ("volume label", name_of(*volume)?)
             }

@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use csnap_proto::message::label::{self, Labels, ObjectId, RESERVATION};
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::{Name, VolumeId};
+use csnap_proto::{Epoch, Name, VolumeId};
 
 use super::ServerCore;
 use super::canary::Flaw;
@@ -58,6 +58,17 @@ impl ServerCore {
         if ends && !self.config.broken.has(Flaw::KeepStaleReservation) {
             self.record(Record::Policy(PolicyRecord::Labelled((volume, None), labels)));
         }
+    }
+
+    /// Whether a later backup or stream builds on a snapshot.
+    pub(super) fn is_base(&self, volume: VolumeId, epoch: Epoch) -> bool {
+        let labels = self.state.policies().labels().get(&(volume, Some(epoch)));
+        labels.is_some_and(|labels| labels.keys().any(|key| key.starts_with(label::KEEP)))
+    }
+
+    pub(super) fn has_received(&self, volume: VolumeId) -> bool {
+        let mut all = self.state.policies().labels().range((volume, None)..=(volume, Some(Epoch(u64::MAX))));
+        all.any(|(_, labels)| labels.contains_key(label::RECEIVED))
     }
 
     fn check_can_be_labelled(&self, (volume, epoch): ObjectId) -> Result<(), Refusal> {

@@ -57,6 +57,11 @@ impl ServerCore {
                 return Ok(OperatorReply::Policy(PolicyReply::Labels(vec![(of, labels)])));
             }
             PolicyRequest::DeleteKeepingSnapshots(name) => return self.delete_keeping_snapshots(&name),
+            PolicyRequest::BackupTurn { repository, runner, renews } => {
+                if !self.scheduler.take_turn(repository, runner, renews, self.now, self.config.client_lease) {
+                    return Err(Refusal::new(RefusalKind::Busy, "another node makes these backups"));
+                }
+            }
             PolicyRequest::Undelete { volume, name } => return self.undelete(volume, name),
             PolicyRequest::Purge(volume) => drop(self.begin_purge(volume)?),
             PolicyRequest::TrashPeriod(period_ms) => {

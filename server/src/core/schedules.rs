@@ -1,7 +1,7 @@
 //! Runs schedules, and prunes their snapshots. [`super::retention`] has the arithmetic.
 //!
 //! Invariants: a run's snapshots and the record that it has run are in one batch, so a successor repeats a run only if it left nothing.
-//! Pruning deletes only stamped snapshots that are not held, open, cloned or needed by a rollback.
+//! Pruning deletes only stamped snapshots that are not held, open, cloned, or needed by a rollback or a backup.
 
 mod scheduler;
 
@@ -119,7 +119,9 @@ impl ServerCore {
             .into_iter()
             .filter(|volume| after.is_none_or(|(last, _)| *volume >= last))
             .flat_map(uncovered);
-        let rest = rest.filter(|&id| Some(id) > after && self.may_delete_unasked(id.0, id.1));
+        let rest = rest.filter(|&id| {
+            Some(id) > after && self.may_delete_unasked(id.0, id.1) && !self.is_base(id.0, id.1)
+        });
         Ok(PolicyReply::Snapshots(page_of(rest.filter_map(|id| Some((id, self.target(id.0, id.1)?))))))
     }
 
@@ -201,8 +203,11 @@ impl ServerCore {
         }
         let is_free =
             |name: &Name| volumes.iter().all(|volume| self.state.snapshot_by_name(*volume, name).is_none());
+        // The sender's schedule takes its snapshots at the same times.
+        let receives = volumes.iter().any(|volume| self.has_received(*volume));
+        let ending = if receives { format!("-{:.4}", self.state.pool().to_string()) } else { String::new() };
         let name = (1..)
-            .map(|attempt| retention::name(self.wall, attempt))
+            .flat_map(|attempt| Name::new(format!("{}{ending}", retention::name(self.wall, attempt))))
             .find(is_free)
             .expect("there are more names than snapshots");
         let targets: Vec<Target> = named()
@@ -282,7 +287,9 @@ impl ServerCore {
 
     fn may_prune(&self, volume: VolumeId, epoch: Epoch) -> bool {
         self.config.broken.breaks(Canary::PruneOpenOrHeld) && !self.state.is_needed(volume, epoch)
-            || self.may_delete_unasked(volume, epoch) && self.state.readers_of(volume, epoch).next().is_none()
+            || self.may_delete_unasked(volume, epoch)
+                && !self.is_base(volume, epoch)
+                && self.state.readers_of(volume, epoch).next().is_none()
     }
 
     fn prune(&mut self, volume: VolumeId, epoch: Epoch) {

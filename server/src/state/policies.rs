@@ -144,7 +144,7 @@ impl Policies {
     }
 
     pub(crate) fn options(&self, schedule: u64) -> &ScheduleOptions {
-        static DEFAULT: ScheduleOptions = ScheduleOptions { at: None, freeze: false };
+        static DEFAULT: ScheduleOptions = ScheduleOptions { at: None, freeze: false, backup: None };
         self.options.get(&schedule).map_or(&DEFAULT, |(options, _)| options)
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-use csnap_proto::{Name, Time, VolumeId, WallMillis};
+use csnap_proto::{Name, RequestToken, Time, VolumeId, WallMillis};
 
 use crate::state::Clock;
 
@@ -22,6 +22,9 @@ const PRUNE_EVERY: Duration = Duration::from_secs(1);
 /// Between two comparisons of the volumes with the patterns.
 const MATCH_EVERY: Duration = Duration::from_secs(1);
 
+/// After a takeover, the node that was making backups has this long to say so.
+const TURNS_RETURN_WITHIN: Duration = Duration::from_secs(3);
+
 #[derive(Debug)]
 pub(in crate::core) struct Scheduler {
     term_began: Time,
@@ -36,6 +39,8 @@ pub(in crate::core) struct Scheduler {
     next_matching: Time,
     /// Why the last run of each schedule could not freeze its guests.
     unfrozen: BTreeMap<u64, String>,
+    /// Who makes the backups to each repository, and until when.
+    turns: BTreeMap<Name, (RequestToken, Time)>,
 }
 
 #[derive(Debug)]
@@ -56,10 +61,29 @@ impl Scheduler {
             runs: BTreeMap::new(),
             missed: BTreeMap::new(),
             pruning: None,
+            turns: BTreeMap::new(),
             next_pruning: Time::default(),
             next_matching: Time::default(),
             unfrozen: BTreeMap::new(),
         }
+    }
+
+    /// Whether `runner` may make the backups to a repository. Two runners at once would waste work, but harm nothing.
+    pub(in crate::core) fn take_turn(
+        &mut self,
+        repository: Name,
+        runner: RequestToken,
+        renews: bool,
+        now: Time,
+        lease: Duration,
+    ) -> bool {
+        self.turns.retain(|_, (_, until)| *until > now);
+        let is_free = renews || now >= self.term_began.after(TURNS_RETURN_WITHIN);
+        let may = self.turns.get(&repository).map_or(is_free, |(holder, _)| *holder == runner);
+        if may {
+            self.turns.insert(repository, (runner, now.after(lease.max(TURNS_RETURN_WITHIN))));
+        }
+        may
     }
 
     pub(super) fn clock(&self, now: Time, wall: WallMillis) -> Clock {

@@ -1,0 +1,190 @@
+//! Backs snapshots up to a repository.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, ensure};
+use csnap_backup::core::Stored;
+use csnap_backup::format::{Image, Record};
+use csnap_proto::Target;
+use csnap_proto::message::label::RESERVED;
+use csnap_proto::message::operate::{SnapshotInfo, VolumeInfo};
+use csnap_proto::message::policy::ScheduleOptions;
+use csnap_proto::message::volume::Head;
+
+use super::catalog::StoredBackup;
+use super::handle::{Repository, target_of};
+use super::properties::{Properties, StoredSchedule};
+use super::source::{Snapshots, token_of};
+use super::state;
+use crate::copy::release;
+use crate::error::{Result, fail};
+use crate::schedule::{self, Schedule};
+use crate::session::Session;
+use crate::{base, label};
+
+/// The result of [`Repository::back_up`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct BackedUp {
+    /// The backup.
+    pub backup: StoredBackup,
+    /// `false` if the repository had it already.
+    pub is_new: bool,
+    /// The base of each snapshot of which only the changes were stored.
+    pub since: BTreeMap<Target, Target>,
+}
+
+impl Repository {
+    /// Makes one backup of each set of snapshots that were taken together, the oldest first. Only the changes are stored if the
+    /// repository has an older snapshot that still exists, or a clone's parent. A backup that was cancelled is resumed.
+    pub async fn back_up(
+        &self,
+        snapshots: &[Target],
+        bytes_per_second: Option<u64>,
+    ) -> Result<Vec<BackedUp>> {
+        if bytes_per_second == Some(0) {
+            fail!(Invalid, "the rate must be above 0");
+        }
+        let mut session = self.cluster.session().await?;
+        let done = async {
+            let mut all = Vec::new();
+            for target in snapshots {
+                all.push(session.snapshot(target).await?);
+            }
+            all.sort_by_key(|snapshot| (snapshot.created, snapshot.volume, snapshot.epoch));
+            all.dedup_by_key(|snapshot| (snapshot.volume, snapshot.epoch));
+            let groups: Vec<_> =
+                all.chunk_by(|a, b| a.created == b.created && a.volume != b.volume).collect();
+            let mut done = Vec::new();
+            for group in groups {
+                done.push(Box::pin(self.back_up_group(&mut session, group, bytes_per_second, false)).await?);
+            }
+            Ok(done)
+        };
+        let done = done.await;
+        session.finish(done).await
+    }
+
+    pub(super) async fn back_up_group(
+        &self,
+        session: &mut Session,
+        group: &[SnapshotInfo],
+        bytes_per_second: Option<u64>,
+        scheduled: bool,
+    ) -> anyhow::Result<BackedUp> {
+        let (has_labels, owner) = (session.has_labels().await?, format!("repo/{}", self.name));
+        let ids: Vec<_> = group.iter().map(|snapshot| (snapshot.volume, snapshot.epoch)).collect();
+        let (cluster, images) =
+            (session.pool_toml().await?.id.to_string(), self.describe(session, group).await?);
+        let record = Record { cluster, scheduled, images, ..Record::default() };
+        // A schedule keeps its own snapshots until it gives up on them.
+        if has_labels && !scheduled {
+            base::keep(session, &owner, &ids).await?;
+        }
+        let done = self.store(session, &record, bytes_per_second).await;
+        let done = done.with_context(|| format!("cannot back up {} to {}", group[0].target, self.name))?;
+        if has_labels {
+            base::keep(session, &owner, &ids).await?;
+            base::release_before(session, &owner, &ids).await?;
+            for SnapshotInfo { volume, created, .. } in group {
+                let key = format!("{}{}", state::LAST, self.name);
+                let last_ms =
+                    label::of(session, (*volume, None)).await?.get(&key).and_then(|text| text.parse().ok());
+                if scheduled || last_ms < Some(created.0) {
+                    label::set(session, (*volume, None), key, Some(created.0.to_string())).await?;
+                }
+            }
+        }
+        Ok(done)
+    }
+
+    async fn store(
+        &self,
+        session: &mut Session,
+        record: &Record,
+        rate: Option<u64>,
+    ) -> anyhow::Result<BackedUp> {
+        let mut known = BTreeMap::new();
+        for image in &record.images {
+            for base in
+                record.images.iter().filter(|it| [Some(image.token), image.parent].contains(&Some(it.token)))
+            {
+                known.insert((image.volume_id, base.token), (target_of(base), base.size_bytes));
+            }
+        }
+        let (cluster, config) = (self.cluster.clone(), session.attach_config().await?);
+        let mut source = Snapshots { cluster, config, bytes_per_second: rate, known, open: None };
+        let mut stored =
+            session.during(Box::pin(async { Ok(self.core.back_up(record, &mut source).await?) })).await;
+        if let Some(last) = &source.open {
+            stored = release(last, stored).await;
+        }
+        let Stored { id, record, bases } = stored?;
+        let since = |image: &Image| {
+            let (base, _) = source.known.get(&(image.volume_id, (*bases.get(&image.token)?)?))?;
+            Some((target_of(image), base.clone()))
+        };
+        let since = record.members().filter_map(since).collect();
+        Ok(BackedUp { backup: StoredBackup::new(id, &record), is_new: !bases.is_empty(), since })
+    }
+
+    /// The images of a group and of its parents, in the order in which their volumes were created.
+    async fn describe(&self, session: &mut Session, group: &[SnapshotInfo]) -> anyhow::Result<Vec<Image>> {
+        let schedules =
+            if session.has_policies().await { schedule::list(session).await? } else { Vec::new() };
+        let (usage, mut images, mut left) = (session.usage().await?, BTreeMap::new(), group.to_vec());
+        while let Some(snapshot) = left.pop() {
+            let id = (snapshot.volume, snapshot.epoch);
+            if images.contains_key(&id) {
+                continue;
+            }
+            let volume = session.volume(&snapshot.target.volume).await?;
+            ensure!(
+                volume.id == snapshot.volume,
+                "{} was renamed during the command; try again",
+                volume.name
+            );
+            let mut parent = None;
+            if let Head::Thin { clone_of: Some(target), .. } = &volume.head {
+                let found = session.snapshot(target).await?;
+                parent = Some(token_of(session, &found).await?);
+                left.push(found);
+            }
+            let mut labels = label::of(session, (volume.id, None)).await?;
+            labels.retain(|key, _| !key.starts_with(RESERVED));
+            let properties = Properties {
+                thin: matches!(volume.head, Head::Thin { .. }),
+                chunk_bytes: Some(volume.chunk.bytes()),
+                labels,
+                limit: usage.get(&volume.id).map(|usage| usage.limit).unwrap_or_default(),
+                schedule: schedule_of(&volume, &schedules)?,
+                repository: Some(self.name.clone()),
+                snapshot_deleted: snapshot.is_deleted(),
+                volume_deleted: volume.name.as_str().contains(&format!(".deleted-{}", volume.id.file_name())),
+            };
+            let image = Image {
+                token: token_of(session, &snapshot).await?,
+                volume: volume.name,
+                snapshot: snapshot.target.snapshot.context("a snapshot has a name")?,
+                volume_id: snapshot.volume.0,
+                epoch: snapshot.epoch.0,
+                size_bytes: snapshot.size_bytes,
+                taken_ms: snapshot.created.0,
+                parent,
+                only_parent: group.iter().all(|member| (member.volume, member.epoch) != id),
+                settings: serde_json::to_value(properties)?,
+            };
+            images.insert(id, image);
+        }
+        Ok(images.into_values().collect())
+    }
+}
+
+fn schedule_of(volume: &VolumeInfo, schedules: &[Schedule]) -> anyhow::Result<Option<StoredSchedule>> {
+    let Some(schedule) = schedules.iter().find(|schedule| schedule.volumes.contains(&volume.name)) else {
+        return Ok(None);
+    };
+    let ScheduleOptions { at, freeze, backup } = schedule.options.to_wire();
+    let of = schedule.pattern.clone().unwrap_or_else(|| schedule.volumes[0].to_string());
+    Ok(Some(StoredSchedule { of, rule: schedule.rule.to_wire()?, at, freeze, backup }))
+}

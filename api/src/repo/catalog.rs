@@ -1,0 +1,228 @@
+//! Lists, finds and forgets backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use csnap_backup::core::Retention;
+use csnap_backup::format::{BackupId, Image, Record};
+use csnap_proto::{Name, Target, WallMillis};
+
+use super::handle::{Repository, target_of};
+use crate::error::{Result, fail};
+use crate::internal::text::{system_time, utc};
+use crate::selector::Selector;
+
+pub(super) type Records = BTreeMap<BackupId, Record>;
+
+/// A backup in a repository: one snapshot, or several that were taken together.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct StoredBackup {
+    /// Unique in the repository.
+    pub id: String,
+    /// The id of the pool that it came from.
+    pub cluster: String,
+    /// By the clock of the host that made it.
+    pub finished: SystemTime,
+    /// A schedule made it, and may forget it.
+    pub is_scheduled: bool,
+    /// What it added to the repository, since it was last resumed.
+    pub added_bytes: u64,
+    /// At least one.
+    pub snapshots: Vec<StoredSnapshot>,
+}
+
+/// One snapshot of a [`StoredBackup`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct StoredSnapshot {
+    /// Its name at the time of the backup.
+    pub target: Target,
+    /// When it was taken.
+    pub created: SystemTime,
+    /// The size that the volume had.
+    pub size_bytes: u64,
+}
+
+impl StoredBackup {
+    pub(super) fn new(id: BackupId, record: &Record) -> Self {
+        let snapshot = |image: &Image| StoredSnapshot {
+            target: target_of(image),
+            created: system_time(WallMillis(image.taken_ms)),
+            size_bytes: image.size_bytes,
+        };
+        Self {
+            id: id.to_string(),
+            cluster: record.cluster.clone(),
+            finished: system_time(WallMillis(record.finished_ms)),
+            is_scheduled: record.scheduled,
+            added_bytes: record.added_bytes,
+            snapshots: record.members().map(snapshot).collect(),
+        }
+    }
+}
+
+/// An image in its backup.
+#[derive(Clone, Copy)]
+pub(super) struct Found<'a> {
+    pub(super) id: BackupId,
+    pub(super) record: &'a Record,
+    pub(super) image: &'a Image,
+}
+
+/// Every image, the oldest first. Those that are only parents come before all others.
+pub(super) fn images(records: &Records) -> Vec<Found<'_>> {
+    let mut all = Vec::new();
+    for (&id, record) in records {
+        all.extend(record.images.iter().map(|image| Found { id, record, image }));
+    }
+    all.sort_by_key(|it| (!it.image.only_parent, it.image.taken_ms, it.record.finished_ms));
+    all
+}
+
+/// The images that a name can mean, the oldest first. There is at least one.
+pub(super) fn matching<'a>(records: &'a Records, name: &str) -> anyhow::Result<Vec<Found<'a>>> {
+    let (first, rest) = name.split_once('/').map_or((name, None), |(id, rest)| (id, Some(rest)));
+    let id = BackupId::parse(first).filter(|id| rest.is_some() || records.contains_key(id));
+    let selector = if id.is_some() { rest } else { Some(name) }.map(str::parse::<Selector>).transpose()?;
+    let mut found = images(records);
+    found.retain(|it| {
+        id.is_none_or(|id| id == it.id)
+            && selector.as_ref().map_or(!it.image.only_parent, |selector| {
+                selector.admits(&target_of(it.image), WallMillis(it.image.taken_ms))
+            })
+    });
+    if found.is_empty() {
+        fail!(NotFound, "the repository has no backup of {name}; see csnap repo show");
+    }
+    // A restored cluster has the same snapshots as the lost one.
+    if found.iter().any(|it| it.image.token != found[0].image.token) {
+        check_one_cluster(&found)?;
+    }
+    Ok(found)
+}
+
+/// The newest image that a name can mean.
+pub(super) fn find<'a>(records: &'a Records, name: &str) -> anyhow::Result<Found<'a>> {
+    let found = matching(records, name)?;
+    if let Some(other) = found.iter().find(|it| it.image.volume != found[0].image.volume) {
+        fail!(
+            Invalid,
+            "the backup {name} has several volumes; name one, as in {name}/{}",
+            other.image.volume
+        );
+    }
+    Ok(found[found.len() - 1])
+}
+
+/// The newest backup of a name may come from a cluster that was restored only as a test.
+pub(super) fn check_one_cluster(found: &[Found<'_>]) -> anyhow::Result<()> {
+    let newest: BTreeMap<_, _> = found.iter().map(|it| (&it.record.cluster, it.record.finished_ms)).collect();
+    if newest.len() > 1 {
+        let describe = |(id, at)| format!("{id:.8} (until {})", utc(system_time(WallMillis(at))));
+        let all = newest.into_iter().map(describe).collect::<Vec<_>>().join(", ");
+        fail!(Invalid, "these backups come from several clusters; choose one with --cluster: {all}");
+    }
+    Ok(())
+}
+
+/// The backups that the rule of each of their volumes lets go. An image without a rule keeps its backup, and is not counted.
+pub(super) fn expired(
+    records: &Records,
+    rule_of: impl Fn(Found<'_>) -> Option<Retention>,
+) -> BTreeSet<BackupId> {
+    let (mut expired, mut volumes) = (BTreeSet::from_iter(records.keys().copied()), BTreeMap::new());
+    for it in images(records).into_iter().filter(|it| !it.image.only_parent) {
+        let Some(rule) = rule_of(it) else {
+            expired.remove(&it.id);
+            continue;
+        };
+        let (_, snapshots) =
+            volumes.entry((&it.record.cluster, it.image.volume_id)).or_insert((rule, BTreeMap::new()));
+        snapshots.entry((it.image.taken_ms, it.image.epoch)).or_insert_with(Vec::new).push(it.id);
+    }
+    for (rule, snapshots) in volumes.into_values() {
+        // A wrong clock spoils the first order, and a pool that was put back from a copy spoils the second.
+        let by_time = Vec::from_iter(snapshots);
+        let mut by_epoch = by_time.clone();
+        by_epoch.sort_by_key(|((_, epoch), _)| *epoch);
+        for order in [by_time, by_epoch] {
+            let is_kept = rule.keeps(&Vec::from_iter(order.iter().map(|((taken_ms, _), _)| *taken_ms)));
+            for id in
+                order.into_iter().zip(is_kept).filter(|(_, is_kept)| *is_kept).flat_map(|((_, ids), _)| ids)
+            {
+                expired.remove(&id);
+            }
+        }
+    }
+    expired
+}
+
+impl Repository {
+    /// All backups, the oldest first.
+    pub async fn backups(&self) -> Result<Vec<StoredBackup>> {
+        let mut all: Vec<_> =
+            self.records().await?.iter().map(|(id, record)| StoredBackup::new(*id, record)).collect();
+        all.sort_by_key(|backup| (backup.snapshots[0].created, backup.finished));
+        Ok(all)
+    }
+
+    /// The backups of these volumes that a rule does not keep. One that also has another volume is kept.
+    pub async fn expired(&self, volumes: &[Name], rule: Retention) -> Result<Vec<String>> {
+        let records = self.records().await?;
+        volumes.iter().try_for_each(|volume| matching(&records, volume.as_str()).map(drop))?;
+        let ids = expired(&records, |it| volumes.contains(&it.image.volume).then_some(rule));
+        Ok(ids.iter().map(BackupId::to_string).collect())
+    }
+
+    /// The ids of the backups with these ids or `VOL@SNAP` names. Each snapshot of a backup must be named.
+    pub async fn identify(&self, names: &[String]) -> Result<Vec<String>> {
+        let (records, mut ids) = (self.records().await?, BTreeSet::new());
+        for name in names {
+            if let Some(id) = BackupId::parse(name) {
+                self.named(self.core.check_known(id).await)?;
+                ids.insert(id);
+                continue;
+            }
+            if !name.parse::<Target>().is_ok_and(|target| target.snapshot.is_some()) {
+                fail!(
+                    Invalid,
+                    "{name} is neither VOL@SNAP nor an id; to thin out a volume's backups, give --keep"
+                );
+            }
+            let mut found = matching(&records, name)?;
+            found.retain(|it| !it.image.only_parent);
+            let Some(first) = found.first() else {
+                fail!(Busy, "{name} is only a part of the backups of its clones")
+            };
+            check_one_cluster(&found)?;
+            if found.iter().any(|it| it.image.token != first.image.token) {
+                fail!(Invalid, "several snapshots had the name {name}; give an id from csnap repo show");
+            }
+            let mut members =
+                found.iter().flat_map(|it| it.record.members()).map(|image| target_of(image).to_string());
+            if let Some(other) = members.find(|member| !names.contains(member)) {
+                fail!(Invalid, "{name} is in one backup with {other}; name all its snapshots, or its id");
+            }
+            ids.extend(found.iter().map(|it| it.id));
+        }
+        Ok(ids.iter().map(BackupId::to_string).collect())
+    }
+
+    /// Takes the backup with this id off the list. All others stay whole. [`Self::prune`] frees the space.
+    pub async fn forget(&self, id: &str) -> Result<()> {
+        let Some(id) = BackupId::parse(id) else { fail!(Invalid, "{id} is not the id of a backup") };
+        Ok(self.named(self.core.forget(id).await)?)
+    }
+
+    pub(super) async fn records(&self) -> anyhow::Result<Records> {
+        let mut catalog = self.named(self.core.catalog().await)?;
+        for id in catalog.damaged {
+            self.cluster
+                .events
+                .notice(&format!("warning: the backup {id} is left out, because its record is damaged"));
+        }
+        catalog.records.retain(|_, record| record.cluster.starts_with(&self.origin));
+        Ok(catalog.records)
+    }
+}

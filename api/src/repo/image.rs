@@ -1,0 +1,49 @@
+//! Restores a backup to an image file.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context;
+use csnap_backup::core::{Piece, Reader};
+use csnap_proto::Target;
+use futures_util::TryStreamExt;
+use tokio::task::spawn_blocking;
+
+use super::catalog::find;
+use super::handle::{Repository, target_of};
+use crate::draft::{Draft, publish_new};
+use crate::error::{Result, fail};
+
+impl Repository {
+    /// Writes one snapshot as a new, sparse raw image, and returns which snapshot that was. The file appears only when it is complete.
+    pub async fn restore_to_file(&self, backup: &str, file: &Path) -> Result<Target> {
+        if file.symlink_metadata().is_ok() {
+            fail!(Exists, "{} exists; choose another name, or delete it first", file.display());
+        }
+        let records = self.records().await?;
+        let found = find(&records, backup)?;
+        let (reader, target) =
+            (self.named(self.core.reader(found.id, found.image).await)?, target_of(found.image));
+        self.write_image(&reader, file)
+            .await
+            .with_context(|| format!("cannot restore {target} to {}", file.display()))?;
+        Ok(target)
+    }
+
+    async fn write_image(&self, reader: &Reader, path: &Path) -> anyhow::Result<()> {
+        let path = std::path::absolute(path)?;
+        let draft = Draft::new(path.parent().context("it is not the name of a file")?)?;
+        let file: Arc<File> = Arc::new(draft.file().try_clone()?);
+        file.set_len(reader.size_bytes())?;
+        let (mut pieces, progress) = (reader.pieces(None), self.cluster.events.progress(reader.size_bytes()));
+        while let Some(piece) = self.named(pieces.try_next().await)? {
+            let (Piece::Data(offset, data), file) = (piece, file.clone()) else { continue };
+            spawn_blocking(move || file.write_all_at(&data, offset)).await??;
+            progress.advance_to(offset);
+        }
+        spawn_blocking(move || file.sync_all()).await??;
+        Ok(publish_new(draft.into_named()?, &path).map(drop)?)
+    }
+}

@@ -1,0 +1,221 @@
+//! The repositories that a host knows: one file for each, with its location and its secrets.
+
+use std::fmt;
+use std::fs::{self, DirBuilder, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context;
+use csnap_backup::format::Key;
+use csnap_backup::shell::{Directory, S3, S3Options, System};
+use csnap_backup::{Store, core};
+use csnap_proto::Name;
+use nix::unistd::User;
+use serde::{Deserialize, Serialize};
+
+use super::handle::Repository;
+use crate::base::check_owner;
+use crate::cluster::Cluster;
+use crate::error::{Result, fail, unless_missing};
+use crate::internal::installed::Installed;
+
+/// Where a repository is. It is displayed without secrets.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Location {
+    /// A directory, which may be on a network file system.
+    Directory(PathBuf),
+    /// A bucket.
+    S3 {
+        /// `BUCKET` or `BUCKET/PREFIX`.
+        path: String,
+        /// How to reach it.
+        server: S3Options,
+    },
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => path.display().fmt(formatter),
+            Self::S3 { path, .. } => write!(formatter, "s3://{path}"),
+        }
+    }
+}
+
+impl Location {
+    fn store(&self) -> anyhow::Result<Arc<dyn Store>> {
+        Ok(match self {
+            Self::Directory(path) => Arc::new(Directory(path.clone())),
+            Self::S3 { path, server } => Arc::new(S3::new(path, server)?),
+        })
+    }
+}
+
+/// The content of `repos/NAME.toml`.
+#[derive(Serialize, Deserialize)]
+struct Settings {
+    location: Location,
+    key: Key,
+}
+
+impl Cluster {
+    /// Creates a repository in an empty location, and adds it to this host. Without a passphrase, it is not encrypted.
+    pub async fn create_repository(
+        &self,
+        name: &Name,
+        at: &Location,
+        passphrase: Option<&str>,
+    ) -> Result<Repository> {
+        let created = async {
+            if self.prepare_to_add(name)?.is_some() {
+                fail!(Exists, "this host has a repository of that name; see csnap repo list");
+            }
+            check_passphrase(passphrase)?;
+            if let Location::Directory(path) = at {
+                self.make_directory(path)?;
+            }
+            self.save(name, at, core::Repository::create(at.store()?, Arc::new(System), passphrase).await?)
+        };
+        Ok(created.await.with_context(|| format!("cannot create the repository {name} in {at}"))?)
+    }
+
+    /// Adds an existing repository to this host, or updates its location and its access key. The host keeps the repository's key, and
+    /// not the passphrase.
+    pub async fn add_repository(
+        &self,
+        name: &Name,
+        at: &Location,
+        passphrase: Option<&str>,
+    ) -> Result<Repository> {
+        let added = async {
+            let known = self.prepare_to_add(name)?;
+            let opened = core::Repository::unlock(at.store()?, Arc::new(System), passphrase).await?;
+            if known.is_some_and(|known| known.key != *opened.key()) {
+                fail!(Exists, "this host has another repository of that name; choose another name");
+            }
+            self.save(name, at, opened)
+        };
+        Ok(added.await.with_context(|| format!("cannot add the repository {name} in {at}"))?)
+    }
+
+    /// Removes a repository and its key from this host. Its backups stay.
+    pub fn remove_repository(&self, name: &Name) -> Result<()> {
+        let path = self.settings_file(name);
+        Ok(fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?)
+    }
+
+    /// The names of this host's repositories, sorted.
+    pub fn repositories(&self) -> Result<Vec<Name>> {
+        Ok(names(self.dir())?)
+    }
+
+    /// Where one of this host's repositories is. Does not contact it.
+    pub fn repository_location(&self, name: &Name) -> Result<Location> {
+        Ok(self.settings(name)?.location)
+    }
+
+    /// Opens one of this host's repositories. The cluster need not run.
+    pub async fn repository(&self, name: &Name) -> Result<Repository> {
+        let Settings { location, key } = self.settings(name)?;
+        let opened = core::Repository::open(location.store()?, Arc::new(System), key).await;
+        let opened = opened.with_context(|| format!("cannot open the repository {name} in {location}"))?;
+        Ok(Repository::new(self.clone(), name.clone(), opened))
+    }
+
+    fn settings_file(&self, name: &Name) -> PathBuf {
+        settings_dir(self.dir()).join(format!("{name}.toml"))
+    }
+
+    fn settings(&self, name: &Name) -> anyhow::Result<Settings> {
+        let path = self.settings_file(name);
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                fail!(
+                    NotFound,
+                    "this host has no repository {name}; see csnap repo list, or add it with csnap repo add"
+                )
+            }
+            text => text.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        // The parser's message would quote the file.
+        toml::from_str(&text).or_else(|_| {
+            fail!(Invalid, "{} is damaged; move it away, and run csnap repo add", path.display())
+        })
+    }
+
+    /// Returns the settings that the name has now.
+    fn prepare_to_add(&self, name: &Name) -> anyhow::Result<Option<Settings>> {
+        check_owner(name)?;
+        self.make_directory(&settings_dir(self.dir()))?;
+        unless_missing(self.settings(name), true)
+    }
+
+    fn make_directory(&self, path: &Path) -> anyhow::Result<()> {
+        if !path.exists() {
+            let made = path.parent().map_or(Ok(()), fs::create_dir_all);
+            let made = made.and_then(|()| DirBuilder::new().mode(0o700).create(path));
+            made.with_context(|| format!("cannot create {}", path.display()))?;
+            self.give_to_daemons(path);
+        }
+        Ok(())
+    }
+
+    /// The agent's user makes the scheduled backups. If this fails, `csnap health` says that it has no access.
+    fn give_to_daemons(&self, path: &Path) {
+        let of_package = || Some(User::from_name("csnap").ok()??.uid.as_raw());
+        let _ = chown(path, self.dir().metadata().ok().map(|dir| dir.uid()).or_else(of_package), None);
+    }
+
+    fn save(&self, name: &Name, at: &Location, opened: core::Repository) -> anyhow::Result<Repository> {
+        let location = match at {
+            Location::Directory(path) => Location::Directory(std::path::absolute(path)?),
+            bucket => bucket.clone(),
+        };
+        // Only its owner can read it.
+        let mut draft = tempfile::NamedTempFile::new_in(settings_dir(self.dir()))?;
+        draft.write_all(toml::to_string(&Settings { location, key: opened.key().clone() })?.as_bytes())?;
+        self.give_to_daemons(draft.path());
+        draft.as_file().sync_all()?;
+        draft.persist(self.settings_file(name))?;
+        File::open(settings_dir(self.dir()))?.sync_all()?;
+        Ok(Repository::new(self.clone(), name.clone(), opened))
+    }
+}
+
+/// Of the node whose sockets are in `dir`. The nodes of one `csnap up` share it.
+fn settings_dir(dir: &Path) -> PathBuf {
+    match Installed::running_in(dir) {
+        Some(node) => node.config.join("repos"),
+        None if dir.join("agent.toml").exists() && dir.join("../up.toml").exists() => dir.join("../repos"),
+        None => dir.join("repos"),
+    }
+}
+
+pub(super) fn names(dir: &Path) -> anyhow::Result<Vec<Name>> {
+    let dir = settings_dir(dir);
+    let files = fs::read_dir(&dir).with_context(|| format!("cannot read {}", dir.display()));
+    let files = unless_missing(files, true)?.into_iter().flatten().flatten();
+    let mut names: Vec<_> =
+        files.filter_map(|file| Name::new(file.file_name().to_str()?.strip_suffix(".toml")?).ok()).collect();
+    names.sort();
+    Ok(names)
+}
+
+fn check_passphrase(passphrase: Option<&str>) -> anyhow::Result<()> {
+    if passphrase == Some("") {
+        fail!(Invalid, "the passphrase is empty");
+    }
+    Ok(())
+}
+
+impl Repository {
+    /// Changes the passphrase. The key stays the same, so other hosts need no change.
+    pub async fn change_passphrase(&self, passphrase: &str) -> Result<()> {
+        check_passphrase(Some(passphrase))?;
+        Ok(self.named(self.core.change_passphrase(passphrase).await)?)
+    }
+}

@@ -1,0 +1,168 @@
+//! The cluster as the source of a backup.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use csnap_backup::ErrorKind;
+use csnap_backup::core::{Changes, Content, Source};
+use csnap_backup::format::{Image, Token};
+use csnap_client::{ClientConfig, Volume};
+use csnap_proto::Target;
+use csnap_proto::limits::VOLUME_BYTES_MAX;
+use csnap_proto::message::operate::SnapshotInfo;
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep_until};
+
+use super::handle::target_of;
+use crate::cluster::Cluster;
+use crate::copy::{attach, data_between, total, without};
+use crate::diff;
+use crate::error::{one_line, unless_missing};
+use crate::event::Progress;
+use crate::session::Session;
+
+/// A changed range of this length may be a trim, and is searched for holes before it is read.
+const SEARCHED_BYTES_MIN: u64 = 4 << 20;
+
+/// After a pause, a limited backup may catch up for this long.
+const BURST: Duration = Duration::from_secs(1);
+
+pub(super) struct Snapshots {
+    pub(super) cluster: Cluster,
+    pub(super) config: ClientConfig,
+    pub(super) bytes_per_second: Option<u64>,
+    /// The name and size of each image of the backup, and of each base that was offered.
+    pub(super) known: BTreeMap<(u64, Token), (Target, u64)>,
+    /// The snapshot that was opened last.
+    pub(super) open: Option<Arc<Volume>>,
+}
+
+/// Fails if another snapshot has the name now.
+pub(super) async fn token_of(session: &mut Session, snapshot: &SnapshotInfo) -> anyhow::Result<Token> {
+    let SnapshotInfo { target, volume, epoch, .. } = snapshot;
+    let of = diff::between(session, target, target).await?.of;
+    ensure!((of.volume, of.from) == (*volume, *epoch), "{target} was renamed during the command; try again");
+    ensure!(of.from_token.0 != [0; 16], "{target} has no id; take a new snapshot");
+    Ok(Token(of.from_token.0))
+}
+
+fn of_source(error: impl Into<anyhow::Error>) -> csnap_backup::Error {
+    ErrorKind::Source.because(one_line(&error.into()))
+}
+
+impl Snapshots {
+    async fn older(&mut self, image: &Image) -> anyhow::Result<Vec<Token>> {
+        let (mut session, mut tokens) = (self.cluster.session().await?, Vec::new());
+        let mut all = session.snapshots(Some(&image.volume)).await?;
+        all.retain(|older| older.volume.0 == image.volume_id && older.epoch.0 < image.epoch);
+        for older in all.into_iter().rev() {
+            if let Some(token) = unless_missing(token_of(&mut session, &older).await, true)? {
+                self.known.insert((image.volume_id, token), (older.target, older.size_bytes));
+                tokens.push(token);
+            }
+        }
+        tokens.extend(image.parent);
+        Ok(session.finish(Ok(tokens)).await?)
+    }
+
+    async fn attach(&mut self, image: &Image) -> anyhow::Result<Arc<Volume>> {
+        if let Some(last) = self.open.take() {
+            last.release().await?;
+        }
+        let snapshot = self.open.insert(attach(&self.config, &target_of(image)).await?).clone();
+        let geometry = snapshot.geometry();
+        let is_same = (geometry.volume.0, geometry.snapshot.map(|epoch| epoch.0))
+            == (image.volume_id, Some(image.epoch));
+        ensure!(is_same, "{} was renamed during the command; try again", geometry.target);
+        Ok(snapshot)
+    }
+
+    async fn changes(
+        &self,
+        image: &Image,
+        snapshot: &Volume,
+        base: Option<Token>,
+    ) -> anyhow::Result<Changes> {
+        let (mut changed, mut common_bytes) = (Vec::new(), 0);
+        if base == Some(image.token) {
+            return Ok(Changes::default());
+        }
+        if let Some(base) = base {
+            let (older, size_bytes) =
+                self.known.get(&(image.volume_id, base)).context("the base is unknown")?;
+            let mut session = self.cluster.session().await?;
+            let found = diff::between(&mut session, older, snapshot.target()).await;
+            let found = session.finish(found).await?;
+            found.check_to(snapshot.geometry())?;
+            ensure!(found.of.from_token.0 == base.0, "{older} was renamed during the command; try again");
+            (changed, common_bytes) =
+                (without(&found.ranges, &[(*size_bytes, VOLUME_BYTES_MAX)]), *size_bytes);
+        }
+        let (mut changes, range) =
+            (Changes::default(), |(offset, length): (u64, u64)| offset..offset + length);
+        for (offset, length) in changed {
+            if length < SEARCHED_BYTES_MIN {
+                changes.written.push(offset..offset + length);
+                continue;
+            }
+            let data = data_between(snapshot, offset, offset + length).await?;
+            if total(&data) < length {
+                changes.zeroed.extend(without(&[(offset, length)], &data).into_iter().map(range));
+            }
+            changes.written.extend(data.into_iter().map(range));
+        }
+        // An adopted origin may have had data where the volume grew.
+        changes
+            .written
+            .extend(data_between(snapshot, common_bytes, image.size_bytes).await?.into_iter().map(range));
+        Ok(changes)
+    }
+}
+
+impl Source for Snapshots {
+    fn bases<'a>(&'a mut self, image: &'a Image) -> BoxFuture<'a, csnap_backup::Result<Vec<Token>>> {
+        Box::pin(async { self.older(image).await.map_err(of_source) })
+    }
+
+    fn open<'a>(
+        &'a mut self,
+        image: &'a Image,
+        base: Option<Token>,
+    ) -> BoxFuture<'a, csnap_backup::Result<(Arc<dyn Content>, Changes)>> {
+        Box::pin(async move {
+            let snapshot = self.attach(image).await.map_err(of_source)?;
+            let changes = self.changes(image, &snapshot, base).await.map_err(of_source)?;
+            let progress = self.cluster.events.progress(changes.written.last().map_or(0, |last| last.end));
+            let pace = self.bytes_per_second.map(|rate| (rate.max(1), Mutex::new(Instant::now())));
+            Ok((Arc::new(Attached { snapshot, progress, pace }) as Arc<dyn Content>, changes))
+        })
+    }
+}
+
+struct Attached {
+    snapshot: Arc<Volume>,
+    progress: Progress,
+    /// Bytes per second, and when those so far are paid for.
+    pace: Option<(u64, Mutex<Instant>)>,
+}
+
+impl Content for Attached {
+    fn read(&self, bytes: Range<u64>) -> BoxFuture<'_, csnap_backup::Result<Bytes>> {
+        Box::pin(async move {
+            let length = usize::try_from(bytes.end - bytes.start).map_err(of_source)?;
+            self.snapshot.read(bytes.start, length).await.map_err(of_source)
+        })
+    }
+
+    fn on_progress(&self, offset: u64, bytes: u64) -> BoxFuture<'_, ()> {
+        self.progress.advance_to(offset);
+        let Some((rate, paid)) = &self.pace else { return Box::pin(async {}) };
+        let mut paid = paid.lock().unwrap_or_else(PoisonError::into_inner);
+        *paid = (*paid).max(Instant::now() - BURST) + Duration::from_secs_f64(bytes as f64 / *rate as f64);
+        Box::pin(sleep_until(*paid))
+    }
+}
