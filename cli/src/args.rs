@@ -14,6 +14,7 @@ pub(crate) mod lock;
 mod lockd;
 pub(crate) mod lockspace;
 mod node;
+pub(crate) mod repo;
 mod schedule;
 mod snapshot;
 mod store;
@@ -175,17 +176,23 @@ pub(crate) enum Command {
         /// number of clones.
         to: Selector,
     },
-    /// Copy a snapshot to a raw image file, incrementally where possible.
+    /// Back snapshots up to a repository or to a raw image file, incrementally where possible.
     ///
-    /// FILE.csnap records which snapshot the file holds. If that snapshot still exists, under any name, and the file is
+    /// With --repo, snapshots that were taken together become one backup. An interrupted backup is resumed when it is run again.
+    ///
+    /// For a file, FILE.csnap records which snapshot it holds. If that snapshot still exists, under any name, and the file is
     /// unchanged, only the differences are copied. Otherwise a full copy replaces the file once it is complete.
-    Backup {
-        /// Snapshot to copy, as VOL@SNAP.
-        #[arg(value_parser = value::snapshot)]
-        snapshot: Selector,
-        /// The image file, or a block device.
-        file: PathBuf,
-    },
+    Backup(repo::Backup),
+    /// Restore from a repository: to new volumes, or to an image file.
+    ///
+    /// Volumes that were snapshotted and backed up together are restored together. No existing volume or file is overwritten.
+    Restore(repo::Restore),
+    /// Create, list, serve, prune and verify repositories of backups, in S3 or in a directory.
+    #[command(subcommand)]
+    Repo(repo::Repo),
+    /// Make a node's scheduled backups (started by the agent).
+    #[command(hide = true)]
+    BackupRunner(Daemon),
     /// Write a full or incremental snapshot stream to standard output, for `csnap receive`.
     Send {
         /// VOL@SNAP for a full stream, or VOL@OLDER..SNAP for the changes since OLDER.
@@ -197,6 +204,10 @@ pub(crate) enum Command {
         /// receiver lacks some of that data, it reports the correct offset.
         #[arg(long, value_name = "OFFSET", value_parser = value::size)]
         resume: Option<u64>,
+        /// Keep schedules from pruning the stream's snapshots, until a later stream begins at a newer one. Give each receiver of one
+        /// volume a NAME of its own.
+        #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "default")]
+        keep_base: Option<Name>,
     },
     /// Read a stream from `csnap send` on standard input.
     ///
@@ -204,6 +215,8 @@ pub(crate) enum Command {
     /// a volume that has the older snapshot and has not been written since. If an incremental stream is
     /// truncated or damaged, the volume stays blocked: send the stream again, or undo it with `csnap snapshot
     /// rollback`.
+    ///
+    /// With a --keep option, the volume's other received snapshots are then deleted, unless they are held, attached or cloned.
     Receive {
         /// Volume to create or update.
         name: Name,
@@ -214,6 +227,8 @@ pub(crate) enum Command {
         /// option again when resuming.
         #[arg(long)]
         resumable: bool,
+        #[command(flatten)]
+        keep: repo::Keep,
     },
     /// Print the NBD URI of a volume or snapshot, or connect a kernel NBD device to it.
     ///
@@ -440,7 +455,9 @@ impl Command {
     /// Whether it runs a daemon, whose working directory says nothing about its peers.
     pub(crate) fn is_daemon(&self) -> bool {
         match self {
-            Self::Agent(_) | Self::Export(_) | Self::Host(_) | Self::Devices(_) => true,
+            Self::Agent(_) | Self::Export(_) | Self::Host(_) | Self::Devices(_) | Self::BackupRunner(_) => {
+                true
+            }
             Self::Store(store) => store.action.is_none(),
             Self::Lockd(lockd) => matches!(lockd.usage(), Ok(LockdUse::Daemon(_))),
             Self::Server(server) => matches!(server.usage(), Ok(ServerUse::Daemon(_))),
@@ -470,6 +487,11 @@ fn check(cli: Cli) -> Result<Cli, clap::Error> {
     }
     if let Command::Attach(attach) = &cli.command
         && let Err(what) = attach.usage()
+    {
+        return Err(clap::Error::raw(ErrorKind::ArgumentConflict, what));
+    }
+    if let Command::Backup(backup) = &cli.command
+        && let Err(what) = backup.usage()
     {
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, what));
     }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap::Cluster;
 use csnap::internal::hosts::Hosts;
 use csnap::internal::{agents, pool};
 use csnap::observation::Site;
@@ -28,6 +29,9 @@ use crate::supervisor;
 
 /// How long a snapshot create waits for the writer to drain.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Between looks whether the node has a repository, and before a runner of backups is started again.
+const RUNNER_PAUSE: Duration = Duration::from_secs(2);
 
 /// Descriptors that every daemon asks for, as far as the hard limit goes: of an exporter, which needs the most, a
 /// connection takes one and each layer of a thin volume two. So many systemd allows a service.
@@ -63,7 +67,35 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     std::thread::Builder::new()
         .name("csnap-freeze".into())
         .spawn(move || runtime.block_on(Box::pin(freezes)))?;
+    let runner = program("backup-runner", &daemon.config, Some(std::process::id()), &hosts)?;
+    let dir = config.agent_sock.parent().context("agent_sock is no file")?.to_owned();
+    std::thread::Builder::new().name("csnap-backups".into()).spawn(move || keep_running(&runner, &dir))?;
     block_on(async { csnap_agent::shell::run(config, programs, ready_until(shutdown()?)).await })
+}
+
+/// Backups have a process of their own, so that neither their load nor a fence of their reads affects the agent.
+fn keep_running(runner: &[OsString], dir: &Path) {
+    loop {
+        std::thread::sleep(RUNNER_PAUSE);
+        if csnap::backup_runner::is_needed(dir)
+            && let Err(error) =
+                std::process::Command::new(&runner[0]).args(&runner[1..]).env_remove("NOTIFY_SOCKET").status()
+        {
+            tracing::warn!("cannot start the scheduled backups: {error}");
+        }
+    }
+}
+
+/// `csnap backup-runner`
+pub(crate) fn backup_runner(daemon: &Daemon) -> anyhow::Result<()> {
+    let (config, _) = begin(daemon)?;
+    // Guests come first.
+    let _ = rustix::process::nice(5);
+    let cluster = Cluster::new(config.agent_sock.parent().context("agent_sock is no file")?);
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let result = runtime.block_on(csnap::backup_runner::run(cluster));
+    runtime.shutdown_background();
+    result
 }
 
 /// `csnap server --config`

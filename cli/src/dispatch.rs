@@ -8,14 +8,15 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use csnap::internal::stores::{Stores, use_certificate_under};
 use csnap::observation::Site;
-use csnap::{Cluster, ReceiveOptions, SendOptions};
+use csnap::{BackupOptions, Cluster, ReceiveOptions, SendOptions};
 use serde_json::json;
 use tokio::time::sleep;
 
+use crate::args::repo::BackupUse;
 use crate::args::{self, Command, Config, LockdUse, ServerUse};
 use crate::commands::{
-    attach, cert, check, config, du, guest, health, history, lockd, lockspace, manual, node, pool, salvage,
-    schedule, snapshot, status, top, transfer, trash, volume,
+    attach, cert, check, config, du, guest, health, history, lockd, lockspace, manual, node, pool, repo,
+    salvage, schedule, snapshot, status, top, transfer, trash, volume,
 };
 use crate::monitor::metrics;
 use crate::{cluster, daemon, device, output, stores};
@@ -35,7 +36,7 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<Ex
     let cluster = &Cluster::new(dir).on_event(output::event);
     match command {
         Command::Health => return health::show(json, &block_on(async { Ok(cluster.health().await) })?),
-        Command::Top | Command::Status { .. } | Command::Store(_) => {
+        Command::Top | Command::Status { .. } | Command::Store(_) | Command::Repo(_) => {
             block_on(dispatch(cluster, json, command))?
         }
         _ => block_on(explained(dir, dispatch(cluster, json, command)))?,
@@ -51,6 +52,7 @@ fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Resu
     let command = Box::pin(command);
     let result = runtime.block_on(async {
         tokio::select! {
+            biased;
             result = command => result,
             _ = tokio::signal::ctrl_c() => bail!("interrupted; the request may still complete"),
         }
@@ -108,18 +110,30 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::Libvirt(disk) => guest::libvirt(cluster, json, &disk).await,
 
         Command::Diff { from, to } => transfer::diff(cluster, json, &from, &to).await,
-        Command::Backup { snapshot, file } => transfer::backup(cluster, json, &snapshot, &file).await,
-        Command::Send { what, rate, resume } => {
-            transfer::send(cluster, &what, SendOptions::new().bytes_per_second(rate).resume_at(resume)).await
+        Command::Backup(backup) => match backup.usage().map_err(anyhow::Error::msg)? {
+            BackupUse::File(snapshot, file) => {
+                let options = BackupOptions::new().force(backup.force).keep_base(backup.keep_base.clone());
+                transfer::backup(cluster, json, snapshot, file, &options).await
+            }
+            BackupUse::Repository(snapshots, name) => {
+                Box::pin(repo::backup(cluster, json, &snapshots, name, backup.rate)).await
+            }
+        },
+        Command::Restore(restore) => Box::pin(repo::restore(cluster, json, restore)).await,
+        Command::Repo(command) => Box::pin(repo::run(cluster, json, command)).await,
+        Command::Send { what, rate, resume, keep_base } => {
+            let options = SendOptions::new().bytes_per_second(rate).resume_at(resume).keep_base(keep_base);
+            transfer::send(cluster, &what, options).await
         }
-        Command::Receive { name, layout, resumable } => {
+        Command::Receive { name, layout, resumable, keep } => {
             transfer::receive(
                 cluster,
                 json,
                 &name,
                 layout
                     .map_or_else(ReceiveOptions::new, |layout| ReceiveOptions::new().layout(layout.into()))
-                    .resumable(resumable),
+                    .resumable(resumable)
+                    .retention(keep.retention()),
             )
             .await
         }
@@ -164,6 +178,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         | Command::Agent(_)
         | Command::Host(_)
         | Command::Devices(_)
+        | Command::BackupRunner(_)
         | Command::Export(_) => {
             bail!("internal error: this command was dispatched to the wrong handler")
         }

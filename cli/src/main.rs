@@ -64,6 +64,7 @@ fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<ExitCode> {
         }
         Command::Host(daemon) => cluster::run_host(&daemon)?,
         Command::Devices(daemon) => device::service::run(&daemon)?,
+        Command::BackupRunner(daemon) => daemon::backup_runner(&daemon)?,
         Command::Up(up) => up::run(dir, up)?,
         Command::Cluster(Cluster::Supervise { root }) => cluster::supervise(&root)?,
         Command::Lock(lock) => return Ok(lock::run(dir, json, lock)),

@@ -1,9 +1,13 @@
 //! The command line of `csnap schedule`.
 
-use clap::builder::RangedI64ValueParser;
-use clap::{Subcommand, value_parser};
-use csnap_proto::message::policy::{EVERY_MS, KEEP_MAX, is_pattern};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use csnap::{BackupPlan, Retention};
+use csnap_proto::message::policy::{EVERY_MS, is_pattern};
 use csnap_proto::{Name, quantity};
+
+use super::value::count;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Schedule {
@@ -43,6 +47,8 @@ pub(crate) enum Schedule {
         /// and `csnap health` warns.
         #[arg(long)]
         freeze: bool,
+        #[command(flatten)]
+        backups: Backups,
         /// Change nothing; list the existing snapshots that the new counts would delete.
         #[arg(long)]
         dry_run: bool,
@@ -64,6 +70,39 @@ pub(crate) enum Schedule {
     },
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct Backups {
+    /// Back the snapshots up to this repository. One of the nodes that have it does that.
+    #[arg(long, value_name = "NAME")]
+    backup_to: Option<Name>,
+    /// Back up only the first run in each such period, such as 1d, instead of every run.
+    #[arg(long, value_name = "DURATION", value_parser = parse_every, requires = "backup_to")]
+    backup_every: Option<u64>,
+    /// Keep only the newest N backups, and those that the next options keep. By default, all are kept.
+    #[arg(long, value_name = "N", value_parser = count(1), requires = "backup_to")]
+    backup_keep: Option<u32>,
+    /// Keep the first backup of each of the last N days that have one.
+    #[arg(long, value_name = "N", value_parser = count(0), requires = "backup_to")]
+    backup_keep_daily: Option<u32>,
+    /// Keep the first backup of each of the last N weeks that have one.
+    #[arg(long, value_name = "N", value_parser = count(0), requires = "backup_to")]
+    backup_keep_weekly: Option<u32>,
+    /// Keep the first backup of each of the last N months that have one.
+    #[arg(long, value_name = "N", value_parser = count(0), requires = "backup_to")]
+    backup_keep_monthly: Option<u32>,
+}
+
+impl Backups {
+    pub(crate) fn plan(self) -> Option<BackupPlan> {
+        let counts =
+            [self.backup_keep, self.backup_keep_daily, self.backup_keep_weekly, self.backup_keep_monthly];
+        let mut plan = BackupPlan::new(self.backup_to?);
+        plan.every = self.backup_every.map(Duration::from_millis);
+        plan.retention = Retention::new(counts.map(Option::unwrap_or_default));
+        Some(plan)
+    }
+}
+
 fn parse_volume(text: &str) -> Result<String, csnap::NameError> {
     if is_pattern(text) { Ok(text.to_owned()) } else { Name::new(text).map(|name| name.to_string()) }
 }
@@ -72,10 +111,6 @@ fn parse_time(text: &str) -> Result<(u8, u8), &'static str> {
     let time =
         text.trim().split_once(':').and_then(|(hour, minute)| hour.parse().ok().zip(minute.parse().ok()));
     time.ok_or("expected HH:MM, such as 02:30; give the time zone with --zone")
-}
-
-fn count(least: i64) -> RangedI64ValueParser<u32> {
-    value_parser!(u32).range(least..=i64::from(KEEP_MAX))
 }
 
 /// Milliseconds.

@@ -1,8 +1,10 @@
 //! Parsers of values that several commands take.
 
-use clap::ValueEnum;
+use clap::builder::RangedI64ValueParser;
+use clap::{ValueEnum, value_parser};
 use csnap::internal::text;
 use csnap::{Selector, Target};
+use csnap_proto::message::policy::KEEP_MAX;
 use csnap_proto::quantity;
 
 use crate::output;
@@ -19,6 +21,11 @@ pub(crate) fn snapshot(text: &str) -> Result<Selector, String> {
 pub(crate) fn new_snapshot(text: &str) -> Result<Target, String> {
     let target = text.parse::<Target>().map_err(|error| error.to_string())?;
     if target.snapshot.is_some() { Ok(target) } else { Err(EXPECTED_SNAPSHOT.to_owned()) }
+}
+
+/// A count of a retention rule.
+pub(crate) fn count(least: i64) -> RangedI64ValueParser<u32> {
+    value_parser!(u32).range(least..=i64::from(KEEP_MAX))
 }
 
 /// A size in bytes. Tells the user how a unit such as GB was read.

@@ -1,8 +1,10 @@
 //! `csnap health`
 
+use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use csnap::{Health, Problem};
+use csnap::internal::text::age;
+use csnap::{Health, LastBackup, Problem};
 use serde_json::{Value, json};
 
 use crate::output;
@@ -11,7 +13,9 @@ pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
     if json {
         let problem = |Problem { check, severity, message, cure, .. }: &Problem| json!({ "check": check, "severity": severity.as_str(), "message": message, "cure": cure });
         let problems: Value = health.problems.iter().map(problem).collect();
-        output::json(&json!({ "status": health.severity().as_str(), "problems": problems }))?;
+        let mut shown = json!({ "status": health.severity().as_str(), "problems": problems });
+        shown["backups"] = health.backups.iter().map(backup_json).collect();
+        output::json(&shown)?;
     } else if health.problems.is_empty() {
         output::print("ok\n")?;
     } else {
@@ -23,5 +27,25 @@ pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
                 .collect::<String>(),
         )?;
     }
+    // On standard error, because scripts compare the output with "ok".
+    if let Some(LastBackup { volume, repository, taken, .. }) =
+        health.backups.iter().min_by_key(|last| last.taken)
+        && !json
+        && std::io::stderr().is_terminal()
+    {
+        output::note(format_args!(
+            "the oldest last backup is that of {volume} to {repository}: {} old",
+            age(*taken)
+        ));
+    }
     Ok(ExitCode::from(health.severity() as u8))
+}
+
+fn backup_json(last: &LastBackup) -> Value {
+    json!({
+        "volume": last.volume,
+        "repository": last.repository,
+        "taken_ms": output::millis(last.taken),
+        "age_seconds": last.taken.elapsed().unwrap_or_default().as_secs(),
+    })
 }

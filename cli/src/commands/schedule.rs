@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use csnap::internal::fail;
 use csnap::internal::text::{names, utc};
-use csnap::{Cluster, Code, Name, Rule, Schedule, ScheduleOptions, Scope, Target, TimeOfDay};
+use csnap::{BackupPlan, Cluster, Code, Name, Rule, Schedule, ScheduleOptions, Scope, Target, TimeOfDay};
 use csnap_proto::message::policy::is_pattern;
 use serde_json::{Value, json};
 
@@ -24,6 +24,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Schedule) 
             at,
             zone,
             freeze,
+            backups,
             dry_run,
         } => {
             let mut rule = Rule::new(Duration::from_millis(every), keep);
@@ -31,6 +32,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Schedule) 
             let mut options = ScheduleOptions::default();
             (options.at, options.freeze) =
                 (at.map(|(hour, minute)| TimeOfDay::new(hour, minute, &zone)).transpose()?, freeze);
+            options.backup = backups.plan();
             if dry_run {
                 preview(cluster, json, &scope(&volumes)?, &rule).await
             } else {
@@ -120,6 +122,7 @@ fn show(patterns: &[Pattern], schedules: &[Schedule]) -> anyhow::Result<()> {
         let notes = [
             options.at.as_ref().map(|at| format!("at {at}")),
             options.freeze.then(|| "freeze".to_owned()),
+            options.backup.as_ref().map(describe_backups),
             pattern.map(|pattern| format!("by {pattern}")),
         ];
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join(", ");
@@ -143,6 +146,25 @@ fn show(patterns: &[Pattern], schedules: &[Schedule]) -> anyhow::Result<()> {
     ))
 }
 
+fn describe_backups(plan: &BackupPlan) -> String {
+    let every = plan.every.map(|every| format!(" every {}", output::interval(every))).unwrap_or_default();
+    let counts = plan.retention.counts().into_iter().zip(["newest", "daily", "weekly", "monthly"]);
+    let kept: Vec<_> =
+        counts.filter(|(count, _)| *count > 0).map(|(count, kind)| format!("{count} {kind}")).collect();
+    format!(
+        "backup to {}{every} (keep {})",
+        plan.repository,
+        if kept.is_empty() { "all".to_owned() } else { kept.join(", ") }
+    )
+}
+
+fn backups_json(plan: &BackupPlan) -> Value {
+    let mut shown = json!(plan.retention);
+    shown["repository"] = json!(plan.repository);
+    shown["every_ms"] = json!(plan.every.map(|every| every.as_millis()));
+    shown
+}
+
 /// Like a schedule without volumes, which never runs.
 fn pattern_json((pattern, rule, options): &Pattern) -> Value {
     json!({
@@ -155,6 +177,7 @@ fn pattern_json((pattern, rule, options): &Pattern) -> Value {
         "keep_monthly": rule.keep_monthly,
         "at": options.at.as_ref().map(TimeOfDay::to_string),
         "freeze": options.freeze,
+        "backup": options.backup.as_ref().map(backups_json),
         "last_run_ms": null,
         "next_run_ms": null,
         "missed_because": null,

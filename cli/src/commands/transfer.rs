@@ -7,7 +7,9 @@ use std::path::Path;
 
 use anyhow::ensure;
 use csnap::internal::text::size;
-use csnap::{Backup, Cluster, Name, ReceiveOptions, Selector, SendOptions, SnapshotRange, Target};
+use csnap::{
+    Backup, BackupOptions, Cluster, Name, ReceiveOptions, Selector, SendOptions, SnapshotRange, Target,
+};
 use serde_json::{Value, json};
 
 use crate::output;
@@ -52,6 +54,7 @@ pub(crate) async fn backup(
     json: bool,
     snapshot: &Selector,
     file: &Path,
+    options: &BackupOptions,
 ) -> anyhow::Result<()> {
     ensure!(
         !is_output(file),
@@ -61,7 +64,8 @@ pub(crate) async fn backup(
         output::note("this writes a file named -; to write to standard output, use csnap send");
     }
     let target = cluster.resolve(snapshot).await?;
-    let Backup { since, full_because, size_bytes, copied_bytes, .. } = cluster.backup(&target, file).await?;
+    let Backup { since, full_because, size_bytes, copied_bytes, .. } =
+        cluster.backup_with(&target, file, options).await?;
     if json {
         let since = since.as_ref().map(Target::to_string);
         return output::json(
@@ -96,8 +100,9 @@ pub(crate) async fn receive(
     // For a pipe, the sender shows the progress.
     let length = std::fs::metadata("/dev/stdin").ok().filter(Metadata::is_file).map(|file| file.len());
     let received = cluster.receive(name, std::io::stdin(), &options.stream_bytes(length)).await?;
+    let deleted: Vec<_> = received.deleted.iter().map(Target::to_string).collect();
     output::done(
         json,
-        &json!({ "received": received.snapshot.to_string(), "incremental": received.is_incremental }),
+        &json!({ "received": received.snapshot.to_string(), "incremental": received.is_incremental, "deleted": deleted }),
     )
 }

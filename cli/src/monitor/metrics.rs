@@ -196,7 +196,15 @@ impl Families {
     }
 
     fn add_health(&mut self, seen: &Observation) {
-        let problems = seen.health().problems;
+        let Health { problems, backups, .. } = seen.health();
+        for last in backups {
+            self.gauge(
+                "backup_age_seconds",
+                "The age of the snapshot in the volume's last good backup.",
+                &[("volume", last.volume.as_str()), ("repository", last.repository.as_str())],
+                last.taken.elapsed().unwrap_or_default().as_secs_f64(),
+            );
+        }
         for check in Health::checks() {
             let worst = problems
                 .iter()

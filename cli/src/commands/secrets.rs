@@ -1,0 +1,78 @@
+//! Reads the secrets of a repository, from the terminal, a file or the environment. None is ever an argument.
+
+use std::fs::File;
+use std::io::{IsTerminal, Read};
+use std::path::Path;
+
+use anyhow::Context;
+use csnap::internal::fail;
+use csnap::{Credentials, Location, S3Options};
+
+use crate::args::repo::Access;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+pub(super) fn location(access: &Access) -> anyhow::Result<Location> {
+    let (path, endpoint) = match (access.location.split_once(':'), &access.endpoint) {
+        (Some(("s3", rest)), Some(endpoint)) if rest.starts_with("//") && !rest.contains('@') => {
+            (&rest[2..], endpoint)
+        }
+        (Some(("s3", _)), None) => fail!(Invalid, "a bucket needs its server: give --endpoint https://HOST"),
+        (scheme, None)
+            if scheme.is_none_or(|(scheme, _)| scheme.contains('/')) && !access.location.is_empty() =>
+        {
+            return Ok(Location::Directory(access.location.clone().into()));
+        }
+        _ => fail!(
+            Invalid,
+            "the location must be s3://BUCKET/PREFIX with --endpoint, or a directory without it"
+        ),
+    };
+    let credentials = if access.instance_role {
+        Credentials::InstanceRole
+    } else {
+        let variable = |name| {
+            std::env::var(name).ok().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+        };
+        let [id, secret] = [("AWS_ACCESS_KEY_ID", "Access key"), ("AWS_SECRET_ACCESS_KEY", "Secret key")]
+            .map(|(name, prompt)| variable(name).map_or_else(|| ask(prompt, &format!("set {name}")), Ok));
+        Credentials::Key { id: id?, secret: secret?, session_token: variable("AWS_SESSION_TOKEN") }
+    };
+    let mut server = S3Options::new(endpoint, credentials);
+    (server.region, server.ca) = (access.region.clone(), access.ca_file.as_deref().map(read).transpose()?);
+    Ok(Location::S3 { path: path.to_owned(), server })
+}
+
+/// One that `is_new` is asked for twice.
+pub(super) fn passphrase(file: Option<&Path>, is_new: bool) -> anyhow::Result<String> {
+    const INSTEAD: &str = "give --passphrase-file";
+    let Some(file) = file else {
+        let typed = ask(if is_new { "New passphrase" } else { "Passphrase" }, INSTEAD)?;
+        if is_new && ask("Repeat it", INSTEAD)? != typed {
+            fail!(Invalid, "the two passphrases differ");
+        }
+        return Ok(typed);
+    };
+    let line = read(file)?.trim_end_matches(['\r', '\n']).to_owned();
+    if line.contains(char::is_control) {
+        fail!(Invalid, "{} must have the passphrase alone, on one line of UTF-8", file.display());
+    }
+    Ok(line)
+}
+
+fn ask(prompt: &str, instead: &str) -> anyhow::Result<String> {
+    if !std::io::stdin().is_terminal() {
+        fail!(Invalid, "there is no terminal to ask for the {}; {instead}", prompt.to_lowercase());
+    }
+    Ok(rpassword::prompt_password(format!("{prompt}: "))?)
+}
+
+/// Without a byte order mark.
+fn read(path: &Path) -> anyhow::Result<String> {
+    let mut text = String::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
+    if read.with_context(|| format!("cannot read {}", path.display()))? as u64 == FILE_BYTES_MAX {
+        fail!(Invalid, "{} is too long; the limit is 1 MiB", path.display());
+    }
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
