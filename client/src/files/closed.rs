@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use csnap_proto::Layer;
 use csnap_proto::blob::is_zero;
 use csnap_proto::sums::{
     ARENA_SUMS_AT, BLOCK_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, place_of,
 };
+use csnap_proto::{Layer, VolumeId};
 use csnap_storage::{Access, StorageError, VolumeStorage};
 use tokio::sync::Semaphore;
 
@@ -43,12 +43,15 @@ pub(super) struct ClosedFiles<S: VolumeStorage> {
     verified: Verified,
     open: Mutex<OpenFiles<Arc<ClosedFile<S>>>>,
     opening: Semaphore,
+    /// The attached volume, once it is known.
+    pub(super) volume: OnceLock<VolumeId>,
 }
 
 impl<S: VolumeStorage> ClosedFiles<S> {
     pub(super) fn new(storage: S, caches: Caches) -> Self {
         let open = Mutex::new(OpenFiles::new(caches.open_files));
-        Self { storage, verified: caches.verified, open, opening: Semaphore::new(OPENS_MAX) }
+        let opening = Semaphore::new(OPENS_MAX);
+        Self { storage, verified: caches.verified, open, opening, volume: OnceLock::new() }
     }
 
     pub(super) fn if_open(&self, id: FileId) -> Option<Arc<ClosedFile<S>>> {
@@ -67,7 +70,8 @@ impl<S: VolumeStorage> ClosedFiles<S> {
         if let Some(file) = self.if_open(id) {
             return Ok(file);
         }
-        let file = Arc::new(ClosedFile::open(&self.storage, id, self.verified).await?);
+        let is_own = matches!(id, FileId::Layer(layer) if self.volume.get() == Some(&layer.volume));
+        let file = Arc::new(ClosedFile::open(&self.storage, id, is_own, self.verified).await?);
         for _ in 0..SWEPT_PER_OPEN {
             let Some(other) = lock(&self.open).next_in_turn() else { break };
             if matches!(self.storage.stat(&other.path()).await, Err(StorageError::NotFound { .. })) {
@@ -86,6 +90,8 @@ impl<S: VolumeStorage> ClosedFiles<S> {
 pub(super) struct ClosedFile<S: VolumeStorage> {
     storage: S,
     id: FileId,
+    /// A layer of the attached volume, not of an ancestor.
+    is_own: bool,
     data: DataFile<S>,
     summer: Summer,
     /// The file with the checksums, and where they begin in it.
@@ -96,7 +102,7 @@ pub(super) struct ClosedFile<S: VolumeStorage> {
 }
 
 impl<S: VolumeStorage> ClosedFile<S> {
-    async fn open(storage: &S, id: FileId, verified: Verified) -> Result<Self, IoFailure> {
+    async fn open(storage: &S, id: FileId, is_own: bool, verified: Verified) -> Result<Self, IoFailure> {
         let (file, sums) = (storage.open_data(&id.path(), Access::Read).await?, OnceLock::new());
         // A head is always as long as its volume.
         let is_padded = matches!(id, FileId::Layer(layer) if layer != Layer::head(layer.volume));
@@ -117,7 +123,17 @@ impl<S: VolumeStorage> ClosedFile<S> {
             }
         };
         let (unverified_reads, is_look_due) = Default::default();
-        Ok(Self { storage: storage.clone(), id, data, summer, sums, verified, unverified_reads, is_look_due })
+        Ok(Self {
+            storage: storage.clone(),
+            id,
+            is_own,
+            data,
+            summer,
+            sums,
+            verified,
+            unverified_reads,
+            is_look_due,
+        })
     }
 
     /// Fills `buf` from the cache; `false` if that would wait, or if the data needs a closer look.
@@ -145,9 +161,10 @@ impl<S: VolumeStorage> ClosedFile<S> {
         let skip = as_len(offset % BLOCK);
         let (start, whole) = (offset - skip as u64, (skip + len).next_multiple_of(BLOCK_BYTES));
         let content = match merge::read(&self.data, span, start, whole).await {
-            // A head may end within its last block.
+            // A head may end within its last block. A clone that has outgrown its ancestor reads all of that block.
             Err(IoFailure::Media(why)) if why.ends_with(TOO_SHORT) => {
-                Box::pin(self.data.read_at_least(start, whole, skip + len)).await?
+                let needed = if self.is_own { skip + len } else { whole - BLOCK_BYTES + 1 };
+                Box::pin(self.data.read_at_least(start, whole, needed)).await?
             }
             content => content?,
         };

@@ -132,6 +132,7 @@ impl<S: VolumeStorage> Files<S> {
         writer: Option<&Writer>,
         pause: impl Fn() -> P,
     ) -> Result<(), RequestError> {
+        self.closed.volume.get_or_init(|| geometry.volume);
         let opened = async {
             // The last writer may have been fenced, with writes on their way.
             if self.canary != Some(Canary::IgnoreFences) {
