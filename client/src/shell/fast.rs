@@ -66,7 +66,7 @@ impl Shared {
         state.fast.running -= 1;
         state.fast.unreported_bytes += written_bytes;
         if written_bytes > 0 {
-            state.update_mark();
+            state.update_mark(true);
         }
         let is_report_due = state.fast.unreported_bytes >= REPORT_BYTES;
         if is_report_due {

@@ -26,6 +26,11 @@ pub(super) struct Mark {
 impl Mark {
     pub(super) fn create(redo: &Path) -> io::Result<Self> {
         let path = redo.with_extension(MARK_EXTENSION);
+        if let Some(Time(micros)) = std::fs::read(&path).ok().and_then(|mark| marked_time(&mark)) {
+            // An earlier attachment of this process lost writes.
+            let name = path.file_name().expect("it has an extension").display();
+            std::fs::rename(&path, path.with_file_name(format!("{micros}-{name}")))?;
+        }
         let file = create(&path)?;
         // Later updates then need no space.
         file.write_all_at(&0_u64.to_le_bytes(), 0)?;
@@ -33,7 +38,10 @@ impl Mark {
     }
 
     /// Must be called before a write is acknowledged.
-    pub(super) fn update(&mut self, has_uncommitted: bool) {
+    pub(super) fn update(&mut self, has_uncommitted: bool, is_acknowledging: bool) {
+        if has_uncommitted && !is_acknowledging {
+            return;
+        }
         let micros = if has_uncommitted { clock::now().0.next_multiple_of(RESOLUTION_MICROS) } else { 0 };
         if micros != self.micros && self.file.write_all_at(&micros.to_le_bytes(), 0).is_ok() {
             self.micros = micros;
@@ -49,7 +57,7 @@ impl Mark {
 }
 
 impl ClientConfig {
-    /// The mark of another process of this node that lost acknowledged writes to `volume`, made at `since` (after boot) or later. Ask
+    /// The mark of an earlier attachment on this node that lost acknowledged writes to `volume`, made at `since` (after boot) or later. Ask
     /// while the volume is attached: until then, the agent may still recover the writes.
     #[must_use]
     pub fn mark_of_lost_writes(&self, volume: VolumeId, since: Time) -> Option<PathBuf> {

@@ -173,7 +173,7 @@ impl Shared {
 
     fn carry_out_all(self: &Arc<Self>, mut state: MutexGuard<'_, State>, started: &mut VecDeque<Io>) {
         let earlier = started.len();
-        state.update_mark();
+        state.update_mark(false);
         while !state.outputs.is_empty() {
             for output in std::mem::take(&mut state.outputs) {
                 self.carry_out(&mut state, output, started);
@@ -194,6 +194,7 @@ impl Shared {
             Output::StartIo { io, op } => started.extend(self.start(state, io, op)),
             Output::Complete { request, result } => {
                 let waiter = state.waiters.remove(&request).expect("a request waits until it completes");
+                state.update_mark(result.is_ok());
                 // The caller may have given up; what was done stays done.
                 let _ = waiter.done.send(result.map(|()| waiter.answer));
             }
@@ -359,9 +360,9 @@ impl Host for Shared {
 }
 
 impl State {
-    pub(super) fn update_mark(&mut self) {
+    pub(super) fn update_mark(&mut self, is_acknowledging: bool) {
         if let (Some(mark), Some(has_uncommitted)) = (&mut self.mark, self.core.has_uncommitted()) {
-            mark.update(has_uncommitted);
+            mark.update(has_uncommitted, is_acknowledging);
         }
     }
 

@@ -157,7 +157,7 @@ impl Volumes {
             && let Some(mark) = self.client.mark_of_lost_writes(identity.volume, age::of_this_client())
         {
             let why = format!(
-                "{target} {LOST_WRITES} with an earlier exporter, and this client may have made them; restart \
+                "{target} {LOST_WRITES} earlier, and this client may have made them; restart \
                  the client, and if it is still refused, remove {}",
                 mark.display()
             );
