@@ -119,6 +119,10 @@ impl Driver {
     }
 
     pub(crate) async fn delete_all(&self, snapshots: &[csnap::Snapshot]) -> Result<()> {
+        // A refusal should leave a group whole.
+        if let Some(held) = snapshots.iter().find(|snapshot| snapshot.is_held) {
+            fail!(FailedPrecondition, "{} is held; release it first", held.target);
+        }
         for csnap::Snapshot { target, labels, .. } in snapshots {
             // Only an interrupted call can still have a temporary snapshot open.
             let options = DeleteOptions::new().force(labels.contains_key(label::TEMPORARY));
