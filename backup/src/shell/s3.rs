@@ -106,6 +106,10 @@ impl From<object_store::Error> for Failure {
     fn from(error: object_store::Error) -> Self {
         let answer = causes(&error).find_map(|cause| cause.downcast_ref::<RetryError>());
         if let Some((answer, status)) = answer.and_then(|answer| Some((answer, answer.status()?))) {
+            // MinIO reports a disk that fills up during a request as an internal error.
+            if answer.body().is_some_and(|body| body.contains("no space left on device")) {
+                return Self::Answer { status: status.as_u16(), code: "StorageFull".to_owned() };
+            }
             let code = answer.body().and_then(|body| body.split_once("<Code>")).unwrap_or_default().1;
             let code = code.chars().take_while(char::is_ascii_alphanumeric).take(64).collect();
             return Self::Answer { status: status.as_u16(), code };
@@ -142,7 +146,7 @@ impl Failure {
             }
             (429, _) | (_, "SlowDown") => (ErrorKind::Unavailable, "the server keeps throttling"),
             (408 | 409 | 500 | 502.., _) | (_, "RequestTimeout" | "IncompleteBody" | "BadDigest") => {
-                (ErrorKind::Unavailable, "the server keeps failing")
+                (ErrorKind::Unavailable, "the server keeps failing; check its log and its free space")
             }
             _ if code.ends_with("Mismatch") => (ErrorKind::Unavailable, "the data keeps arriving damaged"),
             _ => (ErrorKind::Invalid, "the server refuses the request; check the endpoint and the region"),
