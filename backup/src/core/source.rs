@@ -33,7 +33,6 @@ pub trait Source: Send {
     fn bases<'a>(&'a mut self, image: &'a Image) -> BoxFuture<'a, Result<Vec<Token>>>;
 
     /// Opens the image, and compares it with one of its bases, with itself, or with zeros.
-    #[expect(clippy::type_complexity, reason = "a boxed future of a pair")]
     fn open<'a>(
         &'a mut self,
         image: &'a Image,

@@ -73,7 +73,7 @@ impl Repository {
     }
 
     /// Whether every blob of a pack is authentic. `None` if the pack is gone.
-    async fn is_sound(self, pack: PackId) -> Result<Option<bool>> {
+    async fn soundness(self, pack: PackId) -> Result<Option<bool>> {
         let bytes = match damage_apart(self.store.get(&pack.path(), None).await)? {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return Ok(None),
@@ -97,7 +97,7 @@ impl Verifier<'_> {
     async fn read_packs(&mut self, on_progress: &(dyn Fn(u64, u64) + Sync)) -> Result<()> {
         let (repository, total, mut done) = (self.repository, self.lengths.values().sum(), 0);
         let read = |(pack, length)| async move {
-            (pack, length, repository.host.start(repository.clone().is_sound(pack)).await)
+            (pack, length, repository.host.start(repository.clone().soundness(pack)).await)
         };
         let mut packs = stream::iter(self.lengths.clone()).map(read).buffered(PACKS_AT_ONCE);
         while let Some((pack, length, is_sound)) = packs.next().await {
