@@ -1,0 +1,166 @@
+//! One split virtqueue (virtio 1.2, section 2.7). The crate `virtio-queue` cannot walk a chain again after a crash, so this does.
+//!
+//! Invariant: the next available index is the used index plus the number of requests in flight. A new process needs nothing else.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{Ordering, fence};
+
+use virtio_bindings::virtio_ring::{
+    VRING_AVAIL_F_NO_INTERRUPT, VRING_DESC_F_INDIRECT, VRING_DESC_F_NEXT, VRING_DESC_F_WRITE,
+};
+
+use crate::disk::{Result, require};
+use crate::inflight::Inflight;
+use crate::memory::Memory;
+
+/// The largest ring, and the longest chain.
+pub(crate) const SIZE_MAX: u16 = 1024;
+
+const DESCRIPTOR_BYTES: u32 = 16;
+
+/// Offsets in the available and the used ring.
+const INDEX: u64 = 2;
+const ENTRIES: u64 = 4;
+
+/// Where a ring lies in the guest's memory.
+#[derive(Clone, Copy)]
+pub(crate) struct Layout {
+    pub(crate) size: u16,
+    pub(crate) descriptors: u64,
+    pub(crate) available: u64,
+    pub(crate) used: u64,
+    pub(crate) has_event_index: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Buffer {
+    pub(crate) address: u64,
+    pub(crate) len: u32,
+}
+
+/// A private copy of a request's descriptors.
+pub(crate) struct Chain {
+    pub(crate) head: u16,
+    buffers: Vec<Buffer>,
+    readable: usize,
+}
+
+impl Chain {
+    pub(crate) fn readable(&self) -> &[Buffer] {
+        &self.buffers[..self.readable]
+    }
+
+    pub(crate) fn writable(&self) -> &[Buffer] {
+        &self.buffers[self.readable..]
+    }
+}
+
+pub(crate) struct Ring {
+    layout: Layout,
+    inflight: Inflight,
+    /// Requests that an earlier process left.
+    inherited: VecDeque<u16>,
+    pub(crate) next_available: u16,
+    next_used: u16,
+    /// The used index when an interrupt was last considered. An earlier process may have died before it sent one.
+    considered: Option<u16>,
+    /// The guest was asked to kick for the next available index.
+    is_armed: bool,
+}
+
+impl Ring {
+    pub(crate) fn start(memory: &Memory, layout: Layout, mut inflight: Inflight) -> Result<Self> {
+        require(layout.size.is_power_of_two() && layout.size <= SIZE_MAX, "a ring has an invalid size")?;
+        let next_used = memory.load(layout.used + INDEX)?;
+        let inherited = VecDeque::from(inflight.recover(next_used)?);
+        let next_available =
+            next_used.wrapping_add(u16::try_from(inherited.len()).expect("one for each head"));
+        // An earlier process may have died between writing the ring and logging that.
+        memory.mark_dirty(layout.used..layout.used + ENTRIES + 8 * u64::from(layout.size))?;
+        memory.store(layout.used, 0)?;
+        Ok(Self { layout, inflight, inherited, next_available, next_used, considered: None, is_armed: false })
+    }
+
+    /// The next request. Unless it `takes_new` ones, only those that are in flight already. After `None`, the guest kicks for the next.
+    pub(crate) fn take(&mut self, memory: &Memory, takes_new: bool) -> Result<Option<Chain>> {
+        if let Some(head) = self.inherited.pop_front() {
+            return self.chain(memory, head).map(Some);
+        }
+        if !takes_new || !self.has_available(memory)? {
+            return Ok(None);
+        }
+        let head = memory
+            .load(self.layout.available + ENTRIES + 2 * u64::from(self.next_available % self.layout.size))?;
+        self.inflight.on_taken(head)?;
+        self.next_available = self.next_available.wrapping_add(1);
+        self.chain(memory, head).map(Some)
+    }
+
+    fn has_available(&mut self, memory: &Memory) -> Result<bool> {
+        let Layout { size, available, used, has_event_index, .. } = self.layout;
+        loop {
+            let waiting = memory.load(available + INDEX)?.wrapping_sub(self.next_available);
+            require(waiting <= size, "the available index has jumped")?;
+            let was_armed = std::mem::replace(&mut self.is_armed, waiting == 0);
+            if waiting > 0 || !has_event_index || was_armed {
+                return Ok(waiting > 0);
+            }
+            memory.store(used + ENTRIES + 8 * u64::from(size), self.next_available)?;
+            fence(Ordering::SeqCst);
+        }
+    }
+
+    fn chain(&self, memory: &Memory, head: u16) -> Result<Chain> {
+        let mut chain = Chain { head, buffers: Vec::with_capacity(4), readable: 0 };
+        let (mut table, mut entries, mut is_indirect) =
+            (self.layout.descriptors, u32::from(self.layout.size), false);
+        let mut index = u32::from(head);
+        loop {
+            require(index < entries, "a descriptor lies outside its table")?;
+            let mut words = [[0; 4]; 4];
+            memory.read(table + u64::from(index * DESCRIPTOR_BYTES), words.as_flattened_mut())?;
+            let [low, high, len, rest] = words.map(u32::from_le_bytes);
+            let (address, flags, next) = (u64::from(high) << 32 | u64::from(low), rest & 0xffff, rest >> 16);
+            require(address < 1 << 63, "an address is outside the guest's memory")?;
+            if flags & VRING_DESC_F_INDIRECT != 0 {
+                require(!is_indirect, "indirect descriptors are nested")?;
+                (table, entries, is_indirect, index) = (address, len / DESCRIPTOR_BYTES, true, 0);
+                continue;
+            }
+            require(chain.buffers.len() < SIZE_MAX.into(), "a chain of descriptors loops, or is too long")?;
+            if flags & VRING_DESC_F_WRITE == 0 {
+                require(chain.writable().is_empty(), "a readable descriptor follows a writable one")?;
+                chain.readable += 1;
+            }
+            chain.buffers.push(Buffer { address, len });
+            if flags & VRING_DESC_F_NEXT == 0 {
+                return Ok(chain);
+            }
+            index = next;
+        }
+    }
+
+    pub(crate) fn give_back(&mut self, memory: &Memory, head: u16, written_bytes: u32) -> Result<()> {
+        let (Layout { size, used, .. }, entry) =
+            (self.layout, [head.into(), written_bytes].map(u32::to_le_bytes));
+        memory.write(used + ENTRIES + 8 * u64::from(self.next_used % size), entry.as_flattened())?;
+        self.next_used = self.next_used.wrapping_add(1);
+        self.inflight.on_returning(head, self.next_used)?;
+        memory.store(used + INDEX, self.next_used)?;
+        self.inflight.on_returned(head)
+    }
+
+    /// Whether the guest wants an interrupt for the requests that were given back since the last call.
+    pub(crate) fn needs_interrupt(&mut self, memory: &Memory) -> Result<bool> {
+        let (Layout { size, available, has_event_index, .. }, new) = (self.layout, self.next_used);
+        let Some(old) = self.considered.replace(new) else { return Ok(true) };
+        if old == new {
+            return Ok(false);
+        }
+        fence(Ordering::SeqCst);
+        if !has_event_index {
+            return Ok(u32::from(memory.load(available)?) & VRING_AVAIL_F_NO_INTERRUPT == 0);
+        }
+        Ok(memory.load(available + ENTRIES + 2 * u64::from(size))?.wrapping_sub(old) < new.wrapping_sub(old))
+    }
+}
