@@ -230,6 +230,7 @@ pub(crate) fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
     let users =
         config.nbd_tcp_users.as_ref().map(|users| users.iter().map(Account::uid).collect()).transpose();
     access.tcp_users = users.map_err(anyhow::Error::msg).context("nbd_tcp_users")?;
+    access.vhost_records = Some(config.state.join("vhost-user"));
     Ok(access)
 }
 

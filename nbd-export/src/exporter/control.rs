@@ -9,6 +9,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use csnap_proto::Name;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags,
@@ -19,6 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
+use super::vhost::DeviceSockets;
 use super::volumes::Volumes;
 
 /// The longest part of a message: the counters of some ten thousand exports.
@@ -40,6 +42,19 @@ pub(super) enum Request {
     Relabel(Vec<(super::ExportId, Option<csnap_proto::Target>)>),
     /// See [`super::opened_names`].
     OpenedNames,
+    /// See [`vhost_user_socket`].
+    VhostUser { export: String, volumes: Vec<Name> },
+}
+
+/// Has the exporter of the node with this agent listen for vhost-user connections to an export, from now on. Returns the socket.
+/// `volumes` are all that exist or are in the trash: the sockets of others are removed, unless they are in use.
+///
+/// # Errors
+/// The exporter does not answer, or cannot make the socket.
+pub async fn vhost_user_socket(agent_sock: &Path, export: String, volumes: Vec<Name>) -> io::Result<PathBuf> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::VhostUser { export, volumes }).await?;
+    line.receive::<Result<PathBuf, String>>().await?.map_err(io::Error::other)
 }
 
 pub(super) fn path(agent_sock: &Path) -> PathBuf {
@@ -47,7 +62,11 @@ pub(super) fn path(agent_sock: &Path) -> PathBuf {
 }
 
 /// Answers requests for the counters until a successor connects. Waits for ever without a listener.
-pub(super) async fn next_successor(listener: Option<&UnixListener>, volumes: &Volumes) -> Line {
+pub(super) async fn next_successor(
+    listener: Option<&UnixListener>,
+    volumes: &Volumes,
+    vhost: &mut DeviceSockets,
+) -> Line {
     let Some(listener) = listener else { return std::future::pending().await };
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -72,6 +91,14 @@ pub(super) async fn next_successor(listener: Option<&UnixListener>, volumes: &Vo
             }
             Ok(Ok(Request::OpenedNames)) => {
                 drop(timeout(PEER_TIME_MAX, line.send(&volumes.opened_names())).await)
+            }
+            Ok(Ok(Request::VhostUser { export, volumes: existing })) => {
+                let in_use = volumes.opened_names().into_iter().flat_map(|(_, names)| names);
+                vhost.keep_only(&existing.into_iter().chain(in_use).collect());
+                drop(
+                    timeout(PEER_TIME_MAX, line.send(&vhost.add(&export).map_err(|why| format!("{why:#}"))))
+                        .await,
+                )
             }
             Ok(Err(_)) | Err(_) => {}
         }

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use csnap_client::RequestError;
+use csnap_vhost::Message;
 use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, UnixListener};
@@ -35,11 +36,14 @@ use super::Running;
 use super::control::{Line, Request};
 use super::inherit::{Handed, Reservation};
 use super::lookup::Identity;
+use super::vhost::Devices;
+use super::visitor::Visitor;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
 use crate::export::{Export, Exports};
 use crate::shell::Listener;
 use crate::shell::attend::{Agreed, Buffered, Parked};
+use crate::shell::door::Door;
 
 /// For writing out what guests have not flushed, while they go on.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(20);
@@ -50,7 +54,9 @@ const OFFER_TIME_MAX: Duration = Duration::from_secs(10);
 /// New connections wait this long at most for the old ones to have their volumes.
 const RESUME_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// From the old exporter. All but `Attachment` and the last four come with a descriptor.
+const OUT_OF_ORDER: &str = "the running exporter sent its messages out of order";
+
+/// From the old exporter. All but `Attachment` and the last five come with a descriptor.
 #[derive(Debug, Serialize, Deserialize)]
 enum Item {
     Control,
@@ -60,6 +66,14 @@ enum Item {
     Attachment(Handed),
     /// Of the last attachment. The raw bytes are what the client has sent of its next requests.
     Connection(Agreed),
+    /// The vhost-user socket of this export.
+    DeviceListener(String),
+    /// A vhost-user connection of the last attachment.
+    Device,
+    /// Of the last `DeviceMessage`.
+    DeviceFile,
+    /// Part of the last device's setup: a request's number. The raw bytes are its body.
+    DeviceMessage(u32),
     /// Of the last connection. The raw bytes are replies that its socket has not taken.
     Unsent,
     End,
@@ -74,15 +88,83 @@ enum Answer {
     Inherited,
 }
 
+/// A connection at rest.
+enum Client {
+    Nbd(Parked),
+    Device(csnap_vhost::Connection),
+}
+
+impl Client {
+    fn resume(
+        self,
+        export: &Arc<VolumeExport>,
+        door: &Arc<Door<Volumes, Visitor<Volumes>>>,
+        devices: &Arc<Devices>,
+    ) {
+        match self {
+            Self::Nbd(parked) => door.resume(parked, Arc::clone(export)),
+            Self::Device(connection) => devices.resume(connection, Arc::clone(export)),
+        }
+    }
+
+    async fn send(&self, line: &mut Line) -> std::io::Result<()> {
+        match self {
+            Self::Nbd(Parked { socket, agreed, buffered: Buffered { input, output } }) => {
+                line.send_with(&Item::Connection(agreed.clone()), input, Some(socket.as_fd())).await?;
+                if !output.is_empty() {
+                    line.send_with(&Item::Unsent, output, None).await?;
+                }
+            }
+            Self::Device(csnap_vhost::Connection { socket, setup }) => {
+                line.send_with(&Item::Device, &[], Some(socket.as_fd())).await?;
+                for Message { code, body, files } in setup {
+                    line.send_with(&Item::DeviceMessage(*code), body, None).await?;
+                    for file in files {
+                        line.send_with(&Item::DeviceFile, &[], Some(file.as_fd())).await?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds an item of [`Self::send`] to the connections of an attachment.
+    fn receive(
+        all: &mut Vec<Self>,
+        item: Item,
+        raw: Vec<u8>,
+        descriptor: anyhow::Result<OwnedFd>,
+    ) -> anyhow::Result<()> {
+        match (item, all.last_mut()) {
+            (Item::Connection(agreed), _) => {
+                let buffered = Buffered { input: raw, output: Vec::new() };
+                all.push(Self::Nbd(Parked { socket: descriptor?, agreed, buffered }));
+            }
+            (Item::Unsent, Some(Self::Nbd(last))) => last.buffered.output = raw,
+            (Item::Device, _) => {
+                all.push(Self::Device(csnap_vhost::Connection { socket: descriptor?, setup: Vec::new() }))
+            }
+            (Item::DeviceMessage(code), Some(Self::Device(last))) => {
+                last.setup.push(Message { code, body: raw, files: Vec::new() })
+            }
+            (Item::DeviceFile, Some(Self::Device(last))) => {
+                last.setup.last_mut().context(OUT_OF_ORDER)?.files.push(descriptor?)
+            }
+            _ => bail!(OUT_OF_ORDER),
+        }
+        Ok(())
+    }
+}
+
 /// An attachment and its connections.
 struct Parcel {
     handed: Handed,
-    connections: Vec<Parked>,
+    connections: Vec<Client>,
     /// Set if this process has attached it, once for each connection.
     export: Option<Arc<VolumeExport>>,
 }
 
-type Paused = Vec<(Arc<VolumeExport>, Vec<Parked>)>;
+type Paused = Vec<(Arc<VolumeExport>, Vec<Client>)>;
 
 /// The old exporter's side. After an error it serves on; otherwise it must exit.
 pub(super) async fn give(mut line: Line, running: &mut Running) -> anyhow::Result<()> {
@@ -99,22 +181,14 @@ async fn try_give(line: &mut Line, running: &mut Running) -> anyhow::Result<()> 
     let flushed = timeout(FLUSH_TIME_MAX, try_join_all(volumes.exports().into_iter().map(flush))).await;
     flushed.context("a volume could not be flushed in time; see csnap status")??;
 
-    let mut by_export: BTreeMap<Identity, (Arc<VolumeExport>, Vec<Parked>)> = BTreeMap::new();
-    for (parked, export) in running.server.pause().await? {
-        by_export.entry(export.geometry().into()).or_insert((export, Vec::new())).1.push(parked);
-    }
-    let paused: Paused = by_export.into_values().collect();
+    let paused = pause(running).await?;
     let offered = timeout(OFFER_TIME_MAX, offer(line, running, &paused)).await;
     let reserved = match offered
         .unwrap_or_else(|_| Err(anyhow!("the server or the new exporter did not answer in time")))
     {
         Ok(reserved) => reserved,
         Err(error) => {
-            running.server.unpause();
-            for (export, connections) in paused {
-                connections.into_iter().for_each(|parked| running.server.resume(parked, Arc::clone(&export)));
-            }
-            running.server.accept();
+            serve_on(running, paused);
             return Err(error);
         }
     };
@@ -145,6 +219,36 @@ async fn try_give(line: &mut Line, running: &mut Running) -> anyhow::Result<()> 
         timeout(RESUME_TIME_MAX, join_all(parcels.iter_mut().map(|parcel| release(&volumes, parcel)))).await;
     info!("handed over to the new exporter");
     Ok(())
+}
+
+/// After an error, everything is served as before.
+async fn pause(running: &mut Running) -> anyhow::Result<Paused> {
+    let of_nbd =
+        running.server.pause().await?.into_iter().map(|(parked, export)| (Client::Nbd(parked), export));
+    running.vhost.stop_accepting().await;
+    let mut devices = running.vhost.devices.pause().await;
+    let of_vhost =
+        devices.iter_mut().flat_map(std::mem::take).map(|(device, export)| (Client::Device(device), export));
+    let mut by_export: BTreeMap<Identity, (Arc<VolumeExport>, Vec<Client>)> = BTreeMap::new();
+    for (client, export) in of_nbd.chain(of_vhost) {
+        by_export.entry(export.geometry().into()).or_insert((export, Vec::new())).1.push(client);
+    }
+    let paused = by_export.into_values().collect();
+    if let Err(busy) = devices {
+        serve_on(running, paused);
+        return Err(busy.into());
+    }
+    Ok(paused)
+}
+
+fn serve_on(running: &mut Running, paused: Paused) {
+    running.server.unpause();
+    for (export, connections) in paused {
+        connections
+            .into_iter()
+            .for_each(|client| client.resume(&export, &running.server.door(), &running.vhost.devices));
+    }
+    running.accept();
 }
 
 /// A volume that has failed would be healthy again after the handover, and its guest would not learn what was lost.
@@ -184,18 +288,23 @@ async fn offer(line: &mut Line, running: &Running, paused: &Paused) -> anyhow::R
             }
             Listener::Tcp(socket) => (Item::TcpListener, Some(socket.as_fd())),
         });
-        let sockets: Vec<_> =
-            own.into_iter().chain(listeners).filter(|(_, descriptor)| descriptor.is_some()).collect();
+        let of_devices = running
+            .vhost
+            .listeners()
+            .map(|(name, socket)| (Item::DeviceListener(name.clone()), Some(socket.as_fd())));
+        let sockets: Vec<_> = own
+            .into_iter()
+            .chain(listeners)
+            .chain(of_devices)
+            .filter(|(_, descriptor)| descriptor.is_some())
+            .collect();
         for (item, descriptor) in sockets {
             line.send_with(&item, &[], descriptor).await?;
         }
         for ((_, connections), reservation) in paused.iter().zip(&reserved) {
             line.send(&Item::Attachment(reservation.handed.clone())).await?;
-            for Parked { socket, agreed, buffered: Buffered { input, output } } in connections {
-                line.send_with(&Item::Connection(agreed.clone()), input, Some(socket.as_fd())).await?;
-                if !output.is_empty() {
-                    line.send_with(&Item::Unsent, output, None).await?;
-                }
+            for client in connections {
+                client.send(line).await?;
             }
         }
         line.send(&Item::End).await?;
@@ -211,6 +320,7 @@ pub(super) struct Sockets {
     pub(super) listeners: Vec<Listener>,
     pub(super) control: Option<UnixListener>,
     pub(super) lock: Option<File>,
+    pub(super) vhost: Vec<(String, UnixListener)>,
 }
 
 /// What a successor has been offered. Dropping it makes the old exporter serve on.
@@ -243,21 +353,15 @@ impl Offer {
                     connections: Vec::new(),
                     export: None,
                 }),
-                Item::Connection(agreed) => {
-                    let parcel = parcels.last_mut().context("a connection came before its volume")?;
-                    parcel.connections.push(Parked {
-                        socket: descriptor?,
-                        agreed,
-                        buffered: Buffered { input: raw, output: Vec::new() },
-                    });
-                }
-                Item::Unsent => {
-                    let last = parcels.last_mut().and_then(|parcel| parcel.connections.last_mut());
-                    last.context("replies came before their connection")?.buffered.output = raw;
-                }
+                Item::DeviceListener(name) => sockets.vhost.push((name, unix(descriptor?)?)),
                 Item::End => return Ok((Self { line, parcels }, sockets)),
                 Item::Refused(why) => bail!("{why}"),
-                Item::Commit => bail!("the running exporter sent its messages out of order"),
+                item => Client::receive(
+                    &mut parcels.last_mut().context(OUT_OF_ORDER)?.connections,
+                    item,
+                    raw,
+                    descriptor,
+                )?,
             }
         }
     }
@@ -277,7 +381,7 @@ impl Offer {
         match self.line.receive().await.context("the running exporter hung up")? {
             Item::Commit => resume(self.parcels, running, Some(self.line)).await,
             Item::Refused(why) => bail!("{why}"),
-            _ => bail!("the running exporter sent its messages out of order"),
+            _ => bail!(OUT_OF_ORDER),
         }
         Ok(())
     }
@@ -291,7 +395,7 @@ async fn resume(parcels: Vec<Parcel>, running: &mut Running, old: Option<Line>) 
     for Parcel { handed, connections, export } in parcels {
         let (volumes, door, inheriting) =
             (Arc::clone(&running.volumes), running.server.door(), inheriting.clone());
-        let census = door.expect_connections();
+        let (census, devices) = (door.expect_connections(), Arc::clone(&running.vhost.devices));
         tasks.push(tokio::spawn(async move {
             let export = match export {
                 Some(export) => Ok(export),
@@ -299,7 +403,7 @@ async fn resume(parcels: Vec<Parcel>, running: &mut Running, old: Option<Line>) 
             };
             match export {
                 Ok(export) => {
-                    connections.into_iter().for_each(|parked| door.resume(parked, Arc::clone(&export)))
+                    connections.into_iter().for_each(|client| client.resume(&export, &door, &devices))
                 }
                 Err(why) => {
                     error!("closing the connections of {}: cannot attach it again: {why}", handed.target)
@@ -316,5 +420,5 @@ async fn resume(parcels: Vec<Parcel>, running: &mut Running, old: Option<Line>) 
         }
     });
     let _ = timeout(RESUME_TIME_MAX, join_all(tasks)).await;
-    running.server.accept();
+    running.accept();
 }

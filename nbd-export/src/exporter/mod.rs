@@ -6,6 +6,7 @@
 //! - `reactors`: the threads that attachments run on;
 //! - `bitmaps`: what changed in a snapshot since older ones; `name`, `lookup`: what a name asks for, and what it means now;
 //! - `single`: one volume for a child process;
+//! - `vhost`: the same exports as vhost-user-blk devices;
 //! - `visitor`: what somebody sees who came over a network;
 //! - `agent`: what the node's agent is told; `control`: the socket for commands and successors;
 //! - `stats`: counters; `throttle`: limits;
@@ -27,6 +28,7 @@ mod single;
 mod stats;
 mod tenancy;
 mod throttle;
+mod vhost;
 mod visitor;
 pub mod volume;
 pub mod volumes;
@@ -50,9 +52,11 @@ use futures_util::future::LocalBoxFuture;
 use tokio::net::UnixListener;
 use tracing::{info, warn};
 
+pub use self::control::vhost_user_socket;
 use self::handover::{Offer, Sockets};
 pub use self::single::serve_volume;
 pub use self::stats::{ExportId, ExportStats, ExporterStats, longest_waits, opened_names, relabel, stats};
+use self::vhost::{DeviceSockets, Devices};
 use self::visitor::Visitor;
 use self::volumes::Volumes;
 use crate::shell::serve::Server;
@@ -99,6 +103,8 @@ pub struct LocalAccess {
     pub unix_group: Option<u32>,
     /// If set, only these users, root and our own user may use loopback TCP without TLS.
     pub tcp_users: Option<Vec<u32>>,
+    /// The directory that records which exports have a vhost-user socket. Without it, none has.
+    pub vhost_records: Option<PathBuf>,
 }
 
 /// The runtime that [`run`] is made for.
@@ -157,8 +163,9 @@ pub async fn run_with(
     let volumes = Arc::new(volumes(&config, backend)?);
     let probed = Arc::clone(&volumes);
     tokio::spawn(async move { probed.punches().await });
-    let mut running = Running::new(&config, local, tls, volumes, Sockets { listeners, control, lock })?;
-    running.server.accept();
+    let mut running =
+        Running::new(&config, local, tls, volumes, Sockets { listeners, control, lock, vhost: Vec::new() })?;
+    running.accept();
     running.serve(config.agent_sock, shutdown).await;
     Ok(())
 }
@@ -209,6 +216,7 @@ pub async fn take_over(
 /// An exporter that has its sockets.
 struct Running {
     server: Server<Volumes, Visitor<Volumes>>,
+    vhost: DeviceSockets,
     volumes: Arc<Volumes>,
     uris: Vec<String>,
     control: Option<UnixListener>,
@@ -223,7 +231,7 @@ impl Running {
         volumes: Arc<Volumes>,
         sockets: Sockets,
     ) -> anyhow::Result<Self> {
-        let Sockets { mut listeners, control, lock } = sockets;
+        let Sockets { mut listeners, control, lock, vhost } = sockets;
         if tls.is_none() && !listeners.iter().all(Listener::is_local) {
             tracing::error!(
                 "not serving a socket passed in LISTEN_FDS or by the last exporter: other hosts can reach it, and there is no [nbd_tls]"
@@ -239,7 +247,15 @@ impl Running {
             Guard::new(tls, move |caller| Arc::new(Visitor::new(Arc::clone(&behind), caller, &access)))
         });
         let server = Server::new(listeners, Arc::clone(&volumes), guard, local.tcp_users);
-        Ok(Self { server, volumes, uris, control, lock })
+        let (devices, beside) =
+            (Devices::new(Arc::clone(&volumes)), (std::path::absolute(&config.nbd_unix)?, local.unix_group));
+        let vhost = DeviceSockets::new(devices, beside, local.vhost_records, vhost);
+        Ok(Self { server, vhost, volumes, uris, control, lock })
+    }
+
+    fn accept(&mut self) {
+        self.server.accept();
+        self.vhost.accept();
     }
 
     /// Until `shutdown`, or until a successor has taken over.
@@ -254,8 +270,8 @@ impl Running {
         let mut shutdown = pin!(shutdown);
         loop {
             let successor = tokio::select! {
-                how = &mut shutdown => break self.server.stop(how).await,
-                successor = control::next_successor(self.control.as_ref(), &self.volumes) => successor,
+                how = &mut shutdown => break tokio::join!(self.server.stop(how), self.vhost.stop()).0,
+                successor = control::next_successor(self.control.as_ref(), &self.volumes, &mut self.vhost) => successor,
             };
             match Box::pin(handover::give(successor, &mut self)).await {
                 Ok(()) => break,

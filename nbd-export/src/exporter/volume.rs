@@ -132,6 +132,12 @@ impl VolumeExport {
         Ok(())
     }
 
+    /// Follows growth that the attachment has heard of.
+    pub(super) fn newest_size_bytes(&self) -> u64 {
+        let heard = self.attached().map_or(0, |volume| volume.size_bytes());
+        self.size_bytes.fetch_max(heard, Ordering::AcqRel).max(heard)
+    }
+
     /// Size, chunk size, identity.
     pub(super) fn geometry(&self) -> &Geometry {
         self.behind.geometry()

@@ -20,7 +20,7 @@ const MICROS_PER_TICK: u64 = 10_000;
 pub const LOST_WRITES: &str = "lost unflushed writes";
 
 tokio::task_local! {
-    pub(super) static CLIENT_SINCE: Time;
+    pub(crate) static CLIENT_SINCE: Time;
 }
 
 /// Of the client that the current task serves. One of unknown age counts as running since boot.
@@ -28,7 +28,7 @@ pub(crate) fn of_this_client() -> Time {
     CLIENT_SINCE.try_get().unwrap_or(Time(0))
 }
 
-pub(super) fn of_peer(stream: &tokio::net::UnixStream) -> Time {
+pub(crate) fn of_peer(stream: &tokio::net::UnixStream) -> Time {
     let stated = || {
         let address = SocketAddr::from(stream.peer_addr().ok()?);
         let name = str::from_utf8(address.as_abstract_name()?).ok()?;
