@@ -13,6 +13,9 @@ use crate::error::{Result, fail};
 use crate::internal::{agents, pool, text};
 use crate::session::Session;
 
+/// An exporter answers only after a handover that is under way.
+const SOCKET_WITHIN: Duration = Duration::from_secs(40);
+
 /// Longer than an agent waits for a new exporter.
 const RESTART_WITHIN: Duration = Duration::from_secs(70);
 
@@ -99,6 +102,26 @@ impl Cluster {
     pub async fn reconnecting_export_name(&self, target: &Target, sharing: Sharing) -> Result<String> {
         let is_known = self.session().await?.pool_toml().await?.features.has(Feature::ExtendedPolicies);
         Ok(sharing.export_name(target) + if is_known && target.snapshot.is_none() { RECONNECT } else { "" })
+    }
+
+    /// Has this node's exporter serve a volume or snapshot as a vhost-user-blk device, and returns its socket. The socket returns after
+    /// a restart or a reboot. Nothing is attached until a hypervisor connects.
+    pub async fn vhost_user_socket(&self, target: &Target, sharing: Sharing) -> Result<std::path::PathBuf> {
+        self.nbd_uris(target, sharing).await?;
+        let mut volumes: Vec<_> = self.volumes().await?.into_iter().map(|volume| volume.name).collect();
+        volumes.extend(self.trash().await.into_iter().flatten().map(|entry| entry.name));
+        let (agent, status) = agents::any(self.dir()).await?;
+        let asked =
+            csnap_nbd_export::exporter::vhost_user_socket(&agent, sharing.export_name(target), volumes);
+        match tokio::time::timeout(SOCKET_WITHIN, asked).await {
+            Ok(Ok(socket)) => Ok(socket),
+            Ok(Err(error)) if error.kind() == std::io::ErrorKind::Other => fail!(Io, "{error}"),
+            _ => fail!(
+                Unavailable,
+                "the exporter does not answer, or is of an older release; run csnap node restart-exporter {}",
+                status.node
+            ),
+        }
     }
 
     /// Releases the volumes of a lost node.

@@ -15,6 +15,10 @@ pub(crate) struct DiskArgs {
     /// live migration.
     #[arg(long, conflicts_with = "movable")]
     pub(crate) multi: bool,
+    /// Use vhost-user-blk instead of NBD, and open its socket on this node. It is faster, but needs shared guest memory, and rules out
+    /// QEMU's block jobs.
+    #[arg(long)]
+    pub(crate) vhost_user: bool,
 }
 
 /// Which disk, and what to say of it.
@@ -23,8 +27,11 @@ pub(crate) struct QemuDisk {
     #[command(flatten)]
     pub(crate) disk: DiskArgs,
     /// Print the QMP commands that make a running QEMU see the volume's new, larger size.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "vhost_user")]
     pub(crate) grown: bool,
+    /// Version of the QEMU that will read the vhost-user options, such as 9.2. The default is the installed one.
+    #[arg(long, value_name = "VERSION", requires = "vhost_user")]
+    pub(crate) qemu_version: Option<Version>,
 }
 
 /// Which disk, and for which libvirt.

@@ -1,5 +1,7 @@
 //! `csnap qemu` and `csnap libvirt`: a volume or snapshot as the disk of a guest, in the words of whoever runs it.
 
+mod vhost;
+
 use std::fmt::Write;
 use std::path::Path;
 
@@ -48,9 +50,12 @@ impl GuestDisk {
 pub(crate) async fn qemu(
     cluster: &Cluster,
     json: bool,
-    QemuDisk { disk, grown }: &QemuDisk,
+    QemuDisk { disk: args, grown, qemu_version }: &QemuDisk,
 ) -> anyhow::Result<()> {
-    let disk = &GuestDisk::resolve(cluster, disk, true).await?;
+    let disk = &GuestDisk::resolve(cluster, args, true).await?;
+    if args.vhost_user {
+        return vhost::qemu(json, &vhost::socket(cluster, disk).await?, &disk.target, *qemu_version);
+    }
     let socket = socket(cluster, &disk.target).await?;
     if *grown {
         ensure!(disk.target.snapshot.is_none(), "--grown applies only to volumes; a snapshot cannot grow");
@@ -71,6 +76,9 @@ pub(crate) async fn libvirt(cluster: &Cluster, json: bool, wanted: &LibvirtDisk)
     let version = wanted.libvirt_version.or_else(installed_libvirt);
     let reconnects = version.is_some_and(|version| version >= LIBVIRT_RECONNECTS);
     let disk = GuestDisk::resolve(cluster, &wanted.disk, reconnects).await?;
+    if wanted.disk.vhost_user {
+        return vhost::libvirt(json, &vhost::socket(cluster, &disk).await?);
+    }
     let element = element(&socket(cluster, &disk.target).await?, &disk, reconnects);
     if !reconnects {
         let why = match version {
@@ -154,10 +162,10 @@ fn node_name(target: &Target) -> String {
     format!("{}-{}", name.replace('@', "_"), &hash[..HASH_DIGITS])
 }
 
-fn element(socket: &str, disk: &GuestDisk, reconnects: bool) -> String {
-    let (target, export) = (&disk.target, &disk.export);
+/// For the value of an XML attribute.
+fn escaped(text: &str) -> String {
     let mut escaped = String::new();
-    for character in socket.chars() {
+    for character in text.chars() {
         match character {
             '&' | '<' | '>' | '\'' | '"' | '\t' | '\n' | '\r' => {
                 write!(escaped, "&#{};", u32::from(character)).expect("writing to memory does not fail");
@@ -165,6 +173,11 @@ fn element(socket: &str, disk: &GuestDisk, reconnects: bool) -> String {
             other => escaped.push(other),
         }
     }
+    escaped
+}
+
+fn element(socket: &str, disk: &GuestDisk, reconnects: bool) -> String {
+    let (target, export, escaped) = (&disk.target, &disk.export, escaped(socket));
     let read_only = if target.snapshot.is_some() { "  <readonly/>\n" } else { "" };
     let blocks =
         format!("logical_block_size='{MULTI_BLOCK_BYTES}' physical_block_size='{MULTI_BLOCK_BYTES}'");
