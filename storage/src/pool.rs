@@ -285,6 +285,16 @@ impl<D: VolumeStorage> VolumeStorage for PoolStorage<D> {
         may_be_written(run: Option<Run>) -> Result<bool>;
     }
 
+    fn allow_local_reads(&self, file: &Self::File) {
+        with!(self, file, |driver| driver.allow_local_reads(file));
+    }
+
+    fn expect_changes_of_others(&self) {
+        if let Self::Replicated(driver) = self {
+            driver.expect_changes_of_others();
+        }
+    }
+
     fn try_read(&self, file: &Self::File, offset: u64, buf: &mut [u8]) -> Option<usize> {
         with!(self, file, |driver| driver.try_read(file, offset, buf))
     }

@@ -45,6 +45,13 @@ pub trait VolumeStorage: Storage {
         async { Some(self.capabilities()) }
     }
 
+    /// Lets a copy on this host answer the reads of `file`. They still see every change through this storage, but those of others only
+    /// if they ended before the file was opened, or before [`Self::expect_changes_of_others`].
+    fn allow_local_reads(&self, _file: &Self::File) {}
+
+    /// See [`Self::allow_local_reads`].
+    fn expect_changes_of_others(&self) {}
+
     /// Fills `buf` from this host's cache, and returns the count, which is short only at the end of the file. `None` if the read
     /// would wait or fail; `buf` is then undefined.
     fn try_read(&self, _file: &Self::File, _offset: u64, _buf: &mut [u8]) -> Option<usize> {

@@ -30,6 +30,8 @@ pub enum Flaw {
     ReplayOverUnsynced,
     /// Let a resync copy a damaged block that another replica could repair.
     SpreadDamage,
+    /// Answer a local read without waiting for its entry.
+    ReadBeforeIndex,
 }
 
 #[cfg(feature = "canary")]

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use csnap_transport::{Tls, Unreached};
 use futures_util::StreamExt;
+use futures_util::future::OptionFuture;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::protocol::{Call, OF_SEVERAL_POOLS, Party, Query, Reply, Request, most_named};
+use super::protocol::{Call, OF_SEVERAL_POOLS, Party, Reply, Request, most_named};
 use super::wire::{self, FRAME_BYTES_MAX, Writer};
 use super::{Action, Address, Link, Session};
 
@@ -56,9 +57,16 @@ pub fn use_locator(locate: impl Fn() -> Option<Address> + Send + Sync + 'static)
 struct Search {
     attempts: Cell<usize>,
     found: Cell<Vec<SocketAddr>>,
+    /// The member on this host.
+    local: watch::Sender<Option<SocketAddr>>,
 }
 
 impl Search {
+    fn note_members(&self, members: &[SocketAddr]) {
+        let local = members.iter().copied().find(is_on_this_host);
+        self.local.send_if_modified(|known| std::mem::replace(known, local) != local);
+    }
+
     async fn run(&self) {
         let Some(locate) = LOCATOR.get() else { return };
         loop {
@@ -125,7 +133,7 @@ async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Se
     let is_found = tokio::select! {
         () = &mut carrier => false,
         () = all_refuse => false,
-        answer = timeout(FIRST_CONTACT_WITHIN, session.query(Query::FreeBytes)) => answer.is_ok(),
+        answer = timeout(FIRST_CONTACT_WITHIN, session.ping()) => answer.is_ok(),
     };
     let why = || {
         refused()
@@ -133,7 +141,28 @@ async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Se
             .unwrap_or_else(|| "the stores do not answer, or have no quorum; see csnap store show".to_owned())
     };
     if tell.send(is_found.then_some(()).ok_or_else(why)).is_ok() && is_found {
-        tokio::join!(carrier, stay_in_touch(&session), search.run());
+        tokio::join!(
+            carrier,
+            stay_in_touch(&session),
+            search.run(),
+            carry_local_reads(session.local(), search.local.subscribe())
+        );
+    }
+}
+
+/// Only this host's own addresses can be bound. With `ip_nonlocal_bind`, any can, but then no route leads from it.
+fn is_on_this_host(member: &SocketAddr) -> bool {
+    std::net::UdpSocket::bind((member.ip(), 0)).is_ok_and(|socket| socket.connect(member).is_ok())
+}
+
+async fn carry_local_reads(session: &Arc<Session>, mut address: watch::Receiver<Option<SocketAddr>>) {
+    let (refusals, search) = Default::default();
+    loop {
+        let link = address.borrow_and_update().map(|address| Link::new(Arc::clone(session), vec![address]));
+        tokio::select! {
+            Some(()) = OptionFuture::from(link.map(|link| carry(session, link, &refusals, &search))) => {}
+            _ = address.changed() => session.rewind(),
+        }
     }
 }
 
@@ -141,7 +170,7 @@ async fn stay_in_touch(session: &Session) {
     loop {
         tokio::time::sleep(ASK_EVERY).await;
         if session.is_idle() {
-            let _ = session.query(Query::FreeBytes).await;
+            let _ = session.ping().await;
         }
     }
 }
@@ -228,7 +257,12 @@ async fn carry(session: &Arc<Session>, mut link: Link, refusals: &Refusals, sear
                     connection.iter_mut().for_each(|open| open.frames = Some(frames.clone()));
                     link.on_connected();
                 }
-                Event::Reply(reply) => link.on_reply(now, reply),
+                Event::Reply(reply) => {
+                    if let Reply::Pool(_, members) = &reply {
+                        search.note_members(members);
+                    }
+                    link.on_reply(now, reply);
+                }
             }
         }
     }
@@ -251,9 +285,13 @@ fn connect(address: SocketAddr, session: &Arc<Session>, refusals: &Refusals) -> 
             }
         };
         let (frames, queue) = mpsc::unbounded_channel();
-        if writer.version() > 1 && session.is_registered() {
+        if writer.version() < 3 && session.is_local() {
+            return;
+        }
+        let resume = (writer.version() > 1 && session.is_registered()).then_some(Call::Resume);
+        for call in resume.into_iter().chain((writer.version() > 2).then_some(Call::WantPositions)) {
             let mut frame = Vec::new();
-            wire::encode(&Request { id: 0, call: Call::Resume }, &mut frame);
+            wire::encode(&Request { id: 0, call }, &mut frame);
             let _ = frames.send(frame);
         }
         let _ = report.send(Event::Connected(frames));

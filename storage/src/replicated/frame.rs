@@ -1,7 +1,7 @@
 //! Frames on a connection to a store, without I/O. Integers are little-endian, and messages are in postcard.
 //!
 //! - Version 1: a length of four bytes, and the message.
-//! - Version 2: a length of four bytes, a CRC-32C of the length and the body, and a body of at most [`BODY_BYTES_MAX`]. The length's
+//! - From version 2 on: a length of four bytes, a CRC-32C of the length and the body, and a body of at most [`BODY_BYTES_MAX`]. The length's
 //!   top bit says that the message goes on in the next frame.
 //!
 //! Each side's first message is a *greeting*. It is framed as in version 1, and ends with the newest version that the sender speaks
@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The newest version of the protocols of stores.
-pub const VERSION_NEWEST: u8 = 2;
+pub const VERSION_NEWEST: u8 = 3;
 
 /// As for all messages between daemons.
 pub const BODY_BYTES_MAX: usize = 1 << 20;

@@ -1,4 +1,6 @@
 //! Finds the leader for a session, and follows it. Time is an argument, and I/O is the caller's.
+//!
+//! The link of the [local session](Session::local) keeps to its one replica instead.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -6,13 +8,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Session;
-use super::protocol::{REPLICAS_MAX, Reply, Request};
+use super::protocol::{Outcome, Position, REPLICAS_MAX, Reply, Request};
 
-/// A leader says something four times a second. One that is silent for this long is frozen or cut off.
-const SILENCE_MAX: Duration = Duration::from_millis(750);
+struct Patience {
+    /// A replica that is silent for this long is given up.
+    silence: Duration,
+    /// The wait before the next attempt doubles from the first of these to the second.
+    pause: [Duration; 2],
+}
 
-/// The wait before the next replica is tried doubles from the first of these to the second.
-const PAUSE: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(80)];
+/// A leader says something four times a second.
+const WITH_LEADER: Patience = Patience {
+    silence: Duration::from_millis(750),
+    pause: [Duration::from_millis(5), Duration::from_millis(80)],
+};
+
+/// Reads go to the leader during a pause, so it can be long.
+const WITH_LOCAL: Patience = Patience {
+    silence: Duration::from_millis(250),
+    pause: [Duration::from_millis(500), Duration::from_secs(8)],
+};
 
 /// What the caller of [`Link::poll`] does.
 #[derive(Debug, PartialEq, Eq)]
@@ -46,6 +61,7 @@ pub struct Link {
     /// The first is the present or next one.
     replicas: VecDeque<SocketAddr>,
     phase: Phase,
+    patience: Patience,
     pause: Duration,
     /// Its pool, and the pool that the present store has named.
     pool: Option<u64>,
@@ -57,11 +73,13 @@ impl Link {
     #[must_use]
     pub fn new(session: Arc<Session>, replicas: Vec<SocketAddr>) -> Self {
         assert!(!replicas.is_empty(), "a pool has a replica");
+        let patience = if session.is_local() { WITH_LOCAL } else { WITH_LEADER };
         Self {
             session,
             replicas: replicas.into(),
             phase: Phase::Resting { until: Duration::ZERO },
-            pause: PAUSE[0],
+            pause: patience.pause[0],
+            patience,
             pool: None,
             named_pool: None,
         }
@@ -103,9 +121,11 @@ impl Link {
     #[must_use]
     pub fn deadline(&self) -> Option<Duration> {
         match self.phase {
-            Phase::Resting { until } => (!self.session.is_idle()).then_some(until),
-            Phase::Connecting { since } => Some(since + SILENCE_MAX),
-            Phase::Connected { expecting_since } => expecting_since.map(|since| since + SILENCE_MAX),
+            Phase::Resting { until } => self.session.wants_connection().then_some(until),
+            Phase::Connecting { since } => Some(since + self.patience.silence),
+            Phase::Connected { expecting_since } => {
+                expecting_since.map(|since| since + self.patience.silence)
+            }
             Phase::Redirected => None,
         }
     }
@@ -114,6 +134,7 @@ impl Link {
     pub fn on_connected(&mut self) {
         self.phase = Phase::Connected { expecting_since: None };
         self.named_pool = None;
+        self.session.on_connected();
     }
 
     /// The connection broke, or could not be made.
@@ -126,11 +147,10 @@ impl Link {
     pub fn on_reply(&mut self, now: Duration, reply: Reply) {
         let Phase::Connected { .. } = self.phase else { return };
         match reply {
-            Reply::Outcome(id, outcome) => {
-                self.session.answer(id, outcome);
-                self.pause = PAUSE[0];
-                self.pool = self.pool.or(self.named_pool);
-            }
+            Reply::Outcome(id, outcome) => self.on_outcome(id, outcome, None),
+            Reply::OutcomeAt(id, outcome, position) => self.on_outcome(id, outcome, Some(position)),
+            // These say nothing of its disk.
+            Reply::Pool(..) | Reply::Alive if self.session.is_local() => return,
             // An address may have passed to another pool, whose files have the same ids.
             Reply::Pool(pool, _) if self.pool.is_some_and(|own| own != pool) => {
                 return self.on_reply(now, Reply::Redirect(None));
@@ -142,7 +162,7 @@ impl Link {
             Reply::Alive => {}
             Reply::Redirect(leader) => {
                 self.replicas.rotate_left(1);
-                if let Some(leader) = leader {
+                if let Some(leader) = leader.filter(|_| !self.session.is_local()) {
                     self.replicas.retain(|replica| *replica != leader);
                     self.replicas.push_front(leader);
                     self.replicas.truncate(4 * REPLICAS_MAX);
@@ -152,6 +172,12 @@ impl Link {
             }
         }
         self.phase = Phase::Connected { expecting_since: (!self.session.is_idle()).then_some(now) };
+    }
+
+    fn on_outcome(&mut self, id: u64, outcome: Outcome, position: Option<Position>) {
+        self.session.answer(id, outcome, position);
+        self.pause = self.patience.pause[0];
+        self.pool = self.pool.or(self.named_pool);
     }
 
     /// Addresses that are new are tried next.
@@ -166,7 +192,7 @@ impl Link {
     fn rest(&mut self, now: Duration) {
         self.session.rewind();
         self.phase = Phase::Resting { until: now + self.pause };
-        self.pause = PAUSE[1].min(2 * self.pause);
+        self.pause = self.patience.pause[1].min(2 * self.pause);
     }
 }
 
@@ -175,13 +201,13 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::replicated::protocol::{Answer, Outcome, Query};
+    use crate::replicated::protocol::Answer;
 
     #[test]
     fn members_that_were_never_listed_are_tried() {
         let [listed, added] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 7003)));
         let session = Arc::new(Session::new(1));
-        let (_answer, mut link) = (session.query(Query::FreeBytes), Link::new(session, vec![listed]));
+        let (_answer, mut link) = (session.ping(), Link::new(session, vec![listed]));
         link.on_connected();
         link.on_reply(Duration::ZERO, Reply::Pool(7, vec![listed, added]));
         link.on_closed(Duration::ZERO);
@@ -193,7 +219,7 @@ mod tests {
         let (session, mut now) = (Arc::new(Session::new(1)), Duration::ZERO);
         let mut link = Link::new(Arc::clone(&session), vec![([10, 0, 0, 1], 7003).into()]);
         let mut ask_store_of = |pool| -> Option<Outcome> {
-            let answer = session.query(Query::FreeBytes);
+            let answer = session.ping();
             link.on_closed(now);
             now += Duration::from_secs(1);
             assert!(matches!(link.poll(now), Some(Action::Connect(_))));

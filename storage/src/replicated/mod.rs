@@ -2,7 +2,7 @@
 //!
 //! - [`protocol`]: requests and replies; [`frame`]: their frames; [`wire`]: connections;
 //! - [`Session`]: a process's calls in flight; [`Link`]: which replica it talks to, without I/O; `connection`: the thread that does that I/O;
-//! - `storage`: the traits.
+//! - `storage`: the traits; `horizon`: what a local read must not be older than.
 //!
 //! Invariants: every change is durable on a quorum when it returns, so a sync has nothing to do. Changes take effect once, in the order in
 //! which they were first polled. While there is no leader, calls wait. The futures are `Send`, and need no runtime.
@@ -12,6 +12,8 @@ mod address;
 #[cfg(feature = "shell")]
 mod connection;
 pub mod frame;
+#[cfg(feature = "shell")]
+mod horizon;
 #[cfg(feature = "shell")]
 mod link;
 pub mod protocol;

@@ -157,6 +157,22 @@ pub enum Call {
     /// Begins a connection of a session that has registered a run. If the stores do not know the session, they have lost its
     /// changes, and refuse its queries. It has no reply, and needs version 2.
     Resume,
+    /// Asks for [`Reply::OutcomeAt`] on this connection. It has no reply, and needs version 3.
+    WantPositions,
+    /// A [`Query::Read`] that any replica answers by itself, once it has reached `at_least`. A replica that cannot do so soon
+    /// redirects. It needs version 3.
+    #[allow(missing_docs, reason = "as in the query")]
+    LocalRead { file: FileId, offset: u64, len: u32, at_least: Position },
+}
+
+/// An agreed entry of the journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "as in Raft")]
+pub struct Position {
+    /// Random. A recovery begins a new group, which reuses indexes.
+    pub group: u64,
+    pub term: u64,
+    pub index: u64,
 }
 
 impl Call {
@@ -165,7 +181,7 @@ impl Call {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Change { change: Change::Write { data, .. }, .. } => data.len(),
-            Self::Query(Query::Read { len, .. }) => *len as usize,
+            Self::Query(Query::Read { len, .. }) | Self::LocalRead { len, .. } => *len as usize,
             _ => 0,
         }
     }
@@ -192,6 +208,8 @@ pub enum Reply {
     /// From version 2 on: a random number that identifies the pool, and the addresses of its replicas. It is the first reply of a
     /// connection, and comes again when they change.
     Pool(u64, Vec<SocketAddr>),
+    /// An outcome, and an entry whose state includes it.
+    OutcomeAt(u64, Outcome, Position),
 }
 
 /// The error if no pool is [most named](most_named).

@@ -1,12 +1,18 @@
-//! The calls of one process, from their first poll to their outcome. They outlive any connection.
+//! The calls of one process, from their first poll to their outcome. They outlive any connection to a leader.
+//!
+//! Local reads have a session of their own, inside the first. They are given up with their connection, and repeated at the leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use futures_util::FutureExt;
 use tokio::sync::{Notify, oneshot};
 
-use super::protocol::{Call, Change, Outcome, Query, Request, SessionId, WINDOW};
+use super::horizon::Horizon;
+use super::protocol::{Call, Change, Outcome, Position, Query, Request, SessionId, WINDOW};
 use crate::handles::OpenFiles;
+
+const KEPT: &str = "a call to the leader is kept until it is answered";
 
 /// Shared by the storages of a process and its [`Link`](super::Link).
 pub struct Session {
@@ -15,15 +21,27 @@ pub struct Session {
     /// There is a new call.
     pub(super) submitted: Notify,
     pub(super) files: OpenFiles,
+    /// `None` if this is the session of the local reads.
+    local: Option<Arc<Self>>,
+}
+
+struct Waiting {
+    call: Call,
+    tell: oneshot::Sender<Outcome>,
+    /// Advanced before the caller, or anybody else, can learn of the outcome.
+    horizon: Arc<Horizon>,
 }
 
 #[derive(Default)]
 struct Calls {
     /// By id.
-    waiting: BTreeMap<u64, (Call, oneshot::Sender<Outcome>)>,
+    waiting: BTreeMap<u64, Waiting>,
     last_id: u64,
     last_number: u64,
     is_registered: bool,
+    /// Local reads do not wait for a connection. One that finds none asks for one.
+    is_connected: bool,
+    was_missed: bool,
     /// Calls up to this id were sent on the present connection. So many of them are unanswered, with so many bytes.
     sent: u64,
     in_flight: (usize, usize),
@@ -33,7 +51,24 @@ impl Session {
     /// `id` must be random.
     #[must_use]
     pub fn new(id: SessionId) -> Self {
-        Self { id, calls: Mutex::default(), submitted: Notify::new(), files: OpenFiles::default() }
+        let with = |local| Self {
+            id,
+            calls: Mutex::default(),
+            submitted: Notify::new(),
+            files: OpenFiles::default(),
+            local,
+        };
+        with(Some(Arc::new(with(None))))
+    }
+
+    /// The session of the local reads, for a [`Link`](super::Link) to the replica on this host alone.
+    #[must_use]
+    pub fn local(&self) -> &Arc<Self> {
+        self.local.as_ref().expect("sessions nest only once")
+    }
+
+    pub(super) fn is_local(&self) -> bool {
+        self.local.is_none()
     }
 
     /// For the [`Hello`](super::protocol::Hello).
@@ -43,24 +78,65 @@ impl Session {
     }
 
     /// Queues a change now. It happens even if the future is dropped.
-    pub(super) fn change(&self, change: Change) -> impl Future<Output = Outcome> + use<> {
-        self.submit(|calls| {
-            calls.last_number += 1;
-            Call::Change { number: calls.last_number, answered: 0, change }
-        })
+    pub(super) fn change(
+        &self,
+        change: Change,
+        horizon: &Arc<Horizon>,
+    ) -> impl Future<Output = Outcome> + use<> {
+        let calls = &mut *self.calls();
+        calls.last_number += 1;
+        let call = Call::Change { number: calls.last_number, answered: 0, change };
+        self.submit(calls, call, horizon).map(|told| told.expect(KEPT))
     }
 
-    pub(super) fn query(&self, query: Query) -> impl Future<Output = Outcome> + use<> {
-        self.submit(|_| Call::Query(query))
+    pub(super) fn query(
+        &self,
+        query: Query,
+        horizon: &Arc<Horizon>,
+    ) -> impl Future<Output = Outcome> + use<> {
+        self.submit(&mut self.calls(), Call::Query(query), horizon).map(|told| told.expect(KEPT))
     }
 
-    fn submit(&self, call: impl FnOnce(&mut Calls) -> Call) -> Answered {
-        let ((tell, told), calls) = (oneshot::channel(), &mut *self.calls());
+    /// Is answered once there is a leader.
+    pub(super) fn ping(&self) -> impl Future<Output = Outcome> + use<> {
+        self.query(Query::FreeBytes, &Arc::default())
+    }
+
+    /// `None` if the local replica is absent, behind or slow.
+    pub(super) async fn ask_locally(&self, call: Call, horizon: &Arc<Horizon>) -> Option<Outcome> {
+        let local = self.local();
+        let told = {
+            let calls = &mut *local.calls();
+            if !calls.is_connected {
+                if !std::mem::replace(&mut calls.was_missed, true) {
+                    local.submitted.notify_one();
+                }
+                return None;
+            }
+            local.submit(calls, call, horizon)
+        };
+        told.await.ok()
+    }
+
+    pub(super) fn invalidate(&self, horizon: &Horizon) {
+        horizon.invalidate(self.calls().last_id);
+    }
+
+    fn submit(&self, calls: &mut Calls, call: Call, horizon: &Arc<Horizon>) -> oneshot::Receiver<Outcome> {
+        let (tell, told) = oneshot::channel();
         calls.last_id += 1;
-        let call = call(calls);
-        calls.waiting.insert(calls.last_id, (call, tell));
+        calls.waiting.insert(calls.last_id, Waiting { call, tell, horizon: Arc::clone(horizon) });
         self.submitted.notify_one();
-        Answered(told)
+        told
+    }
+
+    pub(super) fn wants_connection(&self) -> bool {
+        let calls = self.calls();
+        calls.was_missed || !calls.waiting.is_empty()
+    }
+
+    pub(super) fn on_connected(&self) {
+        self.calls().is_connected = true;
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -75,12 +151,12 @@ impl Session {
     /// The next requests for the present connection, as far as the window allows.
     pub(super) fn take_requests(&self) -> Vec<Request> {
         let Calls { waiting, last_number, sent, in_flight, .. } = &mut *self.calls();
-        let number_of = |(call, _): &(Call, _)| match call {
+        let number_of = |waiting: &Waiting| match &waiting.call {
             Call::Change { number, .. } => Some(*number),
-            Call::Query(_) | Call::Resume => None,
+            _ => None,
         };
         let (mut requests, mut oldest) = (Vec::new(), None);
-        for (id, (call, _)) in waiting.range(*sent + 1..) {
+        for (id, Waiting { call, .. }) in waiting.range(*sent + 1..) {
             if in_flight.0 == WINDOW.0 || in_flight.1 + call.bytes() > WINDOW.1 {
                 break;
             }
@@ -96,42 +172,37 @@ impl Session {
         requests
     }
 
-    pub(super) fn answer(&self, id: u64, outcome: Outcome) {
+    pub(super) fn answer(&self, id: u64, outcome: Outcome, position: Option<Position>) {
         let mut calls = self.calls();
         if id <= calls.sent
-            && let Some((call, tell)) = calls.waiting.remove(&id)
+            && let Some(Waiting { call, tell, horizon }) = calls.waiting.remove(&id)
         {
             calls.in_flight = (calls.in_flight.0 - 1, calls.in_flight.1 - call.bytes());
             calls.is_registered |=
                 matches!(call, Call::Change { change: Change::Register { .. }, .. }) && outcome.is_ok();
             drop(calls);
+            if self.is_local() {
+                horizon.on_local_answer(position);
+            } else {
+                horizon.on_leader_answer(id, position);
+            }
             let _ = tell.send(outcome);
         }
     }
 
-    /// The connection is gone. Everything unanswered is sent again, except queries that nobody waits for.
+    /// The connection is gone. Everything unanswered is sent again, except local reads, and queries that nobody waits for.
     pub(super) fn rewind(&self) {
         let calls = &mut *self.calls();
-        calls.waiting.retain(|_, (call, tell)| matches!(call, Call::Change { .. }) || !tell.is_closed());
+        calls.waiting.retain(|_, Waiting { call, tell, .. }| match call {
+            Call::Change { .. } => true,
+            Call::LocalRead { .. } => false,
+            _ => !tell.is_closed(),
+        });
+        (calls.is_connected, calls.was_missed) = (false, false);
         (calls.sent, calls.in_flight) = (0, (0, 0));
     }
 
     fn calls(&self) -> MutexGuard<'_, Calls> {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-struct Answered(oneshot::Receiver<Outcome>);
-
-impl Future for Answered {
-    type Output = Outcome;
-
-    fn poll(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Outcome> {
-        std::pin::Pin::new(&mut self.0)
-            .poll(context)
-            .map(|told| told.expect("a call is kept until it is answered"))
     }
 }

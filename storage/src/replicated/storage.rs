@@ -2,12 +2,14 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use rustix::io::Errno;
 
-use super::protocol::{Answer, Change, EXTENTS_MAX, FileId, Outcome, PIECE_BYTES, Query, Refusal};
+use super::horizon::Horizon;
+use super::protocol::{Answer, Call, Change, EXTENTS_MAX, FileId, Outcome, PIECE_BYTES, Query, Refusal};
 use super::{Address, Session, connection};
 use crate::errno::{FENCED, explained, storage_error};
 use crate::handles::{Lock, Opened};
@@ -18,7 +20,10 @@ use crate::{
 
 /// A pool on a group of stores. Clones are the same storage.
 #[derive(Clone)]
-pub struct ReplicatedStorage(Arc<Session>);
+pub struct ReplicatedStorage {
+    session: Arc<Session>,
+    horizon: Arc<Horizon>,
+}
 
 /// An open file of a [`ReplicatedStorage`].
 #[derive(Clone)]
@@ -28,6 +33,7 @@ struct Handle {
     id: FileId,
     path: String,
     may_write: bool,
+    may_read_locally: AtomicBool,
     opened: Opened,
 }
 
@@ -43,22 +49,22 @@ impl ReplicatedStorage {
     pub async fn open(address: &Address) -> Result<Self> {
         connection::session(address)
             .await
-            .map(Self)
+            .map(Self::of)
             .map_err(|why| explained("stores", "connect", Errno::NOTCONN, why))
     }
 
     /// The storage of a session whose [`Link`](super::Link) the caller drives.
     #[must_use]
     pub fn of(session: Arc<Session>) -> Self {
-        Self(session)
+        Self { session, horizon: Arc::default() }
     }
 
     async fn change(&self, path: &str, what: &'static str, change: Change) -> Result<Answer> {
-        at(path, what, self.0.change(change).await)
+        at(path, what, self.session.change(change, &self.horizon).await)
     }
 
     async fn query(&self, path: &str, what: &'static str, query: Query) -> Result<Answer> {
-        at(path, what, self.0.query(query).await)
+        at(path, what, self.session.query(query, &self.horizon).await)
     }
 
     /// Changes an open file.
@@ -80,12 +86,15 @@ impl ReplicatedStorage {
             id,
             path: path.to_owned(),
             may_write,
-            opened: self.0.files.open(id),
+            may_read_locally: AtomicBool::new(false),
+            opened: self.session.files.open(id),
         }))
     }
 
     async fn stat_of(&self, file: FileId) -> std::result::Result<Stat, Refusal> {
-        let Answer::Stat { size_bytes, allocated_bytes } = self.0.query(Query::Stat { file }).await? else {
+        let Answer::Stat { size_bytes, allocated_bytes } =
+            self.session.query(Query::Stat { file }, &self.horizon).await?
+        else {
             return Err(Refusal::Invalid);
         };
         Ok(Stat { size_bytes, allocated_bytes, identity: Identity { device: 0, inode: file }, is_dir: false })
@@ -94,15 +103,28 @@ impl ReplicatedStorage {
     /// Frees a file that has lost its last name, unless this process has it open. [`Storage::collect_garbage`] gets the rest.
     async fn collect(&self, answer: Answer) -> Result<()> {
         match answer {
-            Answer::Orphan(file) if !self.0.files.is_open(file) => {
+            Answer::Orphan(file) if !self.session.files.is_open(file) => {
                 self.change("", "remove", Change::Free { file }).await.map(drop)
             }
             _ => Ok(()),
         }
     }
 
+    async fn read_locally(&self, file: &Handle, offset: u64, len: u32) -> Option<Outcome> {
+        let at_least = file.may_read_locally.load(Ordering::Relaxed).then(|| self.horizon.get())??;
+        self.session
+            .ask_locally(Call::LocalRead { file: file.id, offset, len, at_least }, &self.horizon)
+            .await
+    }
+
     async fn read_piece(&self, file: &Handle, offset: u64, len: usize) -> Result<Bytes> {
         let len = u32::try_from(len).expect("a piece is short");
+        // Only the leader reports an error, or the end of a file.
+        if let Some(Ok(Answer::Data(data))) = self.read_locally(file, offset, len).await
+            && data.len() == len as usize
+        {
+            return Ok(data);
+        }
         match self.query(&file.path, "read", Query::Read { file: file.id, offset, len }).await? {
             Answer::Data(data) if data.len() <= len as usize => Ok(data),
             _ => Err(unexpected(&file.path)),
@@ -280,7 +302,10 @@ impl Storage for ReplicatedStorage {
         let write = |piece: Range<usize>| {
             let (offset, is_urgent) =
                 (offset.saturating_add(piece.start as u64), crate::is_urgent(&file.path));
-            self.0.change(Change::Write { file: file.id, offset, is_urgent, data: data.slice(piece) })
+            self.session.change(
+                Change::Write { file: file.id, offset, is_urgent, data: data.slice(piece) },
+                &self.horizon,
+            )
         };
         // No piece may still be in flight when a failure is reported.
         let outcomes = join_all(pieces(data.len()).map(write)).await;
@@ -342,6 +367,14 @@ impl Storage for ReplicatedStorage {
 }
 
 impl VolumeStorage for ReplicatedStorage {
+    fn allow_local_reads(&self, file: &ReplicatedFile) {
+        file.0.may_read_locally.store(true, Ordering::Relaxed);
+    }
+
+    fn expect_changes_of_others(&self) {
+        self.session.invalidate(&self.horizon);
+    }
+
     async fn extents(
         &self,
         file: &ReplicatedFile,

@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use csnap_storage::replicated::protocol::{
-    Answer, Call, Change, EXTENTS_MAX, Outcome, PIECE_BYTES, Query, Refusal, Reply, Request, SessionId,
+    Answer, Call, Change, EXTENTS_MAX, Outcome, PIECE_BYTES, Position, Query, Refusal, Reply, Request,
+    SessionId,
 };
 
 use super::admission::{space_of, work_of};
 use super::log::cost;
 use super::{Canary, ConnId, Output, Store};
-use crate::state::{Command, Named};
+use crate::state::{Command, Named, State};
 
 /// Writes are refused when less than so many segments are free: ordinary ones, and urgent ones. What is on its way still fits.
 pub(super) const RESERVE_SEGMENTS: [u64; 2] = [32, 8];
@@ -21,8 +22,10 @@ const BUSY_TICKS: u64 = 8;
 /// Whom to answer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asker {
-    conn: ConnId,
+    pub(super) conn: ConnId,
     id: u64,
+    /// Of a local read.
+    pub(super) at_least: Option<Position>,
 }
 
 #[derive(Default)]
@@ -31,6 +34,8 @@ pub(super) struct Clients {
     sessions: BTreeMap<ConnId, SessionId>,
     /// The connections that began with [`Call::Resume`].
     resumed: BTreeSet<ConnId>,
+    /// Those that began with [`Call::WantPositions`].
+    want_positions: BTreeSet<ConnId>,
     waiting: VecDeque<(Asker, Command)>,
     /// By index; with the outcome, once it is agreed.
     proposed: VecDeque<(u64, Asker, Option<Outcome>)>,
@@ -54,6 +59,7 @@ impl Clients {
     pub(super) fn remove(&mut self, conn: ConnId) {
         self.sessions.remove(&conn);
         self.resumed.remove(&conn);
+        self.want_positions.remove(&conn);
         self.waiting.retain(|(asker, _)| asker.conn != conn);
         self.unconfirmed.retain(|(asker, _)| asker.conn != conn);
     }
@@ -77,12 +83,17 @@ impl Store {
 
     pub(super) fn on_request(&mut self, conn: ConnId, Request { id, call }: Request) {
         let Some(&session) = self.clients.sessions.get(&conn) else { return };
-        if !self.leads() {
-            return self.redirect(conn);
-        }
-        let asker = Asker { conn, id };
+        let asker = Asker { conn, id, at_least: None };
         match call {
             _ if call.bytes() > PIECE_BYTES => self.answer(asker, Err(Refusal::Invalid)),
+            Call::WantPositions => _ = self.clients.want_positions.insert(conn),
+            Call::LocalRead { file, offset, len, at_least } => {
+                self.on_local_read(
+                    Asker { at_least: Some(at_least), ..asker },
+                    Query::Read { file, offset, len },
+                );
+            }
+            _ if !self.leads() => self.redirect(conn),
             Call::Change { number, answered, change } => {
                 self.clients.last_request = Some(self.ticks);
                 self.clients
@@ -95,10 +106,20 @@ impl Store {
         }
     }
 
-    pub(super) fn answer(&mut self, Asker { conn, id }: Asker, outcome: Outcome) {
+    pub(super) fn answer(&mut self, Asker { conn, id, .. }: Asker, outcome: Outcome) {
         if self.clients.sessions.contains_key(&conn) {
-            self.out.push(Output::Reply { conn, reply: Reply::Outcome(id, outcome) });
+            let State { group, term, index, .. } = self.state;
+            let reply = if self.clients.want_positions.contains(&conn) {
+                Reply::OutcomeAt(id, outcome, Position { group, term, index })
+            } else {
+                Reply::Outcome(id, outcome)
+            };
+            self.out.push(Output::Reply { conn, reply });
         }
+    }
+
+    pub(super) fn is_fenced(&self, asker: Asker) -> bool {
+        self.clients.sessions.get(&asker.conn).is_some_and(|session| self.state.is_fenced(*session))
     }
 
     pub(super) fn is_connected(&self, asker: Asker) -> bool {
@@ -113,7 +134,7 @@ impl Store {
         }
     }
 
-    fn redirect(&mut self, conn: ConnId) {
+    pub(super) fn redirect(&mut self, conn: ConnId) {
         let leader = self.address_of(self.raft.raft.leader_id);
         self.clients.sessions.remove(&conn);
         self.out.push(Output::Reply { conn, reply: Reply::Redirect(leader) });
@@ -205,7 +226,7 @@ impl Store {
         }
     }
 
-    fn on_query(&mut self, asker: Asker, query: Query) {
+    pub(super) fn on_query(&mut self, asker: Asker, query: Query) {
         let Some(&session) = self.clients.sessions.get(&asker.conn) else { return };
         let names = &self.state.names;
         let outcome = match query {

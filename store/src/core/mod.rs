@@ -4,7 +4,8 @@
 //! *synced* there, by a checkpoint.
 //!
 //! - `consensus`, `log`, `writer`: Raft, its log in memory, and that log's way to the disk;
-//! - `clients`: changes and queries; `overlay`, `reads`: what is agreed and not applied, and reads through it;
+//! - `clients`: changes and queries; `local_reads`: reads without the leader;
+//! - `overlay`, `reads`: what is agreed and not applied, and reads through it;
 //! - `admission`: limits on unapplied entries; `apply`: the main store and checkpoints; `mend`, `resync`: content from other replicas;
 //! - `group`: reports, founding and membership; `doubt`: what excludes a replica; `orders`: the command line.
 
@@ -15,6 +16,7 @@ mod clients;
 mod consensus;
 mod doubt;
 mod group;
+mod local_reads;
 mod log;
 mod mend;
 mod orders;
@@ -158,6 +160,7 @@ pub struct Store {
     clients: clients::Clients,
     overlay: overlay::Overlay,
     reads: reads::Reads,
+    early_reads: Vec<local_reads::Early>,
     applier: apply::Applier,
     mender: mend::Mender,
     resync: Option<resync::Resync>,
@@ -188,6 +191,7 @@ impl Store {
             clients: clients::Clients::default(),
             overlay: overlay::Overlay::default(),
             reads: reads::Reads::default(),
+            early_reads: Vec::new(),
             mender: mend::Mender::new(settings.seed),
             resync: None,
             group: group::Group::new(free_bytes),
@@ -226,8 +230,10 @@ impl Store {
     /// Decides what follows from the inputs so far.
     pub fn settle(&mut self) -> Vec<Output> {
         if self.failure.is_none() {
+            self.learn_from_local_reads();
             self.run_consensus();
         }
+        self.begin_local_reads();
         if self.failure.is_none() {
             self.answer_changes();
             self.write_journal();

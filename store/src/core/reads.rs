@@ -173,8 +173,8 @@ impl Store {
         match *reader {
             Reader::Peer(to, id) => self.send(to, Body::Fetched { id, piece: None, is_busy: false }),
             Reader::Scrub(conn) => self.out.push(Output::Respond { conn, response: Response::Again }),
-            // It was redirected when this replica lost the lead.
-            Reader::Client(..) => {}
+            // Any other was redirected when this replica lost the lead.
+            Reader::Client(asker, _) => self.give_up_if_local(asker),
         }
     }
 
@@ -275,6 +275,9 @@ impl Store {
     pub(super) fn on_read(&mut self, id: u64, mut blocks: Blocks) {
         let (read, pin, _) = self.reads.on_disk.remove(&id).expect("it was asked for");
         self.reads.on_disk_bytes -= read.cost();
+        if matches!(read.reader, Reader::Client(asker, _) if !self.can_answer(asker)) {
+            return self.put_off(&read.reader);
+        }
         let size = self.state.names.size(read.file);
         if size.is_err() {
             // The entry that frees it will reach the other replica too.
@@ -331,7 +334,10 @@ impl Store {
                     ..len_of(blocks.start..wanted.end.min(size).max(wanted.start));
                 self.answer(*asker, Ok(Answer::Data(blocks.data.slice(wanted))));
             }
-            (Reader::Client(asker, _), _) if are_lost => self.answer(*asker, Err(Refusal::Damaged)),
+            // A local read does not wait for the repair: its client asks the leader.
+            (Reader::Client(asker, _), _) if are_lost || asker.at_least.is_some() => {
+                self.answer(*asker, Err(Refusal::Damaged))
+            }
             (Reader::Client(..), _) => self.reads.damaged.push(read),
             (Reader::Peer(to, id), _) => self.send(
                 *to,

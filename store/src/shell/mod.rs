@@ -247,7 +247,11 @@ impl Daemon {
         for output in self.store.settle() {
             match output {
                 Output::Reply { conn, reply } => {
-                    let id = if let Reply::Outcome(id, _) = reply { Some(id) } else { None };
+                    let id = if let Reply::Outcome(id, _) | Reply::OutcomeAt(id, ..) = reply {
+                        Some(id)
+                    } else {
+                        None
+                    };
                     self.connections.entry(conn).and_modify(|connection| connection.push(id, &reply));
                     // It closes once the redirect is sent.
                     if matches!(reply, Reply::Redirect(_)) {
