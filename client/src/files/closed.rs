@@ -43,15 +43,22 @@ pub(super) struct ClosedFiles<S: VolumeStorage> {
     verified: Verified,
     open: Mutex<OpenFiles<Arc<ClosedFile<S>>>>,
     opening: Semaphore,
-    /// The attached volume, once it is known.
-    pub(super) volume: OnceLock<VolumeId>,
+    pub(super) reader: OnceLock<Reader>,
+}
+
+/// The attachment that reads the files.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Reader {
+    pub(super) volume: Option<VolumeId>,
+    /// One of several writers also reads the active layer this way, while the others change it.
+    pub(super) are_layers_final: bool,
 }
 
 impl<S: VolumeStorage> ClosedFiles<S> {
     pub(super) fn new(storage: S, caches: Caches) -> Self {
         let open = Mutex::new(OpenFiles::new(caches.open_files));
         let opening = Semaphore::new(OPENS_MAX);
-        Self { storage, verified: caches.verified, open, opening, volume: OnceLock::new() }
+        Self { storage, verified: caches.verified, open, opening, reader: OnceLock::new() }
     }
 
     pub(super) fn if_open(&self, id: FileId) -> Option<Arc<ClosedFile<S>>> {
@@ -70,8 +77,8 @@ impl<S: VolumeStorage> ClosedFiles<S> {
         if let Some(file) = self.if_open(id) {
             return Ok(file);
         }
-        let is_own = matches!(id, FileId::Layer(layer) if self.volume.get() == Some(&layer.volume));
-        let file = Arc::new(ClosedFile::open(&self.storage, id, is_own, self.verified).await?);
+        let reader = self.reader.get().copied().unwrap_or_default();
+        let file = Arc::new(ClosedFile::open(&self.storage, id, reader, self.verified).await?);
         for _ in 0..SWEPT_PER_OPEN {
             let Some(other) = lock(&self.open).next_in_turn() else { break };
             if matches!(self.storage.stat(&other.path()).await, Err(StorageError::NotFound { .. })) {
@@ -90,8 +97,7 @@ impl<S: VolumeStorage> ClosedFiles<S> {
 pub(super) struct ClosedFile<S: VolumeStorage> {
     storage: S,
     id: FileId,
-    /// A layer of the attached volume, not of an ancestor.
-    is_own: bool,
+    reader: Reader,
     data: DataFile<S>,
     summer: Summer,
     /// The file with the checksums, and where they begin in it.
@@ -102,7 +108,7 @@ pub(super) struct ClosedFile<S: VolumeStorage> {
 }
 
 impl<S: VolumeStorage> ClosedFile<S> {
-    async fn open(storage: &S, id: FileId, is_own: bool, verified: Verified) -> Result<Self, IoFailure> {
+    async fn open(storage: &S, id: FileId, reader: Reader, verified: Verified) -> Result<Self, IoFailure> {
         let (file, sums) = (storage.open_data(&id.path(), Access::Read).await?, OnceLock::new());
         // A head is always as long as its volume.
         let is_padded = matches!(id, FileId::Layer(layer) if layer != Layer::head(layer.volume));
@@ -111,6 +117,9 @@ impl<S: VolumeStorage> ClosedFile<S> {
             FileId::Layer(layer) => {
                 if layer == Layer::head(layer.volume) {
                     data = data.with_written_map(layer.volume, false).await?;
+                }
+                if reader.are_layers_final {
+                    data.allow_local_reads();
                 }
                 Summer::of_layer(layer)
             }
@@ -126,7 +135,7 @@ impl<S: VolumeStorage> ClosedFile<S> {
         Ok(Self {
             storage: storage.clone(),
             id,
-            is_own,
+            reader,
             data,
             summer,
             sums,
@@ -163,7 +172,9 @@ impl<S: VolumeStorage> ClosedFile<S> {
         let content = match merge::read(&self.data, span, start, whole).await {
             // A head may end within its last block. A clone that has outgrown its ancestor reads all of that block.
             Err(IoFailure::Media(why)) if why.ends_with(TOO_SHORT) => {
-                let needed = if self.is_own { skip + len } else { whole - BLOCK_BYTES + 1 };
+                let is_own =
+                    matches!(self.id, FileId::Layer(layer) if self.reader.volume == Some(layer.volume));
+                let needed = if is_own { skip + len } else { whole - BLOCK_BYTES + 1 };
                 Box::pin(self.data.read_at_least(start, whole, needed)).await?
             }
             content => content?,
@@ -236,6 +247,7 @@ impl<S: VolumeStorage> ClosedFile<S> {
         {
             let found = Box::pin(self.storage.open_data(&layer.sums_path(), Access::ReadFinal)).await;
             self.is_look_due.store(false, Ordering::Relaxed);
+            found.iter().for_each(|file| self.storage.allow_local_reads(file));
             return found.ok().map(|file| self.sums.get_or_init(|| (file, 0)));
         }
         self.sums.get()

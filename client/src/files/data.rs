@@ -78,6 +78,11 @@ impl<S: VolumeStorage> DataFile<S> {
         Ok(Self::new(storage, file, path, false).with_written_map(geometry.volume, writes).await?)
     }
 
+    /// For a file that no other attachment writes.
+    pub(super) fn allow_local_reads(&self) {
+        self.storage.allow_local_reads(&self.file);
+    }
+
     pub(super) async fn with_written_map(self, volume: VolumeId, writes: bool) -> Result<Self, IoFailure> {
         let written = WrittenMap::open(&self.storage, &volume.written_map_path(), writes).await?;
         Ok(Self { written: written.map(Box::new), ..self })

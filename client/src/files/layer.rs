@@ -78,7 +78,9 @@ impl<S: VolumeStorage> Files<S> {
         let size_bytes = self.state().size_bytes;
         storage.set_len(&file, size_bytes).await?;
         storage.sync(&file).await?;
-        Ok(DataFile::new(storage, file, path, true))
+        let file = DataFile::new(storage, file, path, true);
+        self.read_locally_if_sole_writer(&file);
+        Ok(file)
     }
 
     /// `None` if the file has no length.
@@ -88,6 +90,7 @@ impl<S: VolumeStorage> Files<S> {
             return Ok(None);
         }
         let file = DataFile::new(&self.storage, file, layer.path(), true);
+        self.read_locally_if_sole_writer(&file);
         if self.canary == Some(Canary::TrustLength) {
             return Ok(Some(file));
         }

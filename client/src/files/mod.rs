@@ -27,7 +27,7 @@ use csnap_proto::message::volume::Geometry;
 use csnap_storage::{StorageError, VolumeStorage, Writer};
 use tokio::sync::{Semaphore, SetOnce};
 
-use self::closed::ClosedFiles;
+use self::closed::{ClosedFiles, Reader};
 pub use self::data::DataFile;
 use self::layer::ActiveLayer;
 pub use self::merge::merge_reads;
@@ -83,12 +83,14 @@ struct State<S: VolumeStorage> {
     layer: Option<Arc<ActiveLayer<S>>>,
     size_bytes: u64,
     is_one_of_several: bool,
+    is_sole_writer: bool,
 }
 
 impl<S: VolumeStorage> Files<S> {
     /// Nothing is open yet. I/O waits for [`Self::open`].
     pub fn new(storage: S, caches: Caches) -> Self {
-        let state = State { head: None, layer: None, size_bytes: 0, is_one_of_several: false };
+        let state =
+            State { head: None, layer: None, size_bytes: 0, is_one_of_several: false, is_sole_writer: false };
         Self {
             closed: ClosedFiles::new(storage.clone(), caches),
             storage,
@@ -117,6 +119,14 @@ impl<S: VolumeStorage> Files<S> {
     /// Sets the length of the layers that are created from now on.
     pub fn set_size(&self, size_bytes: u64) {
         self.state().size_bytes = size_bytes;
+        // Whoever grows a volume prepares the new part of its head.
+        self.storage.expect_changes_of_others();
+    }
+
+    fn read_locally_if_sole_writer(&self, file: &DataFile<S>) {
+        if self.state().is_sole_writer {
+            file.allow_local_reads();
+        }
     }
 
     /// Opens the head, and the active layer if that exists. A `writer` first takes the head's lock, and calls `pause` between attempts.
@@ -132,7 +142,8 @@ impl<S: VolumeStorage> Files<S> {
         writer: Option<&Writer>,
         pause: impl Fn() -> P,
     ) -> Result<(), RequestError> {
-        self.closed.volume.get_or_init(|| geometry.volume);
+        let are_layers_final = writer.map_or(geometry.snapshot.is_some(), |writer| !writer.is_one_of_several);
+        self.closed.reader.get_or_init(|| Reader { volume: Some(geometry.volume), are_layers_final });
         let opened = async {
             // The last writer may have been fenced, with writes on their way.
             if self.canary != Some(Canary::IgnoreFences) {
@@ -141,9 +152,12 @@ impl<S: VolumeStorage> Files<S> {
             let head = Arc::new(DataFile::open_head(&self.storage, geometry, writer.is_some()).await?);
             if let Some(writer) = writer {
                 self.state().is_one_of_several = writer.is_one_of_several;
+                self.state().is_sole_writer = !writer.is_one_of_several;
                 while !head.try_lock(writer).await? {
                     pause().await?;
                 }
+                self.storage.expect_changes_of_others();
+                self.read_locally_if_sole_writer(&head);
             }
             loop {
                 let layer = self.state().layer.clone();
