@@ -390,10 +390,10 @@ impl Sim {
     pub fn pool(&mut self, proc: ProcId, host: HostId) -> SimPool {
         match self.plan.stores.hosts.len() {
             0 => SimPool::Directory(self.disks[POOL].storage(SimNode(u64::from(proc.0)))),
-            replicas => self
+            _ => self
                 .links
                 .entry(proc)
-                .or_insert_with(|| PoolLink::new(host, proc.0.into(), replicas))
+                .or_insert_with(|| PoolLink::new(host, proc.0.into(), &self.plan.stores))
                 .storage(),
         }
     }

@@ -79,6 +79,8 @@ pub const STATES: &[&str] = &[
 /// The same for a campaign on replicated pools.
 pub const STATES_OF_STORES: &[&str] = &[
     "a store lost the lead",
+    "a read was answered locally",
+    "a local replica gave a read up",
     "a store's disk failed it",
     "a replica was resynced from the index",
     "a replica got a full copy",

@@ -38,7 +38,11 @@ fn break_no_law(count: u64, shape: fn(Plan) -> Plan, states: &[&str]) {
 
 #[test]
 fn whole_clusters_break_no_law() {
-    break_no_law(20, Plan::replicated, &["a store lost the lead", "a replica was resynced from the index"]);
+    break_no_law(
+        20,
+        Plan::replicated,
+        &["a store lost the lead", "a read was answered locally", "a replica was resynced from the index"],
+    );
 }
 
 /// Few clusters get there. If the seed no longer does, searches for another, and prints it.
@@ -61,9 +65,13 @@ fn histories_are_linearizable_and_replicas_end_alike() {
 /// Expects the world of `seed` to see a law broken with the canary, and none without it. If that seed no longer catches the canary,
 /// searches for another, and prints it.
 fn is_caught(seed: u64, faults: &[StoreFault], arm: impl Fn(&mut Plan) + Sync) {
+    is_caught_in(seed, |plan| plan.of_stores_with(faults), arm);
+}
+
+fn is_caught_in(seed: u64, world: impl Fn(Plan) -> Plan + Sync, arm: impl Fn(&mut Plan) + Sync) {
     let shape = |plan: Plan| {
         FLAW.set(None);
-        plan.of_stores_with(faults)
+        world(plan)
     };
     // A replica that never becomes sound again shows less than wrong data does.
     let is_telling = |failure: &Failure| !failure.what.contains("a scrub repairs all damage");
@@ -99,6 +107,12 @@ fn canary_answer_before_the_quorum() {
 #[test]
 fn canary_read_from_a_deposed_leader() {
     is_caught(25, &[Isolate], breaking(Canary::ReadWhenDeposed));
+}
+
+#[test]
+fn canary_local_read_before_its_index() {
+    is_caught_in(1, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
+    is_caught_in(1, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
 }
 
 #[test]

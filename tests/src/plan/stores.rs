@@ -89,6 +89,8 @@ pub struct Stores {
     pub slow_apply: u64,
     /// The hosts of the file clients.
     pub clients: Vec<HostId>,
+    /// Otherwise the clients are as in version 2 of the protocol.
+    pub has_local_reads: bool,
 }
 
 impl Stores {
@@ -105,6 +107,7 @@ impl Stores {
             quorum: 1,
             slow_apply: 0,
             clients: Vec::new(),
+            has_local_reads: false,
         }
     }
 }
@@ -135,7 +138,7 @@ impl Plan {
             plan.faults.extend([Fault::PauseExporter; 4]);
         }
         let faults = draw_faults(rng);
-        plan.with_stores(rng, &faults)
+        plan.with_stores(rng, &faults).with_local_reads()
     }
 
     /// A world of stores, and of clients whose histories are checked.
@@ -144,7 +147,14 @@ impl Plan {
         let rng = &mut Rng::new(self.seed ^ 0x6661_756c);
         let mut faults = draw_faults(rng);
         faults.extend(rng.chance(0.1).then_some(StoreFault::RotAnywhere));
-        self.of_stores_with(&faults)
+        self.of_stores_with(&faults).with_local_reads()
+    }
+
+    /// Clients read from the replica on their own host, if it has one.
+    #[must_use]
+    pub fn with_local_reads(mut self) -> Self {
+        self.stores.has_local_reads = true;
+        self
     }
 
     /// The same with these faults of stores.
@@ -185,6 +195,7 @@ impl Plan {
             quorum: if rng.chance(0.2) { seats } else { 1 },
             slow_apply: [0, 0, 2_000, 20_000][rng.index(4)],
             clients: Vec::new(),
+            has_local_reads: false,
         };
         self.hosts = self.hosts.max(first + seats);
         (self.capabilities, self.caching) = (Capabilities::ALL, Caching::Coherent);

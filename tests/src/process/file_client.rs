@@ -3,7 +3,7 @@
 
 use csnap_server::term::create_pool;
 use csnap_storage::sim::SimDisk;
-use csnap_storage::{Access, Result, Storage, StorageError};
+use csnap_storage::{Access, Result, Storage, StorageError, VolumeStorage};
 
 use super::pool_link::SimPool;
 use crate::history::{CallNumber, FileCall};
@@ -70,6 +70,10 @@ pub(crate) fn record_reads_of(sim: &mut Sim, disk: &SimDisk, must_be_pool: bool)
 async fn perform(storage: &SimPool, object: u64, call: FileCall, skips_holes: bool) -> Result<u64> {
     let (file, offset, name) =
         (open(storage, FILE).await?, 8 * SLOT_WORDS as u64 * object, format!("name{object}"));
+    // The file was opened during this call, so a local read must be linearizable too.
+    if object > 0 {
+        storage.allow_local_reads(&file);
+    }
     match call {
         FileCall::Write(value) => {
             storage.write(&file, offset, value.to_le_bytes().repeat(SLOT_WORDS).into()).await.map(|()| 1)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use csnap_storage::pool::PoolStorage;
-use csnap_storage::replicated::protocol::SessionId;
+use csnap_storage::replicated::protocol::{Call, Reply, Request, SessionId};
 use csnap_storage::replicated::{Action, Link, ReplicatedStorage, Session};
 use csnap_storage::sim::SimStorage;
 use csnap_storage::sim::executor::Task;
@@ -14,13 +14,14 @@ use csnap_storage::{Run, Storage};
 
 use crate::model::stores::address_of;
 use crate::net::{NetConn, Payload};
+use crate::plan::Stores;
 use crate::sim::{Event, HostId, ProcId, Sim};
 
 /// What a process has of the pool: the shared disk, or the driver of the stores.
 pub type SimPool = PoolStorage<SimStorage>;
 
-/// Timers and connects from this tag on are the link's.
-const TAG: u64 = 1 << 62;
+/// Each link has so many tags for its timer and its connects. Those of the link to the leader begin at this number.
+const TAGS: u64 = 1 << 62;
 
 pub(super) fn payload_of(message: &impl serde::Serialize) -> Payload {
     Payload { bytes: postcard::to_stdvec(message).expect("it has an encoding").into(), socket: None }
@@ -32,34 +33,47 @@ pub(super) fn decode<M: serde::de::DeserializeOwned>(bytes: &Bytes) -> M {
 
 /// See the module.
 pub struct PoolLink {
-    host: HostId,
     session: Arc<Session>,
+    /// To the leader, and perhaps to the replica on the same host.
+    carriers: Vec<Carrier>,
+    /// The process begins once it is registered. Its events wait until then.
+    registering: Option<(Task<'static, ()>, Vec<Event>)>,
+}
+
+/// The I/O of one link.
+struct Carrier {
+    host: HostId,
+    id: SessionId,
     link: Link,
-    /// The tag of the connect that counts.
+    /// The tag of its timer, and that of the connect that counts.
+    timer: u64,
     attempt: u64,
     conn: Option<NetConn>,
     all_conns: BTreeSet<NetConn>,
     timer_at: Option<u64>,
-    /// The process begins once it is registered. Its events wait until then.
-    registering: Option<(Task<'static, ()>, Vec<Event>)>,
 }
 
 impl PoolLink {
     /// A new session.
     #[must_use]
-    pub fn new(host: HostId, id: SessionId, replicas: usize) -> Self {
+    pub fn new(host: HostId, id: SessionId, stores: &Stores) -> Self {
         let session = Arc::new(Session::new(id));
-        let link = Link::new(Arc::clone(&session), (0..replicas).map(address_of).collect());
-        Self {
+        let to_leader = Link::new(Arc::clone(&session), (0..stores.hosts.len()).map(address_of).collect());
+        let seat = stores.hosts.iter().position(|its| *its == host).filter(|_| stores.has_local_reads);
+        let to_local = seat.map(|seat| Link::new(Arc::clone(session.local()), vec![address_of(seat)]));
+        let carrier = |(link, timer)| Carrier {
             host,
-            session,
+            id,
             link,
-            attempt: TAG,
+            timer,
+            attempt: timer,
             conn: None,
             all_conns: BTreeSet::new(),
             timer_at: None,
-            registering: None,
-        }
+        };
+        let carriers =
+            std::iter::once(to_leader).chain(to_local).zip([TAGS, 2 * TAGS]).map(carrier).collect();
+        Self { session, carriers, registering: None }
     }
 
     /// The driver.
@@ -85,15 +99,37 @@ impl PoolLink {
 
     /// Takes the link's own events, and returns those that the process is to get now.
     pub fn filter(&mut self, sim: &mut Sim, proc: ProcId, event: Event) -> Vec<Event> {
-        let (now, mut events) = (Duration::from_micros(sim.now()), Vec::new());
+        let mut events = Vec::new();
+        let event =
+            self.carriers.iter_mut().try_fold(event, |event, carrier| carrier.filter(sim, proc, event));
+        self.registering.as_mut().map_or(&mut events, |(_, held)| held).extend(event);
+        self.registering.take_if(|(task, _)| task.poll()).map_or(events, |(_, held)| held)
+    }
+
+    /// Sends what the process has asked for since.
+    pub fn pump(&mut self, sim: &mut Sim, proc: ProcId) {
+        self.carriers.iter_mut().for_each(|carrier| carrier.pump(sim, proc));
+    }
+}
+
+impl Carrier {
+    /// Returns the event if it is not for this link.
+    fn filter(&mut self, sim: &mut Sim, proc: ProcId, event: Event) -> Option<Event> {
+        let now = Duration::from_micros(sim.now());
         match event {
-            Event::Timer(TAG) => self.timer_at = self.timer_at.filter(|at| *at > sim.now()),
-            Event::Connected { tag, conn } if tag > TAG => {
+            Event::Timer(tag) if tag == self.timer => {
+                self.timer_at = self.timer_at.filter(|at| *at > sim.now())
+            }
+            Event::Connected { tag, conn } if tag / TAGS == self.timer / TAGS => {
                 self.all_conns.extend(conn);
                 match conn {
                     Some(conn) if tag != self.attempt => sim.close(proc, conn),
                     Some(conn) => {
-                        sim.net.send(conn, proc, payload_of(&self.session.id()), &mut sim.queue);
+                        sim.net.send(conn, proc, payload_of(&self.id), &mut sim.queue);
+                        if sim.plan.stores.has_local_reads {
+                            let first = vec![Request { id: 0, call: Call::WantPositions }];
+                            sim.net.send(conn, proc, payload_of(&first), &mut sim.queue);
+                        }
                         self.conn = Some(conn);
                         self.link.on_connected();
                     }
@@ -102,7 +138,15 @@ impl PoolLink {
                 }
             }
             Event::Received { conn, payload } if self.conn == Some(conn) => {
-                self.link.on_reply(now, decode(&payload.bytes))
+                let reply = decode(&payload.bytes);
+                if self.timer != TAGS {
+                    match reply {
+                        Reply::OutcomeAt(_, Ok(_), _) => sim.tally.reached("a read was answered locally"),
+                        Reply::Redirect(_) => sim.tally.reached("a local replica gave a read up"),
+                        _ => {}
+                    }
+                }
+                self.link.on_reply(now, reply);
             }
             Event::Closed { conn } if self.conn == Some(conn) => {
                 self.conn = None;
@@ -110,13 +154,12 @@ impl PoolLink {
                 self.link.on_closed(now);
             }
             Event::Received { conn, .. } | Event::Closed { conn } if self.all_conns.contains(&conn) => {}
-            event => self.registering.as_mut().map_or(&mut events, |(_, held)| held).push(event),
+            event => return Some(event),
         }
-        self.registering.take_if(|(task, _)| task.poll()).map_or(events, |(_, held)| held)
+        None
     }
 
-    /// Sends what the process has asked for since.
-    pub fn pump(&mut self, sim: &mut Sim, proc: ProcId) {
+    fn pump(&mut self, sim: &mut Sim, proc: ProcId) {
         while let Some(action) = self.link.poll(Duration::from_micros(sim.now())) {
             match action {
                 Action::Connect(address) => {
@@ -138,7 +181,7 @@ impl PoolLink {
             .map(|deadline| u64::try_from(deadline.as_micros()).expect("worlds are short"));
         if let Some(at) = deadline.filter(|at| self.timer_at.is_none_or(|known| *at < known)) {
             self.timer_at = Some(at);
-            sim.tell(at - sim.now(), proc, Event::Timer(TAG));
+            sim.tell(at - sim.now(), proc, Event::Timer(self.timer));
         }
     }
 
