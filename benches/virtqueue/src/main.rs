@@ -1,0 +1,28 @@
+//! Both ends of a virtqueue, for `benches/compare --guest`.
+
+#![allow(unsafe_code, reason = "buffers that the kernel or another process fills")]
+#![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "it measures real time, and prints it")]
+
+mod bare;
+mod load;
+
+const USAGE: &str = "usage: csnap-virtqueue serve SOCKET FILE
+       csnap-virtqueue read|write|write-flush SOCKET DEPTH SECONDS [once]";
+
+fn main() -> anyhow::Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
+        ["serve", socket, file] => bare::serve(socket, file),
+        [kind @ ("read" | "write" | "write-flush"), socket, depth, seconds, ref once @ ..] => {
+            let load = load::Load {
+                writes: kind != "read",
+                flushes: kind == "write-flush",
+                depth: depth.parse()?,
+                duration: std::time::Duration::try_from_secs_f64(seconds.parse()?)?,
+                is_once: once == ["once"],
+            };
+            load.run(socket)
+        }
+        _ => anyhow::bail!(USAGE),
+    }
+}
