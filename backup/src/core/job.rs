@@ -1,4 +1,4 @@
-//! One backup, from its announcement to its record. It deletes nothing, overwrites nothing, and never lists the packs.
+//! One backup, from its announcement to its record. It deletes nothing and overwrites nothing.
 //!
 //! Each rule has the same form: write, and then look. A prune does the reverse, so one of the two always sees the other.
 //!
@@ -124,8 +124,21 @@ impl Job<'_> {
             .filter(|index| !index.packs.iter().any(|(id, of)| of.holds_maps && self.damaged.contains(id))))
     }
 
+    /// As [`Self::usable`], after a look for its packs. Listing them is worth it only for a backup that is repeated: that follows
+    /// trouble, and no verification covers an unfinished backup.
+    async fn usable_again(&mut self, name: IndexName) -> Result<Option<Index>> {
+        let Some(index) = self.usable(name).await? else { return Ok(None) };
+        let packs = BTreeMap::from_iter(self.repository.list(folder::PACKS, PackId::parse).await?);
+        for (id, of) in &index.packs {
+            if packs.get(id).is_none_or(|entry| entry.bytes != u64::from(of.bytes)) {
+                self.damaged.insert(*id);
+            }
+        }
+        self.usable(name).await
+    }
+
     /// A listed and undamaged backup of the same snapshots, such as one whose command died just after its record.
-    async fn find_equal(&self, wanted: &Record) -> Result<Option<Stored>> {
+    async fn find_equal(&mut self, wanted: &Record) -> Result<Option<Stored>> {
         let identity = |record: &Record| {
             let members =
                 record.members().map(|it| (it.volume_id, it.token, it.volume.clone(), it.snapshot.clone()));
@@ -138,7 +151,7 @@ impl Job<'_> {
                 continue;
             }
             for image in &record.images {
-                let index = self.usable(IndexName::complete(id, image.token)).await?;
+                let index = self.usable_again(IndexName::complete(id, image.token)).await?;
                 if index.is_none_or(|index| index.packs.keys().any(|pack| self.damaged.contains(pack))) {
                     continue 'backups;
                 }
@@ -154,6 +167,11 @@ impl Job<'_> {
         Ok((has(folder::FINISHED).await? || has(folder::STARTED).await?) && !has(folder::FORGOTTEN).await?)
     }
 
+    /// No verification covers such a backup, and damage may be why it was forgotten.
+    async fn is_forgotten(&self, id: BackupId) -> Result<bool> {
+        self.repository.exists(id.under(folder::FORGOTTEN)).await
+    }
+
     async fn find_base(&self, candidates: Vec<Token>) -> Result<Start> {
         let start = |token, index, name| Start { index: Index { base: Some(token), ..index }, name, done: 0 };
         for token in candidates {
@@ -162,6 +180,7 @@ impl Job<'_> {
             }
             for name in self.indexes_of(token, Stage::Complete) {
                 if self.repository.exists(name.backup.under(folder::RECORDS)).await?
+                    && !self.is_forgotten(name.backup).await?
                     && let Some(index) = self.usable(name).await?
                 {
                     return Ok(start(token, index, Some(name)));
@@ -172,10 +191,11 @@ impl Job<'_> {
     }
 
     /// The progress of an interrupted backup of the same snapshot.
-    async fn find_checkpoint(&self, token: Token, base: Option<Token>) -> Result<Option<Start>> {
+    async fn find_checkpoint(&mut self, token: Token, base: Option<Token>) -> Result<Option<Start>> {
         for name in self.indexes_of(token, Stage::Checkpoint(0)) {
             if self.repository.exists(name.backup.under(folder::STARTED)).await?
-                && let Some(index) = self.usable(name).await?
+                && !self.is_forgotten(name.backup).await?
+                && let Some(index) = self.usable_again(name).await?
                 && (index.base == base || name.stage == Stage::Complete)
             {
                 // It was listed before its announcement was seen, so it was not written after a cancellation.
@@ -198,7 +218,7 @@ impl Job<'_> {
         Err(ErrorKind::Overtaken.because("a prune has deleted the base of this backup; run it again"))
     }
 
-    async fn store(&self, image: &Image, source: &mut dyn Source, packer: &mut Packer) -> Result<Index> {
+    async fn store(&mut self, image: &Image, source: &mut dyn Source, packer: &mut Packer) -> Result<Index> {
         let Image { token, size_bytes, .. } = *image;
         let mut start = self.find_base(vec![token]).await?;
         let mut base_bytes = size_bytes;

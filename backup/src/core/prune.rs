@@ -109,7 +109,7 @@ impl Repository {
     /// The packs that any index names. A listing is not atomic, and a claim may replace its original meanwhile. So this looks at least
     /// twice, and again whenever an index has vanished.
     async fn needed_packs(&self) -> Result<BTreeSet<PackId>> {
-        let listed = self.listed().await?;
+        let catalog = self.catalog().await?;
         let (mut needed, mut seen, mut looks_left) = (BTreeSet::new(), BTreeSet::new(), 2);
         while looks_left > 0 {
             looks_left -= 1;
@@ -126,7 +126,12 @@ impl Repository {
                 seen.insert(name);
             }
         }
-        let lacking = &listed - &seen.iter().map(|name| name.backup).collect();
+        let mut lacking = BTreeSet::from_iter(catalog.damaged.into_keys());
+        for (id, record) in catalog.records {
+            let is_whole =
+                record.images.iter().all(|image| seen.contains(&IndexName::complete(id, image.token)));
+            lacking.extend((!is_whole).then_some(id));
+        }
         if !lacking.is_empty()
             && let Some(id) = self.listed().await?.intersection(&lacking).next()
         {
@@ -155,6 +160,6 @@ impl Repository {
 
 fn unknown_needs(id: BackupId) -> crate::Error {
     ErrorKind::Damaged.because(format!(
-        "an index of backup {id} is damaged or missing, so no pack was deleted; put the index back, or forget that backup"
+        "the record or an index of backup {id} is damaged or missing, so no pack was deleted; put it back, or forget that backup"
     ))
 }

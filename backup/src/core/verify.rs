@@ -58,8 +58,8 @@ impl Repository {
         if reads_packs {
             verifier.read_packs(on_progress).await?;
         }
-        for id in catalog.damaged {
-            verifier.lose(id, None, &damaged(&id.under(folder::RECORDS)));
+        for (id, fault) in catalog.damaged {
+            verifier.lose(id, None, &fault);
         }
         for (id, record) in &catalog.records {
             for image in &record.images {
@@ -159,7 +159,7 @@ impl Verifier<'_> {
         Ok(true)
     }
 
-    /// The configuration, the indexes that no `checked` backup has, and the backups that have lost their records.
+    /// The configuration, and the indexes that no `checked` backup has.
     async fn check_the_rest(&mut self, checked: &BTreeSet<BackupId>) -> Result<()> {
         let repository = self.repository;
         for name in Config::NAMES {
@@ -174,14 +174,6 @@ impl Verifier<'_> {
                 && let Err(fault) = damage_apart(repository.index(name).await)?
             {
                 self.findings.faults.insert(fault.to_string());
-            }
-        }
-        for id in &repository.names(folder::FINISHED, BackupId::parse).await? - checked {
-            let record = id.under(folder::RECORDS);
-            if !repository.exists(record.clone()).await?
-                && !repository.exists(id.under(folder::FORGOTTEN)).await?
-            {
-                self.lose(id, None, &missing(&record));
             }
         }
         Ok(())

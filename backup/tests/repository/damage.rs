@@ -71,13 +71,48 @@ fn the_next_backup_builds_on_no_object_that_was_lost_cut_or_swapped() {
 
 #[test]
 fn a_prune_deletes_no_pack_because_records_or_indexes_are_missing() {
-    for (folder, result) in [("backups/", Ok(0)), ("indexes/", Err(ErrorKind::Damaged))] {
+    for folder in ["backups/", "indexes/"] {
         let (bucket, repository, ..) = two_backups(None);
         let packs = bucket.state().bytes_in("packs/");
         bucket.state().objects.retain(|name, _| !name.starts_with(folder));
         bucket.state().now_ms = 1 << 40;
-        assert_eq!(run(repository.prune(0)).map(|it| it.freed_bytes).map_err(|error| error.kind), result);
+        assert_eq!(run(repository.prune(0)).unwrap_err().kind, ErrorKind::Damaged);
         assert_eq!(bucket.state().bytes_in("packs/"), packs);
         assert_eq!(run(repository.verify(false, &|_, _| {})).unwrap().affected.len(), 2);
+    }
+}
+
+#[test]
+fn a_prune_deletes_no_pack_of_a_group_that_lacks_one_index() {
+    let (bucket, repository, mut cluster, _) = two_backups(None);
+    let group = [cluster.snapshot(0), cluster.snapshot(0)];
+    let id = run(cluster.back_up(&repository, &group)).unwrap().id;
+    let one = bucket
+        .state()
+        .objects
+        .keys()
+        .find(|name| name.starts_with(&format!("indexes/{id}")) && name.matches("-").count() == 1)
+        .cloned();
+    bucket.state().apply(one.unwrap(), None);
+    assert_eq!(run(repository.prune(0)).unwrap_err().kind, ErrorKind::Damaged);
+}
+
+#[test]
+fn a_repeated_backup_needs_no_verification_to_replace_a_lost_pack() {
+    for case in ["listed", "forgotten", "unfinished"] {
+        let (bucket, repository, cluster, [_, last]) = two_backups(None);
+        bucket.state().apply(format!("packs/{}-0", last.id), None);
+        assert!(cluster.check(&repository, last.id, &last.record).is_err());
+        match case {
+            "forgotten" => run(repository.forget(last.id)).unwrap(),
+            "unfinished" => {
+                bucket.state().apply(format!("backups/{}", last.id), None);
+                bucket.state().apply(format!("finished/{}", last.id), None);
+            }
+            _ => {}
+        }
+        let Stored { id, record, .. } =
+            run(cluster.back_up(&repository, &[last.record.images[0].token])).unwrap();
+        assert_eq!(cluster.check(&repository, id, &record), Ok(()), "{case}");
     }
 }
