@@ -76,8 +76,42 @@ pub(super) fn images(records: &Records) -> Vec<Found<'_>> {
     for (&id, record) in records {
         all.extend(record.images.iter().map(|image| Found { id, record, image }));
     }
-    all.sort_by_key(|it| (!it.image.only_parent, it.image.taken_ms, it.record.finished_ms));
+    all.sort_by_key(|it| (!it.image.only_parent, it.image.taken_ms, it.image.epoch, it.record.finished_ms));
     all
+}
+
+/// Of the volumes that had one name, puts that last which was last backed up under it. Its snapshots may be the older ones.
+pub(super) fn sort_by_owner(found: &mut [Found<'_>]) {
+    let volume = |it: &Found<'_>| (it.image.only_parent, it.image.volume_id, it.image.volume.clone());
+    let mut latest = BTreeMap::new();
+    for it in &*found {
+        let finished_ms = latest.entry(volume(it)).or_insert(0);
+        *finished_ms = it.record.finished_ms.max(*finished_ms);
+    }
+    found.sort_by_cached_key(|it| (!it.image.only_parent, latest[&volume(it)]));
+}
+
+/// Says so if a snapshot of the same volume follows `newest`, though with an earlier time.
+pub(super) fn doubt_of(newest: Found<'_>, all: &[Found<'_>]) -> Option<String> {
+    let follows = |it: &&Found<'_>| {
+        (it.image.volume_id, &it.record.cluster) == (newest.image.volume_id, &newest.record.cluster)
+            && it.image.epoch > newest.image.epoch
+            && !it.image.only_parent
+    };
+    let other = target_of(all.iter().filter(follows).max_by_key(|it| it.image.epoch)?.image);
+    Some(format!(
+        "{} has the latest time, but if a clock was wrong, {other} is newer",
+        target_of(newest.image)
+    ))
+}
+
+/// The last of [`matching`], unless that is in doubt.
+pub(super) fn newest<'a>(found: &[Found<'a>]) -> anyhow::Result<Found<'a>> {
+    let last = found[found.len() - 1];
+    if let Some(doubt) = doubt_of(last, found) {
+        fail!(Invalid, "{doubt}; name one of them");
+    }
+    Ok(last)
 }
 
 /// The images that a name can mean, the oldest first. There is at least one.
@@ -99,6 +133,7 @@ pub(super) fn matching<'a>(records: &'a Records, name: &str) -> anyhow::Result<V
     if found.iter().any(|it| it.image.token != found[0].image.token) {
         check_one_cluster(&found)?;
     }
+    sort_by_owner(&mut found);
     Ok(found)
 }
 
@@ -112,7 +147,7 @@ pub(super) fn find<'a>(records: &'a Records, name: &str) -> anyhow::Result<Found
             other.image.volume
         );
     }
-    Ok(found[found.len() - 1])
+    newest(&found)
 }
 
 /// The newest backup of a name may come from a cluster that was restored only as a test.
@@ -209,18 +244,20 @@ impl Repository {
         Ok(ids.iter().map(BackupId::to_string).collect())
     }
 
-    /// Takes the backup with this id off the list. All others stay whole. [`Self::prune`] frees the space.
-    pub async fn forget(&self, id: &str) -> Result<()> {
-        let Some(id) = BackupId::parse(id) else { fail!(Invalid, "{id} is not the id of a backup") };
-        Ok(self.named(self.core.forget(id).await)?)
+    /// Takes the backups with these ids off the list. All others stay whole. [`Self::prune`] frees the space.
+    pub async fn forget(&self, ids: &[String]) -> Result<()> {
+        for id in ids {
+            let Some(id) = BackupId::parse(id) else { fail!(Invalid, "{id} is not the id of a backup") };
+            self.named(self.core.forget(id).await)?;
+        }
+        self.correct_last_backups(&[]).await;
+        Ok(())
     }
 
     pub(super) async fn records(&self) -> anyhow::Result<Records> {
         let mut catalog = self.named(self.core.catalog().await)?;
-        for id in catalog.damaged {
-            self.cluster
-                .events
-                .notice(&format!("warning: the backup {id} is left out, because its record is damaged"));
+        for (id, fault) in catalog.damaged {
+            self.cluster.events.notice(&format!("warning: the backup {id} is left out, because {fault}"));
         }
         catalog.records.retain(|_, record| record.cluster.starts_with(&self.origin));
         Ok(catalog.records)

@@ -86,6 +86,7 @@ impl Repository {
         let on_progress = |done, total| progress.get_or_init(|| events.progress(total)).advance_to(done);
         let found = self.named(self.core.verify(reads_data, &on_progress).await)?;
         drop(progress);
+        self.correct_last_backups(&found.affected).await;
         if let Some(why) = found.unmarked {
             events.notice(&format!(
                 "warning: the damage cannot be marked, so new backups still build on it: {why}"

@@ -6,7 +6,9 @@ use csnap_backup::format::Image;
 use csnap_proto::message::policy::{Limit, ScheduleOptions, Scope, is_pattern};
 use csnap_proto::{Name, Target};
 
-use super::catalog::{Found, Records, check_one_cluster, find, images, matching};
+use super::catalog::{
+    Found, Records, check_one_cluster, doubt_of, find, images, matching, newest, sort_by_owner,
+};
 use super::fill::Onto;
 use super::handle::{Repository, target_of};
 use super::properties::{Properties, StoredSchedule};
@@ -134,11 +136,16 @@ impl Repository {
         records: &'a Records,
         existing: &BTreeSet<Name>,
     ) -> anyhow::Result<Vec<Vec<Found<'a>>>> {
-        let all = images(records);
+        let mut all = images(records);
         if all.is_empty() {
             fail!(NotFound, "the repository {} has no such backups; see csnap repo show", self.name);
         }
         check_one_cluster(&all)?;
+        // A volume has the name of its newest snapshot's backup.
+        let last_names: BTreeMap<_, _> =
+            all.iter().map(|it| (it.image.volume_id, &it.image.volume)).collect();
+        all.retain(|it| *last_names[&it.image.volume_id] == it.image.volume);
+        sort_by_owner(&mut all);
         let (mut chains, mut names, mut seen) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
         for &it in all.iter().rev().filter(|it| !it.image.only_parent && seen.insert(it.image.volume_id)) {
             if names.insert(&it.image.volume) {
@@ -152,6 +159,9 @@ impl Repository {
         }
         let mut clones: Vec<Found<'a>> = chains.values().map(|chain| chain[0]).collect();
         for it in &clones {
+            if let Some(doubt) = doubt_of(*it, &all) {
+                self.cluster.events.notice(&format!("warning: {doubt}"));
+            }
             let is_newer =
                 |id| chains.get(id).is_some_and(|chain| chain[0].image.taken_ms != it.image.taken_ms);
             if let Some(other) = it.record.members().find(|other| is_newer(&other.volume_id)) {
@@ -167,7 +177,6 @@ impl Repository {
                 continue;
             };
             let chain = chains.entry(image.volume_id).or_default();
-            // Otherwise the clone becomes a full copy, or the chain has the parent already.
             let fits = chain.last().map_or_else(
                 || names.insert(&image.volume),
                 |last| {
@@ -181,6 +190,11 @@ impl Repository {
                 chain.push(Found { image, ..clone });
                 chain.sort_by_key(|it| it.image.epoch);
                 clones.push(Found { image, ..clone });
+            } else if chain.iter().all(|it| it.image.token != image.token) {
+                let (clone, parent) = (&clone.image.volume, target_of(image));
+                self.cluster
+                    .events
+                    .notice(&format!("{clone} becomes a full copy, because {parent} is not restored"));
             }
         }
         Ok(chains.into_values().filter(|chain| !chain.is_empty()).collect())
@@ -296,7 +310,7 @@ impl Repository {
     /// Leaves the limits, schedules and patterns that the cluster has already.
     async fn restore_policies(&self, mut volumes: Vec<Found<'_>>) -> anyhow::Result<()> {
         let named = self.cluster.schedules().await?.into_iter().filter(|schedule| schedule.pattern.is_none());
-        let named: BTreeSet<Name> = named.flat_map(|schedule| schedule.volumes).collect();
+        let named = Vec::from_iter(named);
         let mut patterns: BTreeSet<_> =
             self.cluster.schedule_patterns().await?.into_iter().map(|it| it.0).collect();
         let mut wanted: Vec<(StoredSchedule, Vec<Name>)> = Vec::new();
@@ -308,7 +322,7 @@ impl Repository {
                 continue;
             }
             self.set_limit(name, it).await?;
-            let Some(mut schedule) = schedule.filter(|_| !named.contains(name)) else { continue };
+            let Some(mut schedule) = schedule else { continue };
             if let Some(plan) =
                 schedule.backup.as_mut().filter(|plan| Some(&plan.repository) == repository.as_ref())
             {
@@ -320,7 +334,17 @@ impl Repository {
             }
         }
         let (mut session, had_patterns) = (self.cluster.session().await?, !patterns.is_empty());
-        for (StoredSchedule { of, rule, at, freeze, backup }, names) in wanted {
+        for (StoredSchedule { of, rule, at, freeze, backup }, mut names) in wanted {
+            let options = ScheduleOptions { at, freeze, backup };
+            for old in &named {
+                // An earlier call may have restored only a part of the group.
+                let is_part = (old.rule.to_wire()?, &old.options.to_wire()) == (rule, &options)
+                    && old.volumes.iter().all(|name| names.contains(name));
+                names.retain(|name| is_part || !old.volumes.contains(name));
+            }
+            if names.is_empty() {
+                continue;
+            }
             let scope = if is_pattern(&of) { Scope::Pattern(of.clone()) } else { Scope::Volumes(names) };
             if is_pattern(&of) && !patterns.insert(of.clone()) {
                 continue;
@@ -332,7 +356,7 @@ impl Repository {
                 ));
                 continue;
             }
-            schedule::set(&mut session, scope, rule, ScheduleOptions { at, freeze, backup }).await?;
+            schedule::set(&mut session, scope, rule, options).await?;
         }
         Ok(session.finish(Ok(())).await?)
     }
@@ -348,11 +372,7 @@ fn members_of<'a>(
     backup: &str,
     options: &RestoreOptions,
 ) -> anyhow::Result<Vec<(Name, Found<'a>)>> {
-    let named = if options.alone {
-        find(records, backup)?
-    } else {
-        matching(records, backup)?.pop().expect("there is one")
-    };
+    let named = if options.alone { find(records, backup)? } else { newest(&matching(records, backup)?)? };
     let members: Vec<_> = if options.alone || named.image.only_parent {
         vec![named.image]
     } else {

@@ -79,6 +79,7 @@ impl Cluster {
                 self.make_directory(path)?;
             }
             self.save(name, at, core::Repository::create(at.store()?, Arc::new(System), passphrase).await?)
+                .await
         };
         Ok(created.await.with_context(|| format!("cannot create the repository {name} in {at}"))?)
     }
@@ -97,7 +98,7 @@ impl Cluster {
             if known.is_some_and(|known| known.key != *opened.key()) {
                 fail!(Exists, "this host has another repository of that name; choose another name");
             }
-            self.save(name, at, opened)
+            self.save(name, at, opened).await
         };
         Ok(added.await.with_context(|| format!("cannot add the repository {name} in {at}"))?)
     }
@@ -170,7 +171,7 @@ impl Cluster {
         let _ = chown(path, self.dir().metadata().ok().map(|dir| dir.uid()).or_else(of_package), None);
     }
 
-    fn save(&self, name: &Name, at: &Location, opened: core::Repository) -> anyhow::Result<Repository> {
+    async fn save(&self, name: &Name, at: &Location, opened: core::Repository) -> anyhow::Result<Repository> {
         let location = match at {
             Location::Directory(path) => Location::Directory(std::path::absolute(path)?),
             bucket => bucket.clone(),
@@ -182,7 +183,10 @@ impl Cluster {
         draft.as_file().sync_all()?;
         draft.persist(self.settings_file(name))?;
         File::open(settings_dir(self.dir()))?.sync_all()?;
-        Ok(Repository::new(self.clone(), name.clone(), opened))
+        let repository = Repository::new(self.clone(), name.clone(), opened);
+        // Another repository may have had the name.
+        repository.correct_last_backups(&[]).await;
+        Ok(repository)
     }
 }
 

@@ -1,10 +1,15 @@
 //! What the labels of a volume remember of its backups, so that any node can tell without a repository.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use csnap_backup::format::{BackupId, Image};
 use csnap_proto::{Name, WallMillis};
 
+use super::catalog::images;
+use super::handle::Repository;
 use crate::internal::text::{self, system_time};
+use crate::label;
 use crate::schedule::Schedule;
 use crate::volume::Volume;
 
@@ -19,6 +24,9 @@ pub(super) const FAILURE: &str = "csnap/backup-failure";
 
 /// A backup is overdue after two intervals and this.
 const GRACE: Duration = Duration::from_secs(300);
+
+/// Commands on a repository work without the cluster, so they do not wait long for it.
+const CLUSTER_WITHIN: Duration = Duration::from_secs(5);
 
 /// The last good backup of a volume to one repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +50,50 @@ impl Volume {
                 taken: system_time(WallMillis(taken_ms.parse().ok()?)),
             })
         })
+    }
+}
+
+impl Repository {
+    /// Where a volume's last backup is gone or among the `lost`, records the one before, and has its schedule make another. Does nothing
+    /// on a host without the cluster.
+    pub(super) async fn correct_last_backups(&self, lost: &[(BackupId, Option<Image>)]) {
+        let quiet = self.cluster.clone().on_event(|_| {});
+        let reach = async {
+            let mut session = quiet.session().await?;
+            let labels = label::list(&mut session, false).await?;
+            anyhow::Ok((session, labels))
+        };
+        // The labels come first, because a backup may finish meanwhile.
+        let Ok(Ok((mut session, labels))) = tokio::time::timeout(CLUSTER_WITHIN, Box::pin(reach)).await
+        else {
+            return;
+        };
+        let correct = async {
+            let (pool, key) = (session.pool_toml().await?.id.to_string(), format!("{LAST}{}", self.name));
+            let records = session.during(async { Ok(self.core.catalog().await?.records) }).await?;
+            let mut good = images(&records);
+            good.retain(|it| it.record.cluster == pool && !it.image.only_parent);
+            good.retain(|it| {
+                !lost.iter().any(|(id, image)| {
+                    *id == it.id && image.as_ref().is_none_or(|image| image.token == it.image.token)
+                })
+            });
+            let newest: BTreeMap<_, _> =
+                good.iter().map(|it| (it.image.volume_id, it.image.taken_ms)).collect();
+            for (of, labels) in labels {
+                let good_ms = newest.get(&of.0.0).copied();
+                if good_ms < labels.get(&key).and_then(|text| text.parse().ok()) {
+                    label::set(&mut session, of, key.clone(), good_ms.map(|ms| ms.to_string())).await?;
+                    label::set(&mut session, of, LAST_RUN.to_owned(), None).await?;
+                }
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = Box::pin(correct).await {
+            self.cluster
+                .events
+                .notice(&format!("warning: csnap health may count a backup that is gone: {error:#}"));
+        }
     }
 }
 

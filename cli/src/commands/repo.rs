@@ -154,10 +154,10 @@ async fn forget(
     };
     let all: BTreeMap<_, _> =
         repository.backups().await?.into_iter().map(|it| (it.id, it.snapshots)).collect();
+    if !dry_run {
+        repository.forget(&ids).await?;
+    }
     for id in &ids {
-        if !dry_run {
-            repository.forget(id).await?;
-        }
         if !json {
             let snapshots: String =
                 all.get(id).into_iter().flatten().map(|it| format!(" {}", it.target)).collect();
@@ -229,8 +229,10 @@ pub(crate) async fn restore(cluster: &Cluster, json: bool, command: Restore) -> 
         .alone(command.alone);
     let restored = match (command.backup, command.to_file) {
         (Some(backup), Some(file)) => {
-            let (from, file) =
-                (repository.restore_to_file(&backup, &file).await?.to_string(), file.to_string_lossy());
+            let (from, file) = (
+                repository.restore_to_file(&backup, &file).await.inspect_err(advise)?.to_string(),
+                file.to_string_lossy(),
+            );
             return print(
                 json,
                 &json!({ "file": file, "from": from }),
@@ -252,5 +254,11 @@ pub(crate) async fn restore(cluster: &Cluster, json: bool, command: Restore) -> 
         };
     }
     print(json, &shown.into(), &text)?;
-    Ok(restored.into_iter().try_for_each(|it| it.result.map(drop))?)
+    Ok(restored.into_iter().try_for_each(|it| it.result.map(drop)).inspect_err(advise)?)
+}
+
+fn advise(error: &csnap::Error) {
+    if error.code() == csnap::Code::Damaged {
+        output::note("run csnap repo verify, so that new backups do not build on the damage");
+    }
 }
