@@ -58,7 +58,7 @@ class Harness:
 
     def check_logs(self) -> None:
         """Finds the panics of processes that were being stopped, or that a supervisor restarted."""
-        for path in [*self.root.glob("*.log"), *self.root.glob("cluster/**/*.log")]:
+        for path in [*self.root.glob("*.log"), *self.root.glob("cluster/**/*.log"), *self.root.glob("cluster/*/log")]:
             for line in path.read_text(errors="replace").splitlines():
                 if "panicked at" in line:
                     raise Failure(f"{path}: {line}")

@@ -53,7 +53,7 @@ fn a_fenced_process_that_goes_on_breaks_no_law() {
         assert!(report.failures.is_empty(), "{:?}", report.failures);
         report.tally.states.contains_key("a fenced process went on")
     };
-    let seed = std::iter::once(23).chain(1..300).find(goes_on).expect("a fenced process goes on");
+    let seed = std::iter::once(5).chain(1..300).find(goes_on).expect("a fenced process goes on");
     println!("reached by seed {seed}");
 }
 
@@ -111,8 +111,8 @@ fn canary_read_from_a_deposed_leader() {
 
 #[test]
 fn canary_local_read_before_its_index() {
-    is_caught_in(1, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
-    is_caught_in(1, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
+    is_caught_in(7, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
+    is_caught_in(3, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
 }
 
 #[test]

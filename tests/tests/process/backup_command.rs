@@ -55,7 +55,8 @@ fn a_backup_is_incremental_only_from_the_very_snapshot_that_it_holds() {
     backup("v@e", None);
     backup("v@a", None);
     snapshot("w@a", 8);
-    backup("w@a", None);
+    assert_eq!(json(&cluster, &["backup", "w@a", path(&file), "--force"])["since"].as_str(), None);
+    assert_eq!(backup("w@a", Some("w@a")), 0);
     assert!(
         cluster
             .refused(1, &["backup", "v@a", path(&cluster.data().join("pool/pool.toml"))])

@@ -535,3 +535,34 @@ fn an_outage_longer_than_the_lease_fences_nobody() {
     }
     assert!(!csnap(&cluster, "history").contains("node fence"));
 }
+
+/// All stores are on loopback here, so the first counts as the local one.
+#[test]
+fn a_guest_reads_without_the_other_hosts_and_without_its_own_replica() {
+    let cluster = start();
+    csnap(&cluster, "store move n2");
+    let pids = [1, 2, 3].map(|number| pid(&member(&cluster, number)));
+    let mut guest = Nbd::must_open(&cluster.socket(1), "demo");
+    let mut byte = 0_u8;
+    // A busy machine can make the local replica count as slow for a while.
+    wait_until("a read needs no other store", || {
+        byte = byte.wrapping_add(1);
+        assert_eq!(guest.write(0, &[byte; 4096]), 0);
+        assert_eq!(guest.read(0, 4096), Ok(vec![byte; 4096]));
+        for other in &pids[1..] {
+            signal(*other, "STOP");
+            wait_until("it is stopped", || is_stopped(*other));
+        }
+        std::thread::scope(|scope| {
+            let read = scope.spawn(|| assert_eq!(guest.read(0, 4096), Ok(vec![byte; 4096])));
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            let is_answered = read.is_finished();
+            pids[1..].iter().for_each(|other| signal(*other, "CONT"));
+            is_answered
+        })
+    });
+    signal(pids[0], "STOP");
+    assert_eq!(guest.write(0, &[!byte; 4096]), 0);
+    assert_eq!(guest.read(0, 4096), Ok(vec![!byte; 4096]));
+    signal(pids[0], "CONT");
+}
