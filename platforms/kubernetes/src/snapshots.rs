@@ -123,7 +123,9 @@ impl Driver {
         if let Some(held) = snapshots.iter().find(|snapshot| snapshot.is_held) {
             fail!(FailedPrecondition, "{} is held; release it first", held.target);
         }
-        for csnap::Snapshot { target, labels, .. } in snapshots {
+        let (open, closed): (Vec<_>, Vec<_>) =
+            snapshots.iter().partition(|snapshot| !snapshot.readers.is_empty());
+        for csnap::Snapshot { target, labels, .. } in open.into_iter().chain(closed) {
             // Only an interrupted call can still have a temporary snapshot open.
             let options = DeleteOptions::new().force(labels.contains_key(label::TEMPORARY));
             if found(self.cluster.delete_snapshots(&[SnapshotRange::single(target)?], &options).await)?
