@@ -67,10 +67,11 @@ impl Repository {
 
     async fn attempt(&self, mut record: Record, source: &mut dyn Source) -> Result<Stored> {
         self.check_identity().await?;
+        let indexes = self.names(folder::INDEXES, IndexName::parse).await?;
         let mut job = Job {
             repository: self,
-            id: BackupId::new(&*self.host),
-            indexes: self.names(folder::INDEXES, IndexName::parse).await?,
+            id: BackupId::new(&*self.host, indexes.iter().map(|name| name.backup).max()),
+            indexes,
             damaged: self.names(folder::DAMAGED, PackId::parse).await?,
             parents: BTreeMap::new(),
         };
@@ -130,8 +131,10 @@ impl Job<'_> {
         let Some(index) = self.usable(name).await? else { return Ok(None) };
         let packs = BTreeMap::from_iter(self.repository.list(folder::PACKS, PackId::parse).await?);
         for (id, of) in &index.packs {
-            if packs.get(id).is_none_or(|entry| entry.bytes != u64::from(of.bytes)) {
-                self.damaged.insert(*id);
+            if packs.get(id).is_none_or(|entry| entry.bytes != u64::from(of.bytes))
+                && self.damaged.insert(*id)
+            {
+                self.repository.put_empty(id.under(folder::DAMAGED)).await?;
             }
         }
         self.usable(name).await

@@ -120,10 +120,19 @@ impl Repository {
 
     /// Fails if the location now holds another repository, or none, as when a disk was swapped.
     pub(super) async fn check_identity(&self) -> Result<()> {
-        if read_config(&*self.store).await?.fits(&self.key) {
-            return Ok(());
+        match read_config(&*self.store).await {
+            Ok(config) if config.fits(&self.key) => Ok(()),
+            Ok(_) => Err(ErrorKind::Invalid
+                .because("the location holds another repository than the one that was added")),
+            // A record that the key opens proves the same.
+            Err(error)
+                if matches!(error.kind, ErrorKind::Damaged | ErrorKind::NotFound)
+                    && self.catalog().await.is_ok_and(|catalog| !catalog.records.is_empty()) =>
+            {
+                Ok(())
+            }
+            Err(error) => Err(error),
         }
-        Err(ErrorKind::Invalid.because("the location holds another repository than the one that was added"))
     }
 
     /// The same with other sizes.
@@ -244,9 +253,9 @@ async fn read_config(store: &dyn Store) -> Result<Config> {
         Err(ErrorKind::NotFound.because("there is no repository; check the location, or its mount"));
     for name in Config::NAMES {
         if found.is_err()
-            && let Some(bytes) = store.get(name, None).await?
+            && let Some(bytes) = store.get(name, None).await.transpose()
         {
-            found = damage_apart(Config::decode(&bytes))?;
+            found = damage_apart(bytes.and_then(|bytes| Config::decode(&bytes)))?;
         }
     }
     found

@@ -36,7 +36,7 @@ struct Verifier<'a> {
 }
 
 impl Repository {
-    /// Unless it `reads_packs`, it checks only their lengths. `on_progress` gets the bytes that are done, and their total.
+    /// Unless it `reads_packs`, it checks only the lengths of those that are not marked. `on_progress` gets the bytes that are done, and their total.
     pub async fn verify(
         &self,
         reads_packs: bool,
@@ -55,9 +55,10 @@ impl Repository {
                 ..Findings::default()
             },
         };
-        if reads_packs {
-            verifier.read_packs(on_progress).await?;
-        }
+        let (mut to_read, marked) =
+            (verifier.lengths.clone(), self.names(folder::DAMAGED, PackId::parse).await?);
+        to_read.retain(|pack, _| reads_packs || marked.contains(pack));
+        verifier.read_packs(to_read, on_progress).await?;
         for (id, fault) in catalog.damaged {
             verifier.lose(id, None, &fault);
         }
@@ -94,12 +95,16 @@ impl Verifier<'_> {
         self.findings.affected.push((id, image.cloned()));
     }
 
-    async fn read_packs(&mut self, on_progress: &(dyn Fn(u64, u64) + Sync)) -> Result<()> {
-        let (repository, total, mut done) = (self.repository, self.lengths.values().sum(), 0);
+    async fn read_packs(
+        &mut self,
+        lengths: BTreeMap<PackId, u64>,
+        on_progress: &(dyn Fn(u64, u64) + Sync),
+    ) -> Result<()> {
+        let (repository, total, mut done) = (self.repository, lengths.values().sum(), 0);
         let read = |(pack, length)| async move {
             (pack, length, repository.host.start(repository.clone().soundness(pack)).await)
         };
-        let mut packs = stream::iter(self.lengths.clone()).map(read).buffered(PACKS_AT_ONCE);
+        let mut packs = stream::iter(lengths).map(read).buffered(PACKS_AT_ONCE);
         while let Some((pack, length, is_sound)) = packs.next().await {
             match is_sound? {
                 Some(true) => {}
@@ -162,12 +167,22 @@ impl Verifier<'_> {
     /// The configuration, and the indexes that no `checked` backup has.
     async fn check_the_rest(&mut self, checked: &BTreeSet<BackupId>) -> Result<()> {
         let repository = self.repository;
+        let mut configs = BTreeSet::new();
         for name in Config::NAMES {
-            match repository.store.get(name, None).await?.map(|bytes| Config::decode(&bytes)) {
-                Some(Ok(config)) if config.fits(&repository.key) => {}
-                Some(_) => drop(self.findings.faults.insert(damaged(name).to_string())),
-                None => drop(self.findings.faults.insert(missing(name).to_string())),
+            match damage_apart(repository.store.get(name, None).await)? {
+                Ok(Some(bytes))
+                    if Config::decode(&bytes).is_ok_and(|config| config.fits(&repository.key)) =>
+                {
+                    configs.insert(bytes.to_vec());
+                }
+                Ok(None) => drop(self.findings.faults.insert(missing(name).to_string())),
+                _ => drop(self.findings.faults.insert(damaged(name).to_string())),
             }
+        }
+        if configs.len() > 1 {
+            self.findings
+                .faults
+                .insert("config.copy differs from config, and may have an older passphrase".to_owned());
         }
         for name in repository.names(folder::INDEXES, IndexName::parse).await? {
             if (name.stage != Stage::Complete || !checked.contains(&name.backup))

@@ -31,9 +31,13 @@ pub struct Token(#[serde(with = "hex")] pub [u8; 16]);
 pub struct BackupId([u8; 12]);
 
 impl BackupId {
-    pub(crate) fn new(host: &dyn Host) -> Self {
+    /// It sorts after the `last` one, whatever the clocks say.
+    pub(crate) fn new(host: &dyn Host, last: Option<Self>) -> Self {
+        let least =
+            last.map_or(0, |Self([a, b, c, d, ..])| u32::from_be_bytes([a, b, c, d]).saturating_add(1));
+        let seconds = u32::try_from(host.now_ms() / 1000).unwrap_or(0).max(least);
         let mut bytes: [u8; 12] = host.random();
-        bytes[..4].copy_from_slice(&(host.now_ms() / 1000).to_be_bytes()[4..]);
+        bytes[..4].copy_from_slice(&seconds.to_be_bytes());
         Self(bytes)
     }
 

@@ -18,7 +18,7 @@ use object_store::{ClientOptions, GetOptions, ObjectStore, PutOptions, RetryConf
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::format::{OBJECT_BYTES_MAX, narrow};
+use crate::format::{Config, OBJECT_BYTES_MAX, narrow};
 use crate::{Entry, Error, ErrorKind, Result, Store};
 
 /// How long the server may be silent. An upload also gets the time that it needs at the lowest rate.
@@ -283,6 +283,11 @@ impl S3 {
         Ok(Some(content.into()))
     }
 
+    async fn serves_other_than(&self, name: &str) -> bool {
+        let other = Config::NAMES[usize::from(name == Config::NAMES[0])];
+        self.has_answered.load(Ordering::Relaxed) && matches!(self.get_once(other, None).await, Ok(Some(_)))
+    }
+
     async fn list_once(&self, folder: &str, most: usize) -> Result<Vec<Entry>, Failure> {
         let (mut objects, mut entries) = (self.client.list(Some(&self.path(folder))), Vec::new());
         while entries.len() < most
@@ -311,7 +316,16 @@ impl S3 {
 
 impl Store for S3 {
     fn get<'a>(&'a self, name: &'a str, range: Option<Range<u64>>) -> BoxFuture<'a, Result<Option<Bytes>>> {
-        Box::pin(self.retrying(("read", name), move || self.get_once(name, range.clone())))
+        Box::pin(async move {
+            let get = || self.get_once(name, range.clone());
+            match self.retrying(("read", name), get).await {
+                // MinIO fails or cuts every download of an object that has rotted on its disk.
+                Err(error) if error.kind == ErrorKind::Unavailable && self.serves_other_than(name).await => {
+                    get().await.map_err(|_| ErrorKind::Damaged.because(error.to_string()))
+                }
+                result => result,
+            }
+        })
     }
 
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, Result<()>> {
