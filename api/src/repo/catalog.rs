@@ -7,7 +7,7 @@ use csnap_backup::core::Retention;
 use csnap_backup::format::{BackupId, Image, Record};
 use csnap_proto::{Name, Target, WallMillis};
 
-use super::handle::{Repository, target_of};
+use super::handle::{Repository, RepositoryCheck, target_of};
 use crate::error::{Result, fail};
 use crate::internal::text::{system_time, utc};
 use crate::selector::Selector;
@@ -76,7 +76,7 @@ pub(super) fn images(records: &Records) -> Vec<Found<'_>> {
     for (&id, record) in records {
         all.extend(record.images.iter().map(|image| Found { id, record, image }));
     }
-    all.sort_by_key(|it| (!it.image.only_parent, it.image.taken_ms, it.image.epoch, it.record.finished_ms));
+    all.sort_by_key(|it| (!it.image.only_parent, it.image.taken_ms, it.image.epoch, it.id));
     all
 }
 
@@ -85,8 +85,8 @@ pub(super) fn sort_by_owner(found: &mut [Found<'_>]) {
     let volume = |it: &Found<'_>| (it.image.only_parent, it.image.volume_id, it.image.volume.clone());
     let mut latest = BTreeMap::new();
     for it in &*found {
-        let finished_ms = latest.entry(volume(it)).or_insert(0);
-        *finished_ms = it.record.finished_ms.max(*finished_ms);
+        let id = latest.entry(volume(it)).or_insert(it.id);
+        *id = it.id.max(*id);
     }
     found.sort_by_cached_key(|it| (!it.image.only_parent, latest[&volume(it)]));
 }
@@ -162,12 +162,29 @@ pub(super) fn check_one_cluster(found: &[Found<'_>]) -> anyhow::Result<()> {
 }
 
 /// The backups that the rule of each of their volumes lets go. An image without a rule keeps its backup, and is not counted.
+///
+/// A backup that the `check` has found damaged displaces no good one. The check must be newer than the records.
 pub(super) fn expired(
     records: &Records,
+    check: &RepositoryCheck,
+    rule_of: impl Fn(Found<'_>) -> Option<Retention>,
+) -> BTreeSet<BackupId> {
+    let is_good = |it: &Found<'_>| {
+        !check.affected.iter().any(|(id, target)| {
+            BackupId::parse(id) == Some(it.id)
+                && target.as_ref().is_none_or(|target| *target == target_of(it.image))
+        })
+    };
+    &expired_among(records, |_| true, &rule_of) & &expired_among(records, is_good, &rule_of)
+}
+
+fn expired_among(
+    records: &Records,
+    counts: impl Fn(&Found<'_>) -> bool,
     rule_of: impl Fn(Found<'_>) -> Option<Retention>,
 ) -> BTreeSet<BackupId> {
     let (mut expired, mut volumes) = (BTreeSet::from_iter(records.keys().copied()), BTreeMap::new());
-    for it in images(records).into_iter().filter(|it| !it.image.only_parent) {
+    for it in images(records).into_iter().filter(|it| !it.image.only_parent && counts(it)) {
         let Some(rule) = rule_of(it) else {
             expired.remove(&it.id);
             continue;
@@ -206,7 +223,9 @@ impl Repository {
     pub async fn expired(&self, volumes: &[Name], rule: Retention) -> Result<Vec<String>> {
         let records = self.records().await?;
         volumes.iter().try_for_each(|volume| matching(&records, volume.as_str()).map(drop))?;
-        let ids = expired(&records, |it| volumes.contains(&it.image.volume).then_some(rule));
+        let ids = expired(&records, &self.verify(false).await?, |it| {
+            volumes.contains(&it.image.volume).then_some(rule)
+        });
         Ok(ids.iter().map(BackupId::to_string).collect())
     }
 

@@ -314,7 +314,7 @@ impl Repository {
         let mut patterns: BTreeSet<_> =
             self.cluster.schedule_patterns().await?.into_iter().map(|it| it.0).collect();
         let mut wanted: Vec<(StoredSchedule, Vec<Name>)> = Vec::new();
-        volumes.sort_by_key(|it| std::cmp::Reverse(it.record.finished_ms));
+        volumes.sort_by_key(|it| std::cmp::Reverse(it.id));
         for it in volumes {
             let (Properties { schedule, repository, volume_deleted, .. }, name) =
                 (Properties::of(it.image)?, &it.image.volume);

@@ -178,7 +178,7 @@ impl Runner {
             if let Some(first) = tasks.first() {
                 let pool = session.pool_toml().await?.id.to_string();
                 if let Err(error) = session.during(self.tidy(pool, &tasks)).await {
-                    report(session, &first.volumes, Err(error.context("old ones cannot be removed"))).await?;
+                    report(session, &first.volumes, Err(error.context("the upkeep has failed"))).await?;
                 }
             }
             (self.is_untidy, self.tidy_at) = (false, began + UPKEEP_SHARE * began.elapsed());
@@ -221,17 +221,19 @@ impl Runner {
         for Task { volumes, plan, .. } in tasks {
             rules.extend(volumes.iter().map(|(id, _)| (id.0, plan.retention)));
         }
-        let records = repository.records().await?;
-        for id in
-            expired(&records, |it| rules.get(&it.image.volume_id).copied().filter(|_| it.record.scheduled))
-        {
+        let (records, check) = (repository.records().await?, repository.verify(false).await?);
+        for id in expired(&records, &check, |it| {
+            rules.get(&it.image.volume_id).copied().filter(|_| it.record.scheduled)
+        }) {
             repository.core.forget(id).await?;
         }
         match repository.prune(Repository::ABANDONED_AFTER).await.map_err(anyhow::Error::from) {
             // Then another host prunes, with another key.
-            Err(error) if code_of(&error) == Code::Denied => Ok(()),
-            pruned => pruned.map(drop),
+            Err(error) if code_of(&error) == Code::Denied => {}
+            pruned => drop(pruned?),
         }
+        ensure!(check.affected.is_empty(), "some backups cannot be restored; see csnap repo verify");
+        Ok(())
     }
 }
 

@@ -184,6 +184,14 @@ async fn verify(repository: &Repository, json: bool, reads_data: bool) -> anyhow
         &json!({ "backups": found.backups, "faults": found.faults, "affected": affected }),
         &lines.join("\n"),
     )?;
+    if found.faults.iter().any(|fault| fault.starts_with("config")) {
+        output::note(
+            "csnap repo passphrase rewrites config and config.copy; without encryption, copy the good one",
+        );
+    }
+    if !found.faults.is_empty() && found.affected.is_empty() {
+        fail!(Damaged, "the repository is damaged, but every backup can be restored");
+    }
     if !found.faults.is_empty() {
         fail!(Damaged, "the repository is damaged; back up again, forget the affected backups, and prune");
     }

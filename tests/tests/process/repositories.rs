@@ -298,3 +298,20 @@ fn a_backup_that_verify_finds_lost_no_longer_counts_as_good() {
     assert!(!cluster.run(&words("repo verify r")).status.success());
     assert!(!has_age());
 }
+
+#[test]
+fn a_damaged_backup_displaces_no_good_one_and_a_host_with_the_key_needs_no_config() {
+    let (cluster, rng) = (Cluster::start(1), &mut Rng::new(1));
+    let (dir, _) = init(&cluster);
+    for name in ["a", "b", "c"] {
+        write(&cluster, "demo", 0, 4096, rng);
+        csnap(&cluster, &format!("snapshot create demo@{name}"));
+        csnap(&cluster, &format!("backup demo@{name} --repo r"));
+    }
+    let ids = Vec::from_iter(backups(&cluster).iter().map(|it| text(&it["id"]).to_owned()));
+    assert!(ids.is_sorted(), "even within one second");
+    for lost in [&format!("packs/{}-0", ids[2]), "config", "config.copy"] {
+        std::fs::remove_file(dir.path().join("repo").join(lost)).unwrap();
+    }
+    assert_eq!(json(&cluster, "repo forget r demo --keep 1")["forgotten"], serde_json::json!([ids[0]]));
+}
