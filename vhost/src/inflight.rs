@@ -5,7 +5,7 @@
 //! ```text
 //! header      "csnap 1\0", the disk's serial number, and padding to 32 bytes
 //! each queue  the request that is being returned: 1 << 32 | the used index after it << 16 | its head; or 0
-//!             for each head: its place in the order of arrival; or 0 if it is not in flight
+//!             for each of 1024 heads: its place in the order of arrival; or 0 if it is not in flight
 //! ```
 
 use std::os::fd::OwnedFd;
@@ -55,7 +55,7 @@ impl InflightArea {
     }
 
     pub(crate) fn queue(&self, index: u16, size: u16) -> Result<Inflight> {
-        require(size <= self.queue_size, "a ring is larger than the hypervisor has announced")?;
+        require(size <= self.queue_size, "a ring is too large")?;
         Ok(Inflight {
             mapping: self.mapping.clone(),
             start: Self::bytes(index, self.queue_size),

@@ -81,6 +81,18 @@ impl Memory {
         self.mark_dirty(address..address + 2)
     }
 
+    pub(crate) fn mark_all_dirty(&self) -> Result<()> {
+        const ONES: &[u8] = &[u8::MAX; 4096];
+        let Some(log) = &self.log else { return Ok(()) };
+        for Region { guest_address, mapping, .. } in &self.regions {
+            let end = (guest_address + mapping.len).div_ceil(8 * LOG_PAGE).min(log.len);
+            for at in (guest_address / (8 * LOG_PAGE)..end).step_by(ONES.len()) {
+                log.write(at, &ONES[..usize::try_from(end - at).unwrap_or(usize::MAX).min(ONES.len())])?;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn mark_dirty(&self, bytes: Range<u64>) -> Result<()> {
         let Some(log) = &self.log else { return Ok(()) };
         for page in bytes.start / LOG_PAGE..bytes.end.div_ceil(LOG_PAGE) {

@@ -20,7 +20,7 @@ use crate::inflight::InflightArea;
 use crate::mapping::{Mapping, shared_file};
 use crate::memory::{Memory, Region};
 use crate::message::Message;
-use crate::ring::{Layout, Ring};
+use crate::ring::{Layout, Ring, SIZE_MAX};
 
 const PROTOCOL: Protocol = Protocol::MQ
     .union(Protocol::LOG_SHMFD)
@@ -116,7 +116,8 @@ impl Setup {
                     .unwrap_or_default()
             }
             Req::GET_INFLIGHT_FD => {
-                let len = InflightArea::bytes(message.field(16)?, message.field(18)?);
+                // QEMU 10.0.13 announces 128 entries here, and then gives the guest rings of 1024.
+                let len = InflightArea::bytes(message.field(16)?, SIZE_MAX);
                 files.push(shared_file(len)?);
                 [&number(len), &number(0), &message.body[16..]].concat()
             }
@@ -157,15 +158,18 @@ impl Setup {
             }
             Req::SET_LOG_BASE => {
                 let VhostUserLog { mmap_size, mmap_offset } = message.field(0)?;
-                self.memory.log =
-                    Some(Mapping::new(message.file(0)?, mmap_offset, mmap_size.min(MEMORY_BYTES_MAX >> 8))?);
+                let log = Mapping::new(message.file(0)?, mmap_offset, mmap_size.min(MEMORY_BYTES_MAX >> 8))?;
+                let is_first = self.memory.log.replace(log).is_none();
+                // The device starts in the middle of a migration. If that follows a crash, QEMU has dropped the last log unread.
+                // A successor gets the log before the kicks, so a handover does not come here.
+                if is_first && self.is_migrating() && self.queues.iter().any(|queue| queue.kick.is_some()) {
+                    self.memory.mark_all_dirty()?;
+                }
             }
             Req::SET_INFLIGHT_FD => {
-                let (offset, queues, queue_size) =
-                    (message.field(8)?, message.field(16)?, message.field(18)?);
-                let len = InflightArea::bytes(queues, queue_size);
+                let (offset, len) = (message.field(8)?, InflightArea::bytes(message.field(16)?, SIZE_MAX));
                 self.inflight =
-                    Some(InflightArea::open(message.file(0)?, offset, len, queue_size, &self.disk.serial)?);
+                    Some(InflightArea::open(message.file(0)?, offset, len, SIZE_MAX, &self.disk.serial)?);
             }
             Req::SET_BACKEND_REQ_FD => drop(message.file(0)?),
             Req::SET_MEM_TABLE => {
