@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! header      "csnap 1\0", the disk's serial number, and padding to 32 bytes
-//! each queue  the request that is being returned: 1 << 32 | the used index after it << 16 | its head; or 0
+//! each queue  the request that is being returned: 1 << 32 | the used index after it << 16 | its head;
+//!             or 1 if there is none; or 0 if the queue has never run
 //!             for each of 1024 heads: its place in the order of arrival; or 0 if it is not in flight
 //! ```
 
@@ -16,6 +17,7 @@ use crate::mapping::{Mapping, shared_file};
 
 const MAGIC: &[u8; 8] = b"csnap 1\0";
 const HEADER_BYTES: u64 = 32;
+const NONE_RETURNING: u64 = 1;
 
 /// Of all queues of a device.
 pub(crate) struct InflightArea {
@@ -31,7 +33,8 @@ impl InflightArea {
     /// For a hypervisor that keeps none.
     pub(crate) fn private(queue_size: u16) -> Result<Inflight> {
         let len = Self::bytes(1, queue_size);
-        Self::open(&shared_file(len)?, 0, len, queue_size, &[0; 20])?.queue(0, queue_size)
+        let inflight = Self::open(&shared_file(len)?, 0, len, queue_size, &[0; 20])?.queue(0, queue_size)?;
+        inflight.mapping.store(inflight.start, NONE_RETURNING).map(|()| inflight)
     }
 
     pub(crate) fn open(
@@ -82,6 +85,11 @@ impl Inflight {
         1 << 32 | u64::from(used_index) << 16 | u64::from(head)
     }
 
+    /// Whether the hypervisor keeps it, and no process has used it yet.
+    pub(crate) fn is_new(&self) -> Result<bool> {
+        Ok(self.mapping.load::<u64>(self.start)? == 0)
+    }
+
     /// The requests that an earlier process left, in their order.
     pub(crate) fn recover(&mut self, used_index: u16) -> Result<Vec<u16>> {
         let (returning, mut left): (u64, _) = (self.mapping.load(self.start)?, Vec::new());
@@ -93,7 +101,7 @@ impl Inflight {
                 Some((self.mapping.load::<u64>(self.slot(head))?, head)).filter(|(arrival, _)| *arrival > 0),
             );
         }
-        self.mapping.store(self.start, 0_u64)?;
+        self.mapping.store(self.start, NONE_RETURNING)?;
         left.sort_unstable();
         self.arrivals = left.last().map_or(0, |(arrival, _)| *arrival);
         Ok(left.into_iter().map(|(_, head)| head).collect())
@@ -113,6 +121,6 @@ impl Inflight {
 
     pub(crate) fn on_returned(&self, head: u16) -> Result<()> {
         self.mapping.store(self.slot(head), 0_u64)?;
-        self.mapping.store(self.start, 0_u64)
+        self.mapping.store(self.start, NONE_RETURNING)
     }
 }

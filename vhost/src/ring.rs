@@ -22,6 +22,9 @@ const DESCRIPTOR_BYTES: u32 = 16;
 const INDEX: u64 = 2;
 const ENTRIES: u64 = 4;
 
+/// A flag of the used ring that virtio leaves undefined, and drivers ignore. Unlike the requests in flight, it migrates with the guest.
+const RUNNING: u16 = 1 << 15;
+
 /// Where a ring lies in the guest's memory.
 #[derive(Clone, Copy)]
 pub(crate) struct Layout {
@@ -60,7 +63,7 @@ pub(crate) struct Ring {
     inflight: Inflight,
     /// Requests that an earlier process left.
     inherited: VecDeque<u16>,
-    pub(crate) next_available: u16,
+    next_available: u16,
     next_used: u16,
     /// The used index when an interrupt was last considered. An earlier process may have died before it sent one.
     considered: Option<u16>,
@@ -71,14 +74,25 @@ pub(crate) struct Ring {
 impl Ring {
     pub(crate) fn start(memory: &Memory, layout: Layout, mut inflight: Inflight) -> Result<Self> {
         require(layout.size.is_power_of_two() && layout.size <= SIZE_MAX, "a ring has an invalid size")?;
+        require(
+            memory.load(layout.used)? & RUNNING == 0 || !inflight.is_new()?,
+            "the guest migrated while its exporter was down, so its memory may be stale; restart the guest",
+        )?;
         let next_used = memory.load(layout.used + INDEX)?;
         let inherited = VecDeque::from(inflight.recover(next_used)?);
         let next_available =
             next_used.wrapping_add(u16::try_from(inherited.len()).expect("one for each head"));
         // An earlier process may have died between writing the ring and logging that.
         memory.mark_dirty(layout.used..layout.used + ENTRIES + 8 * u64::from(layout.size))?;
-        memory.store(layout.used, 0)?;
+        memory.store(layout.used, RUNNING)?;
         Ok(Self { layout, inflight, inherited, next_available, next_used, considered: None, is_armed: false })
+    }
+
+    /// No request is in flight. Returns the next available index.
+    pub(crate) fn stop(self, memory: &Memory) -> u16 {
+        // The memory may be gone already.
+        let _ = memory.store(self.layout.used, 0);
+        self.next_available
     }
 
     /// The next request. Unless it `takes_new` ones, only those that are in flight already. After `None`, the guest kicks for the next.

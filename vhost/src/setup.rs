@@ -256,8 +256,9 @@ impl Setup {
 
     /// Returns the queue's position.
     fn stop(&mut self, index: u32) -> Result<u16> {
+        let reached = self.queue(index)?.ring.take().map(|ring| ring.stop(&self.memory));
         let queue = self.queue(index)?;
-        let position = queue.ring.take().map_or(queue.position, |ring| ring.next_available);
+        let position = reached.unwrap_or(queue.position);
         (queue.position, queue.kick, queue.is_broken) = (position, None, false);
         self.kept.remove(&(Req::SET_VRING_KICK, index.into()));
         if self.queues.iter().all(|queue| queue.kick.is_none()) {

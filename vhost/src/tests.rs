@@ -155,3 +155,13 @@ fn a_read_that_began_before_a_migration_is_logged() {
     ring.give_back(&guest.memory, chain.head, 513).unwrap();
     assert_eq!(dirty(), 0b11);
 }
+
+#[test]
+fn a_ring_runs_on_another_host_only_if_it_was_stopped() {
+    let (guest, destination) = (Guest::new(&[], &[]), Guest::new(&[], &[]).area);
+    let arrive = || Ring::start(&guest.memory, LAYOUT, destination.queue(0, LAYOUT.size).unwrap()).is_ok();
+    let ring = guest.start();
+    assert_eq!([arrive(), arrive()], [false, false]);
+    ring.stop(&guest.memory);
+    assert!(arrive());
+}
