@@ -146,11 +146,11 @@ impl Link {
     /// The replica said something.
     pub fn on_reply(&mut self, now: Duration, reply: Reply) {
         let Phase::Connected { .. } = self.phase else { return };
+        let oldest = self.session.oldest_call();
         match reply {
             Reply::Outcome(id, outcome) => self.on_outcome(id, outcome, None),
             Reply::OutcomeAt(id, outcome, position) => self.on_outcome(id, outcome, Some(position)),
-            // These say nothing of its disk.
-            Reply::Pool(..) | Reply::Alive if self.session.is_local() => return,
+            Reply::Pool(..) if self.session.is_local() => return,
             // An address may have passed to another pool, whose files have the same ids.
             Reply::Pool(pool, _) if self.pool.is_some_and(|own| own != pool) => {
                 return self.on_reply(now, Reply::Redirect(None));
@@ -170,6 +170,10 @@ impl Link {
                 self.phase = Phase::Redirected;
                 return;
             }
+        }
+        // Answers from the local replica's cache must not hide a read that is stuck on its disk.
+        if self.session.is_local() && self.session.oldest_call() == oldest {
+            return;
         }
         self.phase = Phase::Connected { expecting_since: (!self.session.is_idle()).then_some(now) };
     }
@@ -201,7 +205,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::replicated::protocol::Answer;
+    use crate::replicated::protocol::{Answer, Call};
 
     #[test]
     fn members_that_were_never_listed_are_tried() {
@@ -212,6 +216,23 @@ mod tests {
         link.on_reply(Duration::ZERO, Reply::Pool(7, vec![listed, added]));
         link.on_closed(Duration::ZERO);
         assert_eq!(link.poll(Duration::from_secs(1)), Some(Action::Connect(added)));
+    }
+
+    #[test]
+    fn a_stuck_local_read_is_given_up_while_others_are_answered() {
+        let (session, horizon) = (Session::new(1), Arc::default());
+        let mut link = Link::new(Arc::clone(session.local()), vec![([10, 0, 0, 1], 7003).into()]);
+        link.on_connected();
+        let at_least = Position { group: 1, term: 1, index: 1 };
+        let read = |offset| {
+            Box::pin(session.ask_locally(Call::LocalRead { file: 1, offset, len: 1, at_least }, &horizon))
+        };
+        let mut reads = [0, 1].map(read);
+        assert!(reads.iter_mut().all(|read| read.now_or_never().is_none()));
+        let Some(Action::Send(sent)) = link.poll(Duration::ZERO) else { panic!("it does not ask") };
+        link.on_reply(WITH_LOCAL.silence / 2, Reply::OutcomeAt(sent[1].id, Ok(Answer::Done), at_least));
+        assert_eq!(link.poll(WITH_LOCAL.silence), Some(Action::Close));
+        assert_eq!(reads.map(FutureExt::now_or_never), [Some(None), Some(Some(Ok(Answer::Done)))]);
     }
 
     #[test]

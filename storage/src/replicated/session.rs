@@ -130,6 +130,10 @@ impl Session {
         told
     }
 
+    pub(super) fn oldest_call(&self) -> Option<u64> {
+        self.calls().waiting.keys().next().copied()
+    }
+
     pub(super) fn wants_connection(&self) -> bool {
         let calls = self.calls();
         calls.was_missed || !calls.waiting.is_empty()
