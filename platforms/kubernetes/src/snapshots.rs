@@ -123,9 +123,12 @@ impl Driver {
         if let Some(held) = snapshots.iter().find(|snapshot| snapshot.is_held) {
             fail!(FailedPrecondition, "{} is held; release it first", held.target);
         }
-        let (open, closed): (Vec<_>, Vec<_>) =
-            snapshots.iter().partition(|snapshot| !snapshot.readers.is_empty());
-        for csnap::Snapshot { target, labels, .. } in open.into_iter().chain(closed) {
+        let is_open =
+            |it: &&csnap::Snapshot| !it.readers.is_empty() && !it.labels.contains_key(label::TEMPORARY);
+        if let Some(open) = snapshots.iter().find(is_open).filter(|_| snapshots.len() > 1) {
+            fail!(FailedPrecondition, "{} is attached; close it first", open.target);
+        }
+        for csnap::Snapshot { target, labels, .. } in snapshots {
             // Only an interrupted call can still have a temporary snapshot open.
             let options = DeleteOptions::new().force(labels.contains_key(label::TEMPORARY));
             if found(self.cluster.delete_snapshots(&[SnapshotRange::single(target)?], &options).await)?
