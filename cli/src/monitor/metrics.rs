@@ -264,25 +264,25 @@ impl Families {
                 ];
                 self.counter(
                     "requests_total",
-                    "NBD requests that were answered.",
+                    "NBD and vhost-user requests that were answered.",
                     labels,
                     counts.requests as f64,
                 );
                 self.counter(
                     "request_errors_total",
-                    "NBD requests that failed.",
+                    "NBD and vhost-user requests that failed.",
                     labels,
                     counts.errors as f64,
                 );
                 self.counter(
                     "request_bytes_total",
-                    "The lengths of the NBD requests that succeeded.",
+                    "The lengths of the NBD and vhost-user requests that succeeded.",
                     labels,
                     counts.bytes as f64,
                 );
                 self.add(
                     "request_duration_seconds",
-                    "Latency of NBD requests in the exporter.",
+                    "Latency of NBD and vhost-user requests in the exporter.",
                     MetricType::HISTOGRAM,
                     labels,
                 )
