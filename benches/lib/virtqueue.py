@@ -7,7 +7,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from systems import Csnap, Qcow2Chain, QemuNbd, System, Tools, cpu_seconds_of, wait_for, wait_until, write_raw
+from systems import (
+    Csnap,
+    Qcow2Chain,
+    QemuNbd,
+    System,
+    Tools,
+    cpu_seconds_of,
+    wait_for,
+    wait_until,
+    write_raw,
+)
 
 # The kind of request and the queue depth. A load whose name begins with "first" writes each block at most once.
 JOBS = {
