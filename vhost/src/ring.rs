@@ -22,8 +22,10 @@ const DESCRIPTOR_BYTES: u32 = 16;
 const INDEX: u64 = 2;
 const ENTRIES: u64 = 4;
 
-/// A flag of the used ring that virtio leaves undefined, and drivers ignore. Unlike the requests in flight, it migrates with the guest.
+/// With an event index, drivers ignore the used ring's flags. They migrate with the guest, so they carry whether the ring may have
+/// requests in flight, and a part of the disk's identity.
 const RUNNING: u16 = 1 << 15;
+const IDENTITY: u16 = 0x7ffe;
 
 /// Where a ring lies in the guest's memory.
 #[derive(Clone, Copy)]
@@ -65,6 +67,7 @@ pub(crate) struct Ring {
     inherited: VecDeque<u16>,
     next_available: u16,
     next_used: u16,
+    flags: u16,
     /// The used index when an interrupt was last considered. An earlier process may have died before it sent one.
     considered: Option<u16>,
     /// The guest was asked to kick for the next available index.
@@ -72,10 +75,20 @@ pub(crate) struct Ring {
 }
 
 impl Ring {
-    pub(crate) fn start(memory: &Memory, layout: Layout, mut inflight: Inflight) -> Result<Self> {
+    pub(crate) fn start(
+        memory: &Memory,
+        layout: Layout,
+        mut inflight: Inflight,
+        serial: &[u8],
+    ) -> Result<Self> {
         require(layout.size.is_power_of_two() && layout.size <= SIZE_MAX, "a ring has an invalid size")?;
+        let (found, is_new) = (memory.load(layout.used)?, inflight.is_new()?);
+        let identity =
+            serial.iter().fold(0, |sum: u16, byte| sum.wrapping_add((*byte).into()).wrapping_mul(0x9e37))
+                & IDENTITY;
+        require([0, identity].contains(&(found & IDENTITY)), "the guest had another disk under this name")?;
         require(
-            memory.load(layout.used)? & RUNNING == 0 || !inflight.is_new()?,
+            found & RUNNING == 0 || !is_new,
             "the guest migrated while its exporter was down, so its memory may be stale; restart the guest",
         )?;
         let next_used = memory.load(layout.used + INDEX)?;
@@ -84,14 +97,30 @@ impl Ring {
             next_used.wrapping_add(u16::try_from(inherited.len()).expect("one for each head"));
         // An earlier process may have died between writing the ring and logging that.
         memory.mark_dirty(layout.used..layout.used + ENTRIES + 8 * u64::from(layout.size))?;
-        memory.store(layout.used, RUNNING)?;
-        Ok(Self { layout, inflight, inherited, next_available, next_used, considered: None, is_armed: false })
+        let mut ring = Self {
+            layout,
+            inflight,
+            inherited,
+            next_available,
+            next_used,
+            flags: 0,
+            considered: None,
+            is_armed: false,
+        };
+        // After a crash, QEMU also starts the rings of a paused guest, and does not stop them for a migration.
+        ring.set_flags(memory, identity | if is_new { RUNNING } else { found & RUNNING })?;
+        Ok(ring)
+    }
+
+    fn set_flags(&mut self, memory: &Memory, flags: u16) -> Result<()> {
+        self.flags = flags;
+        memory.store(self.layout.used, if self.layout.has_event_index { flags } else { 0 })
     }
 
     /// No request is in flight. Returns the next available index.
-    pub(crate) fn stop(self, memory: &Memory) -> u16 {
+    pub(crate) fn stop(mut self, memory: &Memory) -> u16 {
         // The memory may be gone already.
-        let _ = memory.store(self.layout.used, 0);
+        let _ = self.set_flags(memory, self.flags & !RUNNING);
         self.next_available
     }
 
@@ -105,6 +134,9 @@ impl Ring {
         }
         let head = memory
             .load(self.layout.available + ENTRIES + 2 * u64::from(self.next_available % self.layout.size))?;
+        if self.flags & RUNNING == 0 {
+            self.set_flags(memory, self.flags | RUNNING)?;
+        }
         self.inflight.on_taken(head)?;
         self.next_available = self.next_available.wrapping_add(1);
         self.chain(memory, head).map(Some)

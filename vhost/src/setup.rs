@@ -301,7 +301,7 @@ impl Setup {
                     .inflight
                     .as_ref()
                     .map_or_else(|| InflightArea::private(size), |all| all.queue(index, size));
-                Ring::start(&self.memory, layout, inflight?)
+                Ring::start(&self.memory, layout, inflight?, &self.disk.serial)
             };
             match start() {
                 Ok(ring) => queue.ring = Some(ring),

@@ -25,7 +25,8 @@ pub fn serve_any_memory(content: &[u8]) -> Result<()> {
     memory.write(0, content)?;
     for answers in [2, 30] {
         let layout = Layout { has_event_index: content.len().is_multiple_of(2), ..LAYOUT };
-        let (mut ring, mut taken) = (Ring::start(&memory, layout, area.queue(0, LAYOUT.size)?)?, Vec::new());
+        let (mut ring, mut taken) =
+            (Ring::start(&memory, layout, area.queue(0, LAYOUT.size)?, &DISK.serial)?, Vec::new());
         for _ in 0..answers {
             while let Some(chain) = ring.take(&memory, true)? {
                 taken.push((Request::read(&memory, &chain, &DISK)?, chain));

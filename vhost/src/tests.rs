@@ -53,7 +53,7 @@ impl Guest {
     }
 
     fn start(&self) -> Ring {
-        Ring::start(&self.memory, LAYOUT, self.area.queue(0, LAYOUT.size).unwrap()).unwrap()
+        Ring::start(&self.memory, LAYOUT, self.area.queue(0, LAYOUT.size).unwrap(), &DISK.serial).unwrap()
     }
 
     fn take_all(&self, ring: &mut Ring) -> Vec<u16> {
@@ -84,7 +84,8 @@ fn after_a_crash_at_any_store_exactly_the_unanswered_requests_are_repeated_in_th
             assert_eq!(guest.take_all(&mut guest.start()), [5, 1, 7][..if stores < 2 { 3 } else { 2 }]);
         }
         // The canary: the rings alone lead to other requests.
-        let mut forgetful = Ring::start(&guest.memory, LAYOUT, InflightArea::private(8).unwrap()).unwrap();
+        let mut forgetful =
+            Ring::start(&guest.memory, LAYOUT, InflightArea::private(8).unwrap(), &DISK.serial).unwrap();
         assert!(!guest.take_all(&mut forgetful).contains(&5));
     }
 }
@@ -157,11 +158,15 @@ fn a_read_that_began_before_a_migration_is_logged() {
 }
 
 #[test]
-fn a_ring_runs_on_another_host_only_if_it_was_stopped() {
+fn a_ring_runs_on_another_host_only_if_it_was_stopped_and_has_the_same_disk() {
     let (guest, destination) = (Guest::new(&[], &[]), Guest::new(&[], &[]).area);
-    let arrive = || Ring::start(&guest.memory, LAYOUT, destination.queue(0, LAYOUT.size).unwrap()).is_ok();
+    let arrive = || {
+        Ring::start(&guest.memory, LAYOUT, destination.queue(0, LAYOUT.size).unwrap(), &DISK.serial).is_ok()
+    };
     let ring = guest.start();
     assert_eq!([arrive(), arrive()], [false, false]);
     ring.stop(&guest.memory);
+    let _restarted_while_paused = guest.start();
+    assert!(Ring::start(&guest.memory, LAYOUT, InflightArea::private(8).unwrap(), b"another disk").is_err());
     assert!(arrive());
 }
