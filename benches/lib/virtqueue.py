@@ -72,7 +72,7 @@ class Replicated(Csnap):
     def start(self, size_mib: int, nodes: int = 3) -> None:
         self.up(nodes, "--replicated")
         write_raw(self.work / "source", size_mib)
-        self.csnap("volume", "create", "disk", "--from", self.work / "source")
+        self.csnap("volume", "create", "disk", "--layout", self.layout, "--from", self.work / "source")
         wait_until("the second store leads", lambda: self.cluster.run("store", "move", "n2").returncode == 0)
 
     def pids(self) -> list[int]:

@@ -469,7 +469,7 @@ fn fence_under_guests(wakes_up: bool) {
     let new_guest = Command::new("qemu-io")
         .args(["-f", "raw", "-c", "write 0 4k", &cluster.uri(2, "unflushed")])
         .output();
-    assert!(new_guest.unwrap().status.success());
+    assert!(new_guest.expect("it runs").status.success());
     assert!(!open("unflushed"));
     assert!(health(&cluster).contains("restart that volume's guest"));
 }
