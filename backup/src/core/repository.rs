@@ -115,24 +115,32 @@ impl Repository {
     /// Opens a repository with its [key](Self::key).
     pub async fn open(store: Arc<dyn Store>, host: Arc<dyn Host>, key: Key) -> Result<Self> {
         let this = Self { store, host, key, tuning: Tuning::default(), canary: None };
-        this.check_identity().await.map(|()| this)
+        match this.check_identity().await {
+            // It can still be read and repaired.
+            Err(error) if error.kind == ErrorKind::Damaged && this.opens_a_record().await => Ok(this),
+            checked => checked.map(|()| this),
+        }
     }
 
-    /// Fails if the location now holds another repository, or none, as when a disk was swapped.
+    /// Fails if the location now holds another repository, or none, as when a disk was swapped; or if no new host could open it.
     pub(super) async fn check_identity(&self) -> Result<()> {
         match read_config(&*self.store).await {
             Ok(config) if config.fits(&self.key) => Ok(()),
             Ok(_) => Err(ErrorKind::Invalid
                 .because("the location holds another repository than the one that was added")),
-            // A record that the key opens proves the same.
             Err(error)
                 if matches!(error.kind, ErrorKind::Damaged | ErrorKind::NotFound)
-                    && self.catalog().await.is_ok_and(|catalog| !catalog.records.is_empty()) =>
+                    && self.opens_a_record().await =>
             {
-                Ok(())
+                let cure = if self.key.encrypted { "passphrase" } else { "verify" };
+                Err(ErrorKind::Damaged.because(format!("config and config.copy are both lost, so no new host can restore; csnap repo {cure} rewrites them")))
             }
             Err(error) => Err(error),
         }
+    }
+
+    async fn opens_a_record(&self) -> bool {
+        self.catalog().await.is_ok_and(|catalog| !catalog.records.is_empty())
     }
 
     /// The same with other sizes.
@@ -261,7 +269,7 @@ async fn read_config(store: &dyn Store) -> Result<Config> {
     found
 }
 
-async fn write_config(store: &dyn Store, config: Vec<u8>) -> Result<()> {
+pub(super) async fn write_config(store: &dyn Store, config: Vec<u8>) -> Result<()> {
     for name in Config::NAMES {
         store.put(name, config.clone().into()).await?;
     }

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt, stream};
 
 use super::reader::Reader;
-use super::repository::{Repository, damaged, missing};
+use super::repository::{Repository, damaged, missing, write_config};
 use crate::error::damage_apart;
-use crate::format::{BackupId, Config, Image, IndexName, Map, PackId, Place, Stage, folder, length_of_first};
+use crate::format::{
+    BackupId, Config, Image, IndexName, Map, PackId, Place, Record, Stage, folder, length_of_first,
+};
 use crate::{Error, Result};
 
 const PACKS_AT_ONCE: usize = 3;
@@ -69,8 +71,44 @@ impl Repository {
         }
         verifier.check_the_rest(&catalog.records.into_keys().collect()).await?;
         verifier.findings.unmarked = verifier.mark().await.err();
+        let is_back =
+            |pack: &&PackId| verifier.lengths.contains_key(pack) && !verifier.bad.contains_key(pack);
+        for pack in marked.iter().filter(is_back) {
+            // A mark that stays only costs space.
+            let _ = self.store.delete(&[pack.under(folder::DAMAGED)]).await;
+        }
         verifier.findings.faults.extend(verifier.bad.values().map(Error::to_string));
         Ok(verifier.findings)
+    }
+
+    /// Those backups that lack an index, or need a pack that is missing, cut or marked. It reads no pack, so it is quick, and may name
+    /// one that can still be restored. It `marks` such packs if asked to.
+    pub async fn suspects(
+        &self,
+        records: &BTreeMap<BackupId, Record>,
+        marks: bool,
+    ) -> Result<BTreeSet<BackupId>> {
+        let packs = BTreeMap::from_iter(self.list(folder::PACKS, PackId::parse).await?);
+        let (mut bad, mut suspects) = (self.names(folder::DAMAGED, PackId::parse).await?, BTreeSet::new());
+        for (&id, record) in records {
+            for image in &record.images {
+                let Ok(Some(index)) = damage_apart(self.index(IndexName::complete(id, image.token)).await)?
+                else {
+                    suspects.insert(id);
+                    continue;
+                };
+                for (pack, of) in &index.packs {
+                    if packs.get(pack).is_none_or(|entry| entry.bytes != u64::from(of.bytes))
+                        && bad.insert(*pack)
+                        && marks
+                    {
+                        self.put_empty(pack.under(folder::DAMAGED)).await?;
+                    }
+                    suspects.extend(bad.contains(pack).then_some(id));
+                }
+            }
+        }
+        Ok(suspects)
     }
 
     /// Whether every blob of a pack is authentic. `None` if the pack is gone.
@@ -108,7 +146,11 @@ impl Verifier<'_> {
         while let Some((pack, length, is_sound)) = packs.next().await {
             match is_sound? {
                 Some(true) => {}
-                Some(false) => drop(self.bad.insert(pack, damaged(&pack.path()))),
+                Some(false) => {
+                    // The verification may be interrupted. If it is not, it marks again, and reports a failure.
+                    let _ = repository.put_empty(pack.under(folder::DAMAGED)).await;
+                    self.bad.insert(pack, damaged(&pack.path()));
+                }
                 None => drop(self.lengths.remove(&pack)),
             }
             done += length;
@@ -178,6 +220,10 @@ impl Verifier<'_> {
                 Ok(None) => drop(self.findings.faults.insert(missing(name).to_string())),
                 _ => drop(self.findings.faults.insert(damaged(name).to_string())),
             }
+        }
+        if configs.is_empty() && !repository.key.encrypted && !checked.is_empty() {
+            write_config(&*repository.store, Config::encode(&repository.key, None, &*repository.host))
+                .await?;
         }
         if configs.len() > 1 {
             self.findings

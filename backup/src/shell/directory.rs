@@ -42,7 +42,9 @@ impl Directory {
 
 /// Fails if the repository's file system was unmounted, which makes every object look absent.
 fn check_present(root: &Path, name: &str) -> io::Result<()> {
-    if Config::NAMES.contains(&name) || Config::NAMES.iter().any(|config| root.join(config).exists()) {
+    if Config::NAMES.contains(&name)
+        || Config::NAMES.iter().chain(&[folder::RECORDS]).any(|ours| root.join(ours).exists())
+    {
         return Ok(());
     }
     Err(io::Error::other("the repository is gone; check its mount"))

@@ -2,10 +2,12 @@
 //!
 //! The client contacts only the endpoint: it follows no redirect, uses no proxy, and reads no environment variable or profile.
 
+use std::collections::BTreeSet;
 use std::error::Error as StdError;
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -85,6 +87,8 @@ pub struct S3 {
     /// Empty, or ends with a slash.
     prefix: String,
     has_answered: AtomicBool,
+    /// Objects that have used up their retries.
+    unreadable: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug)]
@@ -230,7 +234,13 @@ impl S3 {
         }
         let client = builder.build().map_err(|error| invalid(root_cause(&error)))?;
         let prefix = if prefix.as_ref().is_empty() { String::new() } else { format!("{prefix}/") };
-        Ok(Self { client, endpoint, prefix, has_answered: AtomicBool::new(false) })
+        Ok(Self {
+            client,
+            endpoint,
+            prefix,
+            has_answered: AtomicBool::new(false),
+            unreadable: Mutex::default(),
+        })
     }
 
     fn path(&self, name: &str) -> Path {
@@ -318,13 +328,20 @@ impl Store for S3 {
     fn get<'a>(&'a self, name: &'a str, range: Option<Range<u64>>) -> BoxFuture<'a, Result<Option<Bytes>>> {
         Box::pin(async move {
             let get = || self.get_once(name, range.clone());
-            match self.retrying(("read", name), get).await {
-                // MinIO fails or cuts every download of an object that has rotted on its disk.
-                Err(error) if error.kind == ErrorKind::Unavailable && self.serves_other_than(name).await => {
-                    get().await.map_err(|_| ErrorKind::Damaged.because(error.to_string()))
+            let unreadable = || self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
+            if !unreadable().contains(name) {
+                match self.retrying(("read", name), get).await {
+                    // MinIO fails or cuts every download of an object that has rotted on its disk.
+                    Err(error)
+                        if error.kind == ErrorKind::Unavailable && self.serves_other_than(name).await => {}
+                    result => return result,
                 }
-                result => result,
             }
+            get().await.map_err(|failure| {
+                unreadable().insert(name.to_owned());
+                ErrorKind::Damaged
+                    .because(format!("the server cannot deliver {name}: {}", failure.explain().1))
+            })
         })
     }
 
