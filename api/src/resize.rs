@@ -101,7 +101,7 @@ async fn grow(
     if let Some(writer) = writer {
         session.events.notice(&format!(
             "{name} is attached on node {}: devices from csnap attach pick up the new size automatically; \
-             for QEMU, send block_resize, or see csnap qemu {name} --grown",
+             for QEMU over NBD, send block_resize, or see csnap qemu {name} --grown",
             writer.node
         ));
     }

@@ -7,7 +7,7 @@ use csnap_backup::core::Retention;
 use csnap_backup::format::{BackupId, Image, Record};
 use csnap_proto::{Name, Target, WallMillis};
 
-use super::handle::{Repository, RepositoryCheck, target_of};
+use super::handle::{Repository, target_of};
 use crate::error::{Result, fail};
 use crate::internal::text::{system_time, utc};
 use crate::selector::Selector;
@@ -163,18 +163,13 @@ pub(super) fn check_one_cluster(found: &[Found<'_>]) -> anyhow::Result<()> {
 
 /// The backups that the rule of each of their volumes lets go. An image without a rule keeps its backup, and is not counted.
 ///
-/// A backup that the `check` has found damaged displaces no good one. The check must be newer than the records.
+/// The `suspects` displace no other backup.
 pub(super) fn expired(
     records: &Records,
-    check: &RepositoryCheck,
+    suspects: &BTreeSet<BackupId>,
     rule_of: impl Fn(Found<'_>) -> Option<Retention>,
 ) -> BTreeSet<BackupId> {
-    let is_good = |it: &Found<'_>| {
-        !check.affected.iter().any(|(id, target)| {
-            BackupId::parse(id) == Some(it.id)
-                && target.as_ref().is_none_or(|target| *target == target_of(it.image))
-        })
-    };
+    let is_good = |it: &Found<'_>| !suspects.contains(&it.id);
     &expired_among(records, |_| true, &rule_of) & &expired_among(records, is_good, &rule_of)
 }
 
@@ -223,9 +218,13 @@ impl Repository {
     pub async fn expired(&self, volumes: &[Name], rule: Retention) -> Result<Vec<String>> {
         let records = self.records().await?;
         volumes.iter().try_for_each(|volume| matching(&records, volume.as_str()).map(drop))?;
-        let ids = expired(&records, &self.verify(false).await?, |it| {
-            volumes.contains(&it.image.volume).then_some(rule)
-        });
+        let suspects = self.named(self.core.suspects(&records, false).await)?;
+        if !suspects.is_empty() {
+            self.cluster
+                .events
+                .notice("warning: some backups are damaged, and do not count; see csnap repo verify");
+        }
+        let ids = expired(&records, &suspects, |it| volumes.contains(&it.image.volume).then_some(rule));
         Ok(ids.iter().map(BackupId::to_string).collect())
     }
 

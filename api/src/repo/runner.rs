@@ -52,8 +52,15 @@ pub async fn run(cluster: Cluster) -> anyhow::Result<()> {
     let (names, mut runners) = (cluster.repositories()?, JoinSet::new());
     for name in names.iter().cloned() {
         let (cluster, id) = (cluster.clone(), RequestToken(draw()?));
-        let runner =
-            Runner { cluster, name, id, failed: BTreeMap::new(), is_untidy: false, tidy_at: Instant::now() };
+        let runner = Runner {
+            cluster,
+            name,
+            id,
+            failed: BTreeMap::new(),
+            is_untidy: false,
+            tidy_at: Instant::now(),
+            tidy_failure: None,
+        };
         runners.spawn(Box::pin(runner.run()));
     }
     while cluster.repositories()? == names && runners.try_join_next().is_none() {
@@ -72,6 +79,8 @@ struct Runner {
     /// A backup was made since the retention was last applied.
     is_untidy: bool,
     tidy_at: Instant,
+    /// Why that last failed.
+    tidy_failure: Option<String>,
 }
 
 /// A schedule that backs up to the repository.
@@ -124,6 +133,12 @@ impl Runner {
         }
     }
 
+    fn upkeep(&self) -> anyhow::Result<()> {
+        self.tidy_failure
+            .clone()
+            .map_or(Ok(()), |why| Err(anyhow::Error::msg(why).context("the upkeep has failed")))
+    }
+
     fn must_tidy(&self) -> bool {
         self.is_untidy && self.tidy_at <= Instant::now()
     }
@@ -170,16 +185,20 @@ impl Runner {
                 Err(_) => drop(self.failed.insert(first, (Instant::now(), pause))),
                 Ok(()) => self.is_untidy = true,
             }
-            report(session, &volumes, result.context("the next one has failed")).await?;
+            report(session, &volumes, result.context("the next one has failed").and(self.upkeep())).await?;
         }
         if self.must_tidy() {
             let (began, mut tasks) = (Instant::now(), self.tasks(session).await?);
             tasks.retain(|task| !task.plan.retention.keeps_all());
-            if let Some(first) = tasks.first() {
+            let before = self.tidy_failure.take();
+            if !tasks.is_empty() {
                 let pool = session.pool_toml().await?.id.to_string();
-                if let Err(error) = session.during(self.tidy(pool, &tasks)).await {
-                    report(session, &first.volumes, Err(error.context("the upkeep has failed"))).await?;
-                }
+                self.tidy_failure =
+                    session.during(self.tidy(pool, &tasks)).await.err().map(|error| one_line(&error));
+            }
+            tasks.retain(|task| before != self.tidy_failure && !self.failed.contains_key(&task.volumes[0].0));
+            for task in tasks {
+                report(session, &task.volumes, self.upkeep()).await?;
             }
             (self.is_untidy, self.tidy_at) = (false, began + UPKEEP_SHARE * began.elapsed());
         }
@@ -221,8 +240,12 @@ impl Runner {
         for Task { volumes, plan, .. } in tasks {
             rules.extend(volumes.iter().map(|(id, _)| (id.0, plan.retention)));
         }
-        let (records, check) = (repository.records().await?, repository.verify(false).await?);
-        for id in expired(&records, &check, |it| {
+        let records = repository.records().await?;
+        let suspects = repository.core.suspects(&records, true).await?;
+        if !suspects.is_empty() {
+            repository.correct_last_backups(&Vec::from_iter(suspects.iter().map(|id| (*id, None)))).await;
+        }
+        for id in expired(&records, &suspects, |it| {
             rules.get(&it.image.volume_id).copied().filter(|_| it.record.scheduled)
         }) {
             repository.core.forget(id).await?;
@@ -232,7 +255,7 @@ impl Runner {
             Err(error) if code_of(&error) == Code::Denied => {}
             pruned => drop(pruned?),
         }
-        ensure!(check.affected.is_empty(), "some backups cannot be restored; see csnap repo verify");
+        ensure!(suspects.is_empty(), "the repository has damaged backups; see csnap repo verify");
         Ok(())
     }
 }

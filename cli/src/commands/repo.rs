@@ -190,7 +190,7 @@ async fn verify(repository: &Repository, json: bool, reads_data: bool) -> anyhow
         );
     }
     if !found.faults.is_empty() && found.affected.is_empty() {
-        fail!(Damaged, "the repository is damaged, but every backup can be restored");
+        fail!(Damaged, "the repository is damaged, but this host can restore every backup");
     }
     if !found.faults.is_empty() {
         fail!(Damaged, "the repository is damaged; back up again, forget the affected backups, and prune");
