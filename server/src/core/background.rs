@@ -31,6 +31,7 @@ impl ServerCore {
         self.expire_trash();
         self.watch_space();
         self.reclaim.on_tick(self.now);
+        self.holes.on_tick();
         if self.ticks.tick(self.now) {
             self.sweep_operators();
             self.pages.sweep();

@@ -15,14 +15,23 @@ use crate::state::{LayerVersions, RaisedRun, Record, runs_of};
 /// Runs that wait: 4 MiB, and as many as a writer may say at once.
 const WAITING_MAX: usize = 1 << 17;
 
+/// A search opens a file, and may cost a sync of the journal. A guest that flushes after each write must not cause one each time.
+const CATCH_UPS_PER_TICK: u8 = 2;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct HoleSearch {
     waiting: VecDeque<RaisedRun>,
     under_way: Option<Vec<LayerVersions>>,
+    /// Searches since the last tick that left nothing waiting.
+    catch_ups: u8,
 }
 
 impl HoleSearch {
+    pub(super) fn on_tick(&mut self) {
+        self.catch_ups = 0;
+    }
+
     pub(super) fn on_raised(&mut self, volume: VolumeId, epoch: Epoch, ranges: &[ChunkRange]) {
         let runs = ranges.iter().map(|&range| RaisedRun { volume, epoch, range });
         self.waiting.extend(runs.take(WAITING_MAX - self.waiting.len()));
@@ -40,12 +49,16 @@ impl HoleSearch {
 
 impl ServerCore {
     pub(super) fn search_holes(&mut self) {
-        if self.holes.under_way.is_some() || self.holes.waiting.is_empty() {
+        if self.holes.under_way.is_some()
+            || self.holes.waiting.is_empty()
+            || self.holes.catch_ups == CATCH_UPS_PER_TICK
+        {
             return;
         }
         let slice = || self.state.superseded_by(self.holes.waiting.iter().copied());
         let Some((among, chunks)) = self.attempt(Work::FindHoles, slice) else { return };
         RaisedRun::drop_chunks(&mut self.holes.waiting, chunks);
+        self.holes.catch_ups += u8::from(self.holes.waiting.is_empty());
         self.holes.under_way = Some(among.clone());
         self.start_task(Purpose::FindHoles, Task::FindHoles { among });
     }
