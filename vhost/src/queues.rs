@@ -19,8 +19,9 @@ use crate::setup::{Queue, Setup};
 const REQUESTS_MAX: usize = 1024;
 const BYTES_MAX: usize = 16 << 20;
 
-/// Other disks get the thread after this many requests.
-const BATCH: usize = 32;
+/// The thread is yielded after this many requests, so that the disk works on them while the next are prepared. At depth 32, both half
+/// and twice as many are a fifth slower.
+const BATCH: usize = 16;
 
 /// Where a request came from.
 pub(crate) struct Origin {
