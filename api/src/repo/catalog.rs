@@ -163,14 +163,25 @@ pub(super) fn check_one_cluster(found: &[Found<'_>]) -> anyhow::Result<()> {
 
 /// The backups that the rule of each of their volumes lets go. An image without a rule keeps its backup, and is not counted.
 ///
-/// The `suspects` displace no other backup.
+/// The `suspects` displace no other backup. Each may still be the best there is, so it stays until its volumes have later good ones.
 pub(super) fn expired(
     records: &Records,
     suspects: &BTreeSet<BackupId>,
     rule_of: impl Fn(Found<'_>) -> Option<Retention>,
 ) -> BTreeSet<BackupId> {
     let is_good = |it: &Found<'_>| !suspects.contains(&it.id);
-    &expired_among(records, |_| true, &rule_of) & &expired_among(records, is_good, &rule_of)
+    let mut expired =
+        &expired_among(records, |_| true, &rule_of) & &expired_among(records, is_good, &rule_of);
+    let mut have_later = BTreeSet::new();
+    for it in images(records).iter().rev().filter(|it| !it.image.only_parent) {
+        let volume = (&it.record.cluster, it.image.volume_id);
+        if is_good(it) {
+            have_later.insert(volume);
+        } else if !have_later.contains(&volume) {
+            expired.remove(&it.id);
+        }
+    }
+    expired
 }
 
 fn expired_among(

@@ -35,6 +35,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Looking for work, and tidying up, each take at most this part of the time.
 const UPKEEP_SHARE: u32 = 50;
 
+const RETRY_UPKEEP_AFTER: Duration = Duration::from_secs(60);
+
 /// The pause after a failure doubles from the first of these to the second.
 const RETRY_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(600)];
 
@@ -200,7 +202,9 @@ impl Runner {
             for task in tasks {
                 report(session, &task.volumes, self.upkeep()).await?;
             }
-            (self.is_untidy, self.tidy_at) = (false, began + UPKEEP_SHARE * began.elapsed());
+            self.is_untidy = self.tidy_failure.is_some();
+            let least = if self.is_untidy { RETRY_UPKEEP_AFTER } else { Duration::ZERO };
+            self.tidy_at = began + least.max(UPKEEP_SHARE * began.elapsed());
         }
         Ok(())
     }

@@ -221,9 +221,12 @@ impl Verifier<'_> {
                 _ => drop(self.findings.faults.insert(damaged(name).to_string())),
             }
         }
-        if configs.is_empty() && !repository.key.encrypted && !checked.is_empty() {
-            write_config(&*repository.store, Config::encode(&repository.key, None, &*repository.host))
-                .await?;
+        let is_hurt = self.findings.faults.iter().any(|fault| fault.starts_with(Config::NAMES[0]));
+        if is_hurt && !repository.key.encrypted {
+            // A medium that cannot be written must not hide the other findings.
+            let _ =
+                write_config(&*repository.store, Config::encode(&repository.key, None, &*repository.host))
+                    .await;
         }
         if configs.len() > 1 {
             self.findings

@@ -186,7 +186,7 @@ async fn verify(repository: &Repository, json: bool, reads_data: bool) -> anyhow
     )?;
     if found.faults.iter().any(|fault| fault.starts_with("config")) {
         output::note(
-            "csnap repo passphrase rewrites config and config.copy; without encryption, copy the good one",
+            "csnap repo passphrase rewrites config and config.copy; without encryption, this command has tried to",
         );
     }
     if !found.faults.is_empty() && found.affected.is_empty() {

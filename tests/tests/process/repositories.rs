@@ -314,5 +314,7 @@ fn a_damaged_backup_displaces_no_good_one_and_a_host_with_the_key_needs_no_confi
         std::fs::remove_file(dir.path().join("repo").join(lost)).unwrap();
     }
     assert_eq!(json(&cluster, "repo forget r demo --keep 1")["forgotten"], serde_json::json!([ids[0]]));
+    std::fs::remove_file(dir.path().join(format!("repo/packs/{}-0", ids[1]))).unwrap();
+    assert!(rows(&json(&cluster, "repo forget r demo --keep 1")["forgotten"]).is_empty(), "none is better");
     refused(&cluster, "backup demo@c --repo r", "repo passphrase");
 }
