@@ -244,3 +244,26 @@ fn snapshots_that_are_made_together_are_not_taken_for_each_other() {
     let id = desk.start(1, 4, OperatorRequest::SnapshotsCreate { targets, token: token(2) });
     assert_eq!(desk.answer_to(id), Some(&FromServer::Operated(OperatorReply::Done)));
 }
+
+#[test]
+fn a_flush_after_each_write_causes_two_searches_for_holes_in_a_tick() {
+    let mut desk = with_thin();
+    create(&mut desk, 2, &["t@a"]);
+    end_task(&mut desk, TaskDone::Done);
+    desk.connect(2, 2, Attach::Writer(name("t")));
+    let searched = |desk: &Desk| {
+        desk.waiting.iter().find_map(|output| match output {
+            Output::Start { what: Task::FindHoles { among }, .. } => Some(among[0].chunks.len()),
+            _ => None,
+        })
+    };
+    for chunk in 0..10 {
+        desk.ask(ConnId(2), ToServer::Commit { epoch: Epoch(2), raised: vec![range(chunk, 1)] });
+        assert_eq!(searched(&desk), (chunk < 2).then_some(1));
+        if chunk < 2 {
+            end_task(&mut desk, TaskDone::Holes(Vec::new()));
+        }
+    }
+    desk.pass(Duration::from_millis(50));
+    assert_eq!(searched(&desk), Some(8));
+}
