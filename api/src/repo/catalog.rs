@@ -172,12 +172,12 @@ pub(super) fn expired(
     let is_good = |it: &Found<'_>| !suspects.contains(&it.id);
     let mut expired =
         &expired_among(records, |_| true, &rule_of) & &expired_among(records, is_good, &rule_of);
-    let mut have_later = BTreeSet::new();
+    let mut later_epochs = BTreeMap::new();
     for it in images(records).iter().rev().filter(|it| !it.image.only_parent) {
-        let volume = (&it.record.cluster, it.image.volume_id);
+        let later = later_epochs.entry((&it.record.cluster, it.image.volume_id)).or_insert(None);
         if is_good(it) {
-            have_later.insert(volume);
-        } else if !have_later.contains(&volume) {
+            *later = Some(it.image.epoch).max(*later);
+        } else if *later < Some(it.image.epoch) {
             expired.remove(&it.id);
         }
     }

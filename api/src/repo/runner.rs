@@ -245,7 +245,7 @@ impl Runner {
             rules.extend(volumes.iter().map(|(id, _)| (id.0, plan.retention)));
         }
         let records = repository.records().await?;
-        let suspects = repository.core.suspects(&records, true).await?;
+        let mut suspects = repository.core.suspects(&records, true).await?;
         if !suspects.is_empty() {
             repository.correct_last_backups(&Vec::from_iter(suspects.iter().map(|id| (*id, None)))).await;
         }
@@ -253,6 +253,7 @@ impl Runner {
             rules.get(&it.image.volume_id).copied().filter(|_| it.record.scheduled)
         }) {
             repository.core.forget(id).await?;
+            suspects.remove(&id);
         }
         match repository.prune(Repository::ABANDONED_AFTER).await.map_err(anyhow::Error::from) {
             // Then another host prunes, with another key.
