@@ -176,7 +176,7 @@ pub(crate) enum Command {
         /// number of clones.
         to: Selector,
     },
-    /// Back snapshots up to a repository or to a raw image file, incrementally where possible.
+    /// Back snapshots up to a repository or a raw image, incrementally where possible.
     ///
     /// With --repo, snapshots that were taken together become one backup. An interrupted backup is resumed when it is run again.
     ///
@@ -187,7 +187,7 @@ pub(crate) enum Command {
     ///
     /// Volumes that were snapshotted and backed up together are restored together. No existing volume or file is overwritten.
     Restore(repo::Restore),
-    /// Create, list, serve, prune and verify repositories of backups, in S3 or in a directory.
+    /// Create, list, serve, prune and verify repositories of backups, in S3 or a directory.
     #[command(subcommand)]
     Repo(repo::Repo),
     /// Make a node's scheduled backups (started by the agent).
