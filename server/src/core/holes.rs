@@ -16,20 +16,22 @@ use crate::state::{LayerVersions, RaisedRun, Record, runs_of};
 const WAITING_MAX: usize = 1 << 17;
 
 /// A search opens a file, and may cost a sync of the journal. A guest that flushes after each write must not cause one each time.
+/// So after a burst, there are only so many in a tick.
 const CATCH_UPS_PER_TICK: u8 = 2;
+const BURST: u8 = 100;
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct HoleSearch {
     waiting: VecDeque<RaisedRun>,
     under_way: Option<Vec<LayerVersions>>,
-    /// Searches since the last tick that left nothing waiting.
+    /// Recent searches that left nothing waiting.
     catch_ups: u8,
 }
 
 impl HoleSearch {
     pub(super) fn on_tick(&mut self) {
-        self.catch_ups = 0;
+        self.catch_ups = self.catch_ups.saturating_sub(CATCH_UPS_PER_TICK);
     }
 
     pub(super) fn on_raised(&mut self, volume: VolumeId, epoch: Epoch, ranges: &[ChunkRange]) {
@@ -49,10 +51,7 @@ impl HoleSearch {
 
 impl ServerCore {
     pub(super) fn search_holes(&mut self) {
-        if self.holes.under_way.is_some()
-            || self.holes.waiting.is_empty()
-            || self.holes.catch_ups == CATCH_UPS_PER_TICK
-        {
+        if self.holes.under_way.is_some() || self.holes.waiting.is_empty() || self.holes.catch_ups == BURST {
             return;
         }
         let slice = || self.state.superseded_by(self.holes.waiting.iter().copied());

@@ -137,7 +137,7 @@ fn end_task(desk: &mut Desk, done: TaskDone) {
 fn with_thin() -> Desk {
     let mut desk = Desk::new();
     desk.connect(1, 1, Attach::Operator);
-    desk.operate(1, 1, volume_from(Source::Thin, "t", 64 * 4096));
+    desk.operate(1, 1, volume_from(Source::Thin, "t", 128 * 4096));
     desk.held.tasks = true;
     desk
 }
@@ -246,7 +246,7 @@ fn snapshots_that_are_made_together_are_not_taken_for_each_other() {
 }
 
 #[test]
-fn a_flush_after_each_write_causes_two_searches_for_holes_in_a_tick() {
+fn a_flush_after_each_write_soon_causes_no_search_for_holes_of_its_own() {
     let mut desk = with_thin();
     create(&mut desk, 2, &["t@a"]);
     end_task(&mut desk, TaskDone::Done);
@@ -257,10 +257,10 @@ fn a_flush_after_each_write_causes_two_searches_for_holes_in_a_tick() {
             _ => None,
         })
     };
-    for chunk in 0..10 {
+    for chunk in 0..108 {
         desk.ask(ConnId(2), ToServer::Commit { epoch: Epoch(2), raised: vec![range(chunk, 1)] });
-        assert_eq!(searched(&desk), (chunk < 2).then_some(1));
-        if chunk < 2 {
+        assert_eq!(searched(&desk), (chunk < 100).then_some(1));
+        if chunk < 100 {
             end_task(&mut desk, TaskDone::Holes(Vec::new()));
         }
     }
