@@ -62,6 +62,8 @@ impl RedoFiles {
         if let Err(error) = storage.sync(&file).await {
             // Some of it may be lost, and another sync would not say so: nobody may tell the server that it is there.
             let gone = std::fs::rename(&path, self.dir.join(redo::lost_name(head.volume)))
+                // The guest's next flush reports this loss, so it may reconnect.
+                .map(|()| drop(self.remove_mark(head)))
                 .or_else(|_| std::fs::remove_file(&path));
             storage.forget_unwritten(&file).await;
             gone.with_context(|| format!("cannot remove {}", path.display()))?;
