@@ -44,11 +44,8 @@ impl Brake {
         self.written = self.written.saturating_add(bytes);
     }
 
-    /// `true` if that takes it off.
-    pub(super) fn on_time(&mut self, now: Time) -> bool {
-        let was_on = self.is_on();
+    pub(super) fn on_time(&mut self, now: Time) {
         self.now = now;
-        was_on && !self.is_on()
     }
 
     /// The guest is ahead of its share: no write is issued.

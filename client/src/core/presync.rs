@@ -77,7 +77,6 @@ impl ClientCore {
 
     fn presync(&mut self, now: Time, advice: Advice, said: Said, out: &mut Vec<Output>) -> PreSync {
         let io = self.start_io(IoFor::Sync(SyncFor::PreSync), IoOp::HeadSync { in_pieces: true }, out);
-        self.writes.look_again = true;
         let may_say_presyncing = self.hung_up != Some((self.term, advice.token));
         PreSync { advice, brake: self.new_brake(now), io: Some(io), said, may_say_presyncing }
     }
@@ -94,7 +93,7 @@ impl ClientCore {
     pub(super) fn go_on_presyncing(&mut self, now: Time, out: &mut Vec<Output>) {
         let Stop::PreSync(mut presync) = self.stop else { return };
         let advice = presync.advice;
-        self.writes.look_again |= presync.brake.on_time(now);
+        presync.brake.on_time(now);
         if presync.long_at().is_some_and(|at| at <= now) {
             presync.said = Said::Presyncing(Duration::MAX);
             self.send_as(advice.id, ToServer::Presyncing { advice: advice.token }, out);

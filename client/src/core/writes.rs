@@ -24,7 +24,7 @@ pub(super) struct Writes {
     gathering: Gathering,
     /// I/O on the head that changes it.
     pub(super) in_flight: usize,
-    /// Chunks got unique since the waiting ones were last looked up.
+    /// A waiting write may lack nothing: chunks became unique, or it was queued without a lookup. Stays set until writes may be issued.
     pub(super) look_again: bool,
 }
 
@@ -116,7 +116,9 @@ impl ClientCore {
             return self.issue(request.key, out);
         }
         self.writes.waiting.insert(request.key);
-        if let Some(layer) = self.layer().filter(|_| self.may_issue()) {
+        if !self.may_issue() {
+            self.writes.look_again = true;
+        } else if let Some(layer) = self.layer() {
             self.raise(request.key, layer, out);
         }
     }
@@ -160,6 +162,7 @@ impl ClientCore {
         for key in waiting {
             // The one before may have put the brake on.
             if !self.may_issue() {
+                self.writes.look_again = true;
                 break;
             }
             let write = self.write(key);
@@ -219,6 +222,7 @@ impl ClientCore {
         let range = write.range;
         let mut missing = VecDeque::new();
         self.unique.missing(range, &mut missing);
+        assert!(!missing.is_empty(), "a write that lacks no chunk is issued before the next query");
         self.write(key).unasked = Some(missing);
     }
 
@@ -249,6 +253,7 @@ impl ClientCore {
         self.drop_parts(key);
         self.write(key).ask_again();
         self.writes.waiting.insert(key);
+        self.writes.look_again = true;
     }
 
     /// Parts of the write in other queries do not count any more.

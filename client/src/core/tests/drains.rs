@@ -191,6 +191,20 @@ fn after_a_long_sync_more_follow_until_one_is_short_or_they_get_no_shorter() {
 }
 
 #[test]
+fn a_throttled_write_is_issued_when_the_last_presync_ends() {
+    let mut rig = writer(false);
+    let (id, _) = one_sent(&rig.write(1, 1));
+    let (write, _) = one_io(&rig.grant(id, 1, &[1]));
+    rig.done(write);
+    let first = put_off(&mut rig);
+    let (last, _) = one_io(&rig.done(first));
+    let (stop, _) = one_io(&rig.step(Input::Written { bytes: WRITEBACK_BYTES / 8 }));
+    rig.done(stop);
+    assert_eq!(rig.write(1, 1), []);
+    assert!(writes_go_on(&rig.done(last)));
+}
+
+#[test]
 fn who_has_put_the_drain_off_stops_when_he_is_advised_again() {
     let mut rig = writer(true);
     presynced_after(&mut rig, &[10]);

@@ -83,6 +83,9 @@ impl Rig {
     fn step(&mut self, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
         self.core.step(self.now, input, &mut out);
+        for (_, message) in sent(&out) {
+            assert_eq!(csnap_proto::frame::Message::check(&message), Ok(()), "{message:?}");
+        }
         out
     }
 

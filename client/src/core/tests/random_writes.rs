@@ -14,22 +14,45 @@ const VOLUME_CHUNKS: u64 = 2_000;
 /// What can happen. Numbers pick among what is there, so that every sequence means something.
 #[derive(Clone, Debug)]
 enum Act {
-    Write { chunk: u64, count: u64, fua: bool },
-    Zero { chunk: u64, count: u64 },
+    Write {
+        chunk: u64,
+        count: u64,
+        fua: bool,
+    },
+    Zero {
+        chunk: u64,
+        count: u64,
+    },
     Flush,
-    FastBegin { chunk: u64 },
-    FastEnd { pick: usize },
-    IoDone { pick: usize },
+    FastBegin {
+        chunk: u64,
+    },
+    FastEnd {
+        pick: usize,
+    },
+    IoDone {
+        pick: usize,
+    },
     ToServer,
     ToClient,
     Break,
-    Failover { answered_kept: bool },
+    Failover {
+        answered_kept: bool,
+    },
     Create,
     Abort,
     DeleteSnapshots,
-    Full { full: bool },
-    Tick { ms: u64 },
+    Full {
+        full: bool,
+    },
+    Tick {
+        ms: u64,
+    },
     OldFrame,
+    /// The guest writes so much on the fast path that a drain throttles it.
+    Flood,
+    /// The server answers `Busy`, if its next message is a query.
+    Busy,
 }
 
 fn acts() -> impl Strategy<Value = Act> {
@@ -51,6 +74,8 @@ fn acts() -> impl Strategy<Value = Act> {
         1 => any::<bool>().prop_map(|full| Act::Full { full }),
         2 => (1..2000u64).prop_map(|ms| Act::Tick { ms }),
         1 => Just(Act::OldFrame),
+        2 => Just(Act::Flood),
+        2 => Just(Act::Busy),
     ]
 }
 
@@ -454,6 +479,14 @@ impl World {
                 }
                 self.step(Input::Frame { conn: ConnId(conn.0 - 1), frame: older });
             }
+            Act::Flood => self.step(Input::Written { bytes: WRITEBACK_BYTES }),
+            Act::Busy => {
+                if let Some(&Frame { id, message: ToServer::QueryWrite { .. }, .. }) = self.to_server.front()
+                {
+                    self.to_server.pop_front();
+                    self.say(id, FromServer::Refused(Refusal::new(RefusalKind::Busy, "busy")));
+                }
+            }
             Act::Break | Act::Failover { .. } | Act::Create | Act::OldFrame => {}
         }
     }
@@ -485,7 +518,7 @@ fn play(acts: Vec<Act>, canaries: Canaries) -> u64 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(30_000))]
     #[test]
     fn the_laws_hold_whatever_the_order(acts in prop::collection::vec(acts(), 1..250)) {
         play(acts, Canaries::default());

@@ -180,3 +180,15 @@ fn a_first_write_makes_all_of_its_chunk_dirty() {
     let (raise, _) = one_io(&rig.frame(id, FromServer::Map { extents: vec![extent(0, 512, below)] }));
     assert_eq!(one_io(&rig.done(raise)).1, IoOp::Writeback);
 }
+
+#[test]
+fn a_refused_write_is_issued_if_another_query_was_granted_its_chunks() {
+    let mut rig = writer(false);
+    let (first, _) = one_sent(&rig.write(1, 1));
+    rig.after(20);
+    let (second, _) = one_sent(&rig.write(1, 1));
+    one_io(&rig.grant(first, 1, &[1]));
+    let mut out = rig.frame(second, FromServer::Refused(Refusal::new(RefusalKind::Busy, "busy")));
+    out.extend(rig.after(1000));
+    assert!(matches!(one_io(&out).1, IoOp::HeadWrite { request: RequestKey(2), .. }));
+}
