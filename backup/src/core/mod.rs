@@ -17,6 +17,7 @@ mod prune;
 mod reader;
 mod repository;
 mod retention;
+mod slab;
 mod source;
 mod verify;
 

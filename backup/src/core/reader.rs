@@ -9,6 +9,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::repository::{REQUESTS_AT_ONCE, Repository, Span, damaged, missing};
+use super::slab::{SLAB_BLOCKS, Slabs};
 use crate::Result;
 use crate::format::{
     BLOCK, BLOCK_BYTES, BackupId, Frame, Image, Index, IndexName, Map, Place, REGION_BLOCKS, REGION_BYTES,
@@ -36,6 +37,7 @@ pub enum Piece {
 pub struct Reader {
     repository: Repository,
     pub(super) index: Arc<Index>,
+    slabs: Slabs,
 }
 
 impl Repository {
@@ -44,7 +46,7 @@ impl Repository {
         let name = IndexName::complete(id, image.token);
         match self.index(name).await? {
             Some(index) if index.size_bytes == image.size_bytes => {
-                Ok(Reader { repository: self.clone(), index: Arc::new(index) })
+                Ok(Reader { repository: self.clone(), index: Arc::new(index), slabs: Slabs::default() })
             }
             Some(_) => Err(damaged(&name.path())),
             None => Err(missing(&name.path())),
@@ -99,22 +101,29 @@ impl Reader {
             .filter(|block| map.origin(*block) != old.origin(*block) && offset_of(*block) < self.size_bytes())
             .collect();
         let wanted: Vec<u16> = changed.iter().copied().filter(|block| map.has_data(*block)).collect();
-        let mut data = self.blocks(map, &wanted).await?;
-        let extents = changed.chunk_by(|a, b| a + 1 == *b && map.has_data(*a) == map.has_data(*b));
-        let piece = |blocks: &[u16]| {
-            let start = offset_of(blocks[0]);
-            let length = (blocks.len() as u64 * BLOCK).min(self.size_bytes() - start);
-            if map.has_data(blocks[0]) {
-                Piece::Data(start, data.split_to(narrow(length)))
-            } else {
-                Piece::Zeros(start..start + length)
+        let mut slabs = self.blocks(map, &wanted).await?.into_iter();
+        let (mut data, mut pieces) = (Bytes::new(), Vec::new());
+        for blocks in changed.chunk_by(|a, b| a + 1 == *b && map.has_data(*a) == map.has_data(*b)) {
+            let mut at = offset_of(blocks[0]);
+            let end = (at + blocks.len() as u64 * BLOCK).min(self.size_bytes());
+            if !map.has_data(blocks[0]) {
+                pieces.push(Piece::Zeros(at..end));
+                continue;
             }
-        };
-        Ok(extents.map(piece).collect())
+            while at < end {
+                if data.is_empty() {
+                    data = slabs.next().expect("every block with data was read");
+                }
+                let length = data.len().min(narrow(end - at));
+                pieces.push(Piece::Data(at, data.split_to(length)));
+                at += length as u64;
+            }
+        }
+        Ok(pieces)
     }
 
-    /// The data of ascending blocks, without gaps. It takes one request for each run.
-    async fn blocks(&self, map: &Map, wanted: &[u16]) -> Result<Bytes> {
+    /// The data of ascending blocks, without gaps, in slabs. It takes one request for each run.
+    async fn blocks(&self, map: &Map, wanted: &[u16]) -> Result<Vec<Bytes>> {
         let (repository, runs) = (&self.repository, map.locate(wanted.iter().copied()));
         let ends = |run: &[(Place, Vec<u16>)]| (run[0].0, run[run.len() - 1].0);
         let total: u64 = runs.iter().map(|run| ends(run)).map(|(a, b)| b.range().end - a.range().start).sum();
@@ -139,14 +148,17 @@ impl Reader {
             .try_flatten()
             .map_ok(decode)
             .try_buffered(DECODES_AT_ONCE);
-        let mut data = vec![0; wanted.len() * BLOCK_BYTES];
+        let mut slabs = Vec::from_iter(wanted.chunks(SLAB_BLOCKS).map(|part| self.slabs.take(part.len())));
+        let mut filled = 0;
         while let Some((place, frame, blocks)) = frames.try_next().await? {
             for block in blocks {
-                let at = wanted.binary_search(&block).expect("it was asked for") * BLOCK_BYTES;
-                data[at..at + BLOCK_BYTES].copy_from_slice(block_of(&frame, place, block)?);
+                let nth = wanted.binary_search(&block).expect("it was asked for");
+                slabs[nth / SLAB_BLOCKS].set(nth % SLAB_BLOCKS, block_of(&frame, place, block)?);
+                filled += 1;
             }
         }
-        Ok(data.into())
+        assert_eq!(filled, wanted.len(), "no slab keeps earlier data");
+        Ok(slabs.into_iter().map(Bytes::from_owner).collect())
     }
 
     async fn cached_map(&self, cache: &Cache, region: u64) -> Result<Option<Arc<Map>>> {
