@@ -9,12 +9,16 @@ use anyhow::Context;
 use csnap_backup::core::{Piece, Reader};
 use csnap_proto::Target;
 use futures_util::TryStreamExt;
+use rustix::fs::{Advice, fadvise};
 use tokio::task::spawn_blocking;
 
 use super::catalog::find;
 use super::handle::{Repository, target_of};
 use crate::draft::{Draft, publish_new};
 use crate::error::{Result, fail};
+
+/// After this much, the kernel is told to write the file out and to drop it from the page cache, so that the final sync is short.
+const WRITEBACK_BYTES: usize = 16 << 20;
 
 impl Repository {
     /// Writes one snapshot as a new, sparse raw image, and returns which snapshot that was. The file appears only when it is complete.
@@ -38,9 +42,18 @@ impl Repository {
         let file: Arc<File> = Arc::new(draft.file().try_clone()?);
         file.set_len(reader.size_bytes())?;
         let (mut pieces, progress) = (reader.pieces(None), self.cluster.events.progress(reader.size_bytes()));
+        let mut dirty_bytes = 0;
         while let Some(piece) = self.named(pieces.try_next().await)? {
             let (Piece::Data(offset, data), file) = (piece, file.clone()) else { continue };
-            spawn_blocking(move || file.write_all_at(&data, offset)).await??;
+            let starts_writeback = dirty_bytes >= WRITEBACK_BYTES;
+            dirty_bytes = data.len() + if starts_writeback { 0 } else { dirty_bytes };
+            let write = move || {
+                if starts_writeback {
+                    let _ = fadvise(&file, 0, None, Advice::DontNeed);
+                }
+                file.write_all_at(&data, offset)
+            };
+            spawn_blocking(write).await??;
             progress.advance_to(offset);
         }
         spawn_blocking(move || file.sync_all()).await??;
