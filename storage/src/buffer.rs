@@ -1,5 +1,6 @@
 //! Memory that direct I/O accepts: it starts at a multiple of [`BLOCK_BYTES`].
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 
 use crate::BLOCK_BYTES;
 
-/// Smaller buffers are not recycled: the allocator clears them faster than a lock is taken.
+/// Smaller buffers are not shared among threads: the allocator clears them faster than a lock is taken.
 const RECYCLED_BYTES_MIN: usize = 64 << 10;
 
 /// Nor are larger ones, which are rare.
@@ -18,6 +19,14 @@ const SPARE_BYTES_MAX: usize = 32 << 20;
 
 /// Unused buffers, oldest first. A fresh megabyte costs 256 page faults, which take longer than reading it from a fast disk.
 static SPARE: Mutex<VecDeque<Vec<u8>>> = Mutex::new(VecDeque::new());
+
+/// Enough for two queues of 32 requests.
+const SPARE_BLOCKS_MAX: usize = 64;
+
+thread_local! {
+    /// Unused buffers for one block, which is the commonest request.
+    static SPARE_BLOCKS: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+}
 
 fn spare() -> MutexGuard<'static, VecDeque<Vec<u8>>> {
     SPARE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -42,6 +51,10 @@ impl AlignedBuffer {
     /// `len` bytes that may hold data of an earlier request. The caller overwrites every byte that it passes on.
     #[must_use]
     pub fn recycled(len: usize) -> Self {
+        if len == BLOCK_BYTES {
+            let found = SPARE_BLOCKS.with_borrow_mut(Vec::pop);
+            return Self::within(found.unwrap_or_else(|| vec![0; 2 * BLOCK_BYTES]), len, true);
+        }
         if !(RECYCLED_BYTES_MIN..=RECYCLED_BYTES_MAX).contains(&len) {
             return Self::new(len);
         }
@@ -92,7 +105,15 @@ impl AsRef<[u8]> for AlignedBuffer {
 
 impl Drop for AlignedBuffer {
     fn drop(&mut self) {
-        if self.is_recycled {
+        if self.is_recycled && self.len == BLOCK_BYTES {
+            // It fails only while the thread ends.
+            let _ = SPARE_BLOCKS.try_with(|spare| {
+                let mut spare = spare.borrow_mut();
+                if spare.len() < SPARE_BLOCKS_MAX {
+                    spare.push(std::mem::take(&mut self.memory));
+                }
+            });
+        } else if self.is_recycled {
             let mut spare = spare();
             spare.push_back(std::mem::take(&mut self.memory));
             while spare.iter().map(Vec::len).sum::<usize>() > SPARE_BYTES_MAX {
@@ -119,5 +140,7 @@ mod tests {
     fn spare_memory_is_bounded() {
         drop((0..40).map(|_| AlignedBuffer::recycled(1 << 20)).collect::<Vec<_>>());
         assert!((1..=SPARE_BYTES_MAX).contains(&spare().iter().map(Vec::len).sum()));
+        drop((0..100).map(|_| AlignedBuffer::recycled(BLOCK_BYTES)).collect::<Vec<_>>());
+        assert_eq!(SPARE_BLOCKS.with_borrow(Vec::len), SPARE_BLOCKS_MAX);
     }
 }
