@@ -323,3 +323,20 @@ impl Setup {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ring_may_be_larger_than_the_hypervisor_announced() {
+        let mut setup = Setup::new(crate::testing::DISK);
+        let body = [&[0; 16][..], &2_u16.to_ne_bytes(), &128_u16.to_ne_bytes(), &[0; 4]].concat();
+        let asked = Message { code: Req::GET_INFLIGHT_FD.into(), body, files: Vec::new() };
+        let area = setup.apply(asked, 0).unwrap().unwrap();
+        setup.apply(Message { code: Req::SET_INFLIGHT_FD.into(), ..area }, 0).unwrap();
+        let queue = || setup.inflight.as_ref().unwrap().queue(1, 1024).unwrap();
+        queue().on_taken(1023).unwrap();
+        assert_eq!(queue().recover(0).unwrap(), [1023]);
+    }
+}
