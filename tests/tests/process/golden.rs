@@ -35,7 +35,8 @@ fn images(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 #[test]
 fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
-    for archive in ["pool-2", "pool-3", "pool-3-policies", "pool-3-trash", "pool-3-labels"] {
+    for archive in ["pool-2", "pool-3", "pool-3-policies", "pool-3-trash", "pool-3-labels", "pool-3-backups"]
+    {
         let (mut cluster, dir) = opened(archive);
         let salvaged = dir.join("salvaged");
         cluster.csnap(&["salvage", "--pool", path(&cluster.data().join("pool")), "--to", path(&salvaged)]);
@@ -98,6 +99,13 @@ fn golden_labels_are_read() {
     cluster.up();
     assert_eq!(cluster.csnap(&["volume", "label", "thin"]), "owner=golden\n");
     assert!(cluster.csnap(&["snapshot", "list", "--label", "job=7"]).contains("kept.deleted-"));
+}
+
+#[test]
+fn a_golden_backup_schedule_is_read() {
+    let (mut cluster, _) = opened("pool-3-backups");
+    cluster.up();
+    assert!(cluster.csnap(&["schedule", "list"]).contains("to offsite every 1d (keep 6 newest, 7 monthly)"));
 }
 
 #[test]
