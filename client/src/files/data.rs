@@ -241,11 +241,6 @@ impl<S: VolumeStorage> DataFile<S> {
         failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Another process took the kernel's one report of lost data, so every sync here must fail.
-    pub(crate) async fn fail_syncs(&self, why: &str) {
-        self.sync_failure.lock().await.get_or_insert(IoFailure::Media(format!("{}: {why}", self.path)));
-    }
-
     /// Makes reads show what the storage has: data that a failed sync lost may still be in the cache.
     pub(crate) async fn forget_unwritten(&self) {
         self.storage.forget_unwritten(&self.file).await;

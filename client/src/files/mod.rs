@@ -72,6 +72,8 @@ pub struct Files<S: VolumeStorage> {
     /// Set when the head is open, or never will be.
     is_settled: SetOnce<()>,
     closed: ClosedFiles<S>,
+    /// See [`Self::fail_syncs`].
+    inherited_failure: SetOnce<IoFailure>,
     /// Always `None` without the feature `canary`.
     canary: Option<Canary>,
 }
@@ -96,6 +98,7 @@ impl<S: VolumeStorage> Files<S> {
             storage,
             state: Mutex::new(state),
             is_settled: SetOnce::new(),
+            inherited_failure: SetOnce::new(),
             canary: None,
         }
     }
@@ -180,6 +183,11 @@ impl<S: VolumeStorage> Files<S> {
     pub fn fail(&self, error: &RequestError) {
         self.state().head.get_or_insert_with(|| Err(IoFailure::Media(error.to_string())));
         let _ = self.is_settled.set(());
+    }
+
+    /// Another process took the kernel's one report of lost data, so every sync here must fail, whichever layer is written by now.
+    pub(crate) fn fail_syncs(&self, why: &str) {
+        let _ = self.inherited_failure.set(IoFailure::Media(why.to_owned()));
     }
 
     /// The head, while it is open.

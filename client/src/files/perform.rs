@@ -235,6 +235,10 @@ impl<S: VolumeStorage> Files<S> {
     }
 
     async fn sync(&self, target: &Target<S>, op: IoOp, host: &impl Host) -> Result<(), IoFailure> {
+        if let Some(failure) = self.inherited_failure.get() {
+            host.discard_records();
+            return Err(failure.clone());
+        }
         let covers_other_writers = op != IoOp::Writeback && self.state().is_one_of_several;
         let file = match target {
             Target::Head(head) => Some(&**head),

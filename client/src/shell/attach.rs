@@ -100,9 +100,8 @@ async fn attach_once(
         shared.lock().ended.clone().map_or(Ok(()), Err)
     };
     shared.files.open(&geometry, writes.then_some(&writer), pause).await?;
-    match shared.files.written().filter(|_| was_lost) {
-        Some(written) => written.fail_syncs("the storage lost writes made by the previous process").await,
-        None => shared.redo.forget_loss(),
+    if was_lost {
+        shared.files.fail_syncs("the storage lost writes made by the previous process");
     }
     unreleased.0 = None;
     Ok((shared, geometry))

@@ -374,6 +374,15 @@ fn an_idle_reader_of_a_snapshot_that_is_gone_holds_no_space() {
 
 #[test]
 fn a_guest_hears_of_writes_that_were_lost_with_its_exporter() {
+    lose_writes_with_the_exporter(|_| {});
+}
+
+#[test]
+fn a_snapshot_hides_no_writes_that_were_lost_with_an_exporter() {
+    lose_writes_with_the_exporter(|cluster| drop(cluster.csnap(&["snapshot", "create", "v@b"])));
+}
+
+fn lose_writes_with_the_exporter(meanwhile: fn(&Cluster)) {
     let cluster = Cluster::start(1);
     cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--size", "8M"]);
     cluster.csnap(&["snapshot", "create", "v@a"]);
@@ -390,6 +399,7 @@ fn a_guest_hears_of_writes_that_were_lost_with_its_exporter() {
     strace.detach();
     wait_until("somebody has merely looked", || matches!(Nbd::try_open(&cluster.socket(1), "v"), Ok(Ok(_))));
     wait_until("and has left", || json(&cluster, &["volume", "show", "v"])["attached"][0].is_null());
+    meanwhile(&cluster);
     for expected in [5, 0] {
         wait_until("the guest is back", || {
             let Ok(Ok(mut disk)) = Nbd::try_open(&cluster.socket(1), "v") else { return false };
