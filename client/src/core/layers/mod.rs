@@ -147,9 +147,10 @@ impl Layers {
     }
 
     /// Where the chunks of a range lie; if that is not known, it will be asked for.
-    fn locate(&mut self, range: ChunkRange) -> Option<Vec<(ChunkRange, Place)>> {
+    fn locate(&mut self, key: RequestKey, range: ChunkRange) -> Option<Vec<(ChunkRange, Place)>> {
         let found = self.places.runs(range);
         if found.is_none() {
+            self.places.reserve(key, range);
             for page in pages_of(range) {
                 let is_known = self.places.get(page_range(page).first).is_some();
                 if !is_known && !self.asked.values().flatten().any(|asked| *asked == page) {
@@ -158,6 +159,12 @@ impl Layers {
             }
         }
         found
+    }
+
+    /// Reserved pages come first: the others may be evicted and wanted again without end.
+    fn next_wanted(&mut self) -> Option<u64> {
+        let page = *self.wanted.range(self.places.reserved_pages()).next().or(self.wanted.first())?;
+        self.wanted.take(&page)
     }
 
     /// The chunks of a page that the volume has.
@@ -251,7 +258,7 @@ impl ClientCore {
         if layers.is_raising(range) || layers.is_full {
             return;
         }
-        let Some(places) = layers.locate(range) else { return };
+        let Some(places) = layers.locate(key, range) else { return };
         if !layers.claim(key, range, ClaimMode::Exclusive) {
             return;
         }
@@ -333,8 +340,9 @@ impl ClientCore {
         }
         while self.layers().asked.len() < QUERIES_IN_FLIGHT_MAX && !self.layers().wanted.is_empty() {
             let layers = self.layers();
-            let pages: Vec<u64> =
-                std::iter::from_fn(|| layers.wanted.pop_first()).take(PAGES_PER_MESSAGE).collect();
+            let mut pages: Vec<u64> =
+                std::iter::from_fn(|| layers.next_wanted()).take(PAGES_PER_MESSAGE).collect();
+            pages.sort_unstable();
             let ranges = pages.iter().map(|page| layers.part_of(*page)).collect();
             let id = self.send(ToServer::QueryMap { ranges }, out).expect("the caller saw a connection");
             self.layers().asked.insert(id, pages);

@@ -71,6 +71,9 @@ impl ClientCore {
         if let Some(claims) = self.claims() {
             claims.unpin(key);
         }
+        if let Some(layers) = &mut self.layers {
+            layers.places.end_reservation(key);
+        }
     }
 
     /// A release does not wait for other nodes, which may be lost: what has not begun is given up.

@@ -16,7 +16,9 @@ use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::message::volume::{Extent, Place};
 use csnap_proto::{Chunk, ChunkRange};
 
-/// So many pages stay, however small the cache is to be: a request needs all of its own at a time.
+use crate::core::RequestKey;
+
+/// So many pages stay, however small the cache is to be.
 const PAGES_MIN: usize = 32;
 
 /// What a page takes beside its runs, bytes: its entry in a node that may be half full, and the header of an allocation.
@@ -45,13 +47,15 @@ pub(super) struct Places {
     rest: Option<Place>,
     /// Where the hand of the clock stands.
     hand: u64,
+    /// See [`Self::reserve`].
+    reserved: Option<(RequestKey, Range<u64>)>,
 }
 
 impl Places {
     /// Nothing is known; at most about `limit_bytes` will be.
     pub(super) fn new(limit_bytes: usize) -> Self {
-        let (bytes, pages, rest, hand) = Default::default();
-        Self { limit_bytes, bytes, pages, rest, hand }
+        let (bytes, pages, rest, hand, reserved) = Default::default();
+        Self { limit_bytes, bytes, pages, rest, hand, reserved }
     }
 
     /// Every chunk lies there.
@@ -70,6 +74,21 @@ impl Places {
     pub(super) fn forget_page(&mut self, page: u64) {
         self.bytes -= self.pages.remove(&page).map_or(0, |page| page.bytes());
         self.rest = None;
+    }
+
+    /// Keeps the pages of a request from being evicted, unless another request has that right. A request needs all its pages at once;
+    /// this way one always gets them, however long it is and however many compete for the cache.
+    pub(super) fn reserve(&mut self, key: RequestKey, range: ChunkRange) {
+        self.reserved.get_or_insert((key, pages_of(range)));
+    }
+
+    pub(super) fn reserved_pages(&self) -> Range<u64> {
+        self.reserved.as_ref().map_or(0..0, |(_, pages)| pages.clone())
+    }
+
+    /// The request is complete.
+    pub(super) fn end_reservation(&mut self, key: RequestKey) {
+        self.reserved.take_if(|(holder, _)| *holder == key);
     }
 
     /// Where a chunk lies.
@@ -149,13 +168,15 @@ impl Places {
 
     /// Lets pages go that were not looked up for a while.
     fn evict(&mut self) {
-        while self.bytes > self.limit_bytes && self.pages.len() > PAGES_MIN {
+        let reserved = self.reserved_pages();
+        let pages_min = PAGES_MIN + reserved.clone().count();
+        while self.bytes > self.limit_bytes && self.pages.len() > pages_min {
             let Some((&number, page)) = self.pages.range_mut(self.hand..).next() else {
                 self.hand = 0;
                 continue;
             };
             self.hand = number + 1;
-            if !std::mem::take(&mut page.used) {
+            if !std::mem::take(&mut page.used) && !reserved.contains(&number) {
                 self.bytes -= page.bytes();
                 self.pages.remove(&number);
                 self.rest = None;

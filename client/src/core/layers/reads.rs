@@ -41,7 +41,7 @@ impl ClientCore {
         let range = chunk.covering(offset, len);
         let places = match own {
             None => vec![(range, Place::Layer(head))],
-            Some(_) => match layers.locate(range) {
+            Some(_) => match layers.locate(key, range) {
                 Some(places) => places,
                 None => {
                     layers.waiting.insert(key);

@@ -192,3 +192,31 @@ fn a_refused_write_is_issued_if_another_query_was_granted_its_chunks() {
     out.extend(rig.after(1000));
     assert!(matches!(one_io(&out).1, IoOp::HeadWrite { request: RequestKey(2), .. }));
 }
+
+#[test]
+fn requests_to_a_thin_volume_that_need_more_than_the_cache_holds_all_complete() {
+    const CHUNKS_EACH: u64 = 100 * limits::CHUNKS_PER_PAGE;
+    let mut rig = Rig::new(CoreConfig { unique_cache_bytes: 0, ..writer_config() });
+    let mut ok = identify_ok(2, false, false);
+    let geometry = ok.geometry.as_mut().unwrap();
+    geometry.head = Head::Thin { from: Epoch(2), clone_of: None };
+    geometry.size_bytes = 3 * CHUNKS_EACH * CHUNK;
+    rig.attach(ok);
+    let ops = [Op::Trim { fua: false }, Op::Read, Op::WriteZeroes { fua: false, may_punch: true }];
+    let mut out = Vec::new();
+    for (nth, op) in (0..3).rev().zip(ops) {
+        out.extend(rig.request(op, nth * CHUNKS_EACH, CHUNKS_EACH));
+    }
+    let mut results = Vec::new();
+    for _ in 0..100 {
+        let last = std::mem::take(&mut out);
+        results.extend(completed(&last).into_iter().map(|(_, result)| result));
+        out.extend(ios(&last).into_iter().flat_map(|(io, _)| rig.done(io)));
+        for (id, message) in sent(&last) {
+            let ToServer::QueryMap { ranges } = message else { panic!("{message:?}") };
+            let extents = ranges.into_iter().map(|range| Extent { range, place: Place::Zero }).collect();
+            out.extend(rig.frame(id, FromServer::Map { extents }));
+        }
+    }
+    assert_eq!(results, [Ok(()), Ok(()), Ok(())]);
+}
