@@ -249,7 +249,7 @@ async fn status<E: Export>(
 }
 
 /// Trims or zeroes a range; at the first failure the rest is left.
-async fn change_in_parts<E: Export>(
+pub(crate) async fn change_in_parts<E: Export>(
     export: &E,
     change: Change,
     offset: u64,

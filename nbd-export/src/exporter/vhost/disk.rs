@@ -12,6 +12,7 @@ use crate::export::{Attempt, Export, ExportError, Zeroing};
 use crate::exporter::lookup::Mode;
 use crate::exporter::volume::VolumeExport;
 use crate::meter::Operation as Kind;
+use crate::shell::work::{Change, change_in_parts};
 
 pub(super) struct ExportedDisk<'a> {
     pub(super) export: &'a VolumeExport,
@@ -43,9 +44,12 @@ impl ExportedDisk<'_> {
             Operation::Read { offset, len } => return self.export.read(offset, len).await,
             Operation::Write { offset, data } => self.export.write(offset, data).await?,
             Operation::Flush => self.export.flush().await?,
-            Operation::Discard { offset, len } => self.export.trim(offset, len).await?,
+            Operation::Discard { offset, len } => {
+                change_in_parts(self.export, Change::Trim, offset, len).await?
+            }
             Operation::Zero { offset, len, may_punch } => {
-                self.export.write_zeroes(offset, len, Zeroing { may_punch, fast_only: false }).await?;
+                let change = Change::Zero(Zeroing { may_punch, fast_only: false });
+                change_in_parts(self.export, change, offset, len).await?;
             }
         }
         Ok(Bytes::new())
