@@ -64,6 +64,8 @@ impl Repository {
         self.delete(&indexes, &is_needless).await?;
 
         let needed = self.needed_packs().await?;
+        // The indexes of another disk say nothing about these packs.
+        self.check_identity().await?;
         let is_garbage = |pack: &PackId, _: &Entry| {
             !needed.contains(pack)
                 && (!running.contains(&pack.backup) || self.canary == Some(Canary::PruneUploads))

@@ -115,10 +115,14 @@ impl Repository {
     /// Opens a repository with its [key](Self::key).
     pub async fn open(store: Arc<dyn Store>, host: Arc<dyn Host>, key: Key) -> Result<Self> {
         let this = Self { store, host, key, tuning: Tuning::default(), canary: None };
-        match this.check_identity().await {
-            // It can still be read and repaired.
-            Err(error) if error.kind == ErrorKind::Damaged && this.opens_a_record().await => Ok(this),
-            checked => checked.map(|()| this),
+        this.check_not_swapped().await.map(|()| this)
+    }
+
+    /// As [`Self::check_identity`], but accepts this repository without its configuration: it can still be read and repaired.
+    pub(super) async fn check_not_swapped(&self) -> Result<()> {
+        match self.check_identity().await {
+            Err(error) if error.kind == ErrorKind::Damaged && self.opens_a_record().await => Ok(()),
+            checked => checked,
         }
     }
 
@@ -167,7 +171,13 @@ impl Repository {
         if !self.key.encrypted {
             return Err(ErrorKind::Invalid.because("it is not encrypted, so it has no passphrase"));
         }
-        write_config(&*self.store, Config::encode(&self.key, Some(passphrase), &*self.host)).await
+        self.rewrite_config(Some(passphrase)).await
+    }
+
+    pub(super) async fn rewrite_config(&self, passphrase: Option<&str>) -> Result<()> {
+        let config = Config::encode(&self.key, passphrase, &*self.host);
+        self.check_not_swapped().await?;
+        write_config(&*self.store, config).await
     }
 
     /// The objects of a folder whose names `parse` accepts. Others are not ours, and are left alone.
@@ -269,7 +279,7 @@ async fn read_config(store: &dyn Store) -> Result<Config> {
     found
 }
 
-pub(super) async fn write_config(store: &dyn Store, config: Vec<u8>) -> Result<()> {
+async fn write_config(store: &dyn Store, config: Vec<u8>) -> Result<()> {
     for name in Config::NAMES {
         store.put(name, config.clone().into()).await?;
     }

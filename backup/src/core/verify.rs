@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt, stream};
 
 use super::reader::Reader;
-use super::repository::{Repository, damaged, missing, write_config};
+use super::repository::{Repository, damaged, missing};
 use crate::error::damage_apart;
 use crate::format::{
     BackupId, Config, Image, IndexName, Map, PackId, Place, Record, Stage, folder, length_of_first,
@@ -70,6 +70,7 @@ impl Repository {
             }
         }
         verifier.check_the_rest(&catalog.records.into_keys().collect()).await?;
+        self.check_not_swapped().await?;
         verifier.findings.unmarked = verifier.mark().await.err();
         let is_back =
             |pack: &&PackId| verifier.lengths.contains_key(pack) && !verifier.bad.contains_key(pack);
@@ -224,9 +225,7 @@ impl Verifier<'_> {
         let is_hurt = self.findings.faults.iter().any(|fault| fault.starts_with(Config::NAMES[0]));
         if is_hurt && !repository.key.encrypted {
             // A medium that cannot be written must not hide the other findings.
-            let _ =
-                write_config(&*repository.store, Config::encode(&repository.key, None, &*repository.host))
-                    .await;
+            let _ = repository.rewrite_config(None).await;
         }
         if configs.len() > 1 {
             self.findings

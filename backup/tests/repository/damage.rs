@@ -116,3 +116,16 @@ fn a_repeated_backup_needs_no_verification_to_replace_a_lost_pack() {
         assert_eq!(cluster.check(&repository, id, &record), Ok(()), "{case}");
     }
 }
+
+#[test]
+fn the_key_of_a_repository_that_was_swapped_in_is_not_overwritten() {
+    let theirs = Bucket::with_repository(2, Some("theirs")).0.state().objects.clone();
+    let (bucket, repository, ..) = two_backups(None);
+    let verified = run(repository.verify(true, &|_, _| bucket.state().objects.clone_from(&theirs)));
+    assert_eq!((verified.unwrap_err().kind, &bucket.state().objects), (ErrorKind::Invalid, &theirs));
+
+    let (bucket, repository, ..) = two_backups(Some("ours"));
+    bucket.state().objects.clone_from(&theirs);
+    assert_eq!(run(repository.change_passphrase("new")).unwrap_err().kind, ErrorKind::Invalid);
+    assert_eq!(bucket.state().objects, theirs);
+}
