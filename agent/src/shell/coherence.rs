@@ -1,6 +1,6 @@
 //! The joining node's half of the coherence test.
 //!
-//! This node and the server of another node take turns on one test file. Each step first fills the reader's cache with the old state,
+//! This node and the server of another node take turns on test files. Each step first fills the reader's cache with the old state,
 //! so that a client which answers from its cache fails at once. A stale read of a gate would let a deposed server act.
 
 use std::path::{Path, PathBuf};
@@ -19,8 +19,12 @@ use super::server::{Call, Caller};
 use super::{Event, Events, draw};
 use crate::core::{Coherence, Input};
 
-/// Rounds of each step. A cache entry may expire by chance in one round, but not in all.
-const ROUNDS: u8 = 8;
+/// A cache may miss a file by chance, but not all of them. GlusterFS caches content only when it first looks a file up, so further
+/// rounds on one file are no further chances.
+const FILES: usize = 6;
+
+/// Rounds of each step on one file.
+const ROUNDS: u8 = 2;
 
 /// A test that takes longer is given up and run again: the server or the mount hangs.
 const TEST_WITHIN: Duration = Duration::from_secs(30);
@@ -89,9 +93,13 @@ async fn test(caller: &mut Caller, pool: &Path, tcp: &str) -> Result<(), Stop> {
     let id = u64::from_le_bytes(*draw().map_err(|_| Stop::Interrupted)?.first_chunk().expect("16 bytes"));
     let call = caller.call(tcp).await.map_err(|_| Stop::Interrupted)?;
     let mut peer = Peer { caller, call, tcp, id };
-    let result = take_turns(&storage, &mut peer).await;
-    let _ = storage.unlink(&ProbeStep::path(id)).await;
-    result
+    for _ in 0..FILES {
+        let result = take_turns(&storage, &mut peer).await;
+        let _ = storage.unlink(&ProbeStep::path(peer.id)).await;
+        result?;
+        peer.id = peer.id.wrapping_add(1);
+    }
+    Ok(())
 }
 
 async fn take_turns(storage: &PoolStorage, peer: &mut Peer<'_>) -> Result<(), Stop> {
