@@ -155,6 +155,10 @@ impl Claims {
         self.needs.values().any(|need| need.awaited.is_some())
     }
 
+    pub(super) fn is_waiting(&self, key: RequestKey) -> bool {
+        self.needs.get(&key).is_some_and(|need| need.awaited.is_some())
+    }
+
     fn make_room(&mut self, new: Claim) {
         if self.all.len() < KEPT_MAX || self.all.contains_key(&new) {
             return;

@@ -149,7 +149,10 @@ impl Layers {
     /// Where the chunks of a range lie; if that is not known, it will be asked for.
     fn locate(&mut self, key: RequestKey, range: ChunkRange) -> Option<Vec<(ChunkRange, Place)>> {
         let found = self.places.runs(range);
-        if found.is_none() {
+        // Another writer may take long, and pages that were fetched meanwhile would only evict those of other requests.
+        if self.claims.as_ref().is_some_and(|claims| claims.is_waiting(key)) {
+            self.places.end_reservation(key);
+        } else if found.is_none() {
             self.places.reserve(key, range);
             for page in pages_of(range) {
                 let is_known = self.places.get(page_range(page).first).is_some();

@@ -86,7 +86,7 @@ impl Places {
         self.reserved.as_ref().map_or(0..0, |(_, pages)| pages.clone())
     }
 
-    /// The request is complete.
+    /// The request is complete, or waits for something else.
     pub(super) fn end_reservation(&mut self, key: RequestKey) {
         self.reserved.take_if(|(holder, _)| *holder == key);
     }
