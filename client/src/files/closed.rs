@@ -50,6 +50,7 @@ pub(super) struct ClosedFiles<S: VolumeStorage> {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Reader {
     pub(super) volume: Option<VolumeId>,
+    pub(super) chunk_bytes: u64,
     /// One of several writers also reads the active layer this way, while the others change it.
     pub(super) are_layers_final: bool,
 }
@@ -170,17 +171,22 @@ impl<S: VolumeStorage> ClosedFile<S> {
         let skip = as_len(offset % BLOCK);
         let (start, whole) = (offset - skip as u64, (skip + len).next_multiple_of(BLOCK_BYTES));
         let content = match merge::read(&self.data, span, start, whole).await {
-            // A head may end within its last block. A clone that has outgrown its ancestor reads all of that block.
             Err(IoFailure::Media(why)) if why.ends_with(TOO_SHORT) => {
-                let is_own =
-                    matches!(self.id, FileId::Layer(layer) if self.reader.volume == Some(layer.volume));
-                let needed = if is_own { skip + len } else { whole - BLOCK_BYTES + 1 };
-                Box::pin(self.data.read_at_least(start, whole, needed)).await?
+                Box::pin(self.read_end(start, whole, skip + len)).await?
             }
             content => content?,
         };
         self.verify(start, &content).await?;
         Ok(content.slice(skip..skip + len))
+    }
+
+    /// Reads whole blocks across the end of a head, which must have the `needed` bytes. But a clone that has outgrown its ancestor
+    /// reads all of the chunk in which the ancestor's head ends.
+    async fn read_end(&self, offset: u64, len: usize, needed: usize) -> Result<Bytes, IoFailure> {
+        let Reader { volume, chunk_bytes, .. } = self.reader;
+        let is_outgrown = matches!(self.id, FileId::Layer(layer) if volume.is_some_and(|own| own != layer.volume))
+            && offset + len as u64 <= self.data.length().await?.next_multiple_of(chunk_bytes);
+        self.data.read_at_least(offset, len, if is_outgrown { 0 } else { needed }).await
     }
 
     /// Fails if one of the whole blocks in `content`, which was read at `offset`, is damaged.

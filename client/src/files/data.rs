@@ -180,7 +180,7 @@ impl<S: VolumeStorage> DataFile<S> {
 
     /// Fails if this head has lost its end, which an extension would turn into zeros.
     pub(crate) async fn check_length(&self, geometry: &Geometry) -> Result<(), IoFailure> {
-        let (length, size) = (self.storage.stat_file(&self.file).await?.size_bytes, geometry.size_bytes);
+        let (length, size) = (self.length().await?, geometry.size_bytes);
         if length < size {
             return Err(IoFailure::Media(format!("{} has {length} bytes, not {size}", self.path)));
         }
@@ -192,7 +192,7 @@ impl<S: VolumeStorage> DataFile<S> {
     /// # Errors
     /// The storage takes no such file, or the origin is smaller.
     pub async fn extend(&self, size_bytes: u64, is_adopted: bool) -> Result<(), IoFailure> {
-        let length = self.storage.stat_file(&self.file).await?.size_bytes;
+        let length = self.length().await?;
         if length < size_bytes && is_adopted {
             return Err(IoFailure::Media(format!("{} has {length} bytes, not {size_bytes}", self.path)));
         }
@@ -246,6 +246,10 @@ impl<S: VolumeStorage> DataFile<S> {
         self.storage.forget_unwritten(&self.file).await;
     }
 
+    pub(super) async fn length(&self) -> Result<u64, IoFailure> {
+        Ok(self.storage.stat_file(&self.file).await?.size_bytes)
+    }
+
     /// The space that the file is known to take, in bytes.
     pub(crate) async fn allocated_bytes(&self) -> Result<u64, IoFailure> {
         if self.storage.capabilities_of(&self.file).await.is_some_and(|can| can.allocation) {
@@ -287,7 +291,7 @@ impl<S: VolumeStorage> DataFile<S> {
     async fn extents_by_holes(&self, bytes: Range<u64>, most: usize) -> Result<Vec<Range<u64>>, IoFailure> {
         let mut extents = self.storage.extents(&self.file, bytes.clone(), most).await?;
         if !self.is_padded && extents.last().is_some_and(|last| last.start >= bytes.end) {
-            let size_bytes = self.storage.stat_file(&self.file).await?.size_bytes;
+            let size_bytes = self.length().await?;
             if extents.pop_if(|last| last.start > size_bytes).is_some() {
                 let searched = extents.last().map_or(bytes.start, |data| data.end);
                 extents.push(searched.max(size_bytes)..u64::MAX);

@@ -146,7 +146,11 @@ impl<S: VolumeStorage> Files<S> {
         pause: impl Fn() -> P,
     ) -> Result<(), RequestError> {
         let are_layers_final = writer.map_or(geometry.snapshot.is_some(), |writer| !writer.is_one_of_several);
-        self.closed.reader.get_or_init(|| Reader { volume: Some(geometry.volume), are_layers_final });
+        self.closed.reader.get_or_init(|| Reader {
+            volume: Some(geometry.volume),
+            chunk_bytes: geometry.chunk.bytes(),
+            are_layers_final,
+        });
         let opened = async {
             // The last writer may have been fenced, with writes on their way.
             if self.canary != Some(Canary::IgnoreFences) {

@@ -173,10 +173,12 @@ async fn the_missing_end_of_a_truncated_head_is_no_hole() {
     assert!(is_error_with(of_thin.read(None, 5000, 1).await, "shorter than its volume"));
 
     let mut clone = pool.files().await;
-    clone.closed.reader = Reader { volume: Some(VolumeId(8)), ..Reader::default() }.into();
+    clone.closed.reader =
+        Reader { volume: Some(VolumeId(8)), chunk_bytes: 16 * BLOCK, ..Reader::default() }.into();
     let of_ancestor = clone.closed.get(FileId::Layer(Layer::head(VOLUME))).await.unwrap();
     assert!(of_ancestor.read(None, BLOCK, BLOCK_BYTES).await.is_ok(), "the clone may have grown");
-    assert!(is_error_with(of_ancestor.read(None, 2 * BLOCK, 1).await, "shorter than its volume"));
+    assert_eq!(of_ancestor.read(None, 15 * BLOCK, BLOCK_BYTES).await.unwrap(), [0; BLOCK_BYTES][..]);
+    assert!(is_error_with(of_ancestor.read(None, 16 * BLOCK, 1).await, "shorter than its volume"));
 }
 
 #[tokio::test]
