@@ -85,7 +85,7 @@ pub(crate) async fn copy(
         put(to, offset, from.read(offset, len).await?, before).await
     })
     .await?;
-    Ok(to.flush().await?)
+    Ok(to.sync().await?)
 }
 
 pub(crate) async fn differs(one: &Volume, other: &Volume, ranges: &[(u64, u64)]) -> anyhow::Result<bool> {

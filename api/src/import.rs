@@ -249,7 +249,7 @@ async fn write_while_it_fits(
                 }
                 progress.inspect(|progress| progress.advance_to(batch.end));
             }
-            beyond => return Ok(volume.flush().await.map(|()| beyond)?),
+            beyond => return Ok(volume.sync().await.map(|()| beyond)?),
         }
     }
 }

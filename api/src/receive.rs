@@ -354,7 +354,7 @@ async fn is_written(
 
 /// Also flushes after an error, so that a resumed stream finds what has arrived.
 pub(crate) async fn flush_and_release(volume: &Volume, result: anyhow::Result<()>) -> anyhow::Result<()> {
-    let flushed = volume.flush().await;
+    let flushed = volume.sync().await;
     release(volume, result.and(flushed.map_err(Into::into))).await
 }
 

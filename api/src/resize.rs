@@ -154,7 +154,7 @@ async fn cut(volume: &Volume, size_bytes: u64, discard_data: bool) -> anyhow::Re
     for (offset, length) in data {
         zero(volume, offset..offset + length).await?;
     }
-    Ok(volume.flush().await?)
+    Ok(volume.sync().await?)
 }
 
 /// Allocated space may hold only zeros, as the last block of a grown volume does.

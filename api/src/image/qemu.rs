@@ -101,7 +101,7 @@ impl Container {
         let convert = self.run_with_output(&arguments.0, &arguments.1, OwnedFd::from(theirs).into());
         let (converted, ()) = tokio::join!(convert, serve_volume(volume.clone(), operator, ours));
         self.stdout(converted?)?;
-        volume.flush().await.context("writing the volume")
+        volume.sync().await.context("writing the volume")
     }
 
     async fn run(&self, before: &[&str], after: &[&str]) -> anyhow::Result<Output> {

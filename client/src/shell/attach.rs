@@ -86,12 +86,9 @@ async fn attach_once(
         .wait_for(|state| state.ended.clone().map(Err).or_else(|| state.attached.clone().map(Ok)))
         .await?;
     config.check_size(&geometry)?;
-    // One of several writers acknowledges nothing that the server has not recorded.
-    let needs_redo = writes && !shared.is_multi && matches!(geometry.head, Head::Thin { .. });
-    let was_lost = match config.redo.as_ref().filter(|_| needs_redo) {
-        Some(dir) => open_redo(&shared, dir, config.instance, geometry.volume)?,
-        None => false,
-    };
+    if let Some(dir) = config.redo.as_ref().filter(|_| writes && matches!(geometry.head, Head::Thin { .. })) {
+        open_redo(&shared, dir, config.instance, geometry.volume)?;
+    }
     let writer =
         Writer { run: config.instance.0, node: config.node.to_string(), is_one_of_several: shared.is_multi };
     let pause = || async {
@@ -100,9 +97,6 @@ async fn attach_once(
         shared.lock().ended.clone().map_or(Ok(()), Err)
     };
     shared.files.open(&geometry, writes.then_some(&writer), pause).await?;
-    if was_lost {
-        shared.files.fail_syncs("the storage lost writes made by the previous process");
-    }
     unreleased.0 = None;
     Ok((shared, geometry))
 }
@@ -128,18 +122,22 @@ pub(super) fn draw() -> Result<[u8; 16], RequestError> {
     Ok(bytes)
 }
 
-/// Begins the redo file; says whether writes of the last writer on this node were lost, and nobody was told.
+/// Begins the redo file, and finds out whether writes of the last writer on this node were lost, and nobody was told.
 fn open_redo(
     shared: &Shared,
     dir: &Path,
     instance: InstanceId,
     volume: VolumeId,
-) -> Result<bool, RequestError> {
+) -> Result<(), RequestError> {
     let opened = boot_id().map(|boot| dir.join(boot)).and_then(|dir| {
+        shared.redo.find_loss(dir.join(redo::lost_name(volume)));
+        // One of several writers acknowledges nothing that the server has not recorded.
+        if shared.is_multi {
+            return Ok(());
+        }
         let path = dir.join(redo::file_name(instance, volume));
         shared.lock().mark = Some(Mark::create(&path)?);
-        shared.redo.open(path)?;
-        Ok(shared.redo.find_loss(dir.join(redo::lost_name(volume))))
+        shared.redo.open(path)
     });
     let cannot =
         |error| RequestError::Media(format!("cannot keep a redo file in {}: {error}", dir.display()));

@@ -36,11 +36,13 @@ impl Redo {
         Ok(())
     }
 
-    /// Whether the agent has left this file: see [`csnap_proto::redo::lost_name`].
-    pub(super) fn find_loss(&self, path: PathBuf) -> bool {
-        let is_there = path.exists();
-        *self.loss.lock().unwrap_or_else(PoisonError::into_inner) = is_there.then_some(path);
-        is_there
+    /// Looks whether the agent has left this file: see [`csnap_proto::redo::lost_name`].
+    pub(super) fn find_loss(&self, path: PathBuf) {
+        *self.loss.lock().unwrap_or_else(PoisonError::into_inner) = path.exists().then_some(path);
+    }
+
+    pub(super) fn has_loss(&self) -> bool {
+        self.loss.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
     /// The next writer need not be told of that. If the file stays, it is told once too often.

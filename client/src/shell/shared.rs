@@ -290,13 +290,25 @@ impl Shared {
 
     /// Hands a request to the core once there is room, and waits for its end.
     pub(super) async fn request(self: &Arc<Self>, op: Op, offset: u64, len: u64, data: Bytes) -> Done {
-        let place = self.room.enter(op, data.len()).await;
-        let done =
-            self.begin((op, offset, len), data, Some(place)).await.expect("the core completes every request");
-        if let Err(RequestError::Media(_)) = done {
+        let is_durable = matches!(
+            op,
+            Op::Flush | Op::Write { fua: true } | Op::Trim { fua: true } | Op::WriteZeroes { fua: true, .. }
+        );
+        let reports_loss = is_durable && self.redo.has_loss();
+        if reports_loss {
+            self.files.fail_syncs("the storage lost writes made by the previous process");
+        }
+        let done = self.submit(op, offset, len, data).await;
+        if reports_loss && matches!(done, Err(RequestError::Media(_))) {
             self.redo.forget_loss();
         }
         done
+    }
+
+    /// As [`Self::request`], but never reports what an earlier process lost.
+    pub(super) async fn submit(self: &Arc<Self>, op: Op, offset: u64, len: u64, data: Bytes) -> Done {
+        let place = self.room.enter(op, data.len()).await;
+        self.begin((op, offset, len), data, Some(place)).await.expect("the core completes every request")
     }
 
     fn begin(

@@ -275,6 +275,14 @@ impl Volume {
         self.shared.request(Op::Flush, 0, 0, Bytes::new()).await.map(drop)
     }
 
+    /// A flush that no guest asked for. If an earlier process lost writes, that is left for the next [`Self::flush`] to report.
+    ///
+    /// # Errors
+    /// As [`Self::flush`].
+    pub async fn sync(&self) -> Result<(), RequestError> {
+        self.shared.submit(Op::Flush, 0, 0, Bytes::new()).await.map(drop)
+    }
+
     /// What of the range takes space: at most `runs_max` runs from its start on.
     ///
     /// # Errors

@@ -40,7 +40,7 @@ use super::vhost::Devices;
 use super::visitor::Visitor;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
-use crate::export::{Export, Exports};
+use crate::export::Exports;
 use crate::shell::Listener;
 use crate::shell::attend::{Agreed, Buffered, Parked};
 use crate::shell::door::Door;
@@ -256,7 +256,7 @@ async fn flush(export: Arc<VolumeExport>) -> anyhow::Result<()> {
     let flushed = match export.ended() {
         Some(error) => Err(error.into()),
         None if export.geometry().snapshot.is_some() => Ok(()),
-        None => export.flush().await,
+        None => export.sync().await,
     };
     // Its last connection may just have closed.
     if matches!(export.ended(), Some(RequestError::Released)) {

@@ -155,6 +155,21 @@ impl VolumeExport {
         }
     }
 
+    /// `None` if it was given away: what was written before was made durable then.
+    async fn volume_to_flush(&self) -> Result<Option<Held<'_>>, RequestError> {
+        match &self.behind {
+            Behind::Tenancy(volume) if volume.try_volume().is_none() && !volume.is_ours().await? => Ok(None),
+            _ => self.volume().await.map(Some),
+        }
+    }
+
+    /// See [`Volume::sync`].
+    pub(super) async fn sync(&self) -> Result<(), ExportError> {
+        let _request = self.tally.begin_request();
+        let Some(volume) = self.volume_to_flush().await? else { return Ok(()) };
+        self.told(volume.sync().await)
+    }
+
     /// The attachment, if there is one at this moment.
     pub(super) fn attached(&self) -> Option<impl Deref<Target = Volume>> {
         match &self.behind {
@@ -307,11 +322,8 @@ impl Export for VolumeExport {
 
     async fn flush(&self) -> Result<(), ExportError> {
         let _request = self.tally.begin_request();
-        match &self.behind {
-            // What was written before it was given away was made durable then.
-            Behind::Tenancy(volume) if volume.try_volume().is_none() && !volume.is_ours().await? => Ok(()),
-            _ => self.told(self.volume().await?.flush().await),
-        }
+        let Some(volume) = self.volume_to_flush().await? else { return Ok(()) };
+        self.told(volume.flush().await)
     }
 
     async fn trim(&self, offset: u64, len: u64) -> Result<(), ExportError> {

@@ -378,8 +378,13 @@ fn a_guest_hears_of_writes_that_were_lost_with_its_exporter() {
 }
 
 #[test]
-fn a_snapshot_hides_no_writes_that_were_lost_with_an_exporter() {
-    lose_writes_with_the_exporter(|cluster| drop(cluster.csnap(&["snapshot", "create", "v@b"])));
+fn no_command_hides_writes_that_were_lost_with_an_exporter() {
+    lose_writes_with_the_exporter(|cluster| {
+        cluster.csnap(&["volume", "resize", "v", "--size", "4M"]);
+        let _idle_guest = Nbd::must_open(&cluster.socket(1), "v");
+        cluster.csnap(&["snapshot", "create", "v@b"]);
+        cluster.csnap(&["node", "restart-exporter", "n1"]);
+    });
 }
 
 fn lose_writes_with_the_exporter(meanwhile: fn(&Cluster)) {
@@ -406,5 +411,22 @@ fn lose_writes_with_the_exporter(meanwhile: fn(&Cluster)) {
             assert_eq!(disk.flush(), expected, "EIO, once");
             true
         });
+    }
+}
+
+#[test]
+fn a_grown_clone_reads_and_writes_the_chunk_in_which_its_parent_ends() {
+    let cluster = Cluster::start(1);
+    for layout in ["thin", "in-place"] {
+        let (snapshot, clone) = (format!("{layout}@a"), format!("of-{layout}"));
+        cluster.csnap(&["volume", "create", layout, "--layout", layout, "--size", "1032K", "--chunk", "64K"]);
+        assert_eq!(Nbd::must_open(&cluster.socket(1), layout).write(MIB, &[1; 8192]), 0);
+        cluster.csnap(&["snapshot", "create", &snapshot]);
+        cluster.csnap(&["clone", &snapshot, &clone]);
+        cluster.csnap(&["volume", "resize", &clone, "--size", "2M"]);
+        let mut disk = Nbd::must_open(&cluster.socket(1), &clone);
+        assert_eq!(disk.read(MIB + 16384, 4096), Ok(vec![0; 4096]), "{layout}");
+        assert_eq!(disk.write(MIB, &[2; 4096]), 0);
+        assert!(disk.read(MIB, 3 * 4096) == Ok([[2; 4096], [1; 4096], [0; 4096]].concat()), "{layout}");
     }
 }
