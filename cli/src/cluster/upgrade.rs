@@ -54,20 +54,23 @@ impl Process {
 pub(super) async fn run(dir: &Path, json: bool) -> anyhow::Result<()> {
     members::create_record_if_missing(dir).await?;
     let (local, cluster, mut restarted) = (Local::new(dir)?, Cluster::new(dir), Vec::<Process>::new());
-    let ready = within(WHOLE_AT_FIRST, async || {
-        let status = whole(&cluster, &local.record()?, None).await?;
-        Ok((common_release(&local, &status).await?, status))
-    });
-    let (release, mut status) = ready.await.context("nothing was restarted")?;
-    while let Some(process) = first_outdated(&local, &status).await? {
+    // Retried as one, because an interrupted run may have begun a restart that ends a process in between.
+    let look = async |restarted: Option<&Process>| {
+        let status = whole(&cluster, &local.record()?, restarted).await?;
+        let release = common_release(&local, &status).await?;
+        anyhow::Ok((release, first_outdated(&local, &status).await?, status))
+    };
+    let (release, mut outdated, mut status) =
+        within(WHOLE_AT_FIRST, async || look(None).await).await.context("nothing was restarted")?;
+    while let Some(process) = outdated {
         let name = format!("the {} of {}", process.daemon(), process.node);
         ensure!(
             !restarted.iter().any(|done| (done.kind, &done.node) == (process.kind, &process.node)),
             "{name} runs another binary than the host daemon, even after a restart; check its unit"
         );
         restart(&local, &cluster, &status, &process).await.with_context(|| format!("stopped at {name}"))?;
-        let whole = within(WHOLE_AGAIN, async || whole(&cluster, &local.record()?, Some(&process)).await);
-        status = whole.await.with_context(|| format!("stopped after {name}"))?;
+        let next = within(WHOLE_AGAIN, async || look(Some(&process)).await);
+        (_, outdated, status) = next.await.with_context(|| format!("stopped after {name}"))?;
         if !json {
             output::print(&format!("restarted {name}\n"))?;
         }
