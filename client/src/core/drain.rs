@@ -90,7 +90,7 @@ impl ClientCore {
     }
 
     pub(super) fn on_advice(&mut self, now: Time, advice: Advice, out: &mut Vec<Output>) {
-        if !self.is_writer() || self.end.is_some() {
+        if !self.is_writer() || self.end.is_some() || self.release.is_sent() {
             return;
         }
         self.ask_writes_again();

@@ -4,6 +4,7 @@ use csnap_proto::RequestId;
 use csnap_proto::message::operate::Refusal;
 use csnap_proto::message::volume::ToServer;
 
+use super::drain::Stop;
 use super::syncs::SyncFor;
 use super::{ClientCore, IoFor, IoOp, Output, Pending, RequestKey};
 
@@ -23,6 +24,11 @@ pub(super) enum Releasing {
 impl Releasing {
     pub(super) fn begun(self) -> bool {
         !matches!(self, Self::No)
+    }
+
+    /// Whether everything is synced, and the server has been told or needs no telling.
+    pub(super) fn is_sent(self) -> bool {
+        matches!(self, Self::Asking(_, Some(_)) | Self::Gone(_) | Self::Done)
     }
 
     pub(super) fn on_synced(&mut self) {
@@ -83,7 +89,12 @@ impl ClientCore {
         }
         if let Releasing::Asking(key, None) = self.release
             && self.is_all_said()
+            && !self.ios.values().any(|io| matches!(io, IoFor::Sync(_) | IoFor::Writeback))
         {
+            // The release stands for a drain in progress. A further sync would find the files closed.
+            if self.is_writer() && self.attached.is_some() {
+                self.stop = Stop::Stopped { answered: None };
+            }
             if self.link.is_closed() {
                 self.release = Releasing::Gone(key);
             } else if let Some(id) = self.send(ToServer::Release, out) {

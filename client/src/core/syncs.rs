@@ -81,7 +81,11 @@ impl ClientCore {
 
     /// Starts writeback if enough was written, and no drain is at it.
     pub(super) fn write_back(&mut self, now: Time, out: &mut Vec<Output>) {
-        if self.end.is_none() && matches!(self.stop, Stop::Open) && self.writeback.begin_if_due(now) {
+        if self.end.is_none()
+            && !self.release.begun()
+            && matches!(self.stop, Stop::Open)
+            && self.writeback.begin_if_due(now)
+        {
             self.start_io(IoFor::Writeback, IoOp::Writeback, out);
         }
     }

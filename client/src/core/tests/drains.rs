@@ -269,3 +269,20 @@ fn whose_sync_failed_is_never_ready() {
     let out = rig.step(Input::IoDone { io, result: Err(IoFailure::NoSpace) });
     assert_eq!((one_io(&out).1, sent(&out)), (IoOp::StopFast, vec![]));
 }
+
+#[test]
+fn no_sync_of_a_drain_outlives_a_release() {
+    let mut rig = writer(true);
+    let stop = one_io(&rig.request(Op::Release, 0, 0)).0;
+    let last = one_io(&rig.done(stop)).0;
+    let mut running = vec![advise(&mut rig, 1), last];
+    let mut said = Vec::new();
+    while let Some(io) = running.pop() {
+        assert!(!said.contains(&ToServer::Release), "the files would be closed under a sync");
+        let out = rig.done(io);
+        running.extend(ios(&out).into_iter().map(|(io, _)| io));
+        said.extend(sent(&out).into_iter().map(|(_, message)| message));
+    }
+    assert!(said.contains(&ToServer::Release));
+    assert_eq!(rig.frame(RequestId(0), FromServer::SnapshotAdvice { advice: RequestToken([2; 16]) }), []);
+}
