@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use csnap_client::{OperatorError, RequestError};
 use csnap_proto::NameError;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::message::owner::Obstacle;
 use csnap_server::term::PoolError;
 use csnap_storage::StorageError;
 
@@ -64,17 +65,50 @@ impl Code {
     }
 }
 
+/// The cause of an error, where its [`Code`] leaves several open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reason {
+    /// The server says that the volume or snapshot does not exist. A missing file or pool has the same code, but not this reason.
+    Absent,
+    /// The volume belongs to a guest. See [`Volume::owners`](crate::Volume::owners).
+    Owned,
+    /// A tool has the volume attached.
+    Attached,
+    /// The volume is attached for live migration, or was a few seconds ago.
+    SharedUse,
+    /// The storage refuses this process for good, because its node was lost. Only a new process can use the pool.
+    Fenced,
+}
+
 /// A failure: a code for programs, and one line for people that says what failed, why, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     code: Code,
     message: String,
+    reason: Option<Reason>,
 }
 
 impl Error {
     /// For a front end that reports its own errors in the same way.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), reason: None }
+    }
+
+    pub(crate) fn refused(refusal: Refusal, obstacle: Option<Obstacle>) -> Self {
+        let reason = match obstacle {
+            Some(Obstacle::Owned) => Some(Reason::Owned),
+            Some(Obstacle::SharedUse) => Some(Reason::SharedUse),
+            Some(Obstacle::Attached | Obstacle::Fencing) => Some(Reason::Attached),
+            None => reason_of_cause(&refusal),
+        };
+        Self { code: code_of_cause(&refusal).unwrap_or(Code::Failed), message: refusal.reason, reason }
+    }
+
+    /// The cause, if it is one that programs can act on.
+    #[must_use]
+    pub fn reason(&self) -> Option<Reason> {
+        self.reason
     }
 
     /// The kind of error. The message may change between releases, but the code does not.
@@ -101,7 +135,7 @@ impl From<NameError> for Error {
 #[doc(hidden)]
 impl From<anyhow::Error> for Error {
     fn from(error: anyhow::Error) -> Self {
-        Self::new(code_of(&error), one_line(&error))
+        Self { code: code_of(&error), message: one_line(&error), reason: reason_of(&error) }
     }
 }
 
@@ -126,6 +160,22 @@ pub fn one_line(error: &anyhow::Error) -> String {
 #[doc(hidden)]
 pub fn code_of(error: &anyhow::Error) -> Code {
     error.chain().find_map(code_of_cause).unwrap_or(Code::Failed)
+}
+
+pub(crate) fn reason_of(error: &anyhow::Error) -> Option<Reason> {
+    error
+        .chain()
+        .find_map(reason_of_cause)
+        .or_else(|| csnap_storage::fenced::by_storage().then_some(Reason::Fenced))
+}
+
+fn reason_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<Reason> {
+    let refusal: &Refusal = match (cause.downcast_ref(), cause.downcast_ref(), cause.downcast_ref()) {
+        (Some(Error { reason, .. }), ..) => return *reason,
+        (_, Some(OperatorError::Refused(refusal)), _) | (.., Some(RequestError::Refused(refusal))) => refusal,
+        _ => cause.downcast_ref()?,
+    };
+    matches!(refusal.kind, RefusalKind::NotFound | RefusalKind::Gone).then_some(Reason::Absent)
 }
 
 fn code_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<Code> {

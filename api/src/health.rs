@@ -116,7 +116,7 @@ type Finding = (Severity, String, String);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 17] = [
+const CHECKS: [(&str, Check); 18] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", certificates),
     ("replicas", replicas),
@@ -135,6 +135,7 @@ const CHECKS: [(&str, Check); 17] = [
     ("freeze", freeze),
     ("devices", devices),
     ("backups", backups),
+    ("guests", guests),
 ];
 
 impl Cluster {
@@ -379,6 +380,18 @@ fn devices(seen: &Observation) -> Vec<Finding> {
     let finding =
         |trouble: &String| (Severity::Down, trouble.clone(), "see systemctl status csnap-devices".to_owned());
     seen.local.iter().flat_map(|node| &node.device_troubles).map(finding).collect()
+}
+
+fn guests(seen: &Observation) -> Vec<Finding> {
+    let contested = seen.status.volumes.iter().flatten().filter(|volume| volume.is_contested).map(|volume| {
+        let owners = Vec::from_iter(volume.owners.iter().map(ToString::to_string)).join(", ");
+        warning(
+            format!("{} is in use by several movable guests: {owners}", volume.name),
+            "unless this is a live migration, stop all but one, and check its file systems",
+        )
+    });
+    let refused = seen.local.iter().flat_map(|node| &node.refused_guests);
+    contested.chain(refused.map(|why| warning(why, "see csnap status for the volume's owner"))).collect()
 }
 
 fn agent_of<'a>(seen: &'a Observation, name: &Name) -> Option<&'a Agent> {

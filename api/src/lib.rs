@@ -65,6 +65,7 @@ mod node;
 #[doc(hidden)]
 pub mod observation;
 mod origin;
+mod owner;
 mod receive;
 mod repo;
 mod resize;
@@ -96,7 +97,7 @@ pub use self::delete::{DeleteOptions, Deleted};
 pub use self::device::Device;
 pub use self::diff::Changes;
 pub use self::disk::Disk;
-pub use self::error::{Code, Error, Result};
+pub use self::error::{Code, Error, Reason, Result};
 pub use self::event::Event;
 pub use self::health::{Health, Problem, Severity};
 pub use self::history::{Actor, HistoryEntry};
@@ -105,6 +106,7 @@ pub use self::image::Format;
 pub use self::import::Source;
 pub use self::label::Labels;
 pub use self::node::{PoolUpgrade, Priority, Sharing};
+pub use self::owner::Owner;
 pub use self::receive::{ReceiveOptions, Received};
 #[doc(hidden)]
 pub use self::repo::runner as backup_runner;

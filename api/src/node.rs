@@ -6,7 +6,7 @@ use anyhow::bail;
 use csnap_agent::config::PRIORITY_MAX;
 use csnap_proto::message::local::{PRIORITY_AUTO, ToAgent};
 use csnap_proto::message::operate::{Fenced, OperatorRequest};
-use csnap_proto::{Feature, Features, MULTI, Name, RECONNECT, SHARED, Target};
+use csnap_proto::{Feature, Features, GUEST, MULTI, Name, RECONNECT, SHARED, Target};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
@@ -100,8 +100,18 @@ impl Cluster {
     /// The export name for a client that reconnects and resends its requests, as QEMU does with `reconnect-delay`. After the volume has
     /// grown, the exporter makes such a client reconnect. In a pool that an older release can still serve, this is [`Sharing::export_name`].
     pub async fn reconnecting_export_name(&self, target: &Target, sharing: Sharing) -> Result<String> {
+        if target.snapshot.is_some() {
+            return self.guest_export_name(target, sharing).await;
+        }
         let is_known = self.session().await?.pool_toml().await?.features.has(Feature::ExtendedPolicies);
-        Ok(sharing.export_name(target) + if is_known && target.snapshot.is_none() { RECONNECT } else { "" })
+        Ok(sharing.export_name(target) + if is_known { RECONNECT } else { "" })
+    }
+
+    /// The export name for a guest that does not reconnect by itself. No second guest can then open the volume. In a pool that records no
+    /// owners, this is [`Sharing::export_name`].
+    pub async fn guest_export_name(&self, target: &Target, sharing: Sharing) -> Result<String> {
+        let is_known = self.session().await?.pool_toml().await?.features.has(Feature::Owners);
+        Ok(sharing.export_name(target) + if is_known { GUEST } else { "" })
     }
 
     /// Has this node's exporter serve a volume or snapshot as a vhost-user-blk device, and returns its socket. The socket returns after

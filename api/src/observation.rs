@@ -60,6 +60,7 @@ pub struct LocalNode {
     /// The exporter has its control socket open, but does not answer.
     pub(crate) is_exporter_silent: bool,
     pub(crate) device_troubles: Vec<String>,
+    pub(crate) refused_guests: Vec<String>,
     pub(crate) failed_thaws: Vec<(String, PathBuf)>,
     /// The age of each export's oldest unanswered request, in seconds.
     pub(crate) longest_waits: Vec<(Target, u64)>,
@@ -227,6 +228,7 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
     (
         LocalNode {
             device_troubles: devices::troubles(socket).await,
+            refused_guests: if is_exporter_silent { Vec::new() } else { refused_guests(socket).await },
             name: name.clone(),
             details: details.ok(),
             exporter,
@@ -236,6 +238,11 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
         },
         tls,
     )
+}
+
+async fn refused_guests(agent: &Path) -> Vec<String> {
+    let asking = csnap_nbd_export::exporter::refused_guests(agent);
+    timeout(agents::ANSWER_WITHIN, asking).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 pub async fn exporter_stats(agent: &Path) -> Option<ExporterStats> {

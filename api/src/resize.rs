@@ -4,7 +4,7 @@ use csnap_client::{ClientConfig, SpareHead, Volume};
 use csnap_proto::Name;
 use csnap_proto::blob::is_zero;
 use csnap_proto::limits::{CHUNK_BYTES_MIN, VOLUME_BYTES_MAX};
-use csnap_proto::message::label::RESERVATION;
+
 use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 
 use crate::cluster::Cluster;
@@ -12,7 +12,7 @@ use crate::copy::{attach, data_between, pieces, release, total, zero};
 use crate::create::warn_if_unaligned;
 use crate::error::{Result, fail};
 use crate::internal::{pool, text};
-use crate::label;
+
 use crate::session::{Session, live};
 
 /// The size that a volume is to have, in bytes.
@@ -127,10 +127,8 @@ pub(crate) async fn resize_detached(
         // Also before a shrink: this refuses a head that is truncated already, whose snapshots have lost data.
         volume.extend(size_bytes.max(old)).await?;
         if size_bytes < old {
-            if discard_data
-                && label::of(session, (volume.geometry().volume, None)).await?.contains_key(RESERVATION)
-            {
-                // This ends the reservation, before any data changes under the device of a node that is down.
+            if discard_data {
+                // The server refuses a held or owned volume, and shuts former guests out, before any data changes.
                 session.done(OperatorRequest::VolumeResize { name: name.clone(), size_bytes: old }).await?;
             }
             session.during(cut(&volume, size_bytes, discard_data)).await?;

@@ -11,6 +11,7 @@ use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{
     OperatorReply, OperatorRequest, Refusal, ServerStatus, SnapshotInfo, VolumeInfo,
 };
+use csnap_proto::message::owner::Obstacle;
 use csnap_proto::message::policy::{Marked, PolicyReply, PolicyRequest, Usage};
 use csnap_proto::{Feature, InstanceId, Name, Target, Term, VolumeId};
 use csnap_server::term::PoolToml;
@@ -18,7 +19,7 @@ use nix::unistd::{Uid, User};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::error::{Result, fail};
+use crate::error::{Error, Result, fail};
 use crate::event::Events;
 use crate::instance::Instance;
 use crate::internal::{agents, pool};
@@ -38,6 +39,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// After its last connection has closed, a `+shared` volume is synced, and then reserved for 3 s.
 const SHARED_USE_ENDS_WITHIN: Duration = Duration::from_secs(8);
 
+/// An exporter gives up the volume of a guest that has exited well within this time.
+const OWNERSHIP_ENDS_WITHIN: Duration = Duration::from_secs(1);
+
 pub(crate) struct Session {
     instance: Instance,
     /// The socket of the agent of `node`, on which this process counts as running.
@@ -47,6 +51,7 @@ pub(crate) struct Session {
     serves: watch::Receiver<Term>,
     has_policies: Option<bool>,
     is_extended: bool,
+    knows_owners: Option<bool>,
     pub(crate) events: Events,
 }
 
@@ -63,6 +68,7 @@ impl Session {
             serves,
             has_policies: None,
             is_extended: false,
+            knows_owners: None,
             events,
         })
     }
@@ -86,18 +92,36 @@ impl Session {
             self.has_policies().await;
         }
         let mut first_refused = None;
-        let mut may_pass = |refusal: &Refusal| {
-            refusal.is_for_fencing()
-                || refusal.is_for_shared_use()
-                    && first_refused.get_or_insert_with(Instant::now).elapsed() < SHARED_USE_ENDS_WITHIN
-        };
         loop {
             let asking = Box::pin(self.instance.operator().request(request.clone()));
-            match with_server(&self.agent, &self.events, asking).await {
-                Err(error) if error.downcast_ref().is_some_and(&mut may_pass) => sleep(RETRY_PAUSE).await,
-                answer => return answer,
+            let refusal: Refusal = match with_server(&self.agent, &self.events, asking).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error.downcast()?,
+            };
+            let obstacle = self.instance.operator().obstacle(&refusal);
+            let passes_within = match obstacle {
+                Some(Obstacle::Fencing) => Duration::MAX,
+                Some(Obstacle::SharedUse) => SHARED_USE_ENDS_WITHIN,
+                Some(Obstacle::Owned) => OWNERSHIP_ENDS_WITHIN,
+                Some(Obstacle::Attached) | None => Duration::ZERO,
+            };
+            first_refused.take_if(|_| obstacle == Some(Obstacle::Fencing));
+            if first_refused.get_or_insert_with(Instant::now).elapsed() >= passes_within {
+                return Err(Error::refused(refusal, obstacle).into());
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Whether every node understands requests about owners.
+    pub(crate) async fn knows_owners(&mut self) -> bool {
+        if self.knows_owners.is_none() {
+            self.knows_owners = Some(agents::require(&self.agent, Feature::Owners).await.is_ok());
+            if self.knows_owners == Some(true) {
+                self.instance.operator().want_obstacles();
             }
         }
+        self.knows_owners == Some(true)
     }
 
     /// Also returns how long the request took, once there was a server to ask.
@@ -210,7 +234,8 @@ impl Session {
     /// Whether every node understands schedules, holds, limits and the history. A server of an older release would hang up.
     pub(crate) async fn has_policies(&mut self) -> bool {
         if self.has_policies.is_none() {
-            self.has_policies = Some(agents::require_current(&self.agent).await.is_ok());
+            self.has_policies =
+                Some(self.knows_owners().await || agents::require_current(&self.agent).await.is_ok());
             if self.has_policies == Some(true) {
                 self.instance.operator().introduce(user());
             }

@@ -12,6 +12,7 @@ use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::internal::text::system_time;
 use crate::label::{self, Labels};
+use crate::owner::{self, Owner};
 use crate::session::{Session, unexpected};
 
 const MEASURE_WITHIN: Duration = Duration::from_secs(2);
@@ -74,6 +75,10 @@ pub struct Volume {
     pub blocked: Option<String>,
     /// See [`Cluster::label`]. A deleted volume has none.
     pub labels: Labels,
+    /// The guests that the volume belongs to. A pool from an earlier release has none until it is upgraded.
+    pub owners: Vec<Owner>,
+    /// Its owners look like one movable guest that was started twice.
+    pub(crate) is_contested: bool,
 }
 
 impl Volume {
@@ -99,6 +104,8 @@ impl Volume {
             attachments: info.attached.into_iter().map(Attachment::new).collect(),
             blocked: info.blocked,
             labels,
+            owners: Vec::new(),
+            is_contested: false,
         }
     }
 
@@ -108,7 +115,9 @@ impl Volume {
     ) -> anyhow::Result<Self> {
         let info = info?;
         let labels = label::of(session, (info.id, None)).await?;
-        Ok(Self::new(info, labels))
+        let (owners, is_contested) =
+            owner::list(session, Some(info.id)).await?.remove(&info.id).unwrap_or_default();
+        Ok(Self { owners, is_contested, ..Self::new(info, labels) })
     }
 
     async fn named(session: &mut Session, name: &Name) -> anyhow::Result<Self> {
@@ -118,9 +127,11 @@ impl Volume {
 
     pub(crate) async fn all(session: &mut Session) -> anyhow::Result<Vec<Self>> {
         let (volumes, mut labels) = (session.volumes().await?, label::list(session, false).await?);
+        let mut owned = owner::list(session, None).await?;
         let labelled = |info: VolumeInfo| {
             let labels = labels.remove(&(info.id, None)).unwrap_or_default();
-            Self::new(info, labels)
+            let (owners, is_contested) = owned.remove(&info.id).unwrap_or_default();
+            Self { owners, is_contested, ..Self::new(info, labels) }
         };
         Ok(volumes.into_iter().map(labelled).collect())
     }
@@ -229,11 +240,11 @@ impl Cluster {
         session.finish(volume).await
     }
 
-    /// Existing attachments are unaffected. New connections must use the new name.
+    /// Running guests keep the volume, also when they reconnect. Other clients must use the new name.
     pub async fn rename_volume(&self, from: &Name, to: &Name) -> Result<()> {
         let volume = self.volume(from).await?;
         self.done(OperatorRequest::VolumeRename { from: from.clone(), to: to.clone() }).await?;
-        if let Some(node) = volume.reserved_for() {
+        if let Some(node) = volume.reserved_for().filter(|_| volume.owners.is_empty()) {
             self.events.notice(&format!("warning: a kernel device on node {node} reconnects only under the name that it was attached by"));
         }
         Ok(())

@@ -231,6 +231,8 @@ pub(crate) fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
         config.nbd_tcp_users.as_ref().map(|users| users.iter().map(Account::uid).collect()).transpose();
     access.tcp_users = users.map_err(anyhow::Error::msg).context("nbd_tcp_users")?;
     access.vhost_records = Some(config.state.join("vhost-user"));
+    access.guest_records = Some(config.state.join("guests"));
+    access.exits_when_fenced = true;
     Ok(access)
 }
 

@@ -271,6 +271,11 @@ pub trait Exports: Send + Sync + 'static {
         name: &str,
     ) -> impl Future<Output = Result<(ExportInfo, Arc<Self::Export>), OpenError>> + Send;
 
+    /// A connection to `name` goes on after a pause, perhaps in another process. `export` is attached for it already.
+    fn resume(&self, _name: &str, _export: &Self::Export) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
     /// One connection of `export` has ended; with the last the attachment ends.
     fn release(&self, export: Arc<Self::Export>) -> impl Future<Output = ()> + Send;
 }

@@ -26,6 +26,8 @@ pub enum Feature {
     TrashByDefault = 6,
     /// New volumes are thin unless their creator says otherwise. Chosen at creation, for RADOS and replicated pools.
     ThinByDefault = 7,
+    /// The journal may hold the guests that own each disk.
+    Owners = 8,
 }
 
 impl Feature {
@@ -38,6 +40,7 @@ impl Feature {
         Self::ExtendedPolicies,
         Self::TrashByDefault,
         Self::ThinByDefault,
+        Self::Owners,
     ];
 
     /// Its name in `pool.toml`.
@@ -52,6 +55,7 @@ impl Feature {
             Self::ExtendedPolicies => "extended-policies",
             Self::TrashByDefault => "trash-by-default",
             Self::ThinByDefault => "thin-by-default",
+            Self::Owners => "owners",
         }
     }
 

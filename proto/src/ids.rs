@@ -69,6 +69,14 @@ number! {
     VolumeId(u64)
 }
 number! {
+    /// Counts the times that a volume may have changed behind a former owner.
+    Generation(u64)
+}
+number! {
+    /// Identifies one ownership of a disk. It is random.
+    GuestId(u64)
+}
+number! {
     /// Matches an answer to its request on one connection. Chosen by the requester; never reused on a connection.
     RequestId(u64)
 }
@@ -271,6 +279,9 @@ pub const SHARED: &str = "+shared";
 
 /// At the end of the export name of a volume: the client reconnects and resends its requests if its connection is closed.
 pub const RECONNECT: &str = "+reconnect";
+
+/// Marks the client of an export as a guest, optionally with `=ID`. Only [`RECONNECT`] may follow it.
+pub const GUEST: &str = "+guest";
 
 /// Behind the name of a volume, in the name of its export: several nodes write it at the same time.
 pub const MULTI: &str = "+multi";

@@ -26,6 +26,8 @@
 
 pub mod access;
 pub mod adoption;
+#[doc(hidden)]
+pub mod binding;
 pub mod blob;
 pub mod caller;
 pub mod descriptors;

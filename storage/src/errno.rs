@@ -27,6 +27,12 @@ pub(crate) fn storage_error(path: &str, what: &'static str, errno: Errno) -> Sto
 pub(crate) const FENCED: &str =
     "this process was fenced, because its node was lost; stop its guests, and restart it";
 
+/// The error for a process that the storage will never serve again.
+pub(crate) fn fenced(path: &str, what: &'static str, reason: &str) -> StorageError {
+    crate::fenced::on_refused_by_storage();
+    explained(path, what, Errno::SHUTDOWN, reason)
+}
+
 /// An error with a better reason than the text of its errno.
 pub(crate) fn explained(
     path: &str,

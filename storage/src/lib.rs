@@ -24,6 +24,9 @@ mod buffer;
 mod capabilities;
 #[cfg(feature = "shell")]
 mod errno;
+#[cfg(feature = "shell")]
+#[doc(hidden)]
+pub mod fenced;
 #[cfg(any(feature = "shell", feature = "sim"))]
 mod fresh;
 mod give_back;

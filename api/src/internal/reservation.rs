@@ -1,4 +1,4 @@
-//! Reserves a volume for the node that has it as an exclusive kernel device.
+//! Reserves a volume for the node that has it as an exclusive kernel device, in a pool that records no owners.
 //!
 //! An attachment ends when its exporter crashes, but the device and its mounted file system stay. Another node could mount the volume in
 //! that gap, and the first would later write from its stale cache. So the volume has a label with the node's name.
@@ -26,7 +26,8 @@ impl Volume {
     /// The node that has the volume as an [exclusive device](Cluster::attach_device), also while its exporter is down.
     #[must_use]
     pub fn reserved_for(&self) -> Option<&str> {
-        self.labels.get(RESERVATION).map(String::as_str)
+        let device = self.owners.iter().find(|owner| owner.is_device() && owner.is_exclusive());
+        device.map(|device| device.node().as_str()).or(self.labels.get(RESERVATION).map(String::as_str))
     }
 }
 
@@ -38,7 +39,7 @@ impl Cluster {
             Err(error) if error.code() == Code::NotFound => return Ok(()),
             volume => volume?,
         };
-        match volume.reserved_for() {
+        match volume.labels.get(RESERVATION) {
             Some(node) if !volume.writers().any(|writer| writer.is_present) => {
                 self.check_is_down(node, name).await
             }
@@ -64,7 +65,9 @@ impl Reservations {
     /// To be called for a new writable device, while its connection holds the volume. Ends the reservation of a node that is down.
     /// Returns whether the volume is now reserved for this node.
     pub async fn admit(&self, id: VolumeId, name: &Name, is_exclusive: bool) -> Result<bool> {
-        if !self.cluster.session().await?.pool_toml().await?.features.has(Feature::ExtendedPolicies) {
+        let features = self.cluster.session().await?.pool_toml().await?.features;
+        let is_exclusive = is_exclusive && !features.has(Feature::Owners);
+        if !features.has(Feature::ExtendedPolicies) {
             return Ok(false);
         }
         let holder = self.holder(id).await?;

@@ -266,7 +266,7 @@ impl Runner {
 }
 
 fn is_fenced(error: &anyhow::Error) -> bool {
-    one_line(error).contains("process was fenced")
+    crate::error::reason_of(error) == Some(crate::Reason::Fenced)
 }
 
 /// The snapshots of an unfinished backup, and `true`; or else those of the newest run that all the volumes have.

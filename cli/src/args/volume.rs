@@ -140,6 +140,14 @@ pub(crate) enum Volume {
         #[arg(long)]
         origin: Option<PathBuf>,
     },
+    /// Free a volume from guests of this node that are no longer connected.
+    ///
+    /// Needed if a disk was unplugged, or a remote guest was stopped, while it had no connection to
+    /// the exporter. A connected guest keeps the volume.
+    Disown {
+        /// Volume to free.
+        name: Name,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -40,7 +40,7 @@ impl GuestDisk {
         let export = if reconnects {
             cluster.reconnecting_export_name(&target, sharing).await?
         } else {
-            sharing.export_name(&target)
+            cluster.guest_export_name(&target, sharing).await?
         };
         Ok(Self { target, sharing, export })
     }

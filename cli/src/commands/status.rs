@@ -191,11 +191,16 @@ fn volumes_table(volumes: &[Volume]) -> String {
             one.snapshots.to_string(),
             size(one.snapshot_bytes),
             volume::attached_to(&one.attachments),
+            if one.owners.is_empty() {
+                "-".to_owned()
+            } else {
+                Vec::from_iter(one.owners.iter().map(ToString::to_string)).join(", ")
+            },
             one.blocked.clone().unwrap_or_default(),
         ]
     };
     output::table(
-        &["VOLUME", "SIZE", "SNAPSHOTS", "STORE", "ATTACHED", ""],
+        &["VOLUME", "SIZE", "SNAPSHOTS", "STORE", "ATTACHED", "OWNER", ""],
         &volumes.iter().map(row).collect::<Vec<_>>(),
     )
 }

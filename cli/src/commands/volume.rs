@@ -83,6 +83,10 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
                 &json!({ "name": name, "size_bytes": size_bytes, "old_size_bytes": old_size_bytes }),
             )
         }
+        args::Volume::Disown { name } => {
+            let guests = cluster.disown(&name).await?;
+            output::done(json, &json!({ "disowned": name, "guests": guests }))
+        }
         args::Volume::Flatten { name } => {
             cluster.flatten(&name).await?;
             output::done(json, &json!({ "flattened": name }))
@@ -259,6 +263,7 @@ fn properties(volume: &Volume) -> Vec<(&'static str, String)> {
         ("attached", attached_to(&volume.attachments)),
         ("head", volume.origin.clone().unwrap_or_else(|| format!("head/{}", volume.id))),
     ];
+    rows.extend(volume.owners.iter().map(|owner| ("owner", owner.to_string())));
     rows.extend(volume.clone_of.as_ref().map(|of| ("clone of", of.to_string())));
     rows.extend(volume.blocked.clone().map(|why| ("blocked", why)));
     rows.extend(label::rows(&volume.labels));
@@ -295,7 +300,12 @@ pub(crate) fn as_json(volume: &Volume) -> Value {
         "attached": attachments_json(&volume.attachments),
         "blocked": volume.blocked,
         "labels": volume.labels,
+        "owners": volume.owners.iter().map(owner_json).collect::<Value>(),
     })
+}
+
+fn owner_json(owner: &csnap::Owner) -> Value {
+    json!({ "node": owner.node(), "program": owner.program(), "pid": owner.pid(), "id": owner.id(), "device": owner.is_device() })
 }
 
 pub(crate) fn attachments_json(attachments: &[Attachment]) -> Value {

@@ -126,7 +126,8 @@ impl Keeper {
         (sockets, export): (Vec<OwnedFd>, Export),
     ) -> anyhow::Result<Self> {
         let (mut driver, backend, connections) = (Driver::open()?, kept.to_backend()?, sockets.len());
-        let remote = kept.uri().parse().map_err(anyhow::Error::msg)?;
+        let number = if let Kept::ByService(record) = kept { Some(record.nonce) } else { None };
+        let remote = kept.uri().parse::<Remote>().map_err(anyhow::Error::msg)?.for_device(number);
         let since = age::now();
         let connect = Connect {
             index: wanted.map(|device| device.0),
@@ -168,7 +169,7 @@ impl Keeper {
         let mut export = record.export.clone();
         export.size_bytes = export.size_bytes.max(device.size_bytes());
         Ok(Self {
-            remote: record.uri.parse().map_err(anyhow::Error::msg)?,
+            remote: record.uri.parse::<Remote>().map_err(anyhow::Error::msg)?.for_device(Some(record.nonce)),
             device,
             backend: device.attribute("backend").context("the device was disconnected")?,
             export,
@@ -296,10 +297,11 @@ impl Keeper {
     /// `false` if the device must never have one again.
     fn offer(&mut self, owner: &impl Owner) -> anyhow::Result<bool> {
         let connected = negotiate::reconnect(&self.remote, self.since);
-        let has_lost = connected.as_ref().is_err_and(|error| format!("{error:#}").contains(age::LOST_WRITES));
+        let has_lost = connected.as_ref().is_err_and(anyhow::Error::is::<negotiate::RefusedForGood>);
         // In this order, so that the connection keeps the answer true.
         let has_volume = owner.still_has_volume();
         if has_lost || matches!(has_volume, Ok(false)) {
+            connected.into_iter().for_each(|(socket, _)| negotiate::decline(socket));
             return Ok(false);
         }
         let (socket, export) = connected?;
@@ -312,7 +314,11 @@ impl Keeper {
             return Ok(false);
         }
         if !export.replaces(&self.export) {
-            drop(socket);
+            if export.is_same_volume(&self.export) {
+                drop(socket)
+            } else {
+                negotiate::decline(socket)
+            }
             std::thread::sleep(STRANGER_PAUSE);
             bail!("{} is another volume now", self.remote.export);
         }

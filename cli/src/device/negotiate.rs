@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use csnap_nbd_export::core::wire::{
-    GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option, option_reply,
+    self, GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option, option_reply,
     transmission_flag,
 };
 use csnap_nbd_export::shell::age;
+use csnap_nbd_export::shell::client::{REFUSED_FOR_GOOD, connect_for_device};
 use csnap_proto::{Time, VolumeId};
 use csnap_transport::listener::{self, Also};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
@@ -83,7 +84,7 @@ fn open(remote: &Remote, option: u32, patience: Duration, since: Time) -> anyhow
             Ok((stream.into(), export))
         }
         Address::Unix(path) => {
-            let mut stream = age::connect(path, since)?;
+            let mut stream = connect_for_device(path, since, remote.device)?;
             stream.set_read_timeout(Some(patience))?;
             let export = ask(&mut stream, option, &remote.export)?;
             stream.set_read_timeout(None)?;
@@ -122,10 +123,38 @@ fn ask(stream: &mut (impl Read + Write), option: u32, name: &str) -> anyhow::Res
             option_reply::ACK => bail!("the server did not report the export's size"),
             option_reply::INFO => export.learn(&payload),
             _ if kind & option_reply::ERROR != 0 && payload.is_empty() => bail!("refused ({kind:#x})"),
-            _ if kind & option_reply::ERROR != 0 => bail!("{}", String::from_utf8_lossy(&payload)),
+            _ if kind & option_reply::ERROR != 0 => return Err(refusal(kind, &payload)),
             _ => {}
         }
     }
+}
+
+/// The device's volume has changed or lost writes, so the kernel's caches are stale.
+#[derive(Debug)]
+pub(super) struct RefusedForGood(String);
+
+impl std::fmt::Display for RefusedForGood {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// An exporter of an older release says only in words that writes were lost.
+fn refusal(kind: u32, payload: &[u8]) -> anyhow::Error {
+    let text = String::from_utf8_lossy(payload).into_owned();
+    if kind == REFUSED_FOR_GOOD || text.contains(age::LOST_WRITES) {
+        anyhow::Error::msg(RefusedForGood(text))
+    } else {
+        anyhow::Error::msg(text)
+    }
+}
+
+/// Closes a connection in good order, so that the exporter does not keep its export for the device.
+pub(super) fn decline(socket: OwnedFd) {
+    let mut request = [0; 28];
+    request[..4].copy_from_slice(&wire::REQUEST_MAGIC.to_be_bytes());
+    request[6..8].copy_from_slice(&wire::command::DISC.to_be_bytes());
+    let _ = rustix::net::send(socket, &request, rustix::net::SendFlags::NOSIGNAL);
 }
 
 fn take<const N: usize>(stream: &mut impl Read) -> std::io::Result<[u8; N]> {

@@ -16,6 +16,8 @@ pub(crate) struct Remote {
     uri: String,
     pub(super) address: Address,
     pub(super) export: String,
+    /// The number by which csnap's exporter knows the device, if the service keeps it.
+    pub(super) device: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +28,10 @@ pub(super) enum Address {
 }
 
 impl Remote {
+    pub(super) fn for_device(self, device: Option<u64>) -> Self {
+        Self { device, ..self }
+    }
+
     pub(crate) fn uri(&self) -> &str {
         &self.uri
     }
@@ -86,7 +92,7 @@ impl FromStr for Remote {
             }
             (Address::Tcp(if has_port { host.to_owned() } else { format!("{host}:{PORT}") }), export)
         };
-        Ok(Self { uri: uri.to_owned(), address, export: decoded(export).ok_or_else(wrong)? })
+        Ok(Self { uri: uri.to_owned(), address, device: None, export: decoded(export).ok_or_else(wrong)? })
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! It has no state of its own. The kernel stores a [`Record`] with each device, and carries the I/O also while the service is down.
 //!
+//! Each device is a guest of its own to the exporter, by its [`Record::nonce`]. A pool that records no owners has reservations instead.
+//!
 //! Invariant: a volume is reserved before its device is connected, and released only when it has none. Both happen in the volume's turn.
 
 use std::collections::BTreeMap;
@@ -16,6 +18,7 @@ use csnap::internal::reservation::Reservations;
 use csnap::internal::{code_of, fail, one_line};
 use csnap::{Cluster, Name, Sharing, Target};
 use csnap_proto::VolumeId;
+use csnap_proto::message::label::RESERVATION;
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
@@ -175,6 +178,8 @@ impl Service {
             }
         }
         keeper::check_free(wanted)?;
+        let nonce = getrandom::u64().map_err(anyhow::Error::msg)?;
+        let remote = remote.for_device(Some(nonce));
         let (sockets, export) =
             spawn_blocking(move || keeper::connect_all(&remote, shape.connections)).await??;
         if export.volume() != volume {
@@ -182,7 +187,7 @@ impl Service {
         }
         let is_reserved = volume.is_some()
             && self.reservations.admit(id, &target.volume, sharing == Sharing::Exclusive).await?;
-        let (dir, nonce) = (self.cluster().dir().to_owned(), getrandom::u64().map_err(anyhow::Error::msg)?);
+        let dir = self.cluster().dir().to_owned();
         let record = Record {
             dir,
             target,
@@ -241,7 +246,13 @@ impl Service {
         let Target { volume, snapshot } = &record.target;
         match record.reserved {
             Some(id) => self.release_unless_attached(id).await?,
-            None if snapshot.is_none() => return Ok(()),
+            None if record
+                .uri
+                .parse()
+                .is_ok_and(|remote: Remote| remote.export != record.target.to_string()) =>
+            {
+                return Ok(());
+            }
             None => {}
         }
         let is_ours = |by: &csnap::Attachment| by.node == self.reservations.node && by.snapshot == *snapshot;
@@ -268,9 +279,9 @@ impl Service {
         loop {
             let swept = async {
                 let volumes = self.cluster().volumes().await?;
-                let ours = volumes
-                    .iter()
-                    .filter(|volume| volume.reserved_for() == Some(self.reservations.node.as_str()));
+                let ours = volumes.iter().filter(|volume| {
+                    volume.labels.get(RESERVATION).is_some_and(|node| node == self.reservations.node.as_str())
+                });
                 for id in ours.filter_map(|volume| VolumeId::from_file_name(&volume.id)) {
                     self.release_unless_attached(id).await?;
                 }

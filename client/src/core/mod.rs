@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
+use csnap_proto::message::owner::Access;
 use csnap_proto::message::volume::{Attach, FromServer, Geometry, NO_TERM, Place, ToServer};
 use csnap_proto::{ChunkRange, Epoch, Frame, RequestId, RequestToken, Term, Time};
 
@@ -283,12 +284,12 @@ impl ClientCore {
     fn is_writer(&self) -> bool {
         matches!(
             self.config.attach,
-            Attach::Writer(_) | Attach::Lent(_) | Attach::InTurn(_) | Attach::Multi(_)
+            Attach::Writer(_) | Attach::Lent(_) | Attach::InTurn(_) | Attach::Multi(_) | Attach::Owned { .. }
         )
     }
 
     fn is_multi(&self) -> bool {
-        matches!(self.config.attach, Attach::Multi(_))
+        matches!(self.config.attach, Attach::Multi(_) | Attach::Owned { access: Access::Multi, .. })
     }
 
     fn epoch(&self) -> Option<Epoch> {
@@ -540,7 +541,7 @@ impl ClientCore {
             }
             FromServer::Claimed(claim) => self.on_claimed(claim),
             FromServer::Recall(claim) => self.on_recall(claim),
-            FromServer::IdentifyOk(_) | FromServer::Operated(_) => {
+            FromServer::IdentifyOk(_) | FromServer::Operated(_) | FromServer::Obstacle(_) => {
                 self.break_off(now, "an answer that nobody asked for", out);
             }
         }

@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use csnap_proto::limits::CONNECTIONS_MAX;
+use csnap_proto::message::owner::Obstacle;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
 use csnap_proto::{Descriptors, InstanceId, Secret, SessionId, Target, VolumeId, redo};
 use csnap_storage::posix::boot_id;
@@ -55,7 +56,9 @@ pub(super) async fn attach(
 ) -> Result<(Arc<Shared>, Geometry), RequestError> {
     loop {
         match attach_once(reactor, config.clone(), target.clone(), attach.clone()).await {
-            Err(RequestError::Refused(refusal)) if refusal.is_for_fencing() => {
+            Err(RequestError::Refused(refusal))
+                if Obstacle::from_text_of(&refusal) == Some(Obstacle::Fencing) =>
+            {
                 tokio::time::sleep(FENCE_PAUSE).await
             }
             attached => return attached,

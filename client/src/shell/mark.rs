@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use csnap_proto::redo::{MARK_EXTENSION, marked_time};
+use csnap_proto::redo::{MARK_EXTENSION, lost_name, marked_time};
 use csnap_proto::{Time, VolumeId};
 use csnap_storage::posix::boot_id;
 
@@ -57,6 +57,18 @@ impl Mark {
 }
 
 impl ClientConfig {
+    /// If the agent could not recover a dead writer's writes to `volume`, calls `record` and then removes the agent's report. No flush
+    /// fails for that loss afterwards.
+    #[doc(hidden)]
+    pub fn take_report_of_loss(&self, volume: VolumeId, record: impl FnOnce()) {
+        let report =
+            self.redo.as_ref().zip(boot_id().ok()).map(|(dir, boot)| dir.join(boot).join(lost_name(volume)));
+        if let Some(report) = report.filter(|report| report.exists()) {
+            record();
+            let _ = std::fs::remove_file(report);
+        }
+    }
+
     /// The mark of an earlier attachment on this node that lost acknowledged writes to `volume`, made at `since` (after boot) or later. Ask
     /// while the volume is attached: until then, the agent may still recover the writes.
     #[must_use]

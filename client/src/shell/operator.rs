@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
+use csnap_proto::message::owner::{Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
@@ -51,6 +52,7 @@ pub struct Operator {
     /// Newest term that serves, as far as this process was told.
     serves: watch::Receiver<Term>,
     user: Option<String>,
+    wants_obstacles: bool,
 }
 
 /// What another process of the node needs to go on with an [`Operator`]'s session: its id, its secret, and its last request's number.
@@ -65,6 +67,9 @@ struct Line {
     term: Term,
     lease: Duration,
     is_introduced: bool,
+    gets_obstacles: bool,
+    /// Of the last request.
+    obstacle: Option<Obstacle>,
 }
 
 impl Operator {
@@ -91,6 +96,7 @@ impl Operator {
             term: Term(0),
             serves: untold,
             user: None,
+            wants_obstacles: false,
         })
     }
 
@@ -119,6 +125,17 @@ impl Operator {
     /// [`Feature::Policies`](csnap_proto::Feature::Policies).
     pub fn introduce(&mut self, user: String) {
         self.user = Some(user);
+    }
+
+    /// Asks for typed causes of refusals. Every server of the cluster must know [`Feature::Owners`](csnap_proto::Feature::Owners).
+    pub fn want_obstacles(&mut self) {
+        self.wants_obstacles = true;
+    }
+
+    /// What caused `refusal`, the answer to the last request.
+    #[must_use]
+    pub fn obstacle(&self, refusal: &Refusal) -> Option<Obstacle> {
+        if self.wants_obstacles { self.line.as_ref()?.obstacle } else { Obstacle::from_text_of(refusal) }
     }
 
     /// For a session that attaches something, and asks nothing.
@@ -217,7 +234,7 @@ impl Operator {
         let term = line.term;
         let answer = tokio::select! {
             biased;
-            answer = line.introduce_and_exchange(self.user.as_deref(), message) => answer,
+            answer = line.introduce_and_exchange(self.user.as_deref(), self.wants_obstacles, message) => answer,
             error = superseded(&mut self.serves, term) => Err(error),
         };
         match answer {
@@ -248,6 +265,8 @@ impl Operator {
             last_id: RequestId(0),
             lease: IDENTIFY_PATIENCE,
             is_introduced: false,
+            gets_obstacles: false,
+            obstacle: None,
         };
         let message = ToServer::Identify(self.identity.clone());
         let term = line.term;
@@ -294,14 +313,20 @@ impl Line {
     async fn introduce_and_exchange(
         &mut self,
         user: Option<&str>,
+        wants_obstacles: bool,
         message: &ToServer,
     ) -> io::Result<FromServer> {
-        if let Some(user) = user.filter(|_| !std::mem::replace(&mut self.is_introduced, true)) {
+        let introduction = user
+            .filter(|_| !std::mem::replace(&mut self.is_introduced, true))
+            .map(|user| OperatorRequest::Policy(PolicyRequest::Introduce { user: user.to_owned() }));
+        let obstacles = (wants_obstacles && !std::mem::replace(&mut self.gets_obstacles, true))
+            .then_some(OperatorRequest::Owner(OwnerRequest::WantObstacles));
+        for request in [introduction, obstacles].into_iter().flatten() {
             // The server takes a connection's requests in order, so this answer need not be waited for.
-            let request = OperatorRequest::Policy(PolicyRequest::Introduce { user: user.to_owned() });
             self.send(&ToServer::Operate { sequence: Sequence(0), lowest_unanswered: Sequence(0), request })
                 .await?;
         }
+        self.obstacle = None;
         self.exchange(message).await
     }
 
@@ -319,6 +344,9 @@ impl Line {
                     }
                     if frame.id == id {
                         return Ok(frame.message);
+                    }
+                    if let FromServer::Obstacle(obstacle) = frame.message {
+                        self.obstacle = Some(obstacle);
                     }
                     renew = renew.filter(|renew| *renew != frame.id);
                 }

@@ -42,7 +42,7 @@ impl Redo {
     }
 
     pub(super) fn has_loss(&self) -> bool {
-        self.loss.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.loss.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|path| path.exists())
     }
 
     /// The next writer need not be told of that. If the file stays, it is told once too often.

@@ -268,6 +268,9 @@ impl Shared {
             RequestError::Refused(_) => tracing::debug!(target = %self.target, %error, "not attached"),
             _ => tracing::warn!(target = %self.target, %error, "the attachment ended"),
         }
+        if matches!(error, RequestError::Lost(_)) && state.core.needs_no_server() {
+            csnap_storage::fenced::on_session_ended();
+        }
         state.ended = Some(error);
         // The space of a deleted snapshot waits for its readers' sessions, and an idle guest may never leave.
         if self.target.snapshot.is_some() && state.attached.is_some() {

@@ -113,7 +113,8 @@ impl Volume {
     }
 
     /// As [`Self::open_on`], for what `how` says; people know it as `target`.
-    pub(super) async fn open_as(
+    #[doc(hidden)]
+    pub async fn open_as(
         reactor: &Reactor,
         config: ClientConfig,
         target: Target,

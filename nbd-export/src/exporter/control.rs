@@ -9,7 +9,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use csnap_proto::Name;
+use csnap_proto::{Name, VolumeId};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags,
@@ -44,6 +44,24 @@ pub(super) enum Request {
     OpenedNames,
     /// See [`vhost_user_socket`].
     VhostUser { export: String, volumes: Vec<Name> },
+    /// See [`disown`].
+    Disown(Name, Option<VolumeId>),
+    /// See [`refused_guests`].
+    RefusedGuests,
+}
+
+/// Has the exporter give up a volume for its disconnected guests, and returns their descriptions.
+pub async fn disown(agent_sock: &Path, name: Name, volume: Option<VolumeId>) -> io::Result<Vec<String>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::Disown(name, volume)).await?;
+    line.receive().await
+}
+
+/// One line for each running guest that the exporter cannot give its disk.
+pub async fn refused_guests(agent_sock: &Path) -> io::Result<Vec<String>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::RefusedGuests).await?;
+    line.receive().await
 }
 
 /// Has the exporter of the node with this agent listen for vhost-user connections to an export, from now on. Returns the socket.
@@ -93,12 +111,22 @@ pub(super) async fn next_successor(
                 drop(timeout(PEER_TIME_MAX, line.send(&volumes.opened_names())).await)
             }
             Ok(Ok(Request::VhostUser { export, volumes: existing })) => {
-                let in_use = volumes.opened_names().into_iter().flat_map(|(_, names)| names);
+                let in_use = volumes
+                    .opened_names()
+                    .into_iter()
+                    .flat_map(|(_, names)| names)
+                    .chain(volumes.bindings.select(|entry| Some(entry.record.target.volume.clone())));
                 vhost.keep_only(&existing.into_iter().chain(in_use).collect());
                 drop(
                     timeout(PEER_TIME_MAX, line.send(&vhost.add(&export).map_err(|why| format!("{why:#}"))))
                         .await,
                 )
+            }
+            Ok(Ok(Request::Disown(name, volume))) => {
+                drop(timeout(PEER_TIME_MAX, line.send(&volumes.bindings.disown(&name, volume))).await)
+            }
+            Ok(Ok(Request::RefusedGuests)) => {
+                drop(timeout(PEER_TIME_MAX, line.send(&volumes.bindings.troubles())).await)
             }
             Ok(Err(_)) | Err(_) => {}
         }

@@ -34,6 +34,7 @@ use tracing::{error, info};
 
 use super::Running;
 use super::control::{Line, Request};
+use super::guests::Guests;
 use super::inherit::{Handed, Reservation};
 use super::lookup::Identity;
 use super::vhost::Devices;
@@ -98,7 +99,7 @@ impl Client {
     fn resume(
         self,
         export: &Arc<VolumeExport>,
-        door: &Arc<Door<Volumes, Visitor<Volumes>>>,
+        door: &Arc<Door<Guests, Visitor<Guests>>>,
         devices: &Arc<Devices>,
     ) {
         match self {

@@ -2,6 +2,7 @@
 
 use csnap_client::{Moment, OperatorError, RequestError};
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
+use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::operate::{
     OperatorReply, OperatorRequest, Refusal, RefusalKind, SnapshotInfo, VolumeInfo,
 };
@@ -30,6 +31,18 @@ pub(super) struct Identity {
 impl From<&Geometry> for Identity {
     fn from(geometry: &Geometry) -> Self {
         Self { volume: geometry.volume, snapshot: geometry.snapshot }
+    }
+}
+
+impl From<ObjectId> for Identity {
+    fn from((volume, snapshot): ObjectId) -> Self {
+        Self { volume, snapshot }
+    }
+}
+
+impl From<Identity> for ObjectId {
+    fn from(identity: Identity) -> Self {
+        (identity.volume, identity.snapshot)
     }
 }
 
@@ -301,7 +314,7 @@ fn refused(refusal: &Refusal) -> OpenError {
     }
 }
 
-fn unexpected(reply: &OperatorReply) -> OpenError {
+pub(super) fn unexpected(reply: &OperatorReply) -> OpenError {
     tracing::debug!(?reply, "unexpected reply");
     OpenError::Refused(
         "unexpected reply from the server; check that all nodes run the same version of csnap".to_owned(),

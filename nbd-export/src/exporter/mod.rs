@@ -5,6 +5,7 @@
 //! - `tenancy`: one that is given away under its connections, for a rollback or in turn with other exporters;
 //! - `reactors`: the threads that attachments run on;
 //! - `bitmaps`: what changed in a snapshot since older ones; `name`, `lookup`: what a name asks for, and what it means now;
+//! - `guests`: which guest gets which disk; `bindings`: what the node remembers of its guests;
 //! - `single`: one volume for a child process;
 //! - `vhost`: the same exports as vhost-user-blk devices;
 //! - `visitor`: what somebody sees who came over a network;
@@ -16,8 +17,10 @@
 //! requests wait meanwhile. It decides nothing about snapshots; that is the server's part.
 
 mod agent;
+mod bindings;
 mod bitmaps;
 mod control;
+mod guests;
 mod handover;
 mod inherit;
 mod lookup;
@@ -53,6 +56,9 @@ use tokio::net::UnixListener;
 use tracing::{info, warn};
 
 pub use self::control::vhost_user_socket;
+#[doc(hidden)]
+pub use self::control::{disown, refused_guests};
+use self::guests::Guests;
 use self::handover::{Offer, Sockets};
 pub use self::single::serve_volume;
 pub use self::stats::{ExportId, ExportStats, ExporterStats, longest_waits, opened_names, relabel, stats};
@@ -105,6 +111,10 @@ pub struct LocalAccess {
     pub tcp_users: Option<Vec<u32>>,
     /// The directory that records which exports have a vhost-user socket. Without it, none has.
     pub vhost_records: Option<PathBuf>,
+    /// The directory for the bindings of guests that can outlive a reboot of this host. By default they are lost with it.
+    pub guest_records: Option<PathBuf>,
+    /// The process kills itself when it is fenced, so that its agent replaces it.
+    pub exits_when_fenced: bool,
 }
 
 /// The runtime that [`run`] is made for.
@@ -215,7 +225,8 @@ pub async fn take_over(
 
 /// An exporter that has its sockets.
 struct Running {
-    server: Server<Volumes, Visitor<Volumes>>,
+    server: Server<Guests, Visitor<Guests>>,
+    guests: Arc<Guests>,
     vhost: DeviceSockets,
     volumes: Arc<Volumes>,
     uris: Vec<String>,
@@ -242,15 +253,17 @@ impl Running {
             listener.uri().map(|uri| if listener.is_local() { uri } else { uri.replacen("nbd:", "nbds:", 1) })
         };
         let uris = listeners.iter().map(uri).collect::<Result<Vec<_>, _>>()?;
-        let (behind, access) = (Arc::clone(&volumes), config.nbd_access.clone());
+        volumes.bindings.load(bindings::Files::new(&config.agent_sock, local.guest_records));
+        let guests = Guests::new(Arc::clone(&volumes), local.exits_when_fenced);
+        let (behind, access) = (Arc::clone(&guests), config.nbd_access.clone());
         let guard = tls.map(|tls| {
             Guard::new(tls, move |caller| Arc::new(Visitor::new(Arc::clone(&behind), caller, &access)))
         });
-        let server = Server::new(listeners, Arc::clone(&volumes), guard, local.tcp_users);
+        let server = Server::new(listeners, Arc::clone(&guests), guard, local.tcp_users);
         let (devices, beside) =
-            (Devices::new(Arc::clone(&volumes)), (std::path::absolute(&config.nbd_unix)?, local.unix_group));
+            (Devices::new(Arc::clone(&guests)), (std::path::absolute(&config.nbd_unix)?, local.unix_group));
         let vhost = DeviceSockets::new(devices, beside, local.vhost_records, vhost);
-        Ok(Self { server, vhost, volumes, uris, control, lock })
+        Ok(Self { server, guests, vhost, volumes, uris, control, lock })
     }
 
     fn accept(&mut self) {
@@ -269,15 +282,31 @@ impl Running {
         ));
         let mut shutdown = pin!(shutdown);
         loop {
+            let mut upkeep = self.guests.start_upkeep();
             let successor = tokio::select! {
-                how = &mut shutdown => break tokio::join!(self.server.stop(how), self.vhost.stop()).0,
-                successor = control::next_successor(self.control.as_ref(), &self.volumes, &mut self.vhost) => successor,
+                how = &mut shutdown => Err(how),
+                successor = control::next_successor(self.control.as_ref(), &self.volumes, &mut self.vhost) => Ok(successor),
+            };
+            upkeep.shutdown().await;
+            let successor = match successor {
+                Ok(successor) => successor,
+                Err(how) => {
+                    tokio::join!(self.server.stop(how), self.vhost.stop());
+                    break;
+                }
             };
             match Box::pin(handover::give(successor, &mut self)).await {
                 Ok(()) => break,
                 Err(error) => warn!("serving on, because the handover failed: {error:#}"),
             }
         }
+        // The disks of absent guests are released in the background.
+        let released = async {
+            while !self.volumes.exports().is_empty() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let _ = tokio::time::timeout(Duration::from_millis(500), released).await;
         told.abort();
     }
 }

@@ -1,12 +1,12 @@
 //! What the name of an export asks for: `VOL` a volume, `VOL@SNAP` a snapshot, and `VOL@-15m` or `VOL@2026-11-20T10:00Z` the youngest
 //! snapshot of that time, whatever it is called; no snapshot can be called so. With `+rw` behind a snapshot it is a writable view
 //! of it, with `+shared` behind a volume one that exporters have in turn, with `+multi` one that they write at the same
-//! time. The empty name leaves the choice to the exporter. A final `+reconnect` describes the client, and means the same export.
+//! time. The empty name leaves the choice to the exporter. A final `+guest`, `+guest=ID` or `+reconnect` describes the client, and means the same export.
 
 use std::str::FromStr;
 
 use csnap_client::Moment;
-use csnap_proto::{MULTI, Name, RECONNECT, SHARED, Target};
+use csnap_proto::{GUEST, MULTI, Name, RECONNECT, SHARED, Target};
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +28,32 @@ pub(super) enum ExportName {
 /// What makes the name of a snapshot that of a writable view.
 pub(super) const SCRATCH: &str = "+rw";
 
+/// The end of an export name by which a client says that it is a guest.
+pub(super) struct GuestSuffix {
+    pub(super) id: Option<Name>,
+}
+
+impl GuestSuffix {
+    /// Also returns the name without the suffix.
+    pub(super) fn split(text: &str) -> Result<(&str, Option<Self>), String> {
+        let rest = text.strip_suffix(RECONNECT);
+        if rest.is_some_and(|of| of.is_empty() || of.contains('@') || of.contains(RECONNECT)) {
+            return Err(format!("{RECONNECT} must follow the export name of a volume"));
+        }
+        let Some((of, id)) = rest.unwrap_or(text).split_once(GUEST) else {
+            return Ok((rest.unwrap_or(text), rest.map(|_| Self { id: None })));
+        };
+        let id = match id.strip_prefix('=') {
+            Some(id) => {
+                Some(Name::new(id).map_err(|why| format!("the id after {GUEST}= is invalid: {why}"))?)
+            }
+            None if id.is_empty() => None,
+            None => return Err(format!("only =ID and {RECONNECT} may follow {GUEST}")),
+        };
+        Ok((of, Some(Self { id })))
+    }
+}
+
 impl FromStr for ExportName {
     type Err = String;
 
@@ -35,9 +61,9 @@ impl FromStr for ExportName {
         if text.is_empty() {
             return Ok(Self::Default);
         }
-        if let Some(of) = text.strip_suffix(RECONNECT) {
-            if of.is_empty() || of.contains('@') || of.contains(RECONNECT) {
-                return Err(format!("{RECONNECT} must follow the export name of a volume"));
+        if let (of, Some(_)) = GuestSuffix::split(text)? {
+            if of.is_empty() || of.contains(RECONNECT) {
+                return Err(format!("{GUEST} must follow the export name of a volume or snapshot"));
             }
             return of.parse();
         }

@@ -18,6 +18,8 @@ use csnap_proto::message::volume::Geometry;
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::bindings::Bindings;
+
 /// A volume that was given is kept at least so long: enough for thousands of requests, and little beside what changing hands takes.
 const KEPT: Duration = Duration::from_millis(20);
 
@@ -39,6 +41,8 @@ pub(super) struct Tenancy {
     config: ClientConfig,
     reactor: Reactor,
     geometry: Geometry,
+    /// Empty unless the volume is handed between nodes.
+    bindings: Arc<Bindings>,
     has: RwLock<Has>,
     /// Why it was not given when it was asked for last.
     refused: watch::Sender<String>,
@@ -65,12 +69,18 @@ enum Asked {
 }
 
 impl Tenancy {
-    fn new(reactor: &Reactor, config: ClientConfig, geometry: Geometry) -> Arc<Self> {
+    fn new(
+        reactor: &Reactor,
+        config: ClientConfig,
+        geometry: Geometry,
+        bindings: Arc<Bindings>,
+    ) -> Arc<Self> {
         let (refused, here) = Default::default();
         Arc::new(Self {
             config,
             reactor: reactor.clone(),
             geometry,
+            bindings,
             has: RwLock::new(Has::Nothing),
             refused,
             here,
@@ -79,7 +89,7 @@ impl Tenancy {
 
     /// Of a volume that was attached alone, with this configuration.
     pub(super) async fn alone(reactor: &Reactor, config: ClientConfig, volume: Arc<Volume>) -> Arc<Self> {
-        let this = Self::new(reactor, config, volume.geometry().clone());
+        let this = Self::new(reactor, config, volume.geometry().clone(), Arc::default());
         this.keep(&mut *this.has.write().await, volume);
         this
     }
@@ -91,7 +101,7 @@ impl Tenancy {
         geometry: Geometry,
         mut loan: Loan,
     ) -> Result<Arc<Self>, RequestError> {
-        let this = Self::new(reactor, config, geometry);
+        let this = Self::new(reactor, config, geometry, Arc::default());
         let taken = tokio::select! {
             taken = this.take_back(this.geometry.size_bytes) => taken,
             never = loan.stay() => match never {},
@@ -107,8 +117,10 @@ impl Tenancy {
         config: ClientConfig,
         geometry: Geometry,
         operator: Arc<Mutex<Operator>>,
+        bindings: Arc<Bindings>,
     ) -> Result<Arc<Self>, RequestError> {
-        let this = Self::new(reactor, ClientConfig { sharing: Sharing::InTurn, ..config }, geometry);
+        let this =
+            Self::new(reactor, ClientConfig { sharing: Sharing::InTurn, ..config }, geometry, bindings);
         match this.ask().await? {
             Asked::Given(volume) => this.keep(&mut *this.has.write().await, volume),
             Asked::Kept(error) => return Err(error),
@@ -215,7 +227,15 @@ impl Tenancy {
 
     /// Asks for it; whoever has it in turn hears of that.
     async fn ask(&self) -> Result<Asked, RequestError> {
-        let opened = Volume::open_on(&self.reactor, self.config.clone(), self.geometry.target.clone()).await;
+        let opened = self
+            .bindings
+            .attach(
+                &self.reactor,
+                self.config.clone(),
+                (self.geometry.volume, None),
+                self.geometry.target.clone(),
+            )
+            .await;
         self.judge(opened, self.geometry.size_bytes).await
     }
 

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use csnap_client::{ClientConfig, Loan, Operator, Reactor, Sharing, Volume};
+use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing};
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::volume::Geometry;
 use csnap_proto::{Epoch, Name, RECONNECT, Target, Term};
@@ -22,6 +22,7 @@ use csnap_storage::posix::Backend;
 use tokio::sync::{Notify, OnceCell, watch};
 use tracing::{info, warn};
 
+use super::bindings::Bindings;
 use super::bitmaps;
 use super::lookup::{Found, Identity, Mode, description, not_attached, not_done};
 use super::reactors::Reactors;
@@ -30,7 +31,8 @@ use super::stats::{ExportId, Tallies};
 use super::tenancy::Tenancy;
 use super::volume::{Behind, VolumeExport};
 use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
-use crate::shell::age::{self, LOST_WRITES};
+use crate::shell::age::LOST_WRITES;
+use crate::shell::client::Client;
 
 /// Most names in a list; a client that wants others asks for them by name.
 const LISTED_MAX: usize = crate::core::limits::LISTED_MAX as usize;
@@ -50,6 +52,7 @@ pub struct Volumes {
     attached: Mutex<BTreeMap<Identity, Reported>>,
     pub(super) scratches: scratch::Views,
     pub(super) tallies: Tallies,
+    pub(super) bindings: Arc<Bindings>,
     changed: Notify,
     /// Whether the pool's file system punches holes, once that could be probed.
     pub(super) punches: OnceCell<bool>,
@@ -94,6 +97,7 @@ impl Volumes {
             attached: Mutex::default(),
             scratches: scratch::Views::default(),
             tallies: Tallies::default(),
+            bindings: Arc::default(),
             changed: Notify::new(),
         }
     }
@@ -154,7 +158,7 @@ impl Volumes {
             return Ok(None);
         };
         if identity.snapshot.is_none()
-            && let Some(mark) = self.client.mark_of_lost_writes(identity.volume, age::of_this_client())
+            && let Some(mark) = self.client.mark_of_lost_writes(identity.volume, Client::current().since)
         {
             let why = format!(
                 "{target} {LOST_WRITES} earlier, and this client may have made them; restart \
@@ -165,9 +169,32 @@ impl Volumes {
             self.release(export).await;
             return Err(OpenError::Refused(why));
         }
-        let (size_bytes, zeroes_fast) = (export.size_bytes(), export.zeroes_fast());
-        let found = Found { identity, size_bytes, zeroes_fast };
-        Ok(Some((found.describe(target), export)))
+        Ok(Some((describe(&export, target), export)))
+    }
+
+    /// Opens the disk of a guest, which knows it as `opened_as`. It was called `target` a moment ago.
+    pub(super) async fn open_bound(
+        &self,
+        disk: Identity,
+        (target, mode): (&Target, Mode),
+        opened_as: &Name,
+    ) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
+        let renamed = || OpenError::Busy(format!("{target} was renamed meanwhile; try again"));
+        let found =
+            Some(self.look_up(target).await?).filter(|found| found.identity == disk).ok_or_else(renamed)?;
+        self.follow_growth(target, disk, found.size_bytes).await?;
+        let mut names = self.names_of(disk);
+        let export = self.attach_as(disk, (target, mode), None, &mut None, 1).await?.ok_or_else(renamed)?;
+        names.insert(opened_as.clone());
+        self.set_names(disk, &names);
+        Ok((mode.shown(target, describe(&export, target)), export))
+    }
+
+    /// Voids the bindings of a volume whose attachment has failed, because its unflushed writes may be lost.
+    pub(super) fn note_failure(&self, export: &VolumeExport) {
+        if export.geometry().snapshot.is_none() && matches!(export.ended(), Some(RequestError::Media(_))) {
+            self.bindings.on_lost_writes(export.geometry().volume);
+        }
     }
 
     /// Lets an attachment that is smaller than its volume was a moment ago catch up.
@@ -188,7 +215,10 @@ impl Volumes {
     }
 
     /// Opens the writable view of a snapshot.
-    async fn open_scratch(&self, of: &Target) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
+    pub(super) async fn open_scratch(
+        &self,
+        of: &Target,
+    ) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
         let snapshot = self.look_up(of).await?.identity;
         let view = self.scratches.of(snapshot);
         let clone = view.clone_of(of, &self.client).await.map_err(not_done)?.clone();
@@ -228,9 +258,15 @@ impl Volumes {
         let opened = match mode {
             Mode::InTurn => {
                 let geometry = self.geometry_of(target).await?;
-                Tenancy::in_turn(reactor, client, geometry, Arc::clone(&self.operator))
-                    .await
-                    .map(Behind::Tenancy)
+                Tenancy::in_turn(
+                    reactor,
+                    client,
+                    geometry,
+                    Arc::clone(&self.operator),
+                    Arc::clone(&self.bindings),
+                )
+                .await
+                .map(Behind::Tenancy)
             }
             Mode::Own if loan.is_some() => {
                 let geometry = self.geometry_of(target).await?;
@@ -240,19 +276,23 @@ impl Volumes {
             }
             Mode::Multi => {
                 let client = ClientConfig { sharing: Sharing::Multi, ..client };
-                Volume::open_on(reactor, client, target.clone()).await.map(Behind::Fixed)
+                self.bindings
+                    .attach(reactor, client, identity.into(), target.clone())
+                    .await
+                    .map(Behind::Fixed)
             }
-            Mode::Own | Mode::Scratch => match Volume::open_on(reactor, client.clone(), target.clone()).await
-            {
-                Ok(volume) if !volume.is_read_only() => {
-                    Ok(Behind::Tenancy(Tenancy::alone(reactor, client, volume).await))
+            Mode::Own | Mode::Scratch => {
+                match self.bindings.attach(reactor, client.clone(), identity.into(), target.clone()).await {
+                    Ok(volume) if !volume.is_read_only() => {
+                        Ok(Behind::Tenancy(Tenancy::alone(reactor, client, volume).await))
+                    }
+                    opened => opened.map(Behind::Fixed),
                 }
-                opened => opened.map(Behind::Fixed),
-            },
+            }
         };
         // A fenced exporter whose guests have left has no failed request for health to report.
         if let Some(why) =
-            opened.as_ref().err().map(ToString::to_string).filter(|why| why.contains("process was fenced"))
+            opened.as_ref().err().map(ToString::to_string).filter(|_| csnap_storage::fenced::by_storage())
         {
             self.tallies.of((identity.volume, identity.snapshot), target).on_failure(&why);
         }
@@ -334,13 +374,27 @@ impl Volumes {
         }
         if let Some(export) = slot.export.take() {
             let target = &export.geometry().target;
-            match export.release().await {
+            self.note_failure(&export);
+            let released = export.release().await;
+            if identity.snapshot.is_none() && matches!(released, Err(RequestError::Media(_))) {
+                self.bindings.on_lost_writes(identity.volume);
+            }
+            match released {
                 Ok(()) => info!(%target, "volume released"),
                 Err(error) => warn!(%target, "volume released, but unflushed writes may be lost: {error}"),
             }
         }
         locked(&self.attached).remove(&identity);
     }
+}
+
+fn describe(export: &VolumeExport, target: &Target) -> ExportInfo {
+    Found {
+        identity: export.geometry().into(),
+        size_bytes: export.size_bytes(),
+        zeroes_fast: export.zeroes_fast(),
+    }
+    .describe(target)
 }
 
 impl Exports for Volumes {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csnap_proto::RECONNECT;
+use csnap_proto::binding::Parting;
 use csnap_transport::Stream as Socket;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -13,6 +14,7 @@ use tokio::task::JoinSet;
 use tracing::{Instrument, debug, info, warn};
 
 use super::Stopped;
+use super::client::Client;
 pub(crate) use super::connection::Buffered;
 use super::connection::{Connection, End};
 use super::listen::Stream;
@@ -32,7 +34,7 @@ const RECONNECTS_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Agreed {
     /// The export's name.
-    name: String,
+    pub(super) name: String,
     terms: Terms,
     contexts: Vec<Context>,
     /// The size in the handshake, if the client reconnects.
@@ -140,11 +142,22 @@ pub(super) async fn attend<X: Exports, S: Stream>(
     // The set aborts its task if this future is dropped.
     let mut task = JoinSet::new();
     task.spawn_on(transmit.in_current_span(), &runtime.unwrap_or_else(Handle::current));
-    let end = match task.join_next().await.expect("it has a task") {
+    let client = Client::current();
+    let ended = tokio::select! {
+        ended = task.join_next() => ended.expect("it has a task"),
+        () = client.expelled() => Ok(Err(End::ShutDown)),
+    };
+    task.shutdown().await;
+    let end = match ended {
         Ok(Ok(parked)) => return Some((parked, export)),
         Ok(Err(end)) => end,
         Err(panic) => End::Inside(panic),
     };
+    client.on_parting(match &end {
+        End::Disconnected => Parting::Closed,
+        End::Gone(_) if !end.is_for_growth() => Parting::Dropped,
+        _ => Parting::Interrupted,
+    });
     if end.is_for_growth() {
         wait_for_reconnection(interruptions).await;
     }

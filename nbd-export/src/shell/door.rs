@@ -11,8 +11,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tracing::{Instrument, info, info_span, warn};
 
-use super::age::{self, CLIENT_SINCE};
 use super::attend::{Kind, MODERATED, Opened, Parked, TCP, UNIX, attend};
+use super::client::{Client, FrontEnd};
 use super::listen::{Accepted, Stream};
 use super::moderated::Moderated;
 use super::negotiate::{Negotiated, negotiate};
@@ -128,7 +128,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
             },
         };
         let (door, counted) = (Arc::clone(self), Counted::new(&self.census, false));
-        self.spawn(async move {
+        self.spawn(client_of(&stream), async move {
             match stream {
                 Accepted::Unix(stream) => door.serve_unix(stream, None, counted).await,
                 Accepted::Tcp(stream) => door.serve_tcp(stream, stranger, counted).await,
@@ -149,7 +149,8 @@ impl<X: Exports, V: Exports> Door<X, V> {
             Ok(AddressFamily::UNIX) => UnixStream::from_std(socket.into()).map(Accepted::Unix),
             _ => TcpStream::from_std(socket.into()).map(Accepted::Tcp),
         };
-        self.spawn(async move {
+        self.spawn(stream.as_ref().map(client_of).unwrap_or_default(), async move {
+            door.exports.resume(&agreed.name, &export).await;
             let opened = Opened { agreed, buffered, export };
             match stream {
                 Ok(Accepted::Unix(stream)) => door.serve_unix(stream, Some(opened), counted).await,
@@ -174,8 +175,9 @@ impl<X: Exports, V: Exports> Door<X, V> {
         std::mem::take(&mut self.parked.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn spawn(&self, connection: impl Future<Output = ()> + Send + 'static) {
-        let (mut is_alive, connection) = (self.is_alive.clone(), Box::pin(connection));
+    fn spawn(&self, client: Client, connection: impl Future<Output = ()> + Send + 'static) {
+        let (mut is_alive, connection) =
+            (self.is_alive.clone(), Arc::new(client).scope(Box::pin(connection)));
         tokio::spawn(async move {
             tokio::select! {
                 () = connection => {}
@@ -191,7 +193,6 @@ impl<X: Exports, V: Exports> Door<X, V> {
         resumed: Option<Opened<X::Export>>,
         counted: Counted,
     ) {
-        let since = age::of_peer(&stream);
         let admit = || {
             let peer = stream.peer_cred().ok()?;
             let uid = peer.uid();
@@ -210,16 +211,12 @@ impl<X: Exports, V: Exports> Door<X, V> {
         };
         match (admit(), resumed) {
             (Some((socket, _seat, peer)), resumed) if self.exports.is_cached() => {
-                CLIENT_SINCE
-                    .scope(since, self.serve_plain((Moderated::new(socket), MODERATED), resumed, counted))
+                self.serve_plain((Moderated::new(socket), MODERATED), resumed, counted)
                     .instrument(peer)
                     .await;
             }
             (Some((socket, _seat, peer)), resumed) => {
-                CLIENT_SINCE
-                    .scope(since, self.serve_plain((socket, UNIX), resumed, counted))
-                    .instrument(peer)
-                    .await
+                self.serve_plain((socket, UNIX), resumed, counted).instrument(peer).await
             }
             (None, Some(opened)) => self.exports.release(opened.export).await,
             (None, None) => {}
@@ -317,6 +314,13 @@ impl<X: Exports, V: Exports> Door<X, V> {
         if let Some(opened) = Opened::after(negotiated, input) {
             attend((stream, TCP), opened, &*exports, stopped, None).await;
         }
+    }
+}
+
+fn client_of(stream: &Accepted) -> Client {
+    match stream {
+        Accepted::Unix(socket) => Client::of_socket(socket, FrontEnd::Nbd),
+        Accepted::Tcp(_) => Client::default(),
     }
 }
 

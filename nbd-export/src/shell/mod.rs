@@ -1,7 +1,7 @@
 //! Sockets and tasks around the core.
 //!
 //! - [`listen`]: unix and TCP listeners with their options;
-//! - [`mod@serve`]: accepts connections, pauses them, ends them in order; `door`: who is let in, and how many; [`age`]: since when a client runs;
+//! - [`mod@serve`]: accepts connections, pauses them, ends them in order; `door`: who is let in, and how many; `client`, [`age`]: who has connected;
 //! - [`negotiate`]: one connection until it has its export; `attend` and [`connection`]: from then on;
 //! - `unix`, `moderated`, `polling`: fewer wake-ups on a unix socket; [`Guard`]: what a network is let in by;
 //! - [`work`]: the requests of a connection that wait.
@@ -11,6 +11,8 @@
 
 pub mod age;
 pub(crate) mod attend;
+#[doc(hidden)]
+pub mod client;
 pub mod connection;
 pub(crate) mod door;
 pub mod listen;

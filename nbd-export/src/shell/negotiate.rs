@@ -9,12 +9,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::Stopped;
+use super::client::{Client, FrontEnd, REFUSED_FOR_GOOD};
 use super::listen::Stream;
 use crate::core::context::Context;
 use crate::core::handshake::{Answer, Ask, Close, Handshake, Progress};
 use crate::core::limits::{HANDSHAKE_TIME_MAX, TIME_PER_LISTED};
 use crate::core::request::Terms;
 use crate::core::window::Window;
+use crate::core::{option_reply, wire};
 use crate::export::{ExportInfo, Exports};
 
 /// Why a connection has no export.
@@ -112,6 +114,15 @@ async fn converse<X: Exports>(
                     answer = answer(exports, ask, opened) => answer,
                     gone = hang_up(stream, input) => return Err(gone.into()),
                 };
+                let client = Client::current();
+                if let Answer::Export(Err(why)) = &answer
+                    && client.front_end == FrontEnd::KernelDevice
+                    && client.state().is_refused_for_good
+                {
+                    option_reply::error(&mut out, wire::option::GO, REFUSED_FOR_GOOD, &why.to_string());
+                    patience.wait_for(send(stream, &out)).await?;
+                    return Err(io::Error::other(why.clone()).into());
+                }
                 let listed = machine.listed();
                 let progress = machine.answer(answer, &mut out);
                 patience.0 += TIME_PER_LISTED * (machine.listed() - listed);

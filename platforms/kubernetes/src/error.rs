@@ -44,8 +44,11 @@ impl From<csnap::Error> for Error {
             // Kubernetes takes other codes for proof that nothing was done, and would not clean up.
             _ => Code::Unavailable,
         };
-        let message = error.to_string();
-        Self { code, needs_restart: message.contains("process was fenced"), message }
+        Self {
+            code,
+            needs_restart: error.reason() == Some(csnap::Reason::Fenced),
+            message: error.to_string(),
+        }
     }
 }
 
@@ -53,9 +56,7 @@ impl From<csnap::Error> for Error {
 pub(crate) fn found<T>(result: csnap::Result<T>) -> Result<Option<T>> {
     match result {
         // A pool that this container cannot see has the same code, and is no reason to report a delete as done.
-        Err(error) if error.code() == csnap::Code::NotFound && error.to_string().contains("; see csnap ") => {
-            Ok(None)
-        }
+        Err(error) if error.reason() == Some(csnap::Reason::Absent) => Ok(None),
         result => Ok(Some(result?)),
     }
 }

@@ -9,6 +9,7 @@ pub use self::reply::*;
 use crate::features::Features;
 use crate::ids::{Epoch, InstanceId, Name, RequestToken, SessionId, Target, Term, VolumeId};
 use crate::limits::{LOOKED_AT_MAX, PATH_BYTES_MAX, SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
+use crate::message::owner::OwnerRequest;
 use crate::message::policy::PolicyRequest;
 use crate::message::volume::check_ranges;
 use crate::units::{ChunkRange, ChunkSize, WallMillis};
@@ -333,6 +334,8 @@ pub enum OperatorRequest {
     PoolUpgrade(Features),
     /// About schedules, holds, limits or the history. → [`OperatorReply::Policy`], or [`OperatorReply::Done`].
     Policy(PolicyRequest),
+    /// About the guests that own disks. → [`OperatorReply::Owner`], or [`OperatorReply::Done`].
+    Owner(OwnerRequest),
 }
 
 /// What a server does to the test file of an [`OperatorRequest::Probe`], in blocks of 4 KiB.
@@ -371,6 +374,7 @@ impl OperatorRequest {
                 Err("length of a path")
             }
             Self::Policy(request) => request.check(),
+            Self::Owner(request) => request.check(),
             Self::Redo { raised, .. } => check_ranges(raised),
             Self::Reaped { looked_at, .. } if looked_at.len() > LOOKED_AT_MAX => Err("number of volumes"),
             Self::SnapshotsCreate { targets, .. } | Self::SnapshotsWeigh { targets }
@@ -408,6 +412,7 @@ impl OperatorRequest {
                 | Self::SnapshotHash { hash: None, .. }
                 | Self::Diff { .. }
                 | Self::VolumeBorrow { .. }
+                | Self::Owner(_)
                 | Self::Status
         )
     }

@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Family;
 use super::operate::{OperatorReply, OperatorRequest, Refusal};
+use super::owner::{Access, GUESTS_MAX, Obstacle};
 use crate::frame::Message;
 use crate::ids::{
-    Epoch, FreeBatchId, InstanceId, Name, ReadId, RequestToken, Secret, Sequence, SessionId, Target, Term,
-    VolumeId,
+    Epoch, FreeBatchId, GuestId, InstanceId, Name, ReadId, RequestToken, Secret, Sequence, SessionId, Target,
+    Term, VolumeId,
 };
 use crate::limits::{
     CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE, CLAIMS_MAX, PATH_BYTES_MAX, RANGES_PER_MESSAGE_MAX,
@@ -45,6 +46,15 @@ pub enum Attach {
     /// As [`Self::Writer`], by a process that has such a session: whatever the volume is called by now. Refused as busy until the
     /// rollback is over.
     Lent(VolumeId),
+    /// As [`Self::Writer`], [`Self::InTurn`] or [`Self::Multi`], for guests. Refused as busy unless all of them own the volume.
+    Owned {
+        /// The volume, whatever it is called by now.
+        volume: VolumeId,
+        /// Which of the three.
+        access: Access,
+        /// The guests that will use the attachment.
+        owners: Vec<GuestId>,
+    },
 }
 
 /// What one of several writers of a thin volume may claim. A request takes what it needs in this order.
@@ -403,6 +413,8 @@ pub enum FromServer {
     Recall(Claim),
     /// To a writer, unasked: the limit of its volume. Every connection starts without one.
     Limit(super::policy::Limit),
+    /// The cause of the [`Self::Refused`] that follows, for an operator that has asked for causes.
+    Obstacle(Obstacle),
 }
 
 pub(super) fn check_ranges(ranges: &[ChunkRange]) -> Result<(), &'static str> {
@@ -430,6 +442,11 @@ impl Message for ToServer {
             | Self::UploadReadLock { ranges, .. }
             | Self::Commit { raised: ranges, .. } => check_ranges(ranges),
             Self::Operate { request, .. } => request.check(),
+            Self::Identify(Identify { attach: Attach::Owned { owners, .. }, .. })
+                if owners.len() > GUESTS_MAX =>
+            {
+                Err("number of guests")
+            }
             Self::Reclaim(claims) if claims.len() > CLAIMS_MAX => Err("number of claims"),
             _ => Ok(()),
         }
@@ -534,6 +551,7 @@ impl FromServer {
             Self::RollbackAdvice { .. } => "RollbackAdvice",
             Self::Wanted => "Wanted",
             Self::Limit(_) => "Limit",
+            Self::Obstacle(_) => "Obstacle",
             Self::Claimed(_) => "Claimed",
             Self::Recall(_) => "Recall",
         }

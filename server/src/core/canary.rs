@@ -129,6 +129,26 @@ pub enum Flaw {
     IgnoreLabelCondition,
     /// A kernel device may reconnect after its node was fenced, or its volume was rolled back without it.
     KeepStaleReservation,
+    /// A former owner returns although its generation is over.
+    AdmitStaleGuest,
+    /// A guest becomes an owner beside one that excludes it.
+    AdmitSecondGuest,
+    /// Another node writes a volume whose owner has no exporter at the moment.
+    AttachBehindOwner,
+    /// A volume is deleted or rolled back while its owner has no exporter.
+    ChangeBehindOwner,
+    /// An exporter attaches a volume for a guest that was evicted.
+    AttachForFormerOwner,
+    /// A new guest takes a volume without raising its generation.
+    KeepGenerationForNewGuest,
+    /// A tool writes a volume without an owner, and the generation stays.
+    KeepGenerationForTool,
+    /// A rollback leaves the generation as it is.
+    KeepGenerationOverRollback,
+    /// One movable owner is evicted, another stays, and so does the generation.
+    KeepGenerationOverEviction,
+    /// A schedule fences the node of a lost writer.
+    FenceForSchedule,
 }
 
 /// The one rule that this server breaks: none, outside tests.

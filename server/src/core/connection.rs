@@ -33,6 +33,7 @@ pub(super) struct Connection {
     pub(super) is_authenticated: bool,
     /// Who the operator says it is, for the history.
     pub(super) user: Option<String>,
+    pub(super) wants_obstacles: bool,
     pub(super) heard: Time,
     /// Highest batch of freed locations that it was told to forget.
     pub(super) told: FreeBatchId,
@@ -120,8 +121,14 @@ impl ServerCore {
             out.push(Output::Close { conn, reason: full.then_some(CloseReason::TooMany) });
             return;
         }
-        let connection =
-            Connection { peer: None, is_authenticated, user: None, heard: self.now, told: FreeBatchId(0) };
+        let connection = Connection {
+            peer: None,
+            is_authenticated,
+            user: None,
+            wants_obstacles: false,
+            heard: self.now,
+            told: FreeBatchId(0),
+        };
         self.connections.all.insert(conn, connection);
     }
 

@@ -27,6 +27,7 @@ pub(super) use self::in_hand::{Creates, Then};
 use self::in_hand::{Create, Drain, Phase, Sync};
 use super::canary::Canary;
 use super::operate::{Purpose, RequestKey};
+use super::owners::Act;
 use super::paging::Work;
 use super::timing::CreateClock;
 use super::{ByVolume, ConnId, ServerCore, Task, TaskDone};
@@ -304,10 +305,11 @@ impl ServerCore {
             let created =
                 if let Then::Open { created: Some(created), .. } = then { created } else { self.wall };
             let token = identity(volume, token, then);
-            if matches!(then, Then::RollBack { .. } | Then::Block { .. })
-                && self.state.holder_of(volume).is_none()
-            {
-                self.end_reservation(volume, None);
+            if matches!(then, Then::RollBack { .. } | Then::Block { .. }) {
+                self.on_content_replaced(volume);
+                if self.state.holder_of(volume).is_none() {
+                    self.end_reservation(volume, None);
+                }
             }
             if matches!(then, Then::Flatten) {
                 self.record(Record::VolumeFlattened { volume });
@@ -404,6 +406,9 @@ impl ServerCore {
             }
             if let Some(writer) = self.state.writer_of(*volume) {
                 return Err(self.held_by(of.name.as_str(), writer));
+            }
+            if matches!(create.then, Then::Block { .. }) {
+                self.check_owners((*volume, None), Act::RollBack)?;
             }
             if let Then::Block { to, .. } = create.then
                 && self.state.snapshot(*volume, to).is_none()

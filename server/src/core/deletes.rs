@@ -11,6 +11,7 @@ use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Epoch, Name, RequestId, Target, VolumeId};
 
 use super::operate::RequestKey;
+use super::owners::Act;
 use super::paging::Work;
 use super::{ByVolume, ConnId, ServerCore};
 use crate::state::{Origin, Record, Session, Volume};
@@ -51,6 +52,7 @@ impl ServerCore {
         if let Some(holder) = self.state.holder_of(id) {
             return Err(self.held_by(volume.name.as_str(), holder));
         }
+        self.check_owners((id, None), Act::Replace)?;
         self.check_free(id)?;
         self.check_not_doomed(id)?;
         self.check_not_held(id, None)?;
@@ -153,19 +155,22 @@ impl ServerCore {
 
     /// Refuses if a delete would take the snapshot from a reader. One that has clones stays for its readers too.
     pub(super) fn check_unread(&self, volume: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
+        let guests = &self.ownership((volume, Some(epoch))).owners;
+        let guest = guests.iter().find(|guest| !self.leases.is_node_silent(&guest.node, self.now));
         let readers: Vec<String> = self
             .state
             .readers_of(volume, epoch)
             .map(|s| format!("node {} (pid {})", s.node, s.pid))
             .collect();
-        if readers.is_empty() || self.state.clones_of(volume, epoch).next().is_some() {
+        if readers.is_empty() && guest.is_none() || self.state.clones_of(volume, epoch).next().is_some() {
             return Ok(());
         }
         let target = self.target(volume, epoch).expect("the caller looked it up");
-        Err(Refusal::new(
-            RefusalKind::Busy,
-            format!("{target} is attached on {}; detach it", readers.join(", ")),
-        ))
+        let reason = match guest {
+            Some(guest) => format!("{target} is attached by {guest}; detach it"),
+            None => format!("{target} is attached on {}; detach it", readers.join(", ")),
+        };
+        Err(Refusal::new(RefusalKind::Busy, reason))
     }
 
     pub(super) fn remove_or_defer_snapshot(&mut self, volume: VolumeId, epoch: Epoch) -> OperatorReply {

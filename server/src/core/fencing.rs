@@ -50,8 +50,10 @@ impl Fence {
 #[derive(Debug)]
 enum Cause {
     Request(RequestKey),
-    /// A volume of this node is wanted.
-    Lost(Name),
+    /// An operator has declared this node fenced.
+    Declared(RequestKey, Name),
+    /// This volume of this node is wanted.
+    Lost(Name, VolumeId),
 }
 
 impl ServerCore {
@@ -80,6 +82,7 @@ impl ServerCore {
 
     /// Somebody on the node `asker`, or else this server, wants a volume. Begins to fence whoever keeps it and is lost.
     pub(super) fn fence_lost_holders(&mut self, volume: VolumeId, asker: Option<&Name>) {
+        self.evict_silent_owners(volume);
         if !self.capabilities.fence && !self.lost_nodes.has_fence_agents() {
             return;
         }
@@ -95,7 +98,7 @@ impl ServerCore {
             .collect();
         for node in lost {
             if self.lost_nodes.may_begin(&node, self.now) {
-                self.fence_lost(node, asker);
+                self.fence_lost(node, volume, asker);
             }
         }
     }
@@ -111,7 +114,11 @@ impl ServerCore {
         })
     }
 
-    fn fence_lost(&mut self, node: Name, asker: Option<&Name>) {
+    pub(super) fn is_being_fenced(&self, holder: &Session) -> bool {
+        self.lost_nodes.is_under_way(&holder.node) && self.connections.of_session(holder.id).is_none()
+    }
+
+    fn fence_lost(&mut self, node: Name, wanted: VolumeId, asker: Option<&Name>) {
         let on_node = || self.state.sessions().filter(|session| session.node == node);
         let present: BTreeSet<InstanceId> =
             on_node().filter(|session| !self.has_expired(session)).map(|session| session.instance).collect();
@@ -129,7 +136,7 @@ impl ServerCore {
             processes,
             terms: self.terms_on(&node),
             fate: Fate::Lost,
-            causes: vec![Cause::Lost(node.clone())],
+            causes: vec![Cause::Lost(node.clone(), wanted)],
             layers: Vec::new(),
         };
         if self.capabilities.fence {
@@ -162,7 +169,8 @@ impl ServerCore {
                 (self.state.sessions().filter(|session| session.node == *node).collect(), self.terms_on(node))
             }
         };
-        if sessions.is_empty() && terms.is_empty() {
+        let has_guests = matches!(whom, Fenced::Node(node) if !self.disks_owned_on(node).is_empty());
+        if sessions.is_empty() && terms.is_empty() && !has_guests {
             let reason = "nothing to fence: the node has no attachments, and none of its servers holds space; see csnap status";
             return self.answer(key, Err(Refusal::new(RefusalKind::NotFound, reason)));
         }
@@ -173,18 +181,22 @@ impl ServerCore {
         {
             return self.answer(key, Err(refusal));
         }
+        let cause = match whom {
+            Fenced::Node(node) => Cause::Declared(key, node.clone()),
+            Fenced::Session(_) => Cause::Request(key),
+        };
         if self.capabilities.fence {
             return self.fence_by_storage(Fence {
                 processes,
                 terms,
                 fate: Fate::Lost,
-                causes: vec![Cause::Request(key)],
+                causes: vec![cause],
                 layers: Vec::new(),
             });
         }
         ids.into_iter().for_each(|session| self.expel_as(session, Fate::Lost));
         self.end_terms(terms);
-        self.answer(key, Ok(OperatorReply::Done));
+        self.conclude(cause, Ok(OperatorReply::Done));
     }
 
     /// A node that is heard of is not fenced: the operator means another one. Soon after a takeover nobody has been heard
@@ -281,7 +293,7 @@ impl ServerCore {
         fence.layers = self.layers_shared_by(&fence.processes);
         let task = Task::Fence { runs, fate: fence.fate, layers: fence.layers.clone() };
         if self.config.broken.breaks(Canary::FreeBeforeFence) {
-            self.expel_all(&fence.processes, fence.fate);
+            self.expel_all(&fence.processes, fence.fate, &fence.causes);
         }
         self.start_task(Purpose::Fence(fence), task);
     }
@@ -297,29 +309,47 @@ impl ServerCore {
         }
         let Fence { processes, terms, fate, causes, .. } = fence;
         if result.is_ok() {
-            self.expel_all(&processes, fate);
+            self.expel_all(&processes, fate, &causes);
             processes.into_iter().filter(|_| fate != Fate::Lost).for_each(|process| self.over.died(process));
             self.end_terms(terms);
         }
-        for cause in causes {
-            match (cause, result.clone()) {
-                (Cause::Request(key), result) => self.answer(key, result),
-                (Cause::Lost(node), Ok(_)) => {
-                    self.lost_nodes.end(&node, None, self.now);
-                    self.log(Actor::Fencing, "node fence", node.to_string());
+        causes.into_iter().for_each(|cause| self.conclude(cause, result.clone()));
+    }
+
+    fn conclude(&mut self, cause: Cause, result: Result<OperatorReply, Refusal>) {
+        match (cause, result) {
+            (Cause::Declared(key, node), Ok(done)) => {
+                for disk in self.disks_owned_on(&node) {
+                    self.pipeline.part();
+                    self.evict_owners(disk, &node);
                 }
-                (Cause::Lost(node), Err(refusal)) => {
-                    self.lost_nodes.end(&node, Some(refusal.reason), self.now)
-                }
+                self.answer(key, Ok(done));
+            }
+            (Cause::Request(key) | Cause::Declared(key, _), result) => self.answer(key, result),
+            (Cause::Lost(node, _), Ok(_)) => {
+                self.lost_nodes.end(&node, None, self.now);
+                self.log(Actor::Fencing, "node fence", node.to_string());
+            }
+            (Cause::Lost(node, _), Err(refusal)) => {
+                self.lost_nodes.end(&node, Some(refusal.reason), self.now)
             }
         }
     }
 
-    fn expel_all(&mut self, processes: &BTreeSet<InstanceId>, fate: Fate) {
+    /// A fence for one volume leaves the other guests of the process their sessions. If the node returns, its agent recovers their
+    /// unflushed writes, as after a crash.
+    fn is_spared(&self, session: &Session, causes: &[Cause]) -> bool {
+        let Attached::Writer(volume) = session.attached else { return false };
+        self.capabilities.fence
+            && self.has_owner_on((volume, None), &session.node)
+            && causes.iter().all(|cause| matches!(cause, Cause::Lost(_, wanted) if *wanted != volume))
+    }
+
+    fn expel_all(&mut self, processes: &BTreeSet<InstanceId>, fate: Fate, causes: &[Cause]) {
         let sessions: Vec<SessionId> = self
             .state
             .sessions()
-            .filter(|session| processes.contains(&session.instance))
+            .filter(|session| processes.contains(&session.instance) && !self.is_spared(session, causes))
             .map(|session| session.id)
             .collect();
         sessions.into_iter().for_each(|session| self.expel_as(session, fate));
@@ -327,14 +357,19 @@ impl ServerCore {
 
     /// The unflushed writes of a lost writer may be gone, whereas an agent recovers those of a dead one.
     fn expel_as(&mut self, session: SessionId, fate: Fate) {
-        if let Some(&Session {
-            attached: Attached::Writer(volume) | Attached::Lender(volume), ref node, ..
-        }) = self.state.session(session)
-            && fate == Fate::Lost
-        {
-            self.end_reservation(volume, Some(&node.clone()));
-        }
+        let lost = self
+            .state
+            .session(session)
+            .filter(|_| fate == Fate::Lost)
+            .map(|lost| (lost.attached, lost.node.clone()));
+        let Some((Attached::Writer(volume) | Attached::Multi(volume) | Attached::Lender(volume), node)) =
+            lost
+        else {
+            return self.expel(session);
+        };
+        self.end_reservation(volume, Some(&node));
         self.expel(session);
+        self.evict_owners((volume, None), &node);
     }
 
     pub(super) fn end_terms(&mut self, terms: Vec<Term>) {

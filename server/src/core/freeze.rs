@@ -145,10 +145,10 @@ impl ServerCore {
         }
     }
 
-    /// Whether a guest may have the volume open as `+shared` although no node holds it, as after a cancelled migration.
+    /// Whether a guest may have the volume open although no node holds it, as after a cancelled migration or an exporter's crash.
     fn is_between_nodes(&self, volume: VolumeId) -> bool {
         self.state.writer_of(volume).is_none()
-            && !self.in_turn.is_free(volume, self.now)
+            && (!self.in_turn.is_free(volume, self.now) || !self.ownership((volume, None)).owners.is_empty())
             && !self.config.broken.has(Flaw::FreezeBetweenNodes)
     }
 

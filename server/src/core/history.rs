@@ -48,6 +48,12 @@ impl ServerCore {
             R::VolumeCreate { name, .. } | R::VolumePublish { name } => ("volume create", name.to_string()),
             R::VolumeDelete { name } => ("volume delete", name_of(self.volume_id(name).ok()?)?),
             R::VolumeRename { from, to } => ("volume rename", format!("{from} {to}")),
+            // A shrink first asks for the size that the volume has.
+            R::VolumeResize { name, size_bytes }
+                if self.state.volume_by_name(name)?.size_bytes == *size_bytes =>
+            {
+                return None;
+            }
             R::VolumeResize { name, size_bytes } => ("volume resize", format!("{name} --size {size_bytes}")),
             R::VolumeGrow { volume, size_bytes } => {
                 ("volume resize", format!("{} --size {size_bytes}", name_of(*volume)?))

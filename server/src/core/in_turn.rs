@@ -97,7 +97,8 @@ impl ServerCore {
             return Ok(());
         }
         let name = self.state.volume(volume).map_or_else(|| volume.to_string(), |of| of.name.to_string());
-        let on = self.state.writer_of(volume).map(|by| format!(" on node {}", by.node)).unwrap_or_default();
+        let on = self.state.writer_of(volume).map(|by| format!(" on node {}", by.node)).unwrap_or_default()
+            + &self.for_guest(volume, None);
         let reason = format!(
             "{name} is in use as {name}{SHARED}{on}, or was a few seconds ago; close those connections and try \
              again"

@@ -45,6 +45,7 @@ mod marks;
 mod operate;
 mod origins;
 mod over;
+mod owners;
 mod paging;
 mod patterns;
 mod policies;
@@ -156,6 +157,7 @@ pub struct ServerCore {
     over: Over,
     pages: PageWaits,
     in_turn: InTurn,
+    contests: owners::Contests,
     borrowed: Borrowed,
     grants: Grants,
     marks: Marks<ConnId>,
@@ -208,6 +210,7 @@ impl ServerCore {
             over: Over::default(),
             pages: PageWaits::default(),
             in_turn: InTurn::default(),
+            contests: owners::Contests::default(),
             borrowed: Borrowed::default(),
             grants: Grants::default(),
             marks: Marks::default(),

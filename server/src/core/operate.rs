@@ -12,6 +12,7 @@ use csnap_proto::message::label::Labels;
 use csnap_proto::message::operate::{
     ContentHash, OperatorReply, OperatorRequest, Refusal, RefusalKind, Source,
 };
+use csnap_proto::message::owner::{Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{
@@ -46,12 +47,16 @@ pub(super) struct RequestKey {
 }
 
 /// Where an answer goes; the last place that asked.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Route {
     conn: ConnId,
     id: RequestId,
     mutating: bool,
     lowest_unanswered: Sequence,
+    /// The volumes whose users can be the cause of a refusal.
+    contended: Vec<VolumeId>,
+    /// Only a lost writer is in the way of a snapshot.
+    is_snapshot: bool,
 }
 
 /// What a task is for.
@@ -151,6 +156,14 @@ fn volumes_wanted(request: &OperatorRequest) -> Vec<&Name> {
     }
 }
 
+fn is_snapshot(request: &OperatorRequest) -> bool {
+    use OperatorRequest as R;
+    matches!(
+        request,
+        R::SnapshotCreate { .. } | R::SnapshotsCreate { .. } | R::Policy(PolicyRequest::CreateFrozen { .. })
+    )
+}
+
 impl ServerCore {
     pub(super) fn on_operate(
         &mut self,
@@ -177,12 +190,25 @@ impl ServerCore {
             request => (request, None),
         };
         let mutating = request.is_mutating();
-        let route = Route { conn, id, mutating, lowest_unanswered };
+        let wanted: Vec<VolumeId> =
+            volumes_wanted(&request).into_iter().filter_map(|name| self.volume_id(name).ok()).collect();
+        let route = Route {
+            conn,
+            id,
+            mutating,
+            lowest_unanswered,
+            contended: self.contended(&request, &wanted),
+            is_snapshot: is_snapshot(&request),
+        };
+        if let OperatorRequest::Owner(request) = request {
+            let result = self.on_owner_request(conn, &peer, request);
+            return self.reply(route, result);
+        }
         let again = self.config.broken.breaks(Canary::ApplyTwice);
         if let Some(stored) = self.state.result(key.session, sequence).cloned().filter(|_| !again) {
             return self.reply(route, stored);
         }
-        if self.operations.in_hand.insert(key, route).is_some() && !again {
+        if self.operations.in_hand.insert(key, route.clone()).is_some() && !again {
             return; // Still in hand; the answer goes to this route now.
         }
         if mutating {
@@ -204,10 +230,27 @@ impl ServerCore {
             self.operations.intents.extend(self.intent(conn, &request).map(|intent| (key, intent)));
             self.operations.labels.extend(labels.map(|labels| (key, labels)));
         }
-        let wanted: Vec<VolumeId> =
-            volumes_wanted(&request).into_iter().filter_map(|name| self.volume_id(name).ok()).collect();
         wanted.into_iter().for_each(|volume| self.fence_lost_holders(volume, Some(&peer.node)));
         self.dispatch(key, request);
+    }
+
+    fn contended(&self, request: &OperatorRequest, wanted: &[VolumeId]) -> Vec<VolumeId> {
+        use OperatorRequest as R;
+        match request {
+            R::Owner(OwnerRequest::Own { disk: (volume, None), .. }) => vec![*volume],
+            R::VolumeRename { from: name, .. }
+            | R::VolumeResize { name, .. }
+            | R::VolumeReadopt { name, .. } => Vec::from_iter(self.volume_id(name)),
+            _ => wanted.to_vec(),
+        }
+    }
+
+    fn obstacle_to(&self, route: &Route, refusal: &Refusal) -> Option<Obstacle> {
+        self.connections.get(route.conn).filter(|connection| connection.wants_obstacles)?;
+        route.contended.iter().filter_map(|volume| self.obstacle(*volume)).find(|obstacle| match obstacle {
+            Obstacle::Fencing => matches!(refusal.kind, RefusalKind::Busy | RefusalKind::TimedOut),
+            _ => refusal.kind == RefusalKind::Busy && !route.is_snapshot,
+        })
     }
 
     fn dispatch(&mut self, key: RequestKey, request: OperatorRequest) {
@@ -297,6 +340,9 @@ impl ServerCore {
     }
 
     fn reply(&mut self, route: Route, result: Result<OperatorReply, Refusal>) {
+        if let Some(obstacle) = result.as_ref().err().and_then(|refusal| self.obstacle_to(&route, refusal)) {
+            self.send(route.conn, RequestId(0), FromServer::Obstacle(obstacle));
+        }
         let message = match result {
             Ok(reply) if postcard::to_stdvec(&reply).map_or(true, |bytes| bytes.len() >= REPLY_BYTES_MAX) => {
                 let reason = "the reply is too large for one message; ask for one volume at a time";

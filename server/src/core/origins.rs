@@ -6,6 +6,7 @@ use csnap_proto::{Feature, Name, VolumeId};
 use csnap_storage::Identity;
 
 use super::operate::{Purpose, RequestKey};
+use super::owners::Act;
 use super::{Adopt, ServerCore, TakenOrigin, Task, TaskDone};
 use crate::state::{Origin, Record};
 
@@ -79,6 +80,7 @@ impl ServerCore {
     ) -> Result<OperatorReply, Refusal> {
         let (origin, _) = self.adopted(volume, done)?;
         self.check_readopt(volume)?;
+        self.on_content_replaced(volume);
         self.record(Record::VolumeReadopt { volume, origin });
         Ok(OperatorReply::Volume(self.volume_info(volume)))
     }
@@ -93,7 +95,7 @@ impl ServerCore {
         }
         match self.state.sessions_of(volume).next() {
             Some(session) => Err(self.held_by(of.name.as_str(), session)),
-            None => Ok(()),
+            None => self.check_owners((volume, None), Act::Replace),
         }
     }
 }

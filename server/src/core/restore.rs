@@ -13,6 +13,7 @@ use super::ServerCore;
 use super::canary::Canary;
 use super::create::Then;
 use super::operate::RequestKey;
+use super::owners::Act;
 use crate::state::{Attached, Record, Restoring, Session, Volume};
 
 impl ServerCore {
@@ -57,6 +58,12 @@ impl ServerCore {
             let reason = format!("writes to {name} are still in flight; try again");
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
+        // A rollback or a receive was admitted when it blocked the volume.
+        if of.is_some_and(|of| of.restoring.is_none() && size_bytes <= of.size_bytes) {
+            self.check_not_held(volume, None)?;
+            self.check_owners((volume, None), Act::Replace)?;
+        }
+        self.on_content_replaced(volume);
         self.end_reservation(volume, None);
         self.record(Record::VolumeResize { volume, size_bytes });
         Ok(OperatorReply::Done)
@@ -165,6 +172,10 @@ impl ServerCore {
         let lender = self.state.lender_of(volume).filter(|_| !anew);
         if let Some(holder) = self.state.writer_of(volume).or(lender) {
             return Err(self.held_by(target.volume.as_str(), holder));
+        }
+        // A guest that waits for an interrupted rollback needs it finished.
+        if of.restoring.is_none() {
+            self.check_owners((volume, None), if anew { Act::RollBack } else { Act::Replace })?;
         }
         self.check_size_stays(of, epoch)?;
         self.check_free(volume)

@@ -10,6 +10,7 @@ use csnap_proto::{Epoch, Name, RequestToken, SHARED, Target, VolumeId};
 use super::ServerCore;
 use super::create::Then;
 use super::operate::RequestKey;
+use super::owners::Act;
 use crate::state::{Record, Volume};
 
 impl ServerCore {
@@ -49,6 +50,7 @@ impl ServerCore {
             );
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
+        self.check_owners((of.id, None), Act::RollBack)?;
         self.check_size_stays(of, to).map(|()| true)
     }
 
@@ -59,8 +61,12 @@ impl ServerCore {
         if was == is {
             return Ok(());
         }
-        let Some(writer) = self.state.holder_of(of.id) else { return self.check_free(of.id) };
-        let who = format!("node {} (pid {})", writer.node, writer.pid);
+        let Some(writer) = self.state.holder_of(of.id) else {
+            self.check_owners((of.id, None), Act::Replace)?;
+            return self.check_free(of.id);
+        };
+        let who =
+            format!("node {} (pid {}){}", writer.node, writer.pid, self.for_guest(of.id, Some(&writer.node)));
         let how = if self.hands_over(writer) { SHARED } else { "" };
         let reason = format!(
             "cannot roll back {name}{how} while it is attached: its size would change from {is} to {was} bytes; \

@@ -17,7 +17,7 @@ use csnap_proto::{Epoch, Name, RequestToken, Sequence, SessionId, Target, Volume
 
 pub(super) use self::scheduler::Scheduler;
 use self::scheduler::{CLOCK_EVERY_MS, Run};
-use super::canary::Canary;
+use super::canary::{Canary, Flaw};
 use super::create::Then;
 use super::operate::RequestKey;
 use super::paging::Work;
@@ -188,7 +188,9 @@ impl ServerCore {
     }
 
     fn begin_run(&mut self, number: u64, volumes: Vec<VolumeId>) {
-        volumes.iter().for_each(|volume| self.fence_lost_holders(*volume, None));
+        if self.config.broken.has(Flaw::FenceForSchedule) {
+            volumes.iter().for_each(|volume| self.fence_lost_holders(*volume, None));
+        }
         let named = || volumes.iter().filter_map(|volume| self.state.volume(*volume));
         // The create would pause the other guests while it waits for this writer. After a takeover, writers are back in a moment.
         let lost = named().find_map(|volume| {
@@ -196,7 +198,10 @@ impl ServerCore {
                 .state
                 .writers_of(volume.id)
                 .find(|writer| self.connections.of_session(writer.id).is_none())?;
-            Some(self.held_by(volume.name.as_str(), writer).reason)
+            Some(format!(
+                "{} is attached by a lost client on node {} (pid {})",
+                volume.name, writer.node, writer.pid
+            ))
         });
         if let Some(why) = lost {
             return self.scheduler.on_missed(number, why, self.now.after(Duration::from_secs(1)));
@@ -290,6 +295,7 @@ impl ServerCore {
             || self.may_delete_unasked(volume, epoch)
                 && !self.is_base(volume, epoch)
                 && self.state.readers_of(volume, epoch).next().is_none()
+                && self.ownership((volume, Some(epoch))).owners.is_empty()
     }
 
     fn prune(&mut self, volume: VolumeId, epoch: Epoch) {

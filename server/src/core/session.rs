@@ -8,12 +8,14 @@ use std::collections::BTreeSet;
 
 use csnap_proto::limits::{MULTI_BLOCK_BYTES, SESSIONS_MAX, WRITERS_MAX};
 use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::message::owner::Access;
 use csnap_proto::message::volume::{Attach, Forget, FromServer, Geometry, Identify, IdentifyOk};
 use csnap_proto::{
     Epoch, Feature, FreeBatchId, InstanceId, MULTI, Name, RequestId, SHARED, SessionId, Target, VolumeId,
 };
 
 use super::connection::Peer;
+use super::owners::Act;
 use super::{CloseReason, ConnId, Out, ServerCore};
 use crate::state::{Attached, Record, Session};
 
@@ -28,13 +30,16 @@ const OPERATORS_MAX: usize = SESSIONS_MAX / 4;
 const EXTENTS_PER_FORGET_MAX: usize = 8192;
 
 impl ServerCore {
-    pub(super) fn on_identify(&mut self, conn: ConnId, id: RequestId, identify: Identify, out: Out) {
+    pub(super) fn on_identify(&mut self, conn: ConnId, id: RequestId, mut identify: Identify, out: Out) {
         if let Err(refusal) = self.check_may_identify(conn) {
             self.send(conn, id, FromServer::Refused(refusal));
             return self
                 .part_with(conn, Some(CloseReason::Unauthenticated("it sent no credentials".to_owned())));
         }
+        let owned = self.resolve_owned(&mut identify);
+        let is_owned = owned.is_ok();
         if let Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name) = &identify.attach
+            && is_owned
             && self.state.session(identify.session).is_none()
             && identify.cached_epoch.is_none()
             && let Ok(volume) = self.volume_id(name)
@@ -42,13 +47,15 @@ impl ServerCore {
         {
             self.fence_lost_holders(volume, Some(&identify.node));
         }
-        let attached = match self.admit(&identify) {
+        let attached = match owned.and_then(|()| self.admit(&identify)) {
             Ok(attached) => attached,
             Err(refusal) => {
                 let asks_often = matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_));
                 let reason = (!asks_often).then_some(CloseReason::Refused);
                 if refusal.kind != RefusalKind::Denied && self.over.check(&identify).is_ok() {
-                    self.ask_for(&identify);
+                    if is_owned {
+                        self.ask_for(&identify);
+                    }
                     self.over.refused(identify.session, &refusal);
                 }
                 self.send(conn, id, FromServer::Refused(refusal));
@@ -70,6 +77,7 @@ impl ServerCore {
                 Attached::Multi(_) => self.claims.open(peer.session),
                 _ => {}
             }
+            attached.writes().into_iter().for_each(|volume| self.on_writer_attached(volume, &peer));
             self.open_session(&peer);
         }
         self.inherit_session(&peer);
@@ -120,7 +128,7 @@ impl ServerCore {
                 self.admit_writer(self.volume_id(name)?, identify)
             }
             Attach::Lender(volume) => self.admit_lender(*volume, identify),
-            Attach::Lent(volume) => self.admit_writer(*volume, identify),
+            Attach::Lent(volume) | Attach::Owned { volume, .. } => self.admit_writer(*volume, identify),
         }
     }
 
@@ -133,7 +141,7 @@ impl ServerCore {
         self.check_import(volume, identify)?;
         self.check_restored(volume, identify)?;
         self.check_not_lent(of, identify)?;
-        match (&identify.attach, self.state.writer_of(volume)) {
+        let attached = match (&identify.attach, self.state.writer_of(volume)) {
             (Attach::Multi(_), _) => self.admit_beside(volume, name, &identify.node),
             (_, None) if self.in_turn.is_for_another(volume, identify.instance, self.now) => {
                 let reason = format!("{name} is being handed over to a client that asked earlier; try again");
@@ -148,7 +156,17 @@ impl ServerCore {
                 Err(Refusal::new(RefusalKind::Invalid, reason))
             }
             (_, Some(holder)) => Err(self.held_by(name.as_str(), holder)),
+        }?;
+        let access = match identify.attach {
+            Attach::InTurn(_) => Access::Movable,
+            Attach::Multi(_) => Access::Multi,
+            _ => Access::Plain,
+        };
+        // The process that rolls a volume back was admitted when it blocked the volume.
+        if of.restoring.is_none() {
+            self.check_owners((volume, None), Act::Attach(&identify.node, access))?;
         }
+        Ok(attached)
     }
 
     /// Whether a node may write a volume beside those that do.
@@ -198,7 +216,14 @@ impl ServerCore {
             _ if self.hands_over(holder) => SHARED,
             _ => "",
         };
-        let reason = format!("{name}{how} is {state} on node {} (pid {}); {hint}", holder.node, holder.pid);
+        let guest = match holder.attached {
+            Attached::Writer(volume) | Attached::Multi(volume) | Attached::Lender(volume) => {
+                self.for_guest(volume, Some(&holder.node))
+            }
+            _ => String::new(),
+        };
+        let reason =
+            format!("{name}{how} is {state} on node {} (pid {}){guest}; {hint}", holder.node, holder.pid);
         Refusal::new(RefusalKind::Busy, reason)
     }
 

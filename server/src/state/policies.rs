@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::message::label::{self, Labels, ObjectId};
+use csnap_proto::message::owner::Ownership;
 use csnap_proto::message::policy::{
     Actor, Event, Limit, Marks, OWNERS_MAX, Rule, ScheduleOptions, is_pattern,
 };
@@ -95,6 +96,8 @@ pub enum PolicyRecord {
     TrashPeriod(u64),
     /// The labels of a volume or one of its snapshots, from now on.
     Labelled(ObjectId, Labels),
+    /// The guests that own a volume or one of its snapshots, from now on. Only in a pool with [`Feature::Owners`](csnap_proto::Feature::Owners).
+    Owned(ObjectId, Ownership),
 }
 
 impl PolicyRecord {
@@ -113,6 +116,7 @@ impl PolicyRecord {
             }
             Self::Held(.., owners) => owners.len() <= OWNERS_MAX,
             Self::Labelled(_, labels) => label::check(labels, 1).is_ok(),
+            Self::Owned(_, ownership) => ownership.is_bounded(),
             _ => true,
         }
     }
@@ -136,6 +140,8 @@ pub struct Policies {
     trash: BTreeMap<VolumeId, Trashed>,
     trash_period_ms: Option<u64>,
     labels: BTreeMap<ObjectId, Arc<Labels>>,
+    /// A snapshot keeps its guests while it is marked for deletion.
+    ownerships: BTreeMap<ObjectId, Ownership>,
 }
 
 impl Policies {
@@ -164,6 +170,10 @@ impl Policies {
 
     pub(crate) fn labels(&self) -> &BTreeMap<ObjectId, Arc<Labels>> {
         &self.labels
+    }
+
+    pub(crate) fn ownerships(&self) -> &BTreeMap<ObjectId, Ownership> {
+        &self.ownerships
     }
 
     pub(crate) fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
@@ -279,6 +289,7 @@ impl Policies {
             )
             .chain(self.trash_period_ms.map(PolicyRecord::TrashPeriod))
             .chain(self.labels.iter().map(|(id, labels)| PolicyRecord::Labelled(*id, Labels::clone(labels))))
+            .chain(self.ownerships.iter().map(|(id, ownership)| PolicyRecord::Owned(*id, ownership.clone())))
     }
 
     fn apply(&mut self, record: &PolicyRecord) {
@@ -326,6 +337,9 @@ impl Policies {
             PolicyRecord::Trashed(volume, Some(trashed)) => drop(self.trash.insert(*volume, trashed.clone())),
             PolicyRecord::Trashed(volume, None) => drop(self.trash.remove(volume)),
             PolicyRecord::TrashPeriod(period_ms) => self.trash_period_ms = Some(*period_ms),
+            PolicyRecord::Owned(id, ownership) => {
+                set_unless_default(&mut self.ownerships, *id, ownership.clone())
+            }
             PolicyRecord::Labelled(id, labels) => {
                 set_unless_default(&mut self.labels, *id, Arc::new(labels.clone()))
             }
@@ -388,7 +402,9 @@ impl State {
             PolicyRecord::Limited(volume, _)
             | PolicyRecord::Held(volume, None, _)
             | PolicyRecord::Labelled((volume, None), _)
+            | PolicyRecord::Owned((volume, None), _)
             | PolicyRecord::Trashed(volume, _) => has_volume(volume),
+            PolicyRecord::Owned((volume, Some(epoch)), _) => self.snapshot(*volume, *epoch).is_some(),
             PolicyRecord::Clock(_) | PolicyRecord::Pattern(..) | PolicyRecord::TrashPeriod(_) => true,
             PolicyRecord::Event(event) => event.number > self.policies.last_event(),
         };
@@ -413,6 +429,9 @@ impl State {
                 policies.marks.remove(&(volume, epoch));
                 policies.holds.remove(&(volume, Some(epoch)));
                 policies.labels.remove(&(volume, Some(epoch)));
+                if matches!(record, Record::SnapshotDelete { .. }) {
+                    policies.ownerships.remove(&(volume, Some(epoch)));
+                }
             }
             Record::VolumeDelete { volume } | Record::VolumeDoom { volume, .. } => {
                 let policies = Rc::make_mut(&mut self.policies);
@@ -420,6 +439,7 @@ impl State {
                 policies.limits.remove(&volume);
                 policies.holds.remove(&(volume, None));
                 policies.labels.remove(&(volume, None));
+                policies.ownerships.remove(&(volume, None));
                 policies.trash.remove(&volume);
             }
             _ => {}

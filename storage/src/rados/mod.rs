@@ -34,7 +34,7 @@ pub use self::address::Address;
 pub use self::file::RadosFile;
 pub use self::storage::RadosStorage;
 use crate::StorageError;
-use crate::errno::{FENCED, explained, storage_error};
+use crate::errno::{FENCED, explained, fenced, storage_error};
 
 /// Loads librados, if that is not done yet.
 ///
@@ -52,7 +52,7 @@ const BLOCKLISTED: Errno = Errno::SHUTDOWN;
 
 fn error(path: &str, what: &'static str, errno: Errno) -> StorageError {
     match errno {
-        BLOCKLISTED => explained(path, what, errno, FENCED),
+        BLOCKLISTED => fenced(path, what, FENCED),
         Errno::PERM => explained(
             path,
             what,

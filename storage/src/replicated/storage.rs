@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use super::horizon::Horizon;
 use super::protocol::{Answer, Call, Change, EXTENTS_MAX, FileId, Outcome, PIECE_BYTES, Query, Refusal};
 use super::{Address, Session, connection};
-use crate::errno::{FENCED, explained, storage_error};
+use crate::errno::{FENCED, explained, fenced, storage_error};
 use crate::handles::{Lock, Opened};
 use crate::{
     Access, Capabilities, Fate, Identity, NO_MORE_DATA, Result, Run, Stat, Storage, StorageError,
@@ -57,6 +57,12 @@ impl ReplicatedStorage {
     #[must_use]
     pub fn of(session: Arc<Session>) -> Self {
         Self { session, horizon: Arc::default() }
+    }
+
+    /// The group of stores that last answered this storage. A recovery begins a new group.
+    #[must_use]
+    pub fn group(&self) -> Option<u64> {
+        self.horizon.get().map(|position| position.group)
     }
 
     async fn change(&self, path: &str, what: &'static str, change: Change) -> Result<Answer> {
@@ -149,14 +155,9 @@ fn error(path: &str, what: &'static str, refusal: Refusal) -> StorageError {
         Refusal::TooLarge => {
             return explained(path, what, Errno::FBIG, "a replicated pool holds files of less than 16 TiB");
         }
-        Refusal::Fenced => return explained(path, what, Errno::SHUTDOWN, FENCED),
+        Refusal::Fenced => return fenced(path, what, FENCED),
         Refusal::SessionLost => {
-            return explained(
-                path,
-                what,
-                Errno::SHUTDOWN,
-                "the stores have forgotten this process; restart it",
-            );
+            return fenced(path, what, "the stores have forgotten this process; restart it");
         }
         Refusal::Damaged => return explained(path, what, Errno::IO, "a block is damaged on every replica"),
     };

@@ -1,12 +1,15 @@
 //! The vhost-user connections of an exporter. Each is served on its volume's thread.
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use csnap_proto::Time;
+use csnap_proto::binding::Parting;
 use csnap_vhost::Connection;
 use tokio::io::Interest;
-use tokio::net::UnixStream;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -15,36 +18,44 @@ use tracing::{Instrument, info, info_span, warn};
 use super::disk::ExportedDisk;
 use crate::core::limits::{CONNECTIONS_MAX, SHUTDOWN_TIME_MAX};
 use crate::export::{Export, Exports, OpenError};
+use crate::exporter::guests::Guests;
 use crate::exporter::volume::VolumeExport;
-use crate::exporter::volumes::Volumes;
-use crate::shell::age::{self, CLIENT_SINCE};
+use crate::shell::age;
+use crate::shell::client::{Client, FrontEnd};
 use crate::shell::serve::StillBusy;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a busy volume is waited for: by a new guest, and by one that had it from an earlier exporter. QEMU stands still meanwhile,
+/// How long a guest waits for a busy volume that it may have had from an exporter without bindings. QEMU stands still meanwhile,
 /// but some versions never try again after a refusal.
-const NEW_GUEST_WAITS: Duration = Duration::from_secs(2);
 const OLD_GUEST_WAITS: Duration = Duration::from_secs(60);
 
 type Parked = Vec<(Connection, Arc<VolumeExport>)>;
 
 pub(in crate::exporter) struct Devices {
-    volumes: Arc<Volumes>,
+    volumes: Arc<Guests>,
     started: Time,
     /// Each connection holds a receiver until it is closed or parked.
     pause: watch::Sender<bool>,
     parked: Mutex<Parked>,
+    /// The export name of each socket, by the path that it was bound to.
+    names: Mutex<BTreeMap<PathBuf, String>>,
 }
 
 impl Devices {
-    pub(in crate::exporter) fn new(volumes: Arc<Volumes>) -> Arc<Self> {
+    pub(in crate::exporter) fn new(volumes: Arc<Guests>) -> Arc<Self> {
         Arc::new(Self {
             volumes,
             started: age::now(),
             pause: watch::Sender::new(false),
             parked: Mutex::default(),
+            names: Mutex::default(),
         })
+    }
+
+    pub(super) fn on_listening(&self, name: &str, listener: &UnixListener) {
+        let path = listener.local_addr().ok().and_then(|address| Some(address.as_pathname()?.to_owned()));
+        self.names.lock().unwrap_or_else(PoisonError::into_inner).extend(path.zip(Some(name.to_owned())));
     }
 
     /// Keeps a pause from succeeding, while connections are on their way here.
@@ -57,14 +68,15 @@ impl Devices {
             return warn!(export = name, "vhost-user connection refused: there are too many");
         }
         let (this, expected) = (Arc::clone(self), self.expect());
+        let client = Arc::new(Client::of_socket(&stream, FrontEnd::VhostUser));
         tokio::spawn(async move {
             let opened = tokio::select! {
-                opened = Box::pin(this.open(&name, age::of_peer(&stream))) => opened,
+                opened = Box::pin(this.open(&name, &client)) => opened,
                 () = hang_up(&stream) => return,
             };
             match (opened, stream.into_std()) {
                 (Ok(export), Ok(socket)) => {
-                    this.resume(Connection { socket: socket.into(), setup: Vec::new() }, export)
+                    this.serve(Connection { socket: socket.into(), setup: Vec::new() }, export, client)
                 }
                 (Ok(export), Err(_)) => this.volumes.release(export).await,
                 (Err(why), _) => warn!(export = name, "vhost-user connection refused: {why}"),
@@ -73,15 +85,14 @@ impl Devices {
         });
     }
 
-    async fn open(&self, name: &str, since: Time) -> Result<Arc<VolumeExport>, OpenError> {
+    async fn open(&self, name: &str, client: &Arc<Client>) -> Result<Arc<VolumeExport>, OpenError> {
         let mut until = None;
         loop {
-            let opened = CLIENT_SINCE.scope(since, self.volumes.open(name)).await;
-            let wait = if since < self.started { OLD_GUEST_WAITS } else { NEW_GUEST_WAITS };
-            match opened {
-                Err(OpenError::Busy(why) | OpenError::Refused(why))
-                    if !why.contains(age::LOST_WRITES)
-                        && Instant::now() < *until.get_or_insert(Instant::now() + wait) =>
+            match Arc::clone(client).scope(self.volumes.open(name)).await {
+                Err(OpenError::Busy(_) | OpenError::Refused(_))
+                    if client.since < self.started
+                        && !client.state().is_refused_for_good
+                        && Instant::now() < *until.get_or_insert(Instant::now() + OLD_GUEST_WAITS) =>
                 {
                     sleep(RETRY_PAUSE).await;
                 }
@@ -90,22 +101,55 @@ impl Devices {
         }
     }
 
-    /// Serves a connection, and releases its export when it ends.
+    /// Serves a connection again after a pause, perhaps of another process.
     pub(in crate::exporter) fn resume(self: &Arc<Self>, connection: Connection, export: Arc<VolumeExport>) {
+        let identify = || {
+            let socket = UnixStream::from_std(connection.socket.try_clone().ok()?.into()).ok()?;
+            let name = self
+                .names
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .get(socket.local_addr().ok()?.as_pathname()?)?
+                .clone();
+            Some((Arc::new(Client::of_socket(&socket, FrontEnd::VhostUser)), name))
+        };
+        let (this, expected, (client, name)) =
+            (Arc::clone(self), self.expect(), identify().unwrap_or_default());
+        tokio::spawn(async move {
+            Arc::clone(&client).scope(this.volumes.resume(&name, &export)).await;
+            this.serve(connection, export, client);
+            drop(expected);
+        });
+    }
+
+    /// Serves a connection, and releases its export when it ends.
+    fn serve(self: &Arc<Self>, connection: Connection, export: Arc<VolumeExport>, client: Arc<Client>) {
         let (this, pause, served) = (Arc::clone(self), self.pause.subscribe(), Arc::clone(&export));
         let (is_cached, expected) = (self.volumes.is_cached(), self.expect());
         let span = info_span!("vhost-user", export = %export.target());
         let serve = async move {
             csnap_vhost::serve(&ExportedDisk { export: &served, is_cached }, connection, pause).await
         };
-        let task = export.runtime().unwrap_or_else(Handle::current).spawn(serve.instrument(span.clone()));
+        let mut task = export.runtime().unwrap_or_else(Handle::current).spawn(serve.instrument(span.clone()));
         let follow = async move {
-            match task.await {
+            let ended = tokio::select! {
+                ended = &mut task => ended,
+                () = client.expelled() => {
+                    task.abort();
+                    task.await
+                }
+            };
+            client.on_parting(if matches!(ended, Ok(Ok(None))) {
+                Parting::Closed
+            } else {
+                Parting::Interrupted
+            });
+            match ended {
                 Ok(Ok(Some(connection))) => return this.park(connection, export),
                 Ok(Err(why)) => warn!("connection closed: {why}"),
                 _ => info!("connection closed"),
             }
-            this.volumes.release(export).await;
+            client.scope(this.volumes.release(export)).await;
             drop(expected);
         };
         tokio::spawn(follow.instrument(span));

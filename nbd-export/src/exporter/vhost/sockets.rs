@@ -44,6 +44,7 @@ impl DeviceSockets {
         records: Option<PathBuf>,
         inherited: Vec<(String, UnixListener)>,
     ) -> Self {
+        inherited.iter().for_each(|(name, listener)| devices.on_listening(name, listener));
         let listeners =
             inherited.into_iter().map(|(name, listener)| (name, (Arc::new(listener), JoinSet::new())));
         Self { devices, nbd_socket, group, records, listeners: listeners.collect() }
@@ -131,6 +132,7 @@ impl DeviceSockets {
         if !self.listeners.contains_key(name) || !path.exists() {
             let listener = csnap_transport::unix::bind(&path)?;
             std::os::unix::fs::chown(&path, None, self.group)?;
+            self.devices.on_listening(name, &listener);
             self.listeners.insert(name.to_owned(), (Arc::new(listener), JoinSet::new()));
         }
         let Some((listener, task)) = self.listeners.get_mut(name).filter(|(_, task)| task.is_empty()) else {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{OperatorRequest, ProbeStep};
 use crate::ids::{Epoch, InstanceId, Name, PoolId, RequestToken, SessionId, Target, VolumeId};
 use crate::limits::REASON_BYTES_MAX;
+use crate::message::owner::OwnerReply;
 use crate::message::policy::PolicyReply;
 use crate::message::volume::{Geometry, Head, check_runs};
 use crate::units::{ChunkRange, ChunkSize, WallMillis};
@@ -268,6 +269,8 @@ pub enum OperatorReply {
     Probed(Option<u8>),
     /// Answer to an [`OperatorRequest::Policy`].
     Policy(PolicyReply),
+    /// Answer to an [`OperatorRequest::Owner`].
+    Owner(OwnerReply),
 }
 
 impl OperatorReply {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use csnap_proto::{SessionId, Time};
+use csnap_proto::{Name, SessionId, Time};
 
 use crate::core::ticks::TICK;
 
@@ -16,6 +16,8 @@ pub(in crate::core) struct Leases {
     term_began: Time,
     /// When each absent session was last heard of, if that was in this term.
     last_heard: BTreeMap<SessionId, Time>,
+    /// When each node's exporter last renewed its owners, if that was in this term.
+    nodes: BTreeMap<Name, Time>,
     /// The last time at which a batch settled, or none was waiting.
     last_progress: Time,
     stalled_until: Time,
@@ -27,6 +29,7 @@ impl Leases {
             length,
             term_began,
             last_heard: BTreeMap::new(),
+            nodes: BTreeMap::new(),
             last_progress: Time::default(),
             stalled_until: Time::default(),
         }
@@ -54,7 +57,21 @@ impl Leases {
 
     /// Of a session that is not connected.
     pub(super) fn has_expired(&self, session: SessionId, now: Time) -> bool {
-        let heard = self.last_heard.get(&session).unwrap_or(&self.term_began);
+        self.is_over(self.last_heard.get(&session), now)
+    }
+
+    pub(in crate::core) fn on_node_renewed(&mut self, node: &Name, now: Time) {
+        self.nodes.insert(node.clone(), now);
+    }
+
+    /// An exporter renews its owners every second, whatever the lease is.
+    pub(in crate::core) fn is_node_silent(&self, node: &Name, now: Time) -> bool {
+        let heard = self.nodes.get(node);
+        self.is_over(heard, now) && heard.unwrap_or(&self.term_began).after(Duration::from_secs(3)) <= now
+    }
+
+    fn is_over(&self, heard: Option<&Time>, now: Time) -> bool {
+        let heard = heard.unwrap_or(&self.term_began);
         self.stalled_until.max(*heard).after(self.length) <= now
     }
 }

@@ -1,0 +1,281 @@
+//! The node's table of [bindings](csnap_proto::binding).
+//!
+//! Invariants: a binding is in the table before its owner is sent to the server, and in its file before its guest is answered. No
+//! volume is attached while a guest that has lost it is still connected.
+
+mod files;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use csnap_client::{ClientConfig, Reactor, RequestError, Sharing, Volume};
+use csnap_proto::binding::{Binding, Standing, Void};
+use csnap_proto::message::label::ObjectId;
+use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::message::owner::{Access, Consumer};
+use csnap_proto::message::volume::Attach;
+use csnap_proto::{GuestId, Name, Target, VolumeId};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use tracing::warn;
+
+pub(super) use self::files::{Files, Record};
+use crate::export::OpenError;
+use crate::shell::client::{Key, Ticket, is_running};
+
+/// Guests with an id that vanish leave their bindings behind. Beyond this many, the one that has been away longest is forgotten.
+const ABANDONED_MAX: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct Bindings {
+    entries: Mutex<BTreeMap<Key, Entry>>,
+    files: OnceLock<Files>,
+    /// The server's record of the node's owners may be out of date.
+    pub(super) changed: Notify,
+}
+
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) record: Record,
+    /// The guest has been given the disk, so the record is in its file.
+    pub(super) is_established: bool,
+    /// Since when no connection has had the disk.
+    absent_since: Option<Instant>,
+    /// Why the server or the pool last refused the guest.
+    pub(super) trouble: Option<String>,
+    /// Each [`Ticket`] has a receiver.
+    expel: watch::Sender<bool>,
+}
+
+impl Entry {
+    fn new(record: Record, is_established: bool) -> Self {
+        Self {
+            record,
+            is_established,
+            absent_since: Some(Instant::now()),
+            trouble: None,
+            expel: watch::Sender::new(false),
+        }
+    }
+
+    /// Includes connections in their handshake.
+    pub(super) fn is_connected(&self) -> bool {
+        !self.expel.is_closed()
+    }
+
+    pub(super) fn is_absent(&self) -> bool {
+        self.absent_since.is_some()
+    }
+
+    pub(super) fn ticket(&self) -> Ticket {
+        Ticket { key: self.record.key(), is_expelled: self.expel.subscribe() }
+    }
+
+    /// For people: why the guest has no disk, if so.
+    pub(super) fn refusal(&self) -> Option<String> {
+        let Record { binding, target, .. } = &self.record;
+        let Standing::Void(why) = binding.standing() else { return None };
+        let cure = match binding.owner.consumer {
+            Consumer::Process { .. } => "stop that guest".to_owned(),
+            Consumer::Device(_) => "unmount and detach it".to_owned(),
+            _ => format!("stop that guest, and run csnap volume disown {} on that node", target.volume),
+        };
+        Some(format!("{target} {why}, so {} cannot go on; {cure}", binding.owner))
+    }
+}
+
+impl Bindings {
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<Key, Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn files(&self) -> &Files {
+        self.files.get().expect("a table without files stays empty")
+    }
+
+    /// To be called when no other exporter changes the files any more.
+    pub(super) fn load(&self, files: Files) {
+        let records = self.files.get_or_init(|| files).load();
+        self.entries().extend(records.into_iter().map(|record| (record.key(), Entry::new(record, true))));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries().is_empty()
+    }
+
+    pub(super) fn get<T>(&self, key: &Key, look: impl FnOnce(&Entry) -> T) -> Option<T> {
+        self.entries().get(key).map(look)
+    }
+
+    pub(super) fn select<T>(&self, look: impl FnMut(&Entry) -> Option<T>) -> Vec<T> {
+        self.entries().values().filter_map(look).collect()
+    }
+
+    /// Adds a new guest, unless another of its connections was faster.
+    pub(super) fn insert(&self, record: Record) -> Result<Ticket, OpenError> {
+        let (mut entries, key) = (self.entries(), record.key());
+        if !entries.contains_key(&key) && self.files().exists(&key) {
+            let path = self.files().path(&key);
+            return Err(OpenError::Refused(format!(
+                "the record of this guest's disk is damaged; stop the guest, and remove {}",
+                path.display()
+            )));
+        }
+        Ok(entries.entry(key).or_insert_with(|| Entry::new(record, false)).ticket())
+    }
+
+    /// The guest is about to get its disk.
+    pub(super) fn establish(&self, key: &Key) -> Result<(), OpenError> {
+        let mut entries = self.entries();
+        let entry = entries.get_mut(key).expect("a ticket keeps its entry");
+        if !entry.is_established {
+            self.files().save(&entry.record).map_err(|error| {
+                OpenError::Refused(format!("cannot write {}: {error}", self.files().path(key).display()))
+            })?;
+        }
+        (entry.is_established, entry.absent_since, entry.trouble) = (true, None, None);
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    pub(super) fn update<T>(&self, key: &Key, change: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+        self.entries().get_mut(key).map(|entry| self.apply(entry, change))
+    }
+
+    /// Lets `change` alter each entry that has no connection, and removes those for which it returns `false`.
+    pub(super) fn retain_disconnected(&self, mut change: impl FnMut(&Key, &mut Entry) -> bool) {
+        self.entries().retain(|key, entry| {
+            let stays =
+                entry.is_connected() || entry.is_established && self.apply(entry, |entry| change(key, entry));
+            if !stays {
+                self.files().remove(key);
+                self.changed.notify_one();
+            }
+            stays
+        });
+    }
+
+    fn apply<T>(&self, entry: &mut Entry, change: impl FnOnce(&mut Entry) -> T) -> T {
+        let before = entry.record.binding.clone();
+        let result = change(entry);
+        let (binding, refusal) = (&entry.record.binding, entry.refusal());
+        if *binding == before {
+            return result;
+        }
+        if entry.is_established
+            && let Err(error) = self.files().save(&entry.record)
+        {
+            warn!("cannot write {}: {error}", self.files().path(&entry.record.key()).display());
+            refusal.iter().for_each(|_| self.files().invalidate(&entry.record.key()));
+        }
+        refusal.iter().for_each(|why| warn!("{why}"));
+        // After lost writes or a deleted snapshot, the attachment itself fails the requests.
+        if *binding.standing() == Standing::Void(Void::Changed) && binding.disk.1.is_none() {
+            entry.expel.send_replace(true);
+        }
+        self.changed.notify_one();
+        result
+    }
+
+    /// Every guest that has had this volume here may have lost writes.
+    pub(super) fn on_lost_writes(&self, volume: VolumeId) {
+        let had_it = |entry: &&mut Entry| entry.is_established && entry.record.binding.disk == (volume, None);
+        for entry in self.entries().values_mut().filter(had_it) {
+            self.apply(entry, |entry| entry.record.binding.void(Void::LostWrites));
+        }
+    }
+
+    /// Forgets the disconnected guests that have exited.
+    pub(super) fn sweep(&self) {
+        let mut abandoned = Vec::new();
+        self.retain_disconnected(|(consumer, _), entry| {
+            let (since, is_running) =
+                (*entry.absent_since.get_or_insert_with(Instant::now), is_running(consumer));
+            if is_running.is_none() && !entry.record.binding.is_active() {
+                abandoned.push((since, entry.record.binding.owner.id));
+            }
+            entry.record.binding.on_absence(since.elapsed(), is_running)
+        });
+        if let Some((_, oldest)) = abandoned.iter().min().filter(|_| abandoned.len() > ABANDONED_MAX) {
+            self.retain_disconnected(|_, entry| entry.record.binding.owner.id != *oldest);
+        }
+    }
+
+    /// The operator says that the disconnected guests of a volume and its snapshots no longer use them. Returns those guests.
+    pub(super) fn disown(&self, name: &Name, volume: Option<VolumeId>) -> Vec<String> {
+        let mut guests = Vec::new();
+        self.retain_disconnected(|(consumer, _), Entry { record: Record { binding, target, .. }, .. }| {
+            let is_local = matches!(consumer, Consumer::Process { .. } | Consumer::Device(_));
+            // A local guest is still refused if it returns to a changed disk. Another's id may be used again.
+            let is_meant = match volume == Some(binding.disk.0) {
+                true => binding.is_active() || !is_local,
+                false => target.volume == *name && !binding.is_active() && !is_local,
+            };
+            if is_meant {
+                guests.push(binding.owner.to_string());
+                binding.lapse();
+            }
+            is_local || !is_meant
+        });
+        guests
+    }
+
+    /// One line for each local guest that is refused.
+    pub(super) fn troubles(&self) -> Vec<String> {
+        self.select(|entry| {
+            let Record { binding: Binding { owner, .. }, target, .. } = &entry.record;
+            let is_local = matches!(owner.consumer, Consumer::Process { .. } | Consumer::Device(_));
+            let waits = || Some(format!("{owner} cannot have {target}: {}", entry.trouble.as_ref()?));
+            entry.refusal().or_else(waits).filter(|_| entry.is_established && is_local)
+        })
+    }
+
+    /// The owner ids of every guest that an attachment of the disk could serve.
+    fn users_of(&self, disk: ObjectId) -> Vec<GuestId> {
+        let may_use = |entry: &Entry, binding: &Binding| {
+            binding.disk == disk && (binding.is_active() || entry.is_connected())
+        };
+        self.select(|entry| {
+            may_use(entry, &entry.record.binding).then(|| entry.record.binding.recorded_id())?
+        })
+    }
+
+    /// Attaches a disk. If a volume has guests here, that is by id, and only if the server has them all as owners.
+    pub(super) async fn attach(
+        &self,
+        reactor: &Reactor,
+        config: ClientConfig,
+        disk: ObjectId,
+        target: Target,
+    ) -> Result<Arc<Volume>, RequestError> {
+        if disk.1.is_some() {
+            return Volume::open_on(reactor, config, target).await;
+        }
+        let access = match config.sharing {
+            Sharing::Alone => Access::Exclusive,
+            Sharing::InTurn => Access::Movable,
+            Sharing::Multi => Access::Multi,
+        };
+        let owners = self.users_of(disk);
+        let volume = if owners.is_empty() {
+            Volume::open_on(reactor, config, target).await?
+        } else {
+            Volume::open_as(
+                reactor,
+                config,
+                target,
+                Attach::Owned { volume: disk.0, access, owners: owners.clone() },
+            )
+            .await?
+        };
+        // Only a movable volume is attached under connections. Any other guest is confirmed after the attach.
+        if access == Access::Movable && self.users_of(disk).iter().any(|user| !owners.contains(user)) {
+            volume.release().await?;
+            return Err(RequestError::Refused(Refusal::new(
+                RefusalKind::Busy,
+                "another guest has just connected",
+            )));
+        }
+        Ok(volume)
+    }
+}

@@ -1,0 +1,52 @@
+//! Which pool the exporter serves, and whether that pool records owners.
+
+use csnap_client::ClientConfig;
+use csnap_proto::Feature;
+use csnap_storage::pool::PoolStorage;
+use csnap_storage::{Access, Storage};
+use rustix::process::{Signal, getpid, kill_process};
+use serde::Deserialize;
+
+const SETTINGS_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct Pool {
+    pub(super) id: String,
+    #[serde(default)]
+    features: Vec<String>,
+    /// Of a replicated pool. A recovery changes it, and fences this process.
+    #[serde(skip)]
+    pub(super) group: Option<u64>,
+}
+
+impl Pool {
+    pub(super) async fn read(config: &ClientConfig) -> anyhow::Result<Self> {
+        let storage = PoolStorage::open_briefly(&config.pool, false).await?;
+        let file = storage.open("pool.toml", Access::Read).await?;
+        let mut pool: Self =
+            toml::from_str(str::from_utf8(&storage.read(&file, 0, SETTINGS_BYTES_MAX).await?)?)?;
+        if let PoolStorage::Replicated(stores) = &storage {
+            pool.group = stores.group();
+        }
+        Ok(pool)
+    }
+
+    pub(super) fn has_owners(&self) -> bool {
+        self.features.iter().any(|name| name == Feature::Owners.name())
+    }
+
+    /// Stores of an older release name no group.
+    pub(super) fn is(&self, (id, group): &(String, Option<u64>)) -> bool {
+        self.id == *id && self.group.zip(*group).is_none_or(|(now, then)| now == then)
+    }
+}
+
+/// Ends a fenced exporter like a crash: no request is answered, and the agent recovers the unflushed writes and starts a successor.
+/// `exit` would run the handlers of librados, which can block.
+pub(super) fn exit_fenced() -> ! {
+    tracing::error!(
+        "this exporter was fenced, and exits; guests whose disks did not change go on with the next one"
+    );
+    let _ = kill_process(getpid(), Signal::KILL);
+    std::process::abort()
+}

@@ -1,0 +1,187 @@
+//! Who is at the other end of the connection that the current task serves. Not part of the API.
+//!
+//! The peer of a unix socket is a process. The keeper of kernel devices connects on their behalf, and says so in the abstract name of its
+//! socket: `csnap-client-since-TIME-UNIQUE-DEVICE`. Exporters of older releases read only the time.
+
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixStream};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use csnap_proto::Time;
+use csnap_proto::binding::Parting;
+use csnap_proto::message::owner::Consumer;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::sync::watch;
+
+use crate::core::wire::option_reply;
+
+/// The option reply by which a keeper learns that its device must never reconnect. It is NBD's `ERR_PLATFORM`.
+pub const REFUSED_FOR_GOOD: u32 = option_reply::ERROR | 4;
+
+const NAME_PREFIX: &str = "csnap-client-since-";
+
+/// In place of a device's number: the device is reconnected for as long as the connecting process runs.
+const OF_PROCESS: &str = "process";
+
+/// `USER_HZ` is 100.
+const MICROS_PER_TICK: u64 = 10_000;
+
+tokio::task_local! {
+    static CLIENT: Arc<Client>;
+}
+
+/// The client of one connection.
+#[derive(Debug, Default)]
+pub(crate) struct Client {
+    /// `None` over TCP, and for a process outside our pid namespace.
+    pub(crate) consumer: Option<Consumer>,
+    pub(crate) program: String,
+    /// When it began to run, after boot; 0 if unknown.
+    pub(crate) since: Time,
+    pub(crate) front_end: FrontEnd,
+    state: Mutex<State>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum FrontEnd {
+    #[default]
+    Nbd,
+    KernelDevice,
+    VhostUser,
+}
+
+/// A consumer and an export name.
+pub(crate) type Key = (Consumer, String);
+
+/// Counts a connection as a user of its guest's binding.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    pub(crate) key: Key,
+    pub(crate) is_expelled: watch::Receiver<bool>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    pub(crate) ticket: Option<Ticket>,
+    pub(crate) parting: Parting,
+    /// Trying again will not help.
+    pub(crate) is_refused_for_good: bool,
+}
+
+impl Client {
+    pub(crate) fn of_socket(socket: &tokio::net::UnixStream, front_end: FrontEnd) -> Self {
+        let mut client = Self { front_end, ..Self::default() };
+        if let Some(pid) = socket.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0) {
+            let Stat { program, started, .. } = Stat::of(pid.cast_unsigned()).unwrap_or_default();
+            client.consumer = Some(Consumer::Process { pid: pid.cast_unsigned(), started });
+            (client.program, client.since) = (program, Time(started.saturating_mul(MICROS_PER_TICK)));
+        }
+        let address = socket.peer_addr().ok().map(SocketAddr::from);
+        let name = address.as_ref().and_then(|address| str::from_utf8(address.as_abstract_name()?).ok());
+        let mut stated = name.and_then(|name| name.strip_prefix(NAME_PREFIX)).unwrap_or_default().split('-');
+        client.since = stated.next().and_then(|since| since.parse().ok()).map_or(client.since, Time);
+        if let Some(device) = stated.nth(1) {
+            client.front_end = FrontEnd::KernelDevice;
+            client.consumer = device.parse().ok().map(Consumer::Device).or(client.consumer);
+        }
+        client
+    }
+
+    /// Outside [`Self::scope`], nothing is known of the client.
+    pub(crate) fn current() -> Arc<Self> {
+        CLIENT.try_get().unwrap_or_default()
+    }
+
+    pub(crate) fn scope<F: Future>(self: Arc<Self>, serving: F) -> impl Future<Output = F::Output> {
+        CLIENT.scope(self, serving)
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The connection is over, and its export is about to be released.
+    pub(crate) fn on_parting(&self, parting: Parting) {
+        let mut state = self.state();
+        state.parting = parting;
+        state.ticket.take_if(|_| parting == Parting::Interrupted);
+    }
+
+    /// Returns when the guest has lost its disk to another. The connection must then be dropped without further answers.
+    pub(crate) async fn expelled(&self) {
+        let flag = self.state().ticket.as_ref().map(|ticket| ticket.is_expelled.clone());
+        if let Some(mut flag) = flag
+            && flag.wait_for(|is_expelled| *is_expelled).await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
+    }
+}
+
+/// From `/proc/PID/stat`.
+#[derive(Default)]
+struct Stat {
+    program: String,
+    is_zombie: bool,
+    started: u64,
+}
+
+impl Stat {
+    fn of(pid: u32) -> Option<Self> {
+        let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let (program, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
+        let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
+        // Fields 3, 20 and 22: the state of the first thread, the number of threads, and the start.
+        let is_zombie = (*fields.first()?, *fields.get(17)?) == ("Z", "1");
+        Some(Self { program: program.to_owned(), is_zombie, started: fields.get(19)?.parse().ok()? })
+    }
+}
+
+/// `None` for a consumer that this host cannot see. In doubt, a local one counts as running.
+pub(crate) fn is_running(consumer: &Consumer) -> Option<bool> {
+    match *consumer {
+        Consumer::Process { pid, started } => Some(match Stat::of(pid) {
+            Some(now) => !now.is_zombie && (now.started == started || started == 0),
+            None => {
+                Pid::from_raw(pid.cast_signed()).is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
+            }
+        }),
+        Consumer::Device(number) => Some(is_connected(number).unwrap_or(true)),
+        Consumer::Named(_) | Consumer::Anonymous => None,
+    }
+}
+
+/// The kernel stores the service's record of each device, which includes its number.
+fn is_connected(number: u64) -> io::Result<bool> {
+    for device in std::fs::read_dir("/sys/block")? {
+        match std::fs::read(device?.path().join("backend")) {
+            Ok(record) if String::from_utf8_lossy(&record).contains(&number.to_string()) => return Ok(true),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(false)
+}
+
+/// Connects to an exporter for a kernel device that has existed `since` then. A device of the service has a `number`.
+pub fn connect_for_device(path: &Path, since: Time, number: Option<u64>) -> io::Result<UnixStream> {
+    connect(
+        path,
+        since,
+        &format!("-{}", number.map_or_else(|| OF_PROCESS.to_owned(), |number| number.to_string())),
+    )
+}
+
+pub(super) fn connect(path: &Path, since: Time, device: &str) -> io::Result<UnixStream> {
+    let unique = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.bind(&SockAddr::unix(format!("\0{NAME_PREFIX}{}-{unique:x}{device}", since.0))?)?;
+    socket.connect(&SockAddr::unix(path)?)?;
+    Ok(socket.into())
+}

@@ -1,0 +1,147 @@
+//! What a node remembers of one guest's disk, and the exporter's decisions about it. Not part of the API.
+//!
+//! A guest reconnects by export name, perhaps hours after its exporter has died. Its binding turns that name into the disk that it had,
+//! and carries the generation by which the [server](crate::message::owner) decides whether it may go on.
+//!
+//! Invariants: a binding never changes its disk. A void binding stays void. An owner id that was given up is never used again, so a
+//! late release cannot end a later ownership.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::message::label::ObjectId;
+use crate::message::owner::{Consumer, Owner, OwnerRequest};
+use crate::{Generation, GuestId};
+
+/// How long a disconnected guest stays an owner if its node cannot see whether it runs.
+pub const UNSEEN_GUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Binding {
+    pub disk: ObjectId,
+    pub owner: Owner,
+    /// `None` until a server has recorded the owner.
+    generation: Option<Generation>,
+    standing: Standing,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    /// The node keeps the disk for the guest.
+    Active,
+    /// Others may take the disk. The guest can return if nobody did.
+    Lapsed,
+    /// The guest must never have the disk again.
+    Void(Void),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Void {
+    #[error("was changed or deleted while its guest was away")]
+    Changed,
+    #[error("lost unflushed writes")]
+    LostWrites,
+    #[error("may have lost unflushed writes when this node rebooted")]
+    Rebooted,
+    #[error("is in a pool that was recovered or replaced")]
+    OtherPool,
+}
+
+/// How a guest's last connection ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Parting {
+    /// The guest closed the disk in good order.
+    Closed,
+    /// The guest's end of the socket went away.
+    Dropped,
+    /// The exporter ended the connection.
+    #[default]
+    Interrupted,
+}
+
+impl Binding {
+    #[must_use]
+    pub fn new(disk: ObjectId, owner: Owner) -> Self {
+        Self { disk, owner, generation: None, standing: Standing::Active }
+    }
+
+    #[must_use]
+    pub fn standing(&self) -> &Standing {
+        &self.standing
+    }
+
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.standing == Standing::Active
+    }
+
+    /// The id that an attach for this guest must present to the server.
+    #[must_use]
+    pub fn recorded_id(&self) -> Option<GuestId> {
+        self.generation.map(|_| self.owner.id)
+    }
+
+    /// The guest connects again.
+    pub fn on_return(&mut self) -> Result<(), Void> {
+        if let Standing::Void(why) = self.standing {
+            return Err(why);
+        }
+        self.standing = Standing::Active;
+        Ok(())
+    }
+
+    #[must_use]
+    pub fn request(&self) -> OwnerRequest {
+        OwnerRequest::Own { disk: self.disk, owner: self.owner.clone(), generation: self.generation }
+    }
+
+    /// A server had the owner `id` on record at this generation.
+    pub fn on_owned(&mut self, id: GuestId, generation: Generation) {
+        if id == self.owner.id {
+            self.generation = self.generation.max(Some(generation));
+        }
+    }
+
+    pub fn void(&mut self, why: Void) {
+        if !matches!(self.standing, Standing::Void(_)) {
+            self.standing = Standing::Void(why);
+        }
+    }
+
+    pub fn lapse(&mut self) {
+        if self.is_active() {
+            (self.standing, self.owner.id) = (Standing::Lapsed, GuestId(self.owner.id.0.wrapping_add(1)));
+        }
+    }
+
+    /// Returns whether the binding is still needed.
+    #[must_use]
+    pub fn on_parting(&mut self, parting: Parting) -> bool {
+        match (parting, &self.owner.consumer) {
+            (Parting::Closed, _) | (Parting::Dropped, Consumer::Anonymous) => return false,
+            // The kernel also drops the socket of a device that stays mounted.
+            (Parting::Interrupted, _) | (Parting::Dropped, Consumer::Device(_)) => {}
+            (Parting::Dropped, _) => self.lapse(),
+        }
+        true
+    }
+
+    /// The guest has had no connection for `absent`. `is_running` is `None` if the node cannot tell. Returns whether the binding is
+    /// still needed.
+    #[must_use]
+    pub fn on_absence(&mut self, absent: Duration, is_running: Option<bool>) -> bool {
+        if is_running.is_none() && absent >= UNSEEN_GUEST_TIMEOUT {
+            self.lapse();
+        }
+        is_running != Some(false)
+    }
+
+    /// What to tell a server that lists `owner` for this node, given the node's binding with that id.
+    #[must_use]
+    pub fn release(binding: Option<&Self>, disk: ObjectId, owner: GuestId) -> Option<OwnerRequest> {
+        let lost_writes =
+            matches!(binding.map(Self::standing), Some(Standing::Void(Void::LostWrites | Void::Rebooted)));
+        (!binding.is_some_and(Self::is_active)).then_some(OwnerRequest::Release { disk, owner, lost_writes })
+    }
+}

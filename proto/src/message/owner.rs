@@ -1,0 +1,202 @@
+//! Which guests a disk belongs to.
+//!
+//! The server journals the *owners* and a *generation* for each volume. The generation rises whenever the volume may have come to
+//! differ from what a former owner last saw. An owner can always attach again, and a former owner only while its generation stands.
+//! The exporter's side is [`crate::binding`].
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::label::ObjectId;
+use super::operate::Refusal;
+use crate::{Generation, GuestId, Name, Target, VolumeId};
+
+/// Most owners of one volume or snapshot. Their list must fit in one journal record.
+pub const GUESTS_MAX: usize = 512;
+
+/// The kernel keeps 15 bytes of a program's name. Each invalid one becomes three.
+const PROGRAM_BYTES_MAX: usize = 45;
+
+/// One run of one guest, as its node tells it from others.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Consumer {
+    /// The peer of a unix socket.
+    Process {
+        /// Its id, as the exporter sees it.
+        pid: u32,
+        /// When it started, in clock ticks after boot; 0 if `/proc` hides that.
+        started: u64,
+    },
+    /// A kernel device, by the number that the device service drew for it.
+    Device(u64),
+    /// A client that states an id in its export name.
+    Named(Name),
+    /// Any client of one export name that has neither a visible process nor an id.
+    Anonymous,
+}
+
+/// With whom a consumer shares its disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Access {
+    /// With no other guest.
+    Exclusive,
+    /// With every client on its node, as the plain export name promises.
+    Plain,
+    /// With other movable guests, one node at a time.
+    Movable,
+    /// With other concurrent writers.
+    Multi,
+    /// With everyone: the disk is a snapshot.
+    ReadOnly,
+}
+
+/// A guest that a disk belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owner {
+    /// Drawn by the exporter.
+    pub id: GuestId,
+    /// The exporter's node.
+    pub node: Name,
+    /// Which guest.
+    pub consumer: Consumer,
+    /// The name of the consumer's program; empty if unknown.
+    pub program: String,
+    /// With whom it shares the disk.
+    pub access: Access,
+}
+
+impl Owner {
+    fn is_bounded(&self) -> bool {
+        self.program.len() <= PROGRAM_BYTES_MAX
+    }
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.consumer {
+            Consumer::Process { pid, .. } if self.program.is_empty() => write!(f, "process {pid}"),
+            Consumer::Process { pid, .. } => write!(f, "{} (pid {pid})", self.program.escape_debug()),
+            Consumer::Device(_) => f.write_str("a kernel device"),
+            Consumer::Named(id) => write!(f, "guest {id}"),
+            Consumer::Anonymous => f.write_str("a guest without an id"),
+        }?;
+        write!(f, " on node {}", self.node)
+    }
+}
+
+/// What the journal holds of one volume or snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ownership {
+    /// 0 for a snapshot, and for a volume that never had an owner.
+    pub generation: Generation,
+    /// Oldest first.
+    pub owners: Vec<Owner>,
+}
+
+impl Ownership {
+    /// Whether it is within the limits.
+    #[must_use]
+    pub fn is_bounded(&self) -> bool {
+        self.owners.len() <= GUESTS_MAX && self.owners.iter().all(Owner::is_bounded)
+    }
+
+    /// Whether this is one of the owners.
+    #[must_use]
+    pub fn has(&self, id: GuestId) -> bool {
+        self.owners.iter().any(|owner| owner.id == id)
+    }
+}
+
+/// Only for a server that knows [`Feature::Owners`](crate::Feature::Owners). Each request can be repeated, so no result is stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OwnerRequest {
+    /// Makes a guest an owner, or confirms that it is one. → [`OwnerReply::Owned`]. A refusal of the kind `Gone` is final.
+    Own {
+        /// Which disk.
+        disk: ObjectId,
+        /// Which guest.
+        owner: Owner,
+        /// The last generation that the guest was told; `None` for a new guest.
+        generation: Option<Generation>,
+    },
+    /// Ends an ownership.
+    Release {
+        /// Which disk.
+        disk: ObjectId,
+        /// Which owner.
+        owner: GuestId,
+        /// Writes that this owner saw completed are lost.
+        lost_writes: bool,
+    },
+    /// The asking node still watches its guests. → [`OwnerReply::Disks`], with only that node's owners.
+    Renew {
+        /// The last row of the previous page.
+        after: Option<ObjectId>,
+    },
+    /// → [`OwnerReply::Disks`], without snapshots.
+    List {
+        /// Only this volume.
+        of: Option<VolumeId>,
+        /// The last row of the previous page.
+        after: Option<ObjectId>,
+    },
+    /// From now on, a refusal on this connection is preceded by its [`Obstacle`], if it has one.
+    WantObstacles,
+}
+
+impl OwnerRequest {
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        match self {
+            Self::Own { owner, .. } if !owner.is_bounded() => Err("length of a program's name"),
+            Self::Own { disk, owner, .. } if disk.1.is_some() != (owner.access == Access::ReadOnly) => {
+                Err("kind of access")
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The answer to an [`OwnerRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OwnerReply {
+    /// The disk's generation and its current name.
+    Owned(Generation, Target),
+    /// One page of the disks that have owners, by id. The last page is empty.
+    Disks(Vec<OwnedDisk>),
+}
+
+/// A row of [`OwnerReply::Disks`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnedDisk {
+    /// Which disk.
+    pub disk: ObjectId,
+    /// Its generation and owners.
+    pub ownership: Ownership,
+    /// Its movable owners do not behave like the two ends of a migration.
+    pub is_contested: bool,
+}
+
+/// Why a volume is busy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// Its lost writer is being fenced.
+    Fencing,
+    /// It is attached as `+shared`, or was a few seconds ago.
+    SharedUse,
+    /// It belongs to a guest.
+    Owned,
+    /// A tool has it attached.
+    Attached,
+}
+
+impl Obstacle {
+    /// For a connection that gets no typed obstacles, because its server may be of an older release.
+    #[must_use]
+    pub fn from_text_of(refusal: &Refusal) -> Option<Self> {
+        if refusal.is_for_fencing() {
+            return Some(Self::Fencing);
+        }
+        refusal.is_for_shared_use().then_some(Self::SharedUse)
+    }
+}

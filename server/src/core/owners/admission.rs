@@ -1,0 +1,61 @@
+//! Decides what a disk's owners allow. A pure function of the owner record.
+
+use csnap_proto::message::owner::{Access, Owner, Ownership};
+use csnap_proto::{Generation, Name};
+
+/// What somebody wants to do with a disk.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) enum Act<'a> {
+    /// A guest becomes or stays an owner. One that has had the disk states its generation.
+    Own(&'a Owner, Option<Generation>),
+    /// A process on this node becomes a writer.
+    Attach(&'a Name, Access),
+    /// A rollback that keeps the size.
+    RollBack,
+    /// A delete, a shrink, a receive, a new origin, or a rollback to another size.
+    Replace,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Denial<'a> {
+    OwnedBy(&'a Owner),
+    /// The disk may differ from what this guest last saw.
+    Stale,
+}
+
+/// `is_served` says that an exporter has the volume attached, or is handing it over.
+pub(super) fn admit<'a>(record: &'a Ownership, act: Act, is_served: bool) -> Result<(), Denial<'a>> {
+    if let Act::Own(guest, generation) = act {
+        // A generation from the future means that the pool was put back from a copy.
+        if record.has(guest.id) && generation <= Some(record.generation) {
+            return Ok(());
+        }
+        if generation.is_some_and(|known| known != record.generation) {
+            return Err(Denial::Stale);
+        }
+    }
+    let objects = |owner: &&Owner| match act {
+        Act::Own(guest, _) => !may_join(guest, owner, is_served),
+        Act::Attach(node, access) => owner.node != *node && !(access == owner.access && spans_nodes(access)),
+        // The operator is warned of a guest only if the volume is attached.
+        Act::RollBack => !is_served,
+        Act::Replace => true,
+    };
+    record.owners.iter().find(objects).map_or(Ok(()), |owner| Err(Denial::OwnedBy(owner)))
+}
+
+pub(super) fn spans_nodes(access: Access) -> bool {
+    matches!(access, Access::Movable | Access::Multi | Access::ReadOnly)
+}
+
+fn may_join(guest: &Owner, owner: &Owner, is_served: bool) -> bool {
+    let is_same_node = guest.node == owner.node;
+    match (guest.access, owner.access) {
+        (Access::ReadOnly, Access::ReadOnly) | (Access::Multi, Access::Multi) => true,
+        // A guest without an exporter cannot be the source of a migration.
+        (Access::Movable, Access::Movable) => is_same_node || is_served,
+        (Access::Exclusive, Access::Exclusive) => is_same_node && guest.consumer == owner.consumer,
+        (Access::Plain | Access::Exclusive, Access::Plain | Access::Exclusive) => is_same_node,
+        _ => false,
+    }
+}
