@@ -36,7 +36,7 @@ pub(crate) struct Desk {
     pub(crate) core: ServerCore,
     now: Time,
     pub(crate) wall: WallMillis,
-    sent: Vec<(ConnId, Frame<FromServer>)>,
+    pub(crate) sent: Vec<(ConnId, Frame<FromServer>)>,
     /// With the reason that is logged.
     pub(crate) closed: BTreeMap<ConnId, Option<CloseReason>>,
     /// Snapshots that were given up for space.

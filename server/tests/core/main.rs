@@ -17,6 +17,7 @@ mod lists;
 mod locks;
 mod many;
 mod multi;
+mod owners;
 mod punches;
 mod put_off;
 mod reads;

@@ -35,8 +35,15 @@ fn images(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 #[test]
 fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
-    for archive in ["pool-2", "pool-3", "pool-3-policies", "pool-3-trash", "pool-3-labels", "pool-3-backups"]
-    {
+    for archive in [
+        "pool-2",
+        "pool-3",
+        "pool-3-policies",
+        "pool-3-trash",
+        "pool-3-labels",
+        "pool-3-backups",
+        "pool-3-owners",
+    ] {
         let (mut cluster, dir) = opened(archive);
         let salvaged = dir.join("salvaged");
         cluster.csnap(&["salvage", "--pool", path(&cluster.data().join("pool")), "--to", path(&salvaged)]);
@@ -106,6 +113,14 @@ fn a_golden_backup_schedule_is_read() {
     let (mut cluster, _) = opened("pool-3-backups");
     cluster.up();
     assert!(cluster.csnap(&["schedule", "list"]).contains("to offsite every 1d (keep 6 newest, 7 monthly)"));
+}
+
+#[test]
+fn a_golden_owner_and_its_binding_are_read() {
+    let (mut cluster, _) = opened("pool-3-owners");
+    cluster.up();
+    assert!(cluster.refused(1, &["snapshot", "delete", "thin@a"]).contains("guest golden on node n1"));
+    assert!(cluster.csnap(&["--json", "volume", "disown", "thin"]).contains("guest golden"));
 }
 
 #[test]

@@ -60,6 +60,7 @@ mod mutex;
 mod namespaces;
 mod nbd;
 mod origins;
+mod owners;
 mod pages;
 mod placement;
 mod poison;

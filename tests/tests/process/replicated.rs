@@ -424,10 +424,9 @@ fn a_frozen_exporter_is_fenced_and_changes_no_byte() {
     let mut new = new.unwrap().ok().unwrap();
     assert_eq!(new.write(0, &[3; MIB]), 0);
     signal(exporter, "CONT");
-    let errors = [(); 8].map(|()| old.reply().1);
-    assert!(!errors.contains(&0) && is_alive(exporter), "{errors:?}");
+    assert!(old.try_reply().is_err(), "a fenced exporter has answered");
+    wait_until("the fenced exporter has exited", || !is_alive(exporter));
     assert!(new.read(0, MIB) == Ok(vec![3; MIB]));
-    wait_until("health names the cure", || health(&cluster).contains("send its exporter SIGTERM"));
 }
 
 #[test]
@@ -461,8 +460,7 @@ fn fence_under_guests(wakes_up: bool) {
     signal(agent, "CONT");
     if wakes_up {
         signal(exporter, "CONT");
-        assert_ne!(unflushed.flush(), 0);
-        signal(exporter, "TERM");
+        assert!(unflushed.try_reply().is_err());
     }
     let open = |name| Nbd::try_open(&cluster.socket(2), name).is_ok_and(|opened| opened.is_ok());
     wait_until("a guest that lost nothing reconnects", || open("flushed"));
@@ -471,7 +469,7 @@ fn fence_under_guests(wakes_up: bool) {
         .output();
     assert!(new_guest.expect("it runs").status.success());
     assert!(!open("unflushed"));
-    assert!(health(&cluster).contains("restart that volume's guest"));
+    assert!(health(&cluster).contains("unflushed lost unflushed writes"));
 }
 
 #[test]

@@ -1,0 +1,349 @@
+//! Guests and their exporters. Anything can happen between the steps of an exporter's handshake.
+
+use std::collections::BTreeMap;
+
+use csnap_proto::binding::{Binding, Parting, Void};
+use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest, RefusalKind};
+use csnap_proto::message::owner::{Access, Consumer, Owner, OwnerReply, OwnerRequest};
+use csnap_proto::message::volume::{Attach, Identify, ToServer};
+use csnap_proto::{Epoch, FreeBatchId, GuestId, InstanceId, Name, VolumeId};
+use csnap_server::core::{ConnId, Input};
+use csnap_server::state::{PolicyRecord, Record};
+
+use super::world::World;
+
+pub(super) struct Node {
+    pub(super) name: Name,
+    exporter: Option<InstanceId>,
+    /// Exporters whose death the agent has yet to report.
+    dead: Vec<InstanceId>,
+    is_cut_off: bool,
+    attached: BTreeMap<VolumeId, (Identify, ConnId, Access)>,
+}
+
+impl Node {
+    pub(super) fn new(name: Name) -> Self {
+        Self { name, exporter: None, dead: Vec::new(), is_cut_off: false, attached: BTreeMap::new() }
+    }
+
+    fn is_well(&self) -> bool {
+        self.exporter.is_some() && !self.is_cut_off
+    }
+
+    pub(super) fn serves(&self, volume: VolumeId) -> bool {
+        self.is_well() && self.attached.contains_key(&volume)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Link {
+    Closed,
+    /// The server has confirmed the guest, and the exporter is about to attach.
+    Opening,
+    Open,
+}
+
+pub(super) struct Guest {
+    node: usize,
+    export: Name,
+    binding: Binding,
+    link: Link,
+    /// The volume that it has read.
+    pub(super) seen: Option<VolumeId>,
+    /// Who has changed that volume without the operator's order.
+    pub(super) changed_by: Option<String>,
+    /// The server has taken its disk from its node.
+    is_evicted: bool,
+    /// It was evicted while a guest on another node kept the disk.
+    is_displaced: bool,
+    is_listed: bool,
+    /// Its node or its connection has had a fault.
+    may_be_refused: bool,
+}
+
+impl Guest {
+    pub(super) fn is_movable(&self) -> bool {
+        self.binding.owner.access == Access::Movable
+    }
+
+    pub(super) fn is_owner(&self) -> bool {
+        self.binding.is_active() && !self.is_evicted
+    }
+}
+
+impl World {
+    pub(super) fn start_guest(&mut self, node: usize, export: Name, access: Access) {
+        let Some(volume) =
+            self.id_of(&export).filter(|_| self.nodes[node].is_well() && self.guests.len() < 4)
+        else {
+            return;
+        };
+        let started = self.number();
+        let (id, consumer) = (GuestId(started << 32), Consumer::Process { pid: 1, started });
+        let owner =
+            Owner { id, node: self.nodes[node].name.clone(), consumer, program: String::new(), access };
+        let binding = Binding::new((volume, None), owner);
+        self.guests.push(Guest {
+            node,
+            export,
+            binding,
+            link: Link::Opening,
+            seen: None,
+            changed_by: None,
+            is_evicted: false,
+            is_displaced: false,
+            is_listed: false,
+            may_be_refused: false,
+        });
+        if !self.own(self.guests.len() - 1) {
+            self.reached.insert("refused as second");
+            self.guests.pop();
+        }
+    }
+
+    pub(super) fn stop_guest(&mut self, index: usize) {
+        let node = self.guests.remove(index).node;
+        self.renew(node);
+    }
+
+    pub(super) fn drop_connection(&mut self, index: usize) {
+        let guest = &mut self.guests[index];
+        if guest.link == Link::Open {
+            assert!(guest.binding.on_parting(Parting::Dropped));
+            (guest.link, guest.may_be_refused, guest.is_listed) = (Link::Closed, true, false);
+            self.renew(self.guests[index].node);
+        }
+    }
+
+    /// The guest's next request, or the next step of its reconnection.
+    pub(super) fn use_disk(&mut self, index: usize) {
+        let guest = &mut self.guests[index];
+        let (node, volume, access) = (guest.node, guest.binding.disk.0, guest.binding.owner.access);
+        if !self.nodes[node].is_well() {
+            return;
+        }
+        if guest.binding.on_return().is_err() {
+            return self.stop_guest(index);
+        }
+        let link = guest.link;
+        match link {
+            Link::Closed if self.own(index) => self.guests[index].link = Link::Opening,
+            Link::Opening => {
+                let is_open = self.attach(node, volume, access) && self.own(index);
+                self.guests[index].link = if is_open { Link::Open } else { Link::Closed };
+            }
+            // The first attempt asks another node for a movable volume.
+            Link::Open if (0..2).any(|_| self.attach(node, volume, access)) => {
+                self.read_and_write(index, volume)
+            }
+            Link::Closed | Link::Open => {}
+        }
+    }
+
+    fn read_and_write(&mut self, index: usize, volume: VolumeId) {
+        let guest = &self.guests[index];
+        let (me, is_movable, node) = (guest.binding.owner.clone(), guest.is_movable(), guest.node);
+        if let Some(other) = &guest.changed_by {
+            self.violation = Some(format!("{me:?} reads a disk that was changed by {other}"));
+        }
+        self.reached.extend(
+            (self.id_of(&guest.export) != Some(volume) && guest.may_be_refused)
+                .then_some("returned after a rename"),
+        );
+        self.reached.extend(
+            self.guests
+                .iter()
+                .any(|other| other.seen == Some(volume) && other.node != node && other.is_owner())
+                .then_some("migrated"),
+        );
+        self.guests[index].seen = Some(volume);
+        self.on_changed(volume, &format!("{me:?}"), |other| {
+            other.binding.owner == me || is_movable && other.is_movable() && !other.is_displaced
+        });
+    }
+
+    /// A tool on the plain export name may write beside the guests of its own node.
+    pub(super) fn run_tool(&mut self, node: usize, export: Name) {
+        let Some(volume) = self.id_of(&export).filter(|_| self.nodes[node].is_well()) else { return };
+        if self.attach(node, volume, Access::Exclusive) {
+            let is_beside_a_guest =
+                self.guests.iter().any(|guest| guest.node == node && guest.binding.disk.0 == volume);
+            self.on_changed(volume, "a tool", |guest| {
+                guest.node == node || guest.is_movable() && is_beside_a_guest
+            });
+            self.renew(node);
+        }
+    }
+
+    fn own(&mut self, index: usize) -> bool {
+        let (binding, was_evicted) = (self.guests[index].binding.clone(), self.guests[index].is_evicted);
+        let answer = self.operate_from(binding.owner.node.clone(), OperatorRequest::Owner(binding.request()));
+        let guest = &mut self.guests[index];
+        match answer {
+            Ok(OperatorReply::Owner(OwnerReply::Owned(generation, _))) => {
+                guest.binding.on_owned(binding.owner.id, generation)
+            }
+            Err(refusal) if refusal.kind == RefusalKind::Gone => {
+                guest.binding.void(Void::Changed);
+                guest.link = Link::Closed;
+                self.reached.insert("refused as stale");
+                if !guest.may_be_refused {
+                    self.violation = Some(format!("{binding:?} lost its disk without a fault: {refusal}"));
+                }
+                return false;
+            }
+            _ => return false,
+        }
+        self.reached.extend(was_evicted.then_some("returned after an eviction"));
+
+        true
+    }
+
+    /// Follows the journal for owners that the server has removed unasked.
+    pub(super) fn note_evictions(&mut self) {
+        for record in std::mem::take(&mut self.desk.journal) {
+            let Record::Policy(PolicyRecord::Owned(disk, ownership)) = record else { continue };
+            for guest in
+                self.guests.iter_mut().filter(|guest| guest.binding.disk == disk && guest.binding.is_active())
+            {
+                let is_listed = ownership.has(guest.binding.owner.id);
+                guest.is_evicted = !is_listed && (guest.is_evicted || guest.is_listed);
+                guest.is_displaced |= guest.is_listed && !is_listed && !ownership.owners.is_empty();
+                guest.is_listed = is_listed;
+            }
+        }
+    }
+
+    fn attach(&mut self, node: usize, volume: VolumeId, access: Access) -> bool {
+        if self.nodes[node].exporter.is_some_and(|exporter| self.fenced.contains(&exporter)) {
+            self.crash_exporter(node);
+        }
+        let Node { exporter: Some(instance), name, attached, .. } = &self.nodes[node] else { return false };
+        if let Some((.., held_as)) = attached.get(&volume) {
+            return *held_as == access;
+        }
+        let users = self.guests.iter().filter(|guest| {
+            guest.node == node && guest.binding.disk.0 == volume && guest.binding.is_active()
+        });
+        let owners = users.filter_map(|guest| guest.binding.recorded_id()).collect();
+        let identify = Identify {
+            instance: *instance,
+            ..self.new_session(name.clone(), Attach::Owned { volume, access, owners })
+        };
+        let Some(conn) = self.connect(identify.clone()) else { return false };
+        self.nodes[node]
+            .attached
+            .insert(volume, (Identify { cached_epoch: Some(Epoch::FIRST), ..identify }, conn, access));
+        true
+    }
+
+    pub(super) fn hand_over(&mut self, conn: ConnId) {
+        self.nodes.iter_mut().for_each(|node| node.attached.retain(|_, (_, own, _)| *own != conn));
+        self.desk.say(conn, ToServer::Release);
+    }
+
+    /// What an exporter does every second.
+    pub(super) fn renew(&mut self, node: usize) {
+        if !self.nodes[node].is_well() {
+            return;
+        }
+        for (volume, (_, conn, _)) in self.nodes[node].attached.clone() {
+            if self
+                .guests
+                .iter()
+                .any(|guest| guest.node == node && guest.binding.disk.0 == volume && guest.link == Link::Open)
+            {
+                self.ask(conn, ToServer::Renew { forgotten: FreeBatchId(0) });
+            } else {
+                self.hand_over(conn);
+            }
+        }
+        let listed = self.operate_from(
+            self.nodes[node].name.clone(),
+            OperatorRequest::Owner(OwnerRequest::Renew { after: None }),
+        );
+        let Ok(OperatorReply::Owner(OwnerReply::Disks(disks))) = listed else { panic!("{listed:?}") };
+        for (row, owner) in disks.iter().flat_map(|row| std::iter::repeat(row).zip(&row.ownership.owners)) {
+            let binding = self
+                .guests
+                .iter_mut()
+                .map(|guest| &mut guest.binding)
+                .find(|binding| binding.owner.id == owner.id);
+            match Binding::release(binding.as_deref(), row.disk, owner.id) {
+                Some(release) => drop(self.operate(OperatorRequest::Owner(release))),
+                None => binding.expect("it is active").on_owned(owner.id, row.ownership.generation),
+            }
+        }
+        for index in 0..self.guests.len() {
+            if self.guests[index].node == node
+                && self.guests[index].binding.is_active()
+                && !self.guests[index].is_listed
+            {
+                self.own(index);
+            }
+        }
+    }
+
+    fn disconnect(&mut self, node: usize) {
+        self.guests
+            .iter_mut()
+            .filter(|guest| guest.node == node)
+            .for_each(|guest| guest.may_be_refused = true);
+        self.nodes[node]
+            .attached
+            .values()
+            .for_each(|(_, conn, _)| self.desk.give(Input::Closed { conn: *conn }));
+    }
+
+    pub(super) fn cut_off(&mut self, node: usize) {
+        self.disconnect(node);
+        self.nodes[node].is_cut_off = true;
+    }
+
+    pub(super) fn crash_exporter(&mut self, node: usize) {
+        self.disconnect(node);
+        let Node { exporter, dead, attached, .. } = &mut self.nodes[node];
+        dead.extend(exporter.take());
+        attached.clear();
+        self.guests.iter_mut().filter(|guest| guest.node == node).for_each(|guest| guest.link = Link::Closed);
+    }
+
+    pub(super) fn declare_fenced(&mut self, node: usize) {
+        if !self.nodes[node].is_well() {
+            let _ =
+                self.operate(OperatorRequest::Fence { whom: Fenced::Node(self.nodes[node].name.clone()) });
+        }
+    }
+
+    pub(super) fn reap(&mut self, node: usize) {
+        while !self.nodes[node].is_cut_off
+            && let Some(instance) = self.nodes[node].dead.pop()
+        {
+            let looked_at = self.desk.core.state().volumes().map(|volume| volume.id).collect();
+            self.operate(OperatorRequest::Reaped { instance, looked_at })
+                .expect("all volumes were looked at");
+        }
+    }
+
+    /// An exporter exits when it finds a session ended.
+    pub(super) fn reconnect(&mut self, node: usize) {
+        for (volume, (identify, _, access)) in self.nodes[node].attached.clone() {
+            if self.nodes[node].is_well() {
+                let Some(conn) = self.connect(identify.clone()) else {
+                    self.reached.insert("fenced");
+                    return self.crash_exporter(node);
+                };
+                self.nodes[node].attached.insert(volume, (identify, conn, access));
+            }
+        }
+    }
+
+    pub(super) fn repair(&mut self, node: usize) {
+        if std::mem::take(&mut self.nodes[node].is_cut_off) {
+            self.reconnect(node);
+        }
+        self.reap(node);
+        let instance = InstanceId(self.unique());
+        self.nodes[node].exporter.get_or_insert(instance);
+    }
+}

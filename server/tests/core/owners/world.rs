@@ -1,0 +1,270 @@
+//! The server, the operator, the faults and the judge.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind, Source};
+use csnap_proto::message::owner::{Access, OwnerReply, OwnerRequest};
+use csnap_proto::message::policy::{PolicyRequest, Rule};
+use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
+use csnap_proto::{
+    Features, Frame, InstanceId, Name, PoolId, RequestId, RequestToken, Secret, Sequence, SessionId, Term,
+    VolumeId,
+};
+use csnap_server::core::canary::Broken;
+use csnap_server::core::{Config, ConnId, Input, Output, Task, TaskDone};
+use csnap_server::state::State;
+use csnap_storage::sim::Rng;
+use csnap_storage::{Capabilities, Fate};
+
+use super::node::{Guest, Node};
+use crate::desk::Desk;
+use crate::words::{name, newcomer, target, volume_from};
+
+const STEPS: usize = 400;
+const VOLUMES: [&str; 2] = ["a", "b"];
+
+pub(super) struct World {
+    pub(super) desk: Desk,
+    pub(super) rng: Rng,
+    pub(super) nodes: Vec<Node>,
+    pub(super) guests: Vec<Guest>,
+    pub(super) reached: BTreeSet<&'static str>,
+    pub(super) violation: Option<String>,
+    broken: Broken,
+    answers: BTreeMap<(ConnId, RequestId), FromServer>,
+    /// The processes that the storage refuses.
+    pub(super) fenced: BTreeSet<InstanceId>,
+    last_number: u64,
+}
+
+impl World {
+    /// Returns the states that were reached, or the first violation.
+    pub(super) fn run(seed: u64, broken: Broken) -> Result<BTreeSet<&'static str>, String> {
+        let mut world = Self {
+            desk: serve(Term(1), State::new(PoolId([7; 16])), broken),
+            rng: Rng::new(seed),
+            nodes: ["n1", "n2", "n3"].map(|node| Node::new(name(node))).into(),
+            guests: Vec::new(),
+            reached: BTreeSet::new(),
+            violation: None,
+            broken,
+            answers: BTreeMap::new(),
+            fenced: BTreeSet::new(),
+            last_number: 0,
+        };
+        world.create("a");
+        (0..3).for_each(|node| world.repair(node));
+        let movable = [0.0, 0.5, 1.0][world.rng.index(3)];
+        for _ in 0..STEPS {
+            world.step(movable);
+            world.violation.take().map_or(Ok(()), Err)?;
+        }
+        world.desk.check();
+        world.expect_every_volume_freed().map(|()| world.reached)
+    }
+
+    fn step(&mut self, movable: f64) {
+        let (node, volume) = (self.rng.index(3), VOLUMES[usize::from(self.rng.chance(0.2))]);
+        let guest = (!self.guests.is_empty()).then(|| self.rng.index(self.guests.len()));
+        match (self.rng.below(100), guest) {
+            (0..36, Some(guest)) => self.use_disk(guest),
+            (36..38, Some(guest)) => self.stop_guest(guest),
+            (38..40, Some(guest)) => self.drop_connection(guest),
+            (0..48, _) => {
+                let access = if self.rng.chance(movable) { Access::Movable } else { Access::Exclusive };
+                self.start_guest(node, name(volume), access);
+            }
+            (48..52, _) => self.run_tool(node, name(volume)),
+            (52..55, _) => self.crash_exporter(node),
+            (55..60, _) => self.cut_off(node),
+            (60..74, _) => self.repair(node),
+            (74..77, _) => self.reap(node),
+            (77..79, _) => self.declare_fenced(node),
+            (79..81, _) => self.create(volume),
+            (81, _) => drop(self.operate(OperatorRequest::VolumeRename { from: name("a"), to: name("b") })),
+            (82, _) => drop(
+                self.operate(OperatorRequest::Policy(PolicyRequest::DeleteKeepingSnapshots(name(volume)))),
+            ),
+            (83..86, _) => self.roll_back(volume),
+            (86, _) => self.fail_over(),
+            (87..93, _) => self.pass_seconds(5),
+            _ => self.pass_seconds(1),
+        }
+    }
+
+    /// Once all guests have exited and all nodes are back, nothing is owned.
+    fn expect_every_volume_freed(&mut self) -> Result<(), String> {
+        (0..self.guests.len()).rev().for_each(|guest| self.stop_guest(guest));
+        (0..3).for_each(|node| self.repair(node));
+        self.pass_seconds(1);
+        match self.operate(OperatorRequest::Owner(OwnerRequest::List { of: None, after: None })) {
+            Ok(OperatorReply::Owner(OwnerReply::Disks(disks))) if disks.is_empty() => Ok(()),
+            other => Err(format!("no guest runs, but the server lists {other:?}")),
+        }
+    }
+
+    /// A volume has changed. Every guest that had it is harmed if it sees that, unless `is_excused`.
+    pub(super) fn on_changed(&mut self, volume: VolumeId, by: &str, is_excused: impl Fn(&Guest) -> bool) {
+        for guest in self.guests.iter_mut().filter(|guest| guest.seen == Some(volume) && !is_excused(guest)) {
+            guest.changed_by.get_or_insert_with(|| by.to_owned());
+        }
+    }
+
+    fn create(&mut self, volume: &str) {
+        if self.operate(volume_from(Source::Thin, volume, 1 << 20)).is_ok() {
+            let (target, token) = (target(&format!("{volume}@first")), RequestToken(self.unique()));
+            self.operate(OperatorRequest::SnapshotCreate { target, token }).expect("nobody has it");
+            let rule = Rule { every_ms: 20_000, keep: 1, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
+            self.operate(OperatorRequest::Policy(PolicyRequest::ScheduleSet {
+                volumes: vec![name(volume)],
+                rule,
+            }))
+            .expect("it exists");
+        }
+    }
+
+    /// The operator is warned of an attached volume's guests, so they count as meant.
+    fn roll_back(&mut self, volume: &str) {
+        let Some(id) = self.id_of(&name(volume)) else { return };
+        let holders: Vec<Name> =
+            self.desk.core.state().writers_of(id).map(|writer| writer.node.clone()).collect();
+        if self.nodes.iter().any(|node| holders.contains(&node.name) && !node.serves(id)) {
+            return;
+        }
+        let epoch = self.desk.core.state().snapshot_by_name(id, &name("first")).expect("it was made").epoch;
+        let (target, keep) = (target(&format!("{volume}@first")), name(&format!("undo{}", self.number())));
+        let token = RequestToken(self.unique());
+        if self
+            .operate(OperatorRequest::VolumeRollback { target, identity: (id, epoch), keep, token })
+            .is_ok()
+        {
+            self.on_changed(id, "a rollback", |guest| {
+                guest.is_owner() && (!holders.is_empty() || guest.is_movable())
+            });
+        }
+    }
+
+    fn fail_over(&mut self) {
+        let wall = self.desk.wall;
+        self.desk = serve(self.desk.core.term().next(), self.desk.core.state().clone(), self.broken);
+        self.desk.wall = wall;
+        (0..3).for_each(|node| self.reconnect(node));
+    }
+
+    fn pass_seconds(&mut self, seconds: u32) {
+        for _ in 0..seconds {
+            let fenced = self.fenced.len();
+            self.desk.wall.0 += 1000;
+            self.desk.pass(Duration::from_secs(1));
+            self.settle();
+            if self.fenced.len() > fenced {
+                self.violation = Some("background work fenced a node".to_owned());
+            }
+            (0..3).for_each(|node| self.renew(node));
+        }
+    }
+
+    pub(super) fn id_of(&self, volume: &Name) -> Option<VolumeId> {
+        self.desk.core.state().volume_by_name(volume).map(|volume| volume.id)
+    }
+
+    pub(super) fn number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    pub(super) fn unique(&mut self) -> [u8; 16] {
+        u128::from(self.number()).to_le_bytes()
+    }
+
+    pub(super) fn new_session(&mut self, node: Name, attach: Attach) -> Identify {
+        let id = self.unique();
+        Identify {
+            session: SessionId(id),
+            secret: Secret(id),
+            instance: InstanceId(id),
+            node,
+            ..newcomer(0, attach)
+        }
+    }
+
+    pub(super) fn connect(&mut self, identify: Identify) -> Option<ConnId> {
+        let conn = ConnId(self.number());
+        self.desk.give(Input::Accepted { conn });
+        matches!(self.ask(conn, ToServer::Identify(identify)), Some(FromServer::IdentifyOk(_)))
+            .then_some(conn)
+    }
+
+    pub(super) fn operate(&mut self, request: OperatorRequest) -> Result<OperatorReply, Refusal> {
+        self.operate_from(name("office"), request)
+    }
+
+    pub(super) fn operate_from(
+        &mut self,
+        node: Name,
+        request: OperatorRequest,
+    ) -> Result<OperatorReply, Refusal> {
+        let identify = self.new_session(node, Attach::Operator);
+        let conn = self.connect(identify).expect("operators are welcome");
+        let answer = self
+            .ask(conn, ToServer::Operate { sequence: Sequence(1), lowest_unanswered: Sequence(1), request });
+        self.ask(conn, ToServer::Release);
+        match answer {
+            Some(FromServer::Operated(reply)) => Ok(reply),
+            Some(FromServer::Refused(refusal)) => Err(refusal),
+            _ => Err(Refusal::new(RefusalKind::TimedOut, "no answer")),
+        }
+    }
+
+    pub(super) fn ask(&mut self, conn: ConnId, message: ToServer) -> Option<FromServer> {
+        let id = self.desk.say(conn, message);
+        self.settle();
+        self.answers.remove(&(conn, id))
+    }
+
+    /// Ends the server's tasks, and answers it for the exporters.
+    fn settle(&mut self) {
+        loop {
+            let (tasks, sent) = (std::mem::take(&mut self.desk.waiting), std::mem::take(&mut self.desk.sent));
+            if tasks.is_empty() && sent.is_empty() {
+                return self.note_evictions();
+            }
+            tasks.into_iter().for_each(|task| self.end_task(task));
+            for (conn, Frame { id, message, .. }) in sent {
+                match message {
+                    FromServer::SnapshotAdvice { advice } | FromServer::RollbackAdvice { advice } => {
+                        let frame =
+                            Frame { id, term: Term(0), message: ToServer::SnapshotAdviceOk { advice } };
+                        self.desk.give(Input::Frame { conn, frame });
+                    }
+                    FromServer::Wanted => self.hand_over(conn),
+                    answer => drop(self.answers.insert((conn, id), answer)),
+                }
+            }
+        }
+    }
+
+    fn end_task(&mut self, output: Output) {
+        self.desk.held.tasks = false;
+        let input = match output {
+            Output::Start { task, what: Task::Fence { runs, fate, .. } } => {
+                self.fenced.extend(runs.into_iter().filter(|_| fate == Fate::Lost).map(InstanceId));
+                Some(Input::TaskEnded { task, done: TaskDone::Done })
+            }
+            output => self.desk.carry_out(output),
+        };
+        self.desk.held.tasks = true;
+        input.into_iter().for_each(|input| self.desk.give(input));
+    }
+}
+
+fn serve(term: Term, state: State, broken: Broken) -> Desk {
+    let config = Config { broken, client_lease: Duration::from_secs(4), ..Config::of(name("office")) };
+    let (mut desk, mut capabilities) = (Desk::with(config, term, state), Capabilities::ALL);
+    capabilities.fence = true;
+    desk.core.set_capabilities(capabilities);
+    desk.core.set_features(Features::STANDARD);
+    desk.held.tasks = true;
+    desk
+}

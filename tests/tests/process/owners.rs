@@ -1,0 +1,235 @@
+//! A disk belongs to its guest, across the death of its exporter and the fencing of its node. A guest is a running qemu-io.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use super::cluster::{Cluster, is_alive, signal, wait_until};
+use super::nbd::Nbd;
+use super::replicated::{self, csnap, health};
+use super::scripts::{ask, words};
+
+struct Guest(Child, BufReader<ChildStdout>);
+
+impl Guest {
+    fn try_start(cluster: &Cluster, node: u32, export: &str) -> Result<Self, String> {
+        let options = format!(
+            "driver=nbd,server.type=unix,server.path={},export={export},reconnect-delay=60",
+            cluster.socket(node).display()
+        );
+        let mut child = Command::new("sh")
+            .args(["-c", "exec qemu-io -t writeback \"$@\" 2>&1", "sh", "--image-opts", &options])
+            .args((export.contains('@') && !export.contains("+rw")).then_some("-r"))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("qemu-io is installed");
+        let output = BufReader::new(child.stdout.take().expect("it is piped"));
+        let mut guest = Self(child, output);
+        let said = guest.until_prompt();
+        if said.ends_with('>') { Ok(guest) } else { Err(said) }
+    }
+
+    fn start(cluster: &Cluster, node: u32, export: &str) -> Self {
+        let mut started = None;
+        wait_until("the guest starts", || started.insert(Self::try_start(cluster, node, export)).is_ok());
+        started.expect("it was tried").expect("it has started")
+    }
+
+    fn until_prompt(&mut self) -> String {
+        let mut said = Vec::new();
+        self.1.read_until(b'>', &mut said).expect("it is a pipe");
+        String::from_utf8_lossy(&said).into_owned()
+    }
+
+    fn send(&mut self, command: &str) {
+        writeln!(self.0.stdin.as_ref().expect("it is piped"), "{command}").expect("it runs");
+    }
+
+    fn must(&mut self, command: &str) {
+        self.send(command);
+        let said = self.until_prompt();
+        assert!(said.contains("bytes at offset") && !said.contains("failed"), "{command}: {said}");
+    }
+
+    fn name(&self) -> String {
+        format!("qemu-io (pid {})", self.0.id())
+    }
+
+    fn expect_refusal(&mut self, cluster: &Cluster, why: &str) {
+        self.send("write -f -P 9 0 4k");
+        wait_until("health names the guest", || {
+            health(cluster).contains(&format!("{why}, so {}", self.name()))
+        });
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        let _ = (self.0.kill(), self.0.wait());
+    }
+}
+
+fn kill_exporter(cluster: &Cluster) {
+    let old = cluster.pid("n1", "export_pid");
+    signal(old, "KILL");
+    wait_until("a new exporter listens", || {
+        cluster.pid("n1", "export_pid") != old && Nbd::try_open(&cluster.socket(1), "none").is_ok()
+    });
+}
+
+fn wait_until_unowned(cluster: &Cluster, volume: &str) {
+    wait_until("the volume is free", || {
+        let shown = ask(cluster, &format!("volume show {volume}"));
+        shown["owners"][0].is_null() && shown["attached"][0].is_null()
+    });
+}
+
+#[test]
+fn an_idle_guest_keeps_its_volume_through_a_crash_and_a_rename() {
+    let cluster = Cluster::start(2);
+    let mut guest = Guest::start(&cluster, 1, "demo+reconnect");
+    guest.must("write -P 1 0 4k");
+    csnap(&cluster, "node restart-exporter n1");
+    kill_exporter(&cluster);
+    for command in ["volume delete demo", "volume resize demo --size 1M --force"] {
+        let refusal = cluster.refused(1, &words(command));
+        assert!(refusal.contains(&guest.name()), "{refusal}");
+    }
+    for node in [1, 2] {
+        let refusal = Guest::try_start(&cluster, node, "demo+reconnect").err().expect("it is refused");
+        assert!(refusal.contains(&guest.name()), "{refusal}");
+    }
+    assert!(csnap(&cluster, "status").contains(&guest.name()));
+    assert_eq!(Nbd::must_open(&cluster.socket(1), "demo").read(0, 1), Ok(vec![1]), "a tool still works");
+
+    csnap(&cluster, "volume rename demo old");
+    csnap(&cluster, "volume create demo --size 1G");
+    guest.must("read -P 1 0 4k");
+    kill_exporter(&cluster);
+    drop(guest);
+    wait_until_unowned(&cluster, "old");
+}
+
+#[test]
+fn a_guest_keeps_its_snapshot_and_never_gets_a_fresh_view() {
+    let cluster = Cluster::start(1);
+    csnap(&cluster, "snapshot create demo@a");
+    let (mut reader, mut writer) =
+        (Guest::start(&cluster, 1, "demo@a+guest"), Guest::start(&cluster, 1, "demo@a+rw+guest"));
+    writer.must("write -P 1 0 4k");
+    csnap(&cluster, "node restart-exporter n1");
+    writer.must("read -P 1 0 4k");
+    kill_exporter(&cluster);
+    writer.expect_refusal(&cluster, "was away");
+    csnap(&cluster, "snapshot rename demo@a b");
+    Guest::start(&cluster, 1, "demo").must("write -P 2 0 4k");
+    csnap(&cluster, "snapshot create demo@a");
+    reader.must("read -P 0 0 4k");
+}
+
+#[test]
+fn a_disowned_guest_returns_only_to_an_unchanged_volume() {
+    let cluster = Cluster::start(1);
+    let mut guest = Guest::start(&cluster, 1, "demo+reconnect");
+    cluster.refused(1, &words("volume disown demo"));
+    for is_changed in [false, true] {
+        guest.must("write -f -P 1 0 4k");
+        kill_exporter(&cluster);
+        csnap(&cluster, "volume disown demo");
+        wait_until_unowned(&cluster, "demo");
+        if is_changed {
+            Guest::start(&cluster, 1, "demo").must("write -P 2 0 4k");
+        }
+    }
+    guest.expect_refusal(&cluster, "was away");
+}
+
+#[test]
+fn a_guest_with_an_id_is_known_without_its_process_unless_its_record_is_damaged() {
+    let cluster = Cluster::start(1);
+    let open =
+        |id| Nbd::open(&cluster.socket(1), &format!("demo+guest={id}")).map_err(|refusal| refusal.message);
+    let first = open("a").unwrap();
+    assert!(open("b").err().unwrap().contains("guest a on node n1"));
+    drop(first);
+    wait_until_unowned(&cluster, "demo");
+    let _second = open("b").unwrap();
+    assert!(open("a").err().unwrap().contains("was changed"));
+    for file in cluster.data().join("n1/state/guests").read_dir().unwrap().flatten() {
+        std::fs::write(file.path(), std::fs::read_to_string(file.path()).unwrap().replace("demo", "omed"))
+            .unwrap();
+    }
+    kill_exporter(&cluster);
+    assert!(open("b").err().unwrap().contains("is damaged"));
+}
+
+#[test]
+fn health_names_a_movable_guest_that_runs_twice() {
+    let cluster = Cluster::start(2);
+    let mut guests = [1, 2].map(|node| Guest::start(&cluster, node, "demo+shared+reconnect"));
+    assert!(!health(&cluster).contains("several movable guests"));
+    (0..20).for_each(|turn| guests[turn % 2].must("write 0 4k"));
+    assert!(health(&cluster).contains("demo is in use by several movable guests"));
+}
+
+#[test]
+fn a_held_volume_does_not_shrink() {
+    let cluster = Cluster::start(1);
+    Guest::start(&cluster, 1, "demo").must("write -f -P 1 2M 4k");
+    wait_until_unowned(&cluster, "demo");
+    csnap(&cluster, "volume hold demo");
+    assert!(cluster.refused(1, &words("volume resize demo --size 1M --force")).contains("is held"));
+    Guest::start(&cluster, 1, "demo").must("read -P 1 2M 4k");
+}
+
+/// Each export has a guest on n2 with an unflushed first write.
+fn with_guests_on_n2<const N: usize>(exports: [&str; N]) -> (Cluster, [Guest; N]) {
+    let mut cluster = replicated::start();
+    cluster.down();
+    cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
+    cluster.up();
+    csnap(&cluster, "server move n1");
+    let guests = exports.map(|export| {
+        let name = export.split('+').next().expect("a name");
+        csnap(&cluster, &format!("volume create {name} --size 4M --layout thin"));
+        csnap(&cluster, &format!("snapshot create {name}@a"));
+        let mut guest = Guest::start(&cluster, 2, export);
+        guest.must("write -P 1 0 4k");
+        guest
+    });
+    (cluster, guests)
+}
+
+fn freeze_n2(cluster: &Cluster) -> [u32; 2] {
+    let frozen = ["agent_pid", "export_pid"].map(|which| cluster.pid("n2", which));
+    frozen.into_iter().for_each(|pid| signal(pid, "STOP"));
+    frozen
+}
+
+#[test]
+fn a_fenced_guest_never_writes_again_and_its_neighbour_loses_nothing() {
+    let exports = ["taken+reconnect", "moved+shared+reconnect", "spared+reconnect"];
+    let (cluster, [mut taken, mut moved, mut spared]) = with_guests_on_n2(exports);
+    let frozen = freeze_n2(&cluster);
+    exports[..2].iter().for_each(|export| Guest::start(&cluster, 1, export).must("write -f -P 2 0 4k"));
+    frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
+    wait_until("the fenced exporter has exited", || !is_alive(frozen[1]));
+    spared.must("read -P 1 0 4k");
+    taken.expect_refusal(&cluster, "was away");
+    moved.expect_refusal(&cluster, "was away");
+    exports[..2].iter().for_each(|export| Guest::start(&cluster, 2, export).must("read -P 2 0 4k"));
+}
+
+#[test]
+fn a_fence_alone_stops_only_a_guest_that_lost_writes() {
+    let (cluster, [mut flushed, mut unflushed]) =
+        with_guests_on_n2(["flushed+reconnect", "unflushed+reconnect"]);
+    flushed.must("write -f -P 1 0 4k");
+    let frozen = freeze_n2(&cluster);
+    wait_until("n2 is fenced", || cluster.run(&words("node fence n2 --fenced")).status.success());
+    frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
+    flushed.must("write -f -P 2 0 4k");
+    unflushed.expect_refusal(&cluster, "lost unflushed writes");
+    wait_until("the history has the loss", || csnap(&cluster, "history").contains("lost writes"));
+    Guest::start(&cluster, 2, "unflushed+reconnect").must("write -f 0 4k");
+}
