@@ -42,6 +42,14 @@ pub trait Disk: Sync {
 
     /// Returns the data of a read, or no bytes. `None` if the request failed. The future is dropped if the hypervisor goes away.
     fn execute(&self, operation: Operation) -> impl Future<Output = Option<Bytes>> + Send;
+
+    /// Whether a request waits for free space. A pause then drops the requests in flight, and the resumed connection repeats them.
+    fn waits_for_space(&self) -> bool {
+        false
+    }
+
+    /// Called regularly with the reason why a queue has failed, or with `None` if all queues work.
+    fn report_failed_queue(&self, _why: Option<&str>) {}
 }
 
 /// Why a queue or a connection is of no more use.

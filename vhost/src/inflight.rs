@@ -5,7 +5,8 @@
 //! ```text
 //! header      "csnap 1\0", the disk's serial number, and padding to 32 bytes
 //! each queue  the request that is being returned: 1 << 32 | the used index after it << 16 | its head;
-//!             or 1 if there is none; or 0 if the queue has never run
+//!             or 1 if there is none; or 2 if the queue was stopped; or 0 if it has never run.
+//!             The top 16 bits count the available entries that the hypervisor's ring base has skipped
 //!             for each of 1024 heads: its place in the order of arrival; or 0 if it is not in flight
 //! ```
 
@@ -13,11 +14,13 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use crate::disk::{Result, require};
-use crate::mapping::{Mapping, shared_file};
+use crate::mapping::Mapping;
 
 const MAGIC: &[u8; 8] = b"csnap 1\0";
 const HEADER_BYTES: u64 = 32;
 const NONE_RETURNING: u64 = 1;
+const STOPPED: u64 = 2;
+const SKIPPED_SHIFT: u32 = 48;
 
 /// Of all queues of a device.
 pub(crate) struct InflightArea {
@@ -28,13 +31,6 @@ pub(crate) struct InflightArea {
 impl InflightArea {
     pub(crate) fn bytes(queues: u16, queue_size: u16) -> u64 {
         HEADER_BYTES + u64::from(queues) * 8 * (1 + u64::from(queue_size))
-    }
-
-    /// For a hypervisor that keeps none.
-    pub(crate) fn private(queue_size: u16) -> Result<Inflight> {
-        let len = Self::bytes(1, queue_size);
-        let inflight = Self::open(&shared_file(len)?, 0, len, queue_size, &[0; 20])?.queue(0, queue_size)?;
-        inflight.mapping.store(inflight.start, NONE_RETURNING).map(|()| inflight)
     }
 
     pub(crate) fn open(
@@ -64,6 +60,7 @@ impl InflightArea {
             start: Self::bytes(index, self.queue_size),
             size,
             arrivals: 0,
+            skipped: 0,
         })
     }
 }
@@ -74,6 +71,7 @@ pub(crate) struct Inflight {
     start: u64,
     size: u16,
     arrivals: u64,
+    skipped: u16,
 }
 
 impl Inflight {
@@ -85,14 +83,30 @@ impl Inflight {
         1 << 32 | u64::from(used_index) << 16 | u64::from(head)
     }
 
-    /// Whether the hypervisor keeps it, and no process has used it yet.
+    fn set_state(&self, state: u64) -> Result<()> {
+        self.mapping.store(self.start, u64::from(self.skipped) << SKIPPED_SHIFT | state)
+    }
+
+    /// Forgets all requests.
+    pub(crate) fn on_stopped(&self) -> Result<()> {
+        (0..self.size).try_for_each(|head| self.mapping.store(self.slot(head), 0_u64))?;
+        self.mapping.store(self.start, STOPPED)
+    }
+
+    pub(crate) fn skipped(&self) -> u16 {
+        self.skipped
+    }
+
+    /// Whether no process has used it yet.
     pub(crate) fn is_new(&self) -> Result<bool> {
         Ok(self.mapping.load::<u64>(self.start)? == 0)
     }
 
-    /// The requests that an earlier process left, in their order.
-    pub(crate) fn recover(&mut self, used_index: u16) -> Result<Vec<u16>> {
-        let (returning, mut left): (u64, _) = (self.mapping.load(self.start)?, Vec::new());
+    /// The requests that an earlier process left, in their order. `skipped` applies only if the queue was not running.
+    pub(crate) fn recover(&mut self, used_index: u16, skipped: u16) -> Result<Vec<u16>> {
+        let (state, mut left): (u64, _) = (self.mapping.load(self.start)?, Vec::new());
+        let returning = state & ((1 << SKIPPED_SHIFT) - 1);
+        self.skipped = if matches!(state, 0 | STOPPED) { skipped } else { (state >> SKIPPED_SHIFT) as u16 };
         for head in 0..self.size {
             if returning == Self::returning(head, used_index) {
                 self.on_returned(head)?;
@@ -101,7 +115,7 @@ impl Inflight {
                 Some((self.mapping.load::<u64>(self.slot(head))?, head)).filter(|(arrival, _)| *arrival > 0),
             );
         }
-        self.mapping.store(self.start, NONE_RETURNING)?;
+        self.set_state(NONE_RETURNING)?;
         left.sort_unstable();
         self.arrivals = left.last().map_or(0, |(arrival, _)| *arrival);
         Ok(left.into_iter().map(|(_, head)| head).collect())
@@ -116,11 +130,11 @@ impl Inflight {
 
     /// The request counts as returned from the moment that the guest's used index is `used_index`.
     pub(crate) fn on_returning(&self, head: u16, used_index: u16) -> Result<()> {
-        self.mapping.store(self.start, Self::returning(head, used_index))
+        self.set_state(Self::returning(head, used_index))
     }
 
     pub(crate) fn on_returned(&self, head: u16) -> Result<()> {
         self.mapping.store(self.slot(head), 0_u64)?;
-        self.mapping.store(self.start, NONE_RETURNING)
+        self.set_state(NONE_RETURNING)
     }
 }

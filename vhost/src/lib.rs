@@ -2,7 +2,8 @@
 //!
 //! - `connection`: the one task that serves a device; `message`: its socket; `setup`: what the hypervisor has configured;
 //! - `queues`: requests from all rings to the disk and back; `ring`: one virtqueue; `inflight`: what survives a crash; `block`: virtio-blk;
-//! - `memory`: the guest's address space and the dirty log; `mapping`: shared memory that may shrink.
+//! - `memory`: the guest's address space and the dirty log; `mapping`: shared memory that may shrink;
+//! - `hypervisor`: a workaround for older QEMUs.
 //!
 //! Invariant: a guest can change its memory at any time. So each descriptor is read once, and the disk sees only private copies.
 //!
@@ -11,6 +12,7 @@
 mod block;
 mod connection;
 mod disk;
+mod hypervisor;
 mod inflight;
 mod mapping;
 mod memory;

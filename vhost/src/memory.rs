@@ -13,6 +13,9 @@ use crate::mapping::Mapping;
 /// One bit of the log stands for this many bytes, on every architecture.
 const LOG_PAGE: u64 = 4096;
 
+/// As many as KVM has slots.
+pub(crate) const REGIONS_MAX: usize = 509;
+
 const OUTSIDE: Error = Error::Violation("an address is outside the guest's memory");
 
 pub(crate) struct Region {
@@ -27,9 +30,29 @@ pub(crate) struct Memory {
     /// Each ends below 2^63, so that no sum of an address and a length overflows.
     pub(crate) regions: Vec<Region>,
     pub(crate) log: Option<Mapping>,
+    /// Ranges that were removed and not added again. QEMU changes a region by removing it and adding it, with any delay in between. So
+    /// a request that touches a gap waits.
+    pub(crate) gaps: Vec<Range<u64>>,
 }
 
 impl Memory {
+    pub(crate) fn touches_gap(&self, address: u64, len: u64) -> bool {
+        self.gaps.iter().any(|gap| gap.start < address + len && address < gap.end)
+    }
+
+    pub(crate) fn remove(&mut self, range: Range<u64>) {
+        self.regions.retain(|region| region.guest_address != range.start);
+        self.close_gaps(&range);
+        self.gaps.push(range);
+    }
+
+    pub(crate) fn close_gaps(&mut self, range: &Range<u64>) {
+        let rest =
+            |gap: &Range<u64>| [gap.start..gap.end.min(range.start), gap.start.max(range.end)..gap.end];
+        let newest = &self.gaps[self.gaps.len().saturating_sub(REGIONS_MAX)..];
+        self.gaps = newest.iter().flat_map(rest).filter(|gap| !gap.is_empty()).collect();
+    }
+
     pub(crate) fn guest_address(&self, user_address: u64) -> Result<u64> {
         let translate = |region: &Region| {
             let at = user_address.checked_sub(region.user_address).filter(|at| *at < region.mapping.len)?;

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+    SendAncillaryMessage, SendFlags, recv, recvmsg, sendmsg,
 };
 use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::UnixStream;
@@ -39,6 +39,13 @@ impl Message {
 
     pub(crate) fn file(&self, nth: usize) -> Result<&OwnedFd> {
         self.files.get(nth).ok_or(Error::Violation("a message lacks its file descriptor"))
+    }
+
+    /// Waits for the next message, and returns its code without taking it from the socket. At the end of the stream, the code is 0.
+    pub(crate) async fn peek(socket: &UnixStream) -> Result<u32> {
+        let mut code = [0; 4];
+        socket.async_io(Interest::READABLE, || Ok(recv(socket, &mut code[..], RecvFlags::PEEK)?)).await?;
+        Ok(u32::from_ne_bytes(code))
     }
 
     /// The next message, and whether its sender wants an acknowledgement. `None` if none has begun to arrive.

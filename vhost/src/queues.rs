@@ -118,12 +118,16 @@ impl<'a, D: Disk, F: Future<Output = (Origin, Outcome)>> Queues<'a, D, F> {
     /// From each queue in turn.
     fn take(&mut self, setup: &mut Setup, takes_new: bool) -> Option<Job> {
         let writes_through = !setup.has_feature(VIRTIO_BLK_F_FLUSH);
+        let starts_enabled = setup.rings_start_enabled();
         let Setup { memory, queues, disk, .. } = setup;
         for _ in 0..queues.len() {
             self.last_queue = (self.last_queue + 1) % queues.len();
             let queue = &mut queues[self.last_queue];
-            let Some(ring) = queue.ring.as_mut().filter(|_| !queue.is_broken) else { continue };
-            let Some(chain) = ring.take(memory, takes_new && !queue.is_disabled).transpose() else {
+            // QEMU disables a ring before it stops the ring, whose requests must still be answered.
+            let is_served =
+                queue.failure.is_none() && (queue.is_enabled.unwrap_or(starts_enabled) || !takes_new);
+            let Some(ring) = queue.ring.as_mut().filter(|_| is_served) else { continue };
+            let Some(chain) = ring.take(memory, takes_new).transpose() else {
                 continue;
             };
             match chain.and_then(|chain| Ok((Request::read(memory, &chain, disk)?, chain))) {
@@ -143,7 +147,9 @@ impl<'a, D: Disk, F: Future<Output = (Origin, Outcome)>> Queues<'a, D, F> {
         {
             self.bytes -= bytes;
             let ring = queues[queue].ring.as_mut().expect("a ring stops only at rest");
-            if let Err(why) = block::answer(memory, &chain, outcome)
+            if ring.touches_gap(memory) || chain.touches_gap(memory) {
+                ring.put_back(chain.head);
+            } else if let Err(why) = block::answer(memory, &chain, outcome)
                 .and_then(|count| ring.give_back(memory, chain.head, count))
             {
                 queues[queue].fail(&why);
@@ -161,7 +167,7 @@ impl<'a, D: Disk, F: Future<Output = (Origin, Outcome)>> Queues<'a, D, F> {
 
 /// Has the task woken by the next kick. Each write to an eventfd is an edge, so the counter need not be read.
 fn watch_kicks(context: &mut Context<'_>, queue: &mut Queue) {
-    while let Some(kick) = queue.kick.as_ref().filter(|_| !queue.is_broken)
+    while let Some(kick) = queue.kick.as_ref().filter(|_| queue.failure.is_none())
         && let Poll::Ready(ready) = kick.poll_read_ready(context)
     {
         match ready {

@@ -5,7 +5,7 @@ use crate::disk::{Operation, Properties, Result};
 use crate::inflight::InflightArea;
 use crate::mapping::{Mapping, shared_file};
 use crate::memory::{Memory, Region};
-use crate::ring::{Layout, Ring};
+use crate::ring::{Layout, Ring, Start};
 
 pub(crate) const MEMORY_BYTES: u64 = 8192;
 pub(crate) const LAYOUT: Layout =
@@ -19,14 +19,19 @@ pub fn serve_any_memory(content: &[u8]) -> Result<()> {
     let region = |at| {
         Mapping::new(&file, at, half).map(|mapping| Region { guest_address: at, user_address: at, mapping })
     };
-    let memory =
-        Memory { regions: vec![region(0)?, region(half)?], log: Some(Mapping::new(&file, MEMORY_BYTES, 1)?) };
+    let memory = Memory {
+        regions: vec![region(0)?, region(half)?],
+        log: Some(Mapping::new(&file, MEMORY_BYTES, 1)?),
+        gaps: Vec::new(),
+    };
     let area = InflightArea::open(&file, MEMORY_BYTES + 8, 1024, LAYOUT.size, &DISK.serial)?;
     memory.write(0, content)?;
     for answers in [2, 30] {
         let layout = Layout { has_event_index: content.len().is_multiple_of(2), ..LAYOUT };
-        let (mut ring, mut taken) =
-            (Ring::start(&memory, layout, area.queue(0, LAYOUT.size)?, &DISK.serial)?, Vec::new());
+        let (mut ring, mut taken) = (
+            Ring::start(&memory, layout, area.queue(0, LAYOUT.size)?, &DISK.serial, Start::default())?,
+            Vec::new(),
+        );
         for _ in 0..answers {
             while let Some(chain) = ring.take(&memory, true)? {
                 taken.push((Request::read(&memory, &chain, &DISK)?, chain));

@@ -7,7 +7,7 @@ use crate::disk::{Operation, Result};
 use crate::inflight::InflightArea;
 use crate::mapping::{Mapping, shared_file};
 use crate::memory::{Memory, Region};
-use crate::ring::Ring;
+use crate::ring::{Ring, Start};
 use crate::testing::{DISK, LAYOUT, MEMORY_BYTES};
 
 const NEXT: u16 = 1;
@@ -33,7 +33,7 @@ impl Guest {
             user_address: 0,
             mapping: Mapping::new(&file, 0, MEMORY_BYTES).unwrap(),
         };
-        let memory = Memory { regions: vec![region], log: None };
+        let memory = Memory { regions: vec![region], ..Memory::default() };
         for (at, (address, len, flags, next)) in (LAYOUT.descriptors..).step_by(16).zip(descriptors) {
             let fields =
                 [&address.to_le_bytes()[..], &len.to_le_bytes(), &flags.to_le_bytes(), &next.to_le_bytes()];
@@ -53,7 +53,11 @@ impl Guest {
     }
 
     fn start(&self) -> Ring {
-        Ring::start(&self.memory, LAYOUT, self.area.queue(0, LAYOUT.size).unwrap(), &DISK.serial).unwrap()
+        self.start_with(&self.area, &DISK.serial).unwrap()
+    }
+
+    fn start_with(&self, area: &InflightArea, serial: &[u8]) -> Result<Ring> {
+        Ring::start(&self.memory, LAYOUT, area.queue(0, LAYOUT.size)?, serial, Start::default())
     }
 
     fn take_all(&self, ring: &mut Ring) -> Vec<u16> {
@@ -84,8 +88,8 @@ fn after_a_crash_at_any_store_exactly_the_unanswered_requests_are_repeated_in_th
             assert_eq!(guest.take_all(&mut guest.start()), [5, 1, 7][..if stores < 2 { 3 } else { 2 }]);
         }
         // The canary: the rings alone lead to other requests.
-        let mut forgetful =
-            Ring::start(&guest.memory, LAYOUT, InflightArea::private(8).unwrap(), &DISK.serial).unwrap();
+        inflight.on_stopped().unwrap();
+        let mut forgetful = guest.start();
         assert!(!guest.take_all(&mut forgetful).contains(&5));
     }
 }
@@ -159,14 +163,38 @@ fn a_read_that_began_before_a_migration_is_logged() {
 
 #[test]
 fn a_ring_runs_on_another_host_only_if_it_was_stopped_and_has_the_same_disk() {
-    let (guest, destination) = (Guest::new(&[], &[]), Guest::new(&[], &[]).area);
-    let arrive = || {
-        Ring::start(&guest.memory, LAYOUT, destination.queue(0, LAYOUT.size).unwrap(), &DISK.serial).is_ok()
-    };
-    let ring = guest.start();
-    assert_eq!([arrive(), arrive()], [false, false]);
+    let guest = Guest::new(&[], &[0]);
+    let arrive = |serial: &[u8]| guest.start_with(&Guest::new(&[], &[]).area, serial).is_ok();
+    let mut ring = guest.start();
+    assert_eq!(guest.take_all(&mut ring), [0]);
+    ring.give_back(&guest.memory, 0, 0).unwrap();
+    assert!(!arrive(&DISK.serial));
     ring.stop(&guest.memory);
-    let _restarted_while_paused = guest.start();
-    assert!(Ring::start(&guest.memory, LAYOUT, InflightArea::private(8).unwrap(), b"another disk").is_err());
-    assert!(arrive());
+    let mut restarted_while_paused = guest.start();
+    assert_eq!(guest.take_all(&mut restarted_while_paused), []);
+    assert!(!arrive(b"another disk"));
+    assert!(arrive(&DISK.serial));
+    // The flags of a running and of a stopped ring in release 1d5f989.
+    for (flags, is_served) in [(0x8000 | 0x1570, false), (0x1570, true)] {
+        guest.memory.store(LAYOUT.used, flags).unwrap();
+        assert_eq!(arrive(&DISK.serial), is_served);
+    }
+    assert_eq!(guest.memory.load(LAYOUT.used).unwrap(), 0);
+}
+
+#[test]
+fn a_request_waits_while_any_part_of_it_is_unmapped() {
+    let table = LAYOUT.descriptors + 16 * u64::from(LAYOUT.size);
+    let mut descriptors = [(table, 32, INDIRECT, 0); 10];
+    descriptors[8..].copy_from_slice(&[(READ_HEADER, 16, NEXT, 1), (4096, 513, WRITE, 0)]);
+    for at in [LAYOUT.available + 2, LAYOUT.used, LAYOUT.descriptors, table, READ_HEADER, 4600] {
+        let mut guest = Guest::new(&descriptors, &[0]);
+        let mut ring = guest.start();
+        guest.memory.remove(at..at + 2);
+        for byte in at..at + 2 {
+            assert_eq!(guest.take_all(&mut ring), []);
+            guest.memory.close_gaps(&(byte..byte + 1));
+        }
+        assert_eq!(guest.take_all(&mut ring), [0]);
+    }
 }
