@@ -1,5 +1,7 @@
 //! Judges a cluster: what is wrong, and the cure for each problem.
 
+mod stalls;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
@@ -334,6 +336,7 @@ fn exporter(seen: &Observation) -> Vec<Finding> {
             (Severity::Down, format!("the exporter of {} does not answer", node.name), cure.to_owned())
         }))
         .chain(hung_requests(seen))
+        .chain(stalls::findings(seen))
         .collect()
 }
 

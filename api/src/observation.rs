@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
-use csnap_nbd_export::exporter::{ExportId, ExporterStats, longest_waits, relabel, stats};
+use csnap_nbd_export::exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls, stats};
 use csnap_proto::message::local::{AgentDetails, FromAgent, ToAgent};
 use csnap_proto::message::policy::Marked;
 use csnap_proto::{Name, Target};
@@ -64,6 +64,7 @@ pub struct LocalNode {
     pub(crate) failed_thaws: Vec<(String, PathBuf)>,
     /// The age of each export's oldest unanswered request, in seconds.
     pub(crate) longest_waits: Vec<(Target, u64)>,
+    pub(crate) stalls: Vec<(Target, Stall)>,
 }
 
 /// The key of `agent.toml` that names the pool.
@@ -213,8 +214,14 @@ async fn renamed(
 async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
     let access = agents::ask(socket, ToAgent::ServerAccess, agents::ANSWER_WITHIN);
     let waits = timeout(agents::ANSWER_WITHIN, longest_waits(socket));
-    let (details, exporter, access, waits) =
-        tokio::join!(agents::details(socket, agents::ANSWER_WITHIN), exporter_stats(socket), access, waits);
+    let stalls = timeout(agents::ANSWER_WITHIN, stalls(socket));
+    let (details, exporter, access, waits, stalls) = tokio::join!(
+        agents::details(socket, agents::ANSWER_WITHIN),
+        exporter_stats(socket),
+        access,
+        waits,
+        stalls
+    );
     // The queue of a socket that is never accepted fills up at last.
     let is_unanswered = waits.as_ref().map_or(true, |waits| {
         waits.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
@@ -235,6 +242,7 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
             is_exporter_silent,
             failed_thaws: crate::freeze::failed_thaws(socket),
             longest_waits,
+            stalls: stalls.ok().and_then(Result::ok).unwrap_or_default(),
         },
         tls,
     )

@@ -2,7 +2,7 @@
 //!
 //! - [`export`]: the traits in front of which it stands, and the words they use;
 //! - [`core`]: the protocol as pure code: negotiation, requests, replies, errors, limits;
-//! - [`meter`]: counters of requests;
+//! - [`meter`]: counters of requests; `stall`: why requests get no answer;
 //! - [`shell`]: sockets and tasks around it;
 //! - [`exporter`]: the daemon, with volumes and snapshots as exports.
 //!
@@ -22,6 +22,8 @@ pub mod exporter;
 pub mod meter;
 #[cfg(feature = "shell")]
 pub mod shell;
+#[cfg(feature = "shell")]
+mod stall;
 
 pub use export::{
     Attempt, Bitmap, Bitmaps, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, ExportInfo,

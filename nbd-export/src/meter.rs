@@ -28,7 +28,11 @@ const NAMES: [&str; 5] = ["read", "write", "flush", "discard", "other"];
 
 /// The counters of one export, shared by its connections.
 #[derive(Debug, Default)]
-pub struct Meter([Counters; NAMES.len()]);
+pub struct Meter {
+    counters: [Counters; NAMES.len()],
+    #[cfg(feature = "shell")]
+    pub(crate) stalls: crate::stall::Stalls,
+}
 
 #[derive(Debug, Default)]
 struct Counters {
@@ -59,7 +63,7 @@ impl Meter {
     /// `bytes` is `None` for a request that failed.
     #[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "connections count"))]
     pub(crate) fn count(&self, operation: Operation, bytes: Option<u64>, latency: Duration) {
-        let counters = &self.0[operation as usize];
+        let counters = &self.counters[operation as usize];
         let micros = u64::try_from((latency.as_nanos() + 500) / 1000).unwrap_or(u64::MAX);
         bytes.map_or_else(
             || counters.errors.fetch_add(1, Relaxed),
@@ -88,6 +92,6 @@ impl Meter {
                 within: BOUNDS_MICROS.into_iter().zip(sums).collect(),
             }
         };
-        NAMES.into_iter().zip(&self.0).map(read).collect()
+        NAMES.into_iter().zip(&self.counters).map(read).collect()
     }
 }

@@ -36,6 +36,8 @@ pub(super) enum Request {
     Stats,
     /// See [`super::longest_waits`].
     LongestWaits,
+    /// See [`super::stalls`].
+    Stalls,
     /// See [`super::handover`].
     TakeOver,
     /// See [`super::relabel`].
@@ -103,6 +105,9 @@ pub(super) async fn next_successor(
             Ok(Ok(Request::Stats)) => drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.read())).await),
             Ok(Ok(Request::LongestWaits)) => {
                 drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.longest_waits())).await)
+            }
+            Ok(Ok(Request::Stalls)) => {
+                drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.stalls())).await)
             }
             Ok(Ok(Request::Relabel(changes))) => {
                 drop(timeout(PEER_TIME_MAX, line.send(&volumes.tallies.relabel(changes))).await)

@@ -61,12 +61,16 @@ pub use self::control::{disown, refused_guests};
 use self::guests::Guests;
 use self::handover::{Offer, Sockets};
 pub use self::single::serve_volume;
-pub use self::stats::{ExportId, ExportStats, ExporterStats, longest_waits, opened_names, relabel, stats};
+pub use self::stats::{
+    ExportId, ExportStats, ExporterStats, longest_waits, opened_names, relabel, stalls, stats,
+};
+pub use self::vhost::serial_number;
 use self::vhost::{DeviceSockets, Devices};
 use self::visitor::Visitor;
 use self::volumes::Volumes;
 use crate::shell::serve::Server;
 use crate::shell::{Guard, Listener, Stop};
+pub use crate::stall::Stall;
 
 /// Threads of the main runtime, which has the handshakes, and the snapshots of a single-host pool.
 const WORKERS: usize = 3;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::control::{Line, Request};
 use crate::meter::{Counts, Meter};
+use crate::stall::Stall;
 
 /// Counters of detached exports that are kept; the newest stay.
 const DETACHED_MAX: usize = 256;
@@ -56,6 +57,16 @@ pub async fn stats(agent_sock: &Path) -> io::Result<ExporterStats> {
 pub async fn longest_waits(agent_sock: &Path) -> io::Result<Vec<(Target, u64)>> {
     let mut line = Line::connect(agent_sock).await?;
     line.send(&Request::LongestWaits).await?;
+    line.receive().await
+}
+
+/// Asks the same exporter for the exports whose requests get no answer for a known reason.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn stalls(agent_sock: &Path) -> io::Result<Vec<(Target, Stall)>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::Stalls).await?;
     line.receive().await
 }
 
@@ -180,6 +191,13 @@ impl Tallies {
             Some((target.clone(), began.elapsed().as_secs()))
         };
         self.all().iter().filter_map(longest).collect()
+    }
+
+    pub(super) fn stalls(&self) -> Vec<(Target, Stall)> {
+        self.all()
+            .iter()
+            .flat_map(|entry| std::iter::repeat(entry.target.clone()).zip(entry.tally.meter.stalls.list()))
+            .collect()
     }
 
     /// Of exports with the same name, only the newest is shown.

@@ -20,6 +20,7 @@ use super::connection::{Connection, End};
 use super::listen::Stream;
 use super::moderated::Moderated;
 use super::negotiate::{NegotiateError, Negotiated};
+use super::space::SpaceWait;
 use super::unix::UnixSocket;
 use crate::core::context::Context;
 use crate::core::handshake::Close;
@@ -126,8 +127,12 @@ pub(super) async fn attend<X: Exports, S: Stream>(
         if is_moved {
             (kind.on_move)(&mut stream);
         }
+        let space = (kind.descriptor)(&stream).map_or(Ok(None), SpaceWait::of_kernel_device)?;
         let mut connection = Connection::new(stream, agreed.terms, agreed.contexts.clone(), served, &input);
         drop(input);
+        if let Some(space) = space {
+            connection.wait_for_space(space);
+        }
         connection.put_unsent(output);
         if let Some(size_bytes) = agreed.reconnects_beyond_bytes {
             connection.close_on_growth(agreed.name.clone(), size_bytes);

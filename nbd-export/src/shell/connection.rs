@@ -36,6 +36,7 @@ use self::pace::Pace;
 pub(crate) use self::pause::Buffered;
 use self::write::{Parts, Receiving};
 use super::listen::Stream;
+use super::space::SpaceWait;
 use super::work::{Change, Outcome, Reading, Work, WriteId};
 use super::{Stop, Stopped};
 use crate::core::errno::{Problem, errno};
@@ -150,6 +151,10 @@ impl<S: Stream, E: Export> Connection<S, E> {
             refusing: false,
             flushed: true,
         }
+    }
+
+    pub(super) fn wait_for_space(&mut self, space: SpaceWait) {
+        self.work.space = Some(Arc::new(space));
     }
 
     /// Serves until the client leaves or `shutdown` says so. What was accepted by then is finished, except for a client

@@ -4,7 +4,7 @@
 //! - [`mod@serve`]: accepts connections, pauses them, ends them in order; `door`: who is let in, and how many; `client`, [`age`]: who has connected;
 //! - [`negotiate`]: one connection until it has its export; `attend` and [`connection`]: from then on;
 //! - `unix`, `moderated`, `polling`: fewer wake-ups on a unix socket; [`Guard`]: what a network is let in by;
-//! - [`work`]: the requests of a connection that wait.
+//! - [`work`]: the requests of a connection that wait; `space`: writes that wait in a full pool.
 //!
 //! One task a connection reads *everything that has arrived*, does each request at once where the export can, and sends
 //! *all replies with one write*: that, and not handing a cache hit to another thread, is where the speed comes from.
@@ -22,6 +22,7 @@ mod polling;
 mod seats;
 mod secure;
 pub mod serve;
+pub(crate) mod space;
 mod unix;
 pub mod work;
 

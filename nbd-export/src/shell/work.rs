@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::task::JoinError;
 
+use super::space::{SpaceWait, retry};
 use crate::core::context::Context as About;
 use crate::core::form::Tag;
 use crate::core::limits::{
@@ -19,7 +20,7 @@ use crate::core::limits::{
     WAITING_PART_BYTES,
 };
 use crate::core::status::{Descriptor, Owned, describe};
-use crate::export::{BlockExtent, ErrorKind, Export, ExportError, Zeroing};
+use crate::export::{Attempt, BlockExtent, ErrorKind, Export, ExportError, Zeroing};
 
 /// A large write of this connection, cut into parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,6 +70,8 @@ pub struct Work<E> {
     /// Not answered yet.
     over: VecDeque<(usize, Outcome)>,
     held_bytes: usize,
+    /// Set if changes wait for space instead of failing.
+    pub(super) space: Option<Arc<SpaceWait>>,
 }
 
 impl<E: Export> Work<E> {
@@ -80,6 +83,7 @@ impl<E: Export> Work<E> {
             running: FuturesUnordered::new(),
             over: VecDeque::new(),
             held_bytes: 0,
+            space: None,
         }
     }
 
@@ -149,14 +153,25 @@ impl<E: Export> Work<E> {
         });
     }
 
+    /// As [`Export::try_write`], but leaves a write that must wait for space to [`Self::write`].
+    pub(super) fn try_write(&self, offset: u64, data: &[u8]) -> Attempt {
+        match self.export.try_write(offset, data) {
+            Attempt::Failed(error) if error.kind == ErrorKind::NoSpace && self.space.is_some() => {
+                Attempt::WouldBlock
+            }
+            attempt => attempt,
+        }
+    }
+
     /// Writes, and with `fua` makes durable.
     pub fn write(&mut self, tag: Tag, data: Bytes, fua: bool) {
         let len = data.len();
         self.held_bytes += len;
-        let export = Arc::clone(&self.export);
+        let (export, space) = (Arc::clone(&self.export), self.space.clone());
         self.begin(async move {
-            let written = export.write(tag.offset, data).await;
-            (len, Outcome::Done(tag, durable(&*export, written, fua).await))
+            let write =
+                || async { durable(&*export, export.write(tag.offset, data.clone()).await, fua).await };
+            (len, Outcome::Done(tag, retry(space.as_deref(), &*export, write).await))
         });
     }
 
@@ -164,25 +179,30 @@ impl<E: Export> Work<E> {
     pub fn write_part(&mut self, write: WriteId, offset: u64, data: Bytes) {
         let len = data.len();
         self.held_bytes += len;
-        let export = Arc::clone(&self.export);
-        self.begin(async move { (len, Outcome::Part(write, export.write(offset, data).await)) });
+        let (export, space) = (Arc::clone(&self.export), self.space.clone());
+        self.begin(async move {
+            let written = retry(space.as_deref(), &*export, || export.write(offset, data.clone())).await;
+            (len, Outcome::Part(write, written))
+        });
     }
 
     /// Makes durable what was written.
     pub fn flush(&mut self, tag: Tag) {
-        let export = Arc::clone(&self.export);
-        self.begin(async move { (0, Outcome::Done(tag, export.flush().await)) });
+        let (export, space) = (Arc::clone(&self.export), self.space.clone());
+        self.begin(async move {
+            (0, Outcome::Done(tag, retry(space.as_deref(), &*export, || export.flush()).await))
+        });
     }
 
     /// Changes a range, and with `fua` makes that durable.
     pub fn change(&mut self, tag: Tag, change: Change, len: u64, fua: bool) {
-        let export = Arc::clone(&self.export);
+        let (export, space) = (Arc::clone(&self.export), self.space.clone());
         let held = if matches!(change, Change::Cache) { CACHE_PIECE_BYTES } else { 0 };
         self.held_bytes += held;
         self.begin(async move {
             let changed = match change {
                 Change::Cache => export.cache(tag.offset, len).await,
-                _ => change_in_parts(&*export, change, tag.offset, len).await,
+                _ => change_in_parts(&*export, space.as_deref(), change, tag.offset, len).await,
             };
             (held, Outcome::Done(tag, durable(&*export, changed, fua).await))
         });
@@ -251,6 +271,7 @@ async fn status<E: Export>(
 /// Trims or zeroes a range; at the first failure the rest is left.
 pub(crate) async fn change_in_parts<E: Export>(
     export: &E,
+    space: Option<&SpaceWait>,
     change: Change,
     offset: u64,
     len: u64,
@@ -259,8 +280,8 @@ pub(crate) async fn change_in_parts<E: Export>(
     while at < end {
         let next = (at + 1).next_multiple_of(CHANGE_PART_BYTES).min(end);
         match change {
-            Change::Trim => export.trim(at, next - at).await?,
-            Change::Zero(how) => export.write_zeroes(at, next - at, how).await?,
+            Change::Trim => retry(space, export, || export.trim(at, next - at)).await?,
+            Change::Zero(how) => retry(space, export, || export.write_zeroes(at, next - at, how)).await?,
             Change::Cache => unreachable!("a hint changes nothing"),
         }
         at = next;

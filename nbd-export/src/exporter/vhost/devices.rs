@@ -128,7 +128,7 @@ impl Devices {
         let (is_cached, expected) = (self.volumes.is_cached(), self.expect());
         let span = info_span!("vhost-user", export = %export.target());
         let serve = async move {
-            csnap_vhost::serve(&ExportedDisk { export: &served, is_cached }, connection, pause).await
+            csnap_vhost::serve(&ExportedDisk::new(&served, is_cached), connection, pause).await
         };
         let mut task = export.runtime().unwrap_or_else(Handle::current).spawn(serve.instrument(span.clone()));
         let follow = async move {

@@ -1,5 +1,6 @@
 //! An export as the disk of a vhost-user device, with the same limits and counters as over NBD.
 
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,19 +9,36 @@ use csnap_storage::AlignedBuffer;
 use csnap_vhost::{Disk, Operation, Properties};
 use tokio::time::Instant;
 
-use crate::export::{Attempt, Export, ExportError, Zeroing};
+use crate::export::{Attempt, ErrorKind, Export, ExportError, Zeroing};
+use crate::exporter::ExportId;
 use crate::exporter::lookup::Mode;
 use crate::exporter::volume::VolumeExport;
 use crate::meter::Operation as Kind;
+use crate::shell::space::{SpaceWait, retry};
 use crate::shell::work::{Change, change_in_parts};
+use crate::stall::Stall;
 
-pub(super) struct ExportedDisk<'a> {
-    pub(super) export: &'a VolumeExport,
-    /// Requests can be answered from the page cache.
-    pub(super) is_cached: bool,
+/// The serial number of a guest's disk: 20 hexadecimal digits, which is as many as virtio takes. Guests name their disks by it, so it
+/// must never change. It differs between pools because volume ids do.
+#[must_use]
+pub fn serial_number((volume, snapshot): ExportId) -> String {
+    let numbers = [volume.0, snapshot.map_or(0, |epoch| epoch.0)].map(u64::to_le_bytes);
+    blake3::hash(numbers.as_flattened()).to_hex()[..20].to_owned()
 }
 
-impl ExportedDisk<'_> {
+pub(super) struct ExportedDisk<'a> {
+    export: &'a VolumeExport,
+    /// Requests can be answered from the page cache.
+    is_cached: bool,
+    space: SpaceWait,
+    failed_queue: Mutex<Option<Arc<Stall>>>,
+}
+
+impl<'a> ExportedDisk<'a> {
+    pub(super) fn new(export: &'a VolumeExport, is_cached: bool) -> Self {
+        Self { export, is_cached, space: SpaceWait::default(), failed_queue: Mutex::default() }
+    }
+
     fn attempt(&self, operation: &Operation) -> Option<Result<Bytes, ExportError>> {
         let (attempt, data) = match operation {
             Operation::Read { offset, len } if self.is_cached => {
@@ -34,22 +52,31 @@ impl ExportedDisk<'_> {
         };
         match attempt {
             Attempt::Done => Some(Ok(data)),
-            Attempt::WouldBlock => None,
+            Attempt::WouldBlock | Attempt::Failed(ExportError { kind: ErrorKind::NoSpace, .. }) => None,
             Attempt::Failed(error) => Some(Err(error)),
         }
     }
 
     async fn wait_for(&self, operation: Operation) -> Result<Bytes, ExportError> {
+        let (export, space) = (self.export, Some(&self.space));
         match operation {
-            Operation::Read { offset, len } => return self.export.read(offset, len).await,
-            Operation::Write { offset, data } => self.export.write(offset, data).await?,
-            Operation::Flush => self.export.flush().await?,
+            Operation::Read { offset, len } => return export.read(offset, len).await,
+            Operation::Write { offset, data } => {
+                retry(space, export, || export.write(offset, data.clone())).await?
+            }
+            Operation::Flush => retry(space, export, || export.flush()).await?,
+            // The volume would refuse only the last part.
+            Operation::Discard { offset, len } | Operation::Zero { offset, len, .. }
+                if offset + len > self.size_bytes() =>
+            {
+                return Err(ExportError::new(ErrorKind::Invalid, "the range ends beyond the disk"));
+            }
             Operation::Discard { offset, len } => {
-                change_in_parts(self.export, Change::Trim, offset, len).await?
+                change_in_parts(export, space, Change::Trim, offset, len).await?
             }
             Operation::Zero { offset, len, may_punch } => {
                 let change = Change::Zero(Zeroing { may_punch, fast_only: false });
-                change_in_parts(self.export, change, offset, len).await?;
+                change_in_parts(export, space, change, offset, len).await?;
             }
         }
         Ok(Bytes::new())
@@ -59,13 +86,9 @@ impl ExportedDisk<'_> {
 impl Disk for ExportedDisk<'_> {
     fn properties(&self) -> Properties {
         let geometry = self.export.geometry();
-        let numbers = [geometry.volume.0, geometry.snapshot.map_or(0, |epoch| epoch.0)].map(u64::to_le_bytes);
+        let serial = serial_number((geometry.volume, geometry.snapshot));
         Properties {
-            serial: *blake3::hash(numbers.as_flattened())
-                .to_hex()
-                .as_bytes()
-                .first_chunk()
-                .expect("a hash is longer"),
+            serial: serial.as_bytes().try_into().expect("it has 20 digits"),
             read_only: geometry.snapshot.is_some(),
             block_bytes: if self.export.mode() == Mode::Multi { MULTI_BLOCK_BYTES } else { 512 },
         }
@@ -77,6 +100,16 @@ impl Disk for ExportedDisk<'_> {
 
     fn admit(&self, bytes: u64) -> Result<(), Duration> {
         self.export.admit(bytes)
+    }
+
+    fn waits_for_space(&self) -> bool {
+        self.space.is_waiting()
+    }
+
+    fn report_failed_queue(&self, why: Option<&str>) {
+        *self.failed_queue.lock().unwrap_or_else(PoisonError::into_inner) = why
+            .zip(self.export.meter())
+            .map(|(why, meter)| meter.stalls.begin(Stall::FailedQueue(why.to_owned())));
     }
 
     async fn execute(&self, operation: Operation) -> Option<Bytes> {

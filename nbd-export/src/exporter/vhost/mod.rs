@@ -7,4 +7,5 @@ mod disk;
 mod sockets;
 
 pub(super) use self::devices::Devices;
+pub use self::disk::serial_number;
 pub(super) use self::sockets::DeviceSockets;

@@ -40,6 +40,10 @@ impl<S: Stream, E: Export> Connection<S, E> {
                 let unsent = self.take_unsent();
                 self.put_unsent(unsent);
             }
+            // The device's keeper connects to the successor, and the kernel resends its requests.
+            if self.work.space.as_ref().is_some_and(|space| space.is_waiting()) {
+                return Err(io::Error::other("its writes were waiting for space during a handover").into());
+            }
             self.handle()?;
             let is_in_request = self.receiving.is_some() || self.skipping.is_some();
             let is_done = !is_in_request && self.work.is_idle() && self.readings.is_empty();

@@ -79,7 +79,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             return true;
         }
         let Some(data) = self.input.filled().get(header..header + len) else { return false };
-        let attempt = if len == 0 { Attempt::Done } else { self.export.try_write(tag.offset, data) };
+        let attempt = if len == 0 { Attempt::Done } else { self.work.try_write(tag.offset, data) };
         match attempt {
             Attempt::Done if fua => self.work.flush(tag),
             Attempt::Done => self.confirm(tag),
@@ -111,7 +111,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             if len == 0 {
                 return false;
             }
-            match parts.failed.is_none().then(|| self.export.try_write(offset, &self.input.filled()[..len])) {
+            match parts.failed.is_none().then(|| self.work.try_write(offset, &self.input.filled()[..len])) {
                 None | Some(Attempt::Done) => {}
                 Some(Attempt::Failed(error)) => parts.failed = Some(error),
                 Some(Attempt::WouldBlock) => {

@@ -1,0 +1,35 @@
+//! Known reasons why the requests of an export get no answer, for `csnap health`.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use serde::{Deserialize, Serialize};
+
+/// Why requests get no answer.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Stall {
+    /// Writes wait for free space.
+    NoSpace,
+    /// A vhost-user queue has failed, for this reason.
+    FailedQueue(String),
+}
+
+/// The stalls of one export.
+#[derive(Debug, Default)]
+pub(crate) struct Stalls(Mutex<Vec<Weak<Stall>>>);
+
+impl Stalls {
+    /// The stall is listed until the result is dropped.
+    pub(crate) fn begin(&self, stall: Stall) -> Arc<Stall> {
+        let (stall, mut all) = (Arc::new(stall), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&stall));
+        stall
+    }
+
+    pub(crate) fn list(&self) -> BTreeSet<Stall> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect()
+    }
+}
