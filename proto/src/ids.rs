@@ -105,8 +105,16 @@ number! {
     EventNumber(u64)
 }
 
+impl PoolId {
+    /// The counter of the first volume in each term. It is below 2^31, and differs between pools, so that the serial numbers of their disks do.
+    #[must_use]
+    pub fn first_volume_number(self) -> u32 {
+        self.0.as_chunks().0.iter().fold(0, |folded, word| folded ^ u32::from_le_bytes(*word)) >> 1
+    }
+}
+
 impl VolumeId {
-    /// The `counter`th volume that `term` creates. Fails when either does not fit its 32 bits.
+    /// A volume that `term` creates. Fails when either does not fit its 32 bits.
     #[must_use]
     pub fn new(term: Term, counter: u32) -> Option<Self> {
         u32::try_from(term.0).ok().map(|term| Self(u64::from(term) << 32 | u64::from(counter)))

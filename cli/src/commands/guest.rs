@@ -7,15 +7,20 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use csnap::{Cluster, Sharing, Target};
+use csnap_nbd_export::exporter::serial_number;
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
+use csnap_proto::{Epoch, VolumeId};
 use serde_json::{Value, json};
 
 use crate::args::guest::{DiskArgs, LibvirtDisk, QemuDisk, Version};
 use crate::device::Remote;
 use crate::output::{self, quoted};
 
-/// So long a guest's requests wait for an exporter that is restarted, seconds. QEMU fails them at once unless told.
-const RECONNECT_SECONDS: u32 = 60;
+/// How long a guest's requests wait for an exporter: a year, as on a kernel device. QEMU has no setting for an unlimited wait.
+const RECONNECT_SECONDS: u32 = 365 * 86_400;
+
+/// How long a starting QEMU tries to open its disk. It also retries after a refusal, and shows the reason only at the end.
+const OPEN_SECONDS: u32 = 60;
 
 /// The first libvirt whose disks can have `<reconnect>`. An earlier one drops the element without a word.
 const LIBVIRT_RECONNECTS: Version = Version(9, 2);
@@ -27,6 +32,7 @@ struct GuestDisk {
     target: Target,
     sharing: Sharing,
     export: String,
+    serial: String,
 }
 
 impl GuestDisk {
@@ -42,7 +48,13 @@ impl GuestDisk {
         } else {
             cluster.guest_export_name(&target, sharing).await?
         };
-        Ok(Self { target, sharing, export })
+        let snapshot = match target.snapshot {
+            Some(_) => Some(Epoch(cluster.snapshot(&target).await?.epoch)),
+            None => None,
+        };
+        let volume = VolumeId::from_file_name(&cluster.volume(&target.volume).await?.id)
+            .context("the volume's id is invalid")?;
+        Ok(Self { target, sharing, export, serial: serial_number((volume, snapshot)) })
     }
 }
 
@@ -120,9 +132,9 @@ fn options(socket: &str, disk: &GuestDisk) -> (String, String) {
     let read_only = if target.snapshot.is_some() { ",read-only=on" } else { "" };
     let blockdev = format!(
         "driver=raw,node-name={name},file.driver=nbd,file.server.type=unix,file.server.path={socket},file.export={export},\
-         file.reconnect-delay={RECONNECT_SECONDS},file.open-timeout={RECONNECT_SECONDS},discard=unmap{read_only}"
+         file.reconnect-delay={RECONNECT_SECONDS},file.open-timeout={OPEN_SECONDS},discard=unmap{read_only}"
     );
-    let mut device = format!("virtio-blk-pci,drive={name}");
+    let mut device = format!("virtio-blk-pci,drive={name},serial={}", disk.serial);
     if disk.sharing == Sharing::Multi {
         // Of smaller sectors QEMU would read whole blocks and write them back, over what another host has written.
         device += &format!(
@@ -194,8 +206,10 @@ fn element(socket: &str, disk: &GuestDisk, reconnects: bool) -> String {
          <source protocol='nbd' name='{export}'>\n    \
          <host transport='unix' socket='{escaped}'/>\n{reconnect}  \
          </source>\n  \
-         <target dev='vda' bus='virtio'/>\n{read_only}{multi}\
-         </disk>\n"
+         <target dev='vda' bus='virtio'/>\n  \
+         <serial>{}</serial>\n{read_only}{multi}\
+         </disk>\n",
+        disk.serial
     )
 }
 
@@ -207,6 +221,7 @@ mod tests {
     fn odd_paths_stay_what_they_are() {
         let disk = |target: Target, sharing: Sharing| GuestDisk {
             export: sharing.export_name(&target),
+            serial: String::new(),
             target,
             sharing,
         };

@@ -468,7 +468,8 @@ impl ServerCore {
                 format!("the volume size must be between 1 and {VOLUME_BYTES_MAX} bytes, not {size_bytes}");
             return self.answer(key, Err(Refusal::new(RefusalKind::Invalid, reason)));
         }
-        let Some(id) = VolumeId::new(self.term, self.operations.volumes_made) else {
+        let number = self.state.pool().first_volume_number().checked_add(self.operations.volumes_made);
+        let Some(id) = number.and_then(|number| VolumeId::new(self.term, number)) else {
             return self.answer(key, Err(Refusal::new(RefusalKind::Invalid, "this pool ran out of terms")));
         };
         self.operations.volumes_made += 1;

@@ -6,8 +6,8 @@ use v5.36;
 
 use JSON ();
 
-# As long as a kernel device waits for an exporter.
-my $RECONNECT_SECONDS = 3600;
+# As long as a kernel device waits for an exporter: a year.
+my $RECONNECT_SECONDS = 31_536_000;
 
 # Less than the 30 s that Proxmox gives QEMU to start.
 my $OPEN_SECONDS = 20;
