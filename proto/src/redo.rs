@@ -8,6 +8,9 @@
 //! A file is the epoch, 8 bytes little-endian, and a bit for every chunk of the volume. It means nothing after the machine
 //! restarted, for the data may be gone; so it lies in a directory that is named after the boot.
 //!
+//! A second file holds its [`Checksum`]. Earlier releases neither write nor read that file. A redo file that fails its checksum is not
+//! recovered, so its writes are lost.
+//!
 //! If the writer is fenced before its agent has done that, those writes are lost, while their guest may still run. So a *mark* beside
 //! the redo file holds the last time at which the writer had writes that the server had not recorded, or zero if it has none: 8 bytes
 //! little-endian, in microseconds since boot. The agent removes the mark when it has recovered the writes. A mark that stays keeps out
@@ -15,7 +18,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::ids::{InstanceId, VolumeId};
+use crate::ids::{Epoch, InstanceId, VolumeId};
 use crate::units::{Chunk, ChunkRange};
 
 /// Bytes before the first bit.
@@ -71,9 +74,96 @@ pub fn bits(run: ChunkRange) -> (u64, Vec<u8>) {
     (first / 8, (first / 8..end.div_ceil(8)).map(bits).collect())
 }
 
+/// The extension that a checksum file adds to the name of its redo file.
+pub const CHECKSUM_EXTENSION: &str = "sum";
+
+/// Describes a redo file as it is after its newest change. The checksum is written first and repeats that change, so the writer may die
+/// before or during the change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Checksum {
+    epoch: Epoch,
+    newest: ChunkRange,
+    /// The sum of a hash of each listed chunk.
+    digest: u64,
+}
+
+impl Checksum {
+    /// The checksum after `run` is added to a file with the checksum `before`. `fresh` is the part of `run` that the file lacks.
+    #[must_use]
+    pub fn after(before: Option<Self>, epoch: Epoch, run: ChunkRange, fresh: &[ChunkRange]) -> Self {
+        let before = before.filter(|before| before.epoch == epoch).map_or(0, |before| before.digest);
+        Self { epoch, newest: run, digest: before.wrapping_add(digest(fresh)) }
+    }
+
+    /// Four little-endian numbers of 64 bits, and their CRC-32C.
+    #[must_use]
+    pub fn encode(self) -> Vec<u8> {
+        let fields =
+            [self.epoch.0, self.newest.first.0, self.newest.count, self.digest].map(u64::to_le_bytes);
+        [fields.as_flattened(), &crc32c::crc32c(fields.as_flattened()).to_le_bytes()].concat()
+    }
+
+    /// `None` if the bytes are damaged.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let [epoch, first, count, digest] = bytes.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+        first.checked_add(count)?;
+        Some(Self { epoch: Epoch(epoch), newest: ChunkRange { first: Chunk(first), count }, digest })
+            .filter(|found| found.encode() == bytes)
+    }
+
+    /// The epoch and the chunks to recover, given the runs in the redo file. `None` if that file is damaged.
+    #[must_use]
+    pub fn verify(self, mut runs: Vec<ChunkRange>) -> Option<(Epoch, Vec<ChunkRange>)> {
+        // At the first change of an epoch, the file may still list the chunks of the last epoch.
+        if self.digest == digest(&[self.newest]) {
+            runs.clear();
+        }
+        runs.insert(runs.partition_point(|run| run.first < self.newest.first), self.newest);
+        runs.dedup_by(|next, last| {
+            let joins = next.first <= last.end();
+            if joins {
+                last.count = last.count.max(next.end().0 - last.first.0);
+            }
+            joins
+        });
+        (digest(&runs) == self.digest).then_some((self.epoch, runs))
+    }
+}
+
+/// A chunk's hash is the difference between the hashes of its two ends, so a run of any length costs two hashes.
+fn digest(runs: &[ChunkRange]) -> u64 {
+    /// 2^64 over the golden ratio.
+    const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+    let hash = |chunk: Chunk| (0..3).fold(!chunk.0, |hash, _| (hash ^ hash >> 32).wrapping_mul(SPREAD));
+    runs.iter().fold(0, |sum, run| sum.wrapping_add(hash(run.end())).wrapping_sub(hash(run.first)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_checksum_accepts_an_unfinished_change_and_no_other_difference() {
+        let run = |first, count| ChunkRange { first: Chunk(first), count };
+        let first = Checksum::after(None, Epoch(3), run(1, 3), &[run(1, 3)]);
+        assert_eq!(first.verify(vec![run(90, 1)]), Some((Epoch(3), vec![run(1, 3)])));
+        let second = Checksum::after(Some(first), Epoch(3), run(3, 3), &[run(4, 2)]);
+        for byte in 0..=u8::MAX {
+            let mut found = Vec::new();
+            runs(&[byte], 0, &mut found);
+            assert_eq!(
+                second.verify(found),
+                (byte & 0b1100_0111 == 0b110).then(|| (Epoch(3), vec![run(1, 5)]))
+            );
+        }
+        assert_eq!(Checksum::decode(&second.encode()), Some(second));
+        for at in 0..second.encode().len() {
+            let mut bytes = second.encode();
+            bytes[at] ^= 1;
+            assert_eq!([Checksum::decode(&bytes), Checksum::decode(&bytes[..at])], [None, None]);
+        }
+    }
 
     #[test]
     fn what_is_set_is_found_again() {

@@ -40,9 +40,14 @@ impl RedoFiles {
     pub(super) async fn read(&self, pool: &Path, head: ThinHead) -> anyhow::Result<Redo> {
         let path = self.dir.join(redo::file_name(head.writer, head.volume));
         let noted = path.clone();
-        let (epoch, runs) = match tokio::task::spawn_blocking(move || read(&mut File::open(noted)?)).await? {
+        let (epoch, runs) = match tokio::task::spawn_blocking(move || read_verified(&noted)).await? {
             // It died before it had one, or the machine was restarted.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            // The writer's mark stays, and reports the loss.
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                warn!("{} fails its checksum: unflushed writes to that volume are lost", path.display());
+                return Ok(None);
+            }
             found => found.with_context(|| format!("cannot read {}", path.display()))?,
         };
         if runs.is_empty() {
@@ -99,6 +104,21 @@ impl RedoFiles {
 fn marks_a_loss(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == redo::MARK_EXTENSION)
         && std::fs::read(path).is_ok_and(|mark| redo::marked_time(&mark).is_some())
+}
+
+fn read_verified(path: &Path) -> std::io::Result<(Epoch, Vec<ChunkRange>)> {
+    let (epoch, runs) = read(&mut File::open(path)?)?;
+    let checksum = match std::fs::read(path.with_extension(redo::CHECKSUM_EXTENSION)) {
+        // The writer was of an earlier release.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok((epoch, runs)),
+        checksum => checksum?,
+    };
+    if checksum.is_empty() && runs.is_empty() {
+        return Ok((epoch, runs));
+    }
+    redo::Checksum::decode(&checksum)
+        .and_then(|checksum| checksum.verify(runs))
+        .ok_or(ErrorKind::InvalidData.into())
 }
 
 fn read(file: &mut File) -> std::io::Result<(Epoch, Vec<ChunkRange>)> {

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use csnap_proto::redo::{HEADER_BYTES, bits};
+use csnap_proto::redo::{CHECKSUM_EXTENSION, Checksum, HEADER_BYTES, bits, runs};
 use csnap_proto::{ChunkRange, Epoch};
 
 /// See the module.
@@ -22,6 +22,10 @@ struct Notes {
     path: PathBuf,
     file: File,
     epoch: Epoch,
+    checksum_file: File,
+    checksum: Option<Checksum>,
+    /// A change that the checksum covers and the file still lacks: its epoch, its offset and its bytes.
+    unwritten: Option<(Epoch, u64, Vec<u8>)>,
 }
 
 impl Redo {
@@ -31,8 +35,15 @@ impl Redo {
 
     /// Begins an empty one; before, nothing is kept.
     pub(super) fn open(&self, path: PathBuf) -> io::Result<()> {
-        let file = create(&path)?;
-        *self.notes() = Some(Notes { path, file, epoch: Epoch::BEFORE_ALL });
+        let (checksum_file, file) = (create(&path.with_extension(CHECKSUM_EXTENSION))?, create(&path)?);
+        *self.notes() = Some(Notes {
+            path,
+            file,
+            epoch: Epoch::BEFORE_ALL,
+            checksum_file,
+            checksum: None,
+            unwritten: None,
+        });
         Ok(())
     }
 
@@ -61,6 +72,7 @@ impl Redo {
     pub(super) fn remove(&self) {
         if let Some(notes) = self.notes().take()
             && let Err(error) = remove_if_same(&notes.path, &notes.file)
+                .and(remove_if_same(&notes.path.with_extension(CHECKSUM_EXTENSION), &notes.checksum_file))
         {
             tracing::warn!(redo = %notes.path.display(), %error, "cannot remove a redo file");
         }
@@ -98,16 +110,33 @@ fn give_to_daemons(path: &Path) -> io::Result<()> {
 
 impl Notes {
     fn add(&mut self, epoch: Epoch, raised: ChunkRange) -> io::Result<()> {
-        if epoch != self.epoch {
+        self.finish_change()?;
+        let (first, mut added) = bits(raised);
+        let mut all = vec![0; added.len()];
+        if epoch == self.epoch {
+            self.file.read_at(&mut all, HEADER_BYTES + first)?;
+        }
+        for (added, all) in added.iter_mut().zip(&mut all) {
+            (*added, *all) = (*added & !*all, *added | *all);
+        }
+        let mut fresh = Vec::new();
+        runs(&added, first * 8, &mut fresh);
+        let checksum = Checksum::after(self.checksum, epoch, raised, &fresh);
+        self.checksum_file.write_all_at(&checksum.encode(), 0)?;
+        (self.checksum, self.unwritten) = (Some(checksum), Some((epoch, HEADER_BYTES + first, all)));
+        self.finish_change()
+    }
+
+    fn finish_change(&mut self) -> io::Result<()> {
+        let Some((epoch, offset, bytes)) = &self.unwritten else { return Ok(()) };
+        if *epoch != self.epoch {
             self.file.set_len(0)?;
             self.file.write_all_at(&epoch.0.to_le_bytes(), 0)?;
-            self.epoch = epoch;
+            self.epoch = *epoch;
         }
-        let (first, mut new) = bits(raised);
-        let mut old = vec![0; new.len()];
-        let found = self.file.read_at(&mut old, HEADER_BYTES + first)?;
-        new.iter_mut().zip(&old[..found]).for_each(|(new, old)| *new |= old);
-        self.file.write_all_at(&new, HEADER_BYTES + first)
+        self.file.write_all_at(bytes, *offset)?;
+        self.unwritten = None;
+        Ok(())
     }
 }
 
@@ -126,7 +155,7 @@ mod tests {
         redo.note(Epoch(1), run(0, 1)).expect("nothing is kept yet");
         redo.open(path.clone()).expect("a new directory");
         redo.note(Epoch(2), run(900, 1)).expect("there is room");
-        for raised in [run(3, 2), run(6, 10), run(5, 1)] {
+        for raised in [run(3, 2), run(6, 10), run(4, 3)] {
             redo.note(Epoch(3), raised).expect("there is room");
         }
         let noted = std::fs::read(&path).expect("a file");
@@ -134,6 +163,8 @@ mod tests {
         let mut runs = Vec::new();
         redo::runs(bits, 0, &mut runs);
         assert_eq!((header, &runs[..]), (&3u64.to_le_bytes()[..], &[run(3, 13)][..]));
+        let checksum = std::fs::read(path.with_extension(CHECKSUM_EXTENSION)).expect("a file");
+        assert!(Checksum::decode(&checksum).expect("it is intact").verify(runs).is_some());
         redo.remove();
         assert!(!path.exists());
     }

@@ -364,8 +364,9 @@ impl Host for Shared {
 
     fn record_copy_up(&self, layer: Layer, chunks: ChunkRange) -> Result<(), IoFailure> {
         let noted = self.redo.note(layer.epoch, chunks);
-        noted.map_err(|error| {
-            IoFailure::Media(format!("cannot record copied-up chunks in the redo file: {error}"))
+        noted.map_err(|error| match error.kind() {
+            std::io::ErrorKind::StorageFull => IoFailure::NoSpace,
+            _ => IoFailure::Media(format!("cannot record copied-up chunks in the redo file: {error}")),
         })
     }
 
