@@ -28,6 +28,8 @@ pub enum Feature {
     ThinByDefault = 7,
     /// The journal may hold the guests that own each disk.
     Owners = 8,
+    /// Writers record the lengths of head files and layers, and every server removes a record with its file.
+    LengthRecords = 9,
 }
 
 impl Feature {
@@ -41,6 +43,7 @@ impl Feature {
         Self::TrashByDefault,
         Self::ThinByDefault,
         Self::Owners,
+        Self::LengthRecords,
     ];
 
     /// Its name in `pool.toml`.
@@ -56,6 +59,7 @@ impl Feature {
             Self::TrashByDefault => "trash-by-default",
             Self::ThinByDefault => "thin-by-default",
             Self::Owners => "owners",
+            Self::LengthRecords => "length-records",
         }
     }
 

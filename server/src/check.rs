@@ -9,7 +9,7 @@ mod data;
 use std::collections::{BTreeMap, BTreeSet};
 
 use csnap_proto::{Layer, Term};
-use csnap_storage::{Access, BLOCK_BYTES, Identity, Storage, StorageError};
+use csnap_storage::{Access, BLOCK_BYTES, Identity, Storage, StorageError, lengths};
 
 use crate::arena::arena_path;
 use crate::copy::head_path;
@@ -187,6 +187,8 @@ async fn check_heads<S: Storage>(
         if needed && !found.contains(&name) {
             let what = "a layer of a thin volume is missing".to_owned();
             report.damage.push(Finding { what, at: path });
+        } else if needed {
+            report.damage.extend(truncation(storage, layer).await?);
         }
         expected.insert(name);
     }
@@ -221,7 +223,12 @@ async fn check_heads<S: Storage>(
                     volume.name
                 )
             }
-            (Ok(_), _) => continue,
+            (Ok(_), Origin::Adopted { .. }) => continue,
+            // A snapshot may be larger than its volume.
+            (Ok(_), Origin::Pool) => {
+                report.damage.extend(truncation(storage, Layer::head(volume.id)).await?);
+                continue;
+            }
         };
         report.damage.push(Finding { what, at: path });
     }
@@ -235,6 +242,13 @@ async fn check_heads<S: Storage>(
         report.leftovers.push(Finding { what, at: format!("{}/{name}", names::HEADS) });
     }
     Ok(())
+}
+
+async fn truncation<S: Storage>(storage: &S, layer: Layer) -> Result<Option<Finding>, StorageError> {
+    let (recorded, length) =
+        (lengths::recorded(storage, layer).await?, storage.stat(&layer.path()).await?.size_bytes);
+    let what = format!("the file is truncated: it has {length} bytes, not {recorded}");
+    Ok((length < recorded).then(|| Finding { what, at: layer.path() }))
 }
 
 /// Every arena that the state knows is there; every other is a leftover.

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer};
 use csnap_proto::{Layer, Term};
-use csnap_storage::{Access, Storage, StorageError};
+use csnap_storage::{Access, Storage, StorageError, lengths};
 
 use crate::extents::Extents;
 use crate::term::names;
@@ -36,6 +36,9 @@ pub(crate) enum SumError {
     /// The gate is not open.
     #[error("a later term has begun")]
     Deposed,
+    /// Checksums would vouch for zeros, and reject the layer once it is restored.
+    #[error("the layer is truncated; restore it from a copy of the pool")]
+    Truncated,
 }
 
 /// How the server of one term names sums and removes layers, so that no sums get their name after their layer has gone: a crash
@@ -56,7 +59,7 @@ impl Naming {
         Self { term, turns: Turns::default(), is_alone: Cell::new(false) }
     }
 
-    /// Removes a layer and its sums, if they are there; not durably.
+    /// Removes a layer, its length record and its sums, if they are there; not durably.
     pub(crate) async fn remove_layer<S: Storage>(
         &self,
         storage: &S,
@@ -70,6 +73,7 @@ impl Naming {
             }
             self.is_alone.set(true);
         }
+        remove(storage, &lengths::path(layer)).await?;
         remove(storage, &layer.path()).await?;
         remove(storage, &layer.sums_path()).await
     }
@@ -106,6 +110,9 @@ pub(crate) async fn sum_layer<S: Storage>(
         found => return Ok(found.map(drop)?),
     }
     let stat = storage.stat_file(&content).await?;
+    if stat.size_bytes < lengths::recorded(storage, layer).await? {
+        return Err(SumError::Truncated);
+    }
     let needed_bytes = stat.allocated_bytes.min(extents.bytes(stat.size_bytes)) / SUMS_PER_PAGE;
     if storage.free_bytes().await? / PART_OF_FREE < needed_bytes {
         return Err(StorageError::NoSpace { path: sums_path }.into());
@@ -285,6 +292,17 @@ mod tests {
             .peek_at(&LAYER.sums_path(), page * PAGE_BYTES as u64 + within as u64, 4)
             .expect("it has sums");
         assert_eq!(sum[..], Summer::of_layer(LAYER).sum(block, &data).to_le_bytes());
+    }
+
+    #[test]
+    fn a_truncated_layer_gets_no_checksums() {
+        let disk = SimDisk::new(1);
+        disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
+        disk.put_file(&LAYER.path(), &[9; BLOCK_BYTES]).expect("a fresh disk");
+        disk.put_file(&lengths::path(LAYER), &[0; 9]).expect("a fresh disk");
+        let (storage, naming) = (disk.storage(SimNode(1)), Naming::new(Term(1)));
+        let summed = run(sum_layer(&storage, LAYER, &Extents::all(), &naming, async || true, async || ()));
+        assert!(matches!(summed, Err(SumError::Truncated)), "{summed:?}");
     }
 
     /// Lets a node do so many operations, and whether it is done then.

@@ -472,6 +472,9 @@ impl<S: Storage> Workbench<S> {
 
     async fn enable_features(&self, features: Features) -> Result<TaskDone, StorageError> {
         let (root, toml) = (self.storage.open_dir(names::ROOT).await?, self.pool.toml.clone().with(features));
+        if features.has(csnap_proto::Feature::LengthRecords) {
+            crate::sidefile::directory(&self.storage, csnap_storage::lengths::DIRECTORY).await?;
+        }
         Draft::begin(&self.storage, names::POOL_TOML, self.journal.term())
             .await?
             .replace(toml.to_text().into())

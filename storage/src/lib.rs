@@ -32,6 +32,7 @@ mod fresh;
 mod give_back;
 #[cfg(feature = "shell")]
 mod handles;
+pub mod lengths;
 #[cfg(feature = "shell")]
 pub mod pool;
 #[cfg(feature = "shell")]

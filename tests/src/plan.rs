@@ -348,6 +348,9 @@ impl Plan {
         id[..8].copy_from_slice(&seed.to_le_bytes());
         id[8] = 1;
         let mut pool = PoolToml::new(PoolId(id), rng.chance(0.3));
+        if seed.is_multiple_of(2) {
+            pool = pool.with(csnap_proto::Feature::LengthRecords.into());
+        }
         pool.segment_bytes = [64 << 10, 128 << 10, 256 << 10, 1 << 20][rng.index(4)];
         let mut faults = Self::draw_faults(rng);
         let chunks = [4096, 4096, 16384, 65536];

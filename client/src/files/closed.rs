@@ -17,7 +17,6 @@ use csnap_storage::{Access, StorageError, VolumeStorage};
 use tokio::sync::Semaphore;
 
 use super::cache::{FileId, OpenFiles};
-use super::data::TOO_SHORT;
 use super::merge::{self, Span};
 use super::{BlockRun, Caches, DataFile, Verified, as_len, lock, padded};
 use crate::core::IoFailure;
@@ -111,9 +110,8 @@ pub(super) struct ClosedFile<S: VolumeStorage> {
 impl<S: VolumeStorage> ClosedFile<S> {
     async fn open(storage: &S, id: FileId, reader: Reader, verified: Verified) -> Result<Self, IoFailure> {
         let (file, sums) = (storage.open_data(&id.path(), Access::Read).await?, OnceLock::new());
-        // A head is always as long as its volume.
-        let is_padded = matches!(id, FileId::Layer(layer) if layer != Layer::head(layer.volume));
-        let mut data = DataFile::new(storage, file.clone(), id.path(), is_padded);
+        let layer = if let FileId::Layer(layer) = id { Some(layer) } else { None };
+        let mut data = DataFile::new(storage, file.clone(), id.path(), layer);
         let summer = match id {
             FileId::Layer(layer) => {
                 if layer == Layer::head(layer.volume) {
@@ -170,23 +168,19 @@ impl<S: VolumeStorage> ClosedFile<S> {
     ) -> Result<Bytes, IoFailure> {
         let skip = as_len(offset % BLOCK);
         let (start, whole) = (offset - skip as u64, (skip + len).next_multiple_of(BLOCK_BYTES));
-        let content = match merge::read(&self.data, span, start, whole).await {
-            Err(IoFailure::Media(why)) if why.ends_with(TOO_SHORT) => {
-                Box::pin(self.read_end(start, whole, skip + len)).await?
+        let Reader { volume, chunk_bytes, .. } = self.reader;
+        let is_of_ancestor =
+            matches!(self.id, FileId::Layer(layer) if volume.is_some_and(|own| own != layer.volume));
+        let content = match merge::from_span(&self.data, span, start, whole).await {
+            Some(content) => content,
+            None => {
+                self.data
+                    .read_at_least(start, whole, skip + len, is_of_ancestor.then_some(chunk_bytes))
+                    .await?
             }
-            content => content?,
         };
         self.verify(start, &content).await?;
         Ok(content.slice(skip..skip + len))
-    }
-
-    /// Reads whole blocks across the end of a head, which must have the `needed` bytes. But a clone that has outgrown its ancestor
-    /// reads all of the chunk in which the ancestor's head ends.
-    async fn read_end(&self, offset: u64, len: usize, needed: usize) -> Result<Bytes, IoFailure> {
-        let Reader { volume, chunk_bytes, .. } = self.reader;
-        let is_outgrown = matches!(self.id, FileId::Layer(layer) if volume.is_some_and(|own| own != layer.volume))
-            && offset + len as u64 <= self.data.length().await?.next_multiple_of(chunk_bytes);
-        self.data.read_at_least(offset, len, if is_outgrown { 0 } else { needed }).await
     }
 
     /// Fails if one of the whole blocks in `content`, which was read at `offset`, is damaged.

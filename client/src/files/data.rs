@@ -9,23 +9,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use bytes::Bytes;
 use csnap_proto::message::volume::{Geometry, Head};
 use csnap_proto::{Layer, VolumeId};
-use csnap_storage::{Access, Identity, VolumeStorage, Writer};
+use csnap_storage::{Access, Identity, VolumeStorage, Writer, lengths};
 use tokio::sync::Mutex;
 
+use super::length::Length;
 use super::runs::{BlockRun, Extents, runs_of};
 use super::written::WrittenMap;
 use super::{origin, padded};
 use crate::core::{IoFailure, RequestError};
-
-pub(super) const TOO_SHORT: &str = "is shorter than its volume";
 
 /// See the module.
 pub struct DataFile<S: VolumeStorage> {
     storage: S,
     file: S::File,
     path: String,
-    /// Bytes past its end read as zeros: it is a layer, which may be older than the volume's last growth.
-    is_padded: bool,
+    known: Length,
     /// Of a head in a pool that keeps such maps.
     written: Option<Box<WrittenMap<S>>>,
     /// The first failure of a sync. Locked while a sync runs.
@@ -46,14 +44,14 @@ impl Drop for Flush<'_> {
 }
 
 impl<S: VolumeStorage> DataFile<S> {
-    pub(super) fn new(storage: &S, file: S::File, path: String, is_padded: bool) -> Self {
+    pub(super) fn new(storage: &S, file: S::File, path: String, layer: Option<Layer>) -> Self {
         let (sync_failure, flushes, cannot_punch, unchanged_extents) = Default::default();
         let storage = storage.clone();
         Self {
             storage,
             file,
             path,
-            is_padded,
+            known: Length::of(layer),
             written: None,
             sync_failure,
             flushes,
@@ -73,9 +71,11 @@ impl<S: VolumeStorage> DataFile<S> {
         let file = storage.open_data(&path, access).await.map_err(IoFailure::from)?;
         if let Head::Adopted { device, inode, .. } = geometry.head {
             origin::check(storage, geometry, (&file, &path), Identity { device, inode }).await?;
-            return Ok(Self::new(storage, file, path, false));
+            return Ok(Self::new(storage, file, path, None));
         }
-        Ok(Self::new(storage, file, path, false).with_written_map(geometry.volume, writes).await?)
+        Ok(Self::new(storage, file, path, Some(Layer::head(geometry.volume)))
+            .with_written_map(geometry.volume, writes)
+            .await?)
     }
 
     /// For a file that no other attachment writes.
@@ -112,27 +112,65 @@ impl<S: VolumeStorage> DataFile<S> {
 
     /// Fills `buf` from the cache; `false` if that would wait or fail.
     pub fn try_read(&self, offset: u64, buf: &mut [u8]) -> bool {
-        let Some(count) = self.storage.try_read(&self.file, offset, buf) else { return false };
-        buf[count..].fill(0);
-        count == buf.len() || self.is_padded
+        self.storage.try_read(&self.file, offset, buf) == Some(buf.len())
     }
 
     pub(super) async fn read(&self, offset: u64, len: usize) -> Result<Bytes, IoFailure> {
-        self.read_at_least(offset, len, len).await
+        self.read_at_least(offset, len, len, None).await
     }
 
-    /// `len` bytes, of which the file need only have the first `needed`.
+    /// `len` bytes, of which the file need only have the first `needed`. If the reader is a clone with chunks of `clone_chunk_bytes`,
+    /// it may have outgrown this head file, and reads all of the chunk in which the file ends.
     pub(super) async fn read_at_least(
         &self,
         offset: u64,
         len: usize,
         needed: usize,
+        clone_chunk_bytes: Option<u64>,
     ) -> Result<Bytes, IoFailure> {
         let found = self.storage.read(&self.file, offset, len).await?;
-        if found.len() < needed && !self.is_padded {
-            return Err(IoFailure::Media(format!("{} {TOO_SHORT}", self.path)));
+        if found.len() < needed
+            && Box::pin(self.is_rest_lost(offset + needed as u64, clone_chunk_bytes)).await?
+        {
+            return Err(self.truncated());
         }
         Ok(padded(found, len))
+    }
+
+    /// For a range up to `end` that the file does not cover: whether the rest is lost, rather than zeros.
+    async fn is_rest_lost(&self, end: u64, clone_chunk_bytes: Option<u64>) -> Result<bool, IoFailure> {
+        let recorded = match self.known.layer {
+            Some(layer) => lengths::recorded(&self.storage, layer).await?,
+            None => 0,
+        };
+        let length = self.length().await?;
+        let may_end_early = self.known.is_padded()
+            || clone_chunk_bytes.is_some_and(|chunk| end <= length.next_multiple_of(chunk));
+        Ok(length < recorded || !may_end_early)
+    }
+
+    fn truncated(&self) -> IoFailure {
+        IoFailure::Media(format!(
+            "{} is shorter than its volume: the file was truncated; see csnap check",
+            self.path
+        ))
+    }
+
+    /// If the file's `length` is less than `expected`, changes beyond its end fail from now on.
+    pub(super) fn expect_length(&mut self, length: u64, expected: u64) {
+        self.known.truncated_at = (length < expected).then_some(length);
+    }
+
+    pub(super) async fn record_length(&self, durable_bytes: u64) {
+        self.known.record(&self.storage, durable_bytes).await;
+    }
+
+    fn check_writable(&self, end: u64) -> Result<(), IoFailure> {
+        if self.known.truncated_at.is_some_and(|length| end > length) {
+            Err(self.truncated())
+        } else {
+            Ok(())
+        }
     }
 
     /// Writes into the cache; `false` if that would wait.
@@ -140,9 +178,14 @@ impl<S: VolumeStorage> DataFile<S> {
     /// # Errors
     /// As [`Self::write`].
     pub fn try_write(&self, offset: u64, data: &[u8]) -> Result<bool, IoFailure> {
-        let is_marked =
-            self.written.as_ref().is_none_or(|map| map.is_marked(&(offset..offset + data.len() as u64)));
-        Ok(is_marked && self.storage.try_write(&self.file, offset, data)?)
+        let bytes = offset..offset + data.len() as u64;
+        let is_done = self.check_writable(bytes.end).is_ok()
+            && self.written.as_ref().is_none_or(|map| map.is_marked(&bytes))
+            && self.storage.try_write(&self.file, offset, data)?;
+        if is_done {
+            self.known.on_written(bytes.end);
+        }
+        Ok(is_done)
     }
 
     /// Writes `data` at `offset`; durable after [`Self::sync`].
@@ -150,8 +193,12 @@ impl<S: VolumeStorage> DataFile<S> {
     /// # Errors
     /// The pool is full, or the storage failed.
     pub async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoFailure> {
-        self.mark_written(&(offset..offset + data.len() as u64)).await?;
-        Ok(self.storage.write(&self.file, offset, data).await?)
+        let bytes = offset..offset + data.len() as u64;
+        self.check_writable(bytes.end)?;
+        self.mark_written(&bytes).await?;
+        self.storage.write(&self.file, offset, data).await?;
+        self.known.on_written(bytes.end);
+        Ok(())
     }
 
     /// Durably records that these bytes are about to be written.
@@ -167,6 +214,7 @@ impl<S: VolumeStorage> DataFile<S> {
     }
 
     pub(super) async fn zero(&self, bytes: Range<u64>, may_punch: bool) -> Result<(), IoFailure> {
+        self.check_writable(bytes.end)?;
         let Some(map) = self.written.as_ref().filter(|_| may_punch) else {
             self.mark_written(&bytes).await?;
             return Ok(self.storage.zero(&self.file, bytes, may_punch).await?);
@@ -210,12 +258,12 @@ impl<S: VolumeStorage> DataFile<S> {
     pub async fn sync(&self) -> Result<(), IoFailure> {
         self.flushes.fetch_add(1, Ordering::Relaxed);
         let _flush = Flush(&self.flushes);
-        self.as_only_sync(self.storage.sync(&self.file)).await
+        self.sync_and_record(self.storage.sync(&self.file)).await
     }
 
     /// The same when no request waits for it.
     pub(super) async fn sync_gently(&self) -> Result<(), IoFailure> {
-        self.as_only_sync(self.storage.sync_gently(&self.file, || self.has_time())).await
+        self.sync_and_record(self.storage.sync_gently(&self.file, || self.has_time())).await
     }
 
     pub(super) async fn write_back(&self) -> Result<(), IoFailure> {
@@ -228,6 +276,17 @@ impl<S: VolumeStorage> DataFile<S> {
 
     fn has_time(&self) -> bool {
         self.flushes.load(Ordering::Relaxed) == 0
+    }
+
+    /// Writes extend a layer whose volume has grown.
+    async fn sync_and_record(
+        &self,
+        sync: impl Future<Output = csnap_storage::Result<()>>,
+    ) -> Result<(), IoFailure> {
+        let reached = self.known.reached();
+        self.as_only_sync(sync).await?;
+        self.record_length(reached).await;
+        Ok(())
     }
 
     async fn as_only_sync(
@@ -290,9 +349,11 @@ impl<S: VolumeStorage> DataFile<S> {
     /// The missing end of a truncated file is no hole. It counts as data, so that a copy reads it, and fails.
     async fn extents_by_holes(&self, bytes: Range<u64>, most: usize) -> Result<Vec<Range<u64>>, IoFailure> {
         let mut extents = self.storage.extents(&self.file, bytes.clone(), most).await?;
-        if !self.is_padded && extents.last().is_some_and(|last| last.start >= bytes.end) {
+        if extents.last().is_some_and(|last| last.start >= bytes.end) {
             let size_bytes = self.length().await?;
-            if extents.pop_if(|last| last.start > size_bytes).is_some() {
+            let is_end_missing = !self.known.is_padded()
+                || (size_bytes < bytes.end && self.is_rest_lost(bytes.end, None).await?);
+            if is_end_missing && extents.pop_if(|last| last.start > size_bytes).is_some() {
                 let searched = extents.last().map_or(bytes.start, |data| data.end);
                 extents.push(searched.max(size_bytes)..u64::MAX);
             }

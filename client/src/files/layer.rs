@@ -1,12 +1,12 @@
 //! The active layer of a thin volume: the file that takes the writes of the current epoch.
 //!
-//! Invariant: a layer gets its length only when its name is durable. One without a length was never written, and is created anew,
-//! because a second sync of the directory would not report that the first one failed.
+//! Invariant: a layer gets its length only when its name is durable. One without a length and a length record was never written, and is
+//! created anew, because a second sync of the directory would not report that the first one failed.
 
 use std::sync::Arc;
 
 use csnap_proto::Layer;
-use csnap_storage::{Access, StorageError, VolumeStorage};
+use csnap_storage::{Access, StorageError, VolumeStorage, lengths};
 use tokio::sync::OnceCell;
 
 use super::{Canary, DataFile, Files};
@@ -72,24 +72,35 @@ impl<S: VolumeStorage> Files<S> {
             },
             created => created?,
         };
+        // The layer has existed before, so all of its data is lost.
+        let recorded = lengths::recorded(storage, layer).await?;
+        if recorded > 0 {
+            let mut file = DataFile::new(storage, file, path, Some(layer));
+            file.expect_length(0, recorded);
+            return Ok(file);
+        }
         if self.canary != Some(Canary::SkipDirectorySync) {
             storage.sync_dir(&heads).await?;
         }
         let size_bytes = self.state().size_bytes;
         storage.set_len(&file, size_bytes).await?;
         storage.sync(&file).await?;
-        let file = DataFile::new(storage, file, path, true);
+        let file = DataFile::new(storage, file, path, Some(layer));
+        file.record_length(size_bytes).await;
         self.read_locally_if_sole_writer(&file);
         Ok(file)
     }
 
-    /// `None` if the file has no length.
+    /// `None` if the file never had a length.
     async fn open_existing(&self, layer: Layer) -> Result<Option<DataFile<S>>, StorageError> {
         let file = self.storage.open_data(&layer.path(), Access::ReadWrite).await?;
-        if self.storage.stat_file(&file).await?.size_bytes == 0 {
+        let recorded = lengths::recorded(&self.storage, layer).await?;
+        let length = self.storage.stat_file(&file).await?.size_bytes;
+        if length == 0 && recorded == 0 {
             return Ok(None);
         }
-        let file = DataFile::new(&self.storage, file, layer.path(), true);
+        let mut file = DataFile::new(&self.storage, file, layer.path(), Some(layer));
+        file.expect_length(length, recorded);
         self.read_locally_if_sole_writer(&file);
         if self.canary == Some(Canary::TrustLength) {
             return Ok(Some(file));
@@ -98,6 +109,8 @@ impl<S: VolumeStorage> Files<S> {
         // its next flush: a failed attach it would just repeat.
         if file.sync_with_length().await.is_err() {
             file.forget_unwritten().await;
+        } else {
+            file.record_length(length).await;
         }
         Ok(Some(file))
     }

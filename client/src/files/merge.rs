@@ -60,14 +60,22 @@ pub(super) async fn read<S: VolumeStorage>(
     offset: u64,
     len: usize,
 ) -> Result<Bytes, IoFailure> {
-    if let Some(Span { bytes, data }) =
-        span.filter(|span| span.bytes.start <= offset && offset + len as u64 <= span.bytes.end)
-    {
-        let read = || async { file.read(bytes.start, as_len(bytes.end - bytes.start)).await.ok() };
-        if let Some(data) = Box::pin(data.get_or_init(read)).await {
-            let at = as_len(offset - bytes.start);
-            return Ok(data.slice(at..at + len));
-        }
+    match from_span(file, span, offset, len).await {
+        Some(data) => Ok(data),
+        None => file.read(offset, len).await,
     }
-    file.read(offset, len).await
+}
+
+/// `None` if `span` does not have these bytes.
+pub(super) async fn from_span<S: VolumeStorage>(
+    file: &DataFile<S>,
+    span: Option<&Span>,
+    offset: u64,
+    len: usize,
+) -> Option<Bytes> {
+    let Span { bytes, data } =
+        span.filter(|span| span.bytes.start <= offset && offset + len as u64 <= span.bytes.end)?;
+    let read = || async { file.read(bytes.start, as_len(bytes.end - bytes.start)).await.ok() };
+    let at = as_len(offset - bytes.start);
+    Some(Box::pin(data.get_or_init(read)).await.as_ref()?.slice(at..at + len))
 }

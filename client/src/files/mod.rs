@@ -3,7 +3,7 @@
 //! Everything here goes through [`VolumeStorage`] and needs no runtime, so the simulation runs this very code on its simulated disk.
 //!
 //! - [`Files`] opens and locks the head, and tracks the layer that is written; `perform` carries out an [`IoOp`](crate::core::IoOp);
-//! - `data`: one open file; `layer`: creating and finding the active layer; `written`: the written-region map;
+//! - `data`: one open file; `length`: its truncation; `layer`: creating and finding the active layer; `written`: the written-region map;
 //! - `closed`: files that no longer change, read with their checksums; `cache`, `verified`: what is kept of them;
 //! - `merge`: reads that share one I/O; `runs`: block status; `origin`: whether an adopted origin may be used.
 
@@ -11,6 +11,7 @@ mod cache;
 mod closed;
 mod data;
 mod layer;
+mod length;
 mod merge;
 mod origin;
 mod perform;
@@ -156,8 +157,10 @@ impl<S: VolumeStorage> Files<S> {
             if self.canary != Some(Canary::IgnoreFences) {
                 self.storage.learn_fences().await.map_err(IoFailure::from)?;
             }
-            let head = Arc::new(DataFile::open_head(&self.storage, geometry, writer.is_some()).await?);
+            let mut head = DataFile::open_head(&self.storage, geometry, writer.is_some()).await?;
             if let Some(writer) = writer {
+                head.expect_length(head.length().await?, geometry.size_bytes);
+                head.record_length(geometry.size_bytes).await;
                 self.state().is_one_of_several = writer.is_one_of_several;
                 self.state().is_sole_writer = !writer.is_one_of_several;
                 while !head.try_lock(writer).await? {
@@ -174,7 +177,7 @@ impl<S: VolumeStorage> Files<S> {
                 let mut state = self.state();
                 // Otherwise a snapshot was taken meanwhile.
                 if state.layer.as_ref().map(|now| now.id) == layer.map(|then| then.id) {
-                    state.head.get_or_insert(Ok(head));
+                    state.head.get_or_insert(Ok(Arc::new(head)));
                     let _ = self.is_settled.set(());
                     return Ok(());
                 }

@@ -20,11 +20,12 @@ pub const TERMS: &str = "term";
 /// Names and lineage of volumes, for salvage.
 pub const CATALOGUE: &str = "catalogue";
 /// Everything in the root that is the pool's own.
-pub(crate) const OWN: [&str; 8] = [
+pub(crate) const OWN: [&str; 9] = [
     HEADS,
     STORE,
     TERMS,
     CATALOGUE,
+    csnap_storage::lengths::DIRECTORY,
     csnap_proto::adoption::DIRECTORY,
     POOL_TOML,
     "secret",

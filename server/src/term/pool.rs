@@ -268,6 +268,9 @@ async fn make<S: Storage>(storage: &S, wanted: &PoolToml) -> Result<Pool<S>, Poo
     for directory in [names::HEADS, names::STORE, names::TERMS] {
         create_dir_if_missing(storage, directory).await?;
     }
+    if toml.features.has(Feature::LengthRecords) {
+        create_dir_if_missing(storage, csnap_storage::lengths::DIRECTORY).await?;
+    }
     let terms = storage.open_dir(names::TERMS).await?;
     storage.overwrite_in_place(&terms).await;
     create_dir_if_missing(storage, &names::term_dir(Term(0))).await?;
