@@ -53,7 +53,10 @@ impl Nbd {
 
     /// As [`Nbd::open`], while the exporter may go.
     pub(crate) fn try_open(socket: &Path, export: &str) -> std::io::Result<Result<Self, Refused>> {
-        let mut stream = UnixStream::connect(socket)?;
+        Self::negotiate(UnixStream::connect(socket)?, export)
+    }
+
+    pub(crate) fn negotiate(mut stream: UnixStream, export: &str) -> std::io::Result<Result<Self, Refused>> {
         stream.set_read_timeout(Some(PATIENCE))?;
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting)?;
