@@ -19,6 +19,13 @@ fn full_cluster(images: &tempfile::TempDir) -> (Disk, Cluster) {
     for (name, layout) in [("guest", "thin"), ("device", "in-place"), ("spare", "thin")] {
         cluster.csnap(&["volume", "create", name, "--size", "64M", "--layout", layout]);
     }
+    // A new server frees the first term's journal, and would free a half-written segment at each attempt to finish it.
+    let terms = cluster.data().join("pool/term");
+    wait_until("the server has prepared its journal", || {
+        terms.join("1/journal-2").metadata().is_ok_and(|segment| segment.len() >= 8 << 20)
+            && terms.join("room-3").exists()
+            && !terms.join("0/journal-0").exists()
+    });
     disk.take_all("filler");
     (disk, cluster)
 }
