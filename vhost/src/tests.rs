@@ -171,7 +171,7 @@ fn a_ring_runs_on_another_host_only_if_it_was_stopped_and_has_the_same_disk() {
     assert!(!arrive(&DISK.serial));
     ring.stop(&guest.memory);
     let mut restarted_while_paused = guest.start();
-    assert_eq!(guest.take_all(&mut restarted_while_paused), []);
+    assert!(guest.take_all(&mut restarted_while_paused).is_empty());
     assert!(!arrive(b"another disk"));
     assert!(arrive(&DISK.serial));
     // The flags of a running and of a stopped ring in release 1d5f989.
@@ -192,7 +192,7 @@ fn a_request_waits_while_any_part_of_it_is_unmapped() {
         let mut ring = guest.start();
         guest.memory.remove(at..at + 2);
         for byte in at..at + 2 {
-            assert_eq!(guest.take_all(&mut ring), []);
+            assert!(guest.take_all(&mut ring).is_empty());
             guest.memory.close_gaps(&(byte..byte + 1));
         }
         assert_eq!(guest.take_all(&mut ring), [0]);
