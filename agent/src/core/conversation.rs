@@ -93,8 +93,19 @@ impl AgentCore {
                 let run = ClientRun { instance, process: peer.process };
                 self.on_exporter_hello(now, conn, run, nbd, out);
             }
+            (Role::Exporter, ToAgent::Pong) if is_exporter => self.watchdog.on_pong(),
+            // From an exporter that has been replaced.
+            (Role::Exporter, ToAgent::Pong) => {}
+            (_, ToAgent::ExporterObserved(trouble)) => {
+                self.watchdog.observed = trouble;
+                out.push(Output::Send { conn, id, message: FromAgent::Done });
+            }
+            (_, ToAgent::ExporterTroubles) => {
+                out.push(Output::Send { conn, id, message: self.exporter_troubles() })
+            }
             (Role::Exporter, ToAgent::ExporterReport { clients }) => {
                 if self.exporter.on_report(conn, clients) {
+                    self.watchdog.on_report();
                     self.statuses_until = now;
                 }
             }
@@ -173,6 +184,11 @@ impl AgentCore {
             (_, _) => out
                 .push(Output::Close { conn, reason: "the peer sent a message that its role does not allow" }),
         }
+    }
+
+    fn exporter_troubles(&self) -> FromAgent {
+        let own = self.watchdog.trouble().map(|trouble| (self.config.node.clone(), trouble));
+        FromAgent::ExporterTroubles(own.into_iter().chain(self.members.exporter_troubles()).collect())
     }
 
     fn supported(&self) -> FromAgent {

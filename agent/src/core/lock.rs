@@ -250,7 +250,7 @@ impl AgentCore {
     }
 
     fn description(&self) -> Description {
-        (self.node_info(), self.node_features(), self.node_details())
+        (self.node_info(), self.node_features(), self.node_details(), self.watchdog.trouble())
     }
 
     /// Lists the members, if that is due.
@@ -280,7 +280,7 @@ pub(super) fn encode(mut description: Description) -> Vec<u8> {
         if bytes.len() <= MEMBER_INFO_BYTES_MAX {
             return bytes;
         }
-        if description.0.nbd.pop().is_none() {
+        if description.0.nbd.pop().is_none() && description.3.take().is_none() {
             let reason = description.2.restart.as_mut().and_then(|(_, result)| result.as_mut().err());
             assert!(reason.and_then(String::pop).is_some(), "without these texts a description is short");
         }

@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use csnap_proto::message::local::{NodeDetails, NodeFeatures, NodeInfo, NodeStatus, Wish};
+use csnap_proto::message::local::{ExporterTrouble, NodeDetails, NodeFeatures, NodeInfo, NodeStatus, Wish};
 use csnap_proto::message::lock::Member;
 use csnap_proto::{Name, SessionId, Time};
 
 use super::lock::Look;
 
 /// What an agent publishes. Older agents read and write only the first parts.
-pub(super) type Description = (NodeInfo, NodeFeatures, NodeDetails);
+pub(super) type Description = (NodeInfo, NodeFeatures, NodeDetails, Option<ExporterTrouble>);
 
 /// Another node.
 #[derive(Debug)]
@@ -19,6 +19,7 @@ pub(super) struct Peer {
     pub(super) info: NodeInfo,
     features: NodeFeatures,
     pub(super) details: NodeDetails,
+    exporter_trouble: Option<ExporterTrouble>,
     /// Since when it has been a ready standby without a break.
     ready_since: Option<Time>,
 }
@@ -82,8 +83,12 @@ impl Members {
         let ready_since = before.and_then(|peer| peer.ready_since).filter(|_| !changed).unwrap_or(now);
         let ready_since = info.standby_ready.then_some(ready_since);
         let (features, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let details = postcard::from_bytes(rest).unwrap_or_default();
-        self.peers.insert(member.session, Peer { node: member.node, info, features, details, ready_since });
+        let (details, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let exporter_trouble = postcard::from_bytes(rest).unwrap_or_default();
+        self.peers.insert(
+            member.session,
+            Peer { node: member.node, info, features, details, exporter_trouble, ready_since },
+        );
         self.overruled.retain(|(session, priority)| {
             self.peers.get(session).is_some_and(|peer| peer.info.priority == *priority)
         });
@@ -152,6 +157,10 @@ impl Members {
 
     pub(super) fn details(&self) -> impl Iterator<Item = (Name, NodeFeatures, NodeDetails)> {
         self.peers.values().map(|peer| (peer.node.clone(), peer.features, peer.details.clone()))
+    }
+
+    pub(super) fn exporter_troubles(&self) -> impl Iterator<Item = (Name, ExporterTrouble)> {
+        self.peers.values().filter_map(|peer| Some((peer.node.clone(), peer.exporter_trouble.clone()?)))
     }
 
     pub(super) fn statuses(&self) -> impl Iterator<Item = NodeStatus> {

@@ -6,7 +6,7 @@
 //!
 //! - `admission`: whether the node may use the pool;
 //! - `anointing`: the loop on the server lock; `members`: the live nodes and their order;
-//! - `child`: the server child; `attempts`: its takeovers that failed; `exporter`: the node's exporter;
+//! - `child`: the server child; `attempts`: its takeovers that failed; `exporter`: the node's exporter; `watchdog`: whether it is frozen;
 //! - `reaping`: the dead, to be declared to the server; `declaration`: how one is declared;
 //! - `seekers`: clients that wait for a socket; `wishes`: operators' requests to other nodes;
 //! - `moves`: what changes by plan; `load`: the automatic priority; `replacement`: a new exporter in place of the running one;
@@ -37,6 +37,7 @@ mod saved;
 mod seekers;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 mod wishes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,6 +54,7 @@ pub use self::io::{ConnId, CoreConfig, Failback, Input, Output, Process, Timing}
 pub use self::reaping::Dead;
 pub use self::saved::SavedState;
 pub use self::seekers::Ticket;
+pub use self::watchdog::Activity;
 
 use self::admission::Admission;
 use self::anointing::{Anointing, Situation};
@@ -65,6 +67,7 @@ use self::members::{Description, Members};
 use self::reaping::Reaping;
 use self::replacement::Replacement;
 use self::seekers::Seekers;
+use self::watchdog::Watchdog;
 use self::wishes::Wishes;
 
 /// How long an orderly end may take; then the agent goes, and its session runs out.
@@ -90,6 +93,7 @@ pub struct AgentCore {
     child: Child,
     attempts: Attempts,
     exporter: Exporter,
+    watchdog: Watchdog,
     reaping: Reaping,
     seekers: Seekers,
     wishes: Wishes,
@@ -212,6 +216,7 @@ impl AgentCore {
         self.feed_client(now, |client, out| client.step(now, ClientInput::Tick, out), out);
         self.plan_moves(now, out);
         self.replace_exporter(now, out);
+        self.watchdog.follow(self.exporter.process());
         self.pursue_lock(now, out);
         self.list_members(now, out);
         self.publish_node(now, out);

@@ -100,6 +100,7 @@ impl AgentCore {
             child: Child::new(now),
             attempts: Attempts::default(),
             exporter: Exporter::new(now, alive),
+            watchdog: Default::default(),
             reaping,
             seekers: Seekers::default(),
             wishes: Wishes::default(),

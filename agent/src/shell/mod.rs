@@ -4,6 +4,7 @@
 //! that the socket answers whatever else goes on. Nothing here opens a configuration or resolves a name: addresses
 //! are numeric, and were read at start.
 
+mod activity;
 mod coherence;
 mod declare;
 mod dialer;
@@ -108,6 +109,8 @@ pub async fn run(
     agent.turn(Input::PoolProbed(PoolProbe::Begun))?;
     let mut shutdown = pin!(shutdown);
     let mut asked_to_stop = false;
+    let mut checks = tokio::time::interval(Duration::from_secs(1));
+    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !agent.stopped {
         let deadlines = [agent.core.next_deadline(), agent.lockd.next_deadline()];
         let deadline = deadlines.into_iter().flatten().min().unwrap_or(Time(u64::MAX));
@@ -120,6 +123,7 @@ pub async fn run(
                 info!("stopping");
                 agent.turn(Input::Stop)?;
             }
+            _ = checks.tick() => agent.check_exporter()?,
             () = tokio::time::sleep(wait) => {
                 agent.lockd.tick();
                 agent.turn(Input::Tick)?;
@@ -251,6 +255,15 @@ impl Agent {
         let conn = ConnId(self.next_conn);
         self.conns.insert(conn, socket::Connection::start(conn, stream, self.events.clone()));
         self.turn(Input::Accepted { conn, process })
+    }
+
+    fn check_exporter(&mut self) -> anyhow::Result<()> {
+        let (mut outputs, mut inputs) = (Vec::new(), VecDeque::from([Input::Tick]));
+        self.core.check_exporter(activity::of, &mut outputs);
+        for output in outputs {
+            inputs.extend(self.carry_out(output)?);
+        }
+        self.settle(inputs)
     }
 
     /// One step, and those that its outputs bring about at once.

@@ -10,6 +10,7 @@ use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{Features, Frame, InstanceId, RequestId, Term};
 use csnap_transport::frames;
+use futures_util::future::OptionFuture;
 use tokio::net::UnixStream;
 use tracing::debug;
 
@@ -57,13 +58,19 @@ async fn converse_once(
     let mut decoder = FrameDecoder::default();
     say(&mut stream, RequestId(0), hello).await?;
     say(&mut stream, RequestId(0), report(volumes)).await?;
+    let mut ping = None;
     loop {
         tokio::select! {
+            Some(()) = OptionFuture::from(ping.as_mut()) => {
+                ping = None;
+                say(&mut stream, RequestId(0), ToAgent::Pong).await?;
+            }
             () = volumes.changed() => say(&mut stream, RequestId(0), report(volumes)).await?,
             heard = frames::expect::<FromAgent>(&mut stream, &mut decoder) => {
                 let Frame { id, message, .. } = heard?;
                 match message {
                     FromAgent::ReportPlease => say(&mut stream, id, report(volumes)).await?,
+                    FromAgent::Ping => ping = Some(Box::pin(volumes.reactors.ping())),
                     FromAgent::ServerReady { term } => volumes.server_serves(term),
                     other => debug!(?other, "not for an exporter"),
                 }

@@ -48,6 +48,13 @@ impl Reactors {
         }
     }
 
+    /// Returns once every thread has run a task.
+    pub(super) async fn ping(&self) {
+        let ping = |(reactor, _): &Thread| reactor.runtime.spawn(async {});
+        let tasks: Vec<_> = self.threads.lock().await.iter().chain(self.ring.get()).map(ping).collect();
+        futures_util::future::join_all(tasks).await;
+    }
+
     async fn least_used(
         &self,
         threads_max: usize,

@@ -43,7 +43,7 @@ const LOOKUPS_MAX: u32 = 4;
 /// See the module.
 pub struct Volumes {
     pub(super) client: ClientConfig,
-    reactors: Reactors,
+    pub(super) reactors: Reactors,
     pub(super) operator: Arc<tokio::sync::Mutex<Operator>>,
     /// The newest term that serves, for the operator and all attachments.
     serves: watch::Sender<Term>,

@@ -234,6 +234,22 @@ pub enum ToAgent {
         /// One line, at most [`FAILURE_BYTES_MAX`].
         reason: String,
     },
+    /// What the counters of the node's exporter show. → [`FromAgent::Done`].
+    ExporterObserved(Option<ExporterTrouble>),
+    /// → [`FromAgent::ExporterTroubles`].
+    ExporterTroubles,
+}
+
+/// Why a running exporter does not serve its guests. An agent publishes it behind its [`NodeDetails`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ExporterTrouble {
+    /// It does not answer its agent.
+    Unresponsive,
+    /// It was fenced, and has not exited.
+    Fenced,
+    /// A request to this export has waited for too long.
+    RequestHangs(Target),
 }
 
 /// What an agent publishes behind its [`NodeFeatures`]. That of an older agent reads as the default.
@@ -337,7 +353,7 @@ pub enum FromAgent {
     },
     /// To the server child: stop reading, drain, exit.
     Drain,
-    /// To the server child: answer.
+    /// To the server child or an exporter: answer.
     Ping,
     /// To an exporter: send a report.
     ReportPlease,
@@ -379,6 +395,8 @@ pub enum FromAgent {
     Supported(Vec<(Name, NodeFeatures)>),
     /// Answer to [`ToAgent::Details`].
     Details(AgentDetails),
+    /// The live nodes whose exporter is in trouble.
+    ExporterTroubles(Vec<(Name, ExporterTrouble)>),
 }
 
 /// Longest `host:port` or URI in these messages, bytes: a unix socket's URI carries a path.

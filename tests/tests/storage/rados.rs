@@ -61,7 +61,9 @@ fn a_shorter_blocklist_entry_does_not_count_as_a_fence() {
         let entries = ceph("osd blocklist ls");
         entries.split_once(&format!("{address} ")).expect("an entry").1[..4].parse().unwrap()
     };
-    let exporter = pair.pid(2, "export_pid");
+    let [agent, exporter] = ["agent_pid", "export_pid"].map(|key| pair.pid(2, key));
+    // The agent would replace a frozen exporter.
+    signal(agent, "STOP");
     signal(exporter, "STOP");
 
     ceph(&format!("osd blocklist add {address} 3600"));
@@ -76,6 +78,7 @@ fn a_shorter_blocklist_entry_does_not_count_as_a_fence() {
     assert!(year_of_expiry() >= this_year + 9);
 
     signal(exporter, "KILL");
+    signal(agent, "CONT");
     wait_until("the address is listed as exited", || keys().contains(&format!("exited/{address}\n")));
     assert!(year_of_expiry() >= this_year + 9, "its last writes may still be on their way");
 }
