@@ -33,7 +33,7 @@ def find_kernel(unpacked, modules):
     return kernel, list(dict.fromkeys(files))
 
 
-def make_initramfs(work, init, programs, modules):
+def make_root(work, init, programs, modules):
     """With the script `init` of this directory, and programs by the names that they get."""
     root = work / "root"
     for directory in ["bin", "dev", "proc", "sys", "mnt", "tmp", "modules"]:
@@ -56,6 +56,11 @@ def make_initramfs(work, init, programs, modules):
             shutil.copy(module, plain)
     shutil.copy(HERE / init, root / "init")
     shutil.copy(HERE / "boot", root / "boot")
+    return root
+
+
+def make_initramfs(work, init, programs, modules):
+    root = make_root(work, init, programs, modules)
     image = work / "initramfs"
     pack = f"find . | cpio -o -H newc --quiet | gzip -1 > {shlex.quote(str(image))}"
     subprocess.run(pack, shell=True, cwd=root, check=True)

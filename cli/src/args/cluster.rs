@@ -130,6 +130,12 @@ pub(crate) enum Cluster {
     /// Keep an installed node's daemons running, where there is no systemd.
     #[command(hide = true)]
     Supervise { root: PathBuf },
+    /// Wait until this host can serve guests (run by systemd at boot).
+    #[command(hide = true)]
+    WaitOnline,
+    /// Release this host's devices and volumes (run by systemd at shutdown).
+    #[command(hide = true)]
+    GoOffline,
 }
 
 #[derive(Debug, Subcommand)]

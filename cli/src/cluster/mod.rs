@@ -4,7 +4,7 @@
 //! - `host`: the daemon that keeps the record on each host, and makes the host agree with it; `wire`: its protocol;
 //! - `plan` makes a bundle for each host, and `install` unpacks one; `join` does both with a `token`;
 //! - `members` and `upgrade`: the commands that talk to the host daemons;
-//! - `files`, `services` and `supervise`: a host's configuration and its daemons.
+//! - `files`, `services` and `supervise`: a host's configuration and its daemons; `online`: its boot and shutdown.
 
 mod bundle;
 mod core;
@@ -13,6 +13,7 @@ mod host;
 mod install;
 mod join;
 mod members;
+mod online;
 mod plan;
 pub(crate) mod replica_dir;
 mod services;
@@ -59,6 +60,8 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
         }
         Cluster::SetAuthority { directory } => members::set_authority(dir, json, &directory).await,
         Cluster::Upgrade => upgrade::run(dir, json).await,
+        Cluster::WaitOnline => online::wait(dir).await,
+        Cluster::GoOffline => online::go_offline(dir).await,
         Cluster::Supervise { .. } => anyhow::bail!("a daemon is not a command"),
     }
 }

@@ -22,12 +22,13 @@ const USER: &str = "csnap";
 
 /// The package's own files, for a binary that was installed without the package.
 const SYSUSERS: &str = include_str!("../../../packaging/csnap.sysusers");
-const UNITS: [(&str, &str); 5] = [
+const UNITS: [(&str, &str); 6] = [
     ("csnap-store.service", include_str!("../../../packaging/csnap-store.service")),
     ("csnap-lockd.service", include_str!("../../../packaging/csnap-lockd.service")),
     ("csnap-agent.service", include_str!("../../../packaging/csnap-agent.service")),
     ("csnap-devices.service", include_str!("../../../packaging/csnap-devices.service")),
     ("csnap-host.service", include_str!("../../../packaging/csnap-host.service")),
+    ("csnap-online.service", include_str!("../../../packaging/csnap-online.service")),
 ];
 const PACKAGED_BINARY: &str = "/usr/bin/csnap";
 const UNIT_DIR: &str = "/etc/systemd/system";
@@ -141,7 +142,10 @@ impl Manager {
                 None,
             )?;
         }
-        must_run("systemctl", ["enable", "--now"].into_iter().chain(UNITS.map(|(name, _)| name))).await?;
+        let [daemons @ .., online] = UNITS.map(|(name, _)| name);
+        must_run("systemctl", ["enable", "--now"].into_iter().chain(daemons)).await?;
+        // It waits for the pool, which may need hosts that are not installed yet.
+        must_run("systemctl", ["enable", "--now", "--no-block", online]).await?;
         Ok("with systemd".to_owned())
     }
 

@@ -16,6 +16,8 @@ mod netlink;
 mod remote;
 pub(crate) mod service;
 mod shape;
+pub(crate) mod shutdown;
+mod stack;
 
 use std::path::{Path, PathBuf};
 
