@@ -34,6 +34,7 @@ impl Cluster {
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         let dir = dir.into();
         lockds::trust_owners(&dir);
+        crate::internal::installed::use_relays_under(&dir);
         stores::use_certificate_under(&dir, |why| tracing::warn!("{why}"));
         Self { dir, events: Events::default() }
     }

@@ -9,11 +9,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use csnap_proto::Name;
+use csnap_proto::message::local::ExporterTrouble;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
 use csnap_store::message::{Replica, Role};
 
 use crate::cluster::Cluster;
 use crate::error::one_line;
+use crate::internal::exporters::{FAILURE_SECONDS, WAIT_SECONDS_MAX, is_fenced};
 use crate::internal::{stores, text};
 use crate::observation::{Observation, Site};
 use crate::repo::state::{self, LastBackup};
@@ -38,11 +40,9 @@ const CLOCK_SECONDS_MAX: i64 = 5;
 const DAY_SECONDS: i64 = 86_400;
 const CERTIFICATE_DAYS_MIN: i64 = 30;
 
-/// A request that the storage failed is reported for this long. A fence lasts as long as the exporter.
-const FAILURE_SECONDS: u64 = 900;
-
-/// A guest's request counts as hung after this long. A failover takes less, and a Linux guest's own timeout is 30 s.
-const WAIT_SECONDS_MAX: u64 = 20;
+const UNRESPONSIVE_CURE: &str =
+    "its agent replaces a frozen exporter after 20 s; if this lasts, check that node's storage and load";
+const FENCED_CURE: &str = "stop that node's guests, and send its exporter SIGTERM";
 
 /// How bad a problem is. The number is the exit status of `csnap health`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,9 +118,10 @@ type Finding = (Severity, String, String);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 18] = [
+const CHECKS: [(&str, Check); 19] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", certificates),
+    ("links", links),
     ("replicas", replicas),
     ("server", server),
     ("standby", standby),
@@ -216,6 +217,16 @@ fn server(seen: &Observation) -> Vec<Finding> {
         None => return Vec::new(),
     };
     vec![(Severity::Down, message, cure.to_owned())]
+}
+
+fn links(seen: &Observation) -> Vec<Finding> {
+    let finding = |[one, other]: &[Name; 2]| {
+        warning(
+            format!("the link between {one} and {other} is down, and another host relays their traffic"),
+            "repair the network between the two hosts",
+        )
+    };
+    seen.status.daemons.hosts.links_down.iter().map(finding).collect()
 }
 
 fn standby(seen: &Observation) -> Vec<Finding> {
@@ -332,12 +343,36 @@ fn exporter(seen: &Observation) -> Vec<Finding> {
         .iter()
         .map(|(node, _)| (severity, format!("node {node} has no exporter"), "see its agent's log".to_owned()))
         .chain(seen.local.iter().filter(|node| node.is_exporter_silent).map(|node| {
-            let cure = "unless it is being replaced, continue the process or kill it; see csnap status";
+            let cure = UNRESPONSIVE_CURE;
             (Severity::Down, format!("the exporter of {} does not answer", node.name), cure.to_owned())
         }))
         .chain(hung_requests(seen))
         .chain(stalls::findings(seen))
+        .chain(reported_exporters(seen))
         .collect()
+}
+
+/// What the agents report of their exporters, unless this host has seen it directly.
+fn reported_exporters(seen: &Observation) -> BTreeSet<Finding> {
+    let finding = |(node, trouble): &(Name, ExporterTrouble)| {
+        let local = seen.local.iter().find(|local| local.name == *node);
+        Some(match trouble {
+            ExporterTrouble::Unresponsive if local.is_none_or(|local| !local.is_exporter_silent) => {
+                warning(format!("the exporter of {node} does not answer"), UNRESPONSIVE_CURE)
+            }
+            ExporterTrouble::Fenced if local.is_none() => {
+                warning(format!("the exporter of {node} is fenced"), FENCED_CURE)
+            }
+            ExporterTrouble::RequestHangs(target) if local.is_none() => warning(
+                format!(
+                    "a request to {target} on node {node} has been waiting for over {WAIT_SECONDS_MAX} s"
+                ),
+                format!("run csnap health on {node}"),
+            ),
+            _ => return None,
+        })
+    };
+    seen.local.iter().flat_map(|node| &node.exporter_troubles).filter_map(finding).collect()
 }
 
 fn members(seen: &Observation) -> Vec<Finding> {
@@ -426,7 +461,12 @@ fn writers(seen: &Observation) -> Vec<Finding> {
         } else {
             "start that node's agent"
         };
-        let cure = format!("{first}, or power the node off and run csnap node fence {} --fenced", lost.node);
+        let cure = match seen.status.daemons.hosts.links_down.iter().find(|ends| ends.contains(&lost.node)) {
+            Some([one, other]) => {
+                format!("that host still runs, so repair the link between {one} and {other}")
+            }
+            None => format!("{first}, or power the node off and run csnap node fence {} --fenced", lost.node),
+        };
         Some(warning(format!("the writer of {} on node {} is lost", volume.name, lost.node), cure))
     };
     seen.status.volumes.iter().flatten().filter_map(finding).collect()
@@ -463,7 +503,7 @@ fn damage(seen: &Observation) -> Vec<Finding> {
             if let Some((seconds, why)) = export
                 .last_failure
                 .as_ref()
-                .filter(|(seconds, why)| *seconds < FAILURE_SECONDS || why.contains("process was fenced"))
+                .filter(|(seconds, _)| *seconds < FAILURE_SECONDS || is_fenced(export))
             {
                 found.push(warning(
                     format!(
@@ -473,7 +513,7 @@ fn damage(seen: &Observation) -> Vec<Finding> {
                     if why.contains("lost unflushed writes") {
                         "restart that volume's guest"
                     } else if why.contains("fenced") {
-                        "stop that node's guests, and send its exporter SIGTERM"
+                        FENCED_CURE
                     } else {
                         "check the storage, and run csnap scrub"
                     },

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
 use csnap_nbd_export::exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls, stats};
-use csnap_proto::message::local::{AgentDetails, FromAgent, ToAgent};
+use csnap_proto::message::local::{AgentDetails, ExporterTrouble, FromAgent, ToAgent};
 use csnap_proto::message::policy::Marked;
 use csnap_proto::{Name, Target};
 use csnap_storage::rados;
@@ -59,6 +59,8 @@ pub struct LocalNode {
     pub exporter: Option<ExporterStats>,
     /// The exporter has its control socket open, but does not answer.
     pub(crate) is_exporter_silent: bool,
+    /// What the agent knows of every node's exporter.
+    pub(crate) exporter_troubles: Vec<(Name, ExporterTrouble)>,
     pub(crate) device_troubles: Vec<String>,
     pub(crate) refused_guests: Vec<String>,
     pub(crate) failed_thaws: Vec<(String, PathBuf)>,
@@ -215,13 +217,17 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
     let access = agents::ask(socket, ToAgent::ServerAccess, agents::ANSWER_WITHIN);
     let waits = timeout(agents::ANSWER_WITHIN, longest_waits(socket));
     let stalls = timeout(agents::ANSWER_WITHIN, stalls(socket));
-    let (details, exporter, access, waits, stalls) = tokio::join!(
+    let troubles = agents::ask(socket, ToAgent::ExporterTroubles, agents::ANSWER_WITHIN);
+    let (details, exporter, access, waits, stalls, troubles) = tokio::join!(
         agents::details(socket, agents::ANSWER_WITHIN),
         exporter_stats(socket),
         access,
         waits,
-        stalls
+        stalls,
+        troubles
     );
+    let exporter_troubles =
+        if let Ok(FromAgent::ExporterTroubles(all)) = troubles { all } else { Vec::new() };
     // The queue of a socket that is never accepted fills up at last.
     let is_unanswered = waits.as_ref().map_or(true, |waits| {
         waits.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
@@ -240,6 +246,7 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
             details: details.ok(),
             exporter,
             is_exporter_silent,
+            exporter_troubles,
             failed_thaws: crate::freeze::failed_thaws(socket),
             longest_waits,
             stalls: stalls.ok().and_then(Result::ok).unwrap_or_default(),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap::Cluster;
 use csnap::internal::hosts::Hosts;
-use csnap::internal::{agents, pool};
+use csnap::internal::installed::{Installed, use_relays_under};
+use csnap::internal::{agents, exporters, pool};
 use csnap::observation::Site;
 use csnap_agent::shell::Programs;
 use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
@@ -64,6 +65,7 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     let freezes = csnap::freeze::serve(hook, config.agent_sock.clone(), config.node.clone());
     // On a thread of its own, so that no slow disk delays the agent's lease.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.spawn(exporters::watch(config.agent_sock.clone()));
     std::thread::Builder::new()
         .name("csnap-freeze".into())
         .spawn(move || runtime.block_on(Box::pin(freezes)))?;
@@ -247,6 +249,9 @@ pub(crate) fn start(daemon: &Daemon) -> anyhow::Result<()> {
     let log = tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false);
     log.with_writer(std::io::stderr).with_ansi(false).init();
     raise_descriptors();
+    if let Some(node) = Installed::configured_by(&std::path::absolute(&daemon.config)?) {
+        use_relays_under(&node.run);
+    }
     Ok(())
 }
 

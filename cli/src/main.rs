@@ -40,6 +40,7 @@ fn main() -> ExitCode {
     let dir = cli.dir();
     if !cli.command.is_daemon() {
         csnap::internal::lockds::trust_owners(&dir);
+        csnap::internal::installed::use_relays_under(&dir);
     }
     run(&dir, cli.json, cli.command).unwrap_or_else(|error| {
         output::error(cli.json, &error);

@@ -24,6 +24,10 @@ impl Metered {
         &mut self.stream
     }
 
+    pub(crate) fn into_socket(self) -> TcpStream {
+        self.stream
+    }
+
     /// Whoever is there proved who they are.
     pub(crate) fn lift(&mut self) {
         self.left = None;

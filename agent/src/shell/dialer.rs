@@ -69,7 +69,7 @@ impl Dialer {
 
     pub(super) async fn for_client(&self, tcp: &str) -> Result<TcpStream, Unreached> {
         if self.tls.is_some() {
-            return dial(tcp).await;
+            return self.dial(tcp).await;
         }
         let Stream::Tcp(stream) = self.authenticated(tcp).await? else {
             unreachable!("there is no certificate")
@@ -92,10 +92,10 @@ impl Dialer {
     }
 
     async fn shake_hands(&self, tcp: &str) -> Result<Stream, Unreached> {
-        match handshake::greet(dial(tcp).await?).await? {
+        match handshake::greet(self.dial(tcp).await?).await? {
             Some(greeted) => greeted.prove(&self.credentials().await?, None).await,
             None if self.allows_older_server() => {
-                let stream = dial(tcp).await?;
+                let stream = self.dial(tcp).await?;
                 listener::check(&stream, Also::NoOne).await?;
                 Ok(Stream::Tcp(stream))
             }
@@ -142,12 +142,13 @@ impl Dialer {
     fn last_refusal(&self) -> MutexGuard<'_, Option<String>> {
         self.refusal.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-async fn dial(tcp: &str) -> Result<TcpStream, Unreached> {
-    let address: SocketAddr =
-        tcp.parse().map_err(|_| Unreached::Away(format!("{tcp} is not a numeric address")))?;
-    Ok(timeout(CONNECT_WITHIN, connect(address)).await.map_err(|_| timed_out())??)
+    async fn dial(&self, tcp: &str) -> Result<TcpStream, Unreached> {
+        let address: SocketAddr =
+            tcp.parse().map_err(|_| Unreached::Away(format!("{tcp} is not a numeric address")))?;
+        let tls = self.tls.as_ref().map(|(tls, _)| tls);
+        Ok(timeout(CONNECT_WITHIN, connect(address, tls)).await.map_err(|_| timed_out())??)
+    }
 }
 
 fn timed_out() -> Unreached {

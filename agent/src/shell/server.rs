@@ -11,9 +11,9 @@ use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{Frame, InstanceId, Name, RequestId, Sequence, Term};
-use csnap_transport::{Stream, frames};
-use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
-use tokio::net::{TcpSocket, TcpStream};
+use csnap_transport::{Stream, Tls, frames, relay};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::TcpStream;
 
 use super::dialer::Dialer;
 use super::{Event, Events};
@@ -29,15 +29,15 @@ const USER_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// Connects with the options that every stream of csnap has.
-pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_nonblocking(true)?;
+pub(super) async fn connect(address: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStream> {
+    let stream = relay::connect(address, tls).await?;
+    let socket = SockRef::from(&stream);
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(
         &TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE).with_retries(3),
     )?;
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-    TcpSocket::from_std_stream(socket.into()).connect(address).await
+    Ok(stream)
 }
 
 /// Connects on behalf of a client of this node.

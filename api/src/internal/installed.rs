@@ -1,5 +1,7 @@
 //! Where an installed node keeps its files, and how commands find it without `--dir`.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// The directory of `csnap up` and `csnap cert`, unless another is given.
 pub const LOCAL_DIR: &str = "./csnap-data";
+
+const SUMMARY_FILE: &str = "hosts.json";
 
 /// The directories of an installed node, under `/` or another root.
 #[derive(Clone, Debug)]
@@ -30,6 +34,12 @@ impl Installed {
         dir.ancestors().nth(2).filter(|_| dir.ends_with("run/csnap")).map(Self::under)
     }
 
+    /// The node that a configuration file belongs to, if that is an installed one's.
+    pub fn configured_by(file: &Path) -> Option<Self> {
+        let dir = file.parent().filter(|dir| dir.ends_with("etc/csnap"))?;
+        dir.ancestors().nth(2).map(Self::under)
+    }
+
     /// This host's copy of the cluster's member record.
     pub fn record_file(&self) -> PathBuf {
         self.config.join("members.json")
@@ -37,7 +47,7 @@ impl Installed {
 
     /// Where the host daemon publishes its [`HostSummary`].
     pub fn summary_file(&self) -> PathBuf {
-        self.run.join("hosts.json")
+        self.run.join(SUMMARY_FILE)
     }
 }
 
@@ -55,23 +65,42 @@ pub struct HostSummary {
     pub warnings: Vec<(String, String)>,
     /// The host that renews certificates, and their lifetime in seconds.
     pub authority: Option<(Name, i64)>,
+    /// The host daemons of the other members, those that answer first.
+    pub relays: Vec<SocketAddr>,
+    /// The pairs of hosts that reach each other only through a relay.
+    pub links_down: BTreeSet<[Name; 2]>,
 }
 
 impl HostSummary {
+    fn load(file: &Path) -> Self {
+        std::fs::read(file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+    }
+
     /// `None` unless `dir` has the sockets of a member of a cluster.
     pub(crate) fn read(dir: &Path) -> Option<Self> {
         const STALE_AFTER: Duration = Duration::from_secs(60);
         let file = Installed::running_in(dir).filter(|node| node.record_file().exists())?.summary_file();
-        let summary: Self =
-            std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+        let summary = Self::load(&file);
         let written = file.metadata().and_then(|metadata| metadata.modified());
         if written.is_ok_and(|at| at.elapsed().unwrap_or_default() < STALE_AFTER) {
             return Some(summary);
         }
         let message = "the host daemon does not run here, so this host gets no new certificates or members";
         let warnings = vec![(message.to_owned(), "run systemctl restart csnap-host".to_owned())];
-        Some(Self { warnings, silent: Vec::new(), clocks: Vec::new(), ..summary })
+        Some(Self {
+            warnings,
+            silent: Vec::new(),
+            clocks: Vec::new(),
+            links_down: BTreeSet::new(),
+            ..summary
+        })
     }
+}
+
+/// Lets this process use the relays of the installed node whose sockets are in `dir`. Only the first call counts.
+pub fn use_relays_under(dir: &Path) {
+    let file = dir.join(SUMMARY_FILE);
+    csnap_transport::relay::use_relays(move || HostSummary::load(&file).relays);
 }
 
 /// Where a command looks for agents: the local directory if there is one, or else this host's installed node.

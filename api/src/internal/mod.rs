@@ -5,6 +5,7 @@
 pub mod agents;
 pub mod devices;
 mod diagnosis;
+pub mod exporters;
 pub mod group;
 pub mod hosts;
 pub mod installed;

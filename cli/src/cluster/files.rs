@@ -190,6 +190,19 @@ pub(super) fn keys(layout: &Installed, daemon: &str) -> toml::Table {
     text(&config(layout, daemon)).parse().unwrap_or_default()
 }
 
+/// The ports of csnap's daemons: the standard ones, and those in this host's files.
+pub(super) fn ports(layout: &Installed) -> std::collections::BTreeSet<u16> {
+    let (agent, lockd) = (keys(layout, "agent"), keys(layout, "lockd"));
+    let values = [agent.get("pool"), agent.get("lockd"), agent.get("server_listen"), lockd.get("peers")];
+    let items = values
+        .into_iter()
+        .flatten()
+        .flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
+    let addresses = items.filter_map(toml::Value::as_str).flat_map(|text| text.split([',', '/']));
+    let configured = addresses.filter_map(|address| address.rsplit_once(':')?.1.trim().parse().ok());
+    configured.chain([LOCKD_PORT, SERVER_PORT, PEER_PORT, STORE_PORT, super::wire::PORT]).collect()
+}
+
 /// The host's address if it is a loopback address, as when several installations share one machine.
 pub(super) fn loopback_address(layout: &Installed) -> Option<std::net::IpAddr> {
     let address: std::net::SocketAddr = keys(layout, "agent").get("server_listen")?.as_str()?.parse().ok()?;

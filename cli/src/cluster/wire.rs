@@ -1,7 +1,8 @@
 //! The host daemon's protocol: on each TLS connection, one line of JSON in each direction. Both ends have an operator's certificate,
 //! except for the requests that say otherwise. They may be of different releases, so a new field needs a default.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -10,11 +11,10 @@ use csnap::Code;
 use csnap::internal::{code_of, hosts, one_line};
 use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Certificate, Roots};
-use csnap_transport::{Stream, Tls};
+use csnap_transport::{Stream, Tls, relay};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::core::changes::Change;
@@ -61,6 +61,12 @@ pub(super) enum Request {
     Certificates(Name),
     /// Without a certificate, for an authority that is refused. → The [`Version`] of the host's record.
     Version,
+    /// Also with a node's or a lockd's certificate. Turns the connection into a tunnel to this address; see [`relay`].
+    Relay(SocketAddr),
+    /// → Whether the host reaches this address without a relay.
+    Reaches(SocketAddr),
+    /// The report of the named host has changed.
+    Refresh(Name),
 }
 
 impl Request {
@@ -91,6 +97,8 @@ pub(super) struct Report {
     pub(super) settings: Settings,
     /// What keeps it from agreeing with the record, or from acting as the authority.
     pub(super) troubles: Vec<String>,
+    /// The pairs of hosts that it relays between.
+    pub(super) links_down: BTreeSet<[Name; 2]>,
 }
 
 /// What a host knows of the cluster.
@@ -168,7 +176,8 @@ impl Client {
     }
 
     async fn connect(&self, host: &Host) -> anyhow::Result<Stream> {
-        let socket = TcpStream::connect(resolve(host, PORT).await?).await?;
+        let tls = if let Self::Operator(tls) = self { Some(tls) } else { None };
+        let socket = relay::connect(resolve(host, PORT).await?, tls).await?;
         socket.set_nodelay(true)?;
         let (stream, peer) = match self {
             Self::Operator(tls) => tls.connect(socket).await?,
@@ -179,7 +188,7 @@ impl Client {
     }
 }
 
-pub(super) async fn resolve(host: &Host, port: u16) -> anyhow::Result<std::net::SocketAddr> {
+pub(super) async fn resolve(host: &Host, port: u16) -> anyhow::Result<SocketAddr> {
     let text = host.at(port);
     tokio::task::spawn_blocking(move || hosts::socket_address(&text)).await?.map_err(anyhow::Error::msg)
 }

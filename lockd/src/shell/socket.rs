@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use csnap_proto::{Role, Time};
 use csnap_transport::listener::{self, Also};
-use csnap_transport::{Address, Stream, Tls, Unreached};
+use csnap_transport::{Address, Stream, Tls, Unreached, relay};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 
 /// Data that a peer leaves unacknowledged this long breaks the connection. Its session survives that.
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,14 +41,14 @@ pub(crate) async fn dial(address: &Address, tls: Option<&Tls>) -> Result<Stream,
     match (address, tls) {
         (Address::Unix(path), _) => Ok(Stream::Unix(UnixStream::connect(path).await?)),
         (Address::Tcp(tcp), Some(tls)) => {
-            let (stream, caller) = tls.connect(connect(*tcp).await?).await?;
+            let (stream, caller) = tls.connect(connect(*tcp, Some(tls)).await?).await?;
             if caller.role != Role::Lockd {
                 return Err(Unreached::Refused(format!("the peer is {caller}, not a lockd")));
             }
             Ok(stream)
         }
         (Address::Tcp(tcp), None) if address.is_local() => {
-            let stream = connect(*tcp).await?;
+            let stream = connect(*tcp, None).await?;
             listener::check(&stream, Also::OwnGroups).await?;
             Ok(Stream::Tcp(stream))
         }
@@ -59,10 +59,8 @@ pub(crate) async fn dial(address: &Address, tls: Option<&Tls>) -> Result<Stream,
 }
 
 /// Connects, with the options that both ends have.
-async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_nonblocking(true)?;
-    let stream = TcpSocket::from_std_stream(socket.into()).connect(address).await?;
+async fn connect(address: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStream> {
+    let stream = relay::connect(address, tls).await?;
     tune(&stream)?;
     Ok(stream)
 }

@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use csnap_proto::Role;
-use csnap_transport::{ReadHalf, Stream, Tls, Unreached, WriteHalf, listener};
+use csnap_transport::{ReadHalf, Stream, Tls, Unreached, WriteHalf, listener, relay};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 pub use super::frame::encode;
 use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, VERSION_NEWEST};
@@ -22,6 +21,9 @@ pub const FRAME_BYTES_MAX: usize = 64 << 20;
 const READ_BYTES: usize = 64 << 10;
 
 const GREETING_BYTES_MAX: usize = 1024;
+
+/// A store gives up a connection to another whose data stays unacknowledged for this long. It may still hear that store by another path.
+const PEER_TIMEOUT_MS: u32 = 2000;
 
 /// Writes and flushes frames as they are.
 ///
@@ -168,8 +170,11 @@ async fn connect_in(
             "a store on another host needs a certificate, and there is no [tls]".to_owned(),
         ));
     }
-    let stream = TcpStream::connect(address).await?;
+    let stream = relay::connect(address, tls).await?;
     stream.set_nodelay(true)?;
+    if matches!(party, Party::Peer) {
+        rustix::net::sockopt::set_tcp_user_timeout(&stream, PEER_TIMEOUT_MS).map_err(io::Error::from)?;
+    }
     let stream = match tls {
         None => listener::check(&stream, listener::Also::NoOne).await.map(|()| Stream::Tcp(stream))?,
         Some(tls) => match tls.connect(stream).await? {

@@ -48,6 +48,12 @@ impl Hosts {
         outcome(command.current_dir(self.dir.path()).env("CSNAP_DIR", self.run_dir(host)).args(words(line)))
     }
 
+    pub(crate) fn health(&self, host: &str) -> String {
+        let output =
+            self.network.command(host, &binary()).env("CSNAP_DIR", self.run_dir(host)).arg("health").output();
+        String::from_utf8(output.expect("it runs").stdout).expect("text")
+    }
+
     pub(crate) fn status(&self, host: &str) -> Value {
         serde_json::from_str(&self.csnap(host, "--json status").expect("it succeeds")).expect("JSON")
     }

@@ -47,6 +47,7 @@ mod library;
 mod libvirt;
 mod lifecycle;
 mod linearizable;
+mod links;
 mod listeners;
 mod live;
 mod lock_load;

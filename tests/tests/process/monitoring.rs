@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::clients::{must, outcome, path, run};
-use super::cluster::{Cluster, binary, signal, wait_until};
+use super::cluster::{Cluster, binary, is_alive, signal, wait_until};
 use super::data::{noise, put};
 use super::nbd::Nbd;
 use super::scripts::{ask, code, words};
@@ -252,6 +252,24 @@ fn an_exporter_that_hangs_is_service_down() {
     assert_eq!(expect_health(&cluster, &["exporter"])["status"], "down");
     signal(exporter, "CONT");
     expect_health(&cluster, &[]);
+}
+
+#[test]
+fn a_frozen_exporter_is_reported_on_other_nodes_and_replaced() {
+    let cluster = Cluster::start(2);
+    let mut guest = Nbd::must_open(&cluster.socket(2), "demo");
+    assert_eq!(guest.write(0, &[7; 4096]), 0);
+    let [idle, frozen] = ["n1", "n2"].map(|node| cluster.pid(node, "export_pid"));
+    signal(frozen, "STOP");
+    wait_until("n1 reports it", || {
+        let health =
+            Command::new(binary()).arg("--dir").arg(cluster.data().join("n1")).arg("health").output();
+        String::from_utf8_lossy(&health.unwrap().stdout).contains("the exporter of n2 does not answer")
+    });
+    wait_until("it is killed", || !is_alive(frozen));
+    expect_health(&cluster, &[]);
+    assert_eq!(Nbd::must_open(&cluster.socket(2), "demo").read(0, 4096), Ok(vec![7; 4096]));
+    assert!(is_alive(idle));
 }
 
 #[test]

@@ -78,6 +78,13 @@ impl Network {
         self.inside(host, &["nft", &format!("add table inet cut; {chain}; {rule}")]);
     }
 
+    /// While isolation is `on`, the two hosts reach all others, but not each other.
+    pub(crate) fn isolate(&self, hosts: [&str; 2], state: &str) {
+        for host in hosts {
+            self.inside("hub", &["bridge", "link", "set", "dev", host, "isolated", state]);
+        }
+    }
+
     pub(crate) fn heal(&self, host: &str, cut: Cut) {
         match cut {
             Cut::Both => self.inside("hub", &["ip", "link", "set", host, "up"]),

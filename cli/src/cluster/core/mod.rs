@@ -4,6 +4,7 @@
 //! stale record can delay a change, but cannot cost a quorum or a copy.
 
 pub(super) mod changes;
+pub(super) mod detour;
 pub(super) mod record;
 pub(super) mod steps;
 #[cfg(test)]

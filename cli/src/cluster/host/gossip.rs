@@ -18,7 +18,7 @@ use super::state::{Daemon, TICK};
 use crate::args::Host;
 use crate::cluster::core::record::{Member, Record, State, Version};
 use crate::cluster::files::{self, PUBLIC};
-use crate::cluster::wire::{self, Client, Report, Request};
+use crate::cluster::wire::{self, Client, PORT, Report, Request};
 
 /// The authority asks at every tick, and so does every host of one that has not answered.
 const ASK_EVERY: Duration = Duration::from_secs(10);
@@ -44,6 +44,9 @@ pub(super) async fn run(host: &Daemon) -> Infallible {
                 .filter(|other| other.name != host.node && asked.insert(other.name.clone()))
             {
                 rounds.push(async move {
+                    if let Ok(address) = wire::resolve(&other, PORT).await {
+                        host.addresses.borrow_mut().insert(other.name.clone(), address.ip());
+                    }
                     let ahead = exchange(host, &other).await;
                     clocks.borrow_mut().insert(other.name.clone(), ahead);
                     host.pause(version, interval(host, &other.name)).await;
@@ -169,8 +172,12 @@ fn summary(
         ));
     }
     let clocks = members.iter().filter_map(|name| Some((name.clone(), *clocks.get(name)?))).collect();
+    let mut others = Vec::from_iter(host.addresses.borrow().clone());
+    others.sort_by_key(|(name, _)| !host.answers(name));
     HostSummary {
         members,
+        relays: others.into_iter().map(|(_, ip)| (ip, PORT).into()).collect(),
+        links_down: reports.values().flatten().flat_map(|report| report.links_down.clone()).collect(),
         silent,
         clocks,
         warnings,

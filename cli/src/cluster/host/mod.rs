@@ -1,4 +1,5 @@
-//! The host daemon. It runs as root, because it writes `/etc/csnap` and starts the other daemons. No guest depends on it.
+//! The host daemon. It runs as root, because it writes `/etc/csnap` and starts the other daemons.
+//! Guests depend on it only while it is the `relay` around a failed link.
 //!
 //! - `gossip` exchanges the record with the other hosts, and `serve` answers them and the commands;
 //! - `apply` makes this host's files and daemons agree with the record;
@@ -10,6 +11,7 @@ mod conduct;
 mod gossip;
 pub(super) mod groups;
 mod last_copy;
+mod relay;
 mod serve;
 mod state;
 

@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::state::{Daemon, TICK};
-use super::{apply, authority, conduct};
+use super::{apply, authority, conduct, gossip, relay};
 use crate::binary;
 use crate::cluster::core::record::{Record, Service};
 use crate::cluster::wire::{self, CONNECT_WITHIN, Failure, Overview, PORT, Request};
@@ -52,20 +52,26 @@ pub(super) async fn run(host: &Rc<Daemon>, listener: TcpListener) -> Infallible 
 }
 
 /// A request is carried out even if its client goes away.
-async fn serve(host: &Daemon, socket: TcpStream, mut place: Place) -> anyhow::Result<()> {
+async fn serve(host: &Rc<Daemon>, socket: TcpStream, mut place: Place) -> anyhow::Result<()> {
     let receive = async {
         socket.set_nodelay(true)?;
         let (mut stream, caller) = host.tls.accept_anyone(socket).await.map_err(anyhow::Error::msg)?;
-        let is_operator = caller.as_ref().is_some_and(|caller| caller.role == Role::Operator);
-        anyhow::ensure!(is_operator || caller.is_none(), "the peer is no operator");
+        anyhow::ensure!(
+            caller.as_ref().is_none_or(|caller| caller.role != Role::Client),
+            "the peer is no member"
+        );
         let request = wire::receive(&mut stream).await?;
-        anyhow::Ok((stream, is_operator, request))
+        anyhow::Ok((stream, caller, request))
     };
-    let (mut stream, is_operator, request) = tokio::select! {
+    let (mut stream, caller, request) = tokio::select! {
         received = timeout(2 * CONNECT_WITHIN, receive) => received??,
         () = place.lost() => anyhow::bail!("too many handshakes"),
     };
     drop(place);
+    let is_operator = caller.as_ref().is_some_and(|caller| caller.role == Role::Operator);
+    if let (Request::Relay(target), Some(caller)) = (&request, caller) {
+        return relay::open(host, stream, caller, *target).await;
+    }
     let answer = Box::pin(answer(host, is_operator, request)).await.map_err(Failure::from);
     timeout(CONNECT_WITHIN, wire::send(&mut stream, &answer)).await?
 }
@@ -85,8 +91,14 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
         }
         Request::Certificates(name) => Ok(to_value(&host.record()?.member(&name)?.certificates)?),
         Request::Version => Ok(to_value(host.version())?),
+        Request::Relay(_) => fail!(Denied, "this request needs a certificate"),
         _ if !is_operator => fail!(Denied, "this request needs an operator's certificate"),
         Request::Report => Ok(to_value(host.report())?),
+        Request::Reaches(target) => Ok(relay::reaches(host, target).await?.into()),
+        Request::Refresh(name) => {
+            gossip::exchange(host, &host.record()?.host(&name)?).await;
+            Ok(Value::Null)
+        }
         Request::Record => Ok(to_value(&*host.record()?)?),
         Request::Adopt(record) => {
             host.note("save the member record", host.adopt(*record));

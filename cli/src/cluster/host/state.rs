@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use super::last_copy;
+use super::relay::Relay;
 use crate::args::Host;
 use crate::binary;
 use crate::cluster::core::record::{ROLES, Record, Settings, Version};
@@ -38,6 +39,9 @@ pub(super) struct Daemon {
     pub(super) epoch_elsewhere: Cell<u64>,
     /// The last answer of each other host, or why there was none.
     pub(super) reports: RefCell<BTreeMap<Name, Result<Report, String>>>,
+    /// The resolved address of each other host.
+    pub(super) addresses: RefCell<BTreeMap<Name, std::net::IpAddr>>,
+    pub(super) relay: Relay,
     /// What the changes in progress wait for.
     pub(super) progress: RefCell<Vec<String>>,
     /// The replicas that a scrub has found to be needed.
@@ -62,6 +66,8 @@ impl Daemon {
             applied: Cell::default(),
             epoch_elsewhere: Cell::default(),
             reports: RefCell::default(),
+            addresses: RefCell::default(),
+            relay: Relay::start()?,
             progress: RefCell::default(),
             last_copy: RefCell::default(),
             troubles: RefCell::default(),
@@ -130,6 +136,7 @@ impl Daemon {
                 })
             };
             self.reports.borrow_mut().retain(|name, _| is_same(name));
+            self.addresses.borrow_mut().retain(|name, _| is_same(name));
             self.record.send_replace(Some(Rc::new(record)));
         }
         Ok(())
@@ -188,6 +195,7 @@ impl Daemon {
             seconds: wire::now(),
             certificates: self.certificates(),
             settings: self.settings(),
+            links_down: self.relay.links_down(),
             troubles: self.troubles.borrow().values().cloned().collect(),
         }
     }

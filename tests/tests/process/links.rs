@@ -1,0 +1,74 @@
+//! Three hosts, of which two cannot reach each other.
+
+use std::time::Duration;
+
+use super::cluster::wait_until;
+use super::install::Hosts;
+use super::nbd::Nbd;
+use super::writer::{Writer, ms};
+
+const HOSTS: [&str; 3] = ["n1", "n2", "n3"];
+
+/// n1 has every service that `roles` names, and loses its link to n3.
+fn guests_go_on(test: &str, pool: &str, roles: &[&str]) {
+    let hosts = Hosts::new(test);
+    hosts
+        .csnap("n1", &format!("cluster init {pool} --out ca n1=10.77.0.1 n2=10.77.0.2 n3=10.77.0.3"))
+        .unwrap();
+    HOSTS.into_iter().for_each(|host| hosts.install(host));
+    hosts.wait_for_nodes("n1", 3);
+    wait_until("every host knows the members", || {
+        HOSTS.iter().all(|host| hosts.root(host).join("etc/csnap/members.json").exists())
+    });
+    for role in roles {
+        wait_until("n1 leads", || hosts.csnap("n1", &format!("{role} move n1")).is_ok());
+    }
+    let socket = |host| hosts.run_dir(host).join("nbd.sock");
+    let guests = HOSTS.map(|host| {
+        hosts.csnap(host, &format!("volume create {host} --size 4M --layout thin")).unwrap();
+        Writer::start_paced(&socket(host), host, 1024, Duration::from_millis(10))
+    });
+    let go_on = |when| {
+        // The next writes are first writes, which need the server.
+        let snapshot = format!("snapshot create n1@{when} n2@{when} n3@{when} --if-not-exists");
+        wait_until("n3 takes a snapshot", || hosts.csnap("n3", &snapshot).is_ok());
+        for (host, guest) in HOSTS.iter().zip(&guests) {
+            guest.wait_for(30);
+            println!("{when}: the guest of {host} paused for {}", ms(guest.take_stall()));
+        }
+    };
+    go_on("before");
+
+    hosts.network.isolate(["n1", "n3"], "on");
+    go_on("cut");
+    hosts.csnap("n3", "volume create new --size 4M").unwrap();
+    let mut new = Nbd::must_open(&socket("n3"), "new");
+    assert_eq!((new.write(0, &[1; 4096]), new.flush()), (0, 0));
+    for host in HOSTS {
+        wait_until("health names the link, and no host", || {
+            let health = hosts.health(host);
+            // The machine that runs the test may be nearly full.
+            let mut problems = health.lines().filter(|line| !line.contains("nearly full"));
+            problems.next().is_some_and(|line| line.contains("the link between n1 and n3 is down"))
+                && problems.next().is_none()
+        });
+    }
+
+    hosts.network.isolate(["n1", "n3"], "off");
+    wait_until("the link is used again", || !hosts.health("n2").contains("links:"));
+    go_on("healed");
+    assert!(!hosts.csnap("n2", "history").unwrap().contains("fence"));
+    for guest in guests {
+        guest.stop_and_verify();
+    }
+}
+
+#[test]
+fn guests_of_a_replicated_pool_go_on_with_one_link_down() {
+    guests_go_on("linkr", "--replicated /srv/replica", &["lockd", "store", "server"]);
+}
+
+#[test]
+fn guests_of_a_shared_pool_go_on_with_one_link_down() {
+    guests_go_on("links", "--pool pool", &["lockd", "server"]);
+}
