@@ -47,15 +47,15 @@ pub(super) struct Entry {
     expel: watch::Sender<bool>,
 }
 
+/// After lost writes or a deleted snapshot, the attachment itself fails the requests.
+fn must_expel(binding: &Binding) -> bool {
+    *binding.standing() == Standing::Void(Void::Changed) && binding.disk.1.is_none()
+}
+
 impl Entry {
     fn new(record: Record, is_established: bool) -> Self {
-        Self {
-            record,
-            is_established,
-            absent_since: Some(Instant::now()),
-            trouble: None,
-            expel: watch::Sender::new(false),
-        }
+        let expel = watch::Sender::new(must_expel(&record.binding));
+        Self { record, is_established, absent_since: Some(Instant::now()), trouble: None, expel }
     }
 
     /// Includes connections in their handshake.
@@ -169,8 +169,7 @@ impl Bindings {
             refusal.iter().for_each(|_| self.files().invalidate(&entry.record.key()));
         }
         refusal.iter().for_each(|why| warn!("{why}"));
-        // After lost writes or a deleted snapshot, the attachment itself fails the requests.
-        if *binding.standing() == Standing::Void(Void::Changed) && binding.disk.1.is_none() {
+        if must_expel(binding) {
             entry.expel.send_replace(true);
         }
         self.changed.notify_one();

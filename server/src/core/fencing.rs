@@ -82,7 +82,6 @@ impl ServerCore {
 
     /// Somebody on the node `asker`, or else this server, wants a volume. Begins to fence whoever keeps it and is lost.
     pub(super) fn fence_lost_holders(&mut self, volume: VolumeId, asker: Option<&Name>) {
-        self.evict_silent_owners(volume);
         if !self.capabilities.fence && !self.lost_nodes.has_fence_agents() {
             return;
         }
@@ -103,9 +102,17 @@ impl ServerCore {
         }
     }
 
+    /// A process on the node `asker` wants to write a volume.
+    pub(super) fn take_from_lost_nodes(&mut self, volume: VolumeId, asker: &Name) {
+        self.evict_silent_owners(volume);
+        if !self.awaits_agent(volume, asker) {
+            self.fence_lost_holders(volume, Some(asker));
+        }
+    }
+
     /// A new exporter on a lost writer's own node means that the agent is back. It gets a lease's time to report the writer dead, which
     /// keeps the unflushed writes that a fence would drop under a running guest.
-    pub(super) fn awaits_agent(&mut self, volume: VolumeId, asker: &Name) -> bool {
+    fn awaits_agent(&mut self, volume: VolumeId, asker: &Name) -> bool {
         let lost =
             self.state.writers_of(volume).find(|writer| writer.node == *asker && self.has_expired(writer));
         lost.is_some_and(|lost| {

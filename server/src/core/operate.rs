@@ -230,7 +230,12 @@ impl ServerCore {
             self.operations.intents.extend(self.intent(conn, &request).map(|intent| (key, intent)));
             self.operations.labels.extend(labels.map(|labels| (key, labels)));
         }
-        wanted.into_iter().for_each(|volume| self.fence_lost_holders(volume, Some(&peer.node)));
+        for volume in wanted {
+            if !route.is_snapshot {
+                self.evict_silent_owners(volume);
+            }
+            self.fence_lost_holders(volume, Some(&peer.node));
+        }
         self.dispatch(key, request);
     }
 

@@ -96,9 +96,7 @@ impl ServerCore {
 
     /// Begins to take a volume from lost nodes. Refuses a new guest that could not attach it yet.
     fn make_way_for(&mut self, volume: VolumeId, guest: &Owner) -> Result<(), Refusal> {
-        if !self.awaits_agent(volume, &guest.node) {
-            self.fence_lost_holders(volume, Some(&guest.node));
-        }
+        self.take_from_lost_nodes(volume, &guest.node);
         let of = self.state.volume(volume).expect("the caller looked it up");
         if of.restoring.is_some() {
             return Err(self.restoring(of));

@@ -43,9 +43,8 @@ impl ServerCore {
             && self.state.session(identify.session).is_none()
             && identify.cached_epoch.is_none()
             && let Ok(volume) = self.volume_id(name)
-            && !self.awaits_agent(volume, &identify.node)
         {
-            self.fence_lost_holders(volume, Some(&identify.node));
+            self.take_from_lost_nodes(volume, &identify.node);
         }
         let attached = match owned.and_then(|()| self.admit(&identify)) {
             Ok(attached) => attached,
