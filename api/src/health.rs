@@ -510,13 +510,7 @@ fn damage(seen: &Observation) -> Vec<Finding> {
                         "a request to {} on node {} failed {seconds} s ago: {why}",
                         export.target, node.name
                     ),
-                    if why.contains("lost unflushed writes") {
-                        "restart that volume's guest"
-                    } else if why.contains("fenced") {
-                        FENCED_CURE
-                    } else {
-                        "check the storage, and run csnap scrub"
-                    },
+                    if is_fenced(export) { FENCED_CURE } else { "check the storage, and run csnap scrub" },
                 ));
             }
         }

@@ -136,12 +136,13 @@ impl AgentCore {
     }
 
     fn on_answer(&mut self, now: Time, op: &LockOp, reply: LockReply, out: &mut Vec<Output>) {
+        let is_denied = reply.denial().is_some();
         match (op, reply) {
             (LockOp::Watch { what: Watched::Members, .. }, LockReply::Members(members)) => {
                 self.members.reset(now, &self.config.node, members);
             }
             (LockOp::SetInfo { .. }, _) => self.publishing = false,
-            (op, LockReply::Invalid(why)) if why.starts_with("denied: ") => {
+            (op, LockReply::Invalid(why)) if is_denied => {
                 let trouble = format!(
                     "{why}; to join as a node, run the agent as root, as lockd's user or in its group, or with a node certificate"
                 );

@@ -62,7 +62,7 @@ impl Link {
         let task = tokio::spawn(async move {
             if let Err(error) = converse(&lockds, attempt, hint, queue, &events).await {
                 let mut error = error.to_string();
-                if error.contains("but this client belongs to") {
+                if lockds.has_met_other_cluster() {
                     error += &cure;
                 }
                 if std::mem::replace(

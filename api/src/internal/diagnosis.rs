@@ -14,6 +14,25 @@ pub(crate) struct Diagnosis {
     pub(crate) cure: String,
 }
 
+/// Why a replica takes no part.
+#[derive(PartialEq)]
+enum Failure {
+    OtherPool,
+    Full,
+    Other,
+}
+
+impl Failure {
+    /// Released stores send only the text.
+    fn of(text: &str) -> Self {
+        match text {
+            OF_ANOTHER_POOL => Self::OtherPool,
+            _ if text.contains("no space left") => Self::Full,
+            _ => Self::Other,
+        }
+    }
+}
+
 impl Survey {
     fn contact(&self, member: &MemberView) -> &Contact {
         self.1.get(&member.address).unwrap_or(&Contact::Down)
@@ -132,7 +151,7 @@ impl Survey {
                 "its store does not answer",
                 &format!("check its host, and restart its store if it hangs{or_remove}"),
             ),
-            (_, Contact::Refuses(why)) if why == OF_ANOTHER_POOL => {
+            (_, Contact::Refuses(why)) if Failure::of(why) == Failure::OtherPool => {
                 found(why, &format!("check `dir` in its store.toml; to replace that replica, {WIPE}"))
             }
             (_, Contact::Refuses(why)) => found(why, "check its store's certificate, user and version"),
@@ -147,15 +166,14 @@ impl Survey {
                 };
                 found(why, cure)
             }
-            (Role::Away, _) => match failure {
-                Some(OF_ANOTHER_POOL) => found(
-                    OF_ANOTHER_POOL,
-                    &format!("check `dir` in its store.toml; to replace that replica, {WIPE}"),
-                ),
-                Some(why) if why.contains("no space left") && self.outage().is_none() => {
+            (Role::Away, _) => match failure.map(|why| (Failure::of(why), why)) {
+                Some((Failure::OtherPool, why)) => {
+                    found(why, &format!("check `dir` in its store.toml; to replace that replica, {WIPE}"))
+                }
+                Some((Failure::Full, why)) if self.outage().is_none() => {
                     found(why, &format!("free space on its disk; or, if the pool has become smaller, {WIPE}"))
                 }
-                Some(why) => found(why, "free space on its disk, or replace the disk"),
+                Some((_, why)) => found(why, "free space on its disk, or replace the disk"),
                 None => found(
                     "its store runs, but the others do not hear it",
                     "check the network between the stores, and their logs",

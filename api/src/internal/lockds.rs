@@ -101,9 +101,9 @@ pub fn unreachable(lockds: &Lockds, why: &Unreached) -> anyhow::Error {
                 .into()
         }
         // The lockd's advice is for daemons. A command gets its certificate from the environment.
-        Unreached::Refused(why) if lockds.caller().is_none() && why.contains("[tls]") => {
+        Unreached::Refused(why) if lockds.caller().is_none() && !lockds.has_met_other_cluster() => {
             anyhow::anyhow!(
-                "{why}; set {TLS_VARIABLE} to a file with the [tls] table that csnap cert operator prints"
+                "{why}; if lockd uses TLS, set {TLS_VARIABLE} to a file with the [tls] table that csnap cert operator prints"
             )
         }
         Unreached::Refused(why) => anyhow::anyhow!("{why}"),

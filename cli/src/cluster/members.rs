@@ -19,7 +19,7 @@ use super::core::changes::Change;
 use super::core::record::{Duty, Member, Record, Service, State, VOTERS, Version, newest};
 use super::host::{self, groups};
 use super::token::{self, Token};
-use super::wire::{self, Client, Overview, Report, Request, Unanswered};
+use super::wire::{self, Client, Overview, Report, Request, Silence, Unanswered};
 use super::{files, plan};
 use crate::args::Host;
 use crate::output;
@@ -85,7 +85,7 @@ impl Local {
             self.client.ask(&self.record().and_then(|record| record.host(&record.authority))?, request).await
         };
         match patiently(ask).await {
-            Err(error) if error.is::<Unanswered>() && !format!("{error:#}").contains("certificate") => {
+            Err(error) if Silence::of(&error).is_some_and(|why| why != Silence::Refused) => {
                 fail!(
                     Unavailable,
                     "{error:#}; that host has the authority, so start it, run csnap cluster set-address there if it has a new one, or see csnap help cluster set-authority"

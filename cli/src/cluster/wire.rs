@@ -10,6 +10,7 @@ use anyhow::Context;
 use csnap::Code;
 use csnap::internal::{code_of, hosts, one_line};
 use csnap_proto::{Name, Role};
+use csnap_transport::Unreached;
 use csnap_transport::certificate::{Certificate, Roots};
 use csnap_transport::{Stream, Tls, relay};
 use serde::de::DeserializeOwned;
@@ -144,7 +145,23 @@ impl From<Failure> for anyhow::Error {
 
 /// A request got no answer. It may have been carried out.
 #[derive(Debug)]
-pub(super) struct Unanswered(pub(super) Host);
+pub(super) struct Unanswered(pub(super) Host, Silence);
+
+/// Why a request got no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Silence {
+    TimedOut,
+    /// One side does not accept the other's certificate.
+    Refused,
+    Other,
+}
+
+impl Silence {
+    /// `None` if the host has answered.
+    pub(super) fn of(error: &anyhow::Error) -> Option<Self> {
+        error.downcast_ref::<Unanswered>().map(|unanswered| unanswered.1)
+    }
+}
 
 impl std::fmt::Display for Unanswered {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -162,17 +179,23 @@ pub(super) enum Client {
 impl Client {
     pub(super) async fn ask<T: DeserializeOwned>(&self, host: &Host, request: &Request) -> anyhow::Result<T> {
         let exchange = async {
-            let mut stream =
-                timeout(CONNECT_WITHIN, self.connect(host)).await.ok().context("timed out")??;
+            let mut stream = timeout(CONNECT_WITHIN, self.connect(host)).await??;
             let answer = async {
                 send(&mut stream, request).await?;
                 receive::<Result<T, Failure>>(&mut stream).await
             };
-            timeout(request.answered_within(), answer).await.ok().context("timed out")?
+            timeout(request.answered_within(), answer).await?
         };
-        let answer =
-            Box::pin(exchange).await.map_err(|error| csnap::Error::new(Code::Unavailable, one_line(&error)));
-        Ok(answer.with_context(|| Unanswered(host.clone()))??)
+        let unanswered = |error: anyhow::Error| {
+            let (silence, why) = match error.downcast_ref() {
+                Some(Unreached::Refused(_)) => (Silence::Refused, one_line(&error)),
+                _ if error.is::<tokio::time::error::Elapsed>() => (Silence::TimedOut, "timed out".to_owned()),
+                _ => (Silence::Other, one_line(&error)),
+            };
+            anyhow::Error::new(csnap::Error::new(Code::Unavailable, why))
+                .context(Unanswered(host.clone(), silence))
+        };
+        Ok(Box::pin(exchange).await.map_err(unanswered)??)
     }
 
     async fn connect(&self, host: &Host) -> anyhow::Result<Stream> {
@@ -201,7 +224,7 @@ pub(super) async fn send(stream: &mut Stream, message: &impl Serialize) -> anyho
 pub(super) async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> anyhow::Result<T> {
     let mut line = Vec::new();
     let read = BufReader::new(stream.take(MESSAGE_BYTES_MAX)).read_until(b'\n', &mut line).await;
-    read.map_err(|error| anyhow::anyhow!(csnap_transport::explain(&error)))?;
+    read.map_err(Unreached::from)?;
     anyhow::ensure!(line.ends_with(b"\n"), "the connection was closed");
     serde_json::from_slice(&line).context("the peer is of another version")
 }

@@ -60,7 +60,22 @@ pub(super) trait Owner {
     }
 
     /// Why requests wait or fail; `None` when the device is connected again.
-    fn report(&self, _trouble: Option<String>) {}
+    fn report(&self, _trouble: Option<Trouble>) {}
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Trouble {
+    Waits(String),
+    GivenUp,
+}
+
+impl std::fmt::Display for Trouble {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Waits(why) => write!(f, "requests wait: {why}"),
+            Self::GivenUp => f.write_str(GIVEN_UP),
+        }
+    }
 }
 
 pub(super) const GIVEN_UP: &str = "requests fail: the device was disconnected, or its volume lost writes, or was taken or shrunk while this node was away; unmount and detach it";
@@ -211,7 +226,7 @@ impl Keeper {
                     Ok(true) => owner.report(None),
                     Ok(false) => return self.give_up(owner),
                     Err(error) => {
-                        owner.report(Some(format!("requests wait: {error:#}")));
+                        owner.report(Some(Trouble::Waits(format!("{error:#}"))));
                         break;
                     }
                 }
@@ -240,7 +255,7 @@ impl Keeper {
     /// Makes all requests fail, because the kernel's caches are stale.
     fn give_up(mut self, owner: &impl Owner) {
         if self.is_ours() {
-            owner.report(Some(GIVEN_UP.to_owned()));
+            owner.report(Some(Trouble::GivenUp));
             let _ = self.driver.disconnect(self.device.0); // It gets no new connection either way.
         }
     }

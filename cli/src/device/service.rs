@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::connected;
-use super::keeper::{self, GIVEN_UP, Keeper, Owner};
+use super::keeper::{self, GIVEN_UP, Keeper, Owner, Trouble};
 use super::kernel::{Device, Kept, Record};
 use super::remote::Remote;
 use super::shape::DeviceShape;
@@ -47,7 +47,7 @@ struct Service {
     /// A lock for each volume that is being attached or released.
     turns: Mutex<BTreeMap<VolumeId, Weak<tokio::sync::Mutex<()>>>>,
     /// By [`Record::nonce`].
-    troubles: Mutex<BTreeMap<u64, String>>,
+    troubles: Mutex<BTreeMap<u64, Trouble>>,
 }
 
 pub(crate) fn run(options: &args::Daemon) -> anyhow::Result<()> {
@@ -145,7 +145,7 @@ impl Service {
     }
 
     fn describe(&self, (device, record): (Device, Record)) -> csnap::Device {
-        let trouble = locked(&self.troubles).get(&record.nonce).cloned();
+        let trouble = locked(&self.troubles).get(&record.nonce).map(Trouble::to_string);
         csnap::Device::new(&device.path(), record.target, device.size_bytes(), trouble)
     }
 
@@ -217,7 +217,7 @@ impl Service {
             Some(id) => !self.reservations.is_ours(id).await?,
             None => false,
         };
-        if is_taken || locked(&self.troubles).get(&record.nonce).is_some_and(|why| why == GIVEN_UP) {
+        if is_taken || locked(&self.troubles).get(&record.nonce) == Some(&Trouble::GivenUp) {
             fail!(Busy, "{}: {GIVEN_UP}", path.display());
         }
         Ok(())
@@ -307,7 +307,7 @@ impl Owner for KeptByService {
         Ok(answered.recv().context("the service is stopping")??)
     }
 
-    fn report(&self, trouble: Option<String>) {
+    fn report(&self, trouble: Option<Trouble>) {
         let (mut troubles, Record { target, nonce, .. }) = (locked(&self.service.troubles), &self.record);
         match trouble {
             None if troubles.remove(nonce).is_some() => info!("reconnected the device of {target}"),

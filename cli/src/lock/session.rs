@@ -99,6 +99,7 @@ impl Session {
     /// Asks, over as many connections as it takes. What lockd says makes no sense is an error.
     pub(super) async fn ask(&self, op: LockOp) -> anyhow::Result<LockReply> {
         match tokio::time::timeout(ANSWER_WITHIN, self.lockd.operate(op)).await {
+            Ok(Ok(ref reply)) if let Some(why) = reply.denial() => bail!(Denied(why.to_owned())),
             Ok(Ok(LockReply::Invalid(why))) => bail!("{why}"),
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) => {
@@ -182,4 +183,14 @@ fn description(purpose: &str) -> Vec<u8> {
     let most = MEMBER_INFO_BYTES_MAX.min(text.len());
     text.truncate(text.floor_char_boundary(most));
     text.into_bytes()
+}
+
+/// The caller's role does not permit a request.
+#[derive(Debug)]
+pub(super) struct Denied(String);
+
+impl std::fmt::Display for Denied {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.0)
+    }
 }

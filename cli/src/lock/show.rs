@@ -132,7 +132,7 @@ pub(super) async fn break_lock(place: &Place, json: bool, lock: u64) -> anyhow::
         match session.ask(LockOp::Break { lock: LockId(lock) }).await {
             Ok(LockReply::Broken(fenced)) => Ok((fenced, who)),
             Ok(reply) => Err(unexpected(&reply)),
-            Err(why) if why.to_string().starts_with("denied: ") => Err(why),
+            Err(why) if why.is::<super::session::Denied>() => Err(why),
             Err(why) => bail!("lock {lock}: {why:#}; see csnap lock list for lock numbers"),
         }
     };

@@ -113,6 +113,7 @@ fn consequences(node: &Name, remains: &Remains, survey: &Survey) -> Vec<String> 
     }
     // Stores of an earlier term may be of a group from before a recovery, whose entries do not compare.
     let members = survey.0.iter().filter(|view| view.term >= *last_term).flat_map(|view| &view.members);
+    let without_warnings = lines.len();
     for other in members.filter(|member| member.role != Role::Away) {
         if let Some(replica) = other.replica.as_ref().filter(|replica| replica.agreed > *last_index) {
             lines.push(format!(
@@ -121,8 +122,7 @@ fn consequences(node: &Name, remains: &Remains, survey: &Survey) -> Vec<String> 
             ));
         }
     }
-    let is_rival =
-        |view: &&View| view.term > *last_term && !lines.iter().any(|line| line.contains("further on"));
+    let is_rival = |view: &&View| view.term > *last_term && lines.len() == without_warnings;
     if let Some(View { seen_by, term, .. }) = survey.0.iter().find(is_rival) {
         lines.push(format!(
             "WARNING: the replica of {seen_by} has seen term {term}, and may be further on. Stop its store, and run this command there to compare."

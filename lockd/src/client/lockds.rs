@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use csnap_proto::{Caller, ClusterId};
 use csnap_transport::{Address, Stream, Tls, Unreached};
 use tracing::{info, warn};
 
-use crate::shell::greeting::{greet_any_lockd, greet_lockd};
+use crate::shell::greeting::{check_cluster, exchange, greet_any_lockd};
 use crate::shell::socket::dial;
 
 /// An address that did not greet by then is passed over for the next: lockds are a local network apart, and one that is
@@ -30,6 +31,7 @@ pub struct Lockds {
     cluster: Arc<OnceLock<ClusterId>>,
     /// Where it is kept for the next life.
     kept: Option<PathBuf>,
+    met_other_cluster: Arc<AtomicBool>,
 }
 
 impl From<Vec<SocketAddr>> for Lockds {
@@ -90,6 +92,12 @@ impl Lockds {
         self.cluster.get().copied()
     }
 
+    /// Whether [`Self::connect_any`] has met a lockd of another cluster since the last call.
+    #[must_use]
+    pub fn has_met_other_cluster(&self) -> bool {
+        self.met_other_cluster.swap(false, Ordering::Relaxed)
+    }
+
     /// The first of our cluster that can be reached: where the leader is said to be (`hint`), then all, another one first at
     /// each attempt. What can be read then is frames.
     ///
@@ -148,13 +156,11 @@ impl Lockds {
 
     async fn reach(&self, address: &Address) -> Result<Stream, Unreached> {
         let mut stream = dial(address, self.tls.as_ref()).await?;
-        let cluster = greet_lockd(&mut stream, self.cluster()).await?;
-        // Another connection may have learned in the meantime.
-        if *self.cluster.get_or_init(|| cluster) != cluster {
-            return Err(Unreached::Refused(format!(
-                "it belongs to cluster {cluster}, but this client belongs to another"
-            )));
-        }
+        let heard = exchange(&mut stream, self.cluster()).await?;
+        // Another connection may have learned the cluster in the meantime.
+        let known = heard.map(|heard| *self.cluster.get_or_init(|| heard));
+        self.met_other_cluster.fetch_or(heard != known, Ordering::Relaxed);
+        let cluster = check_cluster(heard, known)?;
         if let Some(path) = self.kept.as_ref().filter(|path| !path.exists()) {
             match write(path, cluster) {
                 Ok(()) => info!("joined cluster {cluster}; the id is saved in {}", path.display()),

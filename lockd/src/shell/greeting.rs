@@ -60,7 +60,10 @@ fn check_magic(bytes: &[u8]) -> Result<(), String> {
 }
 
 /// What a client may talk to, from what both said.
-fn check_cluster(heard: Option<ClusterId>, known: Option<ClusterId>) -> Result<ClusterId, Unreached> {
+pub(crate) fn check_cluster(
+    heard: Option<ClusterId>,
+    known: Option<ClusterId>,
+) -> Result<ClusterId, Unreached> {
     match (heard, known) {
         (None, _) => Err(Unreached::Away("it belongs to no cluster yet".into())),
         (Some(theirs), Some(ours)) if theirs != ours => Err(Unreached::Refused(format!(
@@ -94,7 +97,10 @@ pub(crate) async fn greet_any_lockd(stream: &mut Stream, known: Option<ClusterId
     heard.map_or(Ok(()), |_| check_cluster(heard, known).map(drop))
 }
 
-async fn exchange(stream: &mut Stream, own: Option<ClusterId>) -> Result<Option<ClusterId>, Unreached> {
+pub(crate) async fn exchange(
+    stream: &mut Stream,
+    own: Option<ClusterId>,
+) -> Result<Option<ClusterId>, Unreached> {
     stream.write_all(&encode(own)).await?;
     stream.flush().await?;
     let mut bytes = [0; GREETING_BYTES];

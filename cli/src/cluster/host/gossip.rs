@@ -96,7 +96,9 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
             }
         }
         Err(error) => {
-            if error.root_cause().to_string() != "timed out" {
+            let silence = wire::Silence::of(error);
+            host.is_refused.borrow_mut().insert(other.name.clone(), silence == Some(wire::Silence::Refused));
+            if silence != Some(wire::Silence::TimedOut) {
                 // The report already says why the other host is of no help.
                 let _ = ask_anonymously(host, other).await;
             }
@@ -155,12 +157,8 @@ fn summary(
         }
     }
     // A peer that refuses a certificate, or is refused, looks like one that is down.
-    for (name, why) in silent.iter().filter(|(_, why)| why.contains("certificate")) {
-        let cure = if why.contains("revoked") {
-            "a removed host must join again with csnap cluster token"
-        } else {
-            "compare the clocks, and start the authority's host"
-        };
+    for (name, why) in silent.iter().filter(|(name, _)| host.is_refused.borrow().get(name) == Some(&true)) {
+        let cure = "compare the clocks, and start the authority's host; a removed host must join again with csnap cluster token";
         warnings.push(warning(format!("no connection to {name}: {why}"), cure));
     }
     if authority_away.as_secs()

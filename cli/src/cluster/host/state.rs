@@ -42,6 +42,8 @@ pub(super) struct Daemon {
     /// The resolved address of each other host.
     pub(super) addresses: RefCell<BTreeMap<Name, std::net::IpAddr>>,
     pub(super) relay: Relay,
+    /// Whether the last attempt to ask each host failed over a certificate.
+    pub(super) is_refused: RefCell<BTreeMap<Name, bool>>,
     /// What the changes in progress wait for.
     pub(super) progress: RefCell<Vec<String>>,
     /// The replicas that a scrub has found to be needed.
@@ -66,6 +68,7 @@ impl Daemon {
             applied: Cell::default(),
             epoch_elsewhere: Cell::default(),
             reports: RefCell::default(),
+            is_refused: RefCell::default(),
             addresses: RefCell::default(),
             relay: Relay::start()?,
             progress: RefCell::default(),

@@ -266,3 +266,14 @@ fn check_value(value: &ValueChange) -> Result<(), &'static str> {
 pub(super) fn check_info(info: &[u8]) -> Result<(), &'static str> {
     if info.len() > MEMBER_INFO_BYTES_MAX { Err("length of a member's description") } else { Ok(()) }
 }
+
+impl LockReply {
+    /// The reason, if the caller's role does not permit the request. Every released lockd says so in the text of [`Self::Invalid`].
+    #[must_use]
+    pub fn denial(&self) -> Option<&str> {
+        match self {
+            Self::Invalid(why) if why.starts_with("denied: ") => Some(why),
+            _ => None,
+        }
+    }
+}
