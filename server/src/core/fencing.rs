@@ -52,8 +52,8 @@ enum Cause {
     Request(RequestKey),
     /// An operator has declared this node fenced.
     Declared(RequestKey, Name),
-    /// This volume of this node is wanted.
-    Lost(Name, VolumeId),
+    /// These volumes of this node are wanted.
+    Lost(Name, BTreeSet<VolumeId>),
 }
 
 impl ServerCore {
@@ -95,6 +95,13 @@ impl ServerCore {
             .filter(|session| self.has_expired(session))
             .map(|session| session.node.clone())
             .collect();
+        for cause in self.operations.fences().flat_map(|running| &mut running.causes) {
+            if let Cause::Lost(node, wanted) = cause
+                && lost.contains(node)
+            {
+                wanted.insert(volume);
+            }
+        }
         for node in lost {
             if self.lost_nodes.may_begin(&node, self.now) {
                 self.fence_lost(node, volume, asker);
@@ -104,7 +111,6 @@ impl ServerCore {
 
     /// A process on the node `asker` wants to write a volume.
     pub(super) fn take_from_lost_nodes(&mut self, volume: VolumeId, asker: &Name) {
-        self.evict_silent_owners(volume);
         if !self.awaits_agent(volume, asker) {
             self.fence_lost_holders(volume, Some(asker));
         }
@@ -143,7 +149,7 @@ impl ServerCore {
             processes,
             terms: self.terms_on(&node),
             fate: Fate::Lost,
-            causes: vec![Cause::Lost(node.clone(), wanted)],
+            causes: vec![Cause::Lost(node.clone(), [wanted].into())],
             layers: Vec::new(),
         };
         if self.capabilities.fence {
@@ -349,7 +355,7 @@ impl ServerCore {
         let Attached::Writer(volume) = session.attached else { return false };
         self.capabilities.fence
             && self.has_owner_on((volume, None), &session.node)
-            && causes.iter().all(|cause| matches!(cause, Cause::Lost(_, wanted) if *wanted != volume))
+            && causes.iter().all(|cause| matches!(cause, Cause::Lost(_, wanted) if !wanted.contains(&volume)))
     }
 
     fn expel_all(&mut self, processes: &BTreeSet<InstanceId>, fate: Fate, causes: &[Cause]) {

@@ -96,6 +96,7 @@ impl ServerCore {
 
     /// Begins to take a volume from lost nodes. Refuses a new guest that could not attach it yet.
     fn make_way_for(&mut self, volume: VolumeId, guest: &Owner) -> Result<(), Refusal> {
+        self.evict_for(volume, guest.access);
         self.take_from_lost_nodes(volume, &guest.node);
         let of = self.state.volume(volume).expect("the caller looked it up");
         if of.restoring.is_some() {
@@ -194,6 +195,14 @@ impl ServerCore {
     fn raise_generation(&mut self, volume: VolumeId) {
         if self.ownership((volume, None)).generation > Generation(0) {
             self.change_ownership((volume, None), true, |_| {});
+        }
+    }
+
+    /// A newcomer wants to write the volume. Concurrent writers are not in each other's way.
+    pub(super) fn evict_for(&mut self, volume: VolumeId, newcomer: Access) {
+        let owners = &self.ownership((volume, None)).owners;
+        if owners.iter().any(|owner| (owner.access, newcomer) != (Access::Multi, Access::Multi)) {
+            self.evict_silent_owners(volume);
         }
     }
 

@@ -36,6 +36,12 @@ impl ServerCore {
             return self
                 .part_with(conn, Some(CloseReason::Unauthenticated("it sent no credentials".to_owned())));
         }
+        // A new guest has made its way when it became an owner.
+        let tool = match identify.attach {
+            Attach::Owned { .. } => None,
+            Attach::Multi(_) => Some(Access::Multi),
+            _ => Some(Access::Plain),
+        };
         let owned = self.resolve_owned(&mut identify);
         let is_owned = owned.is_ok();
         if let Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name) = &identify.attach
@@ -44,6 +50,7 @@ impl ServerCore {
             && identify.cached_epoch.is_none()
             && let Ok(volume) = self.volume_id(name)
         {
+            tool.into_iter().for_each(|access| self.evict_for(volume, access));
             self.take_from_lost_nodes(volume, &identify.node);
         }
         let attached = match owned.and_then(|()| self.admit(&identify)) {
