@@ -75,8 +75,13 @@ impl Entry {
     pub(super) fn refusal(&self) -> Option<String> {
         let Record { binding, target, .. } = &self.record;
         let Standing::Void(why) = binding.standing() else { return None };
+        let why = if self.record.is_tool {
+            "was open when this node was fenced".to_owned()
+        } else {
+            why.to_string()
+        };
         let cure = match binding.owner.consumer {
-            Consumer::Process { .. } => "stop that guest".to_owned(),
+            Consumer::Process { .. } => "power that guest off, or send it SIGKILL".to_owned(),
             Consumer::Device(_) => "unmount and detach it".to_owned(),
             _ => format!("stop that guest, and run csnap volume disown {} on that node", target.volume),
         };
@@ -155,6 +160,16 @@ impl Bindings {
         });
     }
 
+    /// If a void binding cannot be written, its client is still refused.
+    pub(super) fn save(&self, record: &Record) {
+        if let Err(error) = self.files().save(record) {
+            warn!("cannot write {}: {error}", self.files().path(&record.key()).display());
+            if matches!(record.binding.standing(), Standing::Void(_)) {
+                self.files().invalidate(&record.key());
+            }
+        }
+    }
+
     fn apply<T>(&self, entry: &mut Entry, change: impl FnOnce(&mut Entry) -> T) -> T {
         let before = entry.record.binding.clone();
         let result = change(entry);
@@ -162,11 +177,8 @@ impl Bindings {
         if *binding == before {
             return result;
         }
-        if entry.is_established
-            && let Err(error) = self.files().save(&entry.record)
-        {
-            warn!("cannot write {}: {error}", self.files().path(&entry.record.key()).display());
-            refusal.iter().for_each(|_| self.files().invalidate(&entry.record.key()));
+        if entry.is_established {
+            self.save(&entry.record);
         }
         refusal.iter().for_each(|why| warn!("{why}"));
         if must_expel(binding) {

@@ -5,6 +5,7 @@
 //!
 //! Invariant: a guest is answered only after the server has confirmed it as an owner while the disk was attached here.
 
+mod fenced;
 mod pool;
 mod upkeep;
 
@@ -12,10 +13,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use csnap_client::OperatorError;
-use csnap_proto::binding::{Binding, Void};
+use csnap_proto::binding::{Binding, Standing, Void};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, Obstacle, Owner, OwnerReply, OwnerRequest};
-use csnap_proto::{GuestId, Target, Time};
+use csnap_proto::{GuestId, RECONNECT, Target, Time};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
@@ -104,7 +105,7 @@ impl Guests {
             pool.map_err(|error| OpenError::Refused(format!("cannot read the pool's settings: {error}")))?;
         // Without owners, a successor would let a fenced guest overwrite its replacement.
         if pool.has_owners() && self.pool.set(pool.clone()).is_ok() && self.exits_when_fenced {
-            csnap_storage::fenced::exit_with(pool::exit_fenced);
+            csnap_storage::fenced::exit_with(fenced::exit);
         }
         Ok(pool)
     }
@@ -139,12 +140,13 @@ impl Guests {
         self.active(key).err().unwrap_or_else(|| OpenError::Refused(why.to_string())).into()
     }
 
-    async fn bind(
+    /// The record of the current client, without an owner id or a pool.
+    fn record(
         &self,
         ((consumer, export), alone): (Key, Access),
         disk: Identity,
         (target, mode): (Target, Mode),
-    ) -> Result<Ticket, OpenError> {
+    ) -> Record {
         let access = match mode {
             _ if disk.snapshot.is_some() => Access::ReadOnly,
             Mode::InTurn => Access::Movable,
@@ -152,19 +154,43 @@ impl Guests {
             Mode::Scratch => Access::Plain,
             Mode::Own => alone,
         };
-        let (client, pool) = (Client::current(), self.pool().await?);
-        let id = GuestId(getrandom::u64().map_err(|error| OpenError::Refused(error.to_string()))?);
+        let client = Client::current();
         let owner = Owner {
-            id,
+            id: GuestId(0),
             node: self.volumes.client.node.clone(),
             consumer,
             program: client.program.clone(),
             access,
         };
-        // Before the upgrade, the guest may have had the disk from an exporter that kept no bindings.
-        let since = if pool.has_owners() { age::now() } else { client.since }.0;
         let binding = Binding::new(disk.into(), owner);
-        self.bindings().insert(Record { binding, export, target, mode, pool: (pool.id, pool.group), since })
+        Record {
+            binding,
+            export,
+            target,
+            mode,
+            pool: Default::default(),
+            since: client.since.0,
+            is_tool: false,
+        }
+    }
+
+    async fn bind(
+        &self,
+        guest: (Key, Access),
+        disk: Identity,
+        name: (Target, Mode),
+    ) -> Result<Ticket, OpenError> {
+        let (mut record, pool) = (self.record(guest, disk, name), self.pool().await?);
+        record.binding.owner.id =
+            GuestId(getrandom::u64().map_err(|error| OpenError::Refused(error.to_string()))?);
+        // A local guest keeps its age, because it may have had the disk from an exporter that kept no bindings.
+        if pool.has_owners()
+            && matches!(record.binding.owner.consumer, Consumer::Named(_) | Consumer::Anonymous)
+        {
+            record.since = age::now().0;
+        }
+        record.pool = (pool.id, pool.group);
+        self.bindings().insert(record)
     }
 
     /// Has the server confirm the guest as an owner. Returns the disk's current name.
@@ -188,6 +214,14 @@ impl Guests {
             }
             Ok(other) => Err(unexpected(&other).into()),
             Err(Failure { is_gone: true, .. }) => Err(self.void(key, Void::Changed)),
+            // It had the disk before the pool recorded owners, and has no generation by which the server could refuse it later.
+            Err(Failure { obstacle: Some(Obstacle::Owned | Obstacle::Attached), .. })
+                if record.binding.recorded_id().is_none()
+                    && self.bindings().get(key, |entry| entry.is_established && entry.is_absent())
+                        == Some(true) =>
+            {
+                Err(self.void(key, Void::Changed))
+            }
             Err(failure) => Err(failure),
         }
     }
@@ -253,10 +287,17 @@ impl Guests {
             return Ok(None);
         };
         // This may be no reconnection, but a wish for the disk that has the name now.
-        let may_be_new = key.0 == Consumer::Anonymous
-            || is_connected
-                && matches!(key.0, Consumer::Process { .. })
-                && Client::current().front_end != FrontEnd::KernelDevice;
+        let may_be_new = match (&key.0, Client::current().front_end) {
+            (Consumer::Anonymous, _) => true,
+            (Consumer::Process { .. }, front_end @ (FrontEnd::Nbd | FrontEnd::VhostUser)) => {
+                // A disk that never reconnects can be unplugged while its exporter is down.
+                let reconnects = front_end == FrontEnd::VhostUser
+                    || key.1.ends_with(RECONNECT)
+                    || record.binding.disk.1.is_some();
+                is_connected || !reconnects || *record.binding.standing() == Standing::Lapsed
+            }
+            _ => false,
+        };
         if may_be_new
             && record.mode != Mode::Scratch
             && self
@@ -266,9 +307,11 @@ impl Guests {
                 .is_ok_and(|now| now.identity != record.binding.disk.into())
         {
             let (name, guest) = (&record.target, &record.binding.owner);
-            return Err(OpenError::Busy(format!(
+            let why = format!(
                 "{guest} has an earlier {name} under this export name; add +guest=ID to open the present one"
-            )));
+            );
+            self.bindings().update(key, |entry| entry.trouble = (!is_connected).then(|| why.clone()));
+            return Err(OpenError::Busy(why));
         }
         let returned = self.bindings().update(key, |entry| match entry.record.binding.on_return() {
             Ok(()) => Ok(entry.ticket()),
@@ -377,12 +420,17 @@ impl Exports for Guests {
     async fn open(&self, name: &str) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
         match guest(&Client::current(), name) {
             Some(guest) => Box::pin(self.open_for(guest)).await,
-            None => self.volumes.open(name).await,
+            None => {
+                self.check_tool(name)?;
+                self.volumes.open(name).await.inspect(|(_, export)| self.on_tool_connected(name, export))
+            }
         }
     }
 
     async fn resume(&self, name: &str, export: &VolumeExport) {
-        let Some(guest) = guest(&Client::current(), name) else { return };
+        let Some(guest) = guest(&Client::current(), name) else {
+            return self.on_tool_connected(name, export);
+        };
         match Box::pin(self.rebind(guest, export)).await {
             Ok(ticket) => Client::current().state().ticket = Some(ticket),
             Err(why) => tracing::warn!("the guest of {name} is served without a record of its disk: {why}"),

@@ -32,7 +32,8 @@ sub life ($style, $vmid) {
         is $vm->grow(8 * $MIB), 8 * $MIB, 'the disk of an idle guest grows';
         ok $vm->io(write => 7, '7M'), 'the new space is writable';
         kill_exporter('n1');
-        ok !eval { pve(vdisk_free => $volid =~ s/\Aone:/two:/r); 1 }, 'the disk of an idle guest cannot be freed';
+        my $is_freed = eval { pve(vdisk_free => $volid =~ s/\Aone:/two:/r); 1 };
+        ok !$is_freed, 'the disk of an idle guest cannot be freed';
         ok $vm->io(read => 2), 'the guest survives a killed exporter';
     }
 

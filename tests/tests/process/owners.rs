@@ -233,3 +233,42 @@ fn a_fence_alone_stops_only_a_guest_that_lost_writes() {
     wait_until("the history has the loss", || csnap(&cluster, "history").contains("lost writes"));
     Guest::start(&cluster, 2, "unflushed+reconnect").must("write -f 0 4k");
 }
+
+#[test]
+fn one_fence_serves_a_group_snapshot_and_bars_a_tool_that_reconnects() {
+    let (cluster, [_a, _b, mut tool]) = with_guests_on_n2(["a+reconnect", "b+reconnect", "plain"]);
+    tool.must("write -f -P 1 0 4k");
+    let frozen = freeze_n2(&cluster);
+    wait_until("the snapshots exist", || cluster.run(&words("snapshot create a@g b@g")).status.success());
+    Guest::start(&cluster, 1, "plain").must("write -f -P 2 0 4k");
+    frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
+    tool.expect_refusal(&cluster, "was fenced");
+    Guest::start(&cluster, 2, "plain").must("read -P 2 0 4k");
+}
+
+#[test]
+fn a_disk_that_may_have_been_replugged_gets_neither_volume_of_its_name() {
+    let cluster = Cluster::start(1);
+    let _unplugged = Nbd::must_open(&cluster.socket(1), "demo+guest");
+    kill_exporter(&cluster);
+    csnap(&cluster, "volume rename demo old");
+    csnap(&cluster, "volume create demo --size 1G");
+    assert!(
+        Nbd::open(&cluster.socket(1), "demo+guest").err().unwrap().message.contains("has an earlier demo")
+    );
+    Nbd::must_open(&cluster.socket(1), "demo+guest=new");
+}
+
+#[test]
+fn a_co_owner_does_not_evict_a_guest_whose_exporter_is_stopped() {
+    let (cluster, [mut guest]) = with_guests_on_n2(["vm+shared+reconnect"]);
+    let mut partner = Guest::start(&cluster, 1, "vm+shared+reconnect");
+    guest.must("write -f -P 2 0 4k");
+    let [agent, exporter] = ["agent_pid", "export_pid"].map(|which| cluster.pid("n2", which));
+    signal(agent, "STOP");
+    signal(exporter, "TERM");
+    std::thread::sleep(std::time::Duration::from_secs(3)); // The lease must expire.
+    partner.must("read -P 2 0 4k");
+    signal(agent, "CONT");
+    guest.must("write -f -P 3 0 4k");
+}

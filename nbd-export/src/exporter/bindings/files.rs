@@ -29,6 +29,9 @@ pub(in crate::exporter) struct Record {
     pub(in crate::exporter) pool: (String, Option<u64>),
     /// Writes that were lost before this time after boot are not the guest's.
     pub(in crate::exporter) since: u64,
+    /// The client is no guest, and was connected when its exporter was fenced.
+    #[serde(default)]
+    pub(in crate::exporter) is_tool: bool,
 }
 
 impl Record {

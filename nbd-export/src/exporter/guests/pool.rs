@@ -4,7 +4,6 @@ use csnap_client::ClientConfig;
 use csnap_proto::Feature;
 use csnap_storage::pool::PoolStorage;
 use csnap_storage::{Access, Storage};
-use rustix::process::{Signal, getpid, kill_process};
 use serde::Deserialize;
 
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
@@ -39,14 +38,4 @@ impl Pool {
     pub(super) fn is(&self, (id, group): &(String, Option<u64>)) -> bool {
         self.id == *id && self.group.zip(*group).is_none_or(|(now, then)| now == then)
     }
-}
-
-/// Ends a fenced exporter like a crash: no request is answered, and the agent recovers the unflushed writes and starts a successor.
-/// `exit` would run the handlers of librados, which can block.
-pub(super) fn exit_fenced() -> ! {
-    tracing::error!(
-        "this exporter was fenced, and exits; guests whose disks did not change go on with the next one"
-    );
-    let _ = kill_process(getpid(), Signal::KILL);
-    std::process::abort()
 }
