@@ -112,7 +112,9 @@ impl<S: VolumeStorage> DataFile<S> {
 
     /// Fills `buf` from the cache; `false` if that would wait or fail.
     pub fn try_read(&self, offset: u64, buf: &mut [u8]) -> bool {
-        self.storage.try_read(&self.file, offset, buf) == Some(buf.len())
+        let Some(count) = self.storage.try_read(&self.file, offset, buf) else { return false };
+        buf[count..].fill(0);
+        count == buf.len() || self.known.may_end_at(offset + count as u64)
     }
 
     pub(super) async fn read(&self, offset: u64, len: usize) -> Result<Bytes, IoFailure> {
@@ -130,6 +132,7 @@ impl<S: VolumeStorage> DataFile<S> {
     ) -> Result<Bytes, IoFailure> {
         let found = self.storage.read(&self.file, offset, len).await?;
         if found.len() < needed
+            && !self.known.may_end_at(offset + found.len() as u64)
             && Box::pin(self.is_rest_lost(offset + needed as u64, clone_chunk_bytes)).await?
         {
             return Err(self.truncated());
@@ -144,6 +147,10 @@ impl<S: VolumeStorage> DataFile<S> {
             None => 0,
         };
         let length = self.length().await?;
+        self.expect_length(length, recorded);
+        if length >= recorded {
+            self.known.on_intact(length);
+        }
         let may_end_early = self.known.is_padded()
             || clone_chunk_bytes.is_some_and(|chunk| end <= length.next_multiple_of(chunk));
         Ok(length < recorded || !may_end_early)
@@ -157,8 +164,10 @@ impl<S: VolumeStorage> DataFile<S> {
     }
 
     /// If the file's `length` is less than `expected`, changes beyond its end fail from now on.
-    pub(super) fn expect_length(&mut self, length: u64, expected: u64) {
-        self.known.truncated_at = (length < expected).then_some(length);
+    pub(super) fn expect_length(&self, length: u64, expected: u64) {
+        if length < expected {
+            let _ = self.known.truncated_at.set(length);
+        }
     }
 
     pub(super) async fn record_length(&self, durable_bytes: u64) {
@@ -166,7 +175,7 @@ impl<S: VolumeStorage> DataFile<S> {
     }
 
     fn check_writable(&self, end: u64) -> Result<(), IoFailure> {
-        if self.known.truncated_at.is_some_and(|length| end > length) {
+        if self.known.truncated_at.get().is_some_and(|length| end > *length) {
             Err(self.truncated())
         } else {
             Ok(())
@@ -285,7 +294,9 @@ impl<S: VolumeStorage> DataFile<S> {
     ) -> Result<(), IoFailure> {
         let reached = self.known.reached();
         self.as_only_sync(sync).await?;
-        self.record_length(reached).await;
+        if self.known.is_record_due(reached) {
+            self.record_length(reached).await;
+        }
         Ok(())
     }
 

@@ -75,7 +75,7 @@ impl<S: VolumeStorage> Files<S> {
         // The layer has existed before, so all of its data is lost.
         let recorded = lengths::recorded(storage, layer).await?;
         if recorded > 0 {
-            let mut file = DataFile::new(storage, file, path, Some(layer));
+            let file = DataFile::new(storage, file, path, Some(layer));
             file.expect_length(0, recorded);
             return Ok(file);
         }
@@ -99,7 +99,7 @@ impl<S: VolumeStorage> Files<S> {
         if length == 0 && recorded == 0 {
             return Ok(None);
         }
-        let mut file = DataFile::new(&self.storage, file, layer.path(), Some(layer));
+        let file = DataFile::new(&self.storage, file, layer.path(), Some(layer));
         file.expect_length(length, recorded);
         self.read_locally_if_sole_writer(&file);
         if self.canary == Some(Canary::TrustLength) {

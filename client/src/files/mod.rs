@@ -157,7 +157,7 @@ impl<S: VolumeStorage> Files<S> {
             if self.canary != Some(Canary::IgnoreFences) {
                 self.storage.learn_fences().await.map_err(IoFailure::from)?;
             }
-            let mut head = DataFile::open_head(&self.storage, geometry, writer.is_some()).await?;
+            let head = DataFile::open_head(&self.storage, geometry, writer.is_some()).await?;
             if let Some(writer) = writer {
                 head.expect_length(head.length().await?, geometry.size_bytes);
                 head.record_length(geometry.size_bytes).await;
