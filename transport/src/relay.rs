@@ -62,7 +62,7 @@ pub async fn connect(target: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStr
     tokio::select! {
         biased;
         result = &mut direct => match result {
-            Err(error) if !is_from_host(&error) => relayed.await.ok_or(error),
+            Err(error) if !is_from_host(&error, target).await => relayed.await.ok_or(error),
             result => result,
         },
         stream = &mut relayed => match stream {
@@ -74,12 +74,20 @@ pub async fn connect(target: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStr
 
 /// Whether the host of `target` answers without a relay.
 pub async fn reaches_directly(target: SocketAddr) -> bool {
-    let attempt = timeout(OPEN_WITHIN, TcpStream::connect(target)).await;
-    attempt.is_ok_and(|result| result.err().is_none_or(|error| is_from_host(&error)))
+    match timeout(OPEN_WITHIN, TcpStream::connect(target)).await {
+        Ok(Err(error)) => is_from_host(&error, target).await,
+        attempt => attempt.is_ok(),
+    }
 }
 
-fn is_from_host(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::ConnectionRefused
+/// A closed port and a firewall that rejects both refuse a connection. Only the firewall also refuses that to the host's daemon.
+async fn is_from_host(error: &io::Error, target: SocketAddr) -> bool {
+    if error.kind() != io::ErrorKind::ConnectionRefused {
+        return false;
+    }
+    let daemon = RELAYS.get().and_then(|list| list().into_iter().find(|relay| relay.ip() == target.ip()));
+    let Some(daemon) = daemon else { return true };
+    !matches!(timeout(HEAD_START, TcpStream::connect(daemon)).await, Ok(Err(_)))
 }
 
 async fn through_any(target: SocketAddr, tls: &Tls) -> Option<TcpStream> {

@@ -9,7 +9,7 @@ use csnap::internal::installed::Installed;
 use csnap::internal::{agents, one_line};
 use csnap_proto::message::local::ToAgent;
 use tokio::process::Command;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::files;
 use crate::{device, output};
@@ -19,20 +19,31 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// An attempt to reach the server is abandoned after this long, and repeated.
 const SERVER_WITHIN: Duration = Duration::from_secs(10);
 
+/// The pool may itself depend on a guest or a pod of this host, so the wait must end.
+const POOL_WITHIN: Duration = Duration::from_secs(600);
+
 /// How long other units get to stop. By default, systemd gives each 90 s.
 const OTHER_UNITS_WITHIN: Duration = Duration::from_secs(300);
 
 /// How long the exporter gets to flush and release its volumes.
 const EXPORTER_WITHIN: Duration = Duration::from_secs(30);
 
-/// Waits until a guest could open a volume on this host, or the host has left its cluster.
+/// At boot, waits until a guest could open a volume on this host, or the host has left its cluster.
 pub(super) async fn wait(dir: &Path) -> anyhow::Result<()> {
     let layout = Installed::running_in(dir).context("--dir must be the run/csnap of an installed host")?;
-    let mut last = String::new();
+    let (began, mut last) = (Instant::now(), String::new());
     while files::config(&layout, "agent").exists()
         && let Err(error) = check_serves(dir).await
     {
         let why = one_line(&error);
+        let has_booted = systemctl(&["is-system-running"])
+            .await
+            .is_ok_and(|state| matches!(state.trim(), "running" | "degraded"));
+        // A failure would leave the unit inactive, and it has work to do at shutdown.
+        if has_booted || began.elapsed() > POOL_WITHIN {
+            output::note(format!("guests do not wait for the pool any longer: {why}"));
+            break;
+        }
         if why != last {
             output::note(format!("guests wait for the pool: {why}"));
             last = why;

@@ -14,7 +14,7 @@ fn guests_go_on(test: &str, pool: &str, roles: &[&str]) {
     let hosts = Hosts::new(test);
     hosts
         .csnap("n1", &format!("cluster init {pool} --out ca n1=10.77.0.1 n2=10.77.0.2 n3=10.77.0.3"))
-        .expect("the test can set up its network");
+        .expect("the command works");
     HOSTS.into_iter().for_each(|host| hosts.install(host));
     hosts.wait_for_nodes("n1", 3);
     wait_until("every host knows the members", || {
@@ -27,7 +27,7 @@ fn guests_go_on(test: &str, pool: &str, roles: &[&str]) {
     let guests = HOSTS.map(|host| {
         hosts
             .csnap(host, &format!("volume create {host} --size 4M --layout thin"))
-            .expect("the test can set up its network");
+            .expect("the command works");
         Writer::start_paced(&socket(host), host, 1024, Duration::from_millis(10))
     });
     let go_on = |when| {
@@ -43,7 +43,7 @@ fn guests_go_on(test: &str, pool: &str, roles: &[&str]) {
 
     hosts.network.isolate(["n1", "n3"], "on");
     go_on("cut");
-    hosts.csnap("n3", "volume create new --size 4M").expect("the test can set up its network");
+    hosts.csnap("n3", "volume create new --size 4M").expect("the command works");
     let mut new = Nbd::must_open(&socket("n3"), "new");
     assert_eq!((new.write(0, &[1; 4096]), new.flush()), (0, 0));
     for host in HOSTS {
@@ -59,7 +59,7 @@ fn guests_go_on(test: &str, pool: &str, roles: &[&str]) {
     hosts.network.isolate(["n1", "n3"], "off");
     wait_until("the link is used again", || !hosts.health("n2").contains("links:"));
     go_on("healed");
-    assert!(!hosts.csnap("n2", "history").expect("the test can set up its network").contains("fence"));
+    assert!(!hosts.csnap("n2", "history").expect("the command works").contains("fence"));
     for guest in guests {
         guest.stop_and_verify();
     }
