@@ -14,10 +14,11 @@ pub(crate) fn gets_memory_slots(socket: &UnixStream) -> bool {
     !command().is_some_and(|command| is_old_qemu_with_few_regions(&String::from_utf8_lossy(&command)))
 }
 
-/// From 9.2 on, QEMU's option is `reconnect-ms`. `maxmem` allows memory hotplug.
+/// From 9.2 on, QEMU's option is `reconnect-ms`. `maxmem` allows memory hotplug. Hyper-V's interrupt controller splits the memory
+/// for each processor, and `hv-passthrough` turns it on too.
 fn is_old_qemu_with_few_regions(command: &str) -> bool {
     command.contains(",reconnect=")
-        && !command.contains("maxmem=")
+        && !["maxmem=", "synic", "passthrough"].iter().any(|option| command.contains(option))
         && command.matches("memory-backend-").count() <= MEMORY_BACKENDS_MAX
 }
 
@@ -33,6 +34,7 @@ mod tests {
             "fio",
             &old.replace("reconnect", "reconnect-ms"),
             &format!("{old} -m 1G,maxmem=9G"),
+            &format!("{old} -cpu host,hv-synic=on"),
             &old.repeat(5),
         ] {
             assert!(!is_old_qemu_with_few_regions(other), "{other}");
