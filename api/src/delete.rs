@@ -293,7 +293,7 @@ async fn expand(session: &mut Session, range: &SnapshotRange) -> anyhow::Result<
     let snapshots = session.snapshots(Some(&newest.volume)).await?;
     let position = |target: &Target| match snapshots.iter().position(|snapshot| snapshot.target == *target) {
         Some(at) => anyhow::Ok(at),
-        None => fail!(NotFound, "{target} does not exist; see csnap snapshot list"),
+        None => Err(crate::Error::no_such_snapshot(target).into()),
     };
     let (first, last) = (position(&oldest)?, position(&newest)?);
     if last < first {

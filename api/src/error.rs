@@ -95,6 +95,13 @@ impl Error {
         Self { code, message: message.into(), reason: None }
     }
 
+    pub(crate) fn no_such_snapshot(name: impl std::fmt::Display) -> Self {
+        Self {
+            reason: Some(Reason::Absent),
+            ..Self::new(Code::NotFound, format!("{name} does not exist; see csnap snapshot list"))
+        }
+    }
+
     pub(crate) fn refused(refusal: Refusal, obstacle: Option<Obstacle>) -> Self {
         let reason = match obstacle {
             Some(Obstacle::Owned) => Some(Reason::Owned),

@@ -53,7 +53,7 @@ impl Which {
                 Ok(target)
             }
             (None, Self::Called(name)) => {
-                fail!(NotFound, "{volume}@{name} does not exist; see csnap snapshot list")
+                Err(crate::Error::no_such_snapshot(format!("{volume}@{name}")).into())
             }
             (None, Self::By(_, text)) => {
                 let oldest = snapshots.iter().map(|snapshot| snapshot.created).min();
