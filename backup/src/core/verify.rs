@@ -210,20 +210,20 @@ impl Verifier<'_> {
     /// The configuration, and the indexes that no `checked` backup has.
     async fn check_the_rest(&mut self, checked: &BTreeSet<BackupId>) -> Result<()> {
         let repository = self.repository;
-        let mut configs = BTreeSet::new();
+        let (mut configs, mut sound) = (BTreeSet::new(), 0);
         for name in Config::NAMES {
             match damage_apart(repository.store.get(name, None).await)? {
                 Ok(Some(bytes))
                     if Config::decode(&bytes).is_ok_and(|config| config.fits(&repository.key)) =>
                 {
                     configs.insert(bytes.to_vec());
+                    sound += 1;
                 }
                 Ok(None) => drop(self.findings.faults.insert(missing(name).to_string())),
                 _ => drop(self.findings.faults.insert(damaged(name).to_string())),
             }
         }
-        let is_hurt = self.findings.faults.iter().any(|fault| fault.starts_with(Config::NAMES[0]));
-        if is_hurt && !repository.key.encrypted {
+        if sound < Config::NAMES.len() && !repository.key.encrypted {
             // A medium that cannot be written must not hide the other findings.
             let _ = repository.rewrite_config(None).await;
         }
