@@ -429,7 +429,7 @@ fn guests(seen: &Observation) -> Vec<Finding> {
         )
     });
     let refused = seen.local.iter().flat_map(|node| &node.refused_guests);
-    contested.chain(refused.map(|why| warning(why, "see csnap status for the volume's owner"))).collect()
+    contested.chain(refused.map(|why| warning(why, "see csnap history"))).collect()
 }
 
 fn agent_of<'a>(seen: &'a Observation, name: &Name) -> Option<&'a Agent> {
@@ -457,7 +457,7 @@ fn writers(seen: &Observation) -> Vec<Finding> {
         let lost = volume.writers().find(|writer| !writer.is_present)?;
         let is_running = agent_of(seen, &lost.node).is_some_and(|agent| agent.exporter_pid == Some(lost.pid));
         let first = if is_running {
-            "its exporter still runs, so check the volume's disk"
+            "its exporter still runs, so check the volume's disk if this lasts for a minute"
         } else {
             "start that node's agent"
         };

@@ -83,7 +83,10 @@ impl Entry {
         let cure = match binding.owner.consumer {
             Consumer::Process { .. } => "power that guest off, or send it SIGKILL".to_owned(),
             Consumer::Device(_) => "unmount and detach it".to_owned(),
-            _ => format!("stop that guest, and run csnap volume disown {} on that node", target.volume),
+            Consumer::Named(_) => "stop that guest, and start it with a new id".to_owned(),
+            Consumer::Anonymous => {
+                format!("stop that guest, and run csnap volume disown {} on that node", target.volume)
+            }
         };
         Some(format!("{target} {why}, so {} cannot go on; {cure}", binding.owner))
     }
@@ -216,28 +219,28 @@ impl Bindings {
     pub(super) fn disown(&self, name: &Name, volume: Option<VolumeId>) -> Vec<String> {
         let mut guests = Vec::new();
         self.retain_disconnected(|(consumer, _), Entry { record: Record { binding, target, .. }, .. }| {
-            let is_local = matches!(consumer, Consumer::Process { .. } | Consumer::Device(_));
-            // A local guest is still refused if it returns to a changed disk. Another's id may be used again.
+            // A guest is still refused if it returns to a changed disk. But that would also refuse every later guest without an id.
+            let is_known = *consumer != Consumer::Anonymous;
             let is_meant = match volume == Some(binding.disk.0) {
-                true => binding.is_active() || !is_local,
-                false => target.volume == *name && !binding.is_active() && !is_local,
+                true => binding.is_active() || !is_known,
+                false => target.volume == *name && !binding.is_active() && !is_known,
             };
             if is_meant {
                 guests.push(binding.owner.to_string());
                 binding.lapse();
             }
-            is_local || !is_meant
+            is_known || !is_meant
         });
         guests
     }
 
-    /// One line for each local guest that is refused.
+    /// One line for each guest that is refused. A guest with an id is left out, because its binding outlives it.
     pub(super) fn troubles(&self) -> Vec<String> {
         self.select(|entry| {
             let Record { binding: Binding { owner, .. }, target, .. } = &entry.record;
-            let is_local = matches!(owner.consumer, Consumer::Process { .. } | Consumer::Device(_));
+            let has_id = matches!(owner.consumer, Consumer::Named(_));
             let waits = || Some(format!("{owner} cannot have {target}: {}", entry.trouble.as_ref()?));
-            entry.refusal().or_else(waits).filter(|_| entry.is_established && is_local)
+            entry.refusal().or_else(waits).filter(|_| entry.is_established && !has_id)
         })
     }
 

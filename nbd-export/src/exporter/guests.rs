@@ -308,7 +308,7 @@ impl Guests {
         {
             let (name, guest) = (&record.target, &record.binding.owner);
             let why = format!(
-                "{guest} has an earlier {name} under this export name; add +guest=ID to open the present one"
+                "{guest} has an earlier {name} under this export name; rename the present one to let it go on, or add +guest=ID to open the present one"
             );
             self.bindings().update(key, |entry| entry.trouble = (!is_connected).then(|| why.clone()));
             return Err(OpenError::Busy(why));

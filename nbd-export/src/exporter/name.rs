@@ -63,7 +63,9 @@ impl FromStr for ExportName {
         }
         if let (of, Some(_)) = GuestSuffix::split(text)? {
             if of.is_empty() || of.contains(RECONNECT) {
-                return Err(format!("{GUEST} must follow the export name of a volume or snapshot"));
+                return Err(format!(
+                    "{GUEST} must follow the export name of a volume or snapshot, before any {RECONNECT}"
+                ));
             }
             return of.parse();
         }

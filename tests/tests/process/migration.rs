@@ -244,7 +244,8 @@ fn block_resize_works_and_breaks_no_client_that_could_not_come_back() {
     install(&cluster, "vm");
     let mut guest = Guest::start(&cluster, (1, "vm"), None);
     let [mut plain, mut idle] =
-        ["vm", "vm+reconnect"].map(|export| Nbd::must_open(&cluster.socket(1), export));
+        ["vm", "demo+reconnect"].map(|export| Nbd::must_open(&cluster.socket(1), export));
+    cluster.csnap(&["volume", "resize", "demo", "--size", "2G"]);
     for size in [2u64 << 20, 1 << 30] {
         cluster.csnap(&["volume", "resize", "vm", "--size", &size.to_string()]);
         let arguments = json!({ "node-name": "csnap-vm", "size": size });
@@ -253,10 +254,10 @@ fn block_resize_works_and_breaks_no_client_that_could_not_come_back() {
         cluster.csnap(&["node", "restart-exporter", "n1"]);
         guest.wait_for(100);
     }
-    // A reconnection would now lead to another volume.
+    // Neither name leads to the same volume any more.
     cluster.csnap(&["volume", "rename", "vm", "old"]);
     cluster.csnap(&["volume", "rename", "demo", "vm"]);
     guest.ask("stop", &json!({}));
     check_counts(&mut plain);
-    check_counts(&mut idle);
+    assert_eq!(idle.read(0, 1), Ok(vec![0]));
 }

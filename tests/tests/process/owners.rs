@@ -154,6 +154,7 @@ fn a_guest_with_an_id_is_known_without_its_process_unless_its_record_is_damaged(
     drop(first);
     wait_until_unowned(&cluster, "demo");
     let _second = open("b").unwrap();
+    cluster.refused(1, &words("volume disown demo"));
     assert!(open("a").err().unwrap().contains("was changed"));
     for file in cluster.data().join("n1/state/guests").read_dir().unwrap().flatten() {
         std::fs::write(file.path(), std::fs::read_to_string(file.path()).unwrap().replace("demo", "omed"))
