@@ -109,7 +109,7 @@ fn canary_raise_without_the_rest() {
 
 #[test]
 fn canary_say_before_the_sync() {
-    is_caught(1, "say before the sync", &client(ClientCanary::SayBeforeSync), |plan| {
+    is_caught(3, "say before the sync", &client(ClientCanary::SayBeforeSync), |plan| {
         thin(busy(plan, &[Fault::PowerLoss], 2_000_000))
     });
 }
@@ -118,7 +118,7 @@ fn canary_say_before_the_sync() {
 fn canary_write_to_a_layer_whose_name_is_not_durable() {
     let canaries =
         Canaries { files: Some(csnap_client::files::Canary::SkipDirectorySync), ..Canaries::default() };
-    is_caught(1, "skip the directory's sync", &canaries, |plan| {
+    is_caught(2, "skip the directory's sync", &canaries, |plan| {
         thin(busy(plan, &[Fault::PowerLoss], 2_000_000))
     });
 }
@@ -139,12 +139,12 @@ fn canary_hand_a_volume_over_before_the_fence_is_confirmed() {
 #[test]
 fn canary_touch_a_volume_with_an_older_osd_map() {
     let canaries = Canaries { files: Some(csnap_client::files::Canary::IgnoreFences), ..Canaries::default() };
-    is_caught(14, "ignore fences", &canaries, fencing);
+    is_caught(2, "ignore fences", &canaries, fencing);
 }
 
 #[test]
 fn canary_say_during_reads() {
-    is_caught(24, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
+    is_caught(20, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
         thin(slow_reads(busy(plan, &[], 1_000_000)))
     });
 }
@@ -179,7 +179,7 @@ fn canary_make_a_clone_flat_without_a_sync() {
 
 #[test]
 fn canary_keep_unique_bits_over_growth() {
-    is_caught(15, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
+    is_caught(2, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
         let mut plan = busy(plan, &[], 1_000_000);
         (plan.work.resize, plan.work.create_every) = (0.05, 2_000_000);
         plan
@@ -195,7 +195,7 @@ fn canary_claim_without_a_recall() {
 
 #[test]
 fn canary_skip_the_reclaim() {
-    is_caught(1, "skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
+    is_caught(2, "skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
         multi(thin(slow_writes(busy(plan, &[Fault::KillServer], 1_000_000))))
     });
 }
@@ -249,14 +249,14 @@ fn canary_make_a_clone_flat_and_not_tell_its_writer() {
 
 #[test]
 fn canary_act_without_the_gate() {
-    is_caught(1, "act without the gate", &term(TermCanary::ActWithoutGate), |plan| {
+    is_caught(2, "act without the gate", &term(TermCanary::ActWithoutGate), |plan| {
         busy(plan, &[Fault::PauseNode, Fault::HitService], 3_000_000)
     });
 }
 
 #[test]
 fn canary_gate_read_before_the_sync() {
-    is_caught(3, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
+    is_caught(1, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
         busy(plan, &[Fault::HitService, Fault::PauseNode], 2_000_000)
     });
 }
@@ -266,7 +266,7 @@ fn canary_look_for_the_seal_before_closing_the_gate() {
     // One server before it seals, while another is between its two looks.
     let before_the_seal = Spot::At(OperationKind::Stat, "/journal-0");
     let at_the_gate = Spot::At(OperationKind::Open, "/gate");
-    is_caught(3, "look for the Seal before closing the gate", &term(TermCanary::SealBeforeGate), |plan| {
+    is_caught(12, "look for the Seal before closing the gate", &term(TermCanary::SealBeforeGate), |plan| {
         let plan = busy(plan, &[Fault::FreezeTakeover, Fault::SlowDisk], 1_000_000);
         Plan { freeze: Some((before_the_seal, at_the_gate)), ..plan }
     });
@@ -274,7 +274,7 @@ fn canary_look_for_the_seal_before_closing_the_gate() {
 
 #[test]
 fn canary_two_successors() {
-    is_caught(4, "two successors", &term(TermCanary::TwoSuccessors), |plan| {
+    is_caught(3, "two successors", &term(TermCanary::TwoSuccessors), |plan| {
         busy(plan, &[Fault::FreezeTakeover, Fault::HitTakeover], 2_000_000)
     });
 }
@@ -298,7 +298,7 @@ fn canary_start_the_walk_anywhere() {
 
 #[test]
 fn canary_confirm_a_create_without_draining_anew() {
-    is_caught(25, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
+    is_caught(1, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
         slow_writes(busy(plan, &[Fault::KillServer, Fault::Cut, Fault::Cut], 300_000))
     });
 }
@@ -319,7 +319,7 @@ fn canary_copy_out_after_the_overwrite() {
 
 #[test]
 fn canary_believe_an_old_copy() {
-    is_caught(2, "believe an old copy", &core(CoreCanary::BelieveOldCopy), |plan| {
+    is_caught(3, "believe an old copy", &core(CoreCanary::BelieveOldCopy), |plan| {
         // One node, since a copy does not outlive its server; few snapshots at a time, so that the youngest one is often deleted.
         let mut plan = busy(Plan { nodes: 1, ..plan }, &[Fault::SlowDisk], 300_000);
         plan.work.volumes.truncate(1);
@@ -335,7 +335,7 @@ fn canary_believe_an_old_copy() {
 
 #[test]
 fn canary_skip_the_drain() {
-    is_caught(7, "skip the drain on create", &core(CoreCanary::SkipDrain), |plan| busy(plan, &[], 1));
+    is_caught(8, "skip the drain on create", &core(CoreCanary::SkipDrain), |plan| busy(plan, &[], 1));
 }
 
 #[test]
@@ -347,7 +347,7 @@ fn canary_answer_an_advice_without_a_drain() {
 
 #[test]
 fn canary_drain_without_a_sync() {
-    is_caught(20, "drain without a sync", &client(ClientCanary::DrainWithoutSync), |plan| {
+    is_caught(13, "drain without a sync", &client(ClientCanary::DrainWithoutSync), |plan| {
         busy(plan, &[Fault::PowerLoss], 1_000_000)
     });
 }
@@ -399,7 +399,7 @@ fn canary_grant_what_a_reader_has_locked() {
 
 #[test]
 fn canary_grant_before_locks_are_uploaded() {
-    is_caught(2, "grant before locks are uploaded", &core(CoreCanary::SkipUpload), |plan| {
+    is_caught(10, "grant before locks are uploaded", &core(CoreCanary::SkipUpload), |plan| {
         locking_reads(busy(plan, &[Fault::KillServer, Fault::Partition, Fault::Cut], 300_000))
     });
 }
@@ -436,7 +436,7 @@ fn canary_alone_a_client_that_finishes_elsewhere_does_no_harm() {
 
 #[test]
 fn canary_reuse_held_space() {
-    is_caught(1, "reuse held space", &core(CoreCanary::ReuseHeldSpace), |plan| {
+    is_caught(2, "reuse held space", &core(CoreCanary::ReuseHeldSpace), |plan| {
         let mut plan = busy(plan, &[Fault::Cut, Fault::Partition, Fault::PauseExporter], 700_000);
         plan.slow = Slow { store_read: 2_000_000, ..Slow::default() };
         plan.work.forced = 1.0;
@@ -467,7 +467,7 @@ fn canary_apply_a_resend_twice() {
 #[test]
 fn canary_share_an_earlier_sync() {
     is_caught(
-        11,
+        14,
         "let a flush share an earlier sync",
         &client(ClientCanary::FlushSharesEarlierSync),
         |plan| {
