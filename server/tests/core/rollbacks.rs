@@ -1,9 +1,11 @@
 //! Thin volumes that are rolled back to a snapshot at once, whoever has them.
 
+use std::time::Duration;
+
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind, Source};
 use csnap_proto::message::volume::{Attach, FromServer, Place, ToServer};
 use csnap_proto::{Epoch, Layer, VolumeId};
-use csnap_server::core::ConnId;
+use csnap_server::core::{ConnId, Output};
 
 use crate::desk::Desk;
 use crate::words::{name, range, refused, target, token, volume_from};
@@ -12,7 +14,10 @@ const DONE: FromServer = FromServer::Operated(OperatorReply::Done);
 
 /// An operator on connection 1, and a thin volume `t` with its writer on connection 2.
 fn with_thin() -> (Desk, VolumeId) {
-    let mut desk = Desk::new();
+    add_thin(Desk::new())
+}
+
+fn add_thin(mut desk: Desk) -> (Desk, VolumeId) {
     desk.connect(1, 1, Attach::Operator);
     desk.operate(1, 1, volume_from(Source::Thin, "t", 64 * 4096));
     desk.connect(2, 2, Attach::Writer(name("t")));
@@ -111,7 +116,11 @@ fn what_was_overwritten_in_place_has_to_be_copied() {
 /// Whoever resizes a volume zeroes the end that is to go. That counts for nothing if it was rolled back meanwhile, on whatever connection.
 #[test]
 fn a_volume_that_was_rolled_back_meanwhile_is_not_cut_off() {
-    let (mut desk, volume) = with_thin();
+    resize_after_a_rollback(Desk::new());
+}
+
+fn resize_after_a_rollback(desk: Desk) {
+    let (mut desk, volume) = add_thin(desk);
     snapshot(&mut desk, 2, "t@a");
     desk.say(ConnId(2), ToServer::Release);
     let resizer = |desk: &mut Desk, conn, who| desk.connect_of(1, conn, who, Attach::Writer(name("t")));
@@ -121,9 +130,73 @@ fn a_volume_that_was_rolled_back_meanwhile_is_not_cut_off() {
     assert!(matches!(desk.answer_to(id), Some(FromServer::Operated(OperatorReply::Snapshot(_)))));
     resizer(&mut desk, 4, 3);
     let resize = || OperatorRequest::VolumeResize { name: name("t"), size_bytes: 32 * 4096 };
-    assert_eq!(refused(&desk.operate(1, 4, resize())), Some(RefusalKind::Busy));
+    assert_eq!(refused(&desk.operate(1, 4, resize())), Some(RefusalKind::Busy), "it was cut off");
     desk.say(ConnId(4), ToServer::Release);
     resizer(&mut desk, 5, 5);
     assert_eq!(desk.operate(1, 5, resize()), DONE, "whoever comes later zeroes it again");
     desk.check();
+}
+
+#[test]
+fn the_writer_of_a_flattened_clone_forgets_its_places() {
+    flatten_under_a_writer(Desk::new());
+}
+
+fn flatten_under_a_writer(desk: Desk) {
+    let (mut desk, _) = add_thin(desk);
+    snapshot(&mut desk, 2, "t@a");
+    desk.operate(1, 3, volume_from(Source::Clone { of: target("t@a") }, "c", 0));
+    desk.connect(3, 3, Attach::Writer(name("c")));
+    desk.start(1, 4, OperatorRequest::VolumeFlatten { volume: desk.volume_named("c"), is_copied: true });
+    assert!(matches!(desk.to(3).last(), Some(FromServer::RollbackAdvice { .. })), "it was not told");
+}
+
+#[test]
+fn a_layer_gets_checksums_only_once_it_is_closed_for_good() {
+    close_a_layer(Desk::new());
+}
+
+fn close_a_layer(desk: Desk) {
+    let (mut desk, volume) = add_thin(desk);
+    snapshot(&mut desk, 2, "t@a");
+    raise(&mut desk, 2, 0);
+    desk.pass(Duration::from_secs(5));
+    desk.start(1, 3, roll_back(volume, ("t@a", 1), "kept", 3));
+    (desk.held.gates, desk.held.sums) = (true, true);
+    desk.drained(2, 3);
+    desk.pass(Duration::from_secs(2));
+    assert!(!desk.waiting.iter().any(|output| matches!(output, Output::SumWithin { .. })), "it is summed");
+}
+
+#[cfg(feature = "canary")]
+mod canaries {
+    use csnap_proto::{PoolId, Term};
+    use csnap_server::core::Config;
+    use csnap_server::core::canary::{Broken, Canary};
+    use csnap_server::state::State;
+
+    use super::{Desk, name};
+
+    fn breaking(rule: Canary) -> Desk {
+        let config = Config { broken: Broken::rule(rule), ..Config::of(name("n1")) };
+        Desk::with(config, Term(1), State::new(PoolId([7; 16])))
+    }
+
+    #[test]
+    #[should_panic(expected = "it was cut off")]
+    fn canary_resize_after_a_rollback() {
+        super::resize_after_a_rollback(breaking(Canary::ResizeOverRollback));
+    }
+
+    #[test]
+    #[should_panic(expected = "it was not told")]
+    fn canary_flatten_under_a_writer() {
+        super::flatten_under_a_writer(breaking(Canary::FlattenUntold));
+    }
+
+    #[test]
+    #[should_panic(expected = "it is summed")]
+    fn canary_close_a_layer() {
+        super::close_a_layer(breaking(Canary::SumBeforeRecord));
+    }
 }
