@@ -1,6 +1,6 @@
 //! Judges a cluster: what is wrong, and the cure for each problem.
 
-mod stalls;
+mod exporters;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,13 +9,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use csnap_proto::Name;
-use csnap_proto::message::local::ExporterTrouble;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
 use csnap_store::message::{Replica, Role};
 
+use self::exporters::{exporter, guests};
 use crate::cluster::Cluster;
 use crate::error::one_line;
-use crate::internal::exporters::{FAILURE_SECONDS, WAIT_SECONDS_MAX, is_fenced};
+use crate::internal::exporters::{FAILURE_SECONDS, is_fenced};
 use crate::internal::{stores, text};
 use crate::observation::{Observation, Site};
 use crate::repo::state::{self, LastBackup};
@@ -40,8 +40,6 @@ const CLOCK_SECONDS_MAX: i64 = 5;
 const DAY_SECONDS: i64 = 86_400;
 const CERTIFICATE_DAYS_MIN: i64 = 30;
 
-const UNRESPONSIVE_CURE: &str =
-    "its agent replaces a frozen exporter after 20 s; if this lasts, check that node's storage and load";
 const FENCED_CURE: &str = "stop that node's guests, and send its exporter SIGTERM";
 
 /// How bad a problem is. The number is the exit status of `csnap health`.
@@ -334,47 +332,6 @@ fn nodes(seen: &Observation) -> Vec<Finding> {
     seen.status.nodes.iter().filter(|_| !seen.local.is_empty()).filter_map(finding).collect()
 }
 
-fn exporter(seen: &Observation) -> Vec<Finding> {
-    let up: Vec<_> =
-        seen.status.nodes.iter().filter_map(|node| Some((&node.name, node.agent.as_ref()?))).collect();
-    let without: Vec<_> = up.iter().filter(|(_, agent)| agent.nbd_uris.is_empty()).collect();
-    let severity = if without.len() == up.len() { Severity::Down } else { Severity::Warning };
-    without
-        .iter()
-        .map(|(node, _)| (severity, format!("node {node} has no exporter"), "see its agent's log".to_owned()))
-        .chain(seen.local.iter().filter(|node| node.is_exporter_silent).map(|node| {
-            let cure = UNRESPONSIVE_CURE;
-            (Severity::Down, format!("the exporter of {} does not answer", node.name), cure.to_owned())
-        }))
-        .chain(hung_requests(seen))
-        .chain(stalls::findings(seen))
-        .chain(reported_exporters(seen))
-        .collect()
-}
-
-/// What the agents report of their exporters, unless this host has seen it directly.
-fn reported_exporters(seen: &Observation) -> BTreeSet<Finding> {
-    let finding = |(node, trouble): &(Name, ExporterTrouble)| {
-        let local = seen.local.iter().find(|local| local.name == *node);
-        Some(match trouble {
-            ExporterTrouble::Unresponsive if local.is_none_or(|local| !local.is_exporter_silent) => {
-                warning(format!("the exporter of {node} does not answer"), UNRESPONSIVE_CURE)
-            }
-            ExporterTrouble::Fenced if local.is_none() => {
-                warning(format!("the exporter of {node} is fenced"), FENCED_CURE)
-            }
-            ExporterTrouble::RequestHangs(target) if local.is_none() => warning(
-                format!(
-                    "a request to {target} on node {node} has been waiting for over {WAIT_SECONDS_MAX} s"
-                ),
-                format!("run csnap health on {node}"),
-            ),
-            _ => return None,
-        })
-    };
-    seen.local.iter().flat_map(|node| &node.exporter_troubles).filter_map(finding).collect()
-}
-
 fn members(seen: &Observation) -> Vec<Finding> {
     let hosts = &seen.status.daemons.hosts;
     let silent = hosts.silent.iter().filter(|(name, _)| agent_of(seen, name).is_some()).map(|(name, why)| {
@@ -420,36 +377,8 @@ fn devices(seen: &Observation) -> Vec<Finding> {
     seen.local.iter().flat_map(|node| &node.device_troubles).map(finding).collect()
 }
 
-fn guests(seen: &Observation) -> Vec<Finding> {
-    let contested = seen.status.volumes.iter().flatten().filter(|volume| volume.is_contested).map(|volume| {
-        let owners = Vec::from_iter(volume.owners.iter().map(ToString::to_string)).join(", ");
-        warning(
-            format!("{} is in use by several movable guests: {owners}", volume.name),
-            "unless this is a live migration, stop all but one, and check its file systems",
-        )
-    });
-    let refused = seen.local.iter().flat_map(|node| &node.refused_guests);
-    contested.chain(refused.map(|why| warning(why, "see csnap history"))).collect()
-}
-
 fn agent_of<'a>(seen: &'a Observation, name: &Name) -> Option<&'a Agent> {
     seen.status.nodes.iter().find(|node| node.name == *name)?.agent.as_ref()
-}
-
-fn hung_requests(seen: &Observation) -> Vec<Finding> {
-    let cure =
-        if seen.is_on_ceph { "run ceph health detail" } else { "check the storage, and see csnap status" };
-    let mut found = Vec::new();
-    for node in &seen.local {
-        for (target, seconds) in node.longest_waits.iter().filter(|(_, seconds)| *seconds >= WAIT_SECONDS_MAX)
-        {
-            found.push(warning(
-                format!("a request to {target} on node {} has been waiting for {seconds} s", node.name),
-                cure,
-            ));
-        }
-    }
-    found
 }
 
 fn writers(seen: &Observation) -> Vec<Finding> {

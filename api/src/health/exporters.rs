@@ -1,0 +1,101 @@
+//! Judges the exporters, and the guests that they serve.
+
+use std::collections::BTreeSet;
+
+use csnap_nbd_export::exporter::Stall;
+use csnap_proto::Name;
+use csnap_proto::message::local::ExporterTrouble;
+
+use super::{FENCED_CURE, Finding, Severity, warning};
+use crate::internal::exporters::WAIT_SECONDS_MAX;
+use crate::observation::Observation;
+
+const UNRESPONSIVE_CURE: &str =
+    "its agent replaces a frozen exporter after 20 s; if this lasts, check that node's storage and load";
+
+pub(super) fn exporter(seen: &Observation) -> Vec<Finding> {
+    let up: Vec<_> =
+        seen.status.nodes.iter().filter_map(|node| Some((&node.name, node.agent.as_ref()?))).collect();
+    let without: Vec<_> = up.iter().filter(|(_, agent)| agent.nbd_uris.is_empty()).collect();
+    let severity = if without.len() == up.len() { Severity::Down } else { Severity::Warning };
+    without
+        .iter()
+        .map(|(node, _)| (severity, format!("node {node} has no exporter"), "see its agent's log".to_owned()))
+        .chain(seen.local.iter().filter(|node| node.is_exporter_silent).map(|node| {
+            let cure = UNRESPONSIVE_CURE;
+            (Severity::Down, format!("the exporter of {} does not answer", node.name), cure.to_owned())
+        }))
+        .chain(hung_requests(seen))
+        .chain(stalls(seen))
+        .chain(reported_exporters(seen))
+        .collect()
+}
+
+/// What the agents report of their exporters, unless this host has seen it directly.
+fn reported_exporters(seen: &Observation) -> BTreeSet<Finding> {
+    let finding = |(node, trouble): &(Name, ExporterTrouble)| {
+        let local = seen.local.iter().find(|local| local.name == *node);
+        Some(match trouble {
+            ExporterTrouble::Unresponsive if local.is_none_or(|local| !local.is_exporter_silent) => {
+                warning(format!("the exporter of {node} does not answer"), UNRESPONSIVE_CURE)
+            }
+            ExporterTrouble::Fenced if local.is_none() => {
+                warning(format!("the exporter of {node} is fenced"), FENCED_CURE)
+            }
+            ExporterTrouble::RequestHangs(target) if local.is_none() => warning(
+                format!(
+                    "a request to {target} on node {node} has been waiting for over {WAIT_SECONDS_MAX} s"
+                ),
+                format!("run csnap health on {node}"),
+            ),
+            _ => return None,
+        })
+    };
+    seen.local.iter().flat_map(|node| &node.exporter_troubles).filter_map(finding).collect()
+}
+
+fn hung_requests(seen: &Observation) -> Vec<Finding> {
+    let cure =
+        if seen.is_on_ceph { "run ceph health detail" } else { "check the storage, and see csnap status" };
+    let mut found = Vec::new();
+    for node in &seen.local {
+        for (target, seconds) in node.longest_waits.iter().filter(|(_, seconds)| *seconds >= WAIT_SECONDS_MAX)
+        {
+            found.push(warning(
+                format!("a request to {target} on node {} has been waiting for {seconds} s", node.name),
+                cure,
+            ));
+        }
+    }
+    found
+}
+
+pub(super) fn guests(seen: &Observation) -> Vec<Finding> {
+    let contested = seen.status.volumes.iter().flatten().filter(|volume| volume.is_contested).map(|volume| {
+        let owners = Vec::from_iter(volume.owners.iter().map(ToString::to_string)).join(", ");
+        warning(
+            format!("{} is in use by several movable guests: {owners}", volume.name),
+            "unless this is a live migration, stop all but one, and check its file systems",
+        )
+    });
+    let refused = seen.local.iter().flat_map(|node| &node.refused_guests);
+    contested.chain(refused.map(|why| warning(why, "see csnap history"))).collect()
+}
+
+/// The guests of this host whose requests get no answer for a known reason.
+fn stalls(seen: &Observation) -> impl Iterator<Item = Finding> {
+    let all = seen.local.iter().flat_map(|node| node.stalls.iter().map(|stall| (&node.name, stall)));
+    all.filter_map(|(node, (target, stall))| match stall {
+        Stall::NoSpace => Some((
+            Severity::Down,
+            format!("writes to {target} on node {node} wait for free space"),
+            "add space, or delete volumes or snapshots; see csnap du --why".to_owned(),
+        )),
+        // Only a warning, because one guest can cause this by itself.
+        Stall::FailedQueue(why) => Some(warning(
+            format!("a vhost-user queue of {target} on node {node} has stopped: {why}"),
+            "check that the guest's memory is shared, and restart the guest",
+        )),
+        _ => None,
+    })
+}
