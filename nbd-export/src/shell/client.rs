@@ -22,7 +22,7 @@ use crate::core::wire::option_reply;
 /// The option reply by which a keeper learns that its device must never reconnect. It is NBD's `ERR_PLATFORM`.
 pub const REFUSED_FOR_GOOD: u32 = option_reply::ERROR | 4;
 
-const NAME_PREFIX: &str = "csnap-client-since-";
+pub(super) const NAME_PREFIX: &str = "csnap-client-since-";
 
 /// In place of a device's number: the device is reconnected for as long as the connecting process runs.
 const OF_PROCESS: &str = "process";

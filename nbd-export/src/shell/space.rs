@@ -9,14 +9,12 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 use tokio::sync::Mutex;
 
+use super::client::NAME_PREFIX;
 use crate::export::{ErrorKind, Export, ExportError};
 use crate::stall::Stall;
 
 /// No storage announces free space. An attempt may cost a copy-up or a message to the server.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
-
-/// The keeper of a kernel device binds its end of the socket to an abstract name that begins with this.
-const KEEPER_NAME_PREFIX: &[u8] = b"csnap-";
 
 /// The waiting requests of one connection.
 #[derive(Debug, Default)]
@@ -31,7 +29,7 @@ impl SpaceWait {
     /// `None` for other NBD clients, which get ENOSPC. QEMU then pauses its guest.
     pub(super) fn of_kernel_device(socket: BorrowedFd<'_>) -> std::io::Result<Option<Self>> {
         let peer = SockRef::from(&socket).peer_addr()?;
-        if !peer.as_abstract_namespace().is_some_and(|name| name.starts_with(KEEPER_NAME_PREFIX)) {
+        if !peer.as_abstract_namespace().is_some_and(|name| name.starts_with(NAME_PREFIX.as_bytes())) {
             return Ok(None);
         }
         Ok(Some(Self { turn: Mutex::default(), socket: Some(socket.try_clone_to_owned()?) }))
