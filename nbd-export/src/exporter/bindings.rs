@@ -3,6 +3,7 @@
 //! Invariants: a binding is in the table before its owner is sent to the server, and in its file before its guest is answered. No
 //! volume is attached while a guest that has lost it is still connected.
 
+mod announce;
 mod files;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing::warn;
 
+pub(super) use self::announce::Announcer;
 pub(super) use self::files::{Files, Record};
 use crate::export::OpenError;
 use crate::shell::client::{Key, Ticket, is_running};
@@ -30,6 +32,8 @@ const ABANDONED_MAX: usize = 4096;
 pub(super) struct Bindings {
     entries: Mutex<BTreeMap<Key, Entry>>,
     files: OnceLock<Files>,
+    /// Set once the pool records owners.
+    pub(super) announcer: OnceLock<Announcer>,
     /// The server's record of the node's owners may be out of date.
     pub(super) changed: Notify,
 }
@@ -41,6 +45,8 @@ pub(super) struct Entry {
     pub(super) is_established: bool,
     /// Since when no connection has had the disk.
     absent_since: Option<Instant>,
+    /// When the guest last had or awaited the disk, or else when this exporter started.
+    pub(super) last_seen: Instant,
     /// Why the server or the pool last refused the guest.
     pub(super) trouble: Option<String>,
     /// Each [`Ticket`] has a receiver.
@@ -55,7 +61,14 @@ fn must_expel(binding: &Binding) -> bool {
 impl Entry {
     fn new(record: Record, is_established: bool) -> Self {
         let expel = watch::Sender::new(must_expel(&record.binding));
-        Self { record, is_established, absent_since: Some(Instant::now()), trouble: None, expel }
+        Self {
+            record,
+            is_established,
+            absent_since: Some(Instant::now()),
+            last_seen: Instant::now(),
+            trouble: None,
+            expel,
+        }
     }
 
     /// Includes connections in their handshake.
@@ -75,13 +88,13 @@ impl Entry {
     pub(super) fn refusal(&self) -> Option<String> {
         let Record { binding, target, .. } = &self.record;
         let Standing::Void(why) = binding.standing() else { return None };
-        let why = if self.record.is_tool {
-            "was open when this node was fenced".to_owned()
+        let why = if self.record.tool_of.is_some() {
+            "was changed after this node was fenced".to_owned()
         } else {
             why.to_string()
         };
         let cure = match binding.owner.consumer {
-            Consumer::Process { .. } => "power that guest off, or send it SIGKILL".to_owned(),
+            Consumer::Process { .. } => "power that guest off".to_owned(),
             Consumer::Device(_) => "unmount and detach it".to_owned(),
             Consumer::Named(_) => "stop that guest, and start it with a new id".to_owned(),
             Consumer::Anonymous => {
@@ -132,10 +145,23 @@ impl Bindings {
         Ok(entries.entry(key).or_insert_with(|| Entry::new(record, false)).ticket())
     }
 
+    /// A tool is served even if its file cannot be written, because it may be needed to make space.
+    pub(super) fn insert_tool(&self, record: Record) -> Ticket {
+        let mut entries = self.entries();
+        self.save(&record);
+        let entry = entries.entry(record.key()).or_insert_with(|| Entry::new(record.clone(), true));
+        (entry.record, entry.absent_since) = (record, None);
+        entry.ticket()
+    }
+
     /// The guest is about to get its disk.
-    pub(super) fn establish(&self, key: &Key) -> Result<(), OpenError> {
+    pub(super) fn establish(&self, key: &Key, size_bytes: u64) -> Result<(), OpenError> {
         let mut entries = self.entries();
         let entry = entries.get_mut(key).expect("a ticket keeps its entry");
+        let has_grown = std::mem::replace(&mut entry.record.size_bytes, size_bytes) != size_bytes;
+        if entry.is_established && has_grown {
+            self.save(&entry.record);
+        }
         if !entry.is_established {
             self.files().save(&entry.record).map_err(|error| {
                 OpenError::Refused(format!("cannot write {}: {error}", self.files().path(key).display()))
@@ -153,8 +179,11 @@ impl Bindings {
     /// Lets `change` alter each entry that has no connection, and removes those for which it returns `false`.
     pub(super) fn retain_disconnected(&self, mut change: impl FnMut(&Key, &mut Entry) -> bool) {
         self.entries().retain(|key, entry| {
-            let stays =
-                entry.is_connected() || entry.is_established && self.apply(entry, |entry| change(key, entry));
+            if entry.is_connected() {
+                entry.last_seen = Instant::now();
+                return true;
+            }
+            let stays = entry.is_established && self.apply(entry, |entry| change(key, entry));
             if !stays {
                 self.files().remove(key);
                 self.changed.notify_one();
@@ -164,7 +193,7 @@ impl Bindings {
     }
 
     /// If a void binding cannot be written, its client is still refused.
-    pub(super) fn save(&self, record: &Record) {
+    fn save(&self, record: &Record) {
         if let Err(error) = self.files().save(record) {
             warn!("cannot write {}: {error}", self.files().path(&record.key()).display());
             if matches!(record.binding.standing(), Standing::Void(_)) {
@@ -193,7 +222,11 @@ impl Bindings {
 
     /// Every guest that has had this volume here may have lost writes.
     pub(super) fn on_lost_writes(&self, volume: VolumeId) {
-        let had_it = |entry: &&mut Entry| entry.is_established && entry.record.binding.disk == (volume, None);
+        let had_it = |entry: &&mut Entry| {
+            entry.is_established
+                && entry.record.tool_of.is_none()
+                && entry.record.binding.disk == (volume, None)
+        };
         for entry in self.entries().values_mut().filter(had_it) {
             self.apply(entry, |entry| entry.record.binding.void(Void::LostWrites));
         }
@@ -202,16 +235,16 @@ impl Bindings {
     /// Forgets the disconnected guests that have exited.
     pub(super) fn sweep(&self) {
         let mut abandoned = Vec::new();
-        self.retain_disconnected(|(consumer, _), entry| {
+        self.retain_disconnected(|key @ (consumer, _), entry| {
             let (since, is_running) =
                 (*entry.absent_since.get_or_insert_with(Instant::now), is_running(consumer));
             if is_running.is_none() && !entry.record.binding.is_active() {
-                abandoned.push((since, entry.record.binding.owner.id));
+                abandoned.push((since, key.clone()));
             }
             entry.record.binding.on_absence(since.elapsed(), is_running)
         });
         if let Some((_, oldest)) = abandoned.iter().min().filter(|_| abandoned.len() > ABANDONED_MAX) {
-            self.retain_disconnected(|_, entry| entry.record.binding.owner.id != *oldest);
+            self.retain_disconnected(|key, _| key != oldest);
         }
     }
 
@@ -254,7 +287,7 @@ impl Bindings {
         })
     }
 
-    /// Attaches a disk. If a volume has guests here, that is by id, and only if the server has them all as owners.
+    /// Attaches a disk. Where the pool records owners, a volume is attached by id, and only if all its guests here are owners.
     pub(super) async fn attach(
         &self,
         reactor: &Reactor,
@@ -271,7 +304,7 @@ impl Bindings {
             Sharing::Multi => Access::Multi,
         };
         let owners = self.users_of(disk);
-        let volume = if owners.is_empty() {
+        let volume = if owners.is_empty() && self.announcer.get().is_none() {
             Volume::open_on(reactor, config, target).await?
         } else {
             Volume::open_as(

@@ -1,39 +1,44 @@
 //! The volumes as guests see them: an export name means the disk that the guest first got, and the guest must own that disk.
 //!
 //! A client is a guest if it uses vhost-user, is a kernel device or a QEMU virtual machine, or has `+reconnect` or `+guest` in its export
-//! name. Every other client is a tool, and goes straight to [`Volumes`].
+//! name. Every other client is a [tool](tools), and gets whatever has the name.
 //!
 //! Invariant: a guest is answered only after the server has confirmed it as an owner while the disk was attached here.
 
-mod fenced;
 mod pool;
+mod tools;
 mod upkeep;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use csnap_client::OperatorError;
-use csnap_proto::binding::{Binding, Standing, Void};
+use csnap_proto::binding::{Binding, Parting, Standing, Void};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, Obstacle, Owner, OwnerReply, OwnerRequest};
 use csnap_proto::{GuestId, RECONNECT, Target, Time};
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use self::pool::Pool;
-use super::bindings::{Bindings, Entry, Record};
-use super::lookup::{Identity, Mode, not_done, unexpected};
+use super::bindings::{Announcer, Bindings, Entry, Record};
+use super::lookup::{Found, Identity, Mode, not_done, unexpected};
 use super::name::{ExportName, GuestSuffix};
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
-use crate::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
+use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
 use crate::shell::age;
 use crate::shell::client::{Client, FrontEnd, Key, Ticket};
+use crate::shell::dead_disk::DeadDisk;
 
 /// A new guest waits this long for a busy disk, whose last guest may have just exited.
 const NEW_GUEST_WAITS: Duration = Duration::from_secs(2);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Over vhost-user, QEMU tries to reconnect every second, even while it is idle or paused.
+const VHOST_RECONNECTS_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) struct Guests {
     volumes: Arc<Volumes>,
@@ -87,6 +92,16 @@ fn guest(client: &Client, name: &str) -> Option<(Key, Access)> {
     Some(((consumer.unwrap_or(Consumer::Anonymous), name.to_owned()), access))
 }
 
+/// Ends the process like a crash: no request is answered, and the agent recovers the unflushed writes. `exit` would run the handlers of
+/// librados, which can block.
+fn exit_fenced() -> ! {
+    tracing::error!(
+        "this exporter was fenced, and exits; guests whose disks did not change go on with the next one"
+    );
+    let _ = kill_process(getpid(), Signal::KILL);
+    std::process::abort()
+}
+
 impl Guests {
     pub(super) fn new(volumes: Arc<Volumes>, exits_when_fenced: bool) -> Arc<Self> {
         Arc::new(Self { volumes, pool: OnceLock::new(), exits_when_fenced })
@@ -103,9 +118,16 @@ impl Guests {
         let pool = Box::pin(Pool::read(&self.volumes.client)).await;
         let pool =
             pool.map_err(|error| OpenError::Refused(format!("cannot read the pool's settings: {error}")))?;
-        // Without owners, a successor would let a fenced guest overwrite its replacement.
-        if pool.has_owners() && self.pool.set(pool.clone()).is_ok() && self.exits_when_fenced {
-            csnap_storage::fenced::exit_with(fenced::exit);
+        if pool.has_owners() {
+            // Before any guest can become an owner.
+            self.bindings().announcer.get_or_init(|| Announcer {
+                operator: Arc::clone(&self.volumes.operator),
+                runtime: Handle::current(),
+            });
+            // Without owners, a successor would let a fenced guest overwrite its replacement.
+            if self.pool.set(pool.clone()).is_ok() && self.exits_when_fenced {
+                csnap_storage::fenced::exit_with(exit_fenced);
+            }
         }
         Ok(pool)
     }
@@ -170,7 +192,8 @@ impl Guests {
             mode,
             pool: Default::default(),
             since: client.since.0,
-            is_tool: false,
+            tool_of: None,
+            size_bytes: 0,
         }
     }
 
@@ -279,21 +302,23 @@ impl Guests {
 
     /// The ticket of a guest that has a binding.
     async fn welcome_back(&self, key: &Key) -> Result<Option<Ticket>, OpenError> {
-        let known = self
-            .bindings()
-            .get(key, |entry| (entry.record.clone(), entry.is_connected(), entry.is_established));
-        let Some((record, is_connected, true)) = known else {
+        let known = self.bindings().get(key, |entry| {
+            (entry.record.clone(), entry.is_connected(), entry.last_seen, entry.is_established)
+        });
+        let Some((record, is_connected, last_seen, true)) = known else {
             self.bindings().retain_disconnected(|_, _| true);
             return Ok(None);
         };
         // This may be no reconnection, but a wish for the disk that has the name now.
         let may_be_new = match (&key.0, Client::current().front_end) {
+            _ if matches!(record.binding.standing(), Standing::Void(_)) => false,
             (Consumer::Anonymous, _) => true,
             (Consumer::Process { .. }, front_end @ (FrontEnd::Nbd | FrontEnd::VhostUser)) => {
                 // A disk that never reconnects can be unplugged while its exporter is down.
-                let reconnects = front_end == FrontEnd::VhostUser
-                    || key.1.ends_with(RECONNECT)
-                    || record.binding.disk.1.is_some();
+                let reconnects = match front_end {
+                    FrontEnd::VhostUser => last_seen.elapsed() < VHOST_RECONNECTS_WITHIN,
+                    _ => key.1.ends_with(RECONNECT) || record.binding.disk.1.is_some(),
+                };
                 is_connected || !reconnects || *record.binding.standing() == Standing::Lapsed
             }
             _ => false,
@@ -308,7 +333,7 @@ impl Guests {
         {
             let (name, guest) = (&record.target, &record.binding.owner);
             let why = format!(
-                "{guest} has an earlier {name} under this export name; rename the present one to let it go on, or add +guest=ID to open the present one"
+                "{guest} has an earlier {name} under this export name; rename the present {name}, and each can be opened by its own name"
             );
             self.bindings().update(key, |entry| entry.trouble = (!is_connected).then(|| why.clone()));
             return Err(OpenError::Busy(why));
@@ -336,13 +361,33 @@ impl Guests {
             }
         };
         let mut attached = self.attach_patiently(&ticket.key).await?;
-        self.bindings().establish(&ticket.key)?;
+        self.bindings()
+            .establish(&ticket.key, attached.opened.as_ref().map_or(0, |(info, _)| info.size_bytes))?;
         let (mut info, export) = attached.opened.take().expect("it was just attached");
         if !ticket.key.1.is_empty() {
             info.name.clone_from(&ticket.key.1);
         }
         Client::current().state().ticket = Some(ticket);
         Ok((info, export))
+    }
+
+    /// What a QEMU gets in place of a disk that it has lost for good. Once it has closed that, it may plug a new disk in.
+    fn dead_disk(&self, key: Key) -> Option<DeadDisk> {
+        let program = &Client::current().program;
+        if !matches!(key.0, Consumer::Process { .. }) || !(program.starts_with("qemu") || program == "kvm") {
+            return None;
+        }
+        let lost =
+            |entry: &Entry| entry.refusal().filter(|_| entry.is_established).zip(Some(entry.record.clone()));
+        let (why, Record { binding, target, mode, size_bytes, .. }) = self.bindings().get(&key, lost)??;
+        let info = mode.shown(
+            &target,
+            Found { identity: binding.disk.into(), size_bytes, zeroes_fast: false }.describe(&target),
+        );
+        // QEMU also closes a snapshot whose dirty bitmap is missing, and then tries again.
+        let (bindings, stays) = (Arc::clone(&self.volumes.bindings), info.read_only);
+        let on_closed = Box::new(move || bindings.retain_disconnected(|other, _| stays || *other != key));
+        Some(DeadDisk { info, why, on_closed })
     }
 
     /// The binding of a connection from before a handover. If the last exporter kept none, the guest gets one now.
@@ -361,7 +406,7 @@ impl Guests {
             }
             (None, _) => self.bind(guest, disk, (export.target(), export.mode())).await?,
         };
-        self.bindings().establish(&ticket.key).map(|()| ticket)
+        self.bindings().establish(&ticket.key, export.size_bytes()).map(|()| ticket)
     }
 
     /// The export name by which a new client would get what this client means by `name`.
@@ -384,14 +429,19 @@ impl Guests {
         };
         let Some(key) = key else { return };
         let mut release = None;
-        self.bindings().retain_disconnected(|other, Entry { record: Record { binding, .. }, .. }| {
-            if *other != key {
-                return true;
-            }
-            let (id, stays) = (binding.recorded_id(), binding.on_parting(parting));
-            release = id.and_then(|id| Binding::release(stays.then_some(binding), binding.disk, id));
-            stays
-        });
+        self.bindings().retain_disconnected(
+            |other, Entry { record: Record { binding, tool_of, .. }, .. }| {
+                if *other != key {
+                    return true;
+                }
+                if tool_of.is_some() {
+                    return parting != Parting::Closed;
+                }
+                let (id, stays) = (binding.recorded_id(), binding.on_parting(parting));
+                release = id.and_then(|id| Binding::release(stays.then_some(binding), binding.disk, id));
+                stays
+            },
+        );
         if let Some(release) = release {
             let _ = self.ask(release).await; // The upkeep repeats it.
         }
@@ -419,17 +469,16 @@ impl Exports for Guests {
 
     async fn open(&self, name: &str) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
         match guest(&Client::current(), name) {
-            Some(guest) => Box::pin(self.open_for(guest)).await,
-            None => {
-                self.check_tool(name)?;
-                self.volumes.open(name).await.inspect(|(_, export)| self.on_tool_connected(name, export))
-            }
+            Some(guest) => Box::pin(self.open_for(guest.clone())).await.inspect_err(|_| {
+                Client::current().state().dead_disk = self.dead_disk(guest.0);
+            }),
+            None => Box::pin(self.open_for_tool(name)).await,
         }
     }
 
     async fn resume(&self, name: &str, export: &VolumeExport) {
         let Some(guest) = guest(&Client::current(), name) else {
-            return self.on_tool_connected(name, export);
+            return self.bind_tool(export);
         };
         match Box::pin(self.rebind(guest, export)).await {
             Ok(ticket) => Client::current().state().ticket = Some(ticket),

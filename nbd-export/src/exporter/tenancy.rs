@@ -10,6 +10,7 @@
 //! Invariant: a request holds `has` for reading until it is over, and the volume changes hands only under its write lock.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing, Volume};
@@ -41,9 +42,13 @@ pub(super) struct Tenancy {
     config: ClientConfig,
     reactor: Reactor,
     geometry: Geometry,
-    /// Empty unless the volume is handed between nodes.
+
     bindings: Arc<Bindings>,
     has: RwLock<Has>,
+    /// The server knows that the current attachment writes.
+    may_write: AtomicBool,
+    /// Held by the request that tells the server so.
+    announcing: Mutex<()>,
     /// Why it was not given when it was asked for last.
     refused: watch::Sender<String>,
     /// Changes with the release, and is closed with this: nobody looks after the volume any more.
@@ -75,21 +80,28 @@ impl Tenancy {
         geometry: Geometry,
         bindings: Arc<Bindings>,
     ) -> Arc<Self> {
-        let (refused, here) = Default::default();
+        let (may_write, announcing, refused, here) = Default::default();
         Arc::new(Self {
             config,
             reactor: reactor.clone(),
             geometry,
             bindings,
             has: RwLock::new(Has::Nothing),
+            may_write,
+            announcing,
             refused,
             here,
         })
     }
 
     /// Of a volume that was attached alone, with this configuration.
-    pub(super) async fn alone(reactor: &Reactor, config: ClientConfig, volume: Arc<Volume>) -> Arc<Self> {
-        let this = Self::new(reactor, config, volume.geometry().clone(), Arc::default());
+    pub(super) async fn alone(
+        reactor: &Reactor,
+        config: ClientConfig,
+        volume: Arc<Volume>,
+        bindings: Arc<Bindings>,
+    ) -> Arc<Self> {
+        let this = Self::new(reactor, config, volume.geometry().clone(), bindings);
         this.keep(&mut *this.has.write().await, volume);
         this
     }
@@ -100,8 +112,9 @@ impl Tenancy {
         config: ClientConfig,
         geometry: Geometry,
         mut loan: Loan,
+        bindings: Arc<Bindings>,
     ) -> Result<Arc<Self>, RequestError> {
-        let this = Self::new(reactor, config, geometry, Arc::default());
+        let this = Self::new(reactor, config, geometry, bindings);
         let taken = tokio::select! {
             taken = this.take_back(this.geometry.size_bytes) => taken,
             never = loan.stay() => match never {},
@@ -152,6 +165,21 @@ impl Tenancy {
             // Boxed, because every request carries this future.
             Box::pin(self.acquire()).await?;
         }
+    }
+
+    /// The answer holds for as long as the caller holds the volume.
+    pub(super) fn may_write(&self) -> bool {
+        self.may_write.load(Ordering::Acquire)
+    }
+
+    /// Waits until the volume that the caller holds may be written.
+    pub(super) async fn announce_write(&self, volume: &Volume) -> Result<(), RequestError> {
+        let _alone = self.announcing.lock().await;
+        if !self.may_write() {
+            self.bindings.announce_write(volume).await?;
+            self.may_write.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     async fn acquire(self: &Arc<Self>) -> Result<(), RequestError> {
@@ -271,6 +299,7 @@ impl Tenancy {
     /// It is ours until another one wants it.
     fn keep(self: &Arc<Self>, has: &mut Has, volume: Arc<Volume>) {
         *has = Has::Volume(Arc::clone(&volume));
+        self.may_write.store(false, Ordering::Release);
         let (this, kept, mut here) = (Arc::downgrade(self), Instant::now() + KEPT, self.here.subscribe());
         tokio::spawn(async move {
             tokio::select! {

@@ -155,6 +155,23 @@ impl VolumeExport {
         }
     }
 
+    /// The tenancy, if it has yet to announce its first write. The caller holds the volume.
+    fn unannounced(&self) -> Option<&Tenancy> {
+        match &self.behind {
+            Behind::Tenancy(tenancy) if !tenancy.may_write() => Some(tenancy),
+            _ => None,
+        }
+    }
+
+    async fn volume_to_change(&self) -> Result<Held<'_>, ExportError> {
+        let volume = self.volume().await?;
+        if let Some(tenancy) = self.unannounced() {
+            // Boxed, because every write carries this future.
+            self.told(Box::pin(tenancy.announce_write(&volume)).await)?;
+        }
+        Ok(volume)
+    }
+
     /// `None` if it was given away: what was written before was made durable then.
     async fn volume_to_flush(&self) -> Result<Option<Held<'_>>, RequestError> {
         match &self.behind {
@@ -307,7 +324,9 @@ impl Export for VolumeExport {
     fn try_write(&self, offset: u64, data: &[u8]) -> Attempt {
         // A write into the page cache blocks if the file system is frozen.
         let _request = self.tally.begin_request();
-        self.attached().map_or(Attempt::WouldBlock, |volume| attempted(volume.try_write(offset, data)))
+        self.attached()
+            .filter(|_| self.unannounced().is_none())
+            .map_or(Attempt::WouldBlock, |volume| attempted(volume.try_write(offset, data)))
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Bytes, ExportError> {
@@ -317,7 +336,7 @@ impl Export for VolumeExport {
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), ExportError> {
         let _request = self.tally.begin_request();
-        self.told(self.volume().await?.write(offset, data, false).await)
+        self.told(self.volume_to_change().await?.write(offset, data, false).await)
     }
 
     async fn flush(&self) -> Result<(), ExportError> {
@@ -328,7 +347,7 @@ impl Export for VolumeExport {
 
     async fn trim(&self, offset: u64, len: u64) -> Result<(), ExportError> {
         let _request = self.tally.begin_request();
-        self.told(self.volume().await?.trim(offset, len, false).await)
+        self.told(self.volume_to_change().await?.trim(offset, len, false).await)
     }
 
     async fn write_zeroes(&self, offset: u64, len: u64, how: Zeroing) -> Result<(), ExportError> {
@@ -339,7 +358,7 @@ impl Export for VolumeExport {
             ));
         }
         let _request = self.tally.begin_request();
-        self.told(self.volume().await?.write_zeroes(offset, len, false, how.may_punch).await)
+        self.told(self.volume_to_change().await?.write_zeroes(offset, len, false, how.may_punch).await)
     }
 
     async fn cache(&self, offset: u64, len: u64) -> Result<(), ExportError> {

@@ -270,9 +270,15 @@ impl Volumes {
             }
             Mode::Own if loan.is_some() => {
                 let geometry = self.geometry_of(target).await?;
-                Tenancy::inherited(reactor, client, geometry, loan.take().expect("just seen"))
-                    .await
-                    .map(Behind::Tenancy)
+                Tenancy::inherited(
+                    reactor,
+                    client,
+                    geometry,
+                    loan.take().expect("just seen"),
+                    Arc::clone(&self.bindings),
+                )
+                .await
+                .map(Behind::Tenancy)
             }
             Mode::Multi => {
                 let client = ClientConfig { sharing: Sharing::Multi, ..client };
@@ -283,9 +289,9 @@ impl Volumes {
             }
             Mode::Own | Mode::Scratch => {
                 match self.bindings.attach(reactor, client.clone(), identity.into(), target.clone()).await {
-                    Ok(volume) if !volume.is_read_only() => {
-                        Ok(Behind::Tenancy(Tenancy::alone(reactor, client, volume).await))
-                    }
+                    Ok(volume) if !volume.is_read_only() => Ok(Behind::Tenancy(
+                        Tenancy::alone(reactor, client, volume, Arc::clone(&self.bindings)).await,
+                    )),
                     opened => opened.map(Behind::Fixed),
                 }
             }

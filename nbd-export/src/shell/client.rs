@@ -17,6 +17,7 @@ use rustix::process::{Pid, test_kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::sync::watch;
 
+use super::dead_disk::DeadDisk;
 use crate::core::wire::option_reply;
 
 /// The option reply by which a keeper learns that its device must never reconnect. It is NBD's `ERR_PLATFORM`.
@@ -70,6 +71,8 @@ pub(crate) struct State {
     pub(crate) parting: Parting,
     /// Trying again will not help.
     pub(crate) is_refused_for_good: bool,
+    /// Served in place of the refusal.
+    pub(crate) dead_disk: Option<DeadDisk>,
 }
 
 impl Client {

@@ -2,7 +2,7 @@
 //!
 //! - [`listen`]: unix and TCP listeners with their options;
 //! - [`mod@serve`]: accepts connections, pauses them, ends them in order; `door`: who is let in, and how many; `client`, [`age`]: who has connected;
-//! - [`negotiate`]: one connection until it has its export; `attend` and [`connection`]: from then on;
+//! - [`negotiate`]: one connection until it has its export; `attend` and [`connection`]: from then on; `dead_disk`: a guest that has lost its disk;
 //! - `unix`, `moderated`, `polling`: fewer wake-ups on a unix socket; [`Guard`]: what a network is let in by;
 //! - [`work`]: the requests of a connection that wait; `space`: writes that wait in a full pool.
 //!
@@ -14,6 +14,7 @@ pub(crate) mod attend;
 #[doc(hidden)]
 pub mod client;
 pub mod connection;
+pub(crate) mod dead_disk;
 pub(crate) mod door;
 pub mod listen;
 mod moderated;

@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Stopped;
 use super::client::{Client, FrontEnd, REFUSED_FOR_GOOD};
+use super::dead_disk::DeadDisk;
 use super::listen::Stream;
 use crate::core::context::Context;
 use crate::core::handshake::{Answer, Ask, Close, Handshake, Progress};
@@ -100,6 +101,7 @@ async fn converse<X: Exports>(
 ) -> Result<Over, NegotiateError> {
     let mut patience = Patience(HANDSHAKE_TIME_MAX);
     let mut progress = Progress::NeedInput;
+    let mut dead_disk: Option<DeadDisk> = None;
     loop {
         patience.wait_for(send(stream, &out)).await?;
         out.clear();
@@ -123,6 +125,8 @@ async fn converse<X: Exports>(
                     patience.wait_for(send(stream, &out)).await?;
                     return Err(io::Error::other(why.clone()).into());
                 }
+                dead_disk = client.state().dead_disk.take();
+                let answer = dead_disk.as_ref().map_or(answer, |disk| Answer::Export(Ok(disk.info.clone())));
                 let listed = machine.listed();
                 let progress = machine.answer(answer, &mut out);
                 patience.0 += TIME_PER_LISTED * (machine.listed() - listed);
@@ -131,7 +135,11 @@ async fn converse<X: Exports>(
                     progress => progress,
                 }
             }
-            Progress::Attached(terms, contexts) => return Ok(Over::Attached(terms, contexts)),
+            Progress::Attached(terms, contexts) => {
+                let Some(disk) = dead_disk else { return Ok(Over::Attached(terms, contexts)) };
+                disk.serve(stream, input.filled(), terms.form).await?;
+                return Err(io::Error::other("its disk was lost").into());
+            }
             Progress::StartTls => return Ok(Over::StartTls(Box::new(machine))),
             Progress::Close(why) => return Err(why.into()),
         };

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::label::ObjectId;
 use super::operate::Refusal;
-use crate::{Generation, GuestId, Name, Target, VolumeId};
+use crate::{Generation, GuestId, InstanceId, Name, Target, VolumeId};
 
 /// Most owners of one volume or snapshot. Their list must fit in one journal record.
 pub const GUESTS_MAX: usize = 512;
@@ -143,6 +143,16 @@ pub enum OwnerRequest {
     },
     /// From now on, a refusal on this connection is preceded by its [`Obstacle`], if it has one.
     WantObstacles,
+    /// The asking process is about to change a volume for the first time in its session. → [`OwnerReply::Disks`], with that volume if
+    /// the node has owners of it.
+    FirstWrite(VolumeId),
+    /// A tool connects again. Refused as `Gone` if a fence took the volume from its last exporter, and the volume has changed since.
+    ToolReturns {
+        /// Which volume.
+        volume: VolumeId,
+        /// The exporter that the tool was connected to.
+        exporter: InstanceId,
+    },
 }
 
 impl OwnerRequest {

@@ -46,7 +46,8 @@ pub enum Attach {
     /// As [`Self::Writer`], by a process that has such a session: whatever the volume is called by now. Refused as busy until the
     /// rollback is over.
     Lent(VolumeId),
-    /// As [`Self::Writer`], [`Self::InTurn`] or [`Self::Multi`], for guests. Refused as busy unless all of them own the volume.
+    /// As [`Self::Writer`], [`Self::InTurn`] or [`Self::Multi`], by an exporter. Refused as busy unless all its guests own the volume.
+    /// Except as a concurrent writer, it announces its [first write](super::owner::OwnerRequest::FirstWrite).
     Owned {
         /// The volume, whatever it is called by now.
         volume: VolumeId,

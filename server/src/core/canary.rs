@@ -117,6 +117,7 @@ impl Canary {
 
 /// Further rules to break. [`Canary`] is released, and cannot gain variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "canary", derive(serde::Deserialize))]
 #[non_exhaustive]
 pub enum Flaw {
     /// Bring back a volume whose snapshots are being purged.
@@ -149,6 +150,12 @@ pub enum Flaw {
     KeepGenerationOverEviction,
     /// A schedule fences the node of a lost writer.
     FenceForSchedule,
+    /// A movable owner on another node begins to write, and the generation stays.
+    KeepGenerationForCoOwner,
+    /// A movable owner stays although its node was silent when another node began to write.
+    MigrateFromSilentNode,
+    /// A tool of a fenced exporter returns to a volume that has changed.
+    AdmitFencedTool,
 }
 
 /// The one rule that this server breaks: none, outside tests.

@@ -374,14 +374,18 @@ impl ServerCore {
             .state
             .session(session)
             .filter(|_| fate == Fate::Lost)
-            .map(|lost| (lost.attached, lost.node.clone()));
-        let Some((Attached::Writer(volume) | Attached::Multi(volume) | Attached::Lender(volume), node)) =
-            lost
+            .map(|lost| (lost.attached, lost.node.clone(), lost.instance));
+        let Some((
+            Attached::Writer(volume) | Attached::Multi(volume) | Attached::Lender(volume),
+            node,
+            process,
+        )) = lost
         else {
             return self.expel(session);
         };
         self.end_reservation(volume, Some(&node));
         self.expel(session);
+        self.on_writer_fenced(volume, process);
         self.evict_owners((volume, None), &node);
     }
 

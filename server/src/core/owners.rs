@@ -5,6 +5,7 @@
 
 mod admission;
 mod contests;
+mod writes;
 
 use std::ops::Bound;
 
@@ -52,6 +53,13 @@ impl ServerCore {
                 self.release_owner(disk, owner, lost_writes, peer);
                 return Ok(OperatorReply::Done);
             }
+            OwnerRequest::FirstWrite(volume) => {
+                self.on_write_announced(volume, peer)?;
+                OwnerReply::Disks(Vec::from_iter(self.owned_disk((volume, None), Some(&peer.node))))
+            }
+            OwnerRequest::ToolReturns { volume, exporter } => {
+                return self.check_returning_tool(volume, exporter).map(|()| OperatorReply::Done);
+            }
             OwnerRequest::WantObstacles => {
                 self.connections.get_mut(conn).expect("it has just asked").wants_obstacles = true;
                 return Ok(OperatorReply::Done);
@@ -76,7 +84,11 @@ impl ServerCore {
         let gone = || Refusal::new(RefusalKind::Gone, "the volume or snapshot was deleted");
         let target = self.name_of_disk(disk).ok_or_else(gone)?;
         let is_owner = self.ownership(disk).has(guest.id);
-        if !is_owner && disk.1.is_none() && known.is_none() {
+        let is_stale = known.is_some_and(|known| known != self.ownership(disk).generation);
+        if !is_owner && disk.1.is_none() && !is_stale {
+            if known.is_none() {
+                self.evict_for(disk.0, guest.access);
+            }
             self.make_way_for(disk.0, &guest)?;
         }
         self.check_owners(disk, Act::Own(&guest, known))?;
@@ -86,7 +98,10 @@ impl ServerCore {
                 let reason = format!("{target} has {GUESTS_MAX} guests, which is the limit; use clones");
                 return Err(Refusal::new(RefusalKind::Busy, reason));
             }
-            let joins = spans_nodes(guest.access) && !owners.is_empty();
+            // After an eviction there is no last writer, and a new movable guest is the successor of the evicted one.
+            let has_source =
+                guest.access != Access::Movable || self.state.policies().writers(disk.0).last.is_some();
+            let joins = spans_nodes(guest.access) && !owners.is_empty() && has_source;
             let raises =
                 known.is_none() && !joins && !self.config.broken.has(Flaw::KeepGenerationForNewGuest);
             self.change_ownership(disk, raises, |owners| owners.push(guest));
@@ -94,9 +109,8 @@ impl ServerCore {
         Ok(OwnerReply::Owned(self.ownership(disk).generation, target))
     }
 
-    /// Begins to take a volume from lost nodes. Refuses a new guest that could not attach it yet.
+    /// Begins to take a volume from lost nodes. Refuses a guest that could not attach it yet.
     fn make_way_for(&mut self, volume: VolumeId, guest: &Owner) -> Result<(), Refusal> {
-        self.evict_for(volume, guest.access);
         self.take_from_lost_nodes(volume, &guest.node);
         let of = self.state.volume(volume).expect("the caller looked it up");
         if of.restoring.is_some() {
@@ -176,11 +190,11 @@ impl ServerCore {
     }
 
     /// In the step that opens a writer's session.
-    pub(super) fn on_writer_attached(&mut self, volume: VolumeId, writer: &Peer) {
-        let owners = &self.ownership((volume, None)).owners;
-        if owners.is_empty() && !self.config.broken.has(Flaw::KeepGenerationForTool) {
-            self.raise_generation(volume);
-        } else if writer.hands_over && owners.iter().any(|owner| owner.node == writer.node) {
+    pub(super) fn on_writer_attached(&mut self, volume: VolumeId, writer: &Peer, announces_writes: bool) {
+        if !announces_writes {
+            self.on_first_write(volume, &writer.node);
+        }
+        if writer.hands_over && self.has_owner_on((volume, None), &writer.node) {
             self.contests.on_attached(volume, &writer.node, self.now);
         }
     }
@@ -193,7 +207,7 @@ impl ServerCore {
     }
 
     fn raise_generation(&mut self, volume: VolumeId) {
-        if self.ownership((volume, None)).generation > Generation(0) {
+        if self.may_be_remembered(volume) {
             self.change_ownership((volume, None), true, |_| {});
         }
     }
@@ -214,7 +228,7 @@ impl ServerCore {
         }
     }
 
-    /// Ends a node's ownership of a disk, unless the node can still write it. Owners that stay go on writing, so the generation rises.
+    /// Ends a node's ownership of a disk, unless the node can still write it. The generation rises now, or at the next write.
     pub(super) fn evict_owners(&mut self, disk: ObjectId, node: &Name) {
         let can_write = disk.1.is_none()
             && self
@@ -223,8 +237,10 @@ impl ServerCore {
                 .chain(self.state.lender_of(disk.0))
                 .any(|holder| holder.node == *node);
         if self.has_owner_on(disk, node) && !can_write {
-            let raises = self.ownership(disk).owners.iter().any(|owner| owner.node != *node)
-                || self.state.writer_of(disk.0).is_some();
+            let raises = self.is_written_beside(disk.0, node);
+            if !raises && disk.1.is_none() {
+                self.change_writers(disk.0, |writers| writers.last = None);
+            }
             let raises = raises && !self.config.broken.has(Flaw::KeepGenerationOverEviction);
             self.change_ownership(disk, raises, |owners| owners.retain(|owner| owner.node != *node));
         }
@@ -264,7 +280,9 @@ impl ServerCore {
         let mut record = self.ownership(disk).clone();
         change(&mut record.owners);
         if disk.1.is_none() {
-            self.contests.on_owners_changed(disk.0);
+            if record.owners != self.ownership(disk).owners {
+                self.contests.on_owners_changed(disk.0);
+            }
             record.generation = if raises { record.generation.next() } else { record.generation };
         }
         self.record(Record::Policy(PolicyRecord::Owned(disk, record)));

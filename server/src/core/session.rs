@@ -37,10 +37,12 @@ impl ServerCore {
                 .part_with(conn, Some(CloseReason::Unauthenticated("it sent no credentials".to_owned())));
         }
         // A new guest has made its way when it became an owner.
-        let tool = match identify.attach {
-            Attach::Owned { .. } => None,
-            Attach::Multi(_) => Some(Access::Multi),
-            _ => Some(Access::Plain),
+        let (tool, announces_writes) = match &identify.attach {
+            Attach::Owned { access, owners, .. } => {
+                (owners.is_empty().then_some(*access), *access != Access::Multi)
+            }
+            Attach::Multi(_) => (Some(Access::Multi), false),
+            _ => (Some(Access::Plain), false),
         };
         let owned = self.resolve_owned(&mut identify);
         let is_owned = owned.is_ok();
@@ -83,7 +85,10 @@ impl ServerCore {
                 Attached::Multi(_) => self.claims.open(peer.session),
                 _ => {}
             }
-            attached.writes().into_iter().for_each(|volume| self.on_writer_attached(volume, &peer));
+            attached
+                .writes()
+                .into_iter()
+                .for_each(|volume| self.on_writer_attached(volume, &peer, announces_writes));
             self.open_session(&peer);
         }
         self.inherit_session(&peer);
@@ -228,8 +233,11 @@ impl ServerCore {
             }
             _ => String::new(),
         };
-        let reason =
-            format!("{name}{how} is {state} on node {} (pid {}){guest}; {hint}", holder.node, holder.pid);
+        let whose = if guest.is_empty() { "" } else { "exporter " };
+        let reason = format!(
+            "{name}{how} is {state} on node {} ({whose}pid {}){guest}; {hint}",
+            holder.node, holder.pid
+        );
         Refusal::new(RefusalKind::Busy, reason)
     }
 

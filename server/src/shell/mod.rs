@@ -169,6 +169,8 @@ async fn serve_pool(
         drain_patience: config.drain_patience,
         on_full: config.on_full,
         low_bytes: config.low_bytes,
+        #[cfg(feature = "canary")]
+        broken: flaw_from_environment(),
         ..CoreConfig::of(config.node.clone())
     };
     serve::serve(core, pool, taken, site, link, orders).await
@@ -225,4 +227,11 @@ fn wall() -> WallMillis {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     WallMillis(seconds * 1000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000)
+}
+
+/// Lets the nemesis break a rule in a real server.
+#[cfg(feature = "canary")]
+fn flaw_from_environment() -> crate::core::canary::Broken {
+    let flaw = |name| toml::Value::String(name).try_into().expect("CSNAP_FLAW names a flaw");
+    std::env::var("CSNAP_FLAW").map(flaw).map(crate::core::canary::Broken::flaw).unwrap_or_default()
 }

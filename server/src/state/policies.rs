@@ -14,7 +14,7 @@ use csnap_proto::message::owner::Ownership;
 use csnap_proto::message::policy::{
     Actor, Event, Limit, Marks, OWNERS_MAX, Rule, ScheduleOptions, is_pattern,
 };
-use csnap_proto::{Epoch, Name, VolumeId, WallMillis};
+use csnap_proto::{Epoch, Generation, InstanceId, Name, VolumeId, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use super::{Corrupt, Record, State};
@@ -98,6 +98,21 @@ pub enum PolicyRecord {
     Labelled(ObjectId, Labels),
     /// The guests that own a volume or one of its snapshots, from now on. Only in a pool with [`Feature::Owners`](csnap_proto::Feature::Owners).
     Owned(ObjectId, Ownership),
+    /// Who has been writing a volume, from now on. Under the same feature.
+    Writers(VolumeId, Writers),
+}
+
+/// The part of a volume's owner record that only the server needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Writers {
+    /// The node that last began to write. Its movable owners can go on without raising the generation.
+    pub(crate) last: Option<Name>,
+    /// The last processes that lost the volume by a fence, with the generation of that moment. Oldest first.
+    pub(crate) fenced: Vec<(InstanceId, Generation)>,
+}
+
+impl Writers {
+    pub(crate) const FENCED_MAX: usize = 8;
 }
 
 impl PolicyRecord {
@@ -117,6 +132,7 @@ impl PolicyRecord {
             Self::Held(.., owners) => owners.len() <= OWNERS_MAX,
             Self::Labelled(_, labels) => label::check(labels, 1).is_ok(),
             Self::Owned(_, ownership) => ownership.is_bounded(),
+            Self::Writers(_, writers) => writers.fenced.len() <= Writers::FENCED_MAX,
             _ => true,
         }
     }
@@ -142,6 +158,7 @@ pub struct Policies {
     labels: BTreeMap<ObjectId, Arc<Labels>>,
     /// A snapshot keeps its guests while it is marked for deletion.
     ownerships: BTreeMap<ObjectId, Ownership>,
+    writers: BTreeMap<VolumeId, Writers>,
 }
 
 impl Policies {
@@ -174,6 +191,10 @@ impl Policies {
 
     pub(crate) fn ownerships(&self) -> &BTreeMap<ObjectId, Ownership> {
         &self.ownerships
+    }
+
+    pub(crate) fn writers(&self, volume: VolumeId) -> Writers {
+        self.writers.get(&volume).cloned().unwrap_or_default()
     }
 
     pub(crate) fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
@@ -290,6 +311,7 @@ impl Policies {
             .chain(self.trash_period_ms.map(PolicyRecord::TrashPeriod))
             .chain(self.labels.iter().map(|(id, labels)| PolicyRecord::Labelled(*id, Labels::clone(labels))))
             .chain(self.ownerships.iter().map(|(id, ownership)| PolicyRecord::Owned(*id, ownership.clone())))
+            .chain(self.writers.iter().map(|(id, writers)| PolicyRecord::Writers(*id, writers.clone())))
     }
 
     fn apply(&mut self, record: &PolicyRecord) {
@@ -337,6 +359,7 @@ impl Policies {
             PolicyRecord::Trashed(volume, Some(trashed)) => drop(self.trash.insert(*volume, trashed.clone())),
             PolicyRecord::Trashed(volume, None) => drop(self.trash.remove(volume)),
             PolicyRecord::TrashPeriod(period_ms) => self.trash_period_ms = Some(*period_ms),
+            PolicyRecord::Writers(id, writers) => set_unless_default(&mut self.writers, *id, writers.clone()),
             PolicyRecord::Owned(id, ownership) => {
                 set_unless_default(&mut self.ownerships, *id, ownership.clone())
             }
@@ -403,6 +426,7 @@ impl State {
             | PolicyRecord::Held(volume, None, _)
             | PolicyRecord::Labelled((volume, None), _)
             | PolicyRecord::Owned((volume, None), _)
+            | PolicyRecord::Writers(volume, _)
             | PolicyRecord::Trashed(volume, _) => has_volume(volume),
             PolicyRecord::Owned((volume, Some(epoch)), _) => self.snapshot(*volume, *epoch).is_some(),
             PolicyRecord::Clock(_) | PolicyRecord::Pattern(..) | PolicyRecord::TrashPeriod(_) => true,
@@ -440,6 +464,7 @@ impl State {
                 policies.holds.remove(&(volume, None));
                 policies.labels.remove(&(volume, None));
                 policies.ownerships.remove(&(volume, None));
+                policies.writers.remove(&volume);
                 policies.trash.remove(&volume);
             }
             _ => {}

@@ -4,6 +4,7 @@
 //! It runs the server's core and the exporter's bindings. A volume's content is only the list of who has changed it.
 
 mod node;
+mod tool;
 mod world;
 
 use std::collections::BTreeSet;
@@ -36,20 +37,26 @@ fn no_disk_changes_behind_its_guest() {
 #[test]
 fn canary_each_rule_of_ownership() {
     use csnap_server::core::canary::Flaw;
-    for flaw in [
-        Flaw::AdmitStaleGuest,
-        Flaw::AdmitSecondGuest,
-        Flaw::AttachBehindOwner,
-        Flaw::ChangeBehindOwner,
-        Flaw::AttachForFormerOwner,
-        Flaw::KeepGenerationForNewGuest,
-        Flaw::KeepGenerationForTool,
-        Flaw::KeepGenerationOverRollback,
-        Flaw::KeepGenerationOverEviction,
-        Flaw::FenceForSchedule,
+    // The search begins at a seed that is known to catch the flaw.
+    for (flaw, first) in [
+        (Flaw::AdmitStaleGuest, 1),
+        (Flaw::AdmitSecondGuest, 2),
+        (Flaw::AttachBehindOwner, 19),
+        (Flaw::ChangeBehindOwner, 5),
+        (Flaw::AttachForFormerOwner, 63),
+        (Flaw::KeepGenerationForNewGuest, 0),
+        (Flaw::KeepGenerationForTool, 11),
+        (Flaw::KeepGenerationOverRollback, 1),
+        (Flaw::KeepGenerationOverEviction, 168),
+        (Flaw::FenceForSchedule, 0),
+        (Flaw::KeepGenerationForCoOwner, 33),
+        (Flaw::MigrateFromSilentNode, 318),
+        (Flaw::AdmitFencedTool, 36),
     ] {
-        let caught = (0..2000).find_map(|seed| Some((seed, World::run(seed, Broken::flaw(flaw)).err()?)));
+        let caught =
+            (first..first + 2000).find_map(|seed| Some((seed, World::run(seed, Broken::flaw(flaw)).err()?)));
         println!("{flaw:?}: {caught:?}");
-        assert!(caught.is_some(), "no seed catches {flaw:?}");
+        let (seed, _) = caught.unwrap_or_else(|| panic!("no seed catches {flaw:?}"));
+        World::run(seed, Broken::default()).expect("the world passes without the flaw");
     }
 }

@@ -11,11 +11,15 @@ use super::scripts::{ask, words};
 struct Guest(Child, BufReader<ChildStdout>);
 
 impl Guest {
-    fn try_start(cluster: &Cluster, node: u32, export: &str) -> Result<Self, String> {
-        let options = format!(
-            "driver=nbd,server.type=unix,server.path={},export={export},reconnect-delay=60",
+    fn options(cluster: &Cluster, node: u32, export: &str) -> String {
+        format!(
+            "driver=nbd,server.type=unix,server.path={},export={export},reconnect-delay=600",
             cluster.socket(node).display()
-        );
+        )
+    }
+
+    fn try_start(cluster: &Cluster, node: u32, export: &str) -> Result<Self, String> {
+        let options = Self::options(cluster, node, export);
         let mut child = Command::new("sh")
             .args(["-c", "exec qemu-io -t writeback \"$@\" 2>&1", "sh", "--image-opts", &options])
             .args((export.contains('@') && !export.contains("+rw")).then_some("-r"))
@@ -57,6 +61,11 @@ impl Guest {
 
     fn expect_refusal(&mut self, cluster: &Cluster, why: &str) {
         self.send("write -f -P 9 0 4k");
+        self.expect_in_health(cluster, why);
+        assert!(self.until_prompt().contains("Input/output error"));
+    }
+
+    fn expect_in_health(&self, cluster: &Cluster, why: &str) {
         wait_until("health names the guest", || {
             health(cluster).contains(&format!("{why}, so {}", self.name()))
         });
@@ -236,15 +245,50 @@ fn a_fence_alone_stops_only_a_guest_that_lost_writes() {
 }
 
 #[test]
-fn one_fence_serves_a_group_snapshot_and_bars_a_tool_that_reconnects() {
-    let (cluster, [_a, _b, mut tool]) = with_guests_on_n2(["a+reconnect", "b+reconnect", "plain"]);
+fn one_fence_serves_a_group_snapshot_and_bars_only_a_tool_whose_volume_has_changed() {
+    let (cluster, [_a, _b, mut tool, mut bystander]) =
+        with_guests_on_n2(["a+reconnect", "b+reconnect", "plain", "other"]);
     tool.must("write -f -P 1 0 4k");
-    let frozen = freeze_n2(&cluster);
+    bystander.must("write -f -P 1 0 4k");
+    let [agent, exporter] = freeze_n2(&cluster);
     wait_until("the snapshots exist", || cluster.run(&words("snapshot create a@g b@g")).status.success());
     Guest::start(&cluster, 1, "plain").must("write -f -P 2 0 4k");
-    frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
-    tool.expect_refusal(&cluster, "was fenced");
+    signal(exporter, "KILL"); // It never learns of the fence.
+    signal(agent, "CONT");
+    tool.send("write -f -P 9 0 4k");
+    tool.expect_in_health(&cluster, "was fenced");
+    bystander.must("read -P 1 0 4k");
     Guest::start(&cluster, 2, "plain").must("read -P 2 0 4k");
+}
+
+#[test]
+fn a_cut_off_guest_returns_to_a_volume_that_was_only_read() {
+    let (cluster, [mut guest]) = with_guests_on_n2(["vm+reconnect"]);
+    guest.must("write -f -P 1 0 4k");
+    let frozen = freeze_n2(&cluster);
+    Guest::start(&cluster, 1, "vm").must("read -P 1 0 4k");
+    frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
+    guest.must("write -f -P 2 0 4k");
+}
+
+#[test]
+fn a_guest_whose_volume_was_replaced_gets_errors_until_it_plugs_the_disk_in_again() {
+    let cluster = Cluster::start(1);
+    let mut guest = Guest::start(&cluster, 1, "demo+reconnect");
+    kill_exporter(&cluster);
+    csnap(&cluster, "volume disown demo");
+    wait_until_unowned(&cluster, "demo");
+    csnap(&cluster, "volume delete demo");
+    guest.expect_refusal(&cluster, "was away");
+    csnap(&cluster, "volume create demo --size 1G");
+    csnap(&cluster, "node restart-exporter n1");
+    guest.expect_refusal(&cluster, "was away");
+    guest.send("close");
+    guest.until_prompt();
+    wait_until("the guest is forgotten", || !health(&cluster).contains(&guest.name()));
+    guest.send(&format!("open {}", Guest::options(&cluster, 1, "demo+reconnect")));
+    guest.until_prompt();
+    guest.must("read -P 0 0 4k");
 }
 
 #[test]
@@ -261,15 +305,18 @@ fn a_disk_that_may_have_been_replugged_gets_neither_volume_of_its_name() {
 }
 
 #[test]
-fn a_co_owner_does_not_evict_a_guest_whose_exporter_is_stopped() {
+fn a_co_owner_ends_a_guest_whose_exporter_is_stopped_only_by_writing() {
     let (cluster, [mut guest]) = with_guests_on_n2(["vm+shared+reconnect"]);
     let mut partner = Guest::start(&cluster, 1, "vm+shared+reconnect");
-    guest.must("write -f -P 2 0 4k");
-    let [agent, exporter] = ["agent_pid", "export_pid"].map(|which| cluster.pid("n2", which));
-    signal(agent, "STOP");
-    signal(exporter, "TERM");
-    std::thread::sleep(std::time::Duration::from_secs(3)); // The lease must expire.
-    partner.must("read -P 2 0 4k");
-    signal(agent, "CONT");
-    guest.must("write -f -P 3 0 4k");
+    for command in ["read -P 2 0 4k", "write -f -P 3 0 4k"] {
+        guest.must("write -f -P 2 0 4k");
+        let [agent, exporter] = ["agent_pid", "export_pid"].map(|which| cluster.pid("n2", which));
+        signal(agent, "STOP");
+        signal(exporter, "TERM");
+        std::thread::sleep(std::time::Duration::from_secs(6)); // The lease must expire.
+        partner.must(command);
+        signal(agent, "CONT");
+    }
+    guest.expect_refusal(&cluster, "was away");
+    partner.must("read -P 3 0 4k");
 }

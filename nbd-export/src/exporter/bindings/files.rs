@@ -8,9 +8,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use csnap_proto::Target;
 use csnap_proto::binding::{Binding, Void};
 use csnap_proto::message::owner::Consumer;
+use csnap_proto::{InstanceId, Target};
 use csnap_storage::posix::boot_id;
 use serde::{Deserialize, Serialize};
 
@@ -29,9 +29,12 @@ pub(in crate::exporter) struct Record {
     pub(in crate::exporter) pool: (String, Option<u64>),
     /// Writes that were lost before this time after boot are not the guest's.
     pub(in crate::exporter) since: u64,
-    /// The client is no guest, and was connected when its exporter was fenced.
+    /// Set if the client is no guest: the exporter that it last connected to.
     #[serde(default)]
-    pub(in crate::exporter) is_tool: bool,
+    pub(in crate::exporter) tool_of: Option<InstanceId>,
+    /// The size in the guest's last handshake.
+    #[serde(default)]
+    pub(in crate::exporter) size_bytes: u64,
 }
 
 impl Record {

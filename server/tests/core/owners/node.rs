@@ -1,6 +1,6 @@
 //! Guests and their exporters. Anything can happen between the steps of an exporter's handshake.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use csnap_proto::binding::{Binding, Parting, Void};
 use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest, RefusalKind};
@@ -10,23 +10,35 @@ use csnap_proto::{Epoch, FreeBatchId, GuestId, InstanceId, Name, VolumeId};
 use csnap_server::core::{ConnId, Input};
 use csnap_server::state::{PolicyRecord, Record};
 
-use super::world::World;
+use super::world::{LEASE_SECONDS, World};
 
 pub(super) struct Node {
     pub(super) name: Name,
-    exporter: Option<InstanceId>,
+    pub(super) exporter: Option<InstanceId>,
     /// Exporters whose death the agent has yet to report.
     dead: Vec<InstanceId>,
     is_cut_off: bool,
     attached: BTreeMap<VolumeId, (Identify, ConnId, Access)>,
+    /// The attachments that have announced a write.
+    writes: BTreeSet<VolumeId>,
+    /// For how long the current server has not heard from an exporter here.
+    pub(super) silent_seconds: u32,
 }
 
 impl Node {
     pub(super) fn new(name: Name) -> Self {
-        Self { name, exporter: None, dead: Vec::new(), is_cut_off: false, attached: BTreeMap::new() }
+        Self {
+            name,
+            exporter: None,
+            dead: Vec::new(),
+            is_cut_off: false,
+            attached: BTreeMap::new(),
+            writes: BTreeSet::new(),
+            silent_seconds: 0,
+        }
     }
 
-    fn is_well(&self) -> bool {
+    pub(super) fn is_well(&self) -> bool {
         self.exporter.is_some() && !self.is_cut_off
     }
 
@@ -44,7 +56,7 @@ enum Link {
 }
 
 pub(super) struct Guest {
-    node: usize,
+    pub(super) node: usize,
     export: Name,
     binding: Binding,
     link: Link,
@@ -54,8 +66,8 @@ pub(super) struct Guest {
     pub(super) changed_by: Option<String>,
     /// The server has taken its disk from its node.
     is_evicted: bool,
-    /// It was evicted while a guest on another node kept the disk.
-    is_displaced: bool,
+    /// Nobody has written its volume since its own last write.
+    pub(super) wrote_last: bool,
     is_listed: bool,
     /// Its node or its connection has had a fault.
     may_be_refused: bool,
@@ -91,7 +103,7 @@ impl World {
             seen: None,
             changed_by: None,
             is_evicted: false,
-            is_displaced: false,
+            wrote_last: false,
             is_listed: false,
             may_be_refused: false,
         });
@@ -157,27 +169,42 @@ impl World {
                 .then_some("migrated"),
         );
         self.guests[index].seen = Some(volume);
-        self.on_changed(volume, &format!("{me:?}"), |other| {
-            other.binding.owner == me || is_movable && other.is_movable() && !other.is_displaced
-        });
+        if self.rng.chance(0.6) && self.announce_write(node, volume) {
+            let may_migrate = self.may_be_migrating();
+            self.on_changed(volume, &format!("{me:?}"), |other| {
+                other.binding.owner == me || is_movable && may_migrate(other)
+            });
+            self.guests[index].wrote_last = true;
+        }
     }
 
-    /// A tool on the plain export name may write beside the guests of its own node.
-    pub(super) fn run_tool(&mut self, node: usize, export: Name) {
-        let Some(volume) = self.id_of(&export).filter(|_| self.nodes[node].is_well()) else { return };
-        if self.attach(node, volume, Access::Exclusive) {
-            let is_beside_a_guest =
-                self.guests.iter().any(|guest| guest.node == node && guest.binding.disk.0 == volume);
-            self.on_changed(volume, "a tool", |guest| {
-                guest.node == node || guest.is_movable() && is_beside_a_guest
-            });
-            self.renew(node);
+    /// Whether another node's write can be part of a guest's migration. The source of one needs an exporter.
+    pub(super) fn may_be_migrating(&self) -> impl Fn(&Guest) -> bool + use<> {
+        let is_silent = Vec::from_iter(self.nodes.iter().map(|node| node.silent_seconds > LEASE_SECONDS));
+        move |guest| guest.is_movable() && !guest.is_evicted && !(guest.wrote_last && is_silent[guest.node])
+    }
+
+    pub(super) fn announce_write(&mut self, node: usize, volume: VolumeId) -> bool {
+        if self.nodes[node].writes.contains(&volume) {
+            return true;
         }
+        let Ok(OperatorReply::Owner(OwnerReply::Disks(disks))) =
+            self.ask_as_exporter(node, OwnerRequest::FirstWrite(volume))
+        else {
+            return false;
+        };
+        for (row, owner) in disks.iter().flat_map(|row| std::iter::repeat(row).zip(&row.ownership.owners)) {
+            self.guests
+                .iter_mut()
+                .for_each(|guest| guest.binding.on_owned(owner.id, row.ownership.generation));
+        }
+        self.tool.iter_mut().for_each(|tool| tool.on_written(node, volume));
+        self.nodes[node].writes.insert(volume)
     }
 
     fn own(&mut self, index: usize) -> bool {
         let (binding, was_evicted) = (self.guests[index].binding.clone(), self.guests[index].is_evicted);
-        let answer = self.operate_from(binding.owner.node.clone(), OperatorRequest::Owner(binding.request()));
+        let answer = self.ask_as_exporter(self.guests[index].node, binding.request());
         let guest = &mut self.guests[index];
         match answer {
             Ok(OperatorReply::Owner(OwnerReply::Owned(generation, _))) => {
@@ -208,13 +235,13 @@ impl World {
             {
                 let is_listed = ownership.has(guest.binding.owner.id);
                 guest.is_evicted = !is_listed && (guest.is_evicted || guest.is_listed);
-                guest.is_displaced |= guest.is_listed && !is_listed && !ownership.owners.is_empty();
+
                 guest.is_listed = is_listed;
             }
         }
     }
 
-    fn attach(&mut self, node: usize, volume: VolumeId, access: Access) -> bool {
+    pub(super) fn attach(&mut self, node: usize, volume: VolumeId, access: Access) -> bool {
         if self.nodes[node].exporter.is_some_and(|exporter| self.fenced.contains(&exporter)) {
             self.crash_exporter(node);
         }
@@ -231,6 +258,7 @@ impl World {
             ..self.new_session(name.clone(), Attach::Owned { volume, access, owners })
         };
         let Some(conn) = self.connect(identify.clone()) else { return false };
+        self.nodes[node].writes.remove(&volume);
         self.nodes[node]
             .attached
             .insert(volume, (Identify { cached_epoch: Some(Epoch::FIRST), ..identify }, conn, access));
@@ -252,16 +280,14 @@ impl World {
                 .guests
                 .iter()
                 .any(|guest| guest.node == node && guest.binding.disk.0 == volume && guest.link == Link::Open)
+                || self.tool.as_ref().is_some_and(|tool| tool.uses(self.nodes[node].exporter, volume))
             {
                 self.ask(conn, ToServer::Renew { forgotten: FreeBatchId(0) });
             } else {
                 self.hand_over(conn);
             }
         }
-        let listed = self.operate_from(
-            self.nodes[node].name.clone(),
-            OperatorRequest::Owner(OwnerRequest::Renew { after: None }),
-        );
+        let listed = self.ask_as_exporter(node, OwnerRequest::Renew { after: None });
         let Ok(OperatorReply::Owner(OwnerReply::Disks(disks))) = listed else { panic!("{listed:?}") };
         for (row, owner) in disks.iter().flat_map(|row| std::iter::repeat(row).zip(&row.ownership.owners)) {
             let binding = self
@@ -308,6 +334,13 @@ impl World {
         self.guests.iter_mut().filter(|guest| guest.node == node).for_each(|guest| guest.link = Link::Closed);
     }
 
+    pub(super) fn stop_exporter(&mut self, node: usize) {
+        if self.nodes[node].is_well() {
+            self.nodes[node].attached.clone().into_values().for_each(|(_, conn, _)| self.hand_over(conn));
+            self.crash_exporter(node);
+        }
+    }
+
     pub(super) fn declare_fenced(&mut self, node: usize) {
         if !self.nodes[node].is_well() {
             let _ =
@@ -343,6 +376,7 @@ impl World {
             self.reconnect(node);
         }
         self.reap(node);
+        self.nodes[node].silent_seconds = 0;
         let instance = InstanceId(self.unique());
         self.nodes[node].exporter.get_or_insert(instance);
     }

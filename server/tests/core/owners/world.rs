@@ -18,10 +18,12 @@ use csnap_storage::sim::Rng;
 use csnap_storage::{Capabilities, Fate};
 
 use super::node::{Guest, Node};
+use super::tool::Tool;
 use crate::desk::Desk;
 use crate::words::{name, newcomer, target, volume_from};
 
 const STEPS: usize = 400;
+pub(super) const LEASE_SECONDS: u32 = 4;
 const VOLUMES: [&str; 2] = ["a", "b"];
 
 pub(super) struct World {
@@ -29,6 +31,7 @@ pub(super) struct World {
     pub(super) rng: Rng,
     pub(super) nodes: Vec<Node>,
     pub(super) guests: Vec<Guest>,
+    pub(super) tool: Option<Tool>,
     pub(super) reached: BTreeSet<&'static str>,
     pub(super) violation: Option<String>,
     broken: Broken,
@@ -46,6 +49,7 @@ impl World {
             rng: Rng::new(seed),
             nodes: ["n1", "n2", "n3"].map(|node| Node::new(name(node))).into(),
             guests: Vec::new(),
+            tool: None,
             reached: BTreeSet::new(),
             violation: None,
             broken,
@@ -67,16 +71,16 @@ impl World {
     fn step(&mut self, movable: f64) {
         let (node, volume) = (self.rng.index(3), VOLUMES[usize::from(self.rng.chance(0.2))]);
         let guest = (!self.guests.is_empty()).then(|| self.rng.index(self.guests.len()));
+        let access = if self.rng.chance(movable) { Access::Movable } else { Access::Exclusive };
         match (self.rng.below(100), guest) {
             (0..36, Some(guest)) => self.use_disk(guest),
             (36..38, Some(guest)) => self.stop_guest(guest),
             (38..40, Some(guest)) => self.drop_connection(guest),
-            (0..48, _) => {
-                let access = if self.rng.chance(movable) { Access::Movable } else { Access::Exclusive };
-                self.start_guest(node, name(volume), access);
-            }
-            (48..52, _) => self.run_tool(node, name(volume)),
-            (52..55, _) => self.crash_exporter(node),
+            (0..46, _) => self.start_guest(node, name(volume), access),
+            (46..50, _) => self.run_tool(node, &name(volume), access),
+            (50..52, _) => self.finish_tool(),
+            (52..54, _) => self.crash_exporter(node),
+            (54, _) => self.stop_exporter(node),
             (55..60, _) => self.cut_off(node),
             (60..74, _) => self.repair(node),
             (74..77, _) => self.reap(node),
@@ -106,8 +110,11 @@ impl World {
 
     /// A volume has changed. Every guest that had it is harmed if it sees that, unless `is_excused`.
     pub(super) fn on_changed(&mut self, volume: VolumeId, by: &str, is_excused: impl Fn(&Guest) -> bool) {
-        for guest in self.guests.iter_mut().filter(|guest| guest.seen == Some(volume) && !is_excused(guest)) {
-            guest.changed_by.get_or_insert_with(|| by.to_owned());
+        for guest in self.guests.iter_mut().filter(|guest| guest.seen == Some(volume)) {
+            if !is_excused(guest) {
+                guest.changed_by.get_or_insert_with(|| by.to_owned());
+            }
+            guest.wrote_last = false;
         }
     }
 
@@ -149,6 +156,7 @@ impl World {
         let wall = self.desk.wall;
         self.desk = serve(self.desk.core.term().next(), self.desk.core.state().clone(), self.broken);
         self.desk.wall = wall;
+        self.nodes.iter_mut().for_each(|node| node.silent_seconds = 0);
         (0..3).for_each(|node| self.reconnect(node));
     }
 
@@ -156,6 +164,7 @@ impl World {
         for _ in 0..seconds {
             let fenced = self.fenced.len();
             self.desk.wall.0 += 1000;
+            self.nodes.iter_mut().filter(|node| !node.is_well()).for_each(|node| node.silent_seconds += 1);
             self.desk.pass(Duration::from_secs(1));
             self.settle();
             if self.fenced.len() > fenced {
@@ -197,15 +206,22 @@ impl World {
     }
 
     pub(super) fn operate(&mut self, request: OperatorRequest) -> Result<OperatorReply, Refusal> {
-        self.operate_from(name("office"), request)
+        let identify = self.new_session(name("office"), Attach::Operator);
+        self.operate_as(identify, request)
     }
 
-    pub(super) fn operate_from(
+    pub(super) fn ask_as_exporter(
         &mut self,
-        node: Name,
-        request: OperatorRequest,
+        node: usize,
+        request: OwnerRequest,
     ) -> Result<OperatorReply, Refusal> {
-        let identify = self.new_session(node, Attach::Operator);
+        let instance = self.nodes[node].exporter.expect("the node is well");
+        let identify =
+            Identify { instance, ..self.new_session(self.nodes[node].name.clone(), Attach::Operator) };
+        self.operate_as(identify, OperatorRequest::Owner(request))
+    }
+
+    fn operate_as(&mut self, identify: Identify, request: OperatorRequest) -> Result<OperatorReply, Refusal> {
         let conn = self.connect(identify).expect("operators are welcome");
         let answer = self
             .ask(conn, ToServer::Operate { sequence: Sequence(1), lowest_unanswered: Sequence(1), request });
@@ -246,21 +262,39 @@ impl World {
     }
 
     fn end_task(&mut self, output: Output) {
+        let (had_session, mut is_lost) = (self.has_session_for_tool(), false);
         self.desk.held.tasks = false;
         let input = match output {
             Output::Start { task, what: Task::Fence { runs, fate, .. } } => {
-                self.fenced.extend(runs.into_iter().filter(|_| fate == Fate::Lost).map(InstanceId));
+                is_lost = fate == Fate::Lost;
+                self.fenced.extend(runs.into_iter().filter(|_| is_lost).map(InstanceId));
                 Some(Input::TaskEnded { task, done: TaskDone::Done })
             }
             output => self.desk.carry_out(output),
         };
         self.desk.held.tasks = true;
         input.into_iter().for_each(|input| self.desk.give(input));
+        if is_lost && had_session && !self.has_session_for_tool() {
+            self.tool.as_mut().expect("it had a session").is_fenced = true;
+        }
+    }
+
+    fn has_session_for_tool(&self) -> bool {
+        let state = self.desk.core.state();
+        self.tool.is_some_and(|tool| {
+            state.volumes().any(|volume| {
+                state.writers_of(volume.id).any(|writer| tool.uses(Some(writer.instance), volume.id))
+            })
+        })
     }
 }
 
 fn serve(term: Term, state: State, broken: Broken) -> Desk {
-    let config = Config { broken, client_lease: Duration::from_secs(4), ..Config::of(name("office")) };
+    let config = Config {
+        broken,
+        client_lease: Duration::from_secs(LEASE_SECONDS.into()),
+        ..Config::of(name("office"))
+    };
     let (mut desk, mut capabilities) = (Desk::with(config, term, state), Capabilities::ALL);
     capabilities.fence = true;
     desk.core.set_capabilities(capabilities);

@@ -1,0 +1,99 @@
+//! Raises a volume's generation when somebody new begins to write it.
+//!
+//! Attaching a volume changes nothing: `qemu-img info` does that, and so does the idle end of a migration. So an exporter announces the
+//! first write of each session, and waits for the answer. Every other client counts as writing from its attach on.
+
+use csnap_proto::message::operate::{Refusal, RefusalKind};
+use csnap_proto::message::owner::Access;
+use csnap_proto::{Feature, Generation, InstanceId, Name, VolumeId};
+
+use crate::core::ServerCore;
+use crate::core::canary::Flaw;
+use crate::core::connection::Peer;
+use crate::state::{Attached, PolicyRecord, Record, Writers};
+
+impl ServerCore {
+    pub(super) fn on_write_announced(&mut self, volume: VolumeId, by: &Peer) -> Result<(), Refusal> {
+        if self.state.writer_of(volume).is_none_or(|writer| writer.instance != by.instance) {
+            return Err(Refusal::new(
+                RefusalKind::NotFound,
+                "this process no longer has the volume attached",
+            ));
+        }
+        self.on_first_write(volume, &by.node);
+        Ok(())
+    }
+
+    pub(super) fn on_first_write(&mut self, volume: VolumeId, node: &Name) {
+        let (disk, last) = ((volume, None), self.state.policies().writers(volume).last);
+        let flaw = match self.ownership(disk).owners.first().map(|owner| owner.access) {
+            None if self.may_be_remembered(volume) => Flaw::KeepGenerationForTool,
+            Some(Access::Movable) if last.as_ref() != Some(node) || !self.has_owner_on(disk, node) => {
+                // A silent node cannot be the source of a migration. An idle destination is in nobody's way.
+                match last {
+                    _ if self.config.broken.has(Flaw::MigrateFromSilentNode) => {}
+                    Some(source) if self.leases.is_node_silent(&source, self.now) => {
+                        self.evict_owners(disk, &source)
+                    }
+                    Some(_) => {}
+                    None => self.evict_silent_owners(volume),
+                }
+                Flaw::KeepGenerationForCoOwner
+            }
+            // Other guests raised the generation when they took the volume.
+            _ => return,
+        };
+        if !self.config.broken.has(flaw) {
+            self.raise_generation(volume);
+        }
+        self.change_writers(volume, |writers| writers.last = Some(node.clone()));
+    }
+
+    /// Whether a guest or a tool may return with a memory of the volume. Other volumes need no record.
+    pub(super) fn may_be_remembered(&self, volume: VolumeId) -> bool {
+        self.ownership((volume, None)).generation > Generation(0)
+            || !self.state.policies().writers(volume).fenced.is_empty()
+    }
+
+    /// Whether a node other than `node` can write the volume without raising its generation first.
+    pub(super) fn is_written_beside(&self, volume: VolumeId, node: &Name) -> bool {
+        let (owners, last) =
+            (&self.ownership((volume, None)).owners, self.state.policies().writers(volume).last);
+        owners.iter().any(|owner| owner.access == Access::Multi && owner.node != *node)
+            || self.state.writers_of(volume).any(|writer| {
+                writer.attached == Attached::Multi(volume) || last.as_ref() == Some(&writer.node)
+            })
+    }
+
+    /// In the step in which a fence ends a writer's session.
+    pub(in crate::core) fn on_writer_fenced(&mut self, volume: VolumeId, process: InstanceId) {
+        if self.features.has(Feature::Owners) && self.name_of_disk((volume, None)).is_some() {
+            let generation = self.ownership((volume, None)).generation;
+            self.change_writers(volume, |writers| {
+                if writers.fenced.len() == Writers::FENCED_MAX {
+                    writers.fenced.remove(0);
+                }
+                writers.fenced.push((process, generation));
+            });
+        }
+    }
+
+    pub(super) fn check_returning_tool(&self, volume: VolumeId, exporter: InstanceId) -> Result<(), Refusal> {
+        let (fenced, now) =
+            (self.state.policies().writers(volume).fenced, self.ownership((volume, None)).generation);
+        if fenced.iter().any(|(process, then)| *process == exporter && *then != now)
+            && !self.config.broken.has(Flaw::AdmitFencedTool)
+        {
+            return Err(Refusal::new(RefusalKind::Gone, "the volume has changed since the node was fenced"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn change_writers(&mut self, volume: VolumeId, change: impl FnOnce(&mut Writers)) {
+        let mut writers = self.state.policies().writers(volume);
+        change(&mut writers);
+        if writers != self.state.policies().writers(volume) {
+            self.record(Record::Policy(PolicyRecord::Writers(volume, writers)));
+        }
+    }
+}
