@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use super::cluster::{Cluster, is_alive, signal, wait_until};
+use super::frontend::Frontend;
 use super::nbd::Nbd;
 use super::replicated::{self, csnap, health};
 use super::scripts::{ask, words};
@@ -302,6 +303,19 @@ fn a_disk_that_may_have_been_replugged_gets_neither_volume_of_its_name() {
         Nbd::open(&cluster.socket(1), "demo+guest").err().unwrap().message.contains("has an earlier demo")
     );
     Nbd::must_open(&cluster.socket(1), "demo+guest=new");
+}
+
+#[test]
+fn a_vhost_user_disk_that_stayed_away_may_have_been_replugged_too() {
+    let cluster = Cluster::start(1);
+    let socket = ask(&cluster, "qemu --vhost-user demo")["socket"].as_str().unwrap().to_owned();
+    let _unplugged = Frontend::connect(&cluster, "demo");
+    kill_exporter(&cluster);
+    csnap(&cluster, "volume rename demo old");
+    csnap(&cluster, "volume create demo --size 1G");
+    std::thread::sleep(std::time::Duration::from_secs(6)); // A QEMU would have reconnected by now.
+    let _plugged = std::os::unix::net::UnixStream::connect(socket).unwrap();
+    wait_until("health names the guest", || health(&cluster).contains("has an earlier demo"));
 }
 
 #[test]
