@@ -8,6 +8,7 @@ mod files;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use csnap_client::{ClientConfig, Reactor, RequestError, Sharing, Volume};
 use csnap_proto::binding::{Binding, Standing, Void};
@@ -28,6 +29,9 @@ use crate::shell::client::{Key, Ticket, is_running};
 /// Guests with an id that vanish leave their bindings behind. Beyond this many, the one that has been away longest is forgotten.
 const ABANDONED_MAX: usize = 4096;
 
+/// Over vhost-user, QEMU tries to reconnect every second, even while it is idle or paused.
+const STAYS_AWAY_AFTER: Duration = Duration::from_secs(5);
+
 #[derive(Debug, Default)]
 pub(super) struct Bindings {
     entries: Mutex<BTreeMap<Key, Entry>>,
@@ -46,7 +50,9 @@ pub(super) struct Entry {
     /// Since when no connection has had the disk.
     absent_since: Option<Instant>,
     /// When the guest last had or awaited the disk, or else when this exporter started.
-    pub(super) last_seen: Instant,
+    last_seen: Instant,
+    /// Each [`Ticket`] whose connection has the disk holds a clone.
+    served: Arc<()>,
     /// Why the server or the pool last refused the guest.
     pub(super) trouble: Option<String>,
     /// Each [`Ticket`] has a receiver.
@@ -66,6 +72,7 @@ impl Entry {
             is_established,
             absent_since: Some(Instant::now()),
             last_seen: Instant::now(),
+            served: Arc::default(),
             trouble: None,
             expel,
         }
@@ -81,7 +88,7 @@ impl Entry {
     }
 
     pub(super) fn ticket(&self) -> Ticket {
-        Ticket { key: self.record.key(), is_expelled: self.expel.subscribe() }
+        Ticket { key: self.record.key(), is_expelled: self.expel.subscribe(), served: None }
     }
 
     /// For people: why the guest has no disk, if so.
@@ -155,13 +162,14 @@ impl Bindings {
     }
 
     /// The guest is about to get its disk.
-    pub(super) fn establish(&self, key: &Key, size_bytes: u64) -> Result<(), OpenError> {
-        let mut entries = self.entries();
+    pub(super) fn establish(&self, ticket: &mut Ticket, size_bytes: u64) -> Result<(), OpenError> {
+        let (mut entries, key) = (self.entries(), &ticket.key);
         let entry = entries.get_mut(key).expect("a ticket keeps its entry");
-        let has_grown = std::mem::replace(&mut entry.record.size_bytes, size_bytes) != size_bytes;
-        if entry.is_established && has_grown {
-            self.save(&entry.record);
-        }
+        ticket.served = Some(Arc::clone(&entry.served));
+        self.apply(entry, |Entry { record, served, .. }| {
+            record.connections = record.connections.max(Arc::strong_count(served) - 1);
+            (record.size_bytes, record.has_stayed_away) = (size_bytes, false);
+        });
         if !entry.is_established {
             self.files().save(&entry.record).map_err(|error| {
                 OpenError::Refused(format!("cannot write {}: {error}", self.files().path(key).display()))
@@ -203,14 +211,14 @@ impl Bindings {
     }
 
     fn apply<T>(&self, entry: &mut Entry, change: impl FnOnce(&mut Entry) -> T) -> T {
-        let before = entry.record.binding.clone();
+        let before = entry.record.clone();
         let result = change(entry);
-        let (binding, refusal) = (&entry.record.binding, entry.refusal());
-        if *binding == before {
-            return result;
-        }
-        if entry.is_established {
+        if entry.is_established && entry.record != before {
             self.save(&entry.record);
+        }
+        let (binding, refusal) = (&entry.record.binding, entry.refusal());
+        if *binding == before.binding {
+            return result;
         }
         refusal.iter().for_each(|why| warn!("{why}"));
         if must_expel(binding) {
@@ -238,6 +246,7 @@ impl Bindings {
         self.retain_disconnected(|key @ (consumer, _), entry| {
             let (since, is_running) =
                 (*entry.absent_since.get_or_insert_with(Instant::now), is_running(consumer));
+            entry.record.has_stayed_away |= entry.last_seen.elapsed() > STAYS_AWAY_AFTER;
             if is_running.is_none() && !entry.record.binding.is_active() {
                 abandoned.push((since, key.clone()));
             }

@@ -37,9 +37,6 @@ const NEW_GUEST_WAITS: Duration = Duration::from_secs(2);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Over vhost-user, QEMU tries to reconnect every second, even while it is idle or paused.
-const VHOST_RECONNECTS_WITHIN: Duration = Duration::from_secs(5);
-
 pub(super) struct Guests {
     volumes: Arc<Volumes>,
     /// Set once the pool records owners. Until then its settings are read anew each time.
@@ -194,6 +191,8 @@ impl Guests {
             since: client.since.0,
             tool_of: None,
             size_bytes: 0,
+            connections: 0,
+            has_stayed_away: false,
         }
     }
 
@@ -302,10 +301,10 @@ impl Guests {
 
     /// The ticket of a guest that has a binding.
     async fn welcome_back(&self, key: &Key) -> Result<Option<Ticket>, OpenError> {
-        let known = self.bindings().get(key, |entry| {
-            (entry.record.clone(), entry.is_connected(), entry.last_seen, entry.is_established)
-        });
-        let Some((record, is_connected, last_seen, true)) = known else {
+        let known = self
+            .bindings()
+            .get(key, |entry| (entry.record.clone(), entry.is_connected(), entry.is_established));
+        let Some((record, is_connected, true)) = known else {
             self.bindings().retain_disconnected(|_, _| true);
             return Ok(None);
         };
@@ -316,7 +315,7 @@ impl Guests {
             (Consumer::Process { .. }, front_end @ (FrontEnd::Nbd | FrontEnd::VhostUser)) => {
                 // A disk that never reconnects can be unplugged while its exporter is down.
                 let reconnects = match front_end {
-                    FrontEnd::VhostUser => last_seen.elapsed() < VHOST_RECONNECTS_WITHIN,
+                    FrontEnd::VhostUser => !record.has_stayed_away,
                     _ => key.1.ends_with(RECONNECT) || record.binding.disk.1.is_some(),
                 };
                 is_connected || !reconnects || *record.binding.standing() == Standing::Lapsed
@@ -347,7 +346,7 @@ impl Guests {
 
     async fn open_for(&self, guest: (Key, Access)) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
         let mut view = Attached { volumes: Arc::clone(&self.volumes), opened: None };
-        let ticket = match self.welcome_back(&guest.0).await? {
+        let mut ticket = match self.welcome_back(&guest.0).await? {
             Some(ticket) => ticket,
             None => {
                 let (target, mode) = self.volumes.resolve(&guest.0.1).await?;
@@ -362,7 +361,7 @@ impl Guests {
         };
         let mut attached = self.attach_patiently(&ticket.key).await?;
         self.bindings()
-            .establish(&ticket.key, attached.opened.as_ref().map_or(0, |(info, _)| info.size_bytes))?;
+            .establish(&mut ticket, attached.opened.as_ref().map_or(0, |(info, _)| info.size_bytes))?;
         let (mut info, export) = attached.opened.take().expect("it was just attached");
         if !ticket.key.1.is_empty() {
             info.name.clone_from(&ticket.key.1);
@@ -386,7 +385,9 @@ impl Guests {
         );
         // QEMU also closes a snapshot whose dirty bitmap is missing, and then tries again.
         let (bindings, stays) = (Arc::clone(&self.volumes.bindings), info.read_only);
-        let on_closed = Box::new(move || bindings.retain_disconnected(|other, _| stays || *other != key));
+        let on_closed = Box::new(move || {
+            bindings.retain_disconnected(|other, entry| stays || *other != key || entry.record.close_one())
+        });
         Some(DeadDisk { info, why, on_closed })
     }
 
@@ -398,7 +399,7 @@ impl Guests {
         let known = [name.clone(), String::new()]
             .into_iter()
             .find_map(|name| self.bindings().get(&(consumer.clone(), name), of_this_disk)?);
-        let ticket = match (known, name.parse()) {
+        let mut ticket = match (known, name.parse()) {
             (Some(ticket), _) => ticket,
             (None, Ok(ExportName::Scratch(_))) => {
                 let view = self.volumes.resolve(name).await?;
@@ -406,7 +407,7 @@ impl Guests {
             }
             (None, _) => self.bind(guest, disk, (export.target(), export.mode())).await?,
         };
-        self.bindings().establish(&ticket.key, export.size_bytes()).map(|()| ticket)
+        self.bindings().establish(&mut ticket, export.size_bytes()).map(|()| ticket)
     }
 
     /// The export name by which a new client would get what this client means by `name`.
@@ -428,6 +429,11 @@ impl Guests {
             (state.ticket.take().map(|ticket| ticket.key), state.parting)
         };
         let Some(key) = key else { return };
+        if parting == Parting::Interrupted
+            || self.bindings().update(&key, |entry| entry.record.close_one()) == Some(true)
+        {
+            return;
+        }
         let mut release = None;
         self.bindings().retain_disconnected(
             |other, Entry { record: Record { binding, tool_of, .. }, .. }| {
@@ -478,7 +484,7 @@ impl Exports for Guests {
 
     async fn resume(&self, name: &str, export: &VolumeExport) {
         let Some(guest) = guest(&Client::current(), name) else {
-            return self.bind_tool(export);
+            return self.bind_tool(name, export);
         };
         match Box::pin(self.rebind(guest, export)).await {
             Ok(ticket) => Client::current().state().ticket = Some(ticket),

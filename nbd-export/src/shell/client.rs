@@ -63,6 +63,8 @@ pub(crate) type Key = (Consumer, String);
 pub(crate) struct Ticket {
     pub(crate) key: Key,
     pub(crate) is_expelled: watch::Receiver<bool>,
+    /// Set once the connection has the disk.
+    pub(crate) served: Option<Arc<()>>,
 }
 
 #[derive(Debug, Default)]

@@ -146,10 +146,12 @@ pub enum OwnerRequest {
     /// The asking process is about to change a volume for the first time in its session. → [`OwnerReply::Disks`], with that volume if
     /// the node has owners of it.
     FirstWrite(VolumeId),
-    /// A tool connects again. Refused as `Gone` if a fence took the volume from its last exporter, and the volume has changed since.
+    /// A tool connects again. Refused as `Gone` if a fence took its volume from its last exporter, unless it gets that volume unchanged.
     ToolReturns {
-        /// Which volume.
-        volume: VolumeId,
+        /// The volume that the tool had.
+        had: VolumeId,
+        /// The volume that its export name means now.
+        gets: VolumeId,
         /// The exporter that the tool was connected to.
         exporter: InstanceId,
     },

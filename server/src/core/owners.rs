@@ -57,8 +57,8 @@ impl ServerCore {
                 self.on_write_announced(volume, peer)?;
                 OwnerReply::Disks(Vec::from_iter(self.owned_disk((volume, None), Some(&peer.node))))
             }
-            OwnerRequest::ToolReturns { volume, exporter } => {
-                return self.check_returning_tool(volume, exporter).map(|()| OperatorReply::Done);
+            OwnerRequest::ToolReturns { had, gets, exporter } => {
+                return self.check_returning_tool(had, gets, exporter).map(|()| OperatorReply::Done);
             }
             OwnerRequest::WantObstacles => {
                 self.connections.get_mut(conn).expect("it has just asked").wants_obstacles = true;
@@ -99,8 +99,7 @@ impl ServerCore {
                 return Err(Refusal::new(RefusalKind::Busy, reason));
             }
             // After an eviction there is no last writer, and a new movable guest is the successor of the evicted one.
-            let has_source =
-                guest.access != Access::Movable || self.state.policies().writers(disk.0).last.is_some();
+            let has_source = guest.access != Access::Movable || self.last_writer(disk.0).is_some();
             let joins = spans_nodes(guest.access) && !owners.is_empty() && has_source;
             let raises =
                 known.is_none() && !joins && !self.config.broken.has(Flaw::KeepGenerationForNewGuest);
@@ -239,7 +238,7 @@ impl ServerCore {
         if self.has_owner_on(disk, node) && !can_write {
             let raises = self.is_written_beside(disk.0, node);
             if !raises && disk.1.is_none() {
-                self.change_writers(disk.0, |writers| writers.last = None);
+                self.set_last_writer(disk.0, None);
             }
             let raises = raises && !self.config.broken.has(Flaw::KeepGenerationOverEviction);
             self.change_ownership(disk, raises, |owners| owners.retain(|owner| owner.node != *node));

@@ -72,7 +72,7 @@ pub use layers::Burial;
 pub use load::Loader;
 pub use map::Sharing;
 pub use pages::{MapMemory, OpenPages, Unwritten};
-pub use policies::{Clock, Policies, PolicyRecord, Schedule, Stamp, Trashed, Writers};
+pub use policies::{Clock, Policies, PolicyRecord, Schedule, Stamp, Trashed};
 pub(crate) use reap::{cost_of, runs_of};
 pub use record::{
     Attached, DeadRun, Kept, Move, Origin, RECORD_BYTES_MAX, RESULT_BYTES_MAX, RUNS_PER_RECORD_MAX, Record,

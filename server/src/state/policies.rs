@@ -1,7 +1,7 @@
 //! What operators have set for volumes and snapshots, and the history. Nothing here affects where data lies.
 //!
-//! Invariants: every volume and snapshot that is named here exists and is not marked for deletion. A volume is in at most one schedule,
-//! and has stamps only while it is in one. No schedule is empty.
+//! Invariants: every volume and snapshot that is named here, other than by a past fence, exists and is not marked for deletion.
+//! A volume is in at most one schedule, and has stamps only while it is in one. No schedule is empty.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -22,6 +22,9 @@ use super::{Corrupt, Record, State};
 /// Entries of the history that are kept. Those of schedules are counted apart, so that they do not push out what people did.
 const EVENTS_MAX: usize = 4096;
 const SCHEDULE_EVENTS_MAX: usize = 1024;
+
+/// Fenced attachments that are remembered.
+const FENCED_MAX: usize = 4096;
 
 /// A moment by two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,21 +101,10 @@ pub enum PolicyRecord {
     Labelled(ObjectId, Labels),
     /// The guests that own a volume or one of its snapshots, from now on. Only in a pool with [`Feature::Owners`](csnap_proto::Feature::Owners).
     Owned(ObjectId, Ownership),
-    /// Who has been writing a volume, from now on. Under the same feature.
-    Writers(VolumeId, Writers),
-}
-
-/// The part of a volume's owner record that only the server needs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Writers {
-    /// The node that last began to write. Its movable owners can go on without raising the generation.
-    pub(crate) last: Option<Name>,
-    /// The last processes that lost the volume by a fence, with the generation of that moment. Oldest first.
-    pub(crate) fenced: Vec<(InstanceId, Generation)>,
-}
-
-impl Writers {
-    pub(crate) const FENCED_MAX: usize = 8;
+    /// The node that last began to write a volume. Its movable owners go on without raising the generation. Under the same feature.
+    LastWriter(VolumeId, Option<Name>),
+    /// A fence has taken a volume of this generation from a process. The record outlives the volume. Under the same feature.
+    Fenced(InstanceId, VolumeId, Generation),
 }
 
 impl PolicyRecord {
@@ -132,7 +124,7 @@ impl PolicyRecord {
             Self::Held(.., owners) => owners.len() <= OWNERS_MAX,
             Self::Labelled(_, labels) => label::check(labels, 1).is_ok(),
             Self::Owned(_, ownership) => ownership.is_bounded(),
-            Self::Writers(_, writers) => writers.fenced.len() <= Writers::FENCED_MAX,
+
             _ => true,
         }
     }
@@ -158,7 +150,9 @@ pub struct Policies {
     labels: BTreeMap<ObjectId, Arc<Labels>>,
     /// A snapshot keeps its guests while it is marked for deletion.
     ownerships: BTreeMap<ObjectId, Ownership>,
-    writers: BTreeMap<VolumeId, Writers>,
+    last_writers: BTreeMap<VolumeId, Option<Name>>,
+    /// Oldest first.
+    fenced: VecDeque<(InstanceId, VolumeId, Generation)>,
 }
 
 impl Policies {
@@ -193,8 +187,15 @@ impl Policies {
         &self.ownerships
     }
 
-    pub(crate) fn writers(&self, volume: VolumeId) -> Writers {
-        self.writers.get(&volume).cloned().unwrap_or_default()
+    pub(crate) fn last_writer(&self, volume: VolumeId) -> Option<&Name> {
+        self.last_writers.get(&volume)?.as_ref()
+    }
+
+    /// The volume's generation when a fence took it from this process.
+    pub(crate) fn fenced_at(&self, process: InstanceId, volume: VolumeId) -> Option<Generation> {
+        self.fenced
+            .iter()
+            .find_map(|&(whom, of, generation)| ((whom, of) == (process, volume)).then_some(generation))
     }
 
     pub(crate) fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
@@ -311,7 +312,10 @@ impl Policies {
             .chain(self.trash_period_ms.map(PolicyRecord::TrashPeriod))
             .chain(self.labels.iter().map(|(id, labels)| PolicyRecord::Labelled(*id, Labels::clone(labels))))
             .chain(self.ownerships.iter().map(|(id, ownership)| PolicyRecord::Owned(*id, ownership.clone())))
-            .chain(self.writers.iter().map(|(id, writers)| PolicyRecord::Writers(*id, writers.clone())))
+            .chain(self.last_writers.iter().map(|(id, node)| PolicyRecord::LastWriter(*id, node.clone())))
+            .chain(
+                self.fenced.iter().map(|&(whom, of, generation)| PolicyRecord::Fenced(whom, of, generation)),
+            )
     }
 
     fn apply(&mut self, record: &PolicyRecord) {
@@ -359,7 +363,15 @@ impl Policies {
             PolicyRecord::Trashed(volume, Some(trashed)) => drop(self.trash.insert(*volume, trashed.clone())),
             PolicyRecord::Trashed(volume, None) => drop(self.trash.remove(volume)),
             PolicyRecord::TrashPeriod(period_ms) => self.trash_period_ms = Some(*period_ms),
-            PolicyRecord::Writers(id, writers) => set_unless_default(&mut self.writers, *id, writers.clone()),
+            PolicyRecord::LastWriter(id, node) => {
+                set_unless_default(&mut self.last_writers, *id, node.clone())
+            }
+            PolicyRecord::Fenced(process, volume, generation) => {
+                if self.fenced.len() == FENCED_MAX {
+                    self.fenced.pop_front();
+                }
+                self.fenced.push_back((*process, *volume, *generation));
+            }
             PolicyRecord::Owned(id, ownership) => {
                 set_unless_default(&mut self.ownerships, *id, ownership.clone())
             }
@@ -426,10 +438,13 @@ impl State {
             | PolicyRecord::Held(volume, None, _)
             | PolicyRecord::Labelled((volume, None), _)
             | PolicyRecord::Owned((volume, None), _)
-            | PolicyRecord::Writers(volume, _)
+            | PolicyRecord::LastWriter(volume, _)
             | PolicyRecord::Trashed(volume, _) => has_volume(volume),
             PolicyRecord::Owned((volume, Some(epoch)), _) => self.snapshot(*volume, *epoch).is_some(),
-            PolicyRecord::Clock(_) | PolicyRecord::Pattern(..) | PolicyRecord::TrashPeriod(_) => true,
+            PolicyRecord::Clock(_)
+            | PolicyRecord::Pattern(..)
+            | PolicyRecord::TrashPeriod(_)
+            | PolicyRecord::Fenced(..) => true,
             PolicyRecord::Event(event) => event.number > self.policies.last_event(),
         };
         if !fits {
@@ -464,7 +479,7 @@ impl State {
                 policies.holds.remove(&(volume, None));
                 policies.labels.remove(&(volume, None));
                 policies.ownerships.remove(&(volume, None));
-                policies.writers.remove(&volume);
+                policies.last_writers.remove(&volume);
                 policies.trash.remove(&volume);
             }
             _ => {}

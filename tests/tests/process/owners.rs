@@ -247,17 +247,21 @@ fn a_fence_alone_stops_only_a_guest_that_lost_writes() {
 
 #[test]
 fn one_fence_serves_a_group_snapshot_and_bars_only_a_tool_whose_volume_has_changed() {
-    let (cluster, [_a, _b, mut tool, mut bystander]) =
-        with_guests_on_n2(["a+reconnect", "b+reconnect", "plain", "other"]);
+    let (cluster, [_a, _b, mut tool, mut bystander, mut replaced]) =
+        with_guests_on_n2(["a+reconnect", "b+reconnect", "plain", "other", "rebuilt"]);
     tool.must("write -f -P 1 0 4k");
     bystander.must("write -f -P 1 0 4k");
     let [agent, exporter] = freeze_n2(&cluster);
     wait_until("the snapshots exist", || cluster.run(&words("snapshot create a@g b@g")).status.success());
     Guest::start(&cluster, 1, "plain").must("write -f -P 2 0 4k");
+    csnap(&cluster, "volume delete rebuilt --recursive");
+    csnap(&cluster, "volume create rebuilt --size 4M");
     signal(exporter, "KILL"); // It never learns of the fence.
     signal(agent, "CONT");
-    tool.send("write -f -P 9 0 4k");
-    tool.expect_in_health(&cluster, "was fenced");
+    for barred in [&mut tool, &mut replaced] {
+        barred.send("write -f -P 9 0 4k");
+        barred.expect_in_health(&cluster, "was fenced");
+    }
     bystander.must("read -P 1 0 4k");
     Guest::start(&cluster, 2, "plain").must("read -P 2 0 4k");
 }
@@ -314,8 +318,21 @@ fn a_vhost_user_disk_that_stayed_away_may_have_been_replugged_too() {
     csnap(&cluster, "volume rename demo old");
     csnap(&cluster, "volume create demo --size 1G");
     std::thread::sleep(std::time::Duration::from_secs(6)); // A QEMU would have reconnected by now.
+    kill_exporter(&cluster);
     let _plugged = std::os::unix::net::UnixStream::connect(socket).unwrap();
     wait_until("health names the guest", || health(&cluster).contains("has an earlier demo"));
+}
+
+#[test]
+fn a_guest_that_opened_a_disk_twice_keeps_it_until_it_has_closed_both() {
+    let cluster = Cluster::start(1);
+    let open = || Nbd::must_open(&cluster.socket(1), "demo+reconnect");
+    let _broken = [open(), open()];
+    kill_exporter(&cluster);
+    drop(open());
+    assert!(Guest::try_start(&cluster, 1, "demo+reconnect").is_err());
+    drop(open());
+    wait_until_unowned(&cluster, "demo");
 }
 
 #[test]

@@ -35,9 +35,21 @@ pub(in crate::exporter) struct Record {
     /// The size in the guest's last handshake.
     #[serde(default)]
     pub(in crate::exporter) size_bytes: u64,
+    /// How many connections the guest has had at once, less those that it has closed. Each can return by itself.
+    #[serde(default)]
+    pub(in crate::exporter) connections: usize,
+    /// The guest has not tried to connect for some seconds, although an exporter ran.
+    #[serde(default)]
+    pub(in crate::exporter) has_stayed_away: bool,
 }
 
 impl Record {
+    /// Counts a connection as closed by the guest. Returns whether a process has others, as QEMU has one for each block node.
+    pub(in crate::exporter) fn close_one(&mut self) -> bool {
+        self.connections = self.connections.saturating_sub(1);
+        self.connections > 0 && matches!(self.binding.owner.consumer, Consumer::Process { .. })
+    }
+
     pub(in crate::exporter) fn key(&self) -> Key {
         (self.binding.owner.consumer.clone(), self.export.clone())
     }

@@ -17,13 +17,13 @@ use crate::shell::client::{Client, Key};
 /// How the names of local programs begin that can reconnect without their user's knowledge.
 const RECONNECTING_PROGRAMS: [&str; 3] = ["qemu", "nbd-client", "nbdkit"];
 
-/// `None` if the current client needs no binding. The key names the volume by id, in a form that no export name has.
-fn key_for(export: &VolumeExport) -> Option<Key> {
+/// `None` if the current client needs no binding. `name` is the export's canonical name. The key is never that of a guest.
+fn key_for(name: &str, export: &VolumeExport) -> Option<Key> {
     let (client, disk) = (Client::current(), export.geometry());
     let may_reconnect = client.consumer.is_none()
         || RECONNECTING_PROGRAMS.iter().any(|program| client.program.starts_with(program));
     (may_reconnect && disk.snapshot.is_none() && export.view().is_none() && export.mode() != Mode::Multi)
-        .then(|| (client.consumer.clone().unwrap_or(Consumer::Anonymous), format!("/{}", disk.volume.0)))
+        .then(|| (client.consumer.clone().unwrap_or(Consumer::Anonymous), format!("tool {name}")))
 }
 
 impl Guests {
@@ -32,31 +32,36 @@ impl Guests {
         name: &str,
     ) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
         let mut attached = Attached { volumes: Arc::clone(&self.volumes), opened: None };
-        let (_, export) = attached.opened.insert(self.volumes.open(name).await?);
+        let (info, export) = attached.opened.insert(self.volumes.open(name).await?);
         // After the attach, so that no other node can write between the check and the tool's requests.
-        self.check_tool(export).await?;
-        self.bind_tool(export);
+        self.check_tool(&info.name, export).await?;
+        self.bind_tool(&info.name, export);
         Ok(attached.opened.take().expect("it was just attached"))
     }
 
-    async fn check_tool(&self, export: &VolumeExport) -> Result<(), OpenError> {
-        let Some(key) = key_for(export) else { return Ok(()) };
+    async fn check_tool(&self, name: &str, export: &VolumeExport) -> Result<(), OpenError> {
+        let Some(key) = key_for(name, export) else { return Ok(()) };
         if let Some(why) = self.bindings().get(&key, Entry::refusal).flatten() {
             return Err(OpenError::Refused(why));
         }
-        let last = self.bindings().get(&key, |entry| entry.record.tool_of).flatten();
-        let Some(exporter) = last.filter(|last| *last != self.volumes.client.instance) else { return Ok(()) };
+        let last = self
+            .bindings()
+            .get(&key, |entry| Some((entry.record.tool_of?, entry.record.binding.disk.0)))
+            .flatten();
+        let Some((exporter, had)) = last.filter(|(last, _)| *last != self.volumes.client.instance) else {
+            return Ok(());
+        };
         if !self.pool().await?.has_owners() {
             return Ok(());
         }
-        match self.ask(OwnerRequest::ToolReturns { volume: export.geometry().volume, exporter }).await {
+        match self.ask(OwnerRequest::ToolReturns { had, gets: export.geometry().volume, exporter }).await {
             Err(failure) if failure.is_gone => Err(self.void(&key, Void::Changed).error),
             answer => answer.map(drop).map_err(|failure| failure.error),
         }
     }
 
-    pub(super) fn bind_tool(&self, export: &VolumeExport) {
-        let Some(key) = key_for(export) else { return };
+    pub(super) fn bind_tool(&self, name: &str, export: &VolumeExport) {
+        let Some(key) = key_for(name, export) else { return };
         let mut record =
             self.record((key, Access::Plain), export.geometry().into(), (export.target(), export.mode()));
         record.tool_of = Some(self.volumes.client.instance);

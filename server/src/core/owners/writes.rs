@@ -10,7 +10,7 @@ use csnap_proto::{Feature, Generation, InstanceId, Name, VolumeId};
 use crate::core::ServerCore;
 use crate::core::canary::Flaw;
 use crate::core::connection::Peer;
-use crate::state::{Attached, PolicyRecord, Record, Writers};
+use crate::state::{Attached, PolicyRecord, Record};
 
 impl ServerCore {
     pub(super) fn on_write_announced(&mut self, volume: VolumeId, by: &Peer) -> Result<(), Refusal> {
@@ -25,7 +25,7 @@ impl ServerCore {
     }
 
     pub(super) fn on_first_write(&mut self, volume: VolumeId, node: &Name) {
-        let (disk, last) = ((volume, None), self.state.policies().writers(volume).last);
+        let (disk, last) = ((volume, None), self.last_writer(volume));
         let flaw = match self.ownership(disk).owners.first().map(|owner| owner.access) {
             None if self.may_be_remembered(volume) => Flaw::KeepGenerationForTool,
             Some(Access::Movable) if last.as_ref() != Some(node) || !self.has_owner_on(disk, node) => {
@@ -46,19 +46,17 @@ impl ServerCore {
         if !self.config.broken.has(flaw) {
             self.raise_generation(volume);
         }
-        self.change_writers(volume, |writers| writers.last = Some(node.clone()));
+        self.set_last_writer(volume, Some(node.clone()));
     }
 
     /// Whether a guest or a tool may return with a memory of the volume. Other volumes need no record.
     pub(super) fn may_be_remembered(&self, volume: VolumeId) -> bool {
         self.ownership((volume, None)).generation > Generation(0)
-            || !self.state.policies().writers(volume).fenced.is_empty()
     }
 
     /// Whether a node other than `node` can write the volume without raising its generation first.
     pub(super) fn is_written_beside(&self, volume: VolumeId, node: &Name) -> bool {
-        let (owners, last) =
-            (&self.ownership((volume, None)).owners, self.state.policies().writers(volume).last);
+        let (owners, last) = (&self.ownership((volume, None)).owners, self.last_writer(volume));
         owners.iter().any(|owner| owner.access == Access::Multi && owner.node != *node)
             || self.state.writers_of(volume).any(|writer| {
                 writer.attached == Attached::Multi(volume) || last.as_ref() == Some(&writer.node)
@@ -68,20 +66,22 @@ impl ServerCore {
     /// In the step in which a fence ends a writer's session.
     pub(in crate::core) fn on_writer_fenced(&mut self, volume: VolumeId, process: InstanceId) {
         if self.features.has(Feature::Owners) && self.name_of_disk((volume, None)).is_some() {
+            if !self.may_be_remembered(volume) {
+                self.change_ownership((volume, None), true, |_| {});
+            }
             let generation = self.ownership((volume, None)).generation;
-            self.change_writers(volume, |writers| {
-                if writers.fenced.len() == Writers::FENCED_MAX {
-                    writers.fenced.remove(0);
-                }
-                writers.fenced.push((process, generation));
-            });
+            self.record(Record::Policy(PolicyRecord::Fenced(process, volume, generation)));
         }
     }
 
-    pub(super) fn check_returning_tool(&self, volume: VolumeId, exporter: InstanceId) -> Result<(), Refusal> {
-        let (fenced, now) =
-            (self.state.policies().writers(volume).fenced, self.ownership((volume, None)).generation);
-        if fenced.iter().any(|(process, then)| *process == exporter && *then != now)
+    pub(super) fn check_returning_tool(
+        &self,
+        had: VolumeId,
+        gets: VolumeId,
+        exporter: InstanceId,
+    ) -> Result<(), Refusal> {
+        let differs = |then| (had, then) != (gets, self.ownership((gets, None)).generation);
+        if self.state.policies().fenced_at(exporter, had).is_some_and(differs)
             && !self.config.broken.has(Flaw::AdmitFencedTool)
         {
             return Err(Refusal::new(RefusalKind::Gone, "the volume has changed since the node was fenced"));
@@ -89,11 +89,13 @@ impl ServerCore {
         Ok(())
     }
 
-    pub(super) fn change_writers(&mut self, volume: VolumeId, change: impl FnOnce(&mut Writers)) {
-        let mut writers = self.state.policies().writers(volume);
-        change(&mut writers);
-        if writers != self.state.policies().writers(volume) {
-            self.record(Record::Policy(PolicyRecord::Writers(volume, writers)));
+    pub(super) fn last_writer(&self, volume: VolumeId) -> Option<Name> {
+        self.state.policies().last_writer(volume).cloned()
+    }
+
+    pub(super) fn set_last_writer(&mut self, volume: VolumeId, node: Option<Name>) {
+        if node != self.last_writer(volume) {
+            self.record(Record::Policy(PolicyRecord::LastWriter(volume, node)));
         }
     }
 }

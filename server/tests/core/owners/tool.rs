@@ -1,13 +1,15 @@
 //! A client that is no guest. It reads or writes, and may stay connected and reconnect.
 
 use csnap_proto::message::owner::{Access, OwnerRequest};
-use csnap_proto::{InstanceId, Name, VolumeId};
+use csnap_proto::{InstanceId, VolumeId};
 
 use super::world::World;
+use crate::words::name;
 
 #[derive(Clone, Copy)]
 pub(super) struct Tool {
     node: usize,
+    export: &'static str,
     volume: VolumeId,
     access: Access,
     exporter: InstanceId,
@@ -28,13 +30,13 @@ impl Tool {
 }
 
 impl World {
-    pub(super) fn run_tool(&mut self, node: usize, export: &Name, access: Access) {
-        let Some(volume) = self.id_of(export).filter(|_| self.nodes[node].is_well()) else { return };
+    pub(super) fn run_tool(&mut self, node: usize, export: &'static str, access: Access) {
+        let Some(volume) = self.id_of(&name(export)).filter(|_| self.nodes[node].is_well()) else { return };
         if !self.attach(node, volume, access) {
             return;
         }
         let exporter = self.nodes[node].exporter.expect("it has attached");
-        let tool = Tool { node, volume, access, exporter, is_fenced: false, is_overtaken: false };
+        let tool = Tool { node, export, volume, access, exporter, is_fenced: false, is_overtaken: false };
         if self.rng.chance(0.6) {
             self.write_as(tool);
         }
@@ -44,17 +46,18 @@ impl World {
         self.renew(node);
     }
 
-    /// The tool that has stayed writes once more, and exits.
+    /// The tool that has stayed reconnects by name, writes, and exits.
     pub(super) fn finish_tool(&mut self) {
         let Some(tool) = self.tool.take_if(|tool| self.nodes[tool.node].is_well()) else { return };
-        let Tool { node, volume, access, exporter, .. } = tool;
+        let Tool { node, export, volume: had, access, exporter, .. } = tool;
+        let Some(volume) = self.id_of(&name(export)) else { return };
         if self.attach(node, volume, access)
-            && self.ask_as_exporter(node, OwnerRequest::ToolReturns { volume, exporter }).is_ok()
+            && self.ask_as_exporter(node, OwnerRequest::ToolReturns { had, gets: volume, exporter }).is_ok()
         {
-            if tool.is_overtaken {
+            if tool.is_overtaken || tool.is_fenced && volume != had {
                 self.violation = Some("a fenced tool overwrites its successor".to_owned());
             }
-            self.write_as(tool);
+            self.write_as(Tool { volume, ..tool });
         }
         self.renew(node);
     }

@@ -77,7 +77,7 @@ impl World {
             (36..38, Some(guest)) => self.stop_guest(guest),
             (38..40, Some(guest)) => self.drop_connection(guest),
             (0..46, _) => self.start_guest(node, name(volume), access),
-            (46..50, _) => self.run_tool(node, &name(volume), access),
+            (46..50, _) => self.run_tool(node, volume, access),
             (50..52, _) => self.finish_tool(),
             (52..54, _) => self.crash_exporter(node),
             (54, _) => self.stop_exporter(node),
