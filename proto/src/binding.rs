@@ -24,6 +24,13 @@ pub struct Binding {
     /// `None` until a server has recorded the owner.
     generation: Option<Generation>,
     standing: Standing,
+    /// The most connections that the guest has had at once, less those that it has ended. QEMU has one for each block node, and each
+    /// reconnects by itself.
+    #[serde(default)]
+    connections: usize,
+    /// A later connection may then be that of another client with the same id, so its close proves nothing.
+    #[serde(default)]
+    has_lost_connection: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +55,7 @@ pub enum Void {
     OtherPool,
 }
 
-/// How a guest's last connection ended.
+/// How a guest's connection ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Parting {
     /// The guest closed the disk in good order.
@@ -63,7 +70,14 @@ pub enum Parting {
 impl Binding {
     #[must_use]
     pub fn new(disk: ObjectId, owner: Owner) -> Self {
-        Self { disk, owner, generation: None, standing: Standing::Active }
+        Self {
+            disk,
+            owner,
+            generation: None,
+            standing: Standing::Active,
+            connections: 0,
+            has_lost_connection: false,
+        }
     }
 
     #[must_use]
@@ -115,15 +129,31 @@ impl Binding {
         }
     }
 
-    /// Returns whether the binding is still needed.
+    /// The guest has this many connections now.
+    pub fn on_connected(&mut self, connections: usize) {
+        self.has_lost_connection |= connections <= self.connections;
+        self.connections = self.connections.max(connections);
+    }
+
+    /// A connection has ended. Returns whether the binding is still needed.
     #[must_use]
-    pub fn on_parting(&mut self, parting: Parting) -> bool {
-        match (parting, &self.owner.consumer) {
-            (Parting::Closed, _) | (Parting::Dropped, Consumer::Anonymous) => return false,
-            // The kernel also drops the socket of a device that stays mounted.
-            (Parting::Interrupted, _) | (Parting::Dropped, Consumer::Device(_)) => {}
-            (Parting::Dropped, _) => self.lapse(),
+    pub fn on_parting(&mut self, parting: Parting, is_last: bool) -> bool {
+        if parting == Parting::Interrupted {
+            return true;
         }
+        self.connections = self.connections.saturating_sub(1);
+        match (parting, &self.owner.consumer) {
+            _ if !is_last => {}
+            (_, Consumer::Process { .. }) if self.connections > 0 => {}
+            (Parting::Closed, Consumer::Named(_)) if self.has_lost_connection || self.connections > 0 => {
+                self.lapse()
+            }
+            (Parting::Closed, _) | (_, Consumer::Anonymous) => return false,
+            // The kernel also drops the socket of a device that stays mounted.
+            (_, Consumer::Device(_)) => {}
+            _ => self.lapse(),
+        }
+        self.has_lost_connection |= parting == Parting::Dropped;
         true
     }
 

@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use csnap_client::{ClientConfig, Reactor, RequestError, Sharing, Volume};
-use csnap_proto::binding::{Binding, Standing, Void};
+use csnap_proto::binding::{Binding, Parting, Standing, Void};
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::owner::{Access, Consumer};
+use csnap_proto::message::owner::{Access, Consumer, OwnerRequest};
 use csnap_proto::message::volume::Attach;
 use csnap_proto::{GuestId, Name, Target, VolumeId};
 use tokio::sync::{Notify, watch};
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 pub(super) use self::announce::Announcer;
-pub(super) use self::files::{Files, Record};
+pub(super) use self::files::{Files, Record, TOOL};
 use crate::export::OpenError;
 use crate::shell::client::{Key, Ticket, is_running};
 
@@ -155,7 +155,9 @@ impl Bindings {
     /// A tool is served even if its file cannot be written, because it may be needed to make space.
     pub(super) fn insert_tool(&self, record: Record) -> Ticket {
         let mut entries = self.entries();
-        self.save(&record);
+        if entries.get(&record.key()).is_none_or(|entry| entry.record != record) {
+            self.save(&record);
+        }
         let entry = entries.entry(record.key()).or_insert_with(|| Entry::new(record.clone(), true));
         (entry.record, entry.absent_since) = (record, None);
         entry.ticket()
@@ -167,7 +169,7 @@ impl Bindings {
         let entry = entries.get_mut(key).expect("a ticket keeps its entry");
         ticket.served = Some(Arc::clone(&entry.served));
         self.apply(entry, |Entry { record, served, .. }| {
-            record.connections = record.connections.max(Arc::strong_count(served) - 1);
+            record.binding.on_connected(Arc::strong_count(served) - 1);
             (record.size_bytes, record.has_stayed_away) = (size_bytes, false);
         });
         if !entry.is_established {
@@ -178,6 +180,25 @@ impl Bindings {
         (entry.is_established, entry.absent_since, entry.trouble) = (true, None, None);
         self.changed.notify_one();
         Ok(())
+    }
+
+    /// A guest's connection has ended. Returns what to tell the server.
+    pub(super) fn part(&self, ticket: Ticket, parting: Parting) -> Option<OwnerRequest> {
+        let (mut entries, key) = (self.entries(), ticket.key.clone());
+        drop(ticket);
+        let entry = entries.get_mut(&key)?;
+        let (id, is_last) = (entry.record.binding.recorded_id(), !entry.is_connected());
+        let stays = self.apply(entry, |entry| entry.record.binding.on_parting(parting, is_last));
+        let binding = &entry.record.binding;
+        let release = id
+            .filter(|_| is_last)
+            .and_then(|id| Binding::release(stays.then_some(binding), binding.disk, id));
+        if !stays {
+            entries.remove(&key);
+            self.files().remove(&key);
+            self.changed.notify_one();
+        }
+        release
     }
 
     pub(super) fn update<T>(&self, key: &Key, change: impl FnOnce(&mut Entry) -> T) -> Option<T> {
@@ -246,7 +267,8 @@ impl Bindings {
         self.retain_disconnected(|key @ (consumer, _), entry| {
             let (since, is_running) =
                 (*entry.absent_since.get_or_insert_with(Instant::now), is_running(consumer));
-            entry.record.has_stayed_away |= entry.last_seen.elapsed() > STAYS_AWAY_AFTER;
+            entry.record.has_stayed_away |=
+                is_running.is_some() && entry.last_seen.elapsed() > STAYS_AWAY_AFTER;
             if is_running.is_none() && !entry.record.binding.is_active() {
                 abandoned.push((since, key.clone()));
             }
@@ -273,6 +295,7 @@ impl Bindings {
             }
             is_known || !is_meant
         });
+        guests.dedup();
         guests
     }
 

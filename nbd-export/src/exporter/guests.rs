@@ -191,7 +191,7 @@ impl Guests {
             since: client.since.0,
             tool_of: None,
             size_bytes: 0,
-            connections: 0,
+
             has_stayed_away: false,
         }
     }
@@ -356,6 +356,9 @@ impl Guests {
                     }
                     _ => self.volumes.look_up(&target).await?.identity,
                 };
+                if guest.0.0 == Consumer::Anonymous {
+                    self.check_tool(&guest.0.1, disk.volume).await?;
+                }
                 self.bind(guest, disk, (target, mode)).await?
             }
         };
@@ -366,29 +369,32 @@ impl Guests {
         if !ticket.key.1.is_empty() {
             info.name.clone_from(&ticket.key.1);
         }
-        Client::current().state().ticket = Some(ticket);
+        self.hand_out(ticket, &export);
         Ok((info, export))
     }
 
-    /// What a QEMU gets in place of a disk that it has lost for good. Once it has closed that, it may plug a new disk in.
-    fn dead_disk(&self, key: Key) -> Option<DeadDisk> {
+    /// The binding of a guest without an id ends with its connection or with a reboot. So a fence bars it as it bars a tool.
+    fn hand_out(&self, ticket: Ticket, export: &VolumeExport) {
+        if let (Consumer::Anonymous, name) = &ticket.key {
+            self.bind_tool(name, export);
+        }
+        Client::current().state().ticket = Some(ticket);
+    }
+
+    /// What a QEMU gets in place of a disk that it has lost for good.
+    fn dead_disk(&self, key: &Key) -> Option<DeadDisk> {
         let program = &Client::current().program;
         if !matches!(key.0, Consumer::Process { .. }) || !(program.starts_with("qemu") || program == "kvm") {
             return None;
         }
         let lost =
             |entry: &Entry| entry.refusal().filter(|_| entry.is_established).zip(Some(entry.record.clone()));
-        let (why, Record { binding, target, mode, size_bytes, .. }) = self.bindings().get(&key, lost)??;
+        let (why, Record { binding, target, mode, size_bytes, .. }) = self.bindings().get(key, lost)??;
         let info = mode.shown(
             &target,
             Found { identity: binding.disk.into(), size_bytes, zeroes_fast: false }.describe(&target),
         );
-        // QEMU also closes a snapshot whose dirty bitmap is missing, and then tries again.
-        let (bindings, stays) = (Arc::clone(&self.volumes.bindings), info.read_only);
-        let on_closed = Box::new(move || {
-            bindings.retain_disconnected(|other, entry| stays || *other != key || entry.record.close_one())
-        });
-        Some(DeadDisk { info, why, on_closed })
+        Some(DeadDisk { info, why })
     }
 
     /// The binding of a connection from before a handover. If the last exporter kept none, the guest gets one now.
@@ -424,31 +430,14 @@ impl Guests {
 
     /// Ends the ownership of a guest whose last connection has closed.
     async fn part_with(&self, client: &Client) {
-        let (key, parting) = {
+        let (ticket, as_tool, parting) = {
             let mut state = client.state();
-            (state.ticket.take().map(|ticket| ticket.key), state.parting)
+            (state.ticket.take(), state.tool_ticket.take().map(|ticket| ticket.key), state.parting)
         };
-        let Some(key) = key else { return };
-        if parting == Parting::Interrupted
-            || self.bindings().update(&key, |entry| entry.record.close_one()) == Some(true)
-        {
-            return;
+        if let (Some(key), Parting::Closed) = (as_tool, parting) {
+            self.bindings().retain_disconnected(|other, _| *other != key);
         }
-        let mut release = None;
-        self.bindings().retain_disconnected(
-            |other, Entry { record: Record { binding, tool_of, .. }, .. }| {
-                if *other != key {
-                    return true;
-                }
-                if tool_of.is_some() {
-                    return parting != Parting::Closed;
-                }
-                let (id, stays) = (binding.recorded_id(), binding.on_parting(parting));
-                release = id.and_then(|id| Binding::release(stays.then_some(binding), binding.disk, id));
-                stays
-            },
-        );
-        if let Some(release) = release {
+        if let Some(release) = ticket.and_then(|ticket| self.bindings().part(ticket, parting)) {
             let _ = self.ask(release).await; // The upkeep repeats it.
         }
     }
@@ -476,7 +465,7 @@ impl Exports for Guests {
     async fn open(&self, name: &str) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
         match guest(&Client::current(), name) {
             Some(guest) => Box::pin(self.open_for(guest.clone())).await.inspect_err(|_| {
-                Client::current().state().dead_disk = self.dead_disk(guest.0);
+                Client::current().state().dead_disk = self.dead_disk(&guest.0);
             }),
             None => Box::pin(self.open_for_tool(name)).await,
         }
@@ -487,7 +476,7 @@ impl Exports for Guests {
             return self.bind_tool(name, export);
         };
         match Box::pin(self.rebind(guest, export)).await {
-            Ok(ticket) => Client::current().state().ticket = Some(ticket),
+            Ok(ticket) => self.hand_out(ticket, export),
             Err(why) => tracing::warn!("the guest of {name} is served without a record of its disk: {why}"),
         }
     }

@@ -70,6 +70,8 @@ pub(crate) struct Ticket {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) ticket: Option<Ticket>,
+    /// Of the binding by which a fence bars a tool.
+    pub(crate) tool_ticket: Option<Ticket>,
     pub(crate) parting: Parting,
     /// Trying again will not help.
     pub(crate) is_refused_for_good: bool,

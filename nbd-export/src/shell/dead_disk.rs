@@ -2,7 +2,7 @@
 //!
 //! QEMU repeats a refused handshake for its whole `reconnect-delay`, and meanwhile can neither pause nor exit. So it is let in, and gets EIO.
 
-use std::{fmt, io};
+use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 
@@ -15,17 +15,10 @@ use crate::core::request::{Header, Verdict, turn_away};
 use crate::core::window::Window;
 use crate::export::ExportInfo;
 
+#[derive(Debug)]
 pub(crate) struct DeadDisk {
     pub(crate) info: ExportInfo,
     pub(crate) why: String,
-    /// Called if the guest closes the disk in good order.
-    pub(crate) on_closed: Box<dyn FnOnce() + Send>,
-}
-
-impl fmt::Debug for DeadDisk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
-    }
 }
 
 impl DeadDisk {
@@ -36,7 +29,6 @@ impl DeadDisk {
             input.read_exact(&mut bytes).await?;
             let header = Header::decode(form, &bytes).ok_or(io::ErrorKind::InvalidData)?;
             let Verdict::Refuse { tag, payload_bytes, .. } = turn_away(&header, form) else {
-                (self.on_closed)();
                 return Ok(());
             };
             copy(&mut (&mut input).take(payload_bytes), &mut sink()).await?;

@@ -20,9 +20,17 @@ impl Guest {
     }
 
     fn try_start(cluster: &Cluster, node: u32, export: &str) -> Result<Self, String> {
-        let options = Self::options(cluster, node, export);
+        Self::run(&Self::options(cluster, node, export), export)
+    }
+
+    fn try_over_tcp(address: &str, export: &str) -> Result<Self, String> {
+        let (host, port) = address.split_once(':').expect("an address");
+        Self::run(&format!("driver=nbd,host={host},port={port},export={export}"), export)
+    }
+
+    fn run(options: &str, export: &str) -> Result<Self, String> {
         let mut child = Command::new("sh")
-            .args(["-c", "exec qemu-io -t writeback \"$@\" 2>&1", "sh", "--image-opts", &options])
+            .args(["-c", "exec qemu-io -t writeback \"$@\" 2>&1", "sh", "--image-opts", options])
             .args((export.contains('@') && !export.contains("+rw")).then_some("-r"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -211,8 +219,8 @@ fn with_guests_on_n2<const N: usize>(exports: [&str; N]) -> (Cluster, [Guest; N]
     (cluster, guests)
 }
 
-fn freeze_n2(cluster: &Cluster) -> [u32; 2] {
-    let frozen = ["agent_pid", "export_pid"].map(|which| cluster.pid("n2", which));
+fn freeze(cluster: &Cluster, node: &str) -> [u32; 2] {
+    let frozen = ["agent_pid", "export_pid"].map(|which| cluster.pid(node, which));
     frozen.into_iter().for_each(|pid| signal(pid, "STOP"));
     frozen
 }
@@ -221,7 +229,7 @@ fn freeze_n2(cluster: &Cluster) -> [u32; 2] {
 fn a_fenced_guest_never_writes_again_and_its_neighbour_loses_nothing() {
     let exports = ["taken+reconnect", "moved+shared+reconnect", "spared+reconnect"];
     let (cluster, [mut taken, mut moved, mut spared]) = with_guests_on_n2(exports);
-    let frozen = freeze_n2(&cluster);
+    let frozen = freeze(&cluster, "n2");
     exports[..2].iter().for_each(|export| Guest::start(&cluster, 1, export).must("write -f -P 2 0 4k"));
     frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
     wait_until("the fenced exporter has exited", || !is_alive(frozen[1]));
@@ -236,7 +244,7 @@ fn a_fence_alone_stops_only_a_guest_that_lost_writes() {
     let (cluster, [mut flushed, mut unflushed]) =
         with_guests_on_n2(["flushed+reconnect", "unflushed+reconnect"]);
     flushed.must("write -f -P 1 0 4k");
-    let frozen = freeze_n2(&cluster);
+    let frozen = freeze(&cluster, "n2");
     wait_until("n2 is fenced", || cluster.run(&words("node fence n2 --fenced")).status.success());
     frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
     flushed.must("write -f -P 2 0 4k");
@@ -251,7 +259,7 @@ fn one_fence_serves_a_group_snapshot_and_bars_only_a_tool_whose_volume_has_chang
         with_guests_on_n2(["a+reconnect", "b+reconnect", "plain", "other", "rebuilt"]);
     tool.must("write -f -P 1 0 4k");
     bystander.must("write -f -P 1 0 4k");
-    let [agent, exporter] = freeze_n2(&cluster);
+    let [agent, exporter] = freeze(&cluster, "n2");
     wait_until("the snapshots exist", || cluster.run(&words("snapshot create a@g b@g")).status.success());
     Guest::start(&cluster, 1, "plain").must("write -f -P 2 0 4k");
     csnap(&cluster, "volume delete rebuilt --recursive");
@@ -267,17 +275,40 @@ fn one_fence_serves_a_group_snapshot_and_bars_only_a_tool_whose_volume_has_chang
 }
 
 #[test]
+fn a_fence_bars_remote_clients_without_an_id_even_if_the_run_directory_is_lost() {
+    let (cluster, []) = with_guests_on_n2([]);
+    csnap(&cluster, "server move n2");
+    let address = cluster.tcp();
+    let clients = [("a", "a"), ("b", "b+reconnect")].map(|(volume, export)| {
+        csnap(&cluster, &format!("volume create {volume} --size 4M"));
+        (volume, export, Guest::try_over_tcp(&address, export).unwrap())
+    });
+    let [agent, exporter] = freeze(&cluster, "n1");
+    clients.iter().for_each(|(volume, ..)| Guest::start(&cluster, 2, volume).must("write -f -P 2 0 4k"));
+    signal(exporter, "KILL");
+    std::fs::remove_dir_all(cluster.socket(1).with_file_name("agent.guests")).unwrap();
+    signal(agent, "CONT");
+    for (volume, export, _) in clients {
+        wait_until("it is barred", || {
+            Guest::try_over_tcp(&address, export).err().unwrap().contains("was fenced")
+        });
+        csnap(&cluster, &format!("volume disown {volume}"));
+        Guest::try_over_tcp(&address, export).unwrap().must("read -P 2 0 4k");
+    }
+}
+
+#[test]
 fn a_cut_off_guest_returns_to_a_volume_that_was_only_read() {
     let (cluster, [mut guest]) = with_guests_on_n2(["vm+reconnect"]);
     guest.must("write -f -P 1 0 4k");
-    let frozen = freeze_n2(&cluster);
+    let frozen = freeze(&cluster, "n2");
     Guest::start(&cluster, 1, "vm").must("read -P 1 0 4k");
     frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
     guest.must("write -f -P 2 0 4k");
 }
 
 #[test]
-fn a_guest_whose_volume_was_replaced_gets_errors_until_it_plugs_the_disk_in_again() {
+fn a_guest_whose_volume_was_replaced_gets_errors_and_can_unplug_the_disk() {
     let cluster = Cluster::start(1);
     let mut guest = Guest::start(&cluster, 1, "demo+reconnect");
     kill_exporter(&cluster);
@@ -290,8 +321,8 @@ fn a_guest_whose_volume_was_replaced_gets_errors_until_it_plugs_the_disk_in_agai
     guest.expect_refusal(&cluster, "was away");
     guest.send("close");
     guest.until_prompt();
-    wait_until("the guest is forgotten", || !health(&cluster).contains(&guest.name()));
-    guest.send(&format!("open {}", Guest::options(&cluster, 1, "demo+reconnect")));
+
+    guest.send(&format!("open {}", Guest::options(&cluster, 1, "demo+guest=second+reconnect")));
     guest.until_prompt();
     guest.must("read -P 0 0 4k");
 }
@@ -333,6 +364,18 @@ fn a_guest_that_opened_a_disk_twice_keeps_it_until_it_has_closed_both() {
     assert!(Guest::try_start(&cluster, 1, "demo+reconnect").is_err());
     drop(open());
     wait_until_unowned(&cluster, "demo");
+}
+
+#[test]
+fn another_client_with_its_id_does_not_make_the_node_forget_an_idle_guest() {
+    let (cluster, export) = (Cluster::start(1), "demo+guest=a+reconnect");
+    let _idle = Guest::start(&cluster, 1, export);
+    kill_exporter(&cluster);
+    let mut visitor = Guest::start(&cluster, 1, export);
+    visitor.send("close");
+    wait_until_unowned(&cluster, "demo");
+    Guest::start(&cluster, 1, "demo").must("write -P 2 0 4k");
+    assert!(Nbd::open(&cluster.socket(1), export).err().unwrap().message.contains("was changed"));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Keeps each binding in a file, so that it outlives the exporter. A file is the BLAKE3 hash of a record in hexadecimal, a newline,
 //! and that record in JSON.
 //!
-//! Local guests end with their host, so their files are in the run directory. A guest with an id may outlive a reboot, so its file is
-//! in the state directory, and synced.
+//! Local guests end with their host, so their files are in the run directory. A guest with an id or a remote tool may outlive a
+//! reboot, so its file is in the state directory, and synced.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::exporter::lookup::Mode;
 use crate::shell::client::Key;
+
+/// Begins the export name in the key of a tool. No real export name has a space.
+pub(in crate::exporter) const TOOL: &str = "tool ";
 
 /// Later releases read it too, so a new field needs a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,21 +38,13 @@ pub(in crate::exporter) struct Record {
     /// The size in the guest's last handshake.
     #[serde(default)]
     pub(in crate::exporter) size_bytes: u64,
-    /// How many connections the guest has had at once, less those that it has closed. Each can return by itself.
-    #[serde(default)]
-    pub(in crate::exporter) connections: usize,
+
     /// The guest has not tried to connect for some seconds, although an exporter ran.
     #[serde(default)]
     pub(in crate::exporter) has_stayed_away: bool,
 }
 
 impl Record {
-    /// Counts a connection as closed by the guest. Returns whether a process has others, as QEMU has one for each block node.
-    pub(in crate::exporter) fn close_one(&mut self) -> bool {
-        self.connections = self.connections.saturating_sub(1);
-        self.connections > 0 && matches!(self.binding.owner.consumer, Consumer::Process { .. })
-    }
-
     pub(in crate::exporter) fn key(&self) -> Key {
         (self.binding.owner.consumer.clone(), self.export.clone())
     }
@@ -120,8 +115,8 @@ impl Files {
     }
 }
 
-fn is_durable((consumer, _): &Key) -> bool {
-    matches!(consumer, Consumer::Named(_))
+fn is_durable((consumer, export): &Key) -> bool {
+    matches!(consumer, Consumer::Named(_)) || *consumer == Consumer::Anonymous && export.starts_with(TOOL)
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {

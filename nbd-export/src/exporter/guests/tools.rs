@@ -5,11 +5,13 @@
 
 use std::sync::Arc;
 
+use csnap_proto::VolumeId;
 use csnap_proto::binding::Void;
 use csnap_proto::message::owner::{Access, Consumer, OwnerRequest};
 
 use super::{Attached, Entry, Guests};
 use crate::export::{ExportInfo, Exports, OpenError};
+use crate::exporter::bindings::TOOL;
 use crate::exporter::lookup::Mode;
 use crate::exporter::volume::VolumeExport;
 use crate::shell::client::{Client, Key};
@@ -17,13 +19,18 @@ use crate::shell::client::{Client, Key};
 /// How the names of local programs begin that can reconnect without their user's knowledge.
 const RECONNECTING_PROGRAMS: [&str; 3] = ["qemu", "nbd-client", "nbdkit"];
 
-/// `None` if the current client needs no binding. `name` is the export's canonical name. The key is never that of a guest.
-fn key_for(name: &str, export: &VolumeExport) -> Option<Key> {
-    let (client, disk) = (Client::current(), export.geometry());
+/// Of the current client, by the export's canonical name.
+fn key_for(name: &str) -> Key {
+    (Client::current().consumer.clone().unwrap_or(Consumer::Anonymous), format!("{TOOL}{name}"))
+}
+
+fn needs_binding(client: &Client, export: &VolumeExport) -> bool {
     let may_reconnect = client.consumer.is_none()
         || RECONNECTING_PROGRAMS.iter().any(|program| client.program.starts_with(program));
-    (may_reconnect && disk.snapshot.is_none() && export.view().is_none() && export.mode() != Mode::Multi)
-        .then(|| (client.consumer.clone().unwrap_or(Consumer::Anonymous), format!("tool {name}")))
+    may_reconnect
+        && export.geometry().snapshot.is_none()
+        && export.view().is_none()
+        && export.mode() != Mode::Multi
 }
 
 impl Guests {
@@ -34,13 +41,13 @@ impl Guests {
         let mut attached = Attached { volumes: Arc::clone(&self.volumes), opened: None };
         let (info, export) = attached.opened.insert(self.volumes.open(name).await?);
         // After the attach, so that no other node can write between the check and the tool's requests.
-        self.check_tool(&info.name, export).await?;
+        self.check_tool(&info.name, export.geometry().volume).await?;
         self.bind_tool(&info.name, export);
         Ok(attached.opened.take().expect("it was just attached"))
     }
 
-    async fn check_tool(&self, name: &str, export: &VolumeExport) -> Result<(), OpenError> {
-        let Some(key) = key_for(name, export) else { return Ok(()) };
+    pub(super) async fn check_tool(&self, name: &str, gets: VolumeId) -> Result<(), OpenError> {
+        let key = key_for(name);
         if let Some(why) = self.bindings().get(&key, Entry::refusal).flatten() {
             return Err(OpenError::Refused(why));
         }
@@ -48,24 +55,29 @@ impl Guests {
             .bindings()
             .get(&key, |entry| Some((entry.record.tool_of?, entry.record.binding.disk.0)))
             .flatten();
-        let Some((exporter, had)) = last.filter(|(last, _)| *last != self.volumes.client.instance) else {
+        let Some((exporter, had)) = last else {
             return Ok(());
         };
         if !self.pool().await?.has_owners() {
             return Ok(());
         }
-        match self.ask(OwnerRequest::ToolReturns { had, gets: export.geometry().volume, exporter }).await {
+        match self.ask(OwnerRequest::ToolReturns { had, gets, exporter }).await {
             Err(failure) if failure.is_gone => Err(self.void(&key, Void::Changed).error),
             answer => answer.map(drop).map_err(|failure| failure.error),
         }
     }
 
     pub(super) fn bind_tool(&self, name: &str, export: &VolumeExport) {
-        let Some(key) = key_for(name, export) else { return };
-        let mut record =
-            self.record((key, Access::Plain), export.geometry().into(), (export.target(), export.mode()));
+        if !needs_binding(&Client::current(), export) {
+            return;
+        }
+        let mut record = self.record(
+            (key_for(name), Access::Plain),
+            export.geometry().into(),
+            (export.target(), export.mode()),
+        );
         record.tool_of = Some(self.volumes.client.instance);
         record.binding.lapse();
-        Client::current().state().ticket = Some(self.bindings().insert_tool(record));
+        Client::current().state().tool_ticket = Some(self.bindings().insert_tool(record));
     }
 }

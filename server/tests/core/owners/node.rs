@@ -121,7 +121,7 @@ impl World {
     pub(super) fn drop_connection(&mut self, index: usize) {
         let guest = &mut self.guests[index];
         if guest.link == Link::Open {
-            assert!(guest.binding.on_parting(Parting::Dropped));
+            assert!(guest.binding.on_parting(Parting::Dropped, true));
             (guest.link, guest.may_be_refused, guest.is_listed) = (Link::Closed, true, false);
             self.renew(self.guests[index].node);
         }
