@@ -6,6 +6,7 @@
 //! Invariants: a binding never changes its disk. A void binding stays void. An owner id that was given up is never used again, so a
 //! late release cannot end a later ownership.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -24,13 +25,33 @@ pub struct Binding {
     /// `None` until a server has recorded the owner.
     generation: Option<Generation>,
     standing: Standing,
-    /// The most connections that the guest has had at once, less those that it has ended. QEMU has one for each block node, and each
-    /// reconnects by itself.
     #[serde(default)]
-    connections: usize,
-    /// A later connection may then be that of another client with the same id, so its close proves nothing.
-    #[serde(default)]
-    has_lost_connection: bool,
+    pub connections: Connections,
+}
+
+/// What tells whether a guest that closes one connection has another, which is broken and will return. QEMU has a connection for each
+/// block node, and keeps a broken one until that node's next request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connections {
+    /// The most that the guest has had at once, less those that it has ended.
+    count: usize,
+    /// The inodes of a local guest's own ends of its sockets, as far as they may be open.
+    pub sockets: BTreeSet<u32>,
+    /// One broke, and nobody has written since. Over TCP, a later client may then be a tool that uses the guest's id.
+    is_in_doubt: bool,
+}
+
+impl Connections {
+    /// The guest has `count` connections now. One that an earlier exporter handed over is not new.
+    pub fn on_connected(&mut self, count: usize, is_new: bool) {
+        self.is_in_doubt |= is_new && count <= self.count;
+        self.count = self.count.max(count);
+    }
+
+    /// The volume was written on this node while the guest was connected.
+    pub fn on_written(&mut self) {
+        self.is_in_doubt = false;
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,8 +96,7 @@ impl Binding {
             owner,
             generation: None,
             standing: Standing::Active,
-            connections: 0,
-            has_lost_connection: false,
+            connections: Connections::default(),
         }
     }
 
@@ -129,31 +149,26 @@ impl Binding {
         }
     }
 
-    /// The guest has this many connections now.
-    pub fn on_connected(&mut self, connections: usize) {
-        self.has_lost_connection |= connections <= self.connections;
-        self.connections = self.connections.max(connections);
-    }
-
     /// A connection has ended. Returns whether the binding is still needed.
     #[must_use]
     pub fn on_parting(&mut self, parting: Parting, is_last: bool) -> bool {
         if parting == Parting::Interrupted {
             return true;
         }
-        self.connections = self.connections.saturating_sub(1);
+        let Connections { count, sockets, is_in_doubt } = &mut self.connections;
+        *count = count.saturating_sub(1);
+        *is_in_doubt |= parting == Parting::Dropped;
+        let has_others = *count > 0 || !sockets.is_empty();
         match (parting, &self.owner.consumer) {
             _ if !is_last => {}
-            (_, Consumer::Process { .. }) if self.connections > 0 => {}
-            (Parting::Closed, Consumer::Named(_)) if self.has_lost_connection || self.connections > 0 => {
-                self.lapse()
-            }
+            (_, Consumer::Process { .. }) if has_others => {}
+            (Parting::Closed, Consumer::Named(_)) if has_others || *is_in_doubt => self.lapse(),
             (Parting::Closed, _) | (_, Consumer::Anonymous) => return false,
             // The kernel also drops the socket of a device that stays mounted.
             (_, Consumer::Device(_)) => {}
             _ => self.lapse(),
         }
-        self.has_lost_connection |= parting == Parting::Dropped;
+
         true
     }
 

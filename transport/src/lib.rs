@@ -50,7 +50,8 @@ pub mod relay;
 #[cfg(feature = "shell")]
 mod revocation;
 #[cfg(feature = "shell")]
-mod socket_table;
+#[doc(hidden)]
+pub mod socket_table;
 mod strangers;
 #[cfg(feature = "shell")]
 mod stream;

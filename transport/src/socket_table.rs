@@ -1,20 +1,23 @@
-//! Looks up a TCP socket of this host in the kernel's table.
+//! Looks up a socket of this host in the kernel's table.
 //!
 //! TCP carries no credentials, but the kernel knows who created each socket. It is asked through `sock_diag(7)`, or through
 //! `/proc/net/tcp` where that module is missing.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
-/// Constants of `linux/netlink.h`, `linux/sock_diag.h` and `linux/inet_diag.h`.
+/// Constants of `linux/netlink.h`, `linux/sock_diag.h`, `linux/unix_diag.h` and `linux/inet_diag.h`.
 const NLM_F_REQUEST: u16 = 1;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const IPPROTO_TCP: u8 = 6;
 const TCP_ESTABLISHED: u8 = 1;
 const TCP_SYN_RECV: u8 = 3;
 const TCP_LISTEN: u8 = 10;
-const REQUEST_BYTES: u32 = 72;
+const UDIAG_SHOW_PEER: u32 = 4;
+const UNIX_DIAG_PEER: u16 = 2;
+const HEADER_BYTES: usize = 16;
 
 /// One row of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,13 +73,8 @@ impl Ends {
         let family = if source.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let padded = |ip| [octets(ip), vec![0; 12]].concat()[..16].to_vec();
         let request = [
-            // struct nlmsghdr
-            &REQUEST_BYTES.to_ne_bytes()[..],
-            &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
-            &NLM_F_REQUEST.to_ne_bytes(),
-            &[0; 8],
             // struct inet_diag_req_v2: any state, any interface, no cookie
-            &[family.as_raw().try_into().ok()?, IPPROTO_TCP, 0, 0],
+            &[family.as_raw().try_into().ok()?, IPPROTO_TCP, 0, 0][..],
             &[0xff; 4],
             &source.port().to_be_bytes(),
             &destination.port().to_be_bytes(),
@@ -85,22 +83,10 @@ impl Ends {
             &[0; 4],
             &[0xff; 8],
         ];
-        let protocol = Some(netlink::SOCK_DIAG);
-        let socket = rustix::net::socket_with(
-            AddressFamily::NETLINK,
-            SocketType::DGRAM,
-            SocketFlags::CLOEXEC,
-            protocol,
-        )
-        .ok()?;
-        rustix::net::send(&socket, &request.concat(), SendFlags::empty()).ok()?;
-        let mut reply = [0; 1024];
-        let (length, _) = rustix::net::recv(&socket, &mut reply, RecvFlags::DONTWAIT).ok()?;
-        let word = |at: usize| Some(u32::from_ne_bytes(*reply[..length].get(at..)?.first_chunk()?));
+        let reply = ask(&request.concat())?;
         // struct inet_diag_msg follows the header. Without a connected socket, the lookup falls back to a listener on that port.
-        let socket = Socket { uid: word(80)?, inode: word(84)?, state: reply[17] };
-        let is_found = reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes();
-        (is_found && (socket.state == TCP_LISTEN) == self.is_listener()).then_some(socket)
+        let socket = Socket { uid: word(&reply, 80)?, inode: word(&reply, 84)?, state: reply[17] };
+        ((socket.state == TCP_LISTEN) == self.is_listener()).then_some(socket)
     }
 
     /// Reads the list of all sockets. Like the kernel, it prefers IPv4 to IPv6, and a specific address to a wildcard.
@@ -121,6 +107,52 @@ impl Ends {
             self.source.is_ipv4().then(|| search("/proc/net/tcp", |ip| ip, Ipv4Addr::UNSPECIFIED.into()));
         ipv4.flatten().or_else(|| search("/proc/net/tcp6", mapped, Ipv6Addr::UNSPECIFIED.into()))
     }
+}
+
+/// The kernel's reply with its header, if it has found the socket.
+fn ask(request: &[u8]) -> Option<Vec<u8>> {
+    let length = u32::try_from(HEADER_BYTES + request.len()).ok()?.to_ne_bytes();
+    let message =
+        [&length[..], &SOCK_DIAG_BY_FAMILY.to_ne_bytes(), &NLM_F_REQUEST.to_ne_bytes(), &[0; 8], request];
+    let protocol = Some(netlink::SOCK_DIAG);
+    let socket =
+        rustix::net::socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)
+            .ok()?;
+    rustix::net::send(&socket, &message.concat(), SendFlags::empty()).ok()?;
+    let mut reply = [0; 1024];
+    let (length, _) = rustix::net::recv(&socket, &mut reply, RecvFlags::DONTWAIT).ok()?;
+    (reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then(|| reply[..length].to_vec())
+}
+
+fn word(reply: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*reply.get(at..)?.first_chunk()?))
+}
+
+fn ask_unix(inode: u32) -> Option<Vec<u8>> {
+    // struct unix_diag_req: any state, no cookie
+    let family = AddressFamily::UNIX.as_raw().try_into().ok()?;
+    ask([
+        [family, 0, 0, 0],
+        [0xff; 4],
+        inode.to_ne_bytes(),
+        UDIAG_SHOW_PEER.to_ne_bytes(),
+        [0xff; 4],
+        [0xff; 4],
+    ]
+    .as_flattened())
+}
+
+/// The inode of the other end of a unix socket. `None` for a peer in another network namespace. Not part of the API.
+pub fn unix_peer_inode(socket: impl AsFd) -> Option<u32> {
+    let reply = ask_unix(rustix::fs::fstat(socket).ok()?.st_ino.try_into().ok()?)?;
+    // The first attribute follows struct unix_diag_msg.
+    word(&reply, 36).filter(|inode| *inode != 0 && reply[34..36] == UNIX_DIAG_PEER.to_ne_bytes())
+}
+
+/// Whether a process still has this unix socket open, connected or not. Not part of the API.
+#[must_use]
+pub fn is_unix_socket_open(inode: u32) -> bool {
+    ask_unix(inode).is_some()
 }
 
 fn octets(ip: IpAddr) -> Vec<u8> {

@@ -17,6 +17,7 @@ use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, OwnerRequest};
 use csnap_proto::message::volume::Attach;
 use csnap_proto::{GuestId, Name, Target, VolumeId};
+use csnap_transport::socket_table::is_unix_socket_open;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing::warn;
@@ -24,10 +25,13 @@ use tracing::warn;
 pub(super) use self::announce::Announcer;
 pub(super) use self::files::{Files, Record, TOOL};
 use crate::export::OpenError;
-use crate::shell::client::{Key, Ticket, is_running};
+use crate::shell::client::{Client, Key, Ticket, is_running};
 
 /// Guests with an id that vanish leave their bindings behind. Beyond this many, the one that has been away longest is forgotten.
 const ABANDONED_MAX: usize = 4096;
+
+/// Earlier exporters that the binding of a tool remembers.
+const EXPORTERS_MAX: usize = 16;
 
 /// Over vhost-user, QEMU tries to reconnect every second, even while it is idle or paused.
 const STAYS_AWAY_AFTER: Duration = Duration::from_secs(5);
@@ -95,7 +99,7 @@ impl Entry {
     pub(super) fn refusal(&self) -> Option<String> {
         let Record { binding, target, .. } = &self.record;
         let Standing::Void(why) = binding.standing() else { return None };
-        let why = if self.record.tool_of.is_some() {
+        let why = if self.record.is_tool() {
             "was changed after this node was fenced".to_owned()
         } else {
             why.to_string()
@@ -153,8 +157,12 @@ impl Bindings {
     }
 
     /// A tool is served even if its file cannot be written, because it may be needed to make space.
-    pub(super) fn insert_tool(&self, record: Record) -> Ticket {
+    pub(super) fn insert_tool(&self, mut record: Record) -> Ticket {
         let mut entries = self.entries();
+        let mut earlier =
+            entries.get(&record.key()).map(|entry| entry.record.tool_of.clone()).unwrap_or_default();
+        earlier.retain(|of| !record.tool_of.contains(of));
+        record.tool_of.splice(..0, earlier.split_off(earlier.len().saturating_sub(EXPORTERS_MAX)));
         if entries.get(&record.key()).is_none_or(|entry| entry.record != record) {
             self.save(&record);
         }
@@ -164,12 +172,20 @@ impl Bindings {
     }
 
     /// The guest is about to get its disk.
-    pub(super) fn establish(&self, ticket: &mut Ticket, size_bytes: u64) -> Result<(), OpenError> {
+    pub(super) fn establish(
+        &self,
+        ticket: &mut Ticket,
+        size_bytes: u64,
+        is_new: bool,
+    ) -> Result<(), OpenError> {
         let (mut entries, key) = (self.entries(), &ticket.key);
         let entry = entries.get_mut(key).expect("a ticket keeps its entry");
         ticket.served = Some(Arc::clone(&entry.served));
         self.apply(entry, |Entry { record, served, .. }| {
-            record.binding.on_connected(Arc::strong_count(served) - 1);
+            let connections = &mut record.binding.connections;
+            connections.on_connected(Arc::strong_count(served) - 1, is_new);
+            connections.sockets.retain(|socket| is_unix_socket_open(*socket));
+            connections.sockets.extend(Client::current().socket);
             (record.size_bytes, record.has_stayed_away) = (size_bytes, false);
         });
         if !entry.is_established {
@@ -188,7 +204,11 @@ impl Bindings {
         drop(ticket);
         let entry = entries.get_mut(&key)?;
         let (id, is_last) = (entry.record.binding.recorded_id(), !entry.is_connected());
-        let stays = self.apply(entry, |entry| entry.record.binding.on_parting(parting, is_last));
+        let stays = self.apply(entry, |Entry { record: Record { binding, .. }, .. }| {
+            let own = Client::current().socket;
+            binding.connections.sockets.retain(|socket| Some(*socket) != own && is_unix_socket_open(*socket));
+            binding.on_parting(parting, is_last)
+        });
         let binding = &entry.record.binding;
         let release = id
             .filter(|_| is_last)
@@ -249,12 +269,22 @@ impl Bindings {
         result
     }
 
+    /// This node writes the volume. Its connected clients are taken for those that had lost their connections.
+    pub(super) fn on_written(&self, volume: VolumeId) {
+        let uses_it =
+            |entry: &&mut Entry| entry.is_connected() && entry.record.binding.disk == (volume, None);
+        for entry in self.entries().values_mut().filter(uses_it) {
+            self.apply(entry, |Entry { record, .. }| {
+                record.binding.connections.on_written();
+                record.tool_of = Vec::from_iter(record.tool_of.pop());
+            });
+        }
+    }
+
     /// Every guest that has had this volume here may have lost writes.
     pub(super) fn on_lost_writes(&self, volume: VolumeId) {
         let had_it = |entry: &&mut Entry| {
-            entry.is_established
-                && entry.record.tool_of.is_none()
-                && entry.record.binding.disk == (volume, None)
+            entry.is_established && !entry.record.is_tool() && entry.record.binding.disk == (volume, None)
         };
         for entry in self.entries().values_mut().filter(had_it) {
             self.apply(entry, |entry| entry.record.binding.void(Void::LostWrites));
@@ -282,19 +312,23 @@ impl Bindings {
     /// The operator says that the disconnected guests of a volume and its snapshots no longer use them. Returns those guests.
     pub(super) fn disown(&self, name: &Name, volume: Option<VolumeId>) -> Vec<String> {
         let mut guests = Vec::new();
-        self.retain_disconnected(|(consumer, _), Entry { record: Record { binding, target, .. }, .. }| {
-            // A guest is still refused if it returns to a changed disk. But that would also refuse every later guest without an id.
-            let is_known = *consumer != Consumer::Anonymous;
-            let is_meant = match volume == Some(binding.disk.0) {
-                true => binding.is_active() || !is_known,
-                false => target.volume == *name && !binding.is_active() && !is_known,
-            };
-            if is_meant {
-                guests.push(binding.owner.to_string());
-                binding.lapse();
-            }
-            is_known || !is_meant
-        });
+        self.retain_disconnected(
+            |(consumer, _), Entry { record: Record { binding, target, is_dismissed, .. }, .. }| {
+                // A guest is still refused if it returns to a changed disk. But that would also refuse every later guest without an id.
+                let is_known = *consumer != Consumer::Anonymous;
+                let is_reported = matches!(binding.standing(), Standing::Void(_)) && !*is_dismissed;
+                let is_meant = match volume == Some(binding.disk.0) {
+                    true => binding.is_active() || !is_known || is_reported,
+                    false => target.volume == *name && (!binding.is_active() && !is_known || is_reported),
+                };
+                if is_meant {
+                    *is_dismissed = is_reported;
+                    guests.push(binding.owner.to_string());
+                    binding.lapse();
+                }
+                is_known || !is_meant
+            },
+        );
         guests.dedup();
         guests
     }
@@ -305,7 +339,10 @@ impl Bindings {
             let Record { binding: Binding { owner, .. }, target, .. } = &entry.record;
             let has_id = matches!(owner.consumer, Consumer::Named(_));
             let waits = || Some(format!("{owner} cannot have {target}: {}", entry.trouble.as_ref()?));
-            entry.refusal().or_else(waits).filter(|_| entry.is_established && !has_id)
+            entry
+                .refusal()
+                .or_else(waits)
+                .filter(|_| entry.is_established && !has_id && !entry.record.is_dismissed)
         })
     }
 

@@ -84,8 +84,11 @@ fn guest(client: &Client, name: &str) -> Option<(Key, Access)> {
     } else {
         is_machine.then_some(Access::Plain)?
     };
-    let consumer =
-        suffix.and_then(|suffix| suffix.id).map(Consumer::Named).or_else(|| client.consumer.clone());
+    let consumer = suffix
+        .and_then(|suffix| suffix.id)
+        .filter(|_| !is_machine)
+        .map(Consumer::Named)
+        .or_else(|| client.consumer.clone());
     Some(((consumer.unwrap_or(Consumer::Anonymous), name.to_owned()), access))
 }
 
@@ -189,7 +192,8 @@ impl Guests {
             mode,
             pool: Default::default(),
             since: client.since.0,
-            tool_of: None,
+            tool_of: Vec::new(),
+            is_dismissed: false,
             size_bytes: 0,
 
             has_stayed_away: false,
@@ -312,6 +316,7 @@ impl Guests {
         let may_be_new = match (&key.0, Client::current().front_end) {
             _ if matches!(record.binding.standing(), Standing::Void(_)) => false,
             (Consumer::Anonymous, _) => true,
+            (Consumer::Named(_), _) => *record.binding.standing() == Standing::Lapsed,
             (Consumer::Process { .. }, front_end @ (FrontEnd::Nbd | FrontEnd::VhostUser)) => {
                 // A disk that never reconnects can be unplugged while its exporter is down.
                 let reconnects = match front_end {
@@ -339,7 +344,10 @@ impl Guests {
         }
         let returned = self.bindings().update(key, |entry| match entry.record.binding.on_return() {
             Ok(()) => Ok(entry.ticket()),
-            Err(_) => Err(OpenError::Refused(entry.refusal().unwrap_or_default())),
+            Err(_) => {
+                entry.record.is_dismissed = false;
+                Err(OpenError::Refused(entry.refusal().unwrap_or_default()))
+            }
         });
         returned.transpose().inspect_err(|_| Client::current().state().is_refused_for_good = true)
     }
@@ -363,8 +371,11 @@ impl Guests {
             }
         };
         let mut attached = self.attach_patiently(&ticket.key).await?;
-        self.bindings()
-            .establish(&mut ticket, attached.opened.as_ref().map_or(0, |(info, _)| info.size_bytes))?;
+        self.bindings().establish(
+            &mut ticket,
+            attached.opened.as_ref().map_or(0, |(info, _)| info.size_bytes),
+            true,
+        )?;
         let (mut info, export) = attached.opened.take().expect("it was just attached");
         if !ticket.key.1.is_empty() {
             info.name.clone_from(&ticket.key.1);
@@ -413,7 +424,7 @@ impl Guests {
             }
             (None, _) => self.bind(guest, disk, (export.target(), export.mode())).await?,
         };
-        self.bindings().establish(&mut ticket, export.size_bytes()).map(|()| ticket)
+        self.bindings().establish(&mut ticket, export.size_bytes(), false).map(|()| ticket)
     }
 
     /// The export name by which a new client would get what this client means by `name`.
@@ -435,7 +446,10 @@ impl Guests {
             (state.ticket.take(), state.tool_ticket.take().map(|ticket| ticket.key), state.parting)
         };
         if let (Some(key), Parting::Closed) = (as_tool, parting) {
-            self.bindings().retain_disconnected(|other, _| *other != key);
+            // Connections to earlier exporters may still return.
+            self.bindings().retain_disconnected(|other, entry| {
+                *other != key || entry.record.tool_of.len() > 1 && entry.record.tool_of.pop().is_some()
+            });
         }
         if let Some(release) = ticket.and_then(|ticket| self.bindings().part(ticket, parting)) {
             let _ = self.ask(release).await; // The upkeep repeats it.
@@ -482,6 +496,9 @@ impl Exports for Guests {
     }
 
     async fn release(&self, export: Arc<VolumeExport>) {
+        if export.geometry().snapshot.is_none() && export.may_have_written() {
+            self.bindings().on_written(export.geometry().volume);
+        }
         self.part_with(&Client::current()).await;
         self.volumes.release(export).await;
     }

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use csnap_proto::Time;
 use csnap_proto::binding::Parting;
 use csnap_proto::message::owner::Consumer;
+use csnap_transport::socket_table::unix_peer_inode;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -44,6 +45,8 @@ pub(crate) struct Client {
     /// When it began to run, after boot; 0 if unknown.
     pub(crate) since: Time,
     pub(crate) front_end: FrontEnd,
+    /// The inode of an NBD client's end of its unix socket.
+    pub(crate) socket: Option<u32>,
     state: Mutex<State>,
 }
 
@@ -94,6 +97,9 @@ impl Client {
         if let Some(device) = stated.nth(1) {
             client.front_end = FrontEnd::KernelDevice;
             client.consumer = device.parse().ok().map(Consumer::Device).or(client.consumer);
+        }
+        if client.front_end == FrontEnd::Nbd {
+            client.socket = unix_peer_inode(socket);
         }
         client
     }

@@ -359,13 +359,15 @@ impl ServerCore {
     }
 
     fn expel_all(&mut self, processes: &BTreeSet<InstanceId>, fate: Fate, causes: &[Cause]) {
-        let sessions: Vec<SessionId> = self
+        let sessions: Vec<(SessionId, bool)> = self
             .state
             .sessions()
-            .filter(|session| processes.contains(&session.instance) && !self.is_spared(session, causes))
-            .map(|session| session.id)
+            .filter(|session| processes.contains(&session.instance))
+            .map(|session| (session.id, self.is_spared(session, causes)))
             .collect();
-        sessions.into_iter().for_each(|session| self.expel_as(session, fate));
+        for (session, is_spared) in sessions {
+            if is_spared { self.record_fence(session) } else { self.expel_as(session, fate) }
+        }
     }
 
     /// The unflushed writes of a lost writer may be gone, whereas an agent recovers those of a dead one.
@@ -374,18 +376,15 @@ impl ServerCore {
             .state
             .session(session)
             .filter(|_| fate == Fate::Lost)
-            .map(|lost| (lost.attached, lost.node.clone(), lost.instance));
-        let Some((
-            Attached::Writer(volume) | Attached::Multi(volume) | Attached::Lender(volume),
-            node,
-            process,
-        )) = lost
+            .map(|lost| (lost.attached, lost.node.clone()));
+        let Some((Attached::Writer(volume) | Attached::Multi(volume) | Attached::Lender(volume), node)) =
+            lost
         else {
             return self.expel(session);
         };
         self.end_reservation(volume, Some(&node));
+        self.record_fence(session);
         self.expel(session);
-        self.on_writer_fenced(volume, process);
         self.evict_owners((volume, None), &node);
     }
 

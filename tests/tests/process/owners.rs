@@ -279,15 +279,23 @@ fn a_fence_bars_remote_clients_without_an_id_even_if_the_run_directory_is_lost()
     let (cluster, []) = with_guests_on_n2([]);
     csnap(&cluster, "server move n2");
     let address = cluster.tcp();
-    let clients = [("a", "a"), ("b", "b+reconnect")].map(|(volume, export)| {
+    let clients = [("a", "a"), ("b", "b"), ("c", "c+reconnect")].map(|(volume, export)| {
         csnap(&cluster, &format!("volume create {volume} --size 4M"));
         (volume, export, Guest::try_over_tcp(&address, export).unwrap())
     });
     let [agent, exporter] = freeze(&cluster, "n1");
-    clients.iter().for_each(|(volume, ..)| Guest::start(&cluster, 2, volume).must("write -f -P 2 0 4k"));
+    let overwrite = |volume| Guest::start(&cluster, 2, volume).must("write -f -P 2 0 4k");
+    overwrite("a");
     signal(exporter, "KILL");
     std::fs::remove_dir_all(cluster.socket(1).with_file_name("agent.guests")).unwrap();
     signal(agent, "CONT");
+    wait_until("a reader has come and gone", || {
+        Guest::try_over_tcp(&address, "b").is_ok_and(|mut reader| {
+            reader.send("close");
+            reader.until_prompt().ends_with('>')
+        })
+    });
+    ["b", "c"].into_iter().for_each(overwrite);
     for (volume, export, _) in clients {
         wait_until("it is barred", || {
             Guest::try_over_tcp(&address, export).err().unwrap().contains("was fenced")
@@ -321,6 +329,8 @@ fn a_guest_whose_volume_was_replaced_gets_errors_and_can_unplug_the_disk() {
     guest.expect_refusal(&cluster, "was away");
     guest.send("close");
     guest.until_prompt();
+    csnap(&cluster, "volume disown demo");
+    wait_until("health is silent", || !health(&cluster).contains(&guest.name()));
 
     guest.send(&format!("open {}", Guest::options(&cluster, 1, "demo+guest=second+reconnect")));
     guest.until_prompt();
@@ -358,12 +368,21 @@ fn a_vhost_user_disk_that_stayed_away_may_have_been_replugged_too() {
 fn a_guest_that_opened_a_disk_twice_keeps_it_until_it_has_closed_both() {
     let cluster = Cluster::start(1);
     let open = || Nbd::must_open(&cluster.socket(1), "demo+reconnect");
-    let _broken = [open(), open()];
+    let reopen_and_close_each = |idle: Option<Nbd>| {
+        drop(open());
+        assert!(Guest::try_start(&cluster, 1, "demo+reconnect").is_err());
+        drop(idle);
+        drop(open());
+        wait_until_unowned(&cluster, "demo");
+    };
+    let both = [open(), open()];
     kill_exporter(&cluster);
-    drop(open());
-    assert!(Guest::try_start(&cluster, 1, "demo+reconnect").is_err());
-    drop(open());
-    wait_until_unowned(&cluster, "demo");
+    drop(both);
+    reopen_and_close_each(None);
+    // The second is opened only after the first has broken.
+    let first = open();
+    kill_exporter(&cluster);
+    reopen_and_close_each(Some(first));
 }
 
 #[test]
@@ -376,6 +395,24 @@ fn another_client_with_its_id_does_not_make_the_node_forget_an_idle_guest() {
     wait_until_unowned(&cluster, "demo");
     Guest::start(&cluster, 1, "demo").must("write -P 2 0 4k");
     assert!(Nbd::open(&cluster.socket(1), export).err().unwrap().message.contains("was changed"));
+}
+
+#[test]
+fn a_reused_id_never_leads_to_an_earlier_volume() {
+    let (cluster, export) = (Cluster::start(1), "demo+guest=a");
+    let replace_volume = |keep_as| {
+        wait_until_unowned(&cluster, "demo");
+        csnap(&cluster, &format!("volume rename demo {keep_as}"));
+        csnap(&cluster, "volume create demo --size 1G");
+    };
+    let mut closed = Guest::start(&cluster, 1, export);
+    closed.must("write -P 1 0 4k");
+    csnap(&cluster, "node restart-exporter n1");
+    closed.send("close");
+    replace_volume("first");
+    Guest::start(&cluster, 1, export).must("read -P 0 0 4k"); // It is killed.
+    replace_volume("second");
+    assert!(Guest::try_start(&cluster, 1, export).err().unwrap().contains("has an earlier demo"));
 }
 
 #[test]

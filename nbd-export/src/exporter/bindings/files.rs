@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use csnap_proto::binding::{Binding, Void};
 use csnap_proto::message::owner::Consumer;
-use csnap_proto::{InstanceId, Target};
+use csnap_proto::{InstanceId, Target, VolumeId};
 use csnap_storage::posix::boot_id;
 use serde::{Deserialize, Serialize};
 
@@ -32,9 +32,12 @@ pub(in crate::exporter) struct Record {
     pub(in crate::exporter) pool: (String, Option<u64>),
     /// Writes that were lost before this time after boot are not the guest's.
     pub(in crate::exporter) since: u64,
-    /// Set if the client is no guest: the exporter that it last connected to.
+    /// Empty for a guest. For a tool, each exporter and volume to which a connection of it may still return. Oldest first.
     #[serde(default)]
-    pub(in crate::exporter) tool_of: Option<InstanceId>,
+    pub(in crate::exporter) tool_of: Vec<(InstanceId, VolumeId)>,
+    /// The operator has said that this refused guest no longer uses the disk.
+    #[serde(default)]
+    pub(in crate::exporter) is_dismissed: bool,
     /// The size in the guest's last handshake.
     #[serde(default)]
     pub(in crate::exporter) size_bytes: u64,
@@ -45,6 +48,10 @@ pub(in crate::exporter) struct Record {
 }
 
 impl Record {
+    pub(in crate::exporter) fn is_tool(&self) -> bool {
+        !self.tool_of.is_empty()
+    }
+
     pub(in crate::exporter) fn key(&self) -> Key {
         (self.binding.owner.consumer.clone(), self.export.clone())
     }

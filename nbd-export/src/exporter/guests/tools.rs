@@ -51,20 +51,17 @@ impl Guests {
         if let Some(why) = self.bindings().get(&key, Entry::refusal).flatten() {
             return Err(OpenError::Refused(why));
         }
-        let last = self
-            .bindings()
-            .get(&key, |entry| Some((entry.record.tool_of?, entry.record.binding.disk.0)))
-            .flatten();
-        let Some((exporter, had)) = last else {
-            return Ok(());
-        };
-        if !self.pool().await?.has_owners() {
+        let earlier = self.bindings().get(&key, |entry| entry.record.tool_of.clone()).unwrap_or_default();
+        if earlier.is_empty() || !self.pool().await?.has_owners() {
             return Ok(());
         }
-        match self.ask(OwnerRequest::ToolReturns { had, gets, exporter }).await {
-            Err(failure) if failure.is_gone => Err(self.void(&key, Void::Changed).error),
-            answer => answer.map(drop).map_err(|failure| failure.error),
+        for (exporter, had) in earlier {
+            let answer = self.ask(OwnerRequest::ToolReturns { had, gets, exporter }).await;
+            answer.map_err(|failure| {
+                if failure.is_gone { self.void(&key, Void::Changed).error } else { failure.error }
+            })?;
         }
+        Ok(())
     }
 
     pub(super) fn bind_tool(&self, name: &str, export: &VolumeExport) {
@@ -76,7 +73,7 @@ impl Guests {
             export.geometry().into(),
             (export.target(), export.mode()),
         );
-        record.tool_of = Some(self.volumes.client.instance);
+        record.tool_of = vec![(self.volumes.client.instance, export.geometry().volume)];
         record.binding.lapse();
         Client::current().state().tool_ticket = Some(self.bindings().insert_tool(record));
     }

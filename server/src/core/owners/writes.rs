@@ -5,7 +5,7 @@
 
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::owner::Access;
-use csnap_proto::{Feature, Generation, InstanceId, Name, VolumeId};
+use csnap_proto::{Feature, Generation, InstanceId, Name, SessionId, VolumeId};
 
 use crate::core::ServerCore;
 use crate::core::canary::Flaw;
@@ -63,9 +63,15 @@ impl ServerCore {
             })
     }
 
-    /// In the step in which a fence ends a writer's session.
-    pub(in crate::core) fn on_writer_fenced(&mut self, volume: VolumeId, process: InstanceId) {
+    /// Remembers that the process of a writer's session was fenced.
+    pub(in crate::core) fn record_fence(&mut self, session: SessionId) {
+        let Some((Attached::Writer(volume) | Attached::Lender(volume), process)) =
+            self.state.session(session).map(|of| (of.attached, of.instance))
+        else {
+            return;
+        };
         if self.features.has(Feature::Owners) && self.name_of_disk((volume, None)).is_some() {
+            self.pipeline.part();
             if !self.may_be_remembered(volume) {
                 self.change_ownership((volume, None), true, |_| {});
             }
