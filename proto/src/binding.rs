@@ -37,7 +37,7 @@ pub struct Connections {
     count: usize,
     /// The inodes of a local guest's own ends of its sockets, as far as they may be open.
     pub sockets: BTreeSet<u32>,
-    /// One broke, and nobody has written since. Over TCP, a later client may then be a tool that uses the guest's id.
+    /// One broke, and none has written since. Over TCP, a later client may then be a tool that uses the guest's id.
     is_in_doubt: bool,
 }
 
@@ -48,7 +48,7 @@ impl Connections {
         self.count = self.count.max(count);
     }
 
-    /// The volume was written on this node while the guest was connected.
+    /// One of them has sent a write.
     pub fn on_written(&mut self) {
         self.is_in_doubt = false;
     }
@@ -162,8 +162,12 @@ impl Binding {
         match (parting, &self.owner.consumer) {
             _ if !is_last => {}
             (_, Consumer::Process { .. }) if has_others => {}
-            (Parting::Closed, Consumer::Named(_)) if has_others || *is_in_doubt => self.lapse(),
-            (Parting::Closed, _) | (_, Consumer::Anonymous) => return false,
+            // A name such as `vm@-15m` must lead the next client to another snapshot.
+            (_, Consumer::Anonymous) if self.disk.1.is_some() => return false,
+            (Parting::Closed, Consumer::Named(_) | Consumer::Anonymous) if has_others || *is_in_doubt => {
+                self.lapse()
+            }
+            (Parting::Closed, _) => return false,
             // The kernel also drops the socket of a device that stays mounted.
             (_, Consumer::Device(_)) => {}
             _ => self.lapse(),

@@ -7,11 +7,12 @@ mod announce;
 mod files;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use csnap_client::{ClientConfig, Reactor, RequestError, Sharing, Volume};
-use csnap_proto::binding::{Binding, Parting, Standing, Void};
+use csnap_proto::binding::{Binding, Parting, Standing, UNSEEN_GUEST_TIMEOUT, Void};
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, OwnerRequest};
@@ -53,10 +54,11 @@ pub(super) struct Entry {
     pub(super) is_established: bool,
     /// Since when no connection has had the disk.
     absent_since: Option<Instant>,
-    /// When the guest last had or awaited the disk, or else when this exporter started.
+    /// When the guest last had the disk or asked for it, or else when this exporter started.
     last_seen: Instant,
     /// Each [`Ticket`] whose connection has the disk holds a clone.
     served: Arc<()>,
+    has_written: Arc<AtomicBool>,
     /// Why the server or the pool last refused the guest.
     pub(super) trouble: Option<String>,
     /// Each [`Ticket`] has a receiver.
@@ -77,6 +79,7 @@ impl Entry {
             absent_since: Some(Instant::now()),
             last_seen: Instant::now(),
             served: Arc::default(),
+            has_written: Arc::default(),
             trouble: None,
             expel,
         }
@@ -87,12 +90,22 @@ impl Entry {
         !self.expel.is_closed()
     }
 
+    pub(super) fn on_refused(&mut self, why: &str) {
+        (self.trouble, self.last_seen, self.record.is_dismissed) =
+            (Some(why.to_owned()), Instant::now(), false);
+    }
+
     pub(super) fn is_absent(&self) -> bool {
         self.absent_since.is_some()
     }
 
     pub(super) fn ticket(&self) -> Ticket {
-        Ticket { key: self.record.key(), is_expelled: self.expel.subscribe(), served: None }
+        Ticket {
+            key: self.record.key(),
+            is_expelled: self.expel.subscribe(),
+            served: None,
+            has_written: Arc::clone(&self.has_written),
+        }
     }
 
     /// For people: why the guest has no disk, if so.
@@ -269,11 +282,11 @@ impl Bindings {
         result
     }
 
-    /// This node writes the volume. Its connected clients are taken for those that had lost their connections.
-    pub(super) fn on_written(&self, volume: VolumeId) {
-        let uses_it =
-            |entry: &&mut Entry| entry.is_connected() && entry.record.binding.disk == (volume, None);
-        for entry in self.entries().values_mut().filter(uses_it) {
+    /// A client that has written is taken for the one that had lost its connection.
+    pub(super) fn note_writes(&self) {
+        for entry in
+            self.entries().values_mut().filter(|entry| entry.has_written.swap(false, Ordering::AcqRel))
+        {
             self.apply(entry, |Entry { record, .. }| {
                 record.binding.connections.on_written();
                 record.tool_of = Vec::from_iter(record.tool_of.pop());
@@ -293,6 +306,7 @@ impl Bindings {
 
     /// Forgets the disconnected guests that have exited.
     pub(super) fn sweep(&self) {
+        self.note_writes();
         let mut abandoned = Vec::new();
         self.retain_disconnected(|key @ (consumer, _), entry| {
             let (since, is_running) =
@@ -333,16 +347,17 @@ impl Bindings {
         guests
     }
 
-    /// One line for each guest that is refused. A guest with an id is left out, because its binding outlives it.
+    /// One line for each guest that is refused. A guest with an id is named only while it keeps trying, because its binding outlives it.
     pub(super) fn troubles(&self) -> Vec<String> {
         self.select(|entry| {
             let Record { binding: Binding { owner, .. }, target, .. } = &entry.record;
-            let has_id = matches!(owner.consumer, Consumer::Named(_));
+            let is_gone = matches!(owner.consumer, Consumer::Named(_))
+                && !(entry.trouble.is_some() && entry.last_seen.elapsed() < UNSEEN_GUEST_TIMEOUT);
             let waits = || Some(format!("{owner} cannot have {target}: {}", entry.trouble.as_ref()?));
             entry
                 .refusal()
                 .or_else(waits)
-                .filter(|_| entry.is_established && !has_id && !entry.record.is_dismissed)
+                .filter(|_| entry.is_established && !is_gone && !entry.record.is_dismissed)
         })
     }
 

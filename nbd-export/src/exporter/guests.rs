@@ -6,6 +6,7 @@
 //! Invariant: a guest is answered only after the server has confirmed it as an owner while the disk was attached here.
 
 mod pool;
+mod returns;
 mod tools;
 mod upkeep;
 
@@ -13,24 +14,23 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use csnap_client::OperatorError;
-use csnap_proto::binding::{Binding, Parting, Standing, Void};
+use csnap_proto::binding::{Binding, Parting, Void};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, Obstacle, Owner, OwnerReply, OwnerRequest};
-use csnap_proto::{GuestId, RECONNECT, Target, Time};
+use csnap_proto::{GuestId, Target, Time};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use self::pool::Pool;
-use super::bindings::{Announcer, Bindings, Entry, Record};
-use super::lookup::{Found, Identity, Mode, not_done, unexpected};
-use super::name::{ExportName, GuestSuffix};
+use super::bindings::{Announcer, Bindings, Record};
+use super::lookup::{Identity, Mode, not_done, unexpected};
+use super::name::GuestSuffix;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
-use crate::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
+use crate::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
 use crate::shell::age;
 use crate::shell::client::{Client, FrontEnd, Key, Ticket};
-use crate::shell::dead_disk::DeadDisk;
 
 /// A new guest waits this long for a busy disk, whose last guest may have just exited.
 const NEW_GUEST_WAITS: Duration = Duration::from_secs(2);
@@ -303,55 +303,6 @@ impl Guests {
         }
     }
 
-    /// The ticket of a guest that has a binding.
-    async fn welcome_back(&self, key: &Key) -> Result<Option<Ticket>, OpenError> {
-        let known = self
-            .bindings()
-            .get(key, |entry| (entry.record.clone(), entry.is_connected(), entry.is_established));
-        let Some((record, is_connected, true)) = known else {
-            self.bindings().retain_disconnected(|_, _| true);
-            return Ok(None);
-        };
-        // This may be no reconnection, but a wish for the disk that has the name now.
-        let may_be_new = match (&key.0, Client::current().front_end) {
-            _ if matches!(record.binding.standing(), Standing::Void(_)) => false,
-            (Consumer::Anonymous, _) => true,
-            (Consumer::Named(_), _) => *record.binding.standing() == Standing::Lapsed,
-            (Consumer::Process { .. }, front_end @ (FrontEnd::Nbd | FrontEnd::VhostUser)) => {
-                // A disk that never reconnects can be unplugged while its exporter is down.
-                let reconnects = match front_end {
-                    FrontEnd::VhostUser => !record.has_stayed_away,
-                    _ => key.1.ends_with(RECONNECT) || record.binding.disk.1.is_some(),
-                };
-                is_connected || !reconnects || *record.binding.standing() == Standing::Lapsed
-            }
-            _ => false,
-        };
-        if may_be_new
-            && record.mode != Mode::Scratch
-            && self
-                .volumes
-                .look_up(&record.target)
-                .await
-                .is_ok_and(|now| now.identity != record.binding.disk.into())
-        {
-            let (name, guest) = (&record.target, &record.binding.owner);
-            let why = format!(
-                "{guest} has an earlier {name} under this export name; rename the present {name}, and each can be opened by its own name"
-            );
-            self.bindings().update(key, |entry| entry.trouble = (!is_connected).then(|| why.clone()));
-            return Err(OpenError::Busy(why));
-        }
-        let returned = self.bindings().update(key, |entry| match entry.record.binding.on_return() {
-            Ok(()) => Ok(entry.ticket()),
-            Err(_) => {
-                entry.record.is_dismissed = false;
-                Err(OpenError::Refused(entry.refusal().unwrap_or_default()))
-            }
-        });
-        returned.transpose().inspect_err(|_| Client::current().state().is_refused_for_good = true)
-    }
-
     async fn open_for(&self, guest: (Key, Access)) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
         let mut view = Attached { volumes: Arc::clone(&self.volumes), opened: None };
         let mut ticket = match self.welcome_back(&guest.0).await? {
@@ -371,10 +322,12 @@ impl Guests {
             }
         };
         let mut attached = self.attach_patiently(&ticket.key).await?;
+        let size_bytes = attached.opened.as_ref().map_or(0, |(info, _)| info.size_bytes);
+        // No tool speaks vhost-user.
         self.bindings().establish(
             &mut ticket,
-            attached.opened.as_ref().map_or(0, |(info, _)| info.size_bytes),
-            true,
+            size_bytes,
+            Client::current().front_end != FrontEnd::VhostUser,
         )?;
         let (mut info, export) = attached.opened.take().expect("it was just attached");
         if !ticket.key.1.is_empty() {
@@ -384,59 +337,12 @@ impl Guests {
         Ok((info, export))
     }
 
-    /// The binding of a guest without an id ends with its connection or with a reboot. So a fence bars it as it bars a tool.
+    /// The binding of a guest without an id ends with a reboot. So a fence bars it as it bars a tool.
     fn hand_out(&self, ticket: Ticket, export: &VolumeExport) {
         if let (Consumer::Anonymous, name) = &ticket.key {
             self.bind_tool(name, export);
         }
         Client::current().state().ticket = Some(ticket);
-    }
-
-    /// What a QEMU gets in place of a disk that it has lost for good.
-    fn dead_disk(&self, key: &Key) -> Option<DeadDisk> {
-        let program = &Client::current().program;
-        if !matches!(key.0, Consumer::Process { .. }) || !(program.starts_with("qemu") || program == "kvm") {
-            return None;
-        }
-        let lost =
-            |entry: &Entry| entry.refusal().filter(|_| entry.is_established).zip(Some(entry.record.clone()));
-        let (why, Record { binding, target, mode, size_bytes, .. }) = self.bindings().get(key, lost)??;
-        let info = mode.shown(
-            &target,
-            Found { identity: binding.disk.into(), size_bytes, zeroes_fast: false }.describe(&target),
-        );
-        Some(DeadDisk { info, why })
-    }
-
-    /// The binding of a connection from before a handover. If the last exporter kept none, the guest gets one now.
-    async fn rebind(&self, guest: (Key, Access), export: &VolumeExport) -> Result<Ticket, OpenError> {
-        let (disk, (consumer, name)) = (Identity::from(export.geometry()), &guest.0);
-        let of_this_disk = |entry: &Entry| (entry.record.binding.disk == disk.into()).then(|| entry.ticket());
-        // A connection to the default export is known by its volume's name.
-        let known = [name.clone(), String::new()]
-            .into_iter()
-            .find_map(|name| self.bindings().get(&(consumer.clone(), name), of_this_disk)?);
-        let mut ticket = match (known, name.parse()) {
-            (Some(ticket), _) => ticket,
-            (None, Ok(ExportName::Scratch(_))) => {
-                let view = self.volumes.resolve(name).await?;
-                self.bind(guest, disk, view).await?
-            }
-            (None, _) => self.bind(guest, disk, (export.target(), export.mode())).await?,
-        };
-        self.bindings().establish(&mut ticket, export.size_bytes(), false).map(|()| ticket)
-    }
-
-    /// The export name by which a new client would get what this client means by `name`.
-    async fn current_name(&self, name: &str) -> String {
-        let record = guest(&Client::current(), name)
-            .and_then(|(key, _)| self.bindings().get(&key, |entry| entry.record.clone()));
-        let Some(Record { binding, target, mode, .. }) = record.filter(|record| record.mode != Mode::Scratch)
-        else {
-            return name.to_owned();
-        };
-        let now = self.volumes.name_of(binding.disk.into(), &target).await.unwrap_or(target);
-        format!("{now}{}", mode.suffix())
     }
 
     /// Ends the ownership of a guest whose last connection has closed.
@@ -496,9 +402,7 @@ impl Exports for Guests {
     }
 
     async fn release(&self, export: Arc<VolumeExport>) {
-        if export.geometry().snapshot.is_none() && export.may_have_written() {
-            self.bindings().on_written(export.geometry().volume);
-        }
+        self.bindings().note_writes();
         self.part_with(&Client::current()).await;
         self.volumes.release(export).await;
     }

@@ -163,10 +163,6 @@ impl VolumeExport {
         }
     }
 
-    pub(super) fn may_have_written(&self) -> bool {
-        self.unannounced().is_none()
-    }
-
     async fn volume_to_change(&self) -> Result<Held<'_>, ExportError> {
         let volume = self.volume().await?;
         if let Some(tenancy) = self.unannounced() {

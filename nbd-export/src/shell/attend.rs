@@ -123,6 +123,7 @@ pub(super) async fn attend<X: Exports, S: Stream>(
 ) -> Option<(Parked, Arc<X::Export>)> {
     let (name, runtime, served) = (agreed.name.clone(), export.runtime(), Arc::clone(&export));
     let (is_moved, interruptions) = (runtime.is_some(), (stopped.clone(), pause.clone()));
+    let write_flags = Client::current().write_flags();
     let transmit = async move {
         if is_moved {
             (kind.on_move)(&mut stream);
@@ -134,6 +135,7 @@ pub(super) async fn attend<X: Exports, S: Stream>(
             connection.wait_for_space(space);
         }
         connection.put_unsent(output);
+        connection.write_flags = write_flags;
         if let Some(size_bytes) = agreed.reconnects_beyond_bytes {
             connection.close_on_growth(agreed.name.clone(), size_bytes);
         }

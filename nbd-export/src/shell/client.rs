@@ -7,6 +7,7 @@ use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_proto::Time;
@@ -29,6 +30,21 @@ pub(super) const NAME_PREFIX: &str = "csnap-client-since-";
 /// In place of a device's number: the device is reconnected for as long as the connecting process runs.
 const OF_PROCESS: &str = "process";
 
+/// Programs that connect for a client elsewhere, as the kernel shortens their names. Their processes say nothing about that client.
+const PROXIES: [&str; 11] = [
+    "socat",
+    "nc",
+    "ncat",
+    "ssh",
+    "sshd",
+    "sshd-session",
+    "stunnel",
+    "stunnel4",
+    "haproxy",
+    "nginx",
+    "systemd-socket-",
+];
+
 /// `USER_HZ` is 100.
 const MICROS_PER_TICK: u64 = 10_000;
 
@@ -39,7 +55,7 @@ tokio::task_local! {
 /// The client of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
-    /// `None` over TCP, and for a process outside our pid namespace.
+    /// `None` over TCP, through a proxy, and for a process outside our pid namespace.
     pub(crate) consumer: Option<Consumer>,
     pub(crate) program: String,
     /// When it began to run, after boot; 0 if unknown.
@@ -68,6 +84,8 @@ pub(crate) struct Ticket {
     pub(crate) is_expelled: watch::Receiver<bool>,
     /// Set once the connection has the disk.
     pub(crate) served: Option<Arc<()>>,
+    /// The connection sets it at its first write, and the table of bindings takes it.
+    pub(crate) has_written: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Default)]
@@ -87,7 +105,8 @@ impl Client {
         let mut client = Self { front_end, ..Self::default() };
         if let Some(pid) = socket.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0) {
             let Stat { program, started, .. } = Stat::of(pid.cast_unsigned()).unwrap_or_default();
-            client.consumer = Some(Consumer::Process { pid: pid.cast_unsigned(), started });
+            let process = Consumer::Process { pid: pid.cast_unsigned(), started };
+            client.consumer = (!PROXIES.contains(&&*program)).then_some(process);
             (client.program, client.since) = (program, Time(started.saturating_mul(MICROS_PER_TICK)));
         }
         let address = socket.peer_addr().ok().map(SocketAddr::from);
@@ -98,7 +117,7 @@ impl Client {
             client.front_end = FrontEnd::KernelDevice;
             client.consumer = device.parse().ok().map(Consumer::Device).or(client.consumer);
         }
-        if client.front_end == FrontEnd::Nbd {
+        if client.front_end == FrontEnd::Nbd && client.consumer.is_some() {
             client.socket = unix_peer_inode(socket);
         }
         client
@@ -115,6 +134,12 @@ impl Client {
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What the connection must set at its first write.
+    pub(super) fn write_flags(&self) -> Vec<Arc<AtomicBool>> {
+        let state = self.state();
+        state.ticket.iter().chain(&state.tool_ticket).map(|ticket| Arc::clone(&ticket.has_written)).collect()
     }
 
     /// The connection is over, and its export is about to be released.

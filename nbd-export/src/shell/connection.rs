@@ -24,6 +24,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use tokio::io::ReadBuf;
@@ -95,6 +96,8 @@ pub struct Connection<S, E> {
     /// reads holes must not keep a thread from others.
     spared: usize,
     skipping: Option<Skipping>,
+    /// Set at the first write.
+    pub(super) write_flags: Vec<Arc<AtomicBool>>,
     receiving: Option<Receiving>,
     readings: VecDeque<Reading>,
     writes: BTreeMap<WriteId, Parts>,
@@ -138,6 +141,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             bodies: Bodies::default(),
             spared: 0,
             skipping: None,
+            write_flags: Vec::new(),
             receiving: None,
             readings: VecDeque::new(),
             writes: BTreeMap::new(),
@@ -387,6 +391,9 @@ impl<S: Stream, E: Export> Connection<S, E> {
                 self.skipping = Some(Skipping { tag, problem, left: payload_bytes });
             }
             Verdict::Accept(request) if matches!(request.command, Command::Write) => {
+                while let Some(flag) = self.write_flags.pop() {
+                    flag.store(true, Ordering::Release);
+                }
                 return Ok(self.take_write(&request));
             }
             Verdict::Accept(Request { tag, command: Command::ChosenStatus { one }, len, .. }) => {

@@ -1,6 +1,8 @@
 //! A disk belongs to its guest, across the death of its exporter and the fencing of its node. A guest is a running qemu-io.
 
 use std::io::{BufRead, BufReader, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use super::cluster::{Cluster, is_alive, signal, wait_until};
@@ -360,7 +362,7 @@ fn a_vhost_user_disk_that_stayed_away_may_have_been_replugged_too() {
     csnap(&cluster, "volume create demo --size 1G");
     std::thread::sleep(std::time::Duration::from_secs(6)); // A QEMU would have reconnected by now.
     kill_exporter(&cluster);
-    let _plugged = std::os::unix::net::UnixStream::connect(socket).unwrap();
+    let _plugged = UnixStream::connect(socket).unwrap();
     wait_until("health names the guest", || health(&cluster).contains("has an earlier demo"));
 }
 
@@ -413,6 +415,27 @@ fn a_reused_id_never_leads_to_an_earlier_volume() {
     Guest::start(&cluster, 1, export).must("read -P 0 0 4k"); // It is killed.
     replace_volume("second");
     assert!(Guest::try_start(&cluster, 1, export).err().unwrap().contains("has an earlier demo"));
+    assert!(health(&cluster).contains("has an earlier demo"));
+}
+
+#[test]
+fn a_guest_behind_a_proxy_does_not_return_to_a_changed_volume() {
+    let cluster = Cluster::start(1);
+    let connect = || {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let exporter = format!("UNIX-CONNECT:{}", cluster.socket(1).display());
+        let mut proxy =
+            Command::new("socat").args(["FD:0", &exporter]).stdin(OwnedFd::from(theirs)).spawn().unwrap();
+        let refusal = Nbd::negotiate(ours, "demo+reconnect").unwrap().err();
+        proxy.wait().unwrap();
+        wait_until_unowned(&cluster, "demo");
+        refusal.map(|refusal| refusal.message)
+    };
+    assert_eq!([connect(), connect()], [None, None]);
+    Guest::start(&cluster, 1, "demo").must("write -P 2 0 4k");
+    assert!(connect().unwrap().contains("csnap volume disown demo"));
+    csnap(&cluster, "volume disown demo");
+    assert_eq!(connect(), None);
 }
 
 #[test]

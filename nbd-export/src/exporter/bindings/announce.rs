@@ -33,7 +33,7 @@ impl Bindings {
             let answer = runtime.spawn(async move { operator.lock().await.request(request).await }).await;
             if let Ok(Ok(OperatorReply::Owner(OwnerReply::Disks(disks)))) = answer {
                 disks.iter().for_each(|disk| self.follow(disk));
-                self.on_written(volume.geometry().volume);
+                self.note_writes();
                 return Ok(());
             }
             // If the session has ended, the attachment learns of that by itself.

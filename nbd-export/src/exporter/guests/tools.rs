@@ -9,9 +9,9 @@ use csnap_proto::VolumeId;
 use csnap_proto::binding::Void;
 use csnap_proto::message::owner::{Access, Consumer, OwnerRequest};
 
-use super::{Attached, Entry, Guests};
+use super::{Attached, Guests};
 use crate::export::{ExportInfo, Exports, OpenError};
-use crate::exporter::bindings::TOOL;
+use crate::exporter::bindings::{Entry, TOOL};
 use crate::exporter::lookup::Mode;
 use crate::exporter::volume::VolumeExport;
 use crate::shell::client::{Client, Key};
@@ -47,6 +47,7 @@ impl Guests {
     }
 
     pub(super) async fn check_tool(&self, name: &str, gets: VolumeId) -> Result<(), OpenError> {
+        self.bindings().note_writes();
         let key = key_for(name);
         if let Some(why) = self.bindings().get(&key, Entry::refusal).flatten() {
             return Err(OpenError::Refused(why));

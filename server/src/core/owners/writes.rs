@@ -70,7 +70,9 @@ impl ServerCore {
         else {
             return;
         };
-        if self.features.has(Feature::Owners) && self.name_of_disk((volume, None)).is_some() {
+        // Each volume that is taken from a node fences its process anew.
+        let is_new = self.state.policies().fenced_at(process, volume).is_none();
+        if self.features.has(Feature::Owners) && is_new && self.name_of_disk((volume, None)).is_some() {
             self.pipeline.part();
             if !self.may_be_remembered(volume) {
                 self.change_ownership((volume, None), true, |_| {});

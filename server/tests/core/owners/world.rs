@@ -39,6 +39,8 @@ pub(super) struct World {
     /// The processes that the storage refuses.
     pub(super) fenced: BTreeSet<InstanceId>,
     last_number: u64,
+    /// The fences in the journal. Repeated ones would push others out of the server's memory.
+    pub(super) fence_records: BTreeSet<(InstanceId, VolumeId)>,
 }
 
 impl World {
@@ -56,6 +58,7 @@ impl World {
             answers: BTreeMap::new(),
             fenced: BTreeSet::new(),
             last_number: 0,
+            fence_records: BTreeSet::new(),
         };
         world.create("a");
         (0..3).for_each(|node| world.repair(node));
