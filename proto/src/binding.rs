@@ -162,8 +162,7 @@ impl Binding {
         match (parting, &self.owner.consumer) {
             _ if !is_last => {}
             (_, Consumer::Process { .. }) if has_others => {}
-            // A name such as `vm@-15m` must lead the next client to another snapshot.
-            (_, Consumer::Anonymous) if self.disk.1.is_some() => return false,
+
             (Parting::Closed, Consumer::Named(_) | Consumer::Anonymous) if has_others || *is_in_doubt => {
                 self.lapse()
             }
@@ -174,6 +173,13 @@ impl Binding {
         }
 
         true
+    }
+
+    /// The node has rebooted under a remote guest. `was_flushed` says that the disk was released in good order before.
+    pub fn on_reboot(&mut self, was_flushed: bool) {
+        if self.is_active() && self.disk.1.is_none() && !was_flushed {
+            self.void(Void::Rebooted);
+        }
     }
 
     /// The guest has had no connection for `absent`. `is_running` is `None` if the node cannot tell. Returns whether the binding is

@@ -24,7 +24,8 @@ use tokio::time::Instant;
 use tracing::warn;
 
 pub(super) use self::announce::Announcer;
-pub(super) use self::files::{Files, Record, TOOL};
+pub(super) use self::files::{Files, Record};
+use super::lookup::Mode;
 use crate::export::OpenError;
 use crate::shell::client::{Client, Key, Ticket, is_running};
 
@@ -59,6 +60,7 @@ pub(super) struct Entry {
     /// Each [`Ticket`] whose connection has the disk holds a clone.
     served: Arc<()>,
     has_written: Arc<AtomicBool>,
+    is_expected: Arc<AtomicBool>,
     /// Why the server or the pool last refused the guest.
     pub(super) trouble: Option<String>,
     /// Each [`Ticket`] has a receiver.
@@ -80,6 +82,7 @@ impl Entry {
             last_seen: Instant::now(),
             served: Arc::default(),
             has_written: Arc::default(),
+            is_expected: Arc::default(),
             trouble: None,
             expel,
         }
@@ -105,6 +108,7 @@ impl Entry {
             is_expelled: self.expel.subscribe(),
             served: None,
             has_written: Arc::clone(&self.has_written),
+            is_expected: Arc::clone(&self.is_expected),
         }
     }
 
@@ -114,6 +118,8 @@ impl Entry {
         let Standing::Void(why) = binding.standing() else { return None };
         let why = if self.record.is_tool() {
             "was changed after this node was fenced".to_owned()
+        } else if self.record.mode == Mode::Scratch {
+            "has lost its writable view while its guest was away".to_owned()
         } else {
             why.to_string()
         };
@@ -193,13 +199,14 @@ impl Bindings {
     ) -> Result<(), OpenError> {
         let (mut entries, key) = (self.entries(), &ticket.key);
         let entry = entries.get_mut(key).expect("a ticket keeps its entry");
+        let is_new = is_new & !entry.is_expected.swap(false, Ordering::AcqRel);
         ticket.served = Some(Arc::clone(&entry.served));
         self.apply(entry, |Entry { record, served, .. }| {
             let connections = &mut record.binding.connections;
             connections.on_connected(Arc::strong_count(served) - 1, is_new);
             connections.sockets.retain(|socket| is_unix_socket_open(*socket));
             connections.sockets.extend(Client::current().socket);
-            (record.size_bytes, record.has_stayed_away) = (size_bytes, false);
+            (record.size_bytes, record.has_stayed_away, record.is_flushed) = (size_bytes, false, false);
         });
         if !entry.is_established {
             self.files().save(&entry.record).map_err(|error| {
@@ -211,13 +218,18 @@ impl Bindings {
         Ok(())
     }
 
-    /// A guest's connection has ended. Returns what to tell the server.
+    /// A client's connection has ended. Returns what to tell the server.
     pub(super) fn part(&self, ticket: Ticket, parting: Parting) -> Option<OwnerRequest> {
         let (mut entries, key) = (self.entries(), ticket.key.clone());
         drop(ticket);
         let entry = entries.get_mut(&key)?;
         let (id, is_last) = (entry.record.binding.recorded_id(), !entry.is_connected());
-        let stays = self.apply(entry, |Entry { record: Record { binding, .. }, .. }| {
+        let stays = self.apply(entry, |Entry { record: Record { binding, tool_of, .. }, .. }| {
+            if !tool_of.is_empty() {
+                // Its connections to earlier exporters may still return.
+                return !(is_last && parting == Parting::Closed)
+                    || tool_of.len() > 1 && tool_of.pop().is_some();
+            }
             let own = Client::current().socket;
             binding.connections.sockets.retain(|socket| Some(*socket) != own && is_unix_socket_open(*socket));
             binding.on_parting(parting, is_last)
@@ -294,6 +306,17 @@ impl Bindings {
         }
     }
 
+    /// All writes to the disk on this node are durable.
+    pub(super) fn on_released(&self, disk: ObjectId) {
+        for entry in self
+            .entries()
+            .values_mut()
+            .filter(|entry| entry.record.binding.disk == disk && entry.record.binding.is_active())
+        {
+            self.apply(entry, |entry| entry.record.is_flushed = true);
+        }
+    }
+
     /// Every guest that has had this volume here may have lost writes.
     pub(super) fn on_lost_writes(&self, volume: VolumeId) {
         let had_it = |entry: &&mut Entry| {
@@ -333,7 +356,7 @@ impl Bindings {
                 let is_reported = matches!(binding.standing(), Standing::Void(_)) && !*is_dismissed;
                 let is_meant = match volume == Some(binding.disk.0) {
                     true => binding.is_active() || !is_known || is_reported,
-                    false => target.volume == *name && (!binding.is_active() && !is_known || is_reported),
+                    false => target.volume == *name && (!is_known || is_reported),
                 };
                 if is_meant {
                     *is_dismissed = is_reported;

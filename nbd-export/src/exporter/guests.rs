@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use csnap_client::OperatorError;
-use csnap_proto::binding::{Binding, Parting, Void};
+use csnap_proto::binding::{Binding, Void};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, Obstacle, Owner, OwnerReply, OwnerRequest};
 use csnap_proto::{GuestId, Target, Time};
@@ -197,6 +197,8 @@ impl Guests {
             size_bytes: 0,
 
             has_stayed_away: false,
+            is_flushed: false,
+            is_hidden: client.is_hidden,
         }
     }
 
@@ -315,9 +317,7 @@ impl Guests {
                     }
                     _ => self.volumes.look_up(&target).await?.identity,
                 };
-                if guest.0.0 == Consumer::Anonymous {
-                    self.check_tool(&guest.0.1, disk.volume).await?;
-                }
+
                 self.bind(guest, disk, (target, mode)).await?
             }
         };
@@ -333,30 +333,17 @@ impl Guests {
         if !ticket.key.1.is_empty() {
             info.name.clone_from(&ticket.key.1);
         }
-        self.hand_out(ticket, &export);
-        Ok((info, export))
-    }
-
-    /// The binding of a guest without an id ends with a reboot. So a fence bars it as it bars a tool.
-    fn hand_out(&self, ticket: Ticket, export: &VolumeExport) {
-        if let (Consumer::Anonymous, name) = &ticket.key {
-            self.bind_tool(name, export);
-        }
         Client::current().state().ticket = Some(ticket);
+        Ok((info, export))
     }
 
     /// Ends the ownership of a guest whose last connection has closed.
     async fn part_with(&self, client: &Client) {
-        let (ticket, as_tool, parting) = {
+        let (ticket, parting) = {
             let mut state = client.state();
-            (state.ticket.take(), state.tool_ticket.take().map(|ticket| ticket.key), state.parting)
+            (state.ticket.take(), state.parting)
         };
-        if let (Some(key), Parting::Closed) = (as_tool, parting) {
-            // Connections to earlier exporters may still return.
-            self.bindings().retain_disconnected(|other, entry| {
-                *other != key || entry.record.tool_of.len() > 1 && entry.record.tool_of.pop().is_some()
-            });
-        }
+
         if let Some(release) = ticket.and_then(|ticket| self.bindings().part(ticket, parting)) {
             let _ = self.ask(release).await; // The upkeep repeats it.
         }
@@ -396,7 +383,7 @@ impl Exports for Guests {
             return self.bind_tool(name, export);
         };
         match Box::pin(self.rebind(guest, export)).await {
-            Ok(ticket) => self.hand_out(ticket, export),
+            Ok(ticket) => Client::current().state().ticket = Some(ticket),
             Err(why) => tracing::warn!("the guest of {name} is served without a record of its disk: {why}"),
         }
     }

@@ -386,7 +386,10 @@ impl Volumes {
                 self.bindings.on_lost_writes(identity.volume);
             }
             match released {
-                Ok(()) => info!(%target, "volume released"),
+                Ok(()) => {
+                    self.bindings.on_released(identity.into());
+                    info!(%target, "volume released");
+                }
                 Err(error) => warn!(%target, "volume released, but unflushed writes may be lost: {error}"),
             }
         }

@@ -123,7 +123,7 @@ pub(super) async fn attend<X: Exports, S: Stream>(
 ) -> Option<(Parked, Arc<X::Export>)> {
     let (name, runtime, served) = (agreed.name.clone(), export.runtime(), Arc::clone(&export));
     let (is_moved, interruptions) = (runtime.is_some(), (stopped.clone(), pause.clone()));
-    let write_flags = Client::current().write_flags();
+    let write_flag = Client::current().write_flag();
     let transmit = async move {
         if is_moved {
             (kind.on_move)(&mut stream);
@@ -135,7 +135,7 @@ pub(super) async fn attend<X: Exports, S: Stream>(
             connection.wait_for_space(space);
         }
         connection.put_unsent(output);
-        connection.write_flags = write_flags;
+        connection.write_flag = write_flag;
         if let Some(size_bytes) = agreed.reconnects_beyond_bytes {
             connection.close_on_growth(agreed.name.clone(), size_bytes);
         }
@@ -160,6 +160,9 @@ pub(super) async fn attend<X: Exports, S: Stream>(
         Ok(Err(end)) => end,
         Err(panic) => End::Inside(panic),
     };
+    if end.is_for_growth() {
+        client.expect_reconnection();
+    }
     client.on_parting(match &end {
         End::Disconnected => Parting::Closed,
         End::Gone(_) if !end.is_for_growth() => Parting::Dropped,

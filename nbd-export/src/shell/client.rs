@@ -7,7 +7,7 @@ use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_proto::Time;
@@ -57,6 +57,8 @@ tokio::task_local! {
 pub(crate) struct Client {
     /// `None` over TCP, through a proxy, and for a process outside our pid namespace.
     pub(crate) consumer: Option<Consumer>,
+    /// It is a process outside our pid namespace.
+    pub(crate) is_hidden: bool,
     pub(crate) program: String,
     /// When it began to run, after boot; 0 if unknown.
     pub(crate) since: Time,
@@ -86,13 +88,14 @@ pub(crate) struct Ticket {
     pub(crate) served: Option<Arc<()>>,
     /// The connection sets it at its first write, and the table of bindings takes it.
     pub(crate) has_written: Arc<AtomicBool>,
+    /// Set when the exporter makes the guest reconnect, so that the next connection is known to be the guest's.
+    pub(crate) is_expected: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) ticket: Option<Ticket>,
-    /// Of the binding by which a fence bars a tool.
-    pub(crate) tool_ticket: Option<Ticket>,
+
     pub(crate) parting: Parting,
     /// Trying again will not help.
     pub(crate) is_refused_for_good: bool,
@@ -108,6 +111,8 @@ impl Client {
             let process = Consumer::Process { pid: pid.cast_unsigned(), started };
             client.consumer = (!PROXIES.contains(&&*program)).then_some(process);
             (client.program, client.since) = (program, Time(started.saturating_mul(MICROS_PER_TICK)));
+        } else {
+            client.is_hidden = true;
         }
         let address = socket.peer_addr().ok().map(SocketAddr::from);
         let name = address.as_ref().and_then(|address| str::from_utf8(address.as_abstract_name()?).ok());
@@ -137,9 +142,12 @@ impl Client {
     }
 
     /// What the connection must set at its first write.
-    pub(super) fn write_flags(&self) -> Vec<Arc<AtomicBool>> {
-        let state = self.state();
-        state.ticket.iter().chain(&state.tool_ticket).map(|ticket| Arc::clone(&ticket.has_written)).collect()
+    pub(super) fn write_flag(&self) -> Option<Arc<AtomicBool>> {
+        self.state().ticket.as_ref().map(|ticket| Arc::clone(&ticket.has_written))
+    }
+
+    pub(super) fn expect_reconnection(&self) {
+        self.state().ticket.iter().for_each(|ticket| ticket.is_expected.store(true, Ordering::Release));
     }
 
     /// The connection is over, and its export is about to be released.

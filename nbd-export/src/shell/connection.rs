@@ -97,7 +97,7 @@ pub struct Connection<S, E> {
     spared: usize,
     skipping: Option<Skipping>,
     /// Set at the first write.
-    pub(super) write_flags: Vec<Arc<AtomicBool>>,
+    pub(super) write_flag: Option<Arc<AtomicBool>>,
     receiving: Option<Receiving>,
     readings: VecDeque<Reading>,
     writes: BTreeMap<WriteId, Parts>,
@@ -141,7 +141,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
             bodies: Bodies::default(),
             spared: 0,
             skipping: None,
-            write_flags: Vec::new(),
+            write_flag: None,
             receiving: None,
             readings: VecDeque::new(),
             writes: BTreeMap::new(),
@@ -391,9 +391,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
                 self.skipping = Some(Skipping { tag, problem, left: payload_bytes });
             }
             Verdict::Accept(request) if matches!(request.command, Command::Write) => {
-                while let Some(flag) = self.write_flags.pop() {
-                    flag.store(true, Ordering::Release);
-                }
+                self.note_change();
                 return Ok(self.take_write(&request));
             }
             Verdict::Accept(Request { tag, command: Command::ChosenStatus { one }, len, .. }) => {
@@ -416,7 +414,16 @@ impl<S: Stream, E: Export> Connection<S, E> {
     }
 
     /// Starts a request without payload.
+    fn note_change(&mut self) {
+        if let Some(flag) = self.write_flag.take() {
+            flag.store(true, Ordering::Release);
+        }
+    }
+
     fn start(&mut self, request: &Request) {
+        if matches!(request.command, Command::Trim | Command::WriteZeroes { .. }) {
+            self.note_change();
+        }
         let Request { tag, command, len, fua } = *request;
         let form = self.terms.form;
         match command {

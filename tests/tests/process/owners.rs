@@ -97,6 +97,17 @@ fn kill_exporter(cluster: &Cluster) {
     });
 }
 
+/// Leaves the bindings of n1 as a reboot would. Its exporter must not run.
+fn pretend_reboot(cluster: &Cluster) {
+    let _ = std::fs::remove_dir_all(cluster.socket(1).with_file_name("agent.guests"));
+    for file in cluster.data().join("n1/state/guests").read_dir().expect("it has remote guests").flatten() {
+        let text = std::fs::read_to_string(file.path()).expect("it is text");
+        let body = text.lines().last().unwrap_or_default().replacen("[\"", "[\"earlier-", 1);
+        std::fs::write(file.path(), format!("{}\n{body}", blake3::hash(body.as_bytes())))
+            .expect("it is ours");
+    }
+}
+
 fn wait_until_unowned(cluster: &Cluster, volume: &str) {
     wait_until("the volume is free", || {
         let shown = ask(cluster, &format!("volume show {volume}"));
@@ -277,7 +288,7 @@ fn one_fence_serves_a_group_snapshot_and_bars_only_a_tool_whose_volume_has_chang
 }
 
 #[test]
-fn a_fence_bars_remote_clients_without_an_id_even_if_the_run_directory_is_lost() {
+fn a_fence_bars_remote_clients_without_an_id_even_after_a_reboot() {
     let (cluster, []) = with_guests_on_n2([]);
     csnap(&cluster, "server move n2");
     let address = cluster.tcp();
@@ -289,7 +300,7 @@ fn a_fence_bars_remote_clients_without_an_id_even_if_the_run_directory_is_lost()
     let overwrite = |volume| Guest::start(&cluster, 2, volume).must("write -f -P 2 0 4k");
     overwrite("a");
     signal(exporter, "KILL");
-    std::fs::remove_dir_all(cluster.socket(1).with_file_name("agent.guests")).unwrap();
+    pretend_reboot(&cluster);
     signal(agent, "CONT");
     wait_until("a reader has come and gone", || {
         Guest::try_over_tcp(&address, "b").is_ok_and(|mut reader| {
@@ -300,7 +311,7 @@ fn a_fence_bars_remote_clients_without_an_id_even_if_the_run_directory_is_lost()
     ["b", "c"].into_iter().for_each(overwrite);
     for (volume, export, _) in clients {
         wait_until("it is barred", || {
-            Guest::try_over_tcp(&address, export).err().unwrap().contains("was fenced")
+            Guest::try_over_tcp(&address, export).err().unwrap().contains("cannot go on")
         });
         csnap(&cluster, &format!("volume disown {volume}"));
         Guest::try_over_tcp(&address, export).unwrap().must("read -P 2 0 4k");
@@ -436,6 +447,45 @@ fn a_guest_behind_a_proxy_does_not_return_to_a_changed_volume() {
     assert!(connect().unwrap().contains("csnap volume disown demo"));
     csnap(&cluster, "volume disown demo");
     assert_eq!(connect(), None);
+}
+
+#[test]
+fn a_remote_guest_outlives_an_orderly_reboot_of_its_node_but_not_a_power_loss() {
+    let cluster = Cluster::start(1);
+    csnap(&cluster, "volume create other --size 4M");
+    let (address, exports) = (cluster.tcp(), ["demo+reconnect", "other+guest=a+reconnect"]);
+    let mut guests = Vec::from(exports.map(|export| Guest::try_over_tcp(&address, export).unwrap()));
+    for (end, is_served) in [("TERM", true), ("KILL", false)] {
+        let [agent, exporter] = ["agent_pid", "export_pid"].map(|which| cluster.pid("n1", which));
+        signal(agent, "STOP");
+        signal(exporter, end);
+        wait_until("the exporter has exited", || !is_alive(exporter));
+        pretend_reboot(&cluster);
+        signal(agent, "CONT");
+        for export in exports {
+            wait_until("the guest has its answer", || match Guest::try_over_tcp(&address, export) {
+                Ok(guest) => {
+                    guests.push(guest);
+                    assert!(is_served, "{export} may have lost writes");
+                    true
+                }
+                Err(why) => !is_served && why.contains("rebooted"),
+            });
+        }
+    }
+}
+
+#[test]
+fn a_source_whose_connection_broke_returns_until_the_destination_writes() {
+    let cluster = Cluster::start(2);
+    let source = || Guest::try_start(&cluster, 1, "demo+shared+guest=a");
+    source().unwrap().must("write -f -P 1 0 4k");
+    wait_until_unowned(&cluster, "demo");
+    let mut destination = Guest::start(&cluster, 2, "demo+shared+reconnect");
+    source().unwrap().must("write -f -P 2 0 4k");
+    wait_until("the source has left", || ask(&cluster, "volume show demo")["owners"][1].is_null());
+    destination.must("write -f -P 3 0 4k");
+    assert!(source().err().unwrap().contains("was changed"));
 }
 
 #[test]

@@ -1,14 +1,14 @@
 //! Keeps each binding in a file, so that it outlives the exporter. A file is the BLAKE3 hash of a record in hexadecimal, a newline,
 //! and that record in JSON.
 //!
-//! Local guests end with their host, so their files are in the run directory. A guest with an id or a remote tool may outlive a
+//! Local guests end with their host, so their files are in the run directory. A remote client may outlive a
 //! reboot, so its file is in the state directory, and synced.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use csnap_proto::binding::{Binding, Void};
+use csnap_proto::binding::Binding;
 use csnap_proto::message::owner::Consumer;
 use csnap_proto::{InstanceId, Target, VolumeId};
 use csnap_storage::posix::boot_id;
@@ -16,9 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::exporter::lookup::Mode;
 use crate::shell::client::Key;
-
-/// Begins the export name in the key of a tool. No real export name has a space.
-pub(in crate::exporter) const TOOL: &str = "tool ";
 
 /// Later releases read it too, so a new field needs a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +42,12 @@ pub(in crate::exporter) struct Record {
     /// The guest has not tried to connect for some seconds, although an exporter ran.
     #[serde(default)]
     pub(in crate::exporter) has_stayed_away: bool,
+    /// The disk was released in good order after the guest's last connection.
+    #[serde(default)]
+    pub(in crate::exporter) is_flushed: bool,
+    /// The client runs on this host, outside the exporter's pid namespace. So it ends with a reboot.
+    #[serde(default)]
+    pub(in crate::exporter) is_hidden: bool,
 }
 
 impl Record {
@@ -81,15 +84,13 @@ impl Files {
         let load = |path: PathBuf| {
             let (boot, mut record) = decode(&fs::read_to_string(&path).ok()?)?;
             // It is of an earlier boot, or its writer died before the rename.
-            if path != self.path(&record.key()) {
+            if path != self.path(&record.key()) || boot != self.boot && record.is_hidden {
                 let _ = fs::remove_file(path);
                 return None;
             }
             if boot != self.boot {
                 record.since = 0;
-                if record.binding.is_active() && record.binding.disk.1.is_none() {
-                    record.binding.void(Void::Rebooted);
-                }
+                record.binding.on_reboot(record.is_flushed);
             }
             Some(record)
         };
@@ -122,8 +123,8 @@ impl Files {
     }
 }
 
-fn is_durable((consumer, export): &Key) -> bool {
-    matches!(consumer, Consumer::Named(_)) || *consumer == Consumer::Anonymous && export.starts_with(TOOL)
+fn is_durable((consumer, _): &Key) -> bool {
+    matches!(consumer, Consumer::Named(_) | Consumer::Anonymous)
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {

@@ -38,17 +38,26 @@ impl Guests {
             }
             _ => false,
         };
-        if may_be_new
-            && record.mode != Mode::Scratch
-            && self
-                .volumes
-                .look_up(&record.target)
-                .await
-                .is_ok_and(|now| now.identity != record.binding.disk.into())
-        {
+        let means_another_disk = async || {
+            // Only a new remote client can mean a later snapshot by a name such as `vm@-15m`.
+            let target = match key.0 {
+                Consumer::Anonymous => self.volumes.resolve(&key.1).await.ok()?.0,
+                _ => record.target.clone(),
+            };
+            Some(self.volumes.look_up(&target).await.ok()?.identity != record.binding.disk.into())
+        };
+        if may_be_new && record.mode != Mode::Scratch && means_another_disk().await == Some(true) {
+            let otherwise = match key.0 {
+                Consumer::Anonymous => format!(
+                    "; if that guest has stopped, run csnap volume disown {} on that node",
+                    record.target.volume
+                ),
+                Consumer::Named(_) => "; a new guest needs a new id".to_owned(),
+                _ => String::new(),
+            };
             let (name, guest) = (&record.target, &record.binding.owner);
             let why = format!(
-                "{guest} has an earlier {name} under this export name; rename the present {name}, and each can be opened by its own name"
+                "{guest} has an earlier {name} under this export name; rename the present {name}, and each can be opened by its own name{otherwise}"
             );
             if !is_connected {
                 self.bindings().update(key, |entry| entry.on_refused(&why));

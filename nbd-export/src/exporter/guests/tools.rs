@@ -11,7 +11,7 @@ use csnap_proto::message::owner::{Access, Consumer, OwnerRequest};
 
 use super::{Attached, Guests};
 use crate::export::{ExportInfo, Exports, OpenError};
-use crate::exporter::bindings::{Entry, TOOL};
+use crate::exporter::bindings::Entry;
 use crate::exporter::lookup::Mode;
 use crate::exporter::volume::VolumeExport;
 use crate::shell::client::{Client, Key};
@@ -19,9 +19,9 @@ use crate::shell::client::{Client, Key};
 /// How the names of local programs begin that can reconnect without their user's knowledge.
 const RECONNECTING_PROGRAMS: [&str; 3] = ["qemu", "nbd-client", "nbdkit"];
 
-/// Of the current client, by the export's canonical name.
+/// Of the current client, by the export's canonical name. No export name has a space, so no guest has this key.
 fn key_for(name: &str) -> Key {
-    (Client::current().consumer.clone().unwrap_or(Consumer::Anonymous), format!("{TOOL}{name}"))
+    (Client::current().consumer.clone().unwrap_or(Consumer::Anonymous), format!("tool {name}"))
 }
 
 fn needs_binding(client: &Client, export: &VolumeExport) -> bool {
@@ -46,7 +46,7 @@ impl Guests {
         Ok(attached.opened.take().expect("it was just attached"))
     }
 
-    pub(super) async fn check_tool(&self, name: &str, gets: VolumeId) -> Result<(), OpenError> {
+    async fn check_tool(&self, name: &str, gets: VolumeId) -> Result<(), OpenError> {
         self.bindings().note_writes();
         let key = key_for(name);
         if let Some(why) = self.bindings().get(&key, Entry::refusal).flatten() {
@@ -76,6 +76,6 @@ impl Guests {
         );
         record.tool_of = vec![(self.volumes.client.instance, export.geometry().volume)];
         record.binding.lapse();
-        Client::current().state().tool_ticket = Some(self.bindings().insert_tool(record));
+        Client::current().state().ticket = Some(self.bindings().insert_tool(record));
     }
 }
