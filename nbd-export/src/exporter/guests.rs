@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use self::pool::Pool;
 use super::bindings::{Announcer, Bindings, Record};
 use super::lookup::{Identity, Mode, not_done, unexpected};
-use super::name::GuestSuffix;
+use super::name::{ExportName, GuestSuffix};
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
 use crate::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
@@ -198,7 +198,6 @@ impl Guests {
 
             has_stayed_away: false,
             is_flushed: false,
-            is_hidden: client.is_hidden,
         }
     }
 
@@ -306,6 +305,13 @@ impl Guests {
     }
 
     async fn open_for(&self, guest: (Key, Access)) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
+        if let (Consumer::Anonymous, name) = &guest.0
+            && let Ok(ExportName::Youngest { .. }) = name.parse()
+        {
+            return Err(OpenError::Refused(format!(
+                "{name} may mean another snapshot later, so a remote guest needs an id; use +guest=ID"
+            )));
+        }
         let mut view = Attached { volumes: Arc::clone(&self.volumes), opened: None };
         let mut ticket = match self.welcome_back(&guest.0).await? {
             Some(ticket) => ticket,

@@ -57,8 +57,7 @@ tokio::task_local! {
 pub(crate) struct Client {
     /// `None` over TCP, through a proxy, and for a process outside our pid namespace.
     pub(crate) consumer: Option<Consumer>,
-    /// It is a process outside our pid namespace.
-    pub(crate) is_hidden: bool,
+
     pub(crate) program: String,
     /// When it began to run, after boot; 0 if unknown.
     pub(crate) since: Time,
@@ -111,8 +110,6 @@ impl Client {
             let process = Consumer::Process { pid: pid.cast_unsigned(), started };
             client.consumer = (!PROXIES.contains(&&*program)).then_some(process);
             (client.program, client.since) = (program, Time(started.saturating_mul(MICROS_PER_TICK)));
-        } else {
-            client.is_hidden = true;
         }
         let address = socket.peer_addr().ok().map(SocketAddr::from);
         let name = address.as_ref().and_then(|address| str::from_utf8(address.as_abstract_name()?).ok());

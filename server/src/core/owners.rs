@@ -101,19 +101,8 @@ impl ServerCore {
             // After an eviction there is no last writer, and a new movable guest is the successor of the evicted one.
             let has_source = guest.access != Access::Movable || self.last_writer(disk.0).is_some();
             let joins = spans_nodes(guest.access) && !owners.is_empty() && has_source;
-            // A source whose connection broke has released the volume. It may return until the new guest writes.
-            let may_be_destination = known.is_none()
-                && guest.access == Access::Movable
-                && has_source
-                && owners.is_empty()
-                && self.state.holder_of(disk.0).is_none();
-            if may_be_destination {
-                self.set_last_writer(disk.0, None);
-            }
-            let raises = known.is_none()
-                && !joins
-                && !may_be_destination
-                && !self.config.broken.has(Flaw::KeepGenerationForNewGuest);
+            let raises =
+                known.is_none() && !joins && !self.config.broken.has(Flaw::KeepGenerationForNewGuest);
             self.change_ownership(disk, raises, |owners| owners.push(guest));
         }
         Ok(OwnerReply::Owned(self.ownership(disk).generation, target))

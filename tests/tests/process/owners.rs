@@ -145,6 +145,7 @@ fn an_idle_guest_keeps_its_volume_through_a_crash_and_a_rename() {
 fn a_guest_keeps_its_snapshot_and_never_gets_a_fresh_view() {
     let cluster = Cluster::start(1);
     csnap(&cluster, "snapshot create demo@a");
+    assert!(Guest::try_over_tcp(&cluster.tcp(), "demo@-0s+guest").err().unwrap().contains("needs an id"));
     let (mut reader, mut writer) =
         (Guest::start(&cluster, 1, "demo@a+guest"), Guest::start(&cluster, 1, "demo@a+rw+guest"));
     writer.must("write -P 1 0 4k");
@@ -476,15 +477,12 @@ fn a_remote_guest_outlives_an_orderly_reboot_of_its_node_but_not_a_power_loss() 
 }
 
 #[test]
-fn a_source_whose_connection_broke_returns_until_the_destination_writes() {
+fn a_movable_guest_whose_connection_broke_does_not_return_beside_its_successor() {
     let cluster = Cluster::start(2);
     let source = || Guest::try_start(&cluster, 1, "demo+shared+guest=a");
     source().unwrap().must("write -f -P 1 0 4k");
     wait_until_unowned(&cluster, "demo");
-    let mut destination = Guest::start(&cluster, 2, "demo+shared+reconnect");
-    source().unwrap().must("write -f -P 2 0 4k");
-    wait_until("the source has left", || ask(&cluster, "volume show demo")["owners"][1].is_null());
-    destination.must("write -f -P 3 0 4k");
+    let _successor = Guest::start(&cluster, 2, "demo+shared+reconnect");
     assert!(source().err().unwrap().contains("was changed"));
 }
 

@@ -45,9 +45,6 @@ pub(in crate::exporter) struct Record {
     /// The disk was released in good order after the guest's last connection.
     #[serde(default)]
     pub(in crate::exporter) is_flushed: bool,
-    /// The client runs on this host, outside the exporter's pid namespace. So it ends with a reboot.
-    #[serde(default)]
-    pub(in crate::exporter) is_hidden: bool,
 }
 
 impl Record {
@@ -84,7 +81,7 @@ impl Files {
         let load = |path: PathBuf| {
             let (boot, mut record) = decode(&fs::read_to_string(&path).ok()?)?;
             // It is of an earlier boot, or its writer died before the rename.
-            if path != self.path(&record.key()) || boot != self.boot && record.is_hidden {
+            if path != self.path(&record.key()) {
                 let _ = fs::remove_file(path);
                 return None;
             }

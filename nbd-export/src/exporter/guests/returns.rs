@@ -38,15 +38,14 @@ impl Guests {
             }
             _ => false,
         };
-        let means_another_disk = async || {
-            // Only a new remote client can mean a later snapshot by a name such as `vm@-15m`.
-            let target = match key.0 {
-                Consumer::Anonymous => self.volumes.resolve(&key.1).await.ok()?.0,
-                _ => record.target.clone(),
-            };
-            Some(self.volumes.look_up(&target).await.ok()?.identity != record.binding.disk.into())
-        };
-        if may_be_new && record.mode != Mode::Scratch && means_another_disk().await == Some(true) {
+        if may_be_new
+            && record.mode != Mode::Scratch
+            && self
+                .volumes
+                .look_up(&record.target)
+                .await
+                .is_ok_and(|now| now.identity != record.binding.disk.into())
+        {
             let otherwise = match key.0 {
                 Consumer::Anonymous => format!(
                     "; if that guest has stopped, run csnap volume disown {} on that node",
