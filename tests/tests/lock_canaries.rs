@@ -47,7 +47,7 @@ fn canary_read_without_the_log_is_not_linearizable() {
     let canaries = Canaries { lockd: Broken::rule(LockdCanary::ReadWithoutTheLog), ..Canaries::default() };
     // A leader whose clock stands still does not notice that nobody follows it.
     let faults = [Fault::ClockStops, Fault::PartitionLockds, Fault::PartitionLockds];
-    noticed(4, "read without the log", &canaries, &faults, "not linearizable");
+    noticed(13, "read without the log", &canaries, &faults, "not linearizable");
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn canary_acknowledge_before_sync_is_noticed() {
 fn canary_answer_when_gathered_is_not_linearizable() {
     let canaries = Canaries { lockd: Broken::rule(LockdCanary::AnswerWhenGathered), ..Canaries::default() };
     noticed(
-        12,
+        1,
         "answer when gathered",
         &canaries,
         &[Fault::KillLockd, Fault::LockdPowerLoss],

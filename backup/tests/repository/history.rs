@@ -208,14 +208,15 @@ fn a_crash_at_any_request_loses_nothing() {
 #[test]
 fn each_canary_is_caught() {
     use csnap_backup::core::Canary::*;
-    // Each search begins near a seed that is known to catch its canary.
-    for (canary, first) in [(PruneClaimed, 45), (PruneUploads, 0), (TrustClaim, 235), (IgnoreCancellation, 0)]
+    // Each search begins at a seed that is known to catch its canary.
+    for (canary, first) in [(PruneClaimed, 91), (PruneUploads, 7), (TrustClaim, 676), (IgnoreCancellation, 0)]
     {
         let is_caught = |seed| {
             let world = World::new(seed);
             let mut world = World { repository: world.repository.clone().breaking(Some(canary)), ..world };
             world.play(STEPS).is_err_and(|why| why.contains("listed"))
         };
-        assert!((first..2000).any(is_caught), "{canary:?} survives");
+        let seed = (first..2000).find(|seed| is_caught(*seed));
+        println!("{canary:?}: caught by seed {}", seed.unwrap_or_else(|| panic!("{canary:?} survives")));
     }
 }
