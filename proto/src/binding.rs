@@ -12,10 +12,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::message::label::ObjectId;
-use crate::message::owner::{Consumer, Owner, OwnerRequest};
+use crate::message::owner::{Access, Consumer, Owner, OwnerRequest};
 use crate::{Generation, GuestId};
 
-/// How long a disconnected guest stays an owner if its node cannot see whether it runs.
+/// How long a disconnected guest stays an owner if its node cannot see whether it runs. A movable one stays without a limit.
 pub const UNSEEN_GUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +24,9 @@ pub struct Binding {
     pub owner: Owner,
     /// `None` until a server has recorded the owner.
     generation: Option<Generation>,
+    /// The generation of the guest's last write.
+    #[serde(default)]
+    written_at: Option<Generation>,
     standing: Standing,
     #[serde(default)]
     pub connections: Connections,
@@ -39,19 +42,6 @@ pub struct Connections {
     pub sockets: BTreeSet<u32>,
     /// One broke, and none has written since. Over TCP, a later client may then be a tool that uses the guest's id.
     is_in_doubt: bool,
-}
-
-impl Connections {
-    /// The guest has `count` connections now. One that an earlier exporter handed over is not new.
-    pub fn on_connected(&mut self, count: usize, is_new: bool) {
-        self.is_in_doubt |= is_new && count <= self.count;
-        self.count = self.count.max(count);
-    }
-
-    /// One of them has sent a write.
-    pub fn on_written(&mut self) {
-        self.is_in_doubt = false;
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +85,7 @@ impl Binding {
             disk,
             owner,
             generation: None,
+            written_at: None,
             standing: Standing::Active,
             connections: Connections::default(),
         }
@@ -125,6 +116,24 @@ impl Binding {
         Ok(())
     }
 
+    /// The guest has `count` connections now. One that an earlier exporter handed over is not new.
+    pub fn on_connected(&mut self, count: usize, is_new: bool) {
+        self.connections.is_in_doubt |= is_new && count <= self.connections.count;
+        self.connections.count = self.connections.count.max(count);
+        self.owner.is_away = false;
+    }
+
+    /// One of the guest's connections has sent a write.
+    pub fn on_written(&mut self) {
+        (self.connections.is_in_doubt, self.written_at) = (false, self.generation);
+    }
+
+    /// The guest's own node has begun to write at this generation.
+    pub fn on_write_announced(&mut self, generation: Generation) {
+        self.written_at = self.written_at.and(Some(generation));
+        self.on_owned(self.owner.id, generation);
+    }
+
     #[must_use]
     pub fn request(&self) -> OwnerRequest {
         OwnerRequest::Own { disk: self.disk, owner: self.owner.clone(), generation: self.generation }
@@ -134,6 +143,10 @@ impl Binding {
     pub fn on_owned(&mut self, id: GuestId, generation: Generation) {
         if id == self.owner.id {
             self.generation = self.generation.max(Some(generation));
+        }
+        // Its migration is over, or it has a successor. The destination of a migration has not written.
+        if self.owner.is_away && self.written_at.is_some() && self.written_at < self.generation {
+            self.void(Void::Changed);
         }
     }
 
@@ -162,16 +175,17 @@ impl Binding {
         match (parting, &self.owner.consumer) {
             _ if !is_last => {}
             (_, Consumer::Process { .. }) if has_others => {}
-
             (Parting::Closed, Consumer::Named(_) | Consumer::Anonymous) if has_others || *is_in_doubt => {
                 self.lapse()
             }
             (Parting::Closed, _) => return false,
             // The kernel also drops the socket of a device that stays mounted.
             (_, Consumer::Device(_)) => {}
+            (_, Consumer::Named(_) | Consumer::Anonymous) if self.owner.access == Access::Movable => {
+                self.owner.is_away = true
+            }
             _ => self.lapse(),
         }
-
         true
     }
 
@@ -186,7 +200,9 @@ impl Binding {
     /// still needed.
     #[must_use]
     pub fn on_absence(&mut self, absent: Duration, is_running: Option<bool>) -> bool {
-        if is_running.is_none() && absent >= UNSEEN_GUEST_TIMEOUT {
+        if is_running.is_none() && self.owner.access == Access::Movable {
+            self.owner.is_away = true;
+        } else if is_running.is_none() && absent >= UNSEEN_GUEST_TIMEOUT {
             self.lapse();
         }
         is_running != Some(false)

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 pub(super) use self::announce::Announcer;
+use self::files::is_durable;
 pub(super) use self::files::{Files, Record};
 use super::lookup::Mode;
 use crate::export::OpenError;
@@ -128,7 +129,10 @@ impl Entry {
             Consumer::Device(_) => "unmount and detach it".to_owned(),
             Consumer::Named(_) => "stop that guest, and start it with a new id".to_owned(),
             Consumer::Anonymous => {
-                format!("stop that guest, and run csnap volume disown {} on that node", target.volume)
+                format!(
+                    "once that guest no longer runs through that node, run csnap volume disown {} there",
+                    target.volume
+                )
             }
         };
         Some(format!("{target} {why}, so {} cannot go on; {cure}", binding.owner))
@@ -201,15 +205,17 @@ impl Bindings {
         let entry = entries.get_mut(key).expect("a ticket keeps its entry");
         let is_new = is_new & !entry.is_expected.swap(false, Ordering::AcqRel);
         ticket.served = Some(Arc::clone(&entry.served));
+        let was_flushed = entry.record.is_flushed;
         self.apply(entry, |Entry { record, served, .. }| {
+            record.binding.on_connected(Arc::strong_count(served) - 1, is_new);
             let connections = &mut record.binding.connections;
-            connections.on_connected(Arc::strong_count(served) - 1, is_new);
             connections.sockets.retain(|socket| is_unix_socket_open(*socket));
             connections.sockets.extend(Client::current().socket);
             (record.size_bytes, record.has_stayed_away, record.is_flushed) = (size_bytes, false, false);
         });
-        if !entry.is_established {
+        if !entry.is_established || was_flushed && is_durable(key) {
             self.files().save(&entry.record).map_err(|error| {
+                entry.record.is_flushed = was_flushed;
                 OpenError::Refused(format!("cannot write {}: {error}", self.files().path(key).display()))
             })?;
         }
@@ -300,7 +306,7 @@ impl Bindings {
             self.entries().values_mut().filter(|entry| entry.has_written.swap(false, Ordering::AcqRel))
         {
             self.apply(entry, |Entry { record, .. }| {
-                record.binding.connections.on_written();
+                record.binding.on_written();
                 record.tool_of = Vec::from_iter(record.tool_of.pop());
             });
         }
@@ -356,7 +362,7 @@ impl Bindings {
                 let is_reported = matches!(binding.standing(), Standing::Void(_)) && !*is_dismissed;
                 let is_meant = match volume == Some(binding.disk.0) {
                     true => binding.is_active() || !is_known || is_reported,
-                    false => target.volume == *name && (!is_known || is_reported),
+                    false => target.volume == *name && !binding.is_active() && (!is_known || is_reported),
                 };
                 if is_meant {
                     *is_dismissed = is_reported;

@@ -183,6 +183,7 @@ impl Guests {
             consumer,
             program: client.program.clone(),
             access,
+            is_away: false,
         };
         let binding = Binding::new(disk.into(), owner);
         Record {
@@ -195,7 +196,6 @@ impl Guests {
             tool_of: Vec::new(),
             is_dismissed: false,
             size_bytes: 0,
-
             has_stayed_away: false,
             is_flushed: false,
         }
@@ -237,7 +237,7 @@ impl Guests {
             Ok(OperatorReply::Owner(OwnerReply::Owned(generation, target))) => {
                 self.bindings()
                     .update(key, |entry| entry.record.binding.on_owned(record.binding.owner.id, generation));
-                Ok(target)
+                Ok(self.active(key).map(|_| target)?)
             }
             Ok(other) => Err(unexpected(&other).into()),
             Err(Failure { is_gone: true, .. }) => Err(self.void(key, Void::Changed)),

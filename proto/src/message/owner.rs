@@ -64,6 +64,9 @@ pub struct Owner {
     pub program: String,
     /// With whom it shares the disk.
     pub access: Access,
+    /// A movable guest without a connection, whose node cannot see whether it runs.
+    #[serde(default)]
+    pub is_away: bool,
 }
 
 impl Owner {

@@ -154,6 +154,8 @@ pub enum Flaw {
     KeepGenerationForCoOwner,
     /// A movable owner stays although its node was silent when another node began to write.
     MigrateFromSilentNode,
+    /// A new movable guest joins one that has no connection.
+    JoinAbsentGuest,
     /// A tool of a fenced exporter returns to a volume that has changed.
     AdmitFencedTool,
 }

@@ -104,6 +104,13 @@ impl ServerCore {
             let raises =
                 known.is_none() && !joins && !self.config.broken.has(Flaw::KeepGenerationForNewGuest);
             self.change_ownership(disk, raises, |owners| owners.push(guest));
+        } else if !self.ownership(disk).owners.contains(&guest) {
+            self.change_ownership(disk, false, |owners| {
+                owners
+                    .iter_mut()
+                    .filter(|owner| owner.id == guest.id)
+                    .for_each(|owner| owner.is_away = guest.is_away);
+            });
         }
         Ok(OwnerReply::Owned(self.ownership(disk).generation, target))
     }
@@ -143,6 +150,7 @@ impl ServerCore {
         let Err(denial) = admit(self.ownership(disk), act, is_served) else { return Ok(()) };
         let flaw = match (denial, act) {
             (Denial::Stale, _) => Flaw::AdmitStaleGuest,
+            (Denial::Away(_), _) => Flaw::JoinAbsentGuest,
             (_, Act::Own(..)) => Flaw::AdmitSecondGuest,
             (_, Act::Attach(..)) => Flaw::AttachBehindOwner,
             (_, Act::RollBack | Act::Replace) => Flaw::ChangeBehindOwner,
@@ -155,7 +163,13 @@ impl ServerCore {
             Denial::Stale => {
                 Refusal::new(RefusalKind::Gone, format!("{name} has changed since this guest had it"))
             }
-            Denial::OwnedBy(owner) => {
+            Denial::OwnedBy(owner) | Denial::Away(owner) if owner.is_away => Refusal::new(
+                RefusalKind::Busy,
+                format!(
+                    "{name} belongs to {owner}, which has no connection; to migrate that guest, first let it read the disk; if it has stopped, run csnap volume disown {name} on that node"
+                ),
+            ),
+            Denial::OwnedBy(owner) | Denial::Away(owner) => {
                 let cure = if is_served {
                     ""
                 } else {
@@ -272,7 +286,9 @@ impl ServerCore {
     pub(super) fn for_guest(&self, volume: VolumeId, node: Option<&Name>) -> String {
         let owners = &self.ownership((volume, None)).owners;
         let owner = owners.iter().find(|owner| Some(&owner.node) == node).or(owners.first());
-        owner.map(|owner| format!(" for {owner}")).unwrap_or_default()
+        let hint =
+            |owner: &Owner| if owner.is_away { " (not connected; see csnap volume disown)" } else { "" };
+        owner.map(|owner| format!(" for {owner}{}", hint(owner))).unwrap_or_default()
     }
 
     fn change_ownership(&mut self, disk: ObjectId, raises: bool, change: impl FnOnce(&mut Vec<Owner>)) {

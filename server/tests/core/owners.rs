@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 
 use csnap_server::core::canary::Broken;
 
-use self::world::World;
+use self::world::{REMOTE_FROM, World};
 
 #[test]
 fn no_disk_changes_behind_its_guest() {
     let seeds = std::env::var("CSNAP_SEEDS").map_or(100, |text| text.parse().expect("a number"));
     let mut reached = BTreeSet::new();
-    for seed in 0..seeds {
+    for seed in (0..seeds).flat_map(|seed| [seed, REMOTE_FROM + seed]) {
         reached
             .extend(World::run(seed, Broken::default()).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
     }
@@ -28,6 +28,7 @@ fn no_disk_changes_behind_its_guest() {
         "returned after an eviction",
         "returned after a rename",
         "migrated",
+        "returned from afar",
     ] {
         assert!(seeds < 100 || reached.contains(state), "no guest was ever {state}");
     }
@@ -52,6 +53,7 @@ fn canary_each_rule_of_ownership() {
         (Flaw::KeepGenerationForCoOwner, 33),
         (Flaw::MigrateFromSilentNode, 318),
         (Flaw::AdmitFencedTool, 36),
+        (Flaw::JoinAbsentGuest, REMOTE_FROM + 24),
     ] {
         let caught =
             (first..first + 2000).find_map(|seed| Some((seed, World::run(seed, Broken::flaw(flaw)).err()?)));

@@ -477,13 +477,25 @@ fn a_remote_guest_outlives_an_orderly_reboot_of_its_node_but_not_a_power_loss() 
 }
 
 #[test]
-fn a_movable_guest_whose_connection_broke_does_not_return_beside_its_successor() {
+fn a_movable_guest_whose_connection_broke_keeps_its_volume_until_it_has_migrated() {
     let cluster = Cluster::start(2);
-    let source = || Guest::try_start(&cluster, 1, "demo+shared+guest=a");
-    source().unwrap().must("write -f -P 1 0 4k");
-    wait_until_unowned(&cluster, "demo");
-    let _successor = Guest::start(&cluster, 2, "demo+shared+reconnect");
-    assert!(source().err().unwrap().contains("was changed"));
+    let start = |node, id| Guest::try_start(&cluster, node, &format!("demo+shared+guest={id}"));
+    let settle = || std::thread::sleep(std::time::Duration::from_secs(2)); // The exporter tells the server.
+    start(1, "a").unwrap().must("write -f -P 1 0 4k");
+    settle();
+    for node in [1, 2] {
+        assert!(start(node, "b").err().unwrap().contains("volume disown demo"));
+    }
+
+    let mut source = start(1, "a").unwrap();
+    drop(start(2, "b").unwrap());
+    source.must("write -f -P 2 0 4k");
+    let mut destination = start(2, "b").unwrap();
+    destination.must("read -P 2 0 4k");
+    destination.must("write -f -P 3 0 4k");
+    drop(source);
+    settle();
+    assert!(start(1, "a").err().unwrap().contains("was changed"));
 }
 
 #[test]

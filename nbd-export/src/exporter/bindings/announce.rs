@@ -43,9 +43,8 @@ impl Bindings {
 
     fn follow(&self, OwnedDisk { ownership, .. }: &OwnedDisk) {
         for entry in self.entries().values_mut() {
-            let id = entry.record.binding.owner.id;
-            if ownership.has(id) {
-                self.apply(entry, |entry| entry.record.binding.on_owned(id, ownership.generation));
+            if ownership.has(entry.record.binding.owner.id) {
+                self.apply(entry, |entry| entry.record.binding.on_write_announced(ownership.generation));
             }
         }
     }

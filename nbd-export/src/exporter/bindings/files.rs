@@ -38,7 +38,6 @@ pub(in crate::exporter) struct Record {
     /// The size in the guest's last handshake.
     #[serde(default)]
     pub(in crate::exporter) size_bytes: u64,
-
     /// The guest has not tried to connect for some seconds, although an exporter ran.
     #[serde(default)]
     pub(in crate::exporter) has_stayed_away: bool,
@@ -120,7 +119,7 @@ impl Files {
     }
 }
 
-fn is_durable((consumer, _): &Key) -> bool {
+pub(super) fn is_durable((consumer, _): &Key) -> bool {
     matches!(consumer, Consumer::Named(_) | Consumer::Anonymous)
 }
 

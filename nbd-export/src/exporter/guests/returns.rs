@@ -1,8 +1,8 @@
 //! Recognises a guest that connects again, or whose connection an earlier exporter has handed over.
 
-use csnap_proto::RECONNECT;
 use csnap_proto::binding::Standing;
 use csnap_proto::message::owner::{Access, Consumer};
+use csnap_proto::{Name, RECONNECT};
 
 use super::{Guests, guest};
 use crate::export::{Export, OpenError};
@@ -49,7 +49,7 @@ impl Guests {
             let otherwise = match key.0 {
                 Consumer::Anonymous => format!(
                     "; if that guest has stopped, run csnap volume disown {} on that node",
-                    record.target.volume
+                    self.disowned_as(&record).await
                 ),
                 Consumer::Named(_) => "; a new guest needs a new id".to_owned(),
                 _ => String::new(),
@@ -72,6 +72,13 @@ impl Guests {
             }
         });
         returned.transpose().inspect_err(|_| Client::current().state().is_refused_for_good = true)
+    }
+
+    /// The name by which `csnap volume disown` finds a guest.
+    async fn disowned_as(&self, Record { binding, target, .. }: &Record) -> Name {
+        let now =
+            self.volumes.name_of(binding.disk.into(), target).await.ok().filter(|_| binding.is_active());
+        now.as_ref().unwrap_or(target).volume.clone()
     }
 
     /// What a QEMU gets in place of a disk that it has lost for good.

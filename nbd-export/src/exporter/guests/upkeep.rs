@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use csnap_proto::binding::Binding;
 use csnap_proto::message::operate::OperatorReply;
-use csnap_proto::message::owner::{OwnedDisk, OwnerReply, OwnerRequest};
+use csnap_proto::message::owner::{OwnedDisk, Owner, OwnerReply, OwnerRequest};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -83,15 +83,18 @@ impl Guests {
             ))
         }));
         for OwnedDisk { disk, ownership, .. } in disks {
-            for id in ownership.owners.iter().map(|owner| owner.id) {
+            for &Owner { id, is_away, .. } in &ownership.owners {
                 let known = unlisted.remove(&id);
                 if let Some(release) =
                     Binding::release(known.as_ref().map(|(_, binding, _)| binding), disk, id)
                 {
                     self.ask(release).await?;
-                } else if let Some((key, ..)) = known {
+                } else if let Some((key, binding, _)) = known {
                     self.bindings()
                         .update(&key, |entry| entry.record.binding.on_owned(id, ownership.generation));
+                    if binding.owner.is_away != is_away {
+                        let _ = self.own(&key).await; // The next round repeats it.
+                    }
                 }
             }
         }

@@ -19,6 +19,8 @@ pub(in crate::core) enum Act<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Denial<'a> {
     OwnedBy(&'a Owner),
+    /// A new guest could be this owner's successor as well as the destination of its migration.
+    Away(&'a Owner),
     /// The disk may differ from what this guest last saw.
     Stale,
 }
@@ -41,7 +43,13 @@ pub(super) fn admit<'a>(record: &'a Ownership, act: Act, is_served: bool) -> Res
         Act::RollBack => !is_served,
         Act::Replace => true,
     };
-    record.owners.iter().find(objects).map_or(Ok(()), |owner| Err(Denial::OwnedBy(owner)))
+    if let Some(owner) = record.owners.iter().find(objects) {
+        return Err(Denial::OwnedBy(owner));
+    }
+    match (act, record.owners.iter().find(|owner| owner.is_away)) {
+        (Act::Own(_, None), Some(owner)) => Err(Denial::Away(owner)),
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn spans_nodes(access: Access) -> bool {

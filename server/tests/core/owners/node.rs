@@ -1,6 +1,7 @@
 //! Guests and their exporters. Anything can happen between the steps of an exporter's handshake.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use csnap_proto::binding::{Binding, Parting, Void};
 use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest, RefusalKind};
@@ -11,6 +12,7 @@ use csnap_server::core::{ConnId, Input};
 use csnap_server::state::{PolicyRecord, Record};
 
 use super::world::{LEASE_SECONDS, World};
+use crate::words::name;
 
 pub(super) struct Node {
     pub(super) name: Name,
@@ -71,11 +73,26 @@ pub(super) struct Guest {
     is_listed: bool,
     /// Its node or its connection has had a fault.
     may_be_refused: bool,
+    /// The server knows that this remote guest has no connection.
+    is_missed: bool,
+    /// The guests that were started while it was missed.
+    successors: Vec<Consumer>,
+    has_written: bool,
 }
 
 impl Guest {
     pub(super) fn is_movable(&self) -> bool {
         self.binding.owner.access == Access::Movable
+    }
+
+    fn is_remote(&self) -> bool {
+        matches!(self.binding.owner.consumer, Consumer::Named(_))
+    }
+
+    /// Somebody else has changed its volume.
+    pub(super) fn on_overtaken(&mut self) {
+        self.wrote_last = false;
+        self.may_be_refused |= self.is_remote() && self.has_written;
     }
 
     pub(super) fn is_owner(&self) -> bool {
@@ -91,9 +108,20 @@ impl World {
             return;
         };
         let started = self.number();
-        let (id, consumer) = (GuestId(started << 32), Consumer::Process { pid: 1, started });
-        let owner =
-            Owner { id, node: self.nodes[node].name.clone(), consumer, program: String::new(), access };
+        let id = GuestId(started << 32);
+        let consumer = if self.has_remote_guests && self.rng.chance(0.7) {
+            Consumer::Named(name(&format!("g{started}")))
+        } else {
+            Consumer::Process { pid: 1, started }
+        };
+        let owner = Owner {
+            id,
+            node: self.nodes[node].name.clone(),
+            consumer: consumer.clone(),
+            program: String::new(),
+            access,
+            is_away: false,
+        };
         let binding = Binding::new((volume, None), owner);
         self.guests.push(Guest {
             node,
@@ -106,7 +134,14 @@ impl World {
             wrote_last: false,
             is_listed: false,
             may_be_refused: false,
+            is_missed: false,
+            successors: Vec::new(),
+            has_written: false,
         });
+        self.guests
+            .iter_mut()
+            .filter(|guest| guest.is_missed)
+            .for_each(|guest| guest.successors.push(consumer.clone()));
         if !self.own(self.guests.len() - 1) {
             self.reached.insert("refused as second");
             self.guests.pop();
@@ -122,7 +157,11 @@ impl World {
         let guest = &mut self.guests[index];
         if guest.link == Link::Open {
             assert!(guest.binding.on_parting(Parting::Dropped, true));
-            (guest.link, guest.may_be_refused, guest.is_listed) = (Link::Closed, true, false);
+            guest.link = Link::Closed;
+            // A migration must survive a broken connection at either end.
+            if !(guest.is_remote() && guest.is_movable()) {
+                (guest.may_be_refused, guest.is_listed) = (true, false);
+            }
             self.renew(self.guests[index].node);
         }
     }
@@ -135,6 +174,9 @@ impl World {
             return;
         }
         if guest.binding.on_return().is_err() {
+            if !guest.may_be_refused {
+                self.violation = Some(format!("{:?} lost its disk without a cause", guest.binding));
+            }
             return self.stop_guest(index);
         }
         let link = guest.link;
@@ -143,6 +185,12 @@ impl World {
             Link::Opening => {
                 let is_open = self.attach(node, volume, access) && self.own(index);
                 self.guests[index].link = if is_open { Link::Open } else { Link::Closed };
+                if is_open {
+                    self.guests[index].binding.on_connected(1, true);
+                    self.reached.extend(
+                        std::mem::take(&mut self.guests[index].is_missed).then_some("returned from afar"),
+                    );
+                }
             }
             // The first attempt asks another node for a movable volume.
             Link::Open if (0..2).any(|_| self.attach(node, volume, access)) => {
@@ -170,11 +218,14 @@ impl World {
         );
         self.guests[index].seen = Some(volume);
         if self.rng.chance(0.6) && self.announce_write(node, volume) {
-            let may_migrate = self.may_be_migrating();
+            let (may_migrate, may_be_refused) = (self.may_be_migrating(), self.guests[index].may_be_refused);
             self.on_changed(volume, &format!("{me:?}"), |other| {
-                other.binding.owner == me || is_movable && may_migrate(other)
+                other.binding.owner == me
+                    || is_movable && may_migrate(other) && !other.successors.contains(&me.consumer)
             });
-            self.guests[index].wrote_last = true;
+            let guest = &mut self.guests[index];
+            guest.binding.on_written();
+            (guest.wrote_last, guest.has_written, guest.may_be_refused) = (true, true, may_be_refused);
         }
     }
 
@@ -196,7 +247,8 @@ impl World {
         for (row, owner) in disks.iter().flat_map(|row| std::iter::repeat(row).zip(&row.ownership.owners)) {
             self.guests
                 .iter_mut()
-                .for_each(|guest| guest.binding.on_owned(owner.id, row.ownership.generation));
+                .filter(|guest| guest.binding.owner.id == owner.id)
+                .for_each(|guest| guest.binding.on_write_announced(row.ownership.generation));
         }
         self.tool.iter_mut().for_each(|tool| tool.on_written(node, volume));
         self.nodes[node].writes.insert(volume)
@@ -222,8 +274,7 @@ impl World {
             _ => return false,
         }
         self.reached.extend(was_evicted.then_some("returned after an eviction"));
-
-        true
+        self.guests[index].binding.is_active()
     }
 
     /// Follows the journal for owners that the server has removed unasked.
@@ -290,6 +341,17 @@ impl World {
                 self.hand_over(conn);
             }
         }
+        for guest in self
+            .guests
+            .iter_mut()
+            .filter(|guest| guest.node == node && guest.is_remote() && guest.link == Link::Closed)
+        {
+            assert!(guest.binding.on_absence(Duration::from_secs(self.rng.below(70)), None));
+            guest.is_missed = true;
+            if !guest.is_movable() && !guest.binding.is_active() {
+                (guest.may_be_refused, guest.is_listed) = (true, false);
+            }
+        }
         let listed = self.ask_as_exporter(node, OwnerRequest::Renew { after: None });
         let Ok(OperatorReply::Owner(OwnerReply::Disks(disks))) = listed else { panic!("{listed:?}") };
         for (row, owner) in disks.iter().flat_map(|row| std::iter::repeat(row).zip(&row.ownership.owners)) {
@@ -306,7 +368,7 @@ impl World {
         for index in 0..self.guests.len() {
             if self.guests[index].node == node
                 && self.guests[index].binding.is_active()
-                && !self.guests[index].is_listed
+                && (!self.guests[index].is_listed || self.guests[index].is_remote())
             {
                 self.own(index);
             }

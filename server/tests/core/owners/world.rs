@@ -22,6 +22,8 @@ use super::tool::Tool;
 use crate::desk::Desk;
 use crate::words::{name, newcomer, target, volume_from};
 
+/// The seeds from this one on also have guests whose processes no node can see.
+pub(super) const REMOTE_FROM: u64 = 1 << 32;
 const STEPS: usize = 400;
 pub(super) const LEASE_SECONDS: u32 = 4;
 const VOLUMES: [&str; 2] = ["a", "b"];
@@ -31,6 +33,7 @@ pub(super) struct World {
     pub(super) rng: Rng,
     pub(super) nodes: Vec<Node>,
     pub(super) guests: Vec<Guest>,
+    pub(super) has_remote_guests: bool,
     pub(super) tool: Option<Tool>,
     pub(super) reached: BTreeSet<&'static str>,
     pub(super) violation: Option<String>,
@@ -51,6 +54,7 @@ impl World {
             rng: Rng::new(seed),
             nodes: ["n1", "n2", "n3"].map(|node| Node::new(name(node))).into(),
             guests: Vec::new(),
+            has_remote_guests: seed >= REMOTE_FROM,
             tool: None,
             reached: BTreeSet::new(),
             violation: None,
@@ -117,7 +121,7 @@ impl World {
             if !is_excused(guest) {
                 guest.changed_by.get_or_insert_with(|| by.to_owned());
             }
-            guest.wrote_last = false;
+            guest.on_overtaken();
         }
     }
 
