@@ -24,9 +24,6 @@ pub struct Binding {
     pub owner: Owner,
     /// `None` until a server has recorded the owner.
     generation: Option<Generation>,
-    /// The generation of the guest's last write.
-    #[serde(default)]
-    written_at: Option<Generation>,
     standing: Standing,
     #[serde(default)]
     pub connections: Connections,
@@ -85,7 +82,7 @@ impl Binding {
             disk,
             owner,
             generation: None,
-            written_at: None,
+
             standing: Standing::Active,
             connections: Connections::default(),
         }
@@ -125,12 +122,12 @@ impl Binding {
 
     /// One of the guest's connections has sent a write.
     pub fn on_written(&mut self) {
-        (self.connections.is_in_doubt, self.written_at) = (false, self.generation);
+        self.connections.is_in_doubt = false;
     }
 
     /// The guest's own node has begun to write at this generation.
     pub fn on_write_announced(&mut self, generation: Generation) {
-        self.written_at = self.written_at.and(Some(generation));
+        self.owner.has_written = true;
         self.on_owned(self.owner.id, generation);
     }
 
@@ -143,10 +140,6 @@ impl Binding {
     pub fn on_owned(&mut self, id: GuestId, generation: Generation) {
         if id == self.owner.id {
             self.generation = self.generation.max(Some(generation));
-        }
-        // Its migration is over, or it has a successor. The destination of a migration has not written.
-        if self.owner.is_away && self.written_at.is_some() && self.written_at < self.generation {
-            self.void(Void::Changed);
         }
     }
 
@@ -175,15 +168,15 @@ impl Binding {
         match (parting, &self.owner.consumer) {
             _ if !is_last => {}
             (_, Consumer::Process { .. }) if has_others => {}
-            (Parting::Closed, Consumer::Named(_) | Consumer::Anonymous) if has_others || *is_in_doubt => {
-                self.lapse()
+            (_, Consumer::Named(_) | Consumer::Anonymous) if has_others || *is_in_doubt => {
+                match self.owner.access {
+                    Access::Movable => self.owner.is_away = true,
+                    _ => self.lapse(),
+                }
             }
             (Parting::Closed, _) => return false,
             // The kernel also drops the socket of a device that stays mounted.
             (_, Consumer::Device(_)) => {}
-            (_, Consumer::Named(_) | Consumer::Anonymous) if self.owner.access == Access::Movable => {
-                self.owner.is_away = true
-            }
             _ => self.lapse(),
         }
         true

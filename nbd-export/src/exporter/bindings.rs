@@ -380,7 +380,10 @@ impl Bindings {
     pub(super) fn troubles(&self) -> Vec<String> {
         self.select(|entry| {
             let Record { binding: Binding { owner, .. }, target, .. } = &entry.record;
-            let is_gone = matches!(owner.consumer, Consumer::Named(_))
+            if owner.is_away && entry.record.binding.is_active() && entry.last_seen.elapsed() > UNSEEN_GUEST_TIMEOUT {
+return Some(format!("{owner} has no connection, and keeps {target} from new guests; let it read the disk, or if it has stopped, run csnap volume disown {target} on that node"));
+}
+let is_gone = matches!(owner.consumer, Consumer::Named(_))
                 && !(entry.trouble.is_some() && entry.last_seen.elapsed() < UNSEEN_GUEST_TIMEOUT);
             let waits = || Some(format!("{owner} cannot have {target}: {}", entry.trouble.as_ref()?));
             entry

@@ -184,6 +184,7 @@ impl Guests {
             program: client.program.clone(),
             access,
             is_away: false,
+            has_written: false,
         };
         let binding = Binding::new(disk.into(), owner);
         Record {
@@ -237,7 +238,7 @@ impl Guests {
             Ok(OperatorReply::Owner(OwnerReply::Owned(generation, target))) => {
                 self.bindings()
                     .update(key, |entry| entry.record.binding.on_owned(record.binding.owner.id, generation));
-                Ok(self.active(key).map(|_| target)?)
+                Ok(target)
             }
             Ok(other) => Err(unexpected(&other).into()),
             Err(Failure { is_gone: true, .. }) => Err(self.void(key, Void::Changed)),

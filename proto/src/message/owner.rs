@@ -67,6 +67,9 @@ pub struct Owner {
     /// A movable guest without a connection, whose node cannot see whether it runs.
     #[serde(default)]
     pub is_away: bool,
+    /// Its node has written the volume during this ownership. The destination of a migration has not.
+    #[serde(default)]
+    pub has_written: bool,
 }
 
 impl Owner {

@@ -1,7 +1,7 @@
 //! Keeps the [owner record](csnap_proto::message::owner) of each disk. [`admission`] has the rules.
 //!
 //! Invariants: the generation rises no later than the step that lets anyone change a volume behind a former owner. An owner is evicted
-//! only when its node has no session that can write the volume. So a timeout may evict: the guest cannot write without asking again.
+//! only when it is away, or its node has no session that can write the volume. So a timeout may evict: the guest cannot write without asking again.
 
 mod admission;
 mod contests;
@@ -83,6 +83,7 @@ impl ServerCore {
         self.leases.on_node_renewed(&guest.node, self.now);
         let gone = || Refusal::new(RefusalKind::Gone, "the volume or snapshot was deleted");
         let target = self.name_of_disk(disk).ok_or_else(gone)?;
+        self.note_absence(disk, &guest);
         let is_owner = self.ownership(disk).has(guest.id);
         let is_stale = known.is_some_and(|known| known != self.ownership(disk).generation);
         if !is_owner && disk.1.is_none() && !is_stale {
@@ -104,15 +105,17 @@ impl ServerCore {
             let raises =
                 known.is_none() && !joins && !self.config.broken.has(Flaw::KeepGenerationForNewGuest);
             self.change_ownership(disk, raises, |owners| owners.push(guest));
-        } else if !self.ownership(disk).owners.contains(&guest) {
-            self.change_ownership(disk, false, |owners| {
-                owners
-                    .iter_mut()
-                    .filter(|owner| owner.id == guest.id)
-                    .for_each(|owner| owner.is_away = guest.is_away);
-            });
         }
         Ok(OwnerReply::Owned(self.ownership(disk).generation, target))
+    }
+
+    /// Records that an owner has gone away or come back.
+    fn note_absence(&mut self, disk: ObjectId, guest: &Owner) {
+        let differs = |owner: &Owner| owner.id == guest.id && owner.is_away != guest.is_away;
+        if let Some(nth) = self.ownership(disk).owners.iter().position(differs) {
+            self.change_ownership(disk, false, |owners| owners[nth].clone_from(guest));
+            self.evict_superseded(disk.0);
+        }
     }
 
     /// Begins to take a volume from lost nodes. Refuses a guest that could not attach it yet.

@@ -4,7 +4,7 @@
 //! first write of each session, and waits for the answer. Every other client counts as writing from its attach on.
 
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::owner::Access;
+use csnap_proto::message::owner::{Access, Owner};
 use csnap_proto::{Feature, Generation, InstanceId, Name, SessionId, VolumeId};
 
 use crate::core::ServerCore;
@@ -47,6 +47,16 @@ impl ServerCore {
             self.raise_generation(volume);
         }
         self.set_last_writer(volume, Some(node.clone()));
+        self.evict_superseded(volume);
+    }
+
+    /// Evicts each guest that is away, and whose writing another node has taken over: it has migrated, or has a successor.
+    pub(super) fn evict_superseded(&mut self, volume: VolumeId) {
+        let Some(writer) = self.last_writer(volume) else { return };
+        let stays = |owner: &Owner| !(owner.is_away && owner.has_written && owner.node != writer);
+        if !self.ownership((volume, None)).owners.iter().all(stays) {
+            self.change_ownership((volume, None), true, |owners| owners.retain(stays));
+        }
     }
 
     /// Whether a guest or a tool may return with a memory of the volume. Other volumes need no record.

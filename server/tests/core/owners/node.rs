@@ -77,7 +77,6 @@ pub(super) struct Guest {
     is_missed: bool,
     /// The guests that were started while it was missed.
     successors: Vec<Consumer>,
-    has_written: bool,
 }
 
 impl Guest {
@@ -87,12 +86,6 @@ impl Guest {
 
     fn is_remote(&self) -> bool {
         matches!(self.binding.owner.consumer, Consumer::Named(_))
-    }
-
-    /// Somebody else has changed its volume.
-    pub(super) fn on_overtaken(&mut self) {
-        self.wrote_last = false;
-        self.may_be_refused |= self.is_remote() && self.has_written;
     }
 
     pub(super) fn is_owner(&self) -> bool {
@@ -121,6 +114,7 @@ impl World {
             program: String::new(),
             access,
             is_away: false,
+            has_written: false,
         };
         let binding = Binding::new((volume, None), owner);
         self.guests.push(Guest {
@@ -136,7 +130,6 @@ impl World {
             may_be_refused: false,
             is_missed: false,
             successors: Vec::new(),
-            has_written: false,
         });
         self.guests
             .iter_mut()
@@ -218,14 +211,12 @@ impl World {
         );
         self.guests[index].seen = Some(volume);
         if self.rng.chance(0.6) && self.announce_write(node, volume) {
-            let (may_migrate, may_be_refused) = (self.may_be_migrating(), self.guests[index].may_be_refused);
+            let may_migrate = self.may_be_migrating();
             self.on_changed(volume, &format!("{me:?}"), |other| {
-                other.binding.owner == me
+                other.binding.owner.consumer == me.consumer
                     || is_movable && may_migrate(other) && !other.successors.contains(&me.consumer)
             });
-            let guest = &mut self.guests[index];
-            guest.binding.on_written();
-            (guest.wrote_last, guest.has_written, guest.may_be_refused) = (true, true, may_be_refused);
+            self.guests[index].wrote_last = true;
         }
     }
 
@@ -249,6 +240,11 @@ impl World {
                 .iter_mut()
                 .filter(|guest| guest.binding.owner.id == owner.id)
                 .for_each(|guest| guest.binding.on_write_announced(row.ownership.generation));
+        }
+        for other in
+            self.guests.iter_mut().filter(|guest| guest.binding.disk.0 == volume && guest.node != node)
+        {
+            other.may_be_refused |= other.is_remote() && other.binding.owner.has_written;
         }
         self.tool.iter_mut().for_each(|tool| tool.on_written(node, volume));
         self.nodes[node].writes.insert(volume)
@@ -274,7 +270,7 @@ impl World {
             _ => return false,
         }
         self.reached.extend(was_evicted.then_some("returned after an eviction"));
-        self.guests[index].binding.is_active()
+        true
     }
 
     /// Follows the journal for owners that the server has removed unasked.

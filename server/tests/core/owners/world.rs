@@ -121,7 +121,7 @@ impl World {
             if !is_excused(guest) {
                 guest.changed_by.get_or_insert_with(|| by.to_owned());
             }
-            guest.on_overtaken();
+            guest.wrote_last = false;
         }
     }
 
