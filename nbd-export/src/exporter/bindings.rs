@@ -167,7 +167,7 @@ impl Bindings {
     }
 
     /// Adds a new guest, unless another of its connections was faster.
-    pub(super) fn insert(&self, record: Record) -> Result<Ticket, OpenError> {
+    pub(super) fn insert(&self, mut record: Record) -> Result<Ticket, OpenError> {
         let (mut entries, key) = (self.entries(), record.key());
         if !entries.contains_key(&key) && self.files().exists(&key) {
             let path = self.files().path(&key);
@@ -176,6 +176,13 @@ impl Bindings {
                 path.display()
             )));
         }
+        // It shares an attachment whose first write is not announced again.
+        record.binding.owner.has_written = entries.values().map(|entry| &entry.record.binding).any(|other| {
+            other.disk == record.binding.disk
+                && other.is_active()
+                && other.owner.has_written
+                && matches!(other.owner.consumer, Consumer::Named(_))
+        });
         Ok(entries.entry(key).or_insert_with(|| Entry::new(record, false)).ticket())
     }
 

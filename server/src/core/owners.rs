@@ -149,7 +149,9 @@ impl ServerCore {
 
     /// Refuses what the disk's owners do not allow.
     pub(super) fn check_owners(&self, disk: ObjectId, act: Act) -> Result<(), Refusal> {
-        let is_served = self.state.holder_of(disk.0).is_some() || !self.in_turn.is_free(disk.0, self.now);
+        let is_movable = self.ownership(disk).owners.iter().any(|owner| owner.access == Access::Movable);
+        let is_served =
+            self.state.holder_of(disk.0).is_some() || is_movable && !self.in_turn.is_free(disk.0, self.now);
         let Err(denial) = admit(self.ownership(disk), act, is_served) else { return Ok(()) };
         let flaw = match (denial, act) {
             (Denial::Stale, _) => Flaw::AdmitStaleGuest,

@@ -17,7 +17,8 @@ use self::world::{REMOTE_FROM, World};
 fn no_disk_changes_behind_its_guest() {
     let seeds = std::env::var("CSNAP_SEEDS").map_or(100, |text| text.parse().expect("a number"));
     let mut reached = BTreeSet::new();
-    for seed in (0..seeds).flat_map(|seed| [seed, REMOTE_FROM + seed]) {
+    // In the last world, a movable tool leaves the volume of an absent guest just before a rollback.
+    for seed in (0..seeds).flat_map(|seed| [seed, REMOTE_FROM + seed]).chain([REMOTE_FROM + 510]) {
         reached
             .extend(World::run(seed, Broken::default()).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
     }
@@ -53,7 +54,7 @@ fn canary_each_rule_of_ownership() {
         (Flaw::KeepGenerationForCoOwner, 33),
         (Flaw::MigrateFromSilentNode, 318),
         (Flaw::AdmitFencedTool, 36),
-        (Flaw::JoinAbsentGuest, REMOTE_FROM + 24),
+        (Flaw::JoinAbsentGuest, REMOTE_FROM + 26),
     ] {
         let caught =
             (first..first + 2000).find_map(|seed| Some((seed, World::run(seed, Broken::flaw(flaw)).err()?)));

@@ -103,7 +103,8 @@ impl Guests {
             .filter(|(_, binding, is_established)| *is_established && binding.is_active())
         {
             let trouble = self.own(&key).await.err().map(|failure| failure.error.to_string());
-            self.bindings().update(&key, |entry| entry.trouble = trouble);
+            self.bindings()
+                .update(&key, |entry| entry.trouble = trouble.filter(|_| entry.record.binding.is_active()));
         }
         Ok(())
     }
