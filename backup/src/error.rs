@@ -52,3 +52,11 @@ pub(crate) fn damage_apart<T>(result: Result<T>) -> Result<Result<T>> {
         result => Ok(result),
     }
 }
+
+/// `None` if the repository is full.
+pub fn unless_full<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind == ErrorKind::NoSpace => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -15,5 +15,7 @@ mod outside;
 #[cfg(feature = "shell")]
 pub mod shell;
 
+#[doc(hidden)]
+pub use self::error::unless_full;
 pub use self::error::{Error, ErrorKind, Result};
-pub use self::outside::{Entry, Host, Store};
+pub use self::outside::{Change, Entry, Host, Store};

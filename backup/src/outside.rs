@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::Result;
+use crate::error::damage_apart;
 
 /// A row of a listing.
 #[derive(Clone, Debug)]
@@ -18,6 +19,21 @@ pub struct Entry {
     pub modified_ms: u64,
 }
 
+/// Turns an object, or its absence, into new content. `None` leaves it as it is.
+pub type Change<'a> = dyn Fn(Option<Bytes>) -> Option<Bytes> + Sync + 'a;
+
+/// A [`Store::update`] that is not atomic.
+pub(crate) async fn read_and_replace(
+    store: &(impl Store + ?Sized),
+    name: &str,
+    change: &Change<'_>,
+) -> Result<()> {
+    match change(damage_apart(store.get(name, None).await)?.unwrap_or_default()) {
+        Some(content) => store.put(name, content).await,
+        None => Ok(()),
+    }
+}
+
 /// An object store. A change is atomic, and durable and visible to all when it succeeds. One that fails may still take effect.
 pub trait Store: Send + Sync {
     /// An object, or as much of a range as it has. `None` if it does not exist.
@@ -26,7 +42,12 @@ pub trait Store: Send + Sync {
     /// Creates or replaces an object.
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, Result<()>>;
 
-    /// The objects in a folder. One that comes or goes during the listing may be left out.
+    /// Changes a small object, atomically if the store can. It may call `change` several times.
+    fn update<'a>(&'a self, name: &'a str, change: &'a Change<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(read_and_replace(self, name, change))
+    }
+
+    /// The objects in a folder. The listing may lack some, or have deleted ones.
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<Entry>>>;
 
     /// Deletes those of the objects that exist, in any order.

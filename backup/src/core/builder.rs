@@ -7,6 +7,7 @@ use std::sync::Arc;
 use csnap_proto::blob::is_zero;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use super::cached::encode_needs;
 use super::packer::Packer;
 use super::plan::{Edit, Plan};
 use super::repository::{Repository, damaged};
@@ -62,7 +63,8 @@ impl Builder<'_> {
             }
             self.update(region, old, map).await?;
         }
-        self.save(name).await?;
+        let bytes = self.save(name).await?;
+        self.repository.keep_copy_of_new(name.path(), bytes, &encode_needs(&self.index)).await;
         Ok(self.index)
     }
 

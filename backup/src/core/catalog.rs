@@ -6,7 +6,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::repository::{REQUESTS_AT_ONCE, Repository, missing};
 use crate::error::damage_apart;
-use crate::format::{BackupId, IndexName, PackId, Record, folder};
+use crate::format::{BackupId, IndexName, PackId, Record, Roster, folder};
 use crate::{Error, ErrorKind, Result};
 
 /// The backups of a repository.
@@ -19,23 +19,33 @@ pub struct Catalog {
 }
 
 impl Repository {
-    pub(super) async fn listed(&self) -> Result<BTreeSet<BackupId>> {
-        // In this order, because a cancelled backup can get its record after it was forgotten.
-        let mut recorded = self.names(folder::RECORDS, BackupId::parse).await?;
-        recorded.append(&mut self.names(folder::FINISHED, BackupId::parse).await?);
-        Ok(&recorded - &self.names(folder::FORGOTTEN, BackupId::parse).await?)
-    }
-
     /// Reads every record.
     pub async fn catalog(&self) -> Result<Catalog> {
+        // In this order, because a cancelled backup can get its record after it was forgotten.
+        let listed = &BTreeMap::from_iter(self.list(folder::RECORDS, BackupId::parse).await?);
+        let mut ids = self.names(folder::FINISHED, BackupId::parse).await?;
+        let roster = self.roster_unless_damaged().await?;
+        ids.extend(listed.keys().copied().chain(roster.iter().flat_map(Roster::backups)));
+        let ids = &ids - &self.names(folder::FORGOTTEN, BackupId::parse).await?;
+        self.keep_copies_of(&ids).await;
+        // The roster and the listings disagree about these.
+        let doubtful: &BTreeSet<_> =
+            &roster.map(|roster| &(&ids - &roster.backups()) | &roster.forgotten).unwrap_or_default();
         let read = |id: BackupId| async move {
-            let record = match damage_apart(self.record(id).await)? {
-                Ok(None) if self.has_lost_record(id).await? => Err(missing(&id.under(folder::RECORDS))),
-                record => record,
-            };
+            let is_doubtful = doubtful.contains(&id);
+            let record =
+                match damage_apart(self.cached_record(id, listed.get(&id).filter(|_| !is_doubtful)).await)? {
+                    _ if (is_doubtful || !listed.contains_key(&id))
+                        && self.exists(id.under(folder::FORGOTTEN)).await? =>
+                    {
+                        Ok(None)
+                    }
+                    Ok(None) if self.has_lost_record(id).await? => Err(missing(&id.under(folder::RECORDS))),
+                    record => record,
+                };
             Result::Ok((id, record))
         };
-        let mut records = stream::iter(self.listed().await?).map(read).buffered(REQUESTS_AT_ONCE);
+        let mut records = stream::iter(ids).map(read).buffered(REQUESTS_AT_ONCE);
         let mut catalog = Catalog::default();
         while let Some((id, record)) = records.try_next().await? {
             match record {
@@ -46,10 +56,18 @@ impl Repository {
         Ok(catalog)
     }
 
-    /// A prune deletes the first of these marks last.
-    async fn has_lost_record(&self, id: BackupId) -> Result<bool> {
-        Ok(!self.exists(id.under(folder::FORGOTTEN)).await?
-            && self.exists(id.under(folder::FINISHED)).await?)
+    /// Whether a backup has its record, and is not forgotten.
+    pub(super) async fn is_recorded(&self, id: BackupId) -> Result<bool> {
+        Ok(self.exists(id.under(folder::RECORDS)).await? && !self.exists(id.under(folder::FORGOTTEN)).await?)
+    }
+
+    /// Looks at the marks before and after, because the backup may be finished, forgotten or erased meanwhile.
+    pub(super) async fn has_lost_record(&self, id: BackupId) -> Result<bool> {
+        let has = |folder| self.exists(id.under(folder));
+        Ok(has(folder::FINISHED).await?
+            && !has(folder::RECORDS).await?
+            && !has(folder::FORGOTTEN).await?
+            && has(folder::FINISHED).await?)
     }
 
     /// Fails unless something is left of a backup, however damaged.
@@ -61,11 +79,6 @@ impl Repository {
             return Ok(());
         }
         Err(ErrorKind::NotFound.because(format!("there is no backup {id}; see csnap repo show")))
-    }
-
-    /// Takes a backup off the list. The next prune deletes what only this backup needs.
-    pub async fn forget(&self, id: BackupId) -> Result<()> {
-        self.put_empty(id.under(folder::FORGOTTEN)).await
     }
 
     /// The length of all packs.

@@ -1,7 +1,8 @@
-//! One backup, from its announcement to its record. It deletes nothing and overwrites nothing.
+//! One backup, from its announcement to its record. It needs no right to delete, and overwrites only the roster.
 //!
 //! Each rule has the same form: write, and then look. A prune does the reverse, so one of the two always sees the other.
 //!
+//! - The backup enters the roster after its announcement, and before it writes anything else.
 //! - To build on an index, the backup writes a copy of it, and then looks whether the original still exists.
 //! - A prune cancels a backup by deleting its announcement. The backup looks for that after it has written its indexes, so that a
 //!   record is always complete; and again after its record, so that it reports success only for one that stays.
@@ -9,13 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::builder::Builder;
+use super::history::VOLUME_EPOCH;
 use super::packer::Packer;
 use super::plan::Plan;
 use super::repository::{Canary, Repository};
 use super::source::Source;
 use crate::error::damage_apart;
 use crate::format::{
-    BLOCK, BackupId, Image, Index, IndexName, PackId, REGION_BYTES, Record, Stage, Token, folder,
+    BLOCK, BackupId, Image, Index, IndexName, PackId, REGION_BYTES, Record, Roster, Stage, Token, folder,
 };
 use crate::{ErrorKind, Result};
 
@@ -56,18 +58,24 @@ struct Start {
 impl Repository {
     /// Stores the images of `record`, and then the record.
     pub async fn back_up(&self, record: &Record, source: &mut dyn Source) -> Result<Stored> {
+        let mut record = record.clone();
         for _ in 1..ATTEMPTS {
             match self.attempt(record.clone(), source).await {
                 Err(error) if matches!(error.kind, ErrorKind::Overtaken | ErrorKind::Damaged) => {}
                 result => return result,
             }
+            // Newer snapshots may have been taken and backed up by now.
+            for settings in record.images.iter_mut().filter_map(|image| image.settings.as_object_mut()) {
+                settings.remove(VOLUME_EPOCH);
+            }
         }
-        self.attempt(record.clone(), source).await
+        self.attempt(record, source).await
     }
 
-    async fn attempt(&self, mut record: Record, source: &mut dyn Source) -> Result<Stored> {
+    async fn attempt(&self, record: Record, source: &mut dyn Source) -> Result<Stored> {
         self.check_identity().await?;
-        let indexes = self.names(folder::INDEXES, IndexName::parse).await?;
+        let mut indexes = self.names(folder::INDEXES, IndexName::parse).await?;
+        indexes.append(&mut self.roster_unless_damaged().await?.unwrap_or_default().indexes);
         let mut job = Job {
             repository: self,
             id: BackupId::new(&*self.host, indexes.iter().map(|name| name.backup).max()),
@@ -78,30 +86,59 @@ impl Repository {
         if let Some(stored) = job.find_equal(&record).await? {
             return Ok(stored);
         }
-        let (id, mut packer, mut bases) = (job.id, Packer::new(self.clone(), job.id), BTreeMap::new());
-        self.put_empty(id.under(folder::STARTED)).await?;
+        let stored = job.run(record, source).await;
+        if stored.as_ref().is_err_and(|error| error.kind == ErrorKind::NoSpace)
+            && self.exists(job.id.under(folder::RECORDS)).await == Ok(false)
+        {
+            // Otherwise its packs would keep the repository full for a day.
+            let _ = self.erase(&[job.id]).await;
+        }
+        stored
+    }
+}
+
+impl Job<'_> {
+    async fn run(&mut self, mut record: Record, source: &mut dyn Source) -> Result<Stored> {
+        let repository = self.repository;
+        let (id, mut packer, mut bases) =
+            (self.id, Packer::new(repository.clone(), self.id), BTreeMap::new());
+        repository.put_empty(id.under(folder::STARTED)).await?;
+        self.enrol(&record).await?;
         for image in &record.images {
             // Two volumes that were restored from one snapshot have one token.
             if bases.contains_key(&image.token) {
                 continue;
             }
-            let index = job.store(image, source, &mut packer).await?;
+            let index = self.store(image, source, &mut packer).await?;
             bases.insert(image.token, index.base);
             if record.images.iter().any(|clone| clone.parent == Some(image.token)) {
-                job.parents.insert(image.token, index);
+                self.parents.insert(image.token, index);
             }
         }
-        job.check_not_cancelled().await?;
-        (record.finished_ms, record.added_bytes) = (self.host.now_ms(), packer.added_bytes);
-        self.put(id.under(folder::RECORDS), record.encode()).await?;
-        job.check_not_cancelled().await?;
+        self.check_not_cancelled().await?;
+        (record.finished_ms, record.added_bytes) = (repository.host.now_ms(), packer.added_bytes);
+        let bytes = repository.put(id.under(folder::RECORDS), record.encode()).await?;
+        repository.keep_copy_of_new(id.under(folder::RECORDS), bytes, &record.encode()).await;
+        self.check_not_cancelled().await?;
         // Without this, a prune only tidies up later.
-        let _ = self.put_empty(id.under(folder::FINISHED)).await;
+        let _ = repository.put_empty(id.under(folder::FINISHED)).await;
         Ok(Stored { id, record, bases })
     }
-}
 
-impl Job<'_> {
+    /// The first roster takes over the backups that are listed.
+    async fn enrol(&self, record: &Record) -> Result<()> {
+        let listed =
+            || self.indexes.iter().map(|name| IndexName::complete(name.backup, name.token)).collect();
+        let enrol = |roster: Option<Roster>| {
+            let mut roster = roster.unwrap_or_else(|| Roster { indexes: listed(), ..Roster::default() });
+            roster
+                .indexes
+                .extend(record.images.iter().map(|image| IndexName::complete(self.id, image.token)));
+            Some(roster)
+        };
+        self.repository.update_roster(enrol).await
+    }
+
     async fn check_not_cancelled(&self) -> Result<()> {
         let is_ignored = self.repository.canary == Some(Canary::IgnoreCancellation);
         if is_ignored || self.repository.exists(self.id.under(folder::STARTED)).await? {
@@ -129,11 +166,9 @@ impl Job<'_> {
     /// trouble, and no verification covers an unfinished backup.
     async fn usable_again(&mut self, name: IndexName) -> Result<Option<Index>> {
         let Some(index) = self.usable(name).await? else { return Ok(None) };
-        let packs = BTreeMap::from_iter(self.repository.list(folder::PACKS, PackId::parse).await?);
+        let mut lengths = self.repository.pack_lengths().await?;
         for (id, of) in &index.packs {
-            if packs.get(id).is_none_or(|entry| entry.bytes != u64::from(of.bytes))
-                && self.damaged.insert(*id)
-            {
+            if !self.repository.has_pack(&mut lengths, *id, of.bytes).await? && self.damaged.insert(*id) {
                 self.repository.put_empty(id.under(folder::DAMAGED)).await?;
             }
         }
@@ -182,8 +217,7 @@ impl Job<'_> {
                 return Ok(start(token, index.clone(), None));
             }
             for name in self.indexes_of(token, Stage::Complete) {
-                if self.repository.exists(name.backup.under(folder::RECORDS)).await?
-                    && !self.is_forgotten(name.backup).await?
+                if self.repository.is_recorded(name.backup).await?
                     && let Some(index) = self.usable(name).await?
                 {
                     return Ok(start(token, index, Some(name)));
@@ -201,7 +235,6 @@ impl Job<'_> {
                 && let Some(index) = self.usable_again(name).await?
                 && (index.base == base || name.stage == Stage::Complete)
             {
-                // It was listed before its announcement was seen, so it was not written after a cancellation.
                 let done = if let Stage::Checkpoint(done) = name.stage { done } else { u64::MAX };
                 return Ok(Some(Start { index, name: Some(name), done }));
             }
@@ -213,8 +246,10 @@ impl Job<'_> {
         let Some(original) = start.name else { return Ok(()) };
         let claim = IndexName { backup: self.id, token, stage: Stage::Claim };
         self.repository.put(claim.path(), start.index.encode()).await?;
+        // A prune finds the indexes of an unfinished backup only while that is announced.
         if self.repository.canary == Some(Canary::TrustClaim)
             || self.repository.exists(original.path()).await?
+                && (start.done == 0 || self.repository.exists(original.backup.under(folder::STARTED)).await?)
         {
             return Ok(());
         }

@@ -64,11 +64,19 @@ impl Reader {
     /// The pieces that turn the image `since`, or zeros, into this one, in order. The next region is read while one is consumed.
     #[must_use]
     pub fn pieces(&self, since: Option<&Self>) -> BoxStream<'static, Result<Piece>> {
+        self.pieces_from(since, 0)
+    }
+
+    /// The same, without the regions that end before `offset`.
+    #[must_use]
+    pub fn pieces_from(&self, since: Option<&Self>, offset: u64) -> BoxStream<'static, Result<Piece>> {
         let new = self.clone();
         let old = since.cloned().unwrap_or_else(|| Self { index: Arc::default(), ..self.clone() });
         let mut regions: BTreeSet<u64> =
             new.index.maps.keys().chain(old.index.maps.keys()).copied().collect();
-        regions.retain(|region| new.index.maps.get(region) != old.index.maps.get(region));
+        regions.retain(|region| {
+            *region >= offset / REGION_BYTES && new.index.maps.get(region) != old.index.maps.get(region)
+        });
         let state = (regions, [(new.clone(), None), (old, None)]);
         let maps = stream::try_unfold(state, |(mut regions, mut sides)| async move {
             let Some(region) = regions.pop_first() else { return Ok(None) };

@@ -51,12 +51,19 @@ pub enum Canary {
     TrustClaim,
     /// A backup does not check whether a prune has cancelled it.
     IgnoreCancellation,
+    /// Only the listings say which backups exist.
+    TrustListings,
+    /// A prune does not spare a backup that is being read.
+    IgnorePins,
+    /// Every volume that the pool no longer has counts as deleted.
+    TakeAbsenceForDeletion,
 }
 
 /// An open repository. It is cheap to clone.
 #[derive(Clone)]
 pub struct Repository {
     pub(super) store: Arc<dyn Store>,
+    pub(super) cache: Option<Arc<dyn Store>>,
     pub(super) host: Arc<dyn Host>,
     pub(super) key: Key,
     pub(super) tuning: Tuning,
@@ -93,7 +100,11 @@ impl Repository {
         host: Arc<dyn Host>,
         passphrase: Option<&str>,
     ) -> Result<Self> {
-        if !store.is_empty().await? {
+        let [config, copy] = Config::NAMES;
+        if !store.is_empty().await?
+            || store.get(config, None).await?.is_some()
+            || store.get(copy, None).await?.is_some()
+        {
             let why = "the location is not empty; if it holds a repository, use csnap repo add";
             return Err(ErrorKind::Exists.because(why));
         }
@@ -114,7 +125,7 @@ impl Repository {
 
     /// Opens a repository with its [key](Self::key).
     pub async fn open(store: Arc<dyn Store>, host: Arc<dyn Host>, key: Key) -> Result<Self> {
-        let this = Self { store, host, key, tuning: Tuning::default(), canary: None };
+        let this = Self { store, host, key, cache: None, tuning: Tuning::default(), canary: None };
         this.check_not_swapped().await.map(|()| this)
     }
 
@@ -144,7 +155,23 @@ impl Repository {
     }
 
     async fn opens_a_record(&self) -> bool {
-        self.catalog().await.is_ok_and(|catalog| !catalog.records.is_empty())
+        self.uncached().catalog().await.is_ok_and(|catalog| !catalog.records.is_empty())
+    }
+
+    pub(super) fn uncached(&self) -> Self {
+        Self { cache: None, ..self.clone() }
+    }
+
+    /// The same, with every request passing through another store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn through(self, wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>) -> Self {
+        Self { store: wrap(self.store), ..self }
+    }
+
+    /// Asks for an object that cannot be in any cache of a network file system.
+    pub async fn ping(&self) -> Result<()> {
+        self.exists(BackupId::new(&*self.host, None).under(folder::STARTED)).await.map(drop)
     }
 
     /// The same with other sizes.
@@ -211,15 +238,23 @@ impl Repository {
         if plain.len() > (OBJECT_BYTES_MAX - 2 * BLOB_BYTES_MAX) as usize {
             return Err(ErrorKind::Invalid.because("the snapshot holds too much data for one backup"));
         }
-        let mut object = Vec::new();
-        let length = self.key.of_object(&name).append(&mut object, self.host.random(), &compress(&plain));
-        self.store.put(&name, object.into()).await.map(|()| length.into())
+        let object = self.seal(&name, &plain);
+        self.store.put(&name, object.clone()).await.map(|()| object.len() as u64)
     }
 
-    async fn get<T>(&self, name: String, decode: fn(&[u8]) -> Option<T>) -> Result<Option<T>> {
+    pub(super) fn seal(&self, name: &str, plain: &[u8]) -> Bytes {
+        let mut object = Vec::new();
+        self.key.of_object(name).append(&mut object, self.host.random(), &compress(plain));
+        object.into()
+    }
+
+    pub(super) fn unseal(&self, name: &str, object: &[u8]) -> Option<Vec<u8>> {
+        decompress(&self.key.of_object(name).open(0, object)?, OBJECT_BYTES_MAX)
+    }
+
+    pub(super) async fn get<T>(&self, name: String, decode: fn(&[u8]) -> Option<T>) -> Result<Option<T>> {
         let Some(object) = self.store.get(&name, None).await? else { return Ok(None) };
-        let packed = self.key.of_object(&name).open(0, &object);
-        let decoded = packed.and_then(|packed| decode(&decompress(&packed, OBJECT_BYTES_MAX)?));
+        let decoded = self.unseal(&name, &object).and_then(|plain| decode(&plain));
         decoded.map(Some).ok_or_else(|| damaged(&name))
     }
 

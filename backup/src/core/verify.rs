@@ -6,9 +6,10 @@ use futures_util::{StreamExt, stream};
 
 use super::reader::Reader;
 use super::repository::{Repository, damaged, missing};
+use super::{inventory, policy};
 use crate::error::damage_apart;
 use crate::format::{
-    BackupId, Config, Image, IndexName, Map, PackId, Place, Record, Stage, folder, length_of_first,
+    BackupId, Config, Image, IndexName, Map, PackId, Place, Roster, Stage, folder, length_of_first,
 };
 use crate::{Error, Result};
 
@@ -28,7 +29,32 @@ pub struct Findings {
     pub unmarked: Option<Error>,
 }
 
+/// The packs that a verification reads. Of the others it checks only the lengths, unless they are marked as damaged.
+#[derive(Clone, Copy, Debug)]
+pub struct Share {
+    parts: u64,
+    first: u64,
+    count: u64,
+}
+
+impl Share {
+    /// Divides the packs into `parts`, and takes `count` of them from `first` on, in a circle. A pack is always in the same part.
+    #[must_use]
+    pub fn new(parts: u32, first: u64, count: u64) -> Self {
+        let parts = u64::from(parts.max(1));
+        Self { parts, first: first % parts, count }
+    }
+
+    fn has(self, pack: PackId) -> bool {
+        let hash = u32::from_le_bytes(
+            *blake3::hash(pack.path().as_bytes()).as_bytes().first_chunk().expect("32 bytes"),
+        );
+        (u64::from(hash) + self.parts - self.first) % self.parts < self.count
+    }
+}
+
 struct Verifier<'a> {
+    share: Share,
     repository: &'a Repository,
     lengths: BTreeMap<PackId, u64>,
     bad: BTreeMap<PackId, Error>,
@@ -44,12 +70,21 @@ impl Repository {
         reads_packs: bool,
         on_progress: &(dyn Fn(u64, u64) + Sync),
     ) -> Result<Findings> {
+        self.verify_share(Share::new(1, 0, reads_packs.into()), on_progress).await
+    }
+
+    /// The same for a share of the packs. It reads every record and index.
+    pub async fn verify_share(
+        &self,
+        share: Share,
+        on_progress: &(dyn Fn(u64, u64) + Sync),
+    ) -> Result<Findings> {
         // In this order, so that all packs of each backup are in the listing.
-        let catalog = self.catalog().await?;
-        let packs = self.list(folder::PACKS, PackId::parse).await?;
+        let catalog = self.uncached().catalog().await?;
         let mut verifier = Verifier {
             repository: self,
-            lengths: packs.into_iter().map(|(id, entry)| (id, entry.bytes)).collect(),
+            share,
+            lengths: self.pack_lengths().await?,
             bad: BTreeMap::new(),
             is_readable: BTreeMap::new(),
             findings: Findings {
@@ -59,8 +94,8 @@ impl Repository {
         };
         let (mut to_read, marked) =
             (verifier.lengths.clone(), self.names(folder::DAMAGED, PackId::parse).await?);
-        to_read.retain(|pack, _| reads_packs || marked.contains(pack));
-        verifier.read_packs(to_read, on_progress).await?;
+        to_read.retain(|pack, _| share.has(*pack) || marked.contains(pack));
+        verifier.read_packs(to_read.clone(), on_progress).await?;
         for (id, fault) in catalog.damaged {
             verifier.lose(id, None, &fault);
         }
@@ -69,47 +104,31 @@ impl Repository {
                 verifier.check_image(*id, image).await?;
             }
         }
-        verifier.check_the_rest(&catalog.records.into_keys().collect()).await?;
+        let mut sound = catalog.records.keys().copied().collect();
+        verifier.check_the_rest(&sound).await?;
         self.check_not_swapped().await?;
+        let inventories =
+            BTreeSet::from_iter(catalog.records.values().map(|record| inventory::name_of(&record.cluster)));
+        for name in inventories.into_iter().chain([Roster::NAME, policy::NAME].map(str::to_owned)) {
+            verifier.check_register(name).await?;
+        }
+        // A copy must not make a damaged backup look good.
+        for (id, _) in &verifier.findings.affected {
+            sound.remove(id);
+        }
+        self.keep_copies_of(&sound).await;
         verifier.findings.unmarked = verifier.mark().await.err();
-        let is_back =
-            |pack: &&PackId| verifier.lengths.contains_key(pack) && !verifier.bad.contains_key(pack);
+        let is_back = |pack: &&PackId| {
+            to_read.contains_key(pack)
+                && verifier.lengths.contains_key(pack)
+                && !verifier.bad.contains_key(pack)
+        };
         for pack in marked.iter().filter(is_back) {
             // A mark that stays only costs space.
             let _ = self.store.delete(&[pack.under(folder::DAMAGED)]).await;
         }
         verifier.findings.faults.extend(verifier.bad.values().map(Error::to_string));
         Ok(verifier.findings)
-    }
-
-    /// Those backups that lack an index, or need a pack that is missing, cut or marked. It reads no pack, so it is quick, and may name
-    /// one that can still be restored. It `marks` such packs if asked to.
-    pub async fn suspects(
-        &self,
-        records: &BTreeMap<BackupId, Record>,
-        marks: bool,
-    ) -> Result<BTreeSet<BackupId>> {
-        let packs = BTreeMap::from_iter(self.list(folder::PACKS, PackId::parse).await?);
-        let (mut bad, mut suspects) = (self.names(folder::DAMAGED, PackId::parse).await?, BTreeSet::new());
-        for (&id, record) in records {
-            for image in &record.images {
-                let Ok(Some(index)) = damage_apart(self.index(IndexName::complete(id, image.token)).await)?
-                else {
-                    suspects.insert(id);
-                    continue;
-                };
-                for (pack, of) in &index.packs {
-                    if packs.get(pack).is_none_or(|entry| entry.bytes != u64::from(of.bytes))
-                        && bad.insert(*pack)
-                        && marks
-                    {
-                        self.put_empty(pack.under(folder::DAMAGED)).await?;
-                    }
-                    suspects.extend(bad.contains(pack).then_some(id));
-                }
-            }
-        }
-        Ok(suspects)
     }
 
     /// Whether every blob of a pack is authentic. `None` if the pack is gone.
@@ -163,7 +182,15 @@ impl Verifier<'_> {
     async fn check_image(&mut self, id: BackupId, image: &Image) -> Result<()> {
         let reader = damage_apart(self.repository.reader(id, image).await)?;
         let mut bad = BTreeMap::new();
-        for (pack, of) in reader.iter().flat_map(|reader| &reader.index.packs) {
+        let packs = reader.as_ref().map(|reader| reader.index.packs.clone()).unwrap_or_default();
+        for (pack, of) in &packs {
+            let is_unlisted = !self.lengths.contains_key(pack) && !self.bad.contains_key(pack);
+            if is_unlisted
+                && self.repository.has_pack(&mut self.lengths, *pack, of.bytes).await?
+                && self.share.has(*pack)
+            {
+                self.read_packs([(*pack, 0)].into(), &|_, _| {}).await?;
+            }
             match self.lengths.get(pack) {
                 Some(length) if *length == u64::from(of.bytes) && !self.bad.contains_key(pack) => {}
                 Some(_) => drop(bad.insert(*pack, damaged(&pack.path()))),
@@ -171,7 +198,7 @@ impl Verifier<'_> {
             }
         }
         // It may have been forgotten and pruned meanwhile.
-        if reader.is_ok() && bad.is_empty() || self.repository.exists(id.under(folder::FORGOTTEN)).await? {
+        if reader.is_ok() && bad.is_empty() || !self.repository.is_recorded(id).await? {
             return Ok(());
         }
         match reader {
@@ -238,6 +265,15 @@ impl Verifier<'_> {
             {
                 self.findings.faults.insert(fault.to_string());
             }
+        }
+        Ok(())
+    }
+
+    /// Deletes a damaged one, so that it is made anew.
+    async fn check_register(&mut self, name: String) -> Result<()> {
+        if let Err(fault) = damage_apart(self.repository.get(name.clone(), |_| Some(())).await)? {
+            self.findings.faults.insert(fault.to_string());
+            let _ = self.repository.store.delete(&[name]).await;
         }
         Ok(())
     }

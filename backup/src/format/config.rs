@@ -1,6 +1,7 @@
 //! The configuration: a line of JSON with the format's version and the key, and a line with its checksum.
 
 use argon2::{Algorithm, Argon2, Params, Version};
+use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
 use serde::{Deserialize, Serialize};
 
 use super::Key;
@@ -48,6 +49,15 @@ impl Stretching {
     }
 }
 
+/// With composed accents, as a new key uses it. Older releases took the text as it came, so the other forms follow.
+fn forms_of(passphrase: &str) -> Vec<String> {
+    let composed = ComposingNormalizerBorrowed::new_nfc().normalize(passphrase);
+    let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(passphrase);
+    let mut forms = vec![composed.into(), passphrase.to_owned(), decomposed.into()];
+    forms.dedup();
+    forms
+}
+
 impl Config {
     /// It is stored twice, because nothing can be read without it.
     pub(crate) const NAMES: [&str; 2] = ["config", "config.copy"];
@@ -61,7 +71,7 @@ impl Config {
         let mut config = Self { format: FORMAT, id: key.id(), argon2id: None, key: Vec::new() };
         if let Some(passphrase) = passphrase {
             let stretching = Stretching { salt: host.random(), memory_kib: MEMORY_KIB, passes: PASSES };
-            let outer = stretching.key_of(passphrase).expect("the parameters are valid");
+            let outer = stretching.key_of(&forms_of(passphrase)[0]).expect("the parameters are valid");
             outer.of_object("key").append(&mut config.key, host.random(), &key.secret);
             config.argon2id = Some(stretching);
         } else {
@@ -93,9 +103,9 @@ impl Config {
 
     pub(crate) fn unlock(&self, passphrase: Option<&str>) -> Result<Key> {
         let secret = match (&self.argon2id, passphrase) {
-            (Some(stretching), Some(passphrase)) => {
-                stretching.key_of(passphrase).and_then(|outer| outer.of_object("key").open(0, &self.key))
-            }
+            (Some(stretching), Some(passphrase)) => forms_of(passphrase)
+                .iter()
+                .find_map(|form| stretching.key_of(form)?.of_object("key").open(0, &self.key)),
             (None, None) => Some(self.key.clone()),
             (Some(_), None) => return Err(ErrorKind::Denied.because("it is encrypted; give its passphrase")),
             // Otherwise the server could turn encryption off.
@@ -108,5 +118,22 @@ impl Config {
         let secret = secret.and_then(|secret| secret.try_into().ok());
         let secret = secret.ok_or_else(|| ErrorKind::Denied.because("the passphrase is wrong"))?;
         Ok(Key { secret, encrypted: passphrase.is_some() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_that_was_stored_under_either_form_of_an_accent_opens_with_both() {
+        let forms = ["caf\u{e9}", "cafe\u{301}"];
+        for stored in forms {
+            let (stretching, mut key) = (Stretching { salt: [0; 16], memory_kib: 64, passes: 1 }, Vec::new());
+            stretching.key_of(stored).expect("valid").of_object("key").append(&mut key, [0; 12], &[7; 32]);
+            let config = Config { format: FORMAT, id: String::new(), argon2id: Some(stretching), key };
+            assert!(forms.iter().all(|typed| config.unlock(Some(typed)).is_ok()));
+            assert!(config.unlock(Some("cafe")).is_err());
+        }
     }
 }

@@ -10,6 +10,7 @@ mod index;
 mod map;
 mod name;
 mod record;
+mod roster;
 
 use std::io::Read;
 
@@ -22,6 +23,7 @@ pub(crate) use self::map::Map;
 pub use self::name::{BackupId, Token};
 pub(crate) use self::name::{IndexName, PackId, Stage, folder};
 pub use self::record::{Image, Record};
+pub(crate) use self::roster::Roster;
 
 /// The unit of change.
 pub const BLOCK_BYTES: usize = 4096;
@@ -65,7 +67,12 @@ pub fn decode_as_anything(bytes: &[u8]) {
     let _ = Key { secret: [0; 32], encrypted: bytes.len().is_multiple_of(2) }.of_object("").open(0, bytes);
     let _ = Config::decode(&[bytes, format!("\n{}\n", blake3::hash(bytes)).as_bytes()].concat())
         .map(|it| it.unlock(None));
-    let _ = (Config::decode(bytes), Record::decode(bytes), decompress(bytes, 2 * BLOB_BYTES_MAX));
+    let _ = (
+        Config::decode(bytes),
+        Record::decode(bytes),
+        Roster::decode(bytes),
+        decompress(bytes, 2 * BLOB_BYTES_MAX),
+    );
     let _ = str::from_utf8(bytes).map(|name| (IndexName::parse(name), PackId::parse(name)));
     let _ = Frame::decode(bytes.to_vec()).map(|frame| frame.block(0).is_some());
     let _ =

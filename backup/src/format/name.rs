@@ -13,6 +13,8 @@ pub(crate) mod folder {
     pub(crate) const RECORDS: &str = "backups";
     pub(crate) const INDEXES: &str = "indexes";
     pub(crate) const PACKS: &str = "packs";
+    pub(crate) const PINNED: &str = "pinned";
+    pub(crate) const CLUSTERS: &str = "clusters";
     /// The next four hold empty objects.
     pub(crate) const STARTED: &str = "started";
     pub(crate) const FINISHED: &str = "finished";

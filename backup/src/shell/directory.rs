@@ -1,24 +1,30 @@
 //! A directory as an object store. New files get the owner of the directory, so that root and the daemons can share it.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind as Io, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, fchown, lchown};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::millis;
 use crate::format::{Config, OBJECT_BYTES_MAX, folder, narrow};
-use crate::{Entry, ErrorKind, Result, Store};
+use crate::outside::read_and_replace;
+use crate::{Change, Entry, ErrorKind, Result, Store};
+
+/// An update waits this long for another, whose mount may hang, and then goes on without the lock.
+const LOCK_ATTEMPTS: u32 = 1000;
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
 /// See the module.
 #[derive(Clone, Debug)]
 pub struct Directory(pub PathBuf);
 
 impl Directory {
-    fn run<T: Send + 'static>(
+    pub(super) fn run<T: Send + 'static>(
         &self,
         (verb, name): (&'static str, &str),
         work: impl FnOnce(&Path, &str) -> io::Result<T> + Send + 'static,
@@ -34,7 +40,12 @@ impl Directory {
                     _ if verb == "read" && error.raw_os_error() == Some(EIO) => ErrorKind::Damaged,
                     _ => ErrorKind::Io,
                 };
-                kind.because(format!("cannot {verb} {}: {error}", what.display()))
+                let cure = if kind == ErrorKind::NoSpace {
+                    "; add space, or run csnap repo forget and csnap repo prune"
+                } else {
+                    ""
+                };
+                kind.because(format!("cannot {verb} {}: {error}{cure}", what.display()))
             })
         })
     }
@@ -105,7 +116,32 @@ fn delete(root: &Path, names: &[String]) -> io::Result<()> {
     names.iter().try_for_each(|name| unless_missing(fs::remove_file(root.join(name))).map(drop))?;
     let mut folders: Vec<_> = names.iter().filter_map(|name| Path::new(name).parent()).collect();
     folders.dedup();
-    folders.into_iter().try_for_each(|folder| File::open(root.join(folder))?.sync_all())
+    folders.into_iter().try_for_each(|folder| {
+        unless_missing(File::open(root.join(folder)))?
+            .map_or_else(|| check_present(root, ""), |folder| folder.sync_all())
+    })
+}
+
+/// Locks a file that needs no new space, and that is rarely read: on SMB, a lock also keeps readers out.
+fn lock(root: &Path) -> Option<File> {
+    let file = File::options().write(true).open(root.join(Config::NAMES[1])).ok()?;
+    for _ in 0..LOCK_ATTEMPTS {
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_PAUSE),
+            _ => break,
+        }
+    }
+    Some(file)
+}
+
+/// Closes its file on a thread of its own, because that blocks on a mount that hangs.
+struct Lock(Option<File>);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let file = self.0.take();
+        let _ = std::thread::Builder::new().spawn(move || drop(file));
+    }
 }
 
 impl Store for Directory {
@@ -115,6 +151,13 @@ impl Store for Directory {
 
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, Result<()>> {
         self.run(("write", name), move |root, name| put(root, name, &content))
+    }
+
+    fn update<'a>(&'a self, name: &'a str, change: &'a Change<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let _lock = Lock(self.run(("lock", name), |root, _| Ok(lock(root))).await?);
+            read_and_replace(self, name, change).await
+        })
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<Entry>>> {

@@ -1,5 +1,6 @@
 //! The real object stores, and the real host.
 
+mod cache;
 mod directory;
 mod s3;
 
@@ -8,6 +9,7 @@ use std::time::SystemTime;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 
+pub use self::cache::CacheDirectory;
 pub use self::directory::Directory;
 pub use self::s3::{Credentials, S3, S3Options};
 use crate::Host;

@@ -1,9 +1,12 @@
 //! An S3 bucket as an object store.
 //!
-//! The client contacts only the endpoint: it follows no redirect, uses no proxy, and reads no environment variable or profile.
+//! The client contacts only the endpoint, or the proxy that it is given. It follows no redirect, and reads no environment variable or profile.
+
+mod answers;
+mod failure;
+mod http;
 
 use std::collections::BTreeSet;
-use std::error::Error as StdError;
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,14 +17,16 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
-use object_store::client::{HttpClient, HttpConnector};
 use object_store::path::Path;
-use object_store::{ClientOptions, GetOptions, ObjectStore, PutOptions, RetryConfig, RetryError};
+use object_store::{GetOptions, ObjectStore, PutMode, RetryConfig, UpdateVersion};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::answers::{BadAnswer, Checked, is_markup};
+use self::failure::{Failure, root_cause};
 use crate::format::{Config, OBJECT_BYTES_MAX, narrow};
-use crate::{Entry, Error, ErrorKind, Result, Store};
+use crate::outside::read_and_replace;
+use crate::{Change, Entry, Error, ErrorKind, Result, Store};
 
 /// How long the server may be silent. An upload also gets the time that it needs at the lowest rate.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -71,100 +76,42 @@ pub struct S3Options {
     pub ca: Option<String>,
     /// See [`Credentials`].
     pub credentials: Credentials,
+    /// An HTTP proxy, such as `http://proxy:3128`.
+    #[serde(default)]
+    pub proxy: Option<String>,
+    /// The bucket is named in the host, as `BUCKET.HOST`, and not in the path.
+    #[serde(default)]
+    pub virtual_host: bool,
 }
 
 impl S3Options {
     /// With the default region, and the system's certificates.
     pub fn new(endpoint: impl Into<String>, credentials: Credentials) -> Self {
-        Self { endpoint: endpoint.into(), region: "us-east-1".to_owned(), ca: None, credentials }
+        Self {
+            endpoint: endpoint.into(),
+            region: "us-east-1".to_owned(),
+            ca: None,
+            credentials,
+            proxy: None,
+            virtual_host: false,
+        }
     }
 }
 
 /// See the module.
 pub struct S3 {
     client: AmazonS3,
+    /// For servers without `DeleteObjects`.
+    deletes_singly: AmazonS3,
+    lacks_bulk_delete: AtomicBool,
+    /// Some servers ignore the condition of a write.
+    updating: tokio::sync::Mutex<()>,
     endpoint: String,
     /// Empty, or ends with a slash.
     prefix: String,
     has_answered: AtomicBool,
     /// Objects that have used up their retries.
     unreadable: Mutex<BTreeSet<String>>,
-}
-
-#[derive(Debug)]
-struct Connector(reqwest::Client);
-
-impl HttpConnector for Connector {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.0.clone()))
-    }
-}
-
-/// Why one request failed. The server's own text is left out, because it may repeat a key.
-enum Failure {
-    Answer { status: u16, code: String },
-    Transport(String),
-}
-
-impl From<object_store::Error> for Failure {
-    fn from(error: object_store::Error) -> Self {
-        let answer = causes(&error).find_map(|cause| cause.downcast_ref::<RetryError>());
-        if let Some((answer, status)) = answer.and_then(|answer| Some((answer, answer.status()?))) {
-            // MinIO reports a disk that fills up during a request as an internal error.
-            if answer.body().is_some_and(|body| body.contains("no space left on device")) {
-                return Self::Answer { status: status.as_u16(), code: "StorageFull".to_owned() };
-            }
-            let code = answer.body().and_then(|body| body.split_once("<Code>")).unwrap_or_default().1;
-            let code = code.chars().take_while(char::is_ascii_alphanumeric).take(64).collect();
-            return Self::Answer { status: status.as_u16(), code };
-        }
-        match root_cause(&error) {
-            // Of one object of a bulk delete.
-            why if why.contains("AccessDenied") => {
-                Self::Answer { status: 403, code: "AccessDenied".to_owned() }
-            }
-            why if why.contains("redirect") => Self::Answer { status: 301, code: String::new() },
-            why => Self::Transport(why),
-        }
-    }
-}
-
-impl Failure {
-    /// Only [`ErrorKind::Unavailable`] is retried.
-    fn explain(&self) -> (ErrorKind, String) {
-        let (status, code) = match self {
-            Self::Transport(why) if why.contains("certificate") => {
-                return (ErrorKind::Denied, format!("{why}; for a private authority, give --ca-file"));
-            }
-            Self::Transport(why) => return (ErrorKind::Unavailable, why.clone()),
-            Self::Answer { status, code } => (*status, code.as_str()),
-        };
-        let (kind, meaning) = match (status, code) {
-            (_, "NoSuchBucket") => (ErrorKind::NotFound, "the bucket does not exist; create it first"),
-            _ if status == 507 || code.contains("Quota") || code.contains("StorageFull") => {
-                (ErrorKind::NoSpace, "the bucket or the server is full")
-            }
-            (_, "RequestTimeTooSkewed") => (ErrorKind::Denied, "this host's clock differs from the server's"),
-            (401 | 403, _) => {
-                (ErrorKind::Denied, "access is denied; check the access key, its secret and its rights")
-            }
-            (429, _) | (_, "SlowDown") => (ErrorKind::Unavailable, "the server keeps throttling"),
-            (408 | 409 | 500 | 502.., _) | (_, "RequestTimeout" | "IncompleteBody" | "BadDigest") => {
-                (ErrorKind::Unavailable, "the server keeps failing; check its log and its free space")
-            }
-            _ if code.ends_with("Mismatch") => (ErrorKind::Unavailable, "the data keeps arriving damaged"),
-            _ => (ErrorKind::Invalid, "the server refuses the request; check the endpoint and the region"),
-        };
-        (kind, format!("{meaning} ({})", format!("HTTP {status} {code}").trim_end()))
-    }
-}
-
-fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source())
-}
-
-fn root_cause(error: &(dyn StdError + 'static)) -> String {
-    causes(error).last().unwrap_or(error).to_string()
 }
 
 async fn within<T>(
@@ -177,21 +124,6 @@ async fn within<T>(
 
 fn invalid(why: impl Into<String>) -> Error {
     ErrorKind::Invalid.because(why)
-}
-
-fn http_client(is_plain: bool, ca: Option<&str>) -> Result<reqwest::Client> {
-    // This fails only if the program has chosen a provider already.
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let mut builder =
-        reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).http1_only();
-    if let Some(pem) = ca {
-        let found = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).ok().filter(|all| !all.is_empty());
-        builder =
-            builder.tls_certs_only(found.ok_or_else(|| invalid("the CA file has no certificate in PEM"))?);
-    } else if is_plain {
-        builder = builder.tls_certs_only([]);
-    }
-    builder.build().map_err(|error| invalid(format!("cannot set up TLS: {}", root_cause(&error))))
 }
 
 impl S3 {
@@ -208,11 +140,18 @@ impl S3 {
         let url = reqwest::Url::parse(&options.endpoint).ok().filter(|url| {
             matches!(url.scheme(), "http" | "https") && !url.as_str().contains(['@', '?', '#'])
         });
-        let url =
+        let mut url =
             url.ok_or_else(|| invalid("the endpoint must be https://HOST[:PORT] or http://HOST[:PORT]"))?;
+        if options.virtual_host {
+            let host = url.domain().map(|host| format!("{bucket}.{host}"));
+            host.and_then(|host| url.set_host(Some(&host)).ok()).ok_or_else(|| {
+                invalid("with --virtual-host, the endpoint needs a host name, and not an address")
+            })?;
+        }
         let endpoint = url.as_str().trim_end_matches('/').to_owned();
         let mut builder = AmazonS3Builder::new()
-            .with_http_connector(Connector(http_client(url.scheme() == "http", options.ca.as_deref())?))
+            .with_http_connector(Checked(http::client(&url, options)?))
+            .with_virtual_hosted_style_request(options.virtual_host)
             .with_endpoint(&endpoint)
             .with_region(&options.region)
             .with_bucket_name(bucket)
@@ -232,11 +171,24 @@ impl S3 {
             builder = builder.with_access_key_id(id).with_secret_access_key(secret);
             builder = session_token.iter().fold(builder, |builder, token| builder.with_token(token));
         }
-        let client = builder.build().map_err(|error| invalid(root_cause(&error)))?;
+        let build = |singly| {
+            builder
+                .clone()
+                .with_disable_bulk_delete(singly)
+                .build()
+                .map_err(|error| invalid(root_cause(&error)))
+        };
         let prefix = if prefix.as_ref().is_empty() { String::new() } else { format!("{prefix}/") };
         Ok(Self {
-            client,
-            endpoint,
+            client: build(false)?,
+            deletes_singly: build(true)?,
+            lacks_bulk_delete: AtomicBool::new(false),
+            updating: tokio::sync::Mutex::default(),
+            endpoint: if options.proxy.is_some() {
+                format!("{endpoint} through the proxy")
+            } else {
+                endpoint
+            },
             prefix,
             has_answered: AtomicBool::new(false),
             unreadable: Mutex::default(),
@@ -273,14 +225,24 @@ impl S3 {
     }
 
     async fn get_once(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>, Failure> {
+        Ok(self.get_tagged(name, range).await?.map(|(content, _)| content))
+    }
+
+    /// Also returns the object's entity tag.
+    async fn get_tagged(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<(Bytes, Option<String>)>, Failure> {
         let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
         let found = match within(SILENCE_MAX, self.client.get_opts(&self.path(name), options)).await {
             // A bare 404 may come from a proxy, and says nothing about the object.
             Err(Failure::Answer { status: 404, code }) if code == "NoSuchKey" => return Ok(None),
-            Err(Failure::Answer { status: 416, .. }) => return Ok(Some(Bytes::new())),
+            Err(Failure::Answer { status: 416, .. }) => return Ok(Some((Bytes::new(), None))),
             found => found?,
         };
         let length = narrow(found.range.end.saturating_sub(found.range.start).min(OBJECT_BYTES_MAX.into()));
+        let e_tag = found.meta.e_tag.clone();
         let (mut content, mut body) = (Vec::with_capacity(length), found.into_stream());
         while content.len() <= length
             && let Some(more) = within(SILENCE_MAX, body.try_next()).await?
@@ -290,7 +252,41 @@ impl S3 {
         if content.len() < length {
             return Err(Failure::Transport("the connection was closed".to_owned()));
         }
-        Ok(Some(content.into()))
+        if is_markup(&content) {
+            return Err(Failure::Transport(BadAnswer::NotS3.to_string()));
+        }
+        Ok(Some((content.into(), e_tag)))
+    }
+
+    async fn put_once(&self, name: &str, content: Bytes, mode: PutMode) -> Result<(), Failure> {
+        let limit = SILENCE_MAX + Duration::from_secs(content.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+        within(limit, self.client.put_opts(&self.path(name), content.into(), mode.into())).await.map(drop)
+    }
+
+    /// A conditional write. If that is refused although the object has not changed, the server has no such writes.
+    async fn update_once(&self, name: &str, change: &Change<'_>) -> Result<(), Failure> {
+        let mut refused_at = None;
+        loop {
+            let old = self.get_tagged(name, None).await?;
+            let Some(new) = change(old.clone().map(|(content, _)| content)) else { return Ok(()) };
+            let mode = match &old {
+                _ if refused_at.as_ref() == Some(&old) => {
+                    return self.put_once(name, new, PutMode::Overwrite).await;
+                }
+                Some((_, None)) => PutMode::Overwrite,
+                Some((_, e_tag)) => PutMode::Update(UpdateVersion { e_tag: e_tag.clone(), version: None }),
+                None => PutMode::Create,
+            };
+            match self.put_once(name, new, mode).await {
+                Err(failure)
+                    if failure.may_lack_feature()
+                        || matches!(failure, Failure::Answer { status: 304 | 412, .. }) =>
+                {
+                    refused_at = Some(old)
+                }
+                result => return result,
+            }
+        }
     }
 
     async fn serves_other_than(&self, name: &str) -> bool {
@@ -311,13 +307,26 @@ impl S3 {
     }
 
     async fn delete_once(&self, names: &[String]) -> Result<(), Failure> {
+        if !self.lacks_bulk_delete.load(Ordering::Relaxed) {
+            match self.delete_with(&self.client, names).await {
+                Err(failure) if failure.may_lack_feature() => {
+                    self.lacks_bulk_delete.store(true, Ordering::Relaxed)
+                }
+                result => return result,
+            }
+        }
+        self.delete_with(&self.deletes_singly, names).await
+    }
+
+    async fn delete_with(&self, client: &AmazonS3, names: &[String]) -> Result<(), Failure> {
         let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-        let mut results = self.client.delete_stream(stream::iter(paths).boxed());
+        let mut results = client.delete_stream(stream::iter(paths).boxed());
         loop {
             match within(4 * SILENCE_MAX, results.try_next()).await {
                 Ok(None) => return Ok(()),
                 // Garage reports an object that is gone already.
-                Err(Failure::Transport(why)) if why.contains("NoSuchKey") => {}
+                Err(Failure::Transport(why) | Failure::Answer { code: why, .. })
+                    if why.contains("NoSuchKey") => {}
                 result => drop(result?),
             }
         }
@@ -346,12 +355,18 @@ impl Store for S3 {
     }
 
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, Result<()>> {
+        Box::pin(
+            self.retrying(("write", name), move || self.put_once(name, content.clone(), PutMode::Overwrite)),
+        )
+    }
+
+    fn update<'a>(&'a self, name: &'a str, change: &'a Change<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let limit = SILENCE_MAX + Duration::from_secs(content.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
-            let path = self.path(name);
-            let put =
-                || within(limit, self.client.put_opts(&path, content.clone().into(), PutOptions::default()));
-            self.retrying(("write", name), put).await.map(drop)
+            let _alone = self.updating.lock().await;
+            if self.unreadable.lock().unwrap_or_else(PoisonError::into_inner).remove(name) {
+                return read_and_replace(self, name, change).await;
+            }
+            self.retrying(("write", name), || self.update_once(name, change)).await
         })
     }
 

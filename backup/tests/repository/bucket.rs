@@ -1,5 +1,5 @@
 //! An object store in memory. Each request can be overtaken before and after it takes effect. It can fail at either point, a failed
-//! write can land much later, and a listing comes in pages.
+//! write can land much later, and a listing comes in pages. Listings can be empty, partial or stale, and the store can be full.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -8,18 +8,39 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use csnap_backup::core::{Repository, Tuning};
-use csnap_backup::{Entry, ErrorKind, Host, Result, Store};
+use csnap_backup::{Change, Entry, ErrorKind, Host, Result, Store};
 use csnap_storage::sim::Rng;
 use csnap_storage::sim::executor::poll_once;
 use futures_util::future::BoxFuture;
 
 const PAGE: usize = 8;
+pub(crate) const DAY_MS: u64 = 86_400_000;
+
+type Objects = BTreeMap<String, (Bytes, u64)>;
+
+/// What listings show.
+pub(crate) enum Listings {
+    Exact,
+    /// Nothing whose name has this text.
+    Without(String),
+    /// About half of the objects, by this seed.
+    Partial(u8),
+    Stale(Objects),
+}
 
 pub(crate) const SMALL: Tuning =
     Tuning { pack_bytes: 300, frame_blocks: 3, runs_max: 5, checkpoint_bytes: 1 };
 
 pub(crate) struct State {
-    pub(crate) objects: BTreeMap<String, (Bytes, u64)>,
+    pub(crate) objects: Objects,
+    pub(crate) listings: Listings,
+    /// It takes no write at all, like a bucket over its quota.
+    pub(crate) is_full: bool,
+    /// An update of the roster can undo another.
+    pub(crate) ignores_conditions: bool,
+    /// How far the hosts' clock is ahead of the store's.
+    pub(crate) skew_ms: i64,
+    is_cache: bool,
     pub(crate) rng: Rng,
     pub(crate) now_ms: u64,
     pub(crate) failure_rate: f64,
@@ -34,9 +55,42 @@ impl State {
         let Some(content) = content else { return drop(self.objects.remove(&name)) };
         let old = self.objects.insert(name.clone(), (content.clone(), self.now_ms));
         assert!(
-            name.starts_with("config") || old.is_none_or(|(old, _)| old == content),
+            self.is_cache
+                || ["config", "roster", "policy", "pinned/", "clusters/"]
+                    .iter()
+                    .any(|start| name.starts_with(start))
+                || old.is_none_or(|(old, _)| old == content),
             "{name} was overwritten"
         );
+    }
+
+    pub(crate) fn host_ms(&self) -> u64 {
+        self.now_ms.saturating_add_signed(self.skew_ms)
+    }
+
+    pub(crate) fn spoil_listings(&mut self) {
+        let name = self.objects.keys().nth(self.rng.index(self.objects.len())).unwrap();
+        let mut parts = name.split(['/', '-']).map(str::to_owned);
+        self.listings = match self.rng.below(6) {
+            0 => Listings::Exact,
+            1 => Listings::Without(parts.next().unwrap()),
+            // One backup in every folder, or else everything.
+            2 | 3 => Listings::Without(parts.nth(1).unwrap_or_default()),
+            4 => Listings::Partial(self.rng.next_u64() as u8),
+            _ => Listings::Stale(self.objects.clone()),
+        };
+    }
+
+    fn shows(&self, name: &str) -> bool {
+        match &self.listings {
+            Listings::Without(text) => !name.contains(text),
+            Listings::Partial(seed) => name.bytes().fold(*seed, u8::wrapping_add) & 16 == 0,
+            Listings::Exact | Listings::Stale(_) => true,
+        }
+    }
+
+    fn has_space(&self) -> Result<()> {
+        if self.is_full { Err(ErrorKind::NoSpace.because("full")) } else { Ok(()) }
     }
 
     fn fails(&mut self) -> Result<()> {
@@ -56,10 +110,31 @@ impl State {
 pub(crate) struct Bucket(Mutex<State>);
 
 impl Bucket {
+    fn new(seed: u64, is_cache: bool) -> Arc<Self> {
+        let (objects, late, log, is_full, ignores_conditions, skew_ms, now_ms, failure_rate) =
+            Default::default();
+        let (rng, listings) = (Rng::new(seed), Listings::Exact);
+        Arc::new(Self(Mutex::new(State {
+            objects,
+            listings,
+            is_full,
+            ignores_conditions,
+            skew_ms,
+            is_cache,
+            rng,
+            now_ms,
+            failure_rate,
+            late,
+            log,
+        })))
+    }
+
+    pub(crate) fn for_cache() -> Arc<Self> {
+        Self::new(0, true)
+    }
+
     pub(crate) fn with_repository(seed: u64, passphrase: Option<&str>) -> (Arc<Self>, Repository) {
-        let (objects, late, log) = Default::default();
-        let state = State { objects, rng: Rng::new(seed), now_ms: 0, failure_rate: 0.0, late, log };
-        let bucket = Arc::new(Self(Mutex::new(state)));
+        let bucket = Self::new(seed, false);
         (bucket.clone(), run(Repository::create(bucket.clone(), bucket, passphrase)).unwrap().tuned(SMALL))
     }
 
@@ -73,7 +148,9 @@ impl Bucket {
         name: &str,
         effect: impl FnOnce(&mut State) -> T,
     ) -> Result<T> {
-        pause().await;
+        if !self.state().is_cache {
+            pause().await;
+        }
         self.state().fails()?;
         self.state().log.push((verb, name.to_owned()));
         let result = effect(&mut self.state());
@@ -82,6 +159,7 @@ impl Bucket {
 
     async fn write(&self, verb: &'static str, name: &str, content: Option<Bytes>) -> Result<()> {
         let write = |state: &mut State| match state.fails() {
+            _ if content.is_some() && state.is_full => state.has_space(),
             Ok(()) => {
                 state.apply(name.to_owned(), content);
                 Ok(())
@@ -127,13 +205,36 @@ impl Store for Bucket {
         Box::pin(self.write("put", name, Some(Bytes::copy_from_slice(&content))))
     }
 
+    fn update<'a>(&'a self, name: &'a str, change: &'a Change<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            loop {
+                let old = self.get(name, None).await?;
+                let Some(new) = change(old.clone()) else { return Ok(()) };
+                let write = |state: &mut State| {
+                    state.has_space()?;
+                    let holds = state.objects.get(name).map(|(content, _)| content) == old.as_ref()
+                        || state.ignores_conditions && name == "roster";
+                    Result::Ok(holds.then(|| state.apply(name.to_owned(), Some(new))))
+                };
+                if self.request("put", name, write).await??.is_some() {
+                    return Ok(());
+                }
+            }
+        })
+    }
+
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<Entry>>> {
         Box::pin(async move {
             let mut all: Vec<Entry> = Vec::new();
             loop {
                 let after = Bound::Excluded(all.last().map_or(folder.to_owned(), |last| last.name.clone()));
                 let page = |state: &mut State| -> Vec<_> {
-                    let rest = state.objects.range((after, Bound::Unbounded)).take(PAGE);
+                    let objects =
+                        if let Listings::Stale(objects) = &state.listings { objects } else { &state.objects };
+                    let rest = objects
+                        .range((after, Bound::Unbounded))
+                        .filter(|(name, _)| state.shows(name))
+                        .take(PAGE);
                     rest.take_while(|(name, _)| name.starts_with(folder))
                         .map(|(name, (content, at))| Entry {
                             name: name.clone(),
@@ -163,13 +264,13 @@ impl Store for Bucket {
     }
 
     fn is_empty(&self) -> BoxFuture<'_, Result<bool>> {
-        Box::pin(self.request("list", "", |state| state.objects.is_empty()))
+        Box::pin(self.request("list", "", |state| !state.objects.keys().any(|name| state.shows(name))))
     }
 }
 
 impl Host for Bucket {
     fn now_ms(&self) -> u64 {
-        self.state().now_ms
+        self.state().host_ms()
     }
 
     fn fill(&self, bytes: &mut [u8]) {

@@ -145,6 +145,7 @@ impl Cluster {
 
 impl Source for Cluster {
     fn bases<'a>(&'a mut self, image: &'a Image) -> BoxFuture<'a, Result<Vec<Token>>> {
+        let image = &self.of(image.token).image;
         let older = self.snapshots[..image.epoch as usize].iter().rev();
         let older = older.filter(|it| it.image.volume_id == image.volume_id && !it.is_deleted);
         let bases = older.map(|it| it.image.token).chain(image.parent).collect();

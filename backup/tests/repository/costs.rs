@@ -57,3 +57,20 @@ fn an_interrupted_backup_is_resumed_and_a_clone_shares_its_parent() {
     run(repository.prune(0)).unwrap();
     cluster.check(&repository, clone.id, &clone.record).unwrap();
 }
+
+#[test]
+fn a_host_fetches_no_record_or_index_that_it_has_written() {
+    let ((bucket, repository), mut cluster) = (Bucket::with_repository(1, None), Cluster::new(8));
+    let repository = repository.with_cache(Bucket::for_cache());
+    for _ in 0..20 {
+        let snapshot = cluster.snapshot(0);
+        run(cluster.back_up(&repository, &[snapshot])).unwrap();
+    }
+    bucket.state().log.clear();
+    let records = run(repository.catalog()).unwrap().records;
+    assert_eq!((records.len(), run(repository.suspects(&records, false)).unwrap().len()), (20, 0));
+    assert_eq!(
+        Vec::from_iter(bucket.state().log.iter().filter(|(verb, _)| *verb == "get").map(|(_, name)| name)),
+        ["roster"]
+    );
+}

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use csnap_backup::ErrorKind;
-use csnap_backup::core::{Repository, Stored};
+use csnap_backup::core::{Repository, Share, Stored};
 use csnap_storage::sim::Rng;
 
-use crate::bucket::{Bucket, run};
+use crate::bucket::{Bucket, Listings, run};
 use crate::cluster::{Cluster, REGION};
 
 fn two_backups(passphrase: Option<&str>) -> (Arc<Bucket>, Repository, Cluster, [Stored; 2]) {
@@ -128,4 +128,49 @@ fn the_key_of_a_repository_that_was_swapped_in_is_not_overwritten() {
     bucket.state().objects.clone_from(&theirs);
     assert_eq!(run(repository.change_passphrase("new")).unwrap_err().kind, ErrorKind::Invalid);
     assert_eq!(bucket.state().objects, theirs);
+}
+
+#[test]
+fn an_empty_listing_hides_neither_the_key_nor_a_backup() {
+    let (bucket, repository, ..) = two_backups(None);
+    bucket.state().listings = Listings::Without(String::new());
+    assert_eq!(run(Repository::create(bucket.clone(), bucket, None)).err().unwrap().kind, ErrorKind::Exists);
+    let found = run(repository.verify(true, &|_, _| {})).unwrap();
+    assert_eq!((found.backups, found.faults), (2, BTreeSet::new()));
+}
+
+#[test]
+fn without_a_roster_a_prune_stops_if_only_the_packs_are_listed() {
+    let (bucket, repository, ..) = two_backups(None);
+    bucket.state().apply("roster".to_owned(), None);
+    let before = bucket.state().objects.clone();
+    bucket.state().listings =
+        Listings::Stale(before.clone().into_iter().filter(|(name, _)| name.starts_with("packs/")).collect());
+    assert_eq!(run(repository.prune(0)).unwrap_err().kind, ErrorKind::Unavailable);
+    assert_eq!(bucket.state().objects, before);
+}
+
+#[test]
+fn the_shares_of_a_month_read_each_pack_once() {
+    let (bucket, repository, ..) = two_backups(None);
+    bucket.state().log.clear();
+    for (first, count) in [(1000, 1), (1001, 20), (1021, 7)] {
+        run(repository.verify_share(Share::new(28, first, count), &|_, _| {})).unwrap();
+    }
+    let (state, is_pack) = (bucket.state(), |name: &&String| name.starts_with("packs/"));
+    let mut read = Vec::from_iter(state.log.iter().map(|(_, name)| name).filter(is_pack));
+    read.sort();
+    assert_eq!(read, Vec::from_iter(state.objects.keys().filter(is_pack)));
+}
+
+#[test]
+fn a_full_repository_is_emptied_and_a_dead_reader_does_not_keep_it_full() {
+    let (bucket, repository, _, backups) = two_backups(None);
+    let ids = backups.map(|backup| backup.id);
+    assert_eq!(run(repository.pin(ids[0], 1)), Ok(true));
+    bucket.state().is_full = true;
+    assert_eq!(run(repository.forget_all(&ids)).unwrap_err().kind, ErrorKind::NoSpace);
+    bucket.state().now_ms += 3_600_000;
+    run(repository.forget_all(&ids)).unwrap();
+    assert_eq!(run(repository.prune(u64::MAX)).unwrap().kept_bytes, 0);
 }

@@ -1,4 +1,5 @@
-//! Random histories: backups, forgets and prunes run at once, stall, fail and crash, while volumes change.
+//! Random histories: backups, restores, forgets and prunes run at once, stall, fail and crash, while volumes change. In some worlds the
+//! listings are wrong, the clock jumps, or the store fills up.
 //!
 //! After every request, each listed backup must restore exactly, and each one that was reported must be listed until it is forgotten.
 
@@ -11,13 +12,15 @@ use csnap_backup::format::{BackupId, Token};
 use csnap_backup::{ErrorKind, Result};
 use csnap_storage::sim::Rng;
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, TryFutureExt};
+use futures_util::{FutureExt, TryFutureExt, TryStreamExt};
 
-use crate::bucket::{Bucket, run};
+use crate::bucket::{Bucket, DAY_MS, Listings, run};
 use crate::cluster::{Cluster, REGION};
 
-const STEPS: u64 = 2000;
-const DAY_MS: u64 = 86_400_000;
+const STEPS: u64 = 3000;
+
+/// A restore that takes longer would have to renew its pin.
+const RESTORE_MS_MAX: u64 = 1_500_000;
 
 struct Command {
     /// A backup returns its id.
@@ -26,9 +29,13 @@ struct Command {
 }
 
 struct World {
+    seed: u64,
+    was_full: bool,
     rng: Rng,
     bucket: Arc<Bucket>,
     repository: Repository,
+    /// The judge's, without a cache or a canary.
+    sound: Repository,
     cluster: Cluster,
     commands: Vec<Command>,
     /// The snapshots of the last backup, which may be run again.
@@ -45,7 +52,24 @@ impl World {
         bucket.state().failure_rate = [0.0, 0.001, 0.005][seed as usize % 3];
         let (commands, last, reported, forgotten, needs) = Default::default();
         let (rng, cluster) = (Rng::new(!seed), Cluster::new(2 * REGION + 30));
-        Self { rng, bucket, repository, cluster, commands, last, reported, forgotten, needs }
+        bucket.state().ignores_conditions = seed % 8 == 2;
+        let sound = repository.clone();
+        let repository =
+            if seed.is_multiple_of(5) { repository } else { repository.with_cache(Bucket::for_cache()) };
+        Self {
+            seed,
+            was_full: false,
+            sound,
+            rng,
+            bucket,
+            repository,
+            cluster,
+            commands,
+            last,
+            reported,
+            forgotten,
+            needs,
+        }
     }
 
     fn change_a_volume(&mut self) {
@@ -66,7 +90,14 @@ impl World {
 
     fn start_a_command(&mut self) {
         let (repository, listed) = (self.repository.clone(), Vec::from_iter(self.listed()));
-        let work = match self.rng.below(8) {
+        let work = match self.rng.below(9) {
+            8 if !listed.is_empty() => restore(
+                repository,
+                self.bucket.clone(),
+                listed[self.rng.index(listed.len())],
+                self.rng.next_u64() as u32,
+            )
+            .boxed(),
             0..3 => {
                 let abandoned_after_ms = [0, 100_000, DAY_MS, DAY_MS][self.rng.index(4)];
                 async move { repository.prune(abandoned_after_ms).await.map(|_| None) }.boxed()
@@ -102,6 +133,13 @@ impl World {
         match self.rng.below(500) {
             0..2 => drop(self.commands.swap_remove(nth)),
             2..15 => self.commands[nth].stalled_until = now + self.rng.below(400),
+            20..24 if self.seed % 2 == 1 => self.bucket.state().spoil_listings(),
+            24 if self.seed % 7 == 3 => {
+                self.bucket.state().skew_ms = self.rng.below(3).cast_signed() * 8 * DAY_MS.cast_signed()
+            }
+            25..30 if self.seed % 7 >= 5 => {
+                (self.bucket.state().is_full, self.was_full) = (self.rng.chance(0.3), true)
+            }
             15..20 => {
                 let mut state = self.bucket.state();
                 state.late.pop().into_iter().for_each(|(name, content)| state.apply(name, content));
@@ -113,8 +151,19 @@ impl World {
                     self.commands.swap_remove(nth);
                     match result {
                         Ok(id) => self.reported.extend(id),
-                        Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overtaken) => {
-                        }
+                        Err(error)
+                            if matches!(
+                                error.kind,
+                                ErrorKind::Unavailable | ErrorKind::Overtaken | ErrorKind::NoSpace
+                            ) => {}
+                        // A backup that is erased in its last moment may still write its `finished/` mark. Prunes then ask to forget it again.
+                        Err(error)
+                            if error.kind == ErrorKind::Damaged
+                                && self.was_full
+                                && self
+                                    .forgotten
+                                    .iter()
+                                    .any(|id| error.to_string().contains(&id.to_string())) => {}
                         Err(error) => return Err(format!("a command failed: {error}")),
                     }
                 }
@@ -139,7 +188,8 @@ impl World {
         for id in listed {
             if !self.needs.contains_key(&id) {
                 let failure_rate = std::mem::take(&mut self.bucket.state().failure_rate);
-                let record = &run(self.repository.catalog()).unwrap().records[&id];
+                let records = run(self.sound.catalog()).unwrap().records;
+                let record = records.get(&id).ok_or(format!("the catalogue lacks {id}"))?;
                 self.bucket.state().log.clear();
                 self.cluster
                     .check(&self.repository, id, record)
@@ -159,7 +209,14 @@ impl World {
     /// Every command crashes. The last backup must then succeed, and in the end a prune must leave nothing.
     fn crash_and_recover(mut self) -> Result<(), String> {
         self.commands.clear();
-        self.bucket.state().failure_rate = 0.0;
+        {
+            let mut state = self.bucket.state();
+            (state.failure_rate, state.listings, state.is_full, state.skew_ms) =
+                (0.0, Listings::Exact, false, 0);
+        }
+        if self.was_full {
+            run(self.repository.forget_all(&Vec::from_iter(self.forgotten.clone()))).unwrap();
+        }
         if !self.last.is_empty() {
             self.reported.insert(run(self.cluster.back_up(&self.repository, &self.last)).unwrap().id);
         }
@@ -167,17 +224,52 @@ impl World {
         self.judge()?;
         assert_eq!(run(self.repository.verify(true, &|_, _| {})).unwrap().faults, BTreeSet::new());
         self.listed().into_iter().for_each(|id| run(self.repository.forget(id)).unwrap());
-        for _ in 0..2 {
+        // Marks age only while the repository is in use.
+        let marks = ["0", "1", "2"].map(|digit| BackupId::parse(&digit.repeat(24)).unwrap());
+        for id in marks {
             self.bucket.state().now_ms += 8 * DAY_MS;
+            run(self.repository.forget(id)).unwrap();
             run(self.repository.prune(DAY_MS)).unwrap();
         }
-        assert_eq!(Vec::from_iter(self.bucket.state().objects.keys()), ["config", "config.copy"]);
+        let state = self.bucket.state();
+        let left = Vec::from_iter(state.objects.keys().filter(|name| *name != "pinned/clock"));
+        assert_eq!(
+            left,
+            ["config", "config.copy", &format!("forgotten/{}", marks[2]), "roster"],
+            "seed {}",
+            self.seed
+        );
+        assert!(state.bytes_in("roster") < 50, "the roster is not empty");
         Ok(())
     }
 
     fn play(&mut self, steps: u64) -> Result<(), String> {
         (0..steps).try_for_each(|now| self.step(now))
     }
+}
+
+/// Once it has its pin, it must find all that it needs.
+async fn restore(
+    repository: Repository,
+    bucket: Arc<Bucket>,
+    id: BackupId,
+    reader: u32,
+) -> Result<Option<BackupId>> {
+    let Some(record) = repository.catalog().await?.records.remove(&id) else { return Ok(None) };
+    let began_ms = bucket.state().now_ms;
+    if repository.pin(id, reader).await? {
+        for image in record.images.iter().cycle().take(8).cloned().collect::<Vec<_>>() {
+            let read =
+                async { repository.reader(id, &image).await?.pieces(None).try_collect::<Vec<_>>().await };
+            if let Err(why) = read.await
+                && why.kind == ErrorKind::Damaged
+                && bucket.state().now_ms < began_ms + RESTORE_MS_MAX
+            {
+                return Err(ErrorKind::Invalid.because(format!("{id} was listed and pinned, but {why}")));
+            }
+        }
+    }
+    repository.unpin(id, reader).await.map(|()| None)
 }
 
 #[test]
@@ -209,8 +301,14 @@ fn a_crash_at_any_request_loses_nothing() {
 fn each_canary_is_caught() {
     use csnap_backup::core::Canary::*;
     // Each search begins at a seed that is known to catch its canary.
-    for (canary, first) in [(PruneClaimed, 91), (PruneUploads, 7), (TrustClaim, 676), (IgnoreCancellation, 0)]
-    {
+    for (canary, first) in [
+        (PruneUploads, 0),
+        (IgnoreCancellation, 0),
+        (TrustListings, 0),
+        (IgnorePins, 0),
+        (PruneClaimed, 0),
+        (TrustClaim, 0),
+    ] {
         let is_caught = |seed| {
             let world = World::new(seed);
             let mut world = World { repository: world.repository.clone().breaking(Some(canary)), ..world };

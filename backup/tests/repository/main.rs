@@ -7,3 +7,4 @@ mod cluster;
 mod costs;
 mod damage;
 mod history;
+mod lineage;

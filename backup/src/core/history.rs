@@ -1,0 +1,88 @@
+//! Which volume each backup is of, and the order of a volume's backups. Not part of the API.
+//!
+//! No single number gives either. Names change, clocks can be wrong, and a pool that is put back from a copy repeats its volume ids
+//! and its epochs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use csnap_proto::Name;
+
+use crate::format::{BackupId, Image, Record};
+
+/// Keys of [`Image::settings`], which older releases did not write: when the volume was created, and its epoch during the backup.
+pub const VOLUME_CREATED: &str = "volume_created_ms";
+pub const VOLUME_EPOCH: &str = "volume_epoch";
+
+/// Identifies a volume for good.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VolumeKey<'a> {
+    pub cluster: &'a str,
+    pub id: u64,
+    /// `None` if only older releases have backed it up, and it no longer exists.
+    pub created_ms: Option<u64>,
+}
+
+/// An image in its backup.
+#[derive(Clone, Copy, Debug)]
+pub struct Found<'a> {
+    pub id: BackupId,
+    pub record: &'a Record,
+    pub image: &'a Image,
+    pub volume: VolumeKey<'a>,
+    /// The last known name of the volume.
+    pub name: &'a Name,
+}
+
+#[derive(Debug, Default)]
+pub struct History {
+    pub records: BTreeMap<BackupId, Record>,
+    /// Volumes that are known apart from their backups, by cluster, id and time of creation.
+    pub names: BTreeMap<(String, u64, u64), Name>,
+}
+
+impl History {
+    /// Volume by volume, the oldest image first. Those that are only parents come before all others.
+    #[must_use]
+    pub fn images(&self) -> Vec<Found<'_>> {
+        let mut names = BTreeMap::new();
+        for ((cluster, id, created_ms), name) in &self.names {
+            names.insert(VolumeKey { cluster, id: *id, created_ms: Some(*created_ms) }, name);
+        }
+        let mut all = Vec::new();
+        for (&id, record) in &self.records {
+            for image in &record.images {
+                let volume = VolumeKey {
+                    cluster: &record.cluster,
+                    id: image.volume_id,
+                    created_ms: image.settings[VOLUME_CREATED].as_u64(),
+                };
+                all.push(Found { id, record, image, volume, name: &image.volume });
+            }
+        }
+        let known = BTreeSet::from_iter(all.iter().map(|it| it.volume).chain(names.keys().copied()));
+        for it in all.iter_mut().rev() {
+            if it.volume.created_ms.is_none() {
+                // The last volume that got this id before the backup was made.
+                let until = VolumeKey { created_ms: Some(it.record.finished_ms), ..it.volume };
+                it.volume = *known.range(it.volume..=until).next_back().expect("it has the first of them");
+            }
+            it.name = names.entry(it.volume).or_insert(it.name);
+        }
+        let mut volumes: BTreeMap<_, Vec<Found<'_>>> = BTreeMap::new();
+        for it in all {
+            let earlier = volumes.entry((!it.image.only_parent, it.volume)).or_default();
+            let newer = earlier.iter().rev().take_while(|other| precedes(it.image, other.image)).count();
+            earlier.insert(earlier.len() - newer, it);
+        }
+        volumes.into_values().flatten().collect()
+    }
+}
+
+/// Whether a snapshot is older than `other`, which was backed up before it. If the volume had not come as far as `other`, the pool was
+/// put back in between. Only where that is not recorded does the clock have a vote.
+fn precedes(image: &Image, other: &Image) -> bool {
+    image.epoch < other.epoch
+        && image.settings[VOLUME_EPOCH]
+            .as_u64()
+            .map_or(image.taken_ms <= other.taken_ms, |reached| other.epoch < reached)
+}
