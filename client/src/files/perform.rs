@@ -271,9 +271,18 @@ impl<S: VolumeStorage> Files<S> {
                 Ok(vec![BlockRun::new(bytes.end - bytes.start, place == Place::Zero)])
             }
             Place::Origin => self.file(target).await?.runs_of_unchanged(bytes, RUNS_MAX).await,
-            Place::Layer(layer) => self.closed.get(FileId::Layer(layer)).await?.runs(bytes, RUNS_MAX).await,
+            Place::Layer(layer) => self.runs_in_layer(layer, bytes, RUNS_MAX).await,
             Place::Base(base) => host.base_runs(base, bytes).await,
         }
+    }
+
+    pub(crate) async fn runs_in_layer(
+        &self,
+        layer: Layer,
+        bytes: Range<u64>,
+        most: usize,
+    ) -> Result<Vec<BlockRun>, IoFailure> {
+        self.closed.get(FileId::Layer(layer)).await?.runs(bytes, most).await
     }
 
     /// Fills `out` from the cache with the bytes at `offset` of the volume, which lie in `place`; `false` if that would wait. Of the

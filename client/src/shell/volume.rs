@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use csnap_proto::Layer;
 use csnap_proto::Target;
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE};
 use csnap_proto::message::policy::Limit;
@@ -313,6 +314,21 @@ impl Volume {
         }
         let Some(head) = self.shared.files.head() else { return Ok(vec![BlockRun::new(len, false)]) };
         Ok(head.runs(offset..offset + len, runs_max).await?)
+    }
+
+    /// The run at `offset` in the head file, whichever chunks lie there now. Not for a clone, whose head is not in use.
+    #[doc(hidden)]
+    pub async fn first_run_in_head(&self, offset: u64) -> Result<BlockRun, RequestError> {
+        self.check(offset, 1)?;
+        let bytes = offset..self.size_bytes();
+        let runs = match (&self.geometry.head, self.shared.files.head()) {
+            (Head::Thin { .. }, _) => {
+                self.shared.files.runs_in_layer(Layer::head(self.geometry.volume), bytes.clone(), 1).await?
+            }
+            (_, Some(head)) => head.runs(bytes.clone(), 1).await?,
+            (_, None) => Vec::new(),
+        };
+        Ok(runs.first().copied().unwrap_or(BlockRun::new(bytes.end - offset, false)))
     }
 
     /// Asks for as many chunks as runs are wanted, and for more and more until there are enough: of a large hole one would like to

@@ -228,7 +228,8 @@ fn goes_with_its_volume(snapshot: &csnap::Snapshot) -> bool {
     let time = name.as_ref().and_then(|name| name.as_str().strip_prefix("auto-"));
     let is_scheduled = time.is_some_and(|time| time.bytes().take_while(u8::is_ascii_digit).count() == 8);
     !snapshot.is_held
-        && (is_scheduled && snapshot.labels.keys().all(|key| key.starts_with("csnap/keep/"))
+        && (is_scheduled
+            && snapshot.labels.keys().all(|key| key.starts_with("csnap/keep/") || key == "csnap/restored")
             || snapshot.labels.contains_key(label::TEMPORARY))
 }
 

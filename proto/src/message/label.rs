@@ -24,6 +24,24 @@ pub const RESERVED: &str = "csnap/";
 /// A snapshot with a key of this prefix is the base of a later backup or stream. No retention rule deletes it, but a user can.
 pub const KEEP: &str = "csnap/keep/";
 
+/// After [`KEEP`]: the snapshot's scheduled backup is unfinished. It is resumed, and not overtaken by each new run.
+pub const PENDING: &str = "schedule/pending";
+
+/// After [`KEEP`], and before the name of a repository: the snapshot is the base of the next backup there.
+pub const REPOSITORY: &str = "repo/";
+
+/// The value of such a key that ends when the volume's schedule no longer backs up to that repository.
+pub const FOR_SCHEDULE: &str = "schedule";
+
+/// On a volume, the backup that it was restored from. On a snapshot, that the volume's schedule is to prune it like its own.
+pub const RESTORED: &str = "csnap/restored";
+
+/// The volume is an unfinished restore. The value is the only instance that may write it, or is empty once it is complete.
+pub const DRAFT: &str = "csnap/draft";
+
+/// The name that a draft is to get. Its rename removes both keys.
+pub const DRAFT_OF: &str = "csnap/draft-of";
+
 /// The key of a snapshot that came from a stream.
 pub const RECEIVED: &str = "csnap/received";
 

@@ -336,6 +336,14 @@ pub enum OperatorRequest {
     Policy(PolicyRequest),
     /// About the guests that own disks. → [`OperatorReply::Owner`], or [`OperatorReply::Done`].
     Owner(OwnerRequest),
+    /// The ranges in which any chunk has an entry in the map, a page at a time. → [`OperatorReply::Mapped`]. Only for a server that
+    /// knows [`Feature::Owners`](crate::Feature::Owners).
+    Mapped {
+        /// Whose map.
+        volume: VolumeId,
+        /// Continue there.
+        after: Option<BirthCursor>,
+    },
 }
 
 /// What a server does to the test file of an [`OperatorRequest::Probe`], in blocks of 4 KiB.
@@ -411,6 +419,7 @@ impl OperatorRequest {
                 | Self::Probe { .. }
                 | Self::SnapshotHash { hash: None, .. }
                 | Self::Diff { .. }
+                | Self::Mapped { .. }
                 | Self::VolumeBorrow { .. }
                 | Self::Owner(_)
                 | Self::Status

@@ -79,7 +79,10 @@ impl ServerCore {
         for target in targets {
             let volume = self.state.volume(self.volume_id(&target.volume)?).expect("just looked up");
             self.check_not_doomed(volume.id)?;
-            let opens = then.opens(volume);
+            let asker =
+                then.by().and_then(|by| self.state.session(by)).filter(|_| matches!(then, Then::Open { .. }));
+            let opens =
+                then.opens(volume) || asker.is_some_and(|asker| self.is_draft_of(volume.id, asker.instance));
             if matches!(then, Then::Open { .. }) && !opens {
                 let reason = format!("this session is not importing {}", target.volume);
                 return Err(Refusal::new(RefusalKind::Invalid, reason));
@@ -330,6 +333,7 @@ impl ServerCore {
                 Then::Open { .. } if self.state.volume(volume).is_some_and(|v| v.importer.is_some()) => {
                     self.record(Record::VolumePublish { volume });
                 }
+                Then::Open { .. } if self.writer_of_draft(volume).is_some() => {}
                 Then::Open { forget, .. } => self.open_restored(volume, forget),
             }
         }

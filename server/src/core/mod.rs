@@ -18,6 +18,7 @@
 
 mod access;
 mod background;
+mod backups;
 pub mod canary;
 mod catalogue;
 mod claims;

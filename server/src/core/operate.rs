@@ -574,6 +574,7 @@ impl ServerCore {
             let reason = format!("another operation on {from} is starting; try again");
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
+        self.end_draft(volume)?;
         self.record(Record::VolumeRename { volume, name: to });
         self.leave_outdated_pattern(volume);
         Ok(OperatorReply::Done)

@@ -62,7 +62,10 @@ impl ServerCore {
     fn unnamed_volumes(&self) -> impl Iterator<Item = (&Volume, Option<&str>)> {
         let policies = self.state.policies();
         let is_settable = |volume: &&Volume| {
-            volume.importer.is_none() && !volume.is_doomed() && !self.is_trashed(volume.id)
+            volume.importer.is_none()
+                && !volume.is_doomed()
+                && !self.is_trashed(volume.id)
+                && self.writer_of_draft(volume.id).is_none()
         };
         self.state.volumes().filter(is_settable).filter_map(|volume| match policies.schedule_of(volume.id) {
             Some(number) => Some((volume, Some(policies.pattern_of(number)?))),

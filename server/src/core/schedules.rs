@@ -258,6 +258,7 @@ impl ServerCore {
             if let Some((_, older)) = self.state.policies().scheduled(volume) {
                 let stamp = retention::stamp(began, older);
                 self.record(Record::Policy(PolicyRecord::Stamped(volume, epoch, stamp)));
+                self.review_kept(volume, began);
             }
         }
         if let Some(first) = made.first().and_then(|(volume, epoch)| self.target(*volume, *epoch)) {

@@ -151,6 +151,7 @@ impl ServerCore {
         self.check_not_doomed(volume)?;
         self.check_import(volume, identify)?;
         self.check_restored(volume, identify)?;
+        self.check_draft(volume, identify.instance)?;
         self.check_not_lent(of, identify)?;
         let attached = match (&identify.attach, self.state.writer_of(volume)) {
             (Attach::Multi(_), _) => self.admit_beside(volume, name, &identify.node),

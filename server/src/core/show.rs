@@ -68,6 +68,10 @@ impl ServerCore {
                 self.snapshot_id(target).map(|(v, e)| OperatorReply::Snapshot(self.snapshot_info(v, e)))
             }
             R::Diff { from, to, after } => self.diff(from, to, *after),
+            R::Mapped { volume, after } => match self.state.mapped(*volume, *after) {
+                Some((ranges, next)) => Ok(OperatorReply::Mapped(ranges, next)),
+                None => Err(Refusal::new(RefusalKind::NotFound, "the volume no longer exists")),
+            },
             R::SnapshotsWeigh { targets } => self.weigh(targets),
             R::SpaceHeld { name } => {
                 self.held_by_snapshots(name, Epoch::FIRST, None).map(|page| OperatorReply::Held(page.rows))

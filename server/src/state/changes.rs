@@ -1,8 +1,9 @@
 //! What was written between two epochs: the chunks with a birth between them. It costs what changed.
 
 use csnap_proto::ids::{Epoch, VolumeId};
+use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::message::operate::BirthCursor;
-use csnap_proto::units::ChunkRange;
+use csnap_proto::units::{Chunk, ChunkRange};
 
 use super::State;
 
@@ -20,6 +21,21 @@ impl State {
         let older = |at: &Epoch| volume.snapshots.youngest_before(*at);
         // Some may be on a way that was left by a rollback.
         std::iter::successors(older(&epoch), older).find(|at| volume.lineage.sees(epoch, *at))
+    }
+
+    /// The map ranges that have any birth, and where to look on. In every epoch, all other chunks are in the head file or inherited.
+    pub(crate) fn mapped(
+        &self,
+        volume: VolumeId,
+        after: Option<BirthCursor>,
+    ) -> Option<(Vec<ChunkRange>, Option<BirthCursor>)> {
+        let start = after.unwrap_or(BirthCursor { epoch: Epoch::BEFORE_ALL, page: 0 });
+        let mut pages = self.volume(volume)?.map.births().pages(start, Epoch(u64::MAX)).map(|(at, _)| at);
+        let range = |at: BirthCursor| ChunkRange {
+            first: Chunk(at.page.saturating_mul(CHUNKS_PER_PAGE)),
+            count: CHUNKS_PER_PAGE,
+        };
+        Some((pages.by_ref().take(PAGES_PER_LOOK_MAX).map(range).collect(), pages.next()))
     }
 
     /// Runs of chunks that were written after the epoch `from`, up to the epoch `until`, and where to look on, if there is

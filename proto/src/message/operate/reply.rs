@@ -271,6 +271,8 @@ pub enum OperatorReply {
     Policy(PolicyReply),
     /// Answer to an [`OperatorRequest::Owner`].
     Owner(OwnerReply),
+    /// Answer to an [`OperatorRequest::Mapped`]: ranges in any order, and where to continue.
+    Mapped(Vec<ChunkRange>, Option<BirthCursor>),
 }
 
 impl OperatorReply {
