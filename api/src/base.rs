@@ -1,6 +1,6 @@
 //! Keeps the base of the next incremental backup or stream from being pruned. Unlike a hold, this stops no explicit delete.
 
-use csnap_proto::message::label::KEEP;
+use csnap_proto::message::label::{FOR_SCHEDULE, KEEP, REPOSITORY};
 use csnap_proto::{Epoch, Name, VolumeId};
 
 use crate::error::fail;
@@ -28,6 +28,37 @@ pub(crate) async fn keep(
     Ok(())
 }
 
+/// The owner of the bases of a repository's backups.
+pub(crate) fn owner_for(repository: &Name) -> String {
+    format!("{REPOSITORY}{repository}")
+}
+
+/// Keeps snapshots only for as long as their schedule backs up to the repository.
+pub(crate) async fn keep_for_schedule(
+    session: &mut Session,
+    repository: &Name,
+    snapshots: &[(VolumeId, Epoch)],
+) -> anyhow::Result<()> {
+    for &(volume, epoch) in snapshots {
+        label::set(
+            session,
+            (volume, Some(epoch)),
+            format!("{KEEP}{}", owner_for(repository)),
+            Some(FOR_SCHEDULE.to_owned()),
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn release(
+    session: &mut Session,
+    owner: &str,
+    (volume, epoch): (VolumeId, Epoch),
+) -> anyhow::Result<()> {
+    label::set(session, (volume, Some(epoch)), format!("{KEEP}{owner}"), None).await
+}
+
 /// The snapshots that an owner keeps.
 pub(crate) async fn kept(session: &mut Session, owner: &str) -> anyhow::Result<Vec<(VolumeId, Epoch)>> {
     let (key, all) = (format!("{KEEP}{owner}"), label::list(session, true).await?.into_iter());
@@ -45,7 +76,7 @@ pub(crate) async fn release_before(
 ) -> anyhow::Result<()> {
     for (volume, epoch) in kept(session, owner).await? {
         if snapshots.iter().any(|newer| newer.0 == volume && newer.1 > epoch) {
-            label::set(session, (volume, Some(epoch)), format!("{KEEP}{owner}"), None).await?;
+            release(session, owner, (volume, epoch)).await?;
         }
     }
     Ok(())

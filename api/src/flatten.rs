@@ -11,12 +11,13 @@ use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 use csnap_proto::message::volume::Head;
 
 use crate::cluster::Cluster;
-use crate::copy::{attach, data_between, for_each_piece, release, total, without};
+use crate::copy::{attach, for_each_piece, release, total, without};
 use crate::diff;
 use crate::error::{Result, fail};
 use crate::event::Events;
 use crate::internal::text;
 use crate::session::{Session, live};
+use crate::sparse;
 
 impl Cluster {
     /// Copies the data that a clone shares with its parent, which it then no longer needs. The clone can stay attached, and keeps its
@@ -53,7 +54,8 @@ async fn fill_base(
 ) -> anyhow::Result<()> {
     let written = overwritten(session, parent, clone).await?;
     // Whatever lies beyond the clone's size of then was zeroed before it was cut off.
-    let data = data_between(parent, 0, written.of.size_bytes.min(parent.size_bytes())).await?;
+    let data =
+        sparse::data_in(session, parent, &[(0, written.of.size_bytes.min(parent.size_bytes()))]).await?;
     let inherited = without(&data, &written.ranges);
     // The data of an interrupted run stays, because another run may rely on it. It is written to the same offsets again.
     let needed = total(&inherited).saturating_sub(base.allocated_bytes().await?);

@@ -18,7 +18,7 @@ use crate::error::one_line;
 use crate::internal::exporters::{FAILURE_SECONDS, is_fenced};
 use crate::internal::{stores, text};
 use crate::observation::{Observation, Site};
-use crate::repo::state::{self, LastBackup};
+use crate::repo::{self, LastBackup, LastVerification};
 use crate::schedule::Schedule;
 use crate::status::{Agent, Node};
 use crate::volume::Volume;
@@ -96,6 +96,8 @@ pub struct Health {
     pub problems: Vec<Problem>,
     /// The last good backup of each volume that has one.
     pub backups: Vec<LastBackup>,
+    /// The last verification of each repository that a schedule uses.
+    pub verifications: Vec<LastVerification>,
 }
 
 impl Health {
@@ -160,6 +162,7 @@ impl Cluster {
                 return Health {
                     problems: vec![Problem { check: "server", severity: Severity::Down, message, cure }],
                     backups: Vec::new(),
+                    verifications: Vec::new(),
                 };
             }
         };
@@ -197,6 +200,10 @@ impl Observation {
         Health {
             problems,
             backups: self.status.volumes.iter().flatten().flat_map(Volume::last_backups).collect(),
+            verifications: repo::health::verifications(
+                &self.schedules,
+                self.status.volumes.as_deref().unwrap_or_default(),
+            ),
         }
     }
 }
@@ -502,7 +509,7 @@ fn schedules(seen: &Observation) -> Vec<Finding> {
 
 fn backups(seen: &Observation) -> Vec<Finding> {
     let volumes = seen.status.volumes.as_deref().unwrap_or_default();
-    let troubles = seen.schedules.iter().filter_map(|schedule| state::trouble(schedule, volumes));
+    let troubles = repo::health::troubles(&seen.schedules, volumes).into_iter();
     troubles.map(|(message, cure)| warning(message, cure)).collect()
 }
 

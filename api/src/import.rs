@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use crate::backup;
 use crate::cluster::Cluster;
-use crate::copy::{Before, attach, copy, data_between, on_thread, release};
+use crate::copy::{Before, attach, copy, on_thread, release};
 use crate::create::{VolumeOptions, create, warn_if_unaligned};
 use crate::error::{Result, fail};
 use crate::event::Progress;
@@ -23,6 +23,7 @@ use crate::image::{self, Batch, Content, Format, Raw};
 use crate::internal::pool;
 use crate::resize::resize_detached;
 use crate::session::{Session, expect_snapshot, live};
+use crate::sparse;
 use crate::volume::{Layout, Volume};
 
 /// The contents of a new volume.
@@ -144,10 +145,9 @@ impl<'a> Import<'a> {
         let from = attach(&self.config, target).await?;
         let (length, events) = (from.geometry().size_bytes, self.session.events.clone());
         let copied = async {
+            let data = sparse::data_from(self.session, &from, 0).await?;
             let volume = self.create_hidden(length).await?;
-            let copying = async {
-                copy(&from, &volume, &data_between(&from, 0, length).await?, Before::Zeros, &events).await
-            };
+            let copying = copy(&from, &volume, &data, Before::Zeros, &events);
             release(&volume, self.session.during(copying).await).await
         };
         release(&from, copied.await).await

@@ -76,6 +76,7 @@ mod send;
 mod session;
 mod snapshot;
 mod space;
+mod sparse;
 mod status;
 mod stream;
 mod trash;
@@ -83,7 +84,7 @@ mod verify;
 mod volume;
 
 pub use bytes::Bytes;
-pub use csnap_backup::core::{Pruned, Retention};
+pub use csnap_backup::core::{Pruned, RepositoryPolicy, Retention};
 pub use csnap_backup::shell::{Credentials, S3Options};
 pub use csnap_proto::{Name, NameError, Target};
 /// The runtime that this crate needs.
@@ -111,8 +112,8 @@ pub use self::receive::{ReceiveOptions, Received};
 #[doc(hidden)]
 pub use self::repo::runner as backup_runner;
 pub use self::repo::{
-    BackedUp, LastBackup, Location, Repository, RepositoryCheck, RestoreOptions, Restored, StoredBackup,
-    StoredSnapshot,
+    BackedUp, LastBackup, LastVerification, Location, Repository, RepositoryCheck, RestoreAllOptions,
+    RestoreOptions, Restored, RunningBackup, StoredBackup, StoredSnapshot,
 };
 pub use self::resize::{NewSize, Resized};
 pub use self::rollback::RolledBack;

@@ -20,9 +20,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
 use crate::cluster::Cluster;
-use crate::copy::{
-    Before, PIECE_BYTES, PIECES_AT_ONCE, attach, clear, copy, data_between, differs, put, release, without,
-};
+use crate::copy::{Before, PIECE_BYTES, PIECES_AT_ONCE, attach, clear, copy, differs, put, release, without};
 use crate::create::default_layout;
 use crate::diff;
 use crate::error::{Result, fail};
@@ -32,11 +30,12 @@ use crate::internal::{agents, pool};
 use crate::resize::{check_not_truncated, resize_detached};
 use crate::rollback::{Blocked, block};
 use crate::session::{Session, live};
+use crate::sparse;
 use crate::stream::{Header, Identity, Item, Reader, What};
 use crate::volume::Layout;
 
 /// The stream's items, up to its end or its first error.
-pub(crate) type Items = mpsc::Receiver<anyhow::Result<Item>>;
+type Items = mpsc::Receiver<anyhow::Result<Item>>;
 
 /// The settings of [`Cluster::receive`].
 #[derive(Clone, Debug, Default)]
@@ -236,7 +235,7 @@ async fn receive_resumably(
     session.request(OperatorRequest::SnapshotDelete { target, force: true }).await.map(drop)
 }
 
-pub(crate) async fn receive_next(
+async fn receive_next(
     session: &mut Session,
     config: &ClientConfig,
     name: &Name,
@@ -313,10 +312,14 @@ async fn rebuild(
     let common = base.geometry().size_bytes.min(size);
     let stray = without(&stray.ranges, &[(common, VOLUME_BYTES_MAX)]);
     let (volume, events) = (&*attach(config, &live(name)).await?, session.events.clone());
-    let change = async {
+    // An adopted origin may hold anything beyond its old size.
+    let beyond = async {
         volume.drop_cache().await?;
-        // An adopted origin may hold anything beyond its old size.
-        let beyond = data_between(volume, common, size).await?;
+        sparse::data_from(session, volume, common).await
+    }
+    .await;
+    let change = async {
+        let beyond = beyond?;
         apply(volume, items, Before::Anything, written).await?;
         clear(volume, &without(&beyond, written)).await?;
         copy(base, volume, &without(&stray, written), Before::Anything, &events).await
@@ -359,7 +362,7 @@ pub(crate) async fn flush_and_release(volume: &Volume, result: anyhow::Result<()
 }
 
 /// Writes the stream's content, and appends its ranges to `written`, in order.
-pub(crate) async fn apply(
+async fn apply(
     volume: &Volume,
     items: Items,
     before: Before,

@@ -8,10 +8,11 @@ use csnap_proto::limits::{CHUNK_BYTES_MIN, VOLUME_BYTES_MAX};
 use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 
 use crate::cluster::Cluster;
-use crate::copy::{attach, data_between, pieces, release, total, zero};
+use crate::copy::{attach, pieces, release, total, zero};
 use crate::create::warn_if_unaligned;
 use crate::error::{Result, fail};
 use crate::internal::{pool, text};
+use crate::sparse;
 
 use crate::session::{Session, live};
 
@@ -131,16 +132,16 @@ pub(crate) async fn resize_detached(
                 // The server refuses a held or owned volume, and shuts former guests out, before any data changes.
                 session.done(OperatorRequest::VolumeResize { name: name.clone(), size_bytes: old }).await?;
             }
-            session.during(cut(&volume, size_bytes, discard_data)).await?;
+            let data = sparse::data_from(session, &volume, size_bytes).await?;
+            session.during(cut(&volume, data, discard_data)).await?;
         }
         session.done(OperatorRequest::VolumeResize { name: name.clone(), size_bytes }).await
     };
     release(&volume, resized.await).await
 }
 
-/// Zeroes the data beyond `size_bytes`. Holes are skipped, because each written chunk costs an entry in the server's map.
-async fn cut(volume: &Volume, size_bytes: u64, discard_data: bool) -> anyhow::Result<()> {
-    let data = data_between(volume, size_bytes, volume.geometry().size_bytes).await?;
+/// Zeroes the data that a shrink cuts off. Holes are skipped, because each written chunk costs an entry in the server's map.
+async fn cut(volume: &Volume, data: Vec<(u64, u64)>, discard_data: bool) -> anyhow::Result<()> {
     if !discard_data && !are_zeros(volume, &data).await? {
         fail!(
             Invalid,

@@ -16,6 +16,7 @@ pub use self::time_of_day::TimeOfDay;
 use crate::cluster::Cluster;
 use crate::error::{Result, fail, unless_missing};
 use crate::internal::text::{self, system_time};
+use crate::repo::state::dismiss_wanted;
 use crate::session::Session;
 
 /// How often a schedule takes snapshots, and which of them it keeps. Periods are aligned to UTC, and weeks begin on Monday.
@@ -171,6 +172,12 @@ pub struct Schedule {
     pub unfrozen_because: Option<String>,
 }
 
+impl Schedule {
+    pub(crate) fn backs_up_to(&self, repository: &Name) -> bool {
+        self.options.backup.as_ref().is_some_and(|plan| plan.repository == *repository)
+    }
+}
+
 impl Cluster {
     /// All schedules.
     pub async fn schedules(&self) -> Result<Vec<Schedule>> {
@@ -280,7 +287,7 @@ pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>>
     Ok(rows.await?.into_iter().map(schedule).collect())
 }
 
-async fn patterns(session: &mut Session) -> anyhow::Result<Vec<(String, Rule, ScheduleOptions)>> {
+pub(crate) async fn patterns(session: &mut Session) -> anyhow::Result<Vec<(String, Rule, ScheduleOptions)>> {
     if !session.has_extended_policies().await? {
         return Ok(Vec::new());
     }
@@ -319,6 +326,7 @@ pub(crate) async fn set(
         policy::Scope::Volumes(volumes) => {
             after.retain(|schedule| schedule.volumes.contains(&volumes[0]));
             tell_of_splits(session, before, &volumes);
+            dismiss_wanted(session, &volumes).await?;
         }
     }
     Ok(after)
@@ -352,7 +360,10 @@ fn tell_of_splits(session: &Session, before: Vec<Schedule>, volumes: &[Name]) {
 async fn remove(session: &mut Session, mut volumes: Vec<Name>, if_exists: bool) -> anyhow::Result<Vec<Name>> {
     let schedules = list(session).await?;
     let is_scheduled = |name: &Name| schedules.iter().any(|schedule| schedule.volumes.contains(name));
-    if let Some(name) = volumes.iter().find(|name| !is_scheduled(name) && !if_exists) {
+    let dismissed = dismiss_wanted(session, &volumes).await?;
+    if let Some(name) =
+        volumes.iter().find(|name| !is_scheduled(name) && !dismissed.contains(name) && !if_exists)
+    {
         fail!(NotFound, "{name} has no schedule; see csnap schedule list");
     }
     volumes.retain(is_scheduled);

@@ -12,11 +12,12 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::copy::{PIECES_AT_ONCE, attach, data_between, on_thread, pieces, release, total};
+use crate::copy::{PIECES_AT_ONCE, attach, on_thread, pieces, release, total};
 use crate::error::Result;
 use crate::event::Events;
 use crate::selector::SnapshotRange;
 use crate::session::Session;
+use crate::sparse;
 use crate::stream::{Header, Identity, Item, What, Writer};
 use crate::{base, diff};
 
@@ -117,7 +118,7 @@ async fn send(
     };
     let ranges = match older {
         Some(_) => changed.ranges,
-        None => session.during(data_between(snapshot, 0, geometry.size_bytes)).await?,
+        None => sparse::data_from(session, snapshot, 0).await?,
     };
     let ((items, queue), events) = (mpsc::channel(PIECES_AT_ONCE), session.events.clone());
     let writer = on_thread(move || write(to, queue));

@@ -154,6 +154,15 @@ impl Session {
         }
     }
 
+    /// Renews the session for this long.
+    pub(crate) async fn pause(&mut self, duration: Duration) -> anyhow::Result<()> {
+        self.during(async {
+            sleep(duration).await;
+            Ok(())
+        })
+        .await
+    }
+
     /// How this operation attaches volumes. If the process dies, its agent has them released.
     pub(crate) async fn attach_config(&self) -> anyhow::Result<ClientConfig> {
         self.attach_config_as(self.instance.id).await

@@ -30,7 +30,7 @@ pub struct TrashEntry {
     pub deleted: SystemTime,
     /// When it will be deleted for good, unless the pool runs low before. While the pool is low, this equals `deleted`.
     pub expires: SystemTime,
-    volume: VolumeId,
+    pub(crate) volume: VolumeId,
 }
 
 impl TrashEntry {
@@ -99,7 +99,7 @@ impl Cluster {
     }
 }
 
-async fn list(session: &mut Session) -> anyhow::Result<Vec<TrashEntry>> {
+pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<TrashEntry>> {
     if !session.has_extended_policies().await? {
         return Ok(Vec::new());
     }

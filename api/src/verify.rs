@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use anyhow::Context;
+use bytes::Bytes;
 use csnap_client::{ClientConfig, RequestError, Volume};
 use csnap_proto::message::operate::{ContentHash, OperatorReply, OperatorRequest, RefusalKind, SnapshotInfo};
 use csnap_proto::message::policy::PolicyRequest;
@@ -14,12 +15,13 @@ use csnap_proto::{Epoch, Name, Target, VolumeId};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::cluster::Cluster;
-use crate::copy::{PIECES_AT_ONCE, pieces, release, total};
+use crate::copy::{PIECE_BYTES, PIECES_AT_ONCE, pieces, release, total, without};
 use crate::diff;
 use crate::error::{Error, Result, fail, unless_missing};
 use crate::event::Events;
 use crate::hash_tree::HashTree;
 use crate::session::{Session, unexpected};
+use crate::sparse;
 
 /// Direct I/O needs a size that is a multiple of this.
 const DIRECT_BYTES: u64 = 4096;
@@ -198,8 +200,8 @@ impl Reader {
             .reusable_hashes(session, &snapshot)
             .await
             .unwrap_or_else(|| HashTree::new(snapshot.size_bytes));
-        let (mut read_bytes, events) = (0, session.events.clone());
-        let found = session.during(hash(&self.config, &snapshot, &mut tree, &mut read_bytes, &events)).await;
+        let mut read_bytes = 0;
+        let found = hash(session, &self.config, &snapshot, &mut tree, &mut read_bytes).await;
         let (verdict, found) = match found {
             Ok(Some(found)) => (
                 unless_missing(judge(session, &snapshot, found).await, true)?.unwrap_or(Verdict::Gone),
@@ -253,11 +255,11 @@ async fn judge(
 
 /// Reads what `tree` lacks. `None` if the snapshot no longer has its name.
 async fn hash(
+    session: &mut Session,
     config: &ClientConfig,
     snapshot: &SnapshotInfo,
     tree: &mut HashTree,
     read_bytes: &mut u64,
-    events: &Events,
 ) -> anyhow::Result<Option<ContentHash>> {
     let open = |shared| Volume::open(ClientConfig { shared, ..config.clone() }, snapshot.target.clone());
     // The page cache may hold data that the storage has lost, so direct I/O is used where the file system has it.
@@ -273,19 +275,27 @@ async fn hash(
     if (volume.geometry().volume, volume.geometry().snapshot) != (snapshot.volume, Some(snapshot.epoch)) {
         return release(&volume, Ok(None)).await;
     }
-    release(&volume, read_unknown(&volume, tree, read_bytes, events).await).await?;
+    let (holes, events) =
+        (sparse::holes_worth_finding(session, &volume, &tree.unknown()).await, session.events.clone());
+    release(&volume, session.during(read_unknown(&volume, &holes, tree, read_bytes, &events)).await).await?;
     Ok(Some(ContentHash(tree.root().expect("all of it was read"))))
 }
 
+/// The `holes` are not read. They must still be hashed, because the hash of zeros depends on their offset.
 async fn read_unknown(
     volume: &Volume,
+    holes: &[(u64, u64)],
     tree: &mut HashTree,
     read_bytes: &mut u64,
     events: &Events,
 ) -> anyhow::Result<()> {
     let unknown = tree.unknown();
     let progress = events.progress(total(&unknown));
-    let read = |(offset, len)| async move {
+    let zeros = &Bytes::from(vec![0; usize::try_from(PIECE_BYTES)?]);
+    let read = |(offset, len): (u64, usize)| async move {
+        if without(&[(offset, len as u64)], holes).is_empty() {
+            return Ok((offset, zeros.slice(..len)));
+        }
         anyhow::Ok((
             offset,
             volume.read(offset, len).await.with_context(|| format!("{len} bytes at offset {offset}"))?,
@@ -296,6 +306,8 @@ async fn read_unknown(
         tree.add(offset, &content);
         *read_bytes += content.len() as u64;
         progress.advance_to(*read_bytes);
+        // Over a hole nothing else waits, and the session must be renewed.
+        tokio::task::yield_now().await;
     }
     Ok(())
 }

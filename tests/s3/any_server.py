@@ -1,10 +1,12 @@
 """The tests that every S3 server must pass."""
 
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from disks import MIB, Disk, volume_hash
 from host import Host, expect, expect_error
+from proxy import Proxy
 from servers import Key, Server
 
 
@@ -42,8 +44,9 @@ def prune_frees_only_forgotten_data(host: Host, server: Server) -> None:
     host.expect_backups("pruned", "pruned@c")
     host.must("repo", "forget", "pruned", "pruned@c")
     host.must("repo", "prune", "pruned")
+    lasting = tuple(f"{host.PREFIX}/{name}" for name in ["config", "roster", "clusters/"])
     left = {name for name, length in server.objects("pruned").items() if length}
-    expect(neighbour in left and all(name.startswith(f"{host.PREFIX}/config") for name in left - {neighbour}), f"the bucket ends with {left}")
+    expect(neighbour in left and all(name.startswith(lasting) for name in left - {neighbour}), f"the bucket ends with {left}")
 
 
 def verify_names_the_backup_of_a_lost_pack(host: Host, server: Server) -> None:
@@ -80,6 +83,19 @@ def wrong_keys_and_missing_buckets_are_explained(host: Host, server: Server) -> 
     expect_error(host.run("backup", Disk(host, "mistyped").snapshot("a"), "--repo", "mistyped"), "the bucket does not exist")
 
 
+def backups_at_once_outlive_listings_that_hide_them(host: Host, server: Server) -> None:
+    proxy = Proxy(server.address)
+    disk = host.prepare(server, "hidden", 1, proxy.endpoint)
+    host.back_up(disk, "a")
+    snapshots = [host.snapshot(disk, name) for name in "bcde"]
+    # Garage ignores the condition of a write.
+    with ThreadPoolExecutor(1 if server.name == "garage" else 4) as commands:
+        proxy.hidden = list(commands.map(lambda snapshot: host.query("backup", snapshot, "--repo", "hidden")[0]["id"], snapshots))
+    host.must("repo", "forget", "hidden", "hidden@a")
+    host.must("repo", "prune", "hidden")
+    host.expect_backups("hidden", *snapshots)
+
+
 def daemons_reveal_no_secret(host: Host, server: Server) -> None:
     """Only a scheduled backup makes a daemon read the secrets."""
     host.prepare(server, "nightly", 1)
@@ -103,6 +119,7 @@ TESTS = [
     verify_names_the_backup_of_a_lost_pack,
     a_host_without_a_cluster_restores,
     wrong_keys_and_missing_buckets_are_explained,
+    backups_at_once_outlive_listings_that_hide_them,
     # This one is last, so that it reads the logs of all tests.
     daemons_reveal_no_secret,
 ]

@@ -4,22 +4,22 @@ import json
 import threading
 from http.server import ThreadingHTTPServer
 
-from disks import Disk
+from disks import MIB, Disk
 from host import Host, expect, expect_error
 from proxy import Fault, Handler, Proxy
-from servers import Server, cut_off, minio, tool
+from servers import Server, cut_off, minio, succeeds, tool
 
 
 def throttling_and_cut_connections_are_retried(host: Host, server: Server) -> None:
     proxy = Proxy(server.address)
     disk = host.prepare(server, "flaky", 8, proxy.endpoint)
     for folder in ["/packs/", "/indexes/", "/backups/"]:
-        proxy.plan("PUT", folder, Fault.SLOW_DOWN, Fault.CUT_REQUEST, Fault.LOSE_ANSWER)
+        proxy.plan("PUT", folder, Fault.SLOW_DOWN, Fault.CUT_REQUEST, Fault.LOSE_ANSWER, Fault.PAGE_AS_SUCCESS)
     host.back_up(disk, "a")
     for text in ["/packs/", "/indexes/", "list-type"]:
-        proxy.plan("GET", text, Fault.SLOW_DOWN, Fault.CUT_ANSWER, Fault.LOSE_ANSWER)
+        proxy.plan("GET", text, Fault.SLOW_DOWN, Fault.CUT_ANSWER, Fault.LOSE_ANSWER, Fault.ERROR_AS_SUCCESS, Fault.PAGE_AS_SUCCESS)
     host.expect_restores("flaky", "flaky@a")
-    proxy.plan("POST", "delete", Fault.SLOW_DOWN, Fault.CUT_ANSWER)
+    proxy.plan("POST", "delete", Fault.SLOW_DOWN, Fault.CUT_ANSWER, Fault.ERROR_AS_SUCCESS)
     host.must("repo", "prune", "flaky")
     # Verify must not take a short download for damage.
     proxy.plan("GET", "/packs/", Fault.CUT_ANSWER, Fault.CUT_ANSWER)
@@ -48,7 +48,7 @@ def a_backup_lists_no_packs_and_deletes_nothing(host: Host, server: Server) -> N
         host.back_up(disk, name)
     forbidden = [request for request in proxy.requests if request.lists(packs) or request.deletes()]
     expect(not forbidden, f"a backup sent {forbidden}")
-    written = [request.target for request in proxy.requests if request.method == "PUT"]
+    written = [request.target for request in proxy.requests if request.method == "PUT" and not request.target.endswith("/roster")]
     expect(len(written) == len(set(written)), f"a backup overwrote an object: {written}")
     host.must("repo", "prune", "frugal")
     is_seen = any(request.lists(packs) for request in proxy.requests) and any(request.deletes() for request in proxy.requests)
@@ -77,6 +77,73 @@ def a_quota_lists_no_backup(host: Host, server: Server) -> None:
     server.mc("quota", "set", "s3/capped", "--size", "1MiB")
     expect_error(host.run("backup", snapshot, "--repo", "capped"), "is full")
     host.expect_backups("capped")
+
+
+def commands_and_schedules_get_out_of_a_full_bucket(host: Host, _: Server) -> None:
+    server = minio(host.harness, "counting", scans_often=True)
+    disk = host.prepare(server, "stuffed", 2)
+    host.back_up(disk, "a")
+    schedule = ["schedule", "set", "stuffed", "--every", "1s", "--keep", "1", "--backup-to", "stuffed"]
+    disk.rewrite(1)
+    host.must(*schedule)
+    host.harness.wait_until("there are four backups", lambda: len(host.listed("stuffed")) >= 4)
+    server.mc("quota", "set", "s3/stuffed", "--size", "1B")
+    empty = host.harness.root / "empty"
+    empty.touch()
+    host.harness.wait_until("not even a mark fits", lambda: not succeeds(*server.client(server.key), "cp", empty, "s3/stuffed/mark"))
+    host.harness.wait_until("health says why", lambda: "is full" in host.run("health").stdout)
+    before = server.stored_bytes("stuffed")
+    host.must("repo", "forget", "stuffed", "stuffed@a")
+    host.must("repo", "prune", "stuffed")
+    expect(server.stored_bytes("stuffed") < before - MIB, "the prune has freed nothing")
+    host.must(*schedule, "--backup-keep", "1")
+    host.harness.wait_until("the retention applies", lambda: len(host.listed("stuffed")) == 1)
+    host.must("schedule", "remove", "stuffed")
+    host.must("repo", "verify", "stuffed")
+    host.must("repo", "remove", "stuffed")
+    host.harness.stop("counting")
+
+
+def missing_features_are_worked_around_and_refusals_get_their_cures(host: Host, server: Server) -> None:
+    proxy = Proxy(server.address)
+    proxy.plan("PUT", "/roster", Fault.NOT_IMPLEMENTED)
+    host.back_up(host.prepare(server, "plain", 1, proxy.endpoint), "a")
+    for fault, cure in [(Fault.EXPIRED_TOKEN, "session token"), (Fault.ARCHIVED, "storage class")]:
+        proxy.plan("GET", "/packs/", fault)
+        expect_error(host.run("restore", "plain", "--repo", "plain", "--as", "copy"), cure)
+    host.must("repo", "forget", "plain", "plain@a")
+    proxy.plan("POST", "delete", *[Fault.NOT_IMPLEMENTED] * 100)
+    host.must("repo", "prune", "plain")
+    expect(not any("/packs/" in name for name in server.objects("plain")), "single deletes have left packs")
+
+
+def a_proxy_reaches_a_virtual_host(host: Host, server: Server) -> None:
+    """Only the proxy knows where that host is."""
+    proxy = Proxy(server.address)
+    server.mc("mb", "s3/virtual")
+    expect_error(host.try_repo("init", "virtual", server.endpoint, server.key, "--virtual-host"), "needs a host name")
+    host.repo("init", "virtual", "http://s3.test", server.key, "--virtual-host", "--proxy", proxy.endpoint)
+    host.back_up(Disk(host, "virtual").create(1), "a")
+    host.must("repo", "prune", "virtual")
+    host.expect_backups("virtual", "virtual@a")
+    expect(all(request.target.startswith("http://virtual.s3.test/") for request in proxy.requests), f"the proxy got {proxy.requests}")
+
+
+def a_self_signed_certificate_is_trusted_for_its_own_name(host: Host, _: Server) -> None:
+    top = host.harness.root / "nas"
+    own, trusted = top / "certs" / "public.crt", top / "mc" / "certs" / "CAs"
+    own.parent.mkdir(parents=True)
+    trusted.mkdir(parents=True)
+    issue = ["openssl", "req", "-x509", "-nodes", "-newkey", "rsa:2048", "-subj", "/CN=nas", "-addext", "subjectAltName=IP:127.0.0.1"]
+    for certificate in [top / "other", own]:
+        tool(*issue, "-keyout", own.with_name("private.key"), "-out", certificate)
+    tool("cp", own, trusted)
+    server = minio(host.harness, "nas", "https")
+    server.mc("mb", "s3/nas")
+    for endpoint, certificate in [(server.endpoint, top / "other"), (server.endpoint.replace("127.0.0.1", "localhost"), own)]:
+        expect_error(host.try_repo("init", "nas", endpoint, server.key, "--ca-file", certificate), "certificate")
+    host.repo("init", "nas", server.endpoint, server.key, "--ca-file", own)
+    host.harness.stop("nas")
 
 
 def https_needs_the_right_authority(host: Host, _: Server) -> None:
@@ -130,6 +197,10 @@ TESTS = [
     a_backup_lists_no_packs_and_deletes_nothing,
     a_full_server_lists_no_backup,
     a_quota_lists_no_backup,
+    commands_and_schedules_get_out_of_a_full_bucket,
+    missing_features_are_worked_around_and_refusals_get_their_cures,
+    a_proxy_reaches_a_virtual_host,
+    a_self_signed_certificate_is_trusted_for_its_own_name,
     https_needs_the_right_authority,
     the_metadata_service_is_asked_only_on_request,
 ]

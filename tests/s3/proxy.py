@@ -1,5 +1,6 @@
 """An HTTP proxy in front of an S3 server. It records every request, and makes chosen ones fail."""
 
+import re
 import threading
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -15,6 +16,21 @@ class Fault(Enum):
     LOSE_ANSWER = auto()
     CUT_ANSWER = auto()
     REDIRECT = auto()
+    ERROR_AS_SUCCESS = auto()
+    PAGE_AS_SUCCESS = auto()
+    NOT_IMPLEMENTED = auto()
+    EXPIRED_TOKEN = auto()
+    ARCHIVED = auto()
+
+
+ANSWERS = {
+    Fault.SLOW_DOWN: (503, b"<Error><Code>SlowDown</Code></Error>"),
+    Fault.ERROR_AS_SUCCESS: (200, b"<Error><Code>InternalError</Code></Error>"),
+    Fault.PAGE_AS_SUCCESS: (200, b"<html><body>Down for maintenance</body></html>"),
+    Fault.NOT_IMPLEMENTED: (501, b"<Error><Code>NotImplemented</Code></Error>"),
+    Fault.EXPIRED_TOKEN: (400, b"<Error><Code>ExpiredToken</Code></Error>"),
+    Fault.ARCHIVED: (403, b"<Error><Code>InvalidObjectState</Code></Error>"),
+}
 
 
 @dataclass(frozen=True)
@@ -40,6 +56,8 @@ class Proxy(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Relay)
         self.upstream, self.endpoint = upstream, f"http://127.0.0.1:{self.server_port}"
         self.redirect_to = ""
+        # Listings leave out the objects whose names have one of these texts.
+        self.hidden: list[str] = []
         self.requests: list[Request] = []
         self.planned: list[tuple[str, str, Fault]] = []
         self.lock = threading.Lock()
@@ -82,8 +100,8 @@ class Relay(Handler):
         fault = self.server.fault_for(Request(self.command, self.path))
         length = int(self.headers.get("Content-Length", 0))
         body = self.rfile.read(length // 2 if fault is Fault.CUT_REQUEST else length)
-        if fault is Fault.SLOW_DOWN:
-            self.answer(503, {}, b"<Error><Code>SlowDown</Code></Error>")
+        if fault in ANSWERS:
+            self.answer(ANSWERS[fault][0], {"ETag": '"0"'}, ANSWERS[fault][1])
         elif fault is Fault.REDIRECT:
             self.answer(307, {"Location": self.server.redirect_to + self.path}, b"")
         else:
@@ -98,6 +116,10 @@ class Relay(Handler):
         response = upstream.getresponse()
         body = response.read()
         headers = {name.title(): value for name, value in response.getheaders() if name.lower() not in {"connection", "transfer-encoding"}}
+        if self.server.hidden and "list-type" in self.path:
+            hidden = [b"<KeyCount>", *map(str.encode, self.server.hidden)]
+            body = re.sub(rb"<(Contents|KeyCount)>.*?</\1>", lambda row: b"" if any(text in row[0] for text in hidden) else row[0], body)
+            headers.pop("Content-Length", None)
         headers.setdefault("Content-Length", str(len(body)))
         if fault is not Fault.LOSE_ANSWER:
             self.answer(response.status, headers, body[: len(body) // 2] if fault is Fault.CUT_ANSWER else body)

@@ -89,10 +89,11 @@ class Server:
         return sum(self.objects(path).values())
 
 
-def minio(harness: Harness, name: str = "minio", scheme: str = "http") -> Server:
+def minio(harness: Harness, name: str = "minio", scheme: str = "http", scans_often: bool = False) -> Server:
     """Keeps its objects in NAME/data. For HTTPS, it reads its certificate from NAME/certs."""
     server = Server(harness, name, scheme)
     settings = [f"ROOT_USER={server.key.id}", f"ROOT_PASSWORD={server.key.secret}", "UPDATE=off", "BROWSER=off", "PROMETHEUS_AUTH_TYPE=public"]
+    settings += ["DOMAIN=s3.test", "SCANNER_SPEED=fastest"] if scans_often else ["DOMAIN=s3.test"]
     command = ["env", f"HOME={server.dir}", *(f"MINIO_{setting}" for setting in settings), program("minio", "bin/minio"), "server"]
     server.start(*command, "--address", server.address, "--certs-dir", server.dir / "certs", server.dir / "data")
     return server.await_service()

@@ -8,6 +8,15 @@ from host import Host, expect, expect_error
 from servers import Key, Server
 
 
+def key_with(server: Server, name: str, rules: object) -> Key:
+    key, policy = Key(), server.dir / "policy.json"
+    policy.write_text(json.dumps({"Version": "2012-10-17", "Statement": rules}))
+    server.mc("admin", "user", "add", "s3", key.id, key.secret)
+    server.mc("admin", "policy", "create", "s3", name, policy)
+    server.mc("admin", "policy", "attach", "s3", name, "--user", key.id)
+    return key
+
+
 def locked_repository(host: Host, server: Server, name: str, *read_only: str) -> Key:
     """Makes the backups NAME@a and NAME@b with a key that cannot delete, and cannot write to the `read_only` paths."""
     server.mc("mb", "--with-lock", f"s3/{name}")
@@ -20,11 +29,7 @@ def locked_repository(host: Host, server: Server, name: str, *read_only: str) ->
     ]
     if read_only:
         rules.append({"Effect": "Deny", "Action": ["s3:PutObject"], "Resource": [f"{bucket}/{host.PREFIX}/{path}" for path in read_only]})
-    key, policy = Key(), server.dir / "policy.json"
-    policy.write_text(json.dumps({"Version": "2012-10-17", "Statement": rules}))
-    server.mc("admin", "user", "add", "s3", key.id, key.secret)
-    server.mc("admin", "policy", "create", "s3", name, policy)
-    server.mc("admin", "policy", "attach", "s3", name, "--user", key.id)
+    key = key_with(server, name, rules)
     host.repo("add", name, server.endpoint, key)
     disk = Disk(host, name).create(2)
     host.back_up(disk, "a")
@@ -34,13 +39,21 @@ def locked_repository(host: Host, server: Server, name: str, *read_only: str) ->
 
 
 def a_key_that_cannot_delete_backs_up_but_cannot_prune(host: Host, server: Server) -> None:
-    locked_repository(host, server, "locked", "forgotten/*", "config*")
+    locked_repository(host, server, "locked", "forgotten/*", "config*", "policy")
     before = server.objects("locked")
     expect_error(host.run("repo", "forget", "locked", "locked@a"), "access is denied")
     expect_error(host.run("repo", "prune", "locked"), "access is denied")
     expect_error(host.run("repo", "passphrase", "locked", "--passphrase-file", host.passphrase), "access is denied")
     expect(server.objects("locked") == before, "a refused command has changed the bucket")
     host.expect_backups("locked", "locked@a", "locked@b")
+
+
+def a_key_that_may_only_read_restores(host: Host, server: Server) -> None:
+    host.back_up(host.prepare(server, "shelf", 1), "a")
+    key = key_with(server, "shelf", [{"Effect": "Allow", "Action": ["s3:ListBucket", "s3:GetObject"], "Resource": ["arn:aws:s3:::shelf*"]}])
+    host.repo("add", "shelf", server.endpoint, key)
+    host.must("restore", "shelf", "--repo", "shelf", "--as", "shelf-again")
+    host.expect_backups("shelf", "shelf@a")
 
 
 def old_versions_bring_the_repository_back(host: Host, server: Server) -> None:
@@ -62,4 +75,4 @@ def old_versions_bring_the_repository_back(host: Host, server: Server) -> None:
     host.expect_backups("recovered", "victim@a", "victim@b", "victim@c")
 
 
-TESTS = [a_key_that_cannot_delete_backs_up_but_cannot_prune, old_versions_bring_the_repository_back]
+TESTS = [a_key_that_cannot_delete_backs_up_but_cannot_prune, a_key_that_may_only_read_restores, old_versions_bring_the_repository_back]

@@ -25,10 +25,11 @@ use csnap_storage::posix::identity_of;
 pub(crate) use self::file::hold;
 use self::file::{Found, IN_USE, RECORD_BYTES_MAX, Record, has_byte_locks, is_at, open, resolve};
 use crate::cluster::Cluster;
-use crate::copy::{attach, data_between, for_each_piece, release, total};
+use crate::copy::{attach, for_each_piece, release, total};
 use crate::draft::{Draft, publish_new};
 use crate::error::{Result, fail};
 use crate::session::{Session, expect_snapshot};
+use crate::sparse;
 use crate::{base, diff, image};
 
 const TAKEN_AWAY: &str =
@@ -271,7 +272,7 @@ impl Job<'_> {
                 "{since} was renamed during the command; try again"
             );
             // An adopted origin may have had data where the volume grew.
-            let grown = data_between(self.snapshot, record.size_bytes, geometry.size_bytes).await?;
+            let grown = sparse::data_from(self.session, self.snapshot, record.size_bytes).await?;
             return Ok(Ok((since, [changed.ranges, grown].concat())));
         }
         Ok(Err("the snapshot of the last backup is gone, or is not an older one of this volume"))
@@ -282,7 +283,7 @@ impl Job<'_> {
         let new = self.draft()?;
         old.map_or(Ok(()), |old| give_access_of(old, new.file()))?;
         new.file().set_len(self.snapshot.size_bytes())?;
-        let ranges = self.session.during(data_between(self.snapshot, 0, self.snapshot.size_bytes())).await?;
+        let ranges = sparse::data_from(self.session, self.snapshot, 0).await?;
         let copied_bytes = self.write(new.file().try_clone()?, &ranges, true).await?;
         let file = if let Some(old) = old {
             // The copy may have taken hours.

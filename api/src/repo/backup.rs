@@ -4,21 +4,22 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use csnap_backup::core::Stored;
+use csnap_backup::core::history::{VOLUME_CREATED, VOLUME_EPOCH};
 use csnap_backup::format::{Image, Record};
 use csnap_proto::Target;
 use csnap_proto::message::label::RESERVED;
-use csnap_proto::message::operate::{SnapshotInfo, VolumeInfo};
-use csnap_proto::message::policy::ScheduleOptions;
+use csnap_proto::message::operate::SnapshotInfo;
 use csnap_proto::message::volume::Head;
 
 use super::catalog::StoredBackup;
 use super::handle::{Repository, target_of};
-use super::properties::{Properties, StoredSchedule};
+use super::pace::Pace;
+use super::properties::{Properties, StoredSchedule, is_deleted};
 use super::source::{Snapshots, token_of};
 use super::state;
 use crate::copy::release;
 use crate::error::{Result, fail};
-use crate::schedule::{self, Schedule};
+use crate::schedule;
 use crate::session::Session;
 use crate::{base, label};
 
@@ -55,9 +56,15 @@ impl Repository {
             all.dedup_by_key(|snapshot| (snapshot.volume, snapshot.epoch));
             let groups: Vec<_> =
                 all.chunk_by(|a, b| a.created == b.created && a.volume != b.volume).collect();
-            let mut done = Vec::new();
+            let (mut done, pace) = (Vec::new(), Pace::default());
+            pace.limit_to(bytes_per_second);
             for group in groups {
-                done.push(Box::pin(self.back_up_group(&mut session, group, bytes_per_second, false)).await?);
+                done.push(Box::pin(self.back_up_group(&mut session, group, &pace, false)).await?);
+            }
+            if let Err(error) = Box::pin(self.store_inventory(&mut session)).await {
+                self.cluster
+                    .events
+                    .notice(&format!("warning: a restore may use outdated names and schedules: {error:#}"));
             }
             Ok(done)
         };
@@ -69,10 +76,10 @@ impl Repository {
         &self,
         session: &mut Session,
         group: &[SnapshotInfo],
-        bytes_per_second: Option<u64>,
+        pace: &Pace,
         scheduled: bool,
     ) -> anyhow::Result<BackedUp> {
-        let (has_labels, owner) = (session.has_labels().await?, format!("repo/{}", self.name));
+        let (has_labels, owner) = (session.has_labels().await?, base::owner_for(&self.name));
         let ids: Vec<_> = group.iter().map(|snapshot| (snapshot.volume, snapshot.epoch)).collect();
         let (cluster, images) =
             (session.pool_toml().await?.id.to_string(), self.describe(session, group).await?);
@@ -81,10 +88,14 @@ impl Repository {
         if has_labels && !scheduled {
             base::keep(session, &owner, &ids).await?;
         }
-        let done = self.store(session, &record, bytes_per_second).await;
+        let done = self.store(session, &record, pace).await;
         let done = done.with_context(|| format!("cannot back up {} to {}", group[0].target, self.name))?;
         if has_labels {
-            base::keep(session, &owner, &ids).await?;
+            if scheduled {
+                base::keep_for_schedule(session, &self.name, &ids).await?;
+            } else {
+                base::keep(session, &owner, &ids).await?;
+            }
             base::release_before(session, &owner, &ids).await?;
             for SnapshotInfo { volume, created, .. } in group {
                 let key = format!("{}{}", state::LAST, self.name);
@@ -98,12 +109,7 @@ impl Repository {
         Ok(done)
     }
 
-    async fn store(
-        &self,
-        session: &mut Session,
-        record: &Record,
-        rate: Option<u64>,
-    ) -> anyhow::Result<BackedUp> {
+    async fn store(&self, session: &mut Session, record: &Record, pace: &Pace) -> anyhow::Result<BackedUp> {
         let mut known = BTreeMap::new();
         for image in &record.images {
             for base in
@@ -113,7 +119,7 @@ impl Repository {
             }
         }
         let (cluster, config) = (self.cluster.clone(), session.attach_config().await?);
-        let mut source = Snapshots { cluster, config, bytes_per_second: rate, known, open: None };
+        let mut source = Snapshots { cluster, config, pace: pace.clone(), known, open: None };
         let mut stored =
             session.during(Box::pin(async { Ok(self.core.back_up(record, &mut source).await?) })).await;
         if let Some(last) = &source.open {
@@ -157,11 +163,18 @@ impl Repository {
                 chunk_bytes: Some(volume.chunk.bytes()),
                 labels,
                 limit: usage.get(&volume.id).map(|usage| usage.limit).unwrap_or_default(),
-                schedule: schedule_of(&volume, &schedules)?,
+                schedule: schedules
+                    .iter()
+                    .find(|it| it.volumes.contains(&volume.name))
+                    .map(StoredSchedule::of)
+                    .transpose()?,
                 repository: Some(self.name.clone()),
                 snapshot_deleted: snapshot.is_deleted(),
-                volume_deleted: volume.name.as_str().contains(&format!(".deleted-{}", volume.id.file_name())),
+                volume_deleted: is_deleted(&volume),
             };
+            let mut settings = serde_json::to_value(properties)?;
+            (settings[VOLUME_CREATED], settings[VOLUME_EPOCH]) =
+                (volume.created.0.into(), volume.epoch.0.into());
             let image = Image {
                 token: token_of(session, &snapshot).await?,
                 volume: volume.name,
@@ -172,19 +185,10 @@ impl Repository {
                 taken_ms: snapshot.created.0,
                 parent,
                 only_parent: group.iter().all(|member| (member.volume, member.epoch) != id),
-                settings: serde_json::to_value(properties)?,
+                settings,
             };
             images.insert(id, image);
         }
         Ok(images.into_values().collect())
     }
-}
-
-fn schedule_of(volume: &VolumeInfo, schedules: &[Schedule]) -> anyhow::Result<Option<StoredSchedule>> {
-    let Some(schedule) = schedules.iter().find(|schedule| schedule.volumes.contains(&volume.name)) else {
-        return Ok(None);
-    };
-    let ScheduleOptions { at, freeze, backup } = schedule.options.to_wire();
-    let of = schedule.pattern.clone().unwrap_or_else(|| schedule.volumes[0].to_string());
-    Ok(Some(StoredSchedule { of, rule: schedule.rule.to_wire()?, at, freeze, backup }))
 }

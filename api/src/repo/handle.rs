@@ -5,12 +5,15 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap_backup::core::{self, Pruned};
+use csnap_backup::core::{self, Pruned, RepositoryPolicy, Share};
 use csnap_backup::format::Image;
 use csnap_proto::{Name, Target};
 
 use crate::cluster::Cluster;
-use crate::error::Result;
+use crate::error::{Result, fail};
+
+/// A slower scheduled backup would look stalled.
+const RATE_MIN: u64 = 16 << 10;
 
 /// A repository of backups, from [`Cluster::repository`]. Any operations can run on it at once, also from several hosts.
 ///
@@ -82,9 +85,28 @@ impl Repository {
 
     /// Checks every object. Unless it `reads_data`, it checks only that the data is there. The next backups replace damaged data.
     pub async fn verify(&self, reads_data: bool) -> Result<RepositoryCheck> {
+        let found = self.verify_share(Share::new(1, 0, reads_data.into())).await?;
+        self.correct_check(&found, reads_data).await;
+        Ok(found)
+    }
+
+    /// How schedules use the repository.
+    pub async fn policy(&self) -> Result<RepositoryPolicy> {
+        Ok(self.named(self.core.policy().await)?)
+    }
+
+    /// Changes that for every cluster that uses the repository.
+    pub async fn set_policy(&self, policy: RepositoryPolicy) -> Result<()> {
+        if policy.bytes_per_second.is_some_and(|rate| rate < RATE_MIN) {
+            fail!(Invalid, "the rate must be at least 16K; it is in bytes per second");
+        }
+        Ok(self.named(self.core.set_policy(policy).await)?)
+    }
+
+    pub(super) async fn verify_share(&self, share: Share) -> anyhow::Result<RepositoryCheck> {
         let (events, progress) = (&self.cluster.events, OnceLock::new());
         let on_progress = |done, total| progress.get_or_init(|| events.progress(total)).advance_to(done);
-        let found = self.named(self.core.verify(reads_data, &on_progress).await)?;
+        let found = self.named(self.core.verify_share(share, &on_progress).await)?;
         drop(progress);
         self.correct_last_backups(&found.affected).await;
         if let Some(why) = found.unmarked {

@@ -26,11 +26,13 @@ impl Repository {
         if file.symlink_metadata().is_ok() {
             fail!(Exists, "{} exists; choose another name, or delete it first", file.display());
         }
-        let records = self.records().await?;
-        let found = find(&records, backup)?;
-        let (reader, target) =
-            (self.named(self.core.reader(found.id, found.image).await)?, target_of(found.image));
-        self.write_image(&reader, file)
+        let history = self.history().await?;
+        let found = find(&history, backup)?;
+        let target = target_of(found.image);
+        let write = async {
+            self.write_image(&self.named(self.core.reader(found.id, found.image).await)?, file).await
+        };
+        self.reading(vec![found.id], write)
             .await
             .with_context(|| format!("cannot restore {target} to {}", file.display()))?;
         Ok(target)

@@ -1,15 +1,22 @@
 //! Repositories of backups. The crate `csnap-backup` has their format and their protocol; this module joins them to a cluster.
 //!
 //! - `settings`: the repositories that a host knows; `handle`: one that is open, and its upkeep; `catalog`: finding and forgetting;
-//! - `backup`, with `source` and `properties`; `runner`: scheduled backups; `state`: what volumes remember of them;
-//! - `restore`: into a cluster, with `fill`; `image`: into a file; `serve`: over NBD.
+//! - `backup`, with `source`, `pace`, `properties` and `census`; `runner`: scheduled backups; `state`: what volumes remember of them;
+//! - `restore`: into a cluster, with `plan`, `fill` and `reschedule`; `image`: into a file; `serve`: over NBD; all three set `pins`;
+//! - `health`.
 
 mod backup;
 mod catalog;
+mod census;
 mod fill;
 mod handle;
+pub(crate) mod health;
 mod image;
+mod pace;
+mod pins;
+mod plan;
 mod properties;
+mod reschedule;
 mod restore;
 pub mod runner;
 mod serve;
@@ -20,6 +27,7 @@ pub(crate) mod state;
 pub use self::backup::BackedUp;
 pub use self::catalog::{StoredBackup, StoredSnapshot};
 pub use self::handle::{Repository, RepositoryCheck};
-pub use self::restore::{RestoreOptions, Restored};
+pub use self::health::LastVerification;
+pub use self::restore::{RestoreAllOptions, RestoreOptions, Restored};
 pub use self::settings::Location;
-pub use self::state::LastBackup;
+pub use self::state::{LastBackup, RunningBackup};

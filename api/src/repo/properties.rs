@@ -1,12 +1,15 @@
 //! What a backup records of a volume besides its content. This is stored data: a new field needs a default.
 
 use anyhow::Context;
-use csnap_backup::format::Image;
+use csnap_backup::core::history::Found;
+use csnap_backup::format::{BackupId, Image};
 use csnap_proto::Name;
+use csnap_proto::message::operate::VolumeInfo;
 use csnap_proto::message::policy::{self, BackupPlan, Limit, TimeOfDay};
 use serde::{Deserialize, Serialize};
 
 use crate::label::Labels;
+use crate::schedule::{Rule, Schedule, ScheduleOptions};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -23,7 +26,7 @@ pub(super) struct Properties {
     pub(super) volume_deleted: bool,
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct StoredSchedule {
     /// A pattern, or else the name of the schedule's first volume.
     pub(super) of: String,
@@ -38,4 +41,47 @@ impl Properties {
         Self::deserialize(&image.settings)
             .with_context(|| format!("the settings of {} are invalid", image.volume))
     }
+}
+
+impl StoredSchedule {
+    pub(super) fn new(of: String, rule: Rule, options: &ScheduleOptions) -> anyhow::Result<Self> {
+        let policy::ScheduleOptions { at, freeze, backup } = options.to_wire();
+        Ok(Self { of, rule: rule.to_wire()?, at, freeze, backup })
+    }
+
+    pub(super) fn of(schedule: &Schedule) -> anyhow::Result<Self> {
+        Self::new(
+            schedule.pattern.clone().unwrap_or_else(|| schedule.volumes[0].to_string()),
+            schedule.rule,
+            &schedule.options,
+        )
+    }
+
+    pub(super) fn options(&self) -> policy::ScheduleOptions {
+        policy::ScheduleOptions { at: self.at.clone(), freeze: self.freeze, backup: self.backup.clone() }
+    }
+
+    /// For a cluster that knows the repository by another name.
+    pub(super) fn renaming(mut self, old: Option<&Name>, new: &Name) -> Self {
+        self.backup
+            .iter_mut()
+            .filter(|plan| Some(&plan.repository) == old)
+            .for_each(|plan| plan.repository = new.clone());
+        self
+    }
+}
+
+/// Whether a volume exists only for its clones or its snapshots.
+pub(super) fn is_deleted(volume: &VolumeInfo) -> bool {
+    volume.name.as_str().contains(&format!(".deleted-{}", volume.id.file_name()))
+}
+
+/// How a restored volume names the image that it came from.
+pub(super) fn source_text(found: Found<'_>) -> String {
+    format!("{}/{}", found.id, found.image.volume_id)
+}
+
+pub(super) fn source_of(text: &str) -> Option<(BackupId, u64)> {
+    let (backup, volume) = text.split_once('/')?;
+    BackupId::parse(backup).zip(volume.parse().ok())
 }

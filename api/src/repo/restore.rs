@@ -1,23 +1,25 @@
 //! Restores volumes into a cluster: those of one backup, or all that a lost cluster had. No restore overwrites a volume.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use csnap_backup::format::Image;
-use csnap_proto::message::policy::{Limit, ScheduleOptions, Scope, is_pattern};
+use csnap_backup::core::history::{Found, History, VolumeKey};
+use csnap_backup::core::inventory::Inventory;
+use csnap_proto::message::label::RESTORED;
+use csnap_proto::message::policy::Limit;
 use csnap_proto::{Name, Target};
 
-use super::catalog::{
-    Found, Records, check_one_cluster, doubt_of, find, images, matching, newest, sort_by_owner,
-};
-use super::fill::Onto;
+use super::catalog::{check_one_cluster, find, matching};
+use super::census::View;
+use super::fill::{Present, has_drafts};
 use super::handle::{Repository, target_of};
-use super::properties::{Properties, StoredSchedule};
+use super::plan::{Chain, Planner};
+use super::properties::{Properties, source_text};
 use crate::delete::DeleteOptions;
-use crate::error::{Code, Error, Result, fail, unless_missing};
+use crate::diff;
+use crate::error::{Code, Error, Result, code_of, fail, unless_missing};
 use crate::internal::text;
 use crate::selector::SnapshotRange;
 use crate::session::live;
-use crate::{diff, schedule};
 
 /// The settings of [`Repository::restore`].
 #[derive(Clone, Debug, Default)]
@@ -51,6 +53,32 @@ impl RestoreOptions {
     }
 }
 
+/// The settings of [`Repository::restore_all_with`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+#[must_use]
+pub struct RestoreAllOptions {
+    patterns: Vec<String>,
+    dry_run: bool,
+}
+
+impl RestoreAllOptions {
+    /// Every volume.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Only the volumes with these names, which may have `*` and `?`. Each must match one.
+    pub fn patterns(self, patterns: Vec<String>) -> Self {
+        Self { patterns, ..self }
+    }
+
+    /// Changes nothing, and returns what would become of each volume.
+    pub fn dry_run(self, dry_run: bool) -> Self {
+        Self { dry_run, ..self }
+    }
+}
+
 /// What became of one volume.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -76,183 +104,170 @@ impl Restored {
     }
 }
 
+/// The cluster before the restore.
+struct Destination {
+    pool: String,
+    view: View,
+    has_drafts: bool,
+}
+
+impl Destination {
+    /// Whether the volume of that name is the very one that was backed up. Its settings are then newer than the backup's.
+    fn is_original(&self, name: &Name, found: Found<'_>) -> bool {
+        self.view.volume(name).is_some_and(|it| {
+            found.volume == VolumeKey { cluster: &self.pool, id: it.id.0, created_ms: Some(it.created.0) }
+        })
+    }
+}
+
 impl Repository {
-    /// Creates the volumes of one backup, each completely or not at all, with its snapshot and its limits. To continue after an
-    /// interruption, call it again.
+    /// Creates the volumes of one backup, each with its snapshot and its limits. One that keeps its name also gets its labels and its
+    /// schedule. A volume gets its name only when it is complete. To resume after an interruption, call it again.
     pub async fn restore(&self, backup: &str, options: &RestoreOptions) -> Result<Vec<Restored>> {
-        let records = self.records().await?;
-        let mut members = Vec::new();
-        for (name, found) in members_of(&records, backup, options)? {
-            let is_there = self.cluster.volumes().await?.iter().any(|volume| volume.name == name);
+        let history = self.history().await?;
+        let members = members_of(&history, backup, options)?;
+        let (id, mut chains) = (members[0].1.id, Vec::new());
+        let (destination, inventory) = self.destination(members[0].1.volume.cluster).await?;
+        for (name, found) in members {
             // The original may be the damaged one.
-            if is_there
-                && (!self.has(&name, found, true).await?
-                    || name == found.image.volume && self.is_original(found).await?)
+            if destination.view.volume(&name).is_some()
+                && (destination.is_original(&name, found) || !self.has(&name, found, true).await?)
             {
                 fail!(Exists, "volume {name} exists; rename it, or restore with --as NAME or --suffix TEXT");
             }
-            members.push((name, found, is_there));
+            let mut chain = Chain::new(&name, found, found.volume, &inventory, &self.name)?;
+            chain.wants_backups |= found.record.scheduled && !found.image.only_parent;
+            if !chain.is_under_own_name() {
+                chain.schedule = None;
+            }
+            chains.push(chain);
         }
-        let mut done = Vec::new();
-        for (name, found, is_there) in members {
-            let restored = async {
-                if !is_there {
-                    self.fill(&name, found, Onto::Nothing).await?;
-                    self.set_limit(&name, found).await?;
-                }
-                Ok(!is_there)
-            };
-            let result = Box::pin(restored).await;
-            done.push(Restored::new(name, found, result));
-        }
-        Ok(done)
+        let restore = async {
+            let (done, whole) = self.restore_chains(&destination, chains, false).await?;
+            self.restore_schedules(&whole).await.map(|()| done)
+        };
+        Ok(self.reading(vec![id], restore).await?)
     }
 
     /// Creates every volume from its newest backup, with its labels, limits and schedule. Clones become clones again. A volume that
-    /// fails does not stop the others. To continue after an interruption, call it again.
+    /// fails does not stop the others. To resume after an interruption, call it again.
     pub async fn restore_all(&self) -> Result<Vec<Restored>> {
-        let records = self.records().await?;
-        let existing = self.cluster.volumes().await?.into_iter().map(|volume| volume.name).collect();
-        let (mut done, mut present, mut whole) = (Vec::new(), Vec::new(), Vec::new());
-        for chain in self.plan(&records, &existing)? {
-            let newest = chain[chain.len() - 1];
-            let name = newest.image.volume.clone();
-            let result = Box::pin(self.restore_chain(&chain, existing.contains(&name), &mut present)).await;
-            if result.is_ok() && !self.is_original(newest).await? {
-                whole.push(newest);
-            }
-            if !Properties::of(newest.image)?.volume_deleted || !newest.image.only_parent {
-                done.push(Restored::new(name, newest, result));
-            }
-        }
-        self.delete_deleted_parents(&present).await?;
-        self.restore_policies(whole).await?;
-        Ok(done)
+        self.restore_all_with(&RestoreAllOptions::new()).await
     }
 
-    /// For each volume, parents first: its snapshots that have clones, and then its newest one.
-    fn plan<'a>(
-        &self,
-        records: &'a Records,
-        existing: &BTreeSet<Name>,
-    ) -> anyhow::Result<Vec<Vec<Found<'a>>>> {
-        let mut all = images(records);
-        if all.is_empty() {
+    /// The same for some of the volumes, or as a dry run.
+    pub async fn restore_all_with(&self, options: &RestoreAllOptions) -> Result<Vec<Restored>> {
+        let history = self.clone().of_cluster("").history().await?;
+        let all = history.images();
+        let chosen =
+            Vec::from_iter(all.iter().copied().filter(|it| it.volume.cluster.starts_with(&self.origin)));
+        let Some(cluster) = chosen.first().map(|it| it.volume.cluster) else {
             fail!(NotFound, "the repository {} has no such backups; see csnap repo show", self.name);
+        };
+        check_one_cluster(&chosen)?;
+        let (destination, inventory) = self.destination(cluster).await?;
+        let planner = Planner {
+            all: &all,
+            cluster,
+            inventory: &inventory,
+            is_at_home: destination.pool == cluster,
+            repository: &self.name,
+            events: &self.cluster.events,
+        };
+        if !destination.has_drafts {
+            self.cluster
+                .events
+                .notice("warning: until the nodes and the pool are upgraded, clones may become full copies");
         }
-        check_one_cluster(&all)?;
-        // A volume has the name of its newest snapshot's backup.
-        let last_names: BTreeMap<_, _> =
-            all.iter().map(|it| (it.image.volume_id, &it.image.volume)).collect();
-        all.retain(|it| *last_names[&it.image.volume_id] == it.image.volume);
-        sort_by_owner(&mut all);
-        let (mut chains, mut names, mut seen) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        for &it in all.iter().rev().filter(|it| !it.image.only_parent && seen.insert(it.image.volume_id)) {
-            if names.insert(&it.image.volume) {
-                chains.insert(it.image.volume_id, vec![it]);
-            } else {
-                let (id, name) = (it.id, &it.image.volume);
-                self.cluster
-                    .events
-                    .notice(&format!("an earlier volume named {name} is left out; it is in {id}/{name}"));
+        let chains = planner.plan(&options.patterns, |name| {
+            destination.has_drafts && destination.view.volume(name).is_none()
+        })?;
+        let ids = Vec::from_iter(
+            chains.iter().flat_map(|chain| &chain.images).map(|it| it.id).filter(|_| !options.dry_run),
+        );
+        let restore = async {
+            let (mut done, whole) =
+                self.restore_chains(&destination, chains.clone(), options.dry_run).await?;
+            let mut shown = chains.iter().map(|chain| !is_deleted_parent(chain.newest()).1);
+            done.retain(|_| shown.next() == Some(true));
+            if options.dry_run {
+                return Ok(done);
             }
-        }
-        let mut clones: Vec<Found<'a>> = chains.values().map(|chain| chain[0]).collect();
-        for it in &clones {
-            if let Some(doubt) = doubt_of(*it, &all) {
-                self.cluster.events.notice(&format!("warning: {doubt}"));
+            self.delete_deleted_parents(&whole).await?;
+            if options.patterns.is_empty() {
+                self.restore_patterns(&inventory, &chains).await?;
             }
-            let is_newer =
-                |id| chains.get(id).is_some_and(|chain| chain[0].image.taken_ms != it.image.taken_ms);
-            if let Some(other) = it.record.members().find(|other| is_newer(&other.volume_id)) {
-                self.cluster.events.notice(&format!(
-                    "warning: {} has a newer backup than {}, with which it was snapshotted; the backup {} has both",
-                    other.volume, it.image.volume, it.id
-                ));
-            }
-        }
-        clones.retain(|it| !existing.contains(&it.image.volume));
-        while let Some(clone) = clones.pop() {
-            let Some(image) = clone.record.images.iter().find(|it| is_parent_of(it, clone.image)) else {
-                continue;
-            };
-            let chain = chains.entry(image.volume_id).or_default();
-            let fits = chain.last().map_or_else(
-                || names.insert(&image.volume),
-                |last| {
-                    last.image.volume == image.volume
-                        && (last.image.only_parent || last.image.epoch > image.epoch)
-                },
-            );
-            if fits
-                && chain.iter().all(|it| it.image.epoch != image.epoch && it.image.snapshot != image.snapshot)
-            {
-                chain.push(Found { image, ..clone });
-                chain.sort_by_key(|it| it.image.epoch);
-                clones.push(Found { image, ..clone });
-            } else if chain.iter().all(|it| it.image.token != image.token) {
-                let (clone, parent) = (&clone.image.volume, target_of(image));
-                self.cluster
-                    .events
-                    .notice(&format!("{clone} becomes a full copy, because {parent} is not restored"));
-            }
-        }
-        Ok(chains.into_values().filter(|chain| !chain.is_empty()).collect())
+            self.restore_schedules(&whole).await.map(|()| done)
+        };
+        Ok(self.reading(ids, restore).await?)
     }
 
-    /// Restores the snapshots of one volume, and adds those that the cluster then has to `present`.
-    async fn restore_chain<'a>(
+    /// Also returns the inventory of the cluster that made the backups.
+    async fn destination(&self, origin: &str) -> anyhow::Result<(Destination, Inventory)> {
+        let mut session = self.cluster.session().await?;
+        let (view, pool) = (View::take(&mut session).await?, session.pool_toml().await?.id.to_string());
+        let destination = Destination { pool, view, has_drafts: has_drafts(&mut session).await? };
+        let inventory = self.inventory(&mut session, origin).await;
+        Ok((destination, session.finish(inventory).await?))
+    }
+
+    /// Also returns the chains that this or an earlier restore has completed.
+    async fn restore_chains<'a>(
         &self,
-        chain: &[Found<'a>],
-        exists: bool,
-        present: &mut Vec<Found<'a>>,
-    ) -> anyhow::Result<bool> {
-        let (newest, name) = (chain[chain.len() - 1], &chain[0].image.volume);
-        if exists {
-            for &it in chain {
-                present.extend(self.has(name, it, false).await?.then_some(it));
+        destination: &Destination,
+        chains: Vec<Chain<'a>>,
+        dry_run: bool,
+    ) -> anyhow::Result<(Vec<Restored>, Vec<Chain<'a>>)> {
+        let (mut done, mut whole, mut present) = (Vec::new(), Vec::new(), Vec::new());
+        for mut chain in chains {
+            let newest = chain.newest();
+            let result = match destination.view.volume(&chain.name) {
+                Some(volume) => {
+                    let mut there = Vec::new();
+                    for &it in &chain.images {
+                        there.extend(self.has(&chain.name, it, false).await?.then_some(it));
+                    }
+                    present.extend(there.iter().map(|it| in_cluster(&chain.name, *it)));
+                    // Its schedule may have pruned the snapshot by now.
+                    let is_restored = there.iter().any(|it| it.image.token == newest.image.token)
+                        || destination.view.label(volume.id, RESTORED) == Some(&source_text(newest));
+                    let why = format!(
+                        "volume {} exists, and lacks {}; rename or delete it",
+                        chain.name,
+                        target_of(newest.image)
+                    );
+                    if is_restored { Ok(false) } else { Err(Error::new(Code::Exists, why).into()) }
+                }
+                None if dry_run => Ok(true),
+                None => Box::pin(self.create(&mut chain, &mut present)).await.map(|()| true),
+            };
+            if result.is_ok() && !dry_run && !destination.is_original(&chain.name, newest) {
+                self.set_limit(&chain.name, newest).await?;
+                whole.push(chain.clone());
             }
-            if self.has(name, newest, false).await? {
-                return Ok(false);
-            }
-            fail!(Exists, "volume {name} exists, and lacks {}; rename or delete it", target_of(newest.image));
+            done.push(Restored::new(chain.name, newest, result));
         }
-        let mut filled = self.fill_chain(chain, present).await;
-        // A damaged parent may cost the sharing, but not the volume.
-        if filled.as_ref().is_err_and(|error| error.code() == Code::Damaged) {
-            filled = self.fill_chain(&[newest], &[]).await;
-            present.extend(filled.is_ok().then_some(newest));
-        } else if filled.is_ok() {
-            present.extend(chain);
-        }
-        Ok(filled.map(|()| true)?)
+        Ok((done, whole))
     }
 
-    /// The volume gets its name only with its last snapshot, so that no guest starts from an older one.
-    async fn fill_chain(&self, chain: &[Found<'_>], present: &[Found<'_>]) -> Result<()> {
-        let (first, name) = (chain[0], &chain[0].image.volume);
-        let parent = present.iter().find(|it| is_parent_of(it.image, first.image));
-        let onto = parent.copied().map_or(Onto::Nothing, Onto::Parent);
-        if chain.len() == 1 {
-            return Ok(self.fill(name, first, onto).await?);
-        }
-        let draft = Name::new(format!("restoring-{:.8}-{:x}", first.record.cluster, first.image.volume_id))?;
-        if !self.has(&draft, first, false).await? {
-            self.fill(&draft, first, onto).await?;
-        }
-        for pair in chain.windows(2) {
-            if !self.has(&draft, pair[1], false).await? {
-                self.fill(&draft, pair[1], Onto::Older(pair[0])).await?;
+    async fn create<'a>(&self, chain: &mut Chain<'a>, present: &mut Vec<Present<'a>>) -> anyhow::Result<()> {
+        let parent = present.iter().find(|(it, _)| Some(it.image.token) == chain.images[0].image.parent);
+        match self.fill(chain, parent).await {
+            // A damaged parent may cost the sharing, but not the volume.
+            Err(error)
+                if code_of(&error) == Code::Damaged && (parent.is_some() || chain.images.len() > 1) =>
+            {
+                chain.images = vec![chain.newest()];
+                self.fill(chain, None).await?;
             }
+            filled => filled?,
         }
-        for (key, value) in Properties::of(chain[chain.len() - 1].image)?.labels {
-            self.cluster.label(&live(&draft), &[(&key, Some(&value))]).await?;
-        }
-        self.cluster.rename_volume(&draft, name).await
+        present.extend(chain.images.iter().map(|it| in_cluster(&chain.name, *it)));
+        Ok(())
     }
 
     /// Whether a volume has the snapshot, and, if it `must_equal` that, has not changed since.
-    async fn has(&self, volume: &Name, found: Found<'_>, must_equal: bool) -> Result<bool> {
+    pub(super) async fn has(&self, volume: &Name, found: Found<'_>, must_equal: bool) -> Result<bool> {
         let target = Target { volume: volume.clone(), snapshot: Some(found.image.snapshot.clone()) };
         let (mut session, to) =
             (self.cluster.session().await?, if must_equal { live(volume) } else { target.clone() });
@@ -270,23 +285,20 @@ impl Repository {
         session.finish(has).await
     }
 
-    /// Whether the volume of that name is the very one that was backed up. Its settings are then newer than the backup's.
-    async fn is_original(&self, Found { record, image, .. }: Found<'_>) -> anyhow::Result<bool> {
-        let mut session = self.cluster.session().await?;
-        Ok(session.pool_toml().await?.id.to_string() == record.cluster
-            && session.volume(&image.volume).await?.id.0 == image.volume_id)
-    }
-
     /// Parents that existed only for their clones do so again.
-    async fn delete_deleted_parents(&self, present: &[Found<'_>]) -> anyhow::Result<()> {
+    async fn delete_deleted_parents(&self, chains: &[Chain<'_>]) -> anyhow::Result<()> {
         let (quiet, options) =
             (self.cluster.clone().on_event(|_| {}), DeleteOptions::new().if_exists(true).now(true));
         let mut volumes = BTreeSet::new();
-        for &it in present {
-            let Properties { snapshot_deleted, volume_deleted, .. } = Properties::of(it.image)?;
-            if it.image.only_parent && (snapshot_deleted || volume_deleted) && !self.is_original(it).await? {
-                quiet.delete_snapshots(&[SnapshotRange::single(&target_of(it.image))?], &options).await?;
-                volumes.extend(volume_deleted.then_some(&it.image.volume));
+        for Chain { name, images, .. } in chains {
+            for &it in images {
+                let (snapshot_deleted, volume_deleted) = is_deleted_parent(it);
+                if snapshot_deleted && self.has(name, it, false).await? {
+                    quiet
+                        .delete_snapshots(&[SnapshotRange::single(&in_cluster(name, it).1)?], &options)
+                        .await?;
+                    volumes.extend(volume_deleted.then_some(name));
+                }
             }
         }
         for volume in volumes {
@@ -306,87 +318,44 @@ impl Repository {
         }
         Ok(())
     }
-
-    /// Leaves the limits, schedules and patterns that the cluster has already.
-    async fn restore_policies(&self, mut volumes: Vec<Found<'_>>) -> anyhow::Result<()> {
-        let named = self.cluster.schedules().await?.into_iter().filter(|schedule| schedule.pattern.is_none());
-        let named = Vec::from_iter(named);
-        let mut patterns: BTreeSet<_> =
-            self.cluster.schedule_patterns().await?.into_iter().map(|it| it.0).collect();
-        let mut wanted: Vec<(StoredSchedule, Vec<Name>)> = Vec::new();
-        volumes.sort_by_key(|it| std::cmp::Reverse(it.id));
-        for it in volumes {
-            let (Properties { schedule, repository, volume_deleted, .. }, name) =
-                (Properties::of(it.image)?, &it.image.volume);
-            if volume_deleted {
-                continue;
-            }
-            self.set_limit(name, it).await?;
-            let Some(mut schedule) = schedule else { continue };
-            if let Some(plan) =
-                schedule.backup.as_mut().filter(|plan| Some(&plan.repository) == repository.as_ref())
-            {
-                plan.repository = self.name.clone();
-            }
-            match wanted.iter_mut().find(|(other, _)| *other == schedule) {
-                Some((_, names)) => names.push(name.clone()),
-                None => wanted.push((schedule, vec![name.clone()])),
-            }
-        }
-        let (mut session, had_patterns) = (self.cluster.session().await?, !patterns.is_empty());
-        for (StoredSchedule { of, rule, at, freeze, backup }, mut names) in wanted {
-            let options = ScheduleOptions { at, freeze, backup };
-            for old in &named {
-                // An earlier call may have restored only a part of the group.
-                let is_part = (old.rule.to_wire()?, &old.options.to_wire()) == (rule, &options)
-                    && old.volumes.iter().all(|name| names.contains(name));
-                names.retain(|name| is_part || !old.volumes.contains(name));
-            }
-            if names.is_empty() {
-                continue;
-            }
-            let scope = if is_pattern(&of) { Scope::Pattern(of.clone()) } else { Scope::Volumes(names) };
-            if is_pattern(&of) && !patterns.insert(of.clone()) {
-                continue;
-            }
-            // It could take over volumes of the cluster's own patterns, and prune their snapshots.
-            if is_pattern(&of) && had_patterns {
-                self.cluster.events.notice(&format!(
-                    "warning: the schedule of '{of}' is not restored beside other patterns"
-                ));
-                continue;
-            }
-            schedule::set(&mut session, scope, rule, options).await?;
-        }
-        Ok(session.finish(Ok(())).await?)
-    }
 }
 
-fn is_parent_of(parent: &Image, clone: &Image) -> bool {
-    Some(parent.token) == clone.parent && parent.volume_id < clone.volume_id
+fn in_cluster<'a>(volume: &Name, found: Found<'a>) -> Present<'a> {
+    (found, Target { volume: volume.clone(), ..target_of(found.image) })
+}
+
+/// Whether a snapshot existed only for its clones, and whether its volume did.
+fn is_deleted_parent(found: Found<'_>) -> (bool, bool) {
+    let properties = Properties::of(found.image).ok().filter(|_| found.image.only_parent).unwrap_or_default();
+    (properties.snapshot_deleted || properties.volume_deleted, properties.volume_deleted)
 }
 
 /// The volumes to create, each with its image.
 fn members_of<'a>(
-    records: &'a Records,
+    history: &'a History,
     backup: &str,
     options: &RestoreOptions,
 ) -> anyhow::Result<Vec<(Name, Found<'a>)>> {
-    let named = if options.alone { find(records, backup)? } else { newest(&matching(records, backup)?)? };
-    let members: Vec<_> = if options.alone || named.image.only_parent {
-        vec![named.image]
+    let named = if options.alone {
+        find(history, backup)?
     } else {
-        named.record.members().collect()
+        matching(history, backup)?.pop().expect("there is one")
     };
+    let mut members = vec![named];
+    if !options.alone && !named.image.only_parent {
+        members = history.images();
+        members.retain(|it| it.id == named.id && !it.image.only_parent);
+    }
     if options.name.is_some() && members.len() > 1 {
-        let names = text::names(&Vec::from_iter(members.iter().map(|image| image.volume.clone())));
+        let names = text::names(&Vec::from_iter(members.iter().map(|it| it.image.volume.clone())));
         fail!(Invalid, "{names} were snapshotted together; restore all with --suffix, or one with --alone");
     }
-    let name_of = |image: &Image| {
-        Name::new(format!("{}{}", options.name.as_ref().unwrap_or(&image.volume), options.suffix))
+    // A backup that was asked for by its volume's new name is restored under the new names.
+    let asked = backup.split('@').next().and_then(|start| start.rsplit('/').next());
+    let is_renamed = *named.name != named.image.volume && asked == Some(named.name.as_str());
+    let name_of = |it: &Found<'_>| {
+        let own = if is_renamed { it.name } else { &it.image.volume };
+        Name::new(format!("{}{}", options.name.as_ref().unwrap_or(own), options.suffix))
     };
-    members
-        .into_iter()
-        .map(|image| Ok((name_of(image).map_err(Error::from)?, Found { image, ..named })))
-        .collect()
+    members.into_iter().map(|it| Ok((name_of(&it).map_err(Error::from)?, it))).collect()
 }

@@ -1,47 +1,44 @@
-//! Makes the backups of schedules, and applies their retention. Each node that has a repository runs this, and the server gives one of
-//! them the turn.
+//! Makes the backups of schedules, applies their retention, and verifies their repository. Each node that has a repository runs this,
+//! and the server gives one of them the turn.
 //!
 //! All progress is in the labels of the volumes and in the repository, so any node can continue another's work.
 //!
 //! Not part of the API: this is visible only because the `csnap` binary runs it beside the agent.
 
-use std::collections::BTreeMap;
+mod agenda;
+mod task;
+mod upkeep;
+mod watch;
+
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use csnap_backup::ErrorKind;
-use csnap_backup::shell::millis;
-use csnap_proto::message::label::RECEIVED;
-use csnap_proto::message::operate::SnapshotInfo;
+use anyhow::anyhow;
+use csnap_backup::core::RepositoryPolicy;
 use csnap_proto::message::policy::{PolicyRequest, TEXT_BYTES_MAX};
-use csnap_proto::{Epoch, Name, RequestToken, VolumeId};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
-use tracing::{debug, info, warn};
+use csnap_proto::{Name, RequestToken};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, warn};
 
-use super::catalog::expired;
+use self::agenda::{Agenda, Job, Look};
+use self::watch::Watch;
 use super::handle::Repository;
-use super::state::{FAILURE, LAST_RUN};
+use super::pace::Pace;
+use super::state::{FAILURE, PROGRESS};
 use crate::cluster::Cluster;
-use crate::error::{Code, code_of, one_line};
 use crate::internal::random::draw;
-use crate::schedule::{self, BackupPlan};
+use crate::label;
 use crate::session::Session;
-use crate::{base, label};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Looking for work, and tidying up, each take at most this part of the time.
 const UPKEEP_SHARE: u32 = 50;
 
-const RETRY_UPKEEP_AFTER: Duration = Duration::from_secs(60);
-
-/// The pause after a failure doubles from the first of these to the second.
-const RETRY_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(600)];
-
-/// Keeps the snapshots of an unfinished backup, so that it is resumed and not overtaken by each new run.
-const PENDING: &str = "schedule/pending";
+/// While it has the turn, a node opens the repository anew this often, and gives way if that takes too long.
+const PROBE_EVERY: Duration = Duration::from_secs(15);
+const PROBE_WITHIN: Duration = Duration::from_secs(60);
 
 /// Whether the node whose sockets are in `dir` has a repository.
 #[must_use]
@@ -53,15 +50,15 @@ pub fn is_needed(dir: &std::path::Path) -> bool {
 pub async fn run(cluster: Cluster) -> anyhow::Result<()> {
     let (names, mut runners) = (cluster.repositories()?, JoinSet::new());
     for name in names.iter().cloned() {
-        let (cluster, id) = (cluster.clone(), RequestToken(draw()?));
+        let (agenda, uploads, downloads) = Default::default();
         let runner = Runner {
-            cluster,
+            cluster: cluster.clone(),
             name,
-            id,
-            failed: BTreeMap::new(),
-            is_untidy: false,
-            tidy_at: Instant::now(),
-            tidy_failure: None,
+            id: RequestToken(draw()?),
+            agenda,
+            uploads,
+            downloads,
+            probe: None,
         };
         runners.spawn(Box::pin(runner.run()));
     }
@@ -71,36 +68,48 @@ pub async fn run(cluster: Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+type Opened = (Repository, RepositoryPolicy);
+
 /// Of one repository.
 struct Runner {
     cluster: Cluster,
     name: Name,
     id: RequestToken,
-    /// By the first volume of a schedule: when it failed, and the pause until its next attempt.
-    failed: BTreeMap<VolumeId, (Instant, Duration)>,
-    /// A backup was made since the retention was last applied.
-    is_untidy: bool,
-    tidy_at: Instant,
-    /// Why that last failed.
-    tidy_failure: Option<String>,
+    agenda: Agenda,
+    uploads: Pace,
+    downloads: Pace,
+    /// An attempt to open the repository that has not ended yet.
+    probe: Option<JoinHandle<anyhow::Result<Opened>>>,
 }
 
-/// A schedule that backs up to the repository.
-struct Task {
-    volumes: Vec<(VolumeId, Name)>,
-    plan: BackupPlan,
-    /// The time of its last run, if that wants a backup.
-    due_ms: Option<u64>,
+/// A node that makes no progress leaves the turn to the others for a while.
+#[derive(Debug)]
+struct Stalled(Duration);
+
+impl std::fmt::Display for Stalled {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            formatter,
+            "no progress for {} s; check the repository's mount or server there",
+            self.0.as_secs()
+        )
+    }
 }
 
 impl Runner {
     async fn run(mut self) {
         loop {
-            match self.watch().await {
-                Err(error) if is_fenced(&error) => return,
-                Err(error) => debug!("no backups to {} for now: {error:#}", self.name),
+            let Err(error) = self.watch().await;
+            if is_fenced(&error) {
+                return;
             }
-            sleep(LOOK_EVERY).await;
+            debug!("no backups to {} for now: {error:#}", self.name);
+            self.agenda.on_cancelled();
+            sleep(if error.is::<Stalled>() { PROBE_WITHIN } else { LOOK_EVERY }).await;
+            // A mount that hangs keeps a thread for each request. But it may also have been replaced.
+            if let Some(probe) = self.probe.take() {
+                let _ = timeout(10 * PROBE_WITHIN, probe).await;
+            }
         }
     }
 
@@ -110,10 +119,8 @@ impl Runner {
         let (repository, runner) = (self.name.clone(), self.id);
         let turn = |renews| PolicyRequest::BackupTurn { repository: repository.clone(), runner, renews };
         loop {
-            let began = Instant::now();
-            let has_work = self.tasks(&mut session).await?.iter().any(|task| task.due_ms.is_some());
-            let pause = (UPKEEP_SHARE * began.elapsed()).clamp(LOOK_EVERY, 10 * LOOK_EVERY);
-            if (has_work || self.must_tidy()) && session.policy(turn(false)).await.is_ok() {
+            let (look, pause) = self.look(&mut session).await?;
+            if !self.agenda.due(&look).is_empty() && session.policy(turn(false)).await.is_ok() {
                 let mut own = self.cluster.session().await?;
                 let keep_turn = async {
                     while own.policy(turn(true)).await.is_ok() {
@@ -126,190 +133,123 @@ impl Runner {
                     done = Box::pin(self.work(&mut session)) => done?,
                 }
             }
-            session
-                .during(async {
-                    sleep(pause).await;
-                    Ok(())
-                })
-                .await?;
+            session.pause(pause).await?;
         }
     }
 
-    fn upkeep(&self) -> anyhow::Result<()> {
-        self.tidy_failure
-            .clone()
-            .map_or(Ok(()), |why| Err(anyhow::Error::msg(why).context("the upkeep has failed")))
+    /// Also returns the pause until the next look.
+    async fn look(&self, session: &mut Session) -> anyhow::Result<(Look, Duration)> {
+        let began = Instant::now();
+        let look = Look::take(session, &self.name).await?;
+        Ok((look, (UPKEEP_SHARE * began.elapsed()).clamp(LOOK_EVERY, 10 * LOOK_EVERY)))
     }
 
-    fn must_tidy(&self) -> bool {
-        self.is_untidy && self.tidy_at <= Instant::now()
-    }
-
-    async fn tasks(&self, session: &mut Session) -> anyhow::Result<Vec<Task>> {
-        let mut schedules = schedule::list(session).await?;
-        schedules.retain(|schedule| {
-            schedule.options.backup.as_ref().is_some_and(|plan| plan.repository == self.name)
-        });
-        if schedules.is_empty() {
-            return Ok(Vec::new());
-        }
-        let ids: BTreeMap<_, _> =
-            session.volumes().await?.into_iter().map(|volume| (volume.name, volume.id)).collect();
-        let (labels, prefix) = (label::list(session, false).await?, format!("{} ", self.name));
-        let done_ms = |id| labels.get(&(id, None))?.get(LAST_RUN)?.strip_prefix(&prefix)?.parse().ok();
-        let task = |schedule: schedule::Schedule| {
-            let plan = schedule.options.backup?;
-            let volumes: Vec<_> = schedule
-                .volumes
-                .into_iter()
-                .map(|name| Some((*ids.get(&name)?, name)))
-                .collect::<Option<_>>()?;
-            let period =
-                |time_ms: u64| u128::from(time_ms) / plan.every.unwrap_or_default().as_millis().max(1);
-            let is_paused =
-                self.failed.get(&volumes.first()?.0).is_some_and(|(at, pause)| at.elapsed() < *pause);
-            let due_ms = schedule.last_run.map(millis).filter(|run_ms| {
-                !is_paused && volumes.iter().any(|(id, _)| done_ms(*id).map(period) != Some(period(*run_ms)))
-            });
-            Some(Task { volumes, plan, due_ms })
-        };
-        Ok(schedules.into_iter().filter_map(task).collect())
-    }
-
+    /// Returns when nothing runs, and nothing is due.
     async fn work(&mut self, session: &mut Session) -> anyhow::Result<()> {
-        for Task { volumes, due_ms, .. } in self.tasks(session).await? {
-            let (Some(run_ms), first) = (due_ms, volumes[0].0) else { continue };
-            let result = self.back_up(session, &volumes, run_ms).await;
-            let pause =
-                self.failed.remove(&first).map_or(RETRY_AFTER[0], |(_, last)| RETRY_AFTER[1].min(2 * last));
-            match result {
-                Err(error) if is_fenced(&error) => return Err(error),
-                Err(_) => drop(self.failed.insert(first, (Instant::now(), pause))),
-                Ok(()) => self.is_untidy = true,
+        let (mut running, mut probed_at) = (JoinSet::new(), Instant::now());
+        loop {
+            let (look, pause) = self.look(session).await?;
+            let due = self.agenda.due(&look);
+            if due.is_empty() && running.is_empty() {
+                return Ok(());
             }
-            report(session, &volumes, result.context("the next one has failed").and(self.upkeep())).await?;
+            if !due.is_empty() || probed_at.elapsed() > PROBE_EVERY {
+                due.iter().for_each(|job| self.agenda.on_started(job, &look));
+                match session.during(self.open()).await {
+                    Ok(opened) => due
+                        .into_iter()
+                        .for_each(|job| drop(running.spawn(self.carry_out(job, opened.clone())))),
+                    Err(error) => {
+                        for job in if error.is::<Stalled>() { self.agenda.running() } else { due } {
+                            self.on_ended(session, &job, Some(&error)).await?;
+                        }
+                        give_way_after(error)?;
+                    }
+                }
+                probed_at = Instant::now();
+            }
+            if let Ok(Some(ended)) =
+                session.during(async { Ok(timeout(pause, running.join_next()).await) }).await?
+            {
+                let (job, result) = ended?;
+                self.on_ended(session, &job, result.as_ref().err()).await?;
+                result.or_else(give_way_after)?;
+            }
         }
-        if self.must_tidy() {
-            let (began, mut tasks) = (Instant::now(), self.tasks(session).await?);
-            tasks.retain(|task| !task.plan.retention.keeps_all());
-            let before = self.tidy_failure.take();
-            if !tasks.is_empty() {
-                let pool = session.pool_toml().await?.id.to_string();
-                self.tidy_failure =
-                    session.during(self.tidy(pool, &tasks)).await.err().map(|error| one_line(&error));
-            }
-            tasks.retain(|task| before != self.tidy_failure && !self.failed.contains_key(&task.volumes[0].0));
-            for task in tasks {
-                report(session, &task.volumes, self.upkeep()).await?;
-            }
-            self.is_untidy = self.tidy_failure.is_some();
-            let least = if self.is_untidy { RETRY_UPKEEP_AFTER } else { Duration::ZERO };
-            self.tidy_at = began + least.max(UPKEEP_SHARE * began.elapsed());
-        }
-        Ok(())
     }
 
-    async fn back_up(
+    async fn open(&mut self) -> anyhow::Result<Opened> {
+        let (cluster, name) = (self.cluster.clone(), self.name.clone());
+        let probe = self.probe.insert(tokio::spawn(async move {
+            let repository = cluster.repository(&name).await?;
+            repository.core.ping().await?;
+            let policy = repository.core.policy().await?;
+            Ok((repository, policy))
+        }));
+        let opened = timeout(PROBE_WITHIN, probe).await.map_err(|_| anyhow!(Stalled(PROBE_WITHIN)))?;
+        self.probe = None;
+        let (repository, policy) = opened??;
+        [&self.uploads, &self.downloads].into_iter().for_each(|pace| pace.limit_to(policy.bytes_per_second));
+        Ok((repository, policy))
+    }
+
+    fn carry_out(
         &self,
-        session: &mut Session,
-        volumes: &[(VolumeId, Name)],
-        run_ms: u64,
-    ) -> anyhow::Result<()> {
-        let repository = session.during(async { Ok(self.cluster.repository(&self.name).await?) }).await?;
-        let (group, is_resumed) = snapshots_to_back_up(session, volumes).await?;
-        base::keep(session, PENDING, &Vec::from_iter(group.iter().map(|it| (it.volume, it.epoch)))).await?;
-        let result = Box::pin(repository.back_up_group(session, &group, None, true)).await;
-        // A newer snapshot may be readable.
-        let is_of_source = |error: &anyhow::Error| {
-            error.downcast_ref::<csnap_backup::Error>().is_some_and(|error| error.kind == ErrorKind::Source)
-        };
-        if result.as_ref().err().is_none_or(is_of_source) {
-            let all = Vec::from_iter(volumes.iter().map(|(id, _)| (*id, Epoch(u64::MAX))));
-            base::release_before(session, PENDING, &all).await?;
+        job: Job,
+        (repository, policy): Opened,
+    ) -> impl Future<Output = (Job, anyhow::Result<()>)> + use<> {
+        let (uploads, watch) = (self.uploads.clone(), Watch::new());
+        let downloads =
+            if matches!(job, Job::Verification) { self.downloads.clone() } else { Pace::default() };
+        let repository = watch.over(repository, downloads);
+        async move {
+            let work = async {
+                let session = &mut repository.cluster.session().await?;
+                match &job {
+                    Job::Backup(task) => task.back_up(session, &repository, &uploads, &watch).await,
+                    Job::Inventory => repository.store_inventory(session).await,
+                    Job::Retention { is_full } => {
+                        upkeep::apply_retention(session, &repository, policy, *is_full).await
+                    }
+                    Job::Verification => upkeep::verify(session, &repository, policy).await,
+                }
+            };
+            let result = watch.unless_stalled(Box::pin(work)).await;
+            (job, result)
         }
-        let id = result?.backup.id;
-        info!("backed up {} to {} as {id}", group[0].target, self.name);
-        // After an older snapshot, the last run is still due.
-        let done =
-            format!("{} {}", self.name, if is_resumed { run_ms.min(group[0].created.0) } else { run_ms });
-        for (id, _) in volumes {
-            label::set(session, (*id, None), LAST_RUN.to_owned(), Some(done.clone())).await?;
-        }
-        Ok(())
     }
 
-    async fn tidy(&self, pool: String, tasks: &[Task]) -> anyhow::Result<()> {
-        let repository = self.cluster.repository(&self.name).await?.of_cluster(pool);
-        let mut rules = BTreeMap::new();
-        for Task { volumes, plan, .. } in tasks {
-            rules.extend(volumes.iter().map(|(id, _)| (id.0, plan.retention)));
+    /// Leaves the result of a backup where `csnap health` finds it, on any node.
+    async fn on_ended(
+        &mut self,
+        session: &mut Session,
+        job: &Job,
+        failure: Option<&anyhow::Error>,
+    ) -> anyhow::Result<()> {
+        self.agenda.on_ended(job, failure);
+        failure.inspect(|error| warn!("backups to {}: {error:#}", self.name));
+        let Job::Backup(task) = job else { return Ok(()) };
+        let text = failure.map(|error| label_text("the next one has failed", session, error));
+        for (id, _) in &task.volumes {
+            label::set(session, (*id, None), PROGRESS.to_owned(), None).await?;
+            label::set(session, (*id, None), FAILURE.to_owned(), text.clone()).await?;
         }
-        let records = repository.records().await?;
-        let mut suspects = repository.core.suspects(&records, true).await?;
-        if !suspects.is_empty() {
-            repository.correct_last_backups(&Vec::from_iter(suspects.iter().map(|id| (*id, None)))).await;
-        }
-        for id in expired(&records, &suspects, |it| {
-            rules.get(&it.image.volume_id).copied().filter(|_| it.record.scheduled)
-        }) {
-            repository.core.forget(id).await?;
-            suspects.remove(&id);
-        }
-        match repository.prune(Repository::ABANDONED_AFTER).await.map_err(anyhow::Error::from) {
-            // Then another host prunes, with another key.
-            Err(error) if code_of(&error) == Code::Denied => {}
-            pruned => drop(pruned?),
-        }
-        ensure!(suspects.is_empty(), "the repository has damaged backups; see csnap repo verify");
         Ok(())
     }
+}
+
+/// Passes on the errors that end this node's turn.
+fn give_way_after(error: anyhow::Error) -> anyhow::Result<()> {
+    if is_fenced(&error) || error.is::<Stalled>() { Err(error) } else { Ok(()) }
 }
 
 fn is_fenced(error: &anyhow::Error) -> bool {
     crate::error::reason_of(error) == Some(crate::Reason::Fenced)
 }
 
-/// The snapshots of an unfinished backup, and `true`; or else those of the newest run that all the volumes have.
-async fn snapshots_to_back_up(
-    session: &mut Session,
-    volumes: &[(VolumeId, Name)],
-) -> anyhow::Result<(Vec<SnapshotInfo>, bool)> {
-    let (pending, labels) = (base::kept(session, PENDING).await?, label::list(session, true).await?);
-    let mut runs: BTreeMap<_, Vec<SnapshotInfo>> = BTreeMap::new();
-    for (id, name) in volumes {
-        for snapshot in session.snapshots(Some(name)).await? {
-            ensure!(snapshot.volume == *id, "{name} was renamed");
-            let is_received =
-                labels.get(&(*id, Some(snapshot.epoch))).is_some_and(|all| all.contains_key(RECEIVED));
-            let name = snapshot.target.snapshot.clone().filter(|name| name.as_str().starts_with("auto-"));
-            if name.is_some() && !is_received && !snapshot.is_deleted() {
-                runs.entry((name, snapshot.created)).or_default().push(snapshot);
-            }
-        }
-    }
-    runs.into_values()
-        .filter(|group| group.len() == volumes.len())
-        .map(|group| (pending.contains(&(group[0].volume, group[0].epoch)), group))
-        .max_by_key(|(is_pending, group)| (*is_pending, group[0].epoch))
-        .map(|(is_pending, group)| (group, is_pending))
-        .context("the schedule's snapshots were deleted or renamed")
-}
-
-/// Leaves the result where `csnap health` finds it, on any node.
-async fn report(
-    session: &mut Session,
-    volumes: &[(VolumeId, Name)],
-    result: anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let failure = result.err().map(|error| {
-        warn!("backups of {}: {error:#}", volumes[0].1);
-        let mut text = format!("{error} on node {}: {}", session.node, error.root_cause())
-            .replace(char::is_control, " ");
-        text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
-        text
-    });
-    for (id, _) in volumes {
-        label::set(session, (*id, None), FAILURE.to_owned(), failure.clone()).await?;
-    }
-    Ok(())
+fn label_text(what: &str, session: &Session, error: &anyhow::Error) -> String {
+    let mut text =
+        format!("{what} on node {}: {}", session.node, error.root_cause()).replace(char::is_control, " ");
+    text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+    text
 }

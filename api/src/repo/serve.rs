@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
+use csnap_backup::core::history::History;
 use csnap_backup::core::{Cache, Reader};
 use csnap_backup::format::{BackupId, Image};
 use csnap_nbd_export::shell::{Listener, serve};
@@ -13,10 +14,12 @@ use csnap_nbd_export::{
     Attempt, Bitmap, Bitmaps, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, ExportInfo,
     Exports, Listed, OpenError, Zeroing,
 };
+use futures_util::future::select;
 use tokio::sync::Mutex;
 
-use super::catalog::{Records, find};
+use super::catalog::find;
 use super::handle::{Repository, target_of};
+use super::pins::Pins;
 use crate::error::{Code, Result, code_of, one_line};
 use crate::event::Events;
 
@@ -25,20 +28,34 @@ impl Repository {
     ///
     /// An export's name is that of a backup, among those that exist now. So a client that reconnects gets the same content.
     pub async fn serve(&self, socket: &Path) -> Result<(String, impl Future<Output = ()> + Send + use<>)> {
-        let (records, cache, opened) = (self.records().await?, Arc::default(), Mutex::default());
+        self.serve_until(socket, std::future::pending()).await
+    }
+
+    /// The same, until `stop` is ready. The backups that were opened can then be pruned at once, and not only half an hour later.
+    pub async fn serve_until<S: Future<Output = ()> + Send>(
+        &self,
+        socket: &Path,
+        stop: S,
+    ) -> Result<(String, impl Future<Output = ()> + Send + use<S>)> {
+        let (history, cache, opened) = (self.history().await?, Arc::default(), Mutex::default());
         let listen = || {
             let listener = Listener::unix(&std::path::absolute(socket)?)?;
             listener.uri().map(|uri| (uri, listener))
         };
         let (uri, listener) = listen().with_context(|| format!("cannot listen on {}", socket.display()))?;
-        let backups = Arc::new(Backups { repository: self.clone(), records, cache, opened });
-        Ok((uri, serve::<_, Backups>(vec![listener], backups, None, std::future::pending())))
+        let backups =
+            Arc::new(Backups { repository: self.clone(), history, pins: Pins::new(self)?, cache, opened });
+        let serving = serve::<_, Backups>(vec![listener], backups.clone(), None, std::future::pending());
+        Ok((uri, async move {
+            backups.pins.during(async { drop(select(Box::pin(serving), Box::pin(stop)).await) }).await
+        }))
     }
 }
 
 struct Backups {
     repository: Repository,
-    records: Records,
+    history: History,
+    pins: Pins,
     cache: Arc<Cache>,
     /// What each name meant when it was first used. A name such as `VOL@-1h` would otherwise move on.
     opened: Mutex<BTreeMap<String, (BackupId, Image)>>,
@@ -48,7 +65,7 @@ impl Backups {
     async fn find(&self, name: &str) -> Result<(BackupId, Image), OpenError> {
         let mut opened = self.opened.lock().await;
         if !opened.contains_key(name) {
-            let found = find(&self.records, name).map_err(|error| match code_of(&error) {
+            let found = find(&self.history, name).map_err(|error| match code_of(&error) {
                 Code::NotFound => OpenError::NotFound(one_line(&error)),
                 _ => OpenError::Refused(one_line(&error)),
             })?;
@@ -62,7 +79,7 @@ impl Exports for Backups {
     type Export = Served;
 
     async fn list(&self) -> Result<Vec<Listed>, OpenError> {
-        let images = self.records.values().flat_map(|record| record.members());
+        let images = self.history.records.values().flat_map(|record| record.members());
         let names: BTreeSet<_> = images.map(|image| target_of(image).to_string()).collect();
         Ok(names.into_iter().map(|name| Listed { name, description: String::new() }).collect())
     }
@@ -87,6 +104,7 @@ impl Exports for Backups {
 
     async fn open(&self, name: &str) -> Result<(ExportInfo, Arc<Served>), OpenError> {
         let (id, image) = self.find(name).await?;
+        self.pins.add(vec![id]).await;
         let reader = self
             .repository
             .core

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use csnap_backup::format::Key;
-use csnap_backup::shell::{Directory, S3, S3Options, System};
+use csnap_backup::shell::{CacheDirectory, Directory, S3, S3Options, System};
 use csnap_backup::{Store, core};
 use csnap_proto::Name;
 use nix::unistd::User;
@@ -76,6 +76,7 @@ impl Cluster {
             }
             check_passphrase(passphrase)?;
             if let Location::Directory(path) = at {
+                check_mounted(&std::path::absolute(path)?)?;
                 self.make_directory(path)?;
             }
             self.save(name, at, core::Repository::create(at.store()?, Arc::new(System), passphrase).await?)
@@ -106,6 +107,9 @@ impl Cluster {
     /// Removes a repository and its key from this host. Its backups stay.
     pub fn remove_repository(&self, name: &Name) -> Result<()> {
         let path = self.settings_file(name);
+        if let Ok(settings) = self.settings(name) {
+            let _ = fs::remove_dir_all(self.cache_dir(&settings.key));
+        }
         Ok(fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?)
     }
 
@@ -124,7 +128,23 @@ impl Cluster {
         let Settings { location, key } = self.settings(name)?;
         let opened = core::Repository::open(location.store()?, Arc::new(System), key).await;
         let opened = opened.with_context(|| format!("cannot open the repository {name} in {location}"))?;
-        Ok(Repository::new(self.clone(), name.clone(), opened))
+        Ok(self.handle(name, opened))
+    }
+
+    /// Without a cache it works too, with more requests.
+    fn handle(&self, name: &Name, opened: core::Repository) -> Repository {
+        let cache = self.cache_dir(opened.key());
+        // A missing state directory is the daemons' too.
+        for dir in Vec::from_iter(cache.ancestors().take(3)).into_iter().rev() {
+            let _ = self.make_directory(dir);
+        }
+        Repository::new(self.clone(), name.clone(), opened.with_cache(Arc::new(CacheDirectory::new(cache))))
+    }
+
+    fn cache_dir(&self, key: &Key) -> PathBuf {
+        let dir =
+            Installed::running_in(self.dir()).map_or_else(|| settings_dir(self.dir()), |node| node.state);
+        dir.join("backup-cache").join(key.id())
     }
 
     fn settings_file(&self, name: &Name) -> PathBuf {
@@ -183,7 +203,7 @@ impl Cluster {
         draft.as_file().sync_all()?;
         draft.persist(self.settings_file(name))?;
         File::open(settings_dir(self.dir()))?.sync_all()?;
-        let repository = Repository::new(self.clone(), name.clone(), opened);
+        let repository = self.handle(name, opened);
         // Another repository may have had the name.
         repository.correct_last_backups(&[]).await;
         Ok(repository)
@@ -207,6 +227,28 @@ pub(super) fn names(dir: &Path) -> anyhow::Result<Vec<Name>> {
         files.filter_map(|file| Name::new(file.file_name().to_str()?.strip_suffix(".toml")?).ok()).collect();
     names.sort();
     Ok(names)
+}
+
+/// Backups under a mount point without its file system would land on this host's own disk.
+fn check_mounted(path: &Path) -> anyhow::Result<()> {
+    if let Some(parent) = path.parent().filter(|parent| matches!(parent.try_exists(), Ok(false))) {
+        fail!(NotFound, "{} does not exist; mount its file system, or create it", parent.display());
+    }
+    let [wanted, mounted] =
+        ["/etc/fstab", "/proc/self/mounts"].map(|table| {
+            let text = fs::read_to_string(table).unwrap_or_default();
+            let rows = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+            Vec::from_iter(rows.filter_map(|line| {
+                Some(PathBuf::from(line.split_whitespace().nth(1)?.replace("\\040", " ")))
+            }))
+        });
+    let is_unmounted = |point: &Path| {
+        point.parent().is_some() && !point.canonicalize().is_ok_and(|point| mounted.contains(&point))
+    };
+    if let Some(point) = wanted.iter().find(|point| path.starts_with(point) && is_unmounted(point)) {
+        fail!(NotFound, "{} is in /etc/fstab, and is not mounted; mount it first", point.display());
+    }
+    Ok(())
 }
 
 fn check_passphrase(passphrase: Option<&str>) -> anyhow::Result<()> {

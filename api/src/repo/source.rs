@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
@@ -15,26 +14,25 @@ use csnap_proto::Target;
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::operate::SnapshotInfo;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 
 use super::handle::target_of;
+use super::pace::Pace;
 use crate::cluster::Cluster;
-use crate::copy::{attach, data_between, total, without};
+use crate::copy::{attach, without};
 use crate::diff;
 use crate::error::{one_line, unless_missing};
 use crate::event::Progress;
 use crate::session::Session;
+use crate::sparse;
 
 /// A changed range of this length may be a trim, and is searched for holes before it is read.
 const SEARCHED_BYTES_MIN: u64 = 4 << 20;
 
-/// After a pause, a limited backup may catch up for this long.
-const BURST: Duration = Duration::from_secs(1);
-
 pub(super) struct Snapshots {
     pub(super) cluster: Cluster,
     pub(super) config: ClientConfig,
-    pub(super) bytes_per_second: Option<u64>,
+    pub(super) pace: Pace,
     /// The name and size of each image of the backup, and of each base that was offered.
     pub(super) known: BTreeMap<(u64, Token), (Target, u64)>,
     /// The snapshot that was opened last.
@@ -91,35 +89,27 @@ impl Snapshots {
         if base == Some(image.token) {
             return Ok(Changes::default());
         }
+        let mut session = self.cluster.session().await?;
         if let Some(base) = base {
             let (older, size_bytes) =
                 self.known.get(&(image.volume_id, base)).context("the base is unknown")?;
-            let mut session = self.cluster.session().await?;
-            let found = diff::between(&mut session, older, snapshot.target()).await;
-            let found = session.finish(found).await?;
+            let found = diff::between(&mut session, older, snapshot.target()).await?;
             found.check_to(snapshot.geometry())?;
             ensure!(found.of.from_token.0 == base.0, "{older} was renamed during the command; try again");
             (changed, common_bytes) =
                 (without(&found.ranges, &[(*size_bytes, VOLUME_BYTES_MAX)]), *size_bytes);
         }
-        let (mut changes, range) =
-            (Changes::default(), |(offset, length): (u64, u64)| offset..offset + length);
-        for (offset, length) in changed {
-            if length < SEARCHED_BYTES_MIN {
-                changes.written.push(offset..offset + length);
-                continue;
-            }
-            let data = data_between(snapshot, offset, offset + length).await?;
-            if total(&data) < length {
-                changes.zeroed.extend(without(&[(offset, length)], &data).into_iter().map(range));
-            }
-            changes.written.extend(data.into_iter().map(range));
-        }
+        let (mut written, long): (Vec<_>, Vec<_>) =
+            changed.into_iter().partition(|(_, length)| *length < SEARCHED_BYTES_MIN);
         // An adopted origin may have had data where the volume grew.
-        changes
-            .written
-            .extend(data_between(snapshot, common_bytes, image.size_bytes).await?.into_iter().map(range));
-        Ok(changes)
+        let grown = (common_bytes, image.size_bytes.saturating_sub(common_bytes));
+        let data = sparse::data_in(&mut session, snapshot, &[&long[..], &[grown]].concat()).await?;
+        let zeroed = without(&long, &data);
+        written.extend(data);
+        written.sort_unstable();
+        let [written, zeroed] = [written, zeroed]
+            .map(|all| all.into_iter().map(|(offset, length)| offset..offset + length).collect());
+        Ok(session.finish(Ok(Changes { written, zeroed })).await?)
     }
 }
 
@@ -136,8 +126,11 @@ impl Source for Snapshots {
         Box::pin(async move {
             let snapshot = self.attach(image).await.map_err(of_source)?;
             let changes = self.changes(image, &snapshot, base).await.map_err(of_source)?;
-            let progress = self.cluster.events.progress(changes.written.last().map_or(0, |last| last.end));
-            let pace = self.bytes_per_second.map(|rate| (rate.max(1), Mutex::new(Instant::now())));
+            let progress = self
+                .cluster
+                .events
+                .progress(changes.written.iter().map(|range| range.end - range.start).sum());
+            let pace = self.pace.clone();
             Ok((Arc::new(Attached { snapshot, progress, pace }) as Arc<dyn Content>, changes))
         })
     }
@@ -146,23 +139,26 @@ impl Source for Snapshots {
 struct Attached {
     snapshot: Arc<Volume>,
     progress: Progress,
-    /// Bytes per second, and when those so far are paid for.
-    pace: Option<(u64, Mutex<Instant>)>,
+    pace: Pace,
 }
 
 impl Content for Attached {
     fn read(&self, bytes: Range<u64>) -> BoxFuture<'_, csnap_backup::Result<Bytes>> {
         Box::pin(async move {
             let length = usize::try_from(bytes.end - bytes.start).map_err(of_source)?;
-            self.snapshot.read(bytes.start, length).await.map_err(of_source)
+            self.snapshot
+                .read(bytes.start, length)
+                .await
+                .map_err(of_source)
+                .inspect(|_| self.progress.advance(length as u64))
         })
     }
 
-    fn on_progress(&self, offset: u64, bytes: u64) -> BoxFuture<'_, ()> {
-        self.progress.advance_to(offset);
-        let Some((rate, paid)) = &self.pace else { return Box::pin(async {}) };
-        let mut paid = paid.lock().unwrap_or_else(PoisonError::into_inner);
-        *paid = (*paid).max(Instant::now() - BURST) + Duration::from_secs_f64(bytes as f64 / *rate as f64);
-        Box::pin(sleep_until(*paid))
+    fn on_progress(&self, _: u64, bytes: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(until) = self.pace.charge(bytes) {
+                sleep_until(until).await;
+            }
+        })
     }
 }

@@ -1,17 +1,23 @@
 //! What the labels of a volume remember of its backups, so that any node can tell without a repository.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use csnap_backup::Host;
+use csnap_backup::core::history::{History, VolumeKey};
 use csnap_backup::format::{BackupId, Image};
-use csnap_proto::{Name, WallMillis};
+use csnap_backup::shell::System;
+use csnap_proto::message::policy::TEXT_BYTES_MAX;
+use csnap_proto::{Name, VolumeId, WallMillis};
 
-use super::catalog::images;
-use super::handle::Repository;
+use super::census::View;
+use super::handle::{Repository, RepositoryCheck};
+use crate::cluster::Cluster;
 use crate::internal::text::{self, system_time};
-use crate::label;
-use crate::schedule::Schedule;
+use crate::session::Session;
 use crate::volume::Volume;
+use crate::{base, label};
 
 /// With a repository's name: when the newest snapshot that it has was taken, in milliseconds since 1970.
 pub(super) const LAST: &str = "csnap/backup/";
@@ -22,8 +28,20 @@ pub(super) const LAST_RUN: &str = "csnap/backup-run";
 /// Why the scheduled backup has failed, until one succeeds.
 pub(super) const FAILURE: &str = "csnap/backup-failure";
 
-/// A backup is overdue after two intervals and this.
-const GRACE: Duration = Duration::from_secs(300);
+/// Why the retention has failed, until it succeeds.
+pub(super) const UPKEEP: &str = "csnap/backup-upkeep";
+
+/// On the first volume of a schedule: the node that backs it up, the bytes that are done, their total, and the time.
+pub(super) const PROGRESS: &str = "csnap/backup-progress";
+
+/// On a restored volume that had scheduled backups, until it has them again: the name that it had.
+pub(super) const WANTED: &str = "csnap/backup-wanted";
+
+/// On the draft of a restore: the snapshot that is being written, and the offset before which it is durable.
+pub(super) const RESTORED_UP_TO: &str = "csnap/restored-up-to";
+
+/// An older report of progress is that of a node that has died.
+const PROGRESS_LASTS_MS: u64 = 120_000;
 
 /// Commands on a repository work without the cluster, so they do not wait long for it.
 const CLUSTER_WITHIN: Duration = Duration::from_secs(5);
@@ -40,7 +58,45 @@ pub struct LastBackup {
     pub taken: SystemTime,
 }
 
+/// A scheduled backup that has been running for a second or more.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RunningBackup {
+    /// The node that makes it.
+    pub node: Name,
+    /// What it has read of the changes of its current volume.
+    pub done_bytes: u64,
+    /// The length of those changes.
+    pub total_bytes: u64,
+}
+
+impl fmt::Display for RunningBackup {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "running on node {}, at {} of {}",
+            self.node,
+            text::size(self.done_bytes),
+            text::size(self.total_bytes)
+        )
+    }
+}
+
 impl Volume {
+    /// The backup of the schedule whose first volume this is.
+    #[must_use]
+    pub fn running_backup(&self) -> Option<RunningBackup> {
+        let [node, done, total, at_ms] = Vec::from_iter(self.labels.get(PROGRESS)?.split(' '))[..] else {
+            return None;
+        };
+        let running = RunningBackup {
+            node: node.parse().ok()?,
+            done_bytes: done.parse().ok()?,
+            total_bytes: total.parse().ok()?,
+        };
+        (System.now_ms().abs_diff(at_ms.parse().ok()?) < PROGRESS_LASTS_MS).then_some(running)
+    }
+
     /// One for each repository that the volume was backed up to.
     pub fn last_backups(&self) -> impl Iterator<Item = LastBackup> {
         self.labels.iter().filter_map(|(key, taken_ms)| {
@@ -53,38 +109,160 @@ impl Volume {
     }
 }
 
-impl Repository {
-    /// Where a volume's last backup is gone or among the `lost`, records the one before, and has its schedule make another. Does nothing
-    /// on a host without the cluster.
-    pub(super) async fn correct_last_backups(&self, lost: &[(BackupId, Option<Image>)]) {
-        let quiet = self.cluster.clone().on_event(|_| {});
+/// The result of a verification, which every volume with a schedule to the repository has as a label.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Check {
+    /// The shares of this day, and of those before it, have been read.
+    pub(super) at_ms: u64,
+    /// Empty, or the rest of a sentence that begins with "the verification".
+    pub(super) trouble: String,
+}
+
+impl Check {
+    pub(super) fn key(repository: &Name) -> String {
+        format!("csnap/backup-check/{repository}")
+    }
+
+    pub(super) fn of(found: &RepositoryCheck, at_ms: u64) -> Self {
+        let trouble = found.faults.first().map(|first| {
+            format!(
+                "has found that {first} (faults: {}; snapshots that cannot be restored: {})",
+                found.faults.len(),
+                found.affected.len()
+            )
+        });
+        Self { at_ms, trouble: trouble.unwrap_or_default() }
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (at_ms, trouble) = text.split_once(' ').unwrap_or((text, ""));
+        Some(Self { at_ms: at_ms.parse().ok()?, trouble: trouble.to_owned() })
+    }
+
+    pub(super) fn last(view: &View, repository: &Name) -> Option<Self> {
+        let key = Self::key(repository);
+        scheduled(view, repository).into_iter().filter_map(|id| Self::parse(view.label(id, &key)?)).max()
+    }
+
+    pub(super) async fn publish(&self, session: &mut Session, repository: &Name) -> anyhow::Result<()> {
+        let (text, view) = (
+            format!("{} {}", self.at_ms, self.trouble).replace(char::is_control, " "),
+            View::take(session).await?,
+        );
+        let text = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].trim_end().to_owned();
+        set_on_scheduled(session, &view, repository, &Self::key(repository), Some(text)).await
+    }
+}
+
+fn scheduled(view: &View, repository: &Name) -> Vec<VolumeId> {
+    let names = view
+        .schedules
+        .iter()
+        .filter(|schedule| schedule.backs_up_to(repository))
+        .flat_map(|schedule| &schedule.volumes);
+    names.filter_map(|name| Some(view.volume(name)?.id)).collect()
+}
+
+/// Sets a label of each volume that a schedule backs up to the repository.
+pub(super) async fn set_on_scheduled(
+    session: &mut Session,
+    view: &View,
+    repository: &Name,
+    key: &str,
+    value: Option<String>,
+) -> anyhow::Result<()> {
+    for id in scheduled(view, repository) {
+        if view.label(id, key) != value.as_deref() {
+            label::set(session, (id, None), key.to_owned(), value.clone()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The operator has decided on the schedule of these volumes. Returns the restored ones that were waiting for that.
+pub(crate) async fn dismiss_wanted(session: &mut Session, names: &[Name]) -> anyhow::Result<Vec<Name>> {
+    let (labels, mut dismissed) = (label::list(session, false).await?, Vec::new());
+    if labels.values().any(|of| of.contains_key(WANTED)) {
+        for volume in session.volumes().await? {
+            if names.contains(&volume.name)
+                && labels.get(&(volume.id, None)).is_some_and(|of| of.contains_key(WANTED))
+            {
+                label::set(session, (volume.id, None), WANTED.to_owned(), None).await?;
+                dismissed.push(volume.name);
+            }
+        }
+    }
+    Ok(dismissed)
+}
+
+impl Cluster {
+    /// A session, a view and the pool's id. `None` on a host without a cluster that works.
+    pub(super) async fn glance(&self) -> Option<(Session, View, String)> {
         let reach = async {
-            let mut session = quiet.session().await?;
-            let labels = label::list(&mut session, false).await?;
-            anyhow::Ok((session, labels))
+            let mut session = self.clone().on_event(|_| {}).session().await?;
+            let (view, pool) = (View::take(&mut session).await?, session.pool_toml().await?.id.to_string());
+            anyhow::Ok((session, view, pool))
         };
+        tokio::time::timeout(CLUSTER_WITHIN, Box::pin(reach)).await.ok()?.ok()
+    }
+
+    /// Lets schedules prune the snapshots that were kept for the next backups to a repository, unless a schedule still makes those.
+    /// Does nothing on a host without the cluster.
+    pub async fn release_bases(&self, repository: &Name) -> crate::Result<()> {
+        let Some((mut session, view, _)) = self.glance().await else { return Ok(()) };
+        let (owner, scheduled) = (base::owner_for(repository), scheduled(&view, repository));
+        for kept in base::kept(&mut session, &owner).await? {
+            if !scheduled.contains(&kept.0) {
+                base::release(&mut session, &owner, kept).await?;
+            }
+        }
+        session.finish(Ok(())).await
+    }
+}
+
+impl Repository {
+    /// Where a volume's last backup is gone or among the `lost`, records the one before, and has its schedule make another. Releases
+    /// each base that has no backup any more. Does nothing on a host without the cluster.
+    pub(super) async fn correct_last_backups(&self, lost: &[(BackupId, Option<Image>)]) {
         // The labels come first, because a backup may finish meanwhile.
-        let Ok(Ok((mut session, labels))) = tokio::time::timeout(CLUSTER_WITHIN, Box::pin(reach)).await
-        else {
-            return;
-        };
+        let Some((mut session, view, pool)) = self.cluster.glance().await else { return };
+        let (key, owner) = (format!("{LAST}{}", self.name), base::owner_for(&self.name));
         let correct = async {
-            let (pool, key) = (session.pool_toml().await?.id.to_string(), format!("{LAST}{}", self.name));
+            let bases = base::kept(&mut session, &owner).await?;
             let records = session.during(async { Ok(self.core.catalog().await?.records) }).await?;
-            let mut good = images(&records);
-            good.retain(|it| it.record.cluster == pool && !it.image.only_parent);
-            good.retain(|it| {
-                !lost.iter().any(|(id, image)| {
+            let history = History { records, names: view.names(&pool) };
+            let (mut good, mut stored) = (BTreeMap::<_, Vec<u64>>::new(), BTreeSet::new());
+            for it in history.images() {
+                let is_lost = lost.iter().any(|(id, image)| {
                     *id == it.id && image.as_ref().is_none_or(|image| image.token == it.image.token)
-                })
-            });
-            let newest: BTreeMap<_, _> =
-                good.iter().map(|it| (it.image.volume_id, it.image.taken_ms)).collect();
-            for (of, labels) in labels {
-                let good_ms = newest.get(&of.0.0).copied();
-                if good_ms < labels.get(&key).and_then(|text| text.parse().ok()) {
-                    label::set(&mut session, of, key.clone(), good_ms.map(|ms| ms.to_string())).await?;
-                    label::set(&mut session, of, LAST_RUN.to_owned(), None).await?;
+                });
+                good.entry(it.volume)
+                    .or_default()
+                    .extend((!is_lost && !it.image.only_parent).then_some(it.image.taken_ms));
+                stored.insert(it.image.taken_ms);
+            }
+            for volume in &view.volumes {
+                let good = good
+                    .remove(&VolumeKey {
+                        cluster: &pool,
+                        id: volume.id.0,
+                        created_ms: Some(volume.created.0),
+                    })
+                    .unwrap_or_default();
+                if view
+                    .label(volume.id, &key)
+                    .and_then(|text| text.parse().ok())
+                    .is_some_and(|last| !good.contains(&last))
+                {
+                    label::set(&mut session, (volume.id, None), key.clone(), good.last().map(u64::to_string))
+                        .await?;
+                    label::set(&mut session, (volume.id, None), LAST_RUN.to_owned(), None).await?;
+                }
+            }
+            for snapshot in session.snapshots(None).await? {
+                let id = (snapshot.volume, snapshot.epoch);
+                if bases.contains(&id) && !stored.contains(&snapshot.created.0) {
+                    base::release(&mut session, &owner, id).await?;
                 }
             }
             anyhow::Ok(())
@@ -94,30 +272,18 @@ impl Repository {
                 .events
                 .notice(&format!("warning: csnap health may count a backup that is gone: {error:#}"));
         }
+        session.close().await;
     }
-}
 
-/// What is wrong with the backups of a schedule, and the cure. `volumes` are sorted by name.
-pub(crate) fn trouble(schedule: &Schedule, volumes: &[Volume]) -> Option<(String, String)> {
-    let (plan, last_run) = schedule.options.backup.as_ref().zip(schedule.last_run)?;
-    let found =
-        schedule.volumes.iter().flat_map(|name| volumes.binary_search_by_key(&name, |volume| &volume.name));
-    let (members, repository) = (Vec::from_iter(found.map(|at| &volumes[at])), &plan.repository);
-    let last =
-        |volume: &&Volume| Some(volume.last_backups().find(|last| last.repository == *repository)?.taken);
-    let (oldest, names) = (members.iter().map(last).min()?, text::names(&schedule.volumes));
-    let state = match oldest {
-        Some(taken) => format!("the last good backup of {names} to {repository} is {} old", text::age(taken)),
-        None => format!("{names} has no backup in {repository} yet"),
-    };
-    if let Some(why) = members.iter().find_map(|volume| volume.labels.get(FAILURE)) {
-        return Some((format!("{state}, and {why}"), "it is retried by itself".to_owned()));
+    /// Brings the result that health shows up to date, after a verification by hand.
+    pub(super) async fn correct_check(&self, found: &RepositoryCheck, has_read_all: bool) {
+        let Some((mut session, view, _)) = self.cluster.glance().await else { return };
+        if let Some(at_ms) =
+            has_read_all.then(|| System.now_ms()).or(Check::last(&view, &self.name).map(|last| last.at_ms))
+        {
+            // Otherwise the schedule's next verification does it.
+            let _ = Check::of(found, at_ms).publish(&mut session, &self.name).await;
+        }
+        session.close().await;
     }
-    let overdue_after = 2 * plan.every.unwrap_or_default().max(schedule.rule.every) + GRACE;
-    let cure = format!(
-        "wait if one is running; otherwise check that a node that is up has {repository} in csnap repo list"
-    );
-    oldest
-        .is_none_or(|taken| taken < last_run && taken.elapsed().is_ok_and(|age| age > overdue_after))
-        .then_some((state, cure))
 }

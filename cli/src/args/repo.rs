@@ -28,6 +28,22 @@ pub(crate) enum Repo {
         /// Show only the backups of this volume.
         volume: Option<Name>,
     },
+    /// Show or change how schedules use a repository.
+    ///
+    /// The settings are stored in the repository, and apply to every cluster that uses it.
+    Set {
+        /// The repository.
+        name: Name,
+        /// Limit a cluster's scheduled backups together, in bytes per second, such as 10M; 0 is no limit.
+        #[arg(long, value_parser = value::size)]
+        rate: Option<u64>,
+        /// Verify a share each night, so that all data is read in this many days; 0 turns that off.
+        #[arg(long, value_name = "N", value_parser = count(0))]
+        verify_days: Option<u32>,
+        /// Forget the scheduled backups of a volume this long after it has left the trash, such as 90d; or `forever`.
+        #[arg(long, value_name = "DURATION", value_parser = period)]
+        keep_deleted: Option<Duration>,
+    },
     /// Export every backup over NBD, read-only, until Ctrl-C.
     ///
     /// An export is named like a backup in `csnap restore`. Backups that are made later are not served.
@@ -47,6 +63,9 @@ pub(crate) enum Repo {
         backups: Vec<String>,
         #[command(flatten)]
         keep: Keep,
+        /// The names are of deleted volumes; forget all their backups.
+        #[arg(long, conflicts_with = "Keep")]
+        deleted: bool,
         /// Change nothing; list the backups that would be forgotten.
         #[arg(long)]
         dry_run: bool,
@@ -85,6 +104,16 @@ pub(crate) enum Repo {
     },
 }
 
+/// `forever` is the longest duration.
+fn period(text: &str) -> Result<Duration, String> {
+    if text.eq_ignore_ascii_case("forever") {
+        return Ok(Duration::MAX);
+    }
+    Some(quantity::duration(text)?)
+        .filter(|period| !period.is_zero())
+        .ok_or("give a time above 0, or forever".to_owned())
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct Named {
     /// The repository.
@@ -109,6 +138,12 @@ pub(crate) struct Access {
     /// Trust the certificates in this PEM file, instead of the system's.
     #[arg(long, value_name = "FILE", requires = "endpoint")]
     pub(crate) ca_file: Option<PathBuf>,
+    /// Reach the server through this HTTP proxy, such as `http://proxy:3128`.
+    #[arg(long, value_name = "URL", requires = "endpoint")]
+    pub(crate) proxy: Option<String>,
+    /// Address the bucket as BUCKET.HOST, instead of HOST/BUCKET.
+    #[arg(long, requires = "endpoint")]
+    pub(crate) virtual_host: bool,
     /// Get access keys from the metadata service of this EC2 instance.
     #[arg(long, requires = "endpoint")]
     pub(crate) instance_role: bool,
@@ -195,15 +230,21 @@ impl Backup {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("destination").args(["all", "name", "suffix", "to_file"]))]
 pub(crate) struct Restore {
-    /// VOL for its newest backup, VOL@SNAP, VOL@TIME, a backup's id, or ID/VOL.
-    #[arg(required_unless_present = "all", conflicts_with = "all")]
+    /// VOL for its newest backup, VOL@SNAP, VOL@TIME, a backup's id, or ID/VOL. With --all, a name or a pattern with * or ?, in quotes.
+    #[arg(required_unless_present = "all")]
     pub(crate) backup: Option<String>,
+    /// With --all, further names or patterns.
+    #[arg(value_name = "PATTERN", requires = "all", conflicts_with_all = ["name", "suffix", "to_file", "alone"])]
+    pub(crate) patterns: Vec<String>,
     /// The repository.
     #[arg(long, value_name = "NAME")]
     pub(crate) repo: Name,
     /// Restore every volume from its newest backup, with clones, labels, limits and schedules.
     #[arg(long)]
-    all: bool,
+    pub(crate) all: bool,
+    /// With --all: change nothing; list the volumes that would be restored.
+    #[arg(long, requires = "all", conflicts_with_all = ["name", "suffix", "to_file", "alone"])]
+    pub(crate) dry_run: bool,
     /// The name of the new volume.
     #[arg(long = "as")]
     pub(crate) name: Option<Name>,

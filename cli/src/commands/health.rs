@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use csnap::internal::text::age;
-use csnap::{Health, LastBackup, Problem};
+use csnap::{Health, LastBackup, LastVerification, Problem};
 use serde_json::{Value, json};
 
 use crate::output;
@@ -15,6 +15,7 @@ pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
         let problems: Value = health.problems.iter().map(problem).collect();
         let mut shown = json!({ "status": health.severity().as_str(), "problems": problems });
         shown["backups"] = health.backups.iter().map(backup_json).collect();
+        shown["verifications"] = health.verifications.iter().map(verification_json).collect();
         output::json(&shown)?;
     } else if health.problems.is_empty() {
         output::print("ok\n")?;
@@ -37,8 +38,20 @@ pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
             "the oldest last backup is that of {volume} to {repository}: {} old",
             age(*taken)
         ));
+        for LastVerification { repository, time, .. } in
+            health.verifications.iter().filter(|last| last.trouble.is_none())
+        {
+            output::note(format_args!(
+                "the last verification of {repository} is {} old, and found no fault",
+                age(*time)
+            ));
+        }
     }
     Ok(ExitCode::from(health.severity() as u8))
+}
+
+fn verification_json(last: &LastVerification) -> Value {
+    json!({ "repository": last.repository, "time_ms": output::millis(last.time), "trouble": last.trouble })
 }
 
 fn backup_json(last: &LastBackup) -> Value {

@@ -1,12 +1,13 @@
 //! `csnap repo …`, `csnap backup --repo` and `csnap restore`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use csnap::internal::fail;
 use csnap::internal::text::{nbd_uri, size, utc};
 use csnap::{
-    BackedUp, Cluster, Location, Name, Pruned, Repository, RestoreOptions, Restored, Retention, Selector,
-    StoredBackup, StoredSnapshot, Target,
+    BackedUp, Cluster, Location, Name, Pruned, Repository, RepositoryPolicy, RestoreAllOptions,
+    RestoreOptions, Restored, Retention, Selector, StoredBackup, StoredSnapshot, Target,
 };
 use serde_json::{Value, json};
 
@@ -20,25 +21,54 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
         Repo::Add(access) => add(cluster, json, &access, false).await,
         Repo::List => list(cluster, json),
         Repo::Show { repository, volume } => show(&open(cluster, repository).await?, json, volume).await,
+        Repo::Set { name, rate, verify_days, keep_deleted } => {
+            let repository = cluster.repository(&name).await?;
+            let before = repository.policy().await?;
+            let mut policy = before;
+            policy.bytes_per_second = rate.or(before.bytes_per_second).filter(|rate| *rate > 0);
+            policy.verify_days = verify_days.unwrap_or(before.verify_days);
+            policy.keep_deleted_ms =
+                keep_deleted.map_or(before.keep_deleted_ms, |period| period.as_millis().try_into().ok());
+            if policy != before {
+                repository.set_policy(policy).await?;
+            }
+            print(json, &json!(policy), &describe(policy))
+        }
         Repo::Serve { repository, socket } => {
-            let (uri, serving) = open(cluster, repository).await?.serve(&socket).await?;
+            let (stop, stopped) = tokio::sync::oneshot::channel();
+            let (uri, serving) = open(cluster, repository)
+                .await?
+                .serve_until(&socket, async { stopped.await.unwrap_or(()) })
+                .await?;
             let shutdown = daemon::shutdown()?;
             print(json, &json!({ "uri": uri }), &format!("serving {}\n", nbd_uri(&uri, "VOL@SNAP")))?;
-            tokio::select! {
-                () = serving => Ok(()),
-                () = shutdown => Ok(()),
-            }
+            tokio::join!(serving, async {
+                shutdown.await;
+                drop(stop)
+            });
+            Ok(())
         }
-        Repo::Forget { repository, backups, keep, dry_run } => {
-            forget(&open(cluster, repository).await?, json, &backups, keep.retention(), dry_run).await
+        Repo::Forget { repository, backups, keep, deleted, dry_run } => {
+            forget(
+                &open(cluster, repository).await?,
+                json,
+                &backups,
+                (!deleted).then(|| keep.retention()),
+                dry_run,
+            )
+            .await
         }
         Repo::Prune { name, abandoned_after } => {
-            let Pruned { freed_bytes, kept_bytes, unfinished, .. } =
+            let Pruned { freed_bytes, kept_bytes, unfinished, pinned, .. } =
                 cluster.repository(&name).await?.prune(abandoned_after).await?;
-            let note =
-                if unfinished > 0 { format!("; unfinished backups: {unfinished}") } else { String::new() };
-            let shown =
-                json!({ "freed_bytes": freed_bytes, "kept_bytes": kept_bytes, "unfinished": unfinished });
+            let counts =
+                [("unfinished backups", unfinished), ("forgotten backups that are being read", pinned)];
+            let note: String = counts
+                .iter()
+                .filter(|(_, count)| *count > 0)
+                .map(|(what, count)| format!("; {what}: {count}"))
+                .collect();
+            let shown = json!({ "freed_bytes": freed_bytes, "kept_bytes": kept_bytes, "unfinished": unfinished, "pinned": pinned });
             print(json, &shown, &format!("freed {}, kept {}{note}\n", size(freed_bytes), size(kept_bytes)))
         }
         Repo::Verify { name, quick } => verify(&cluster.repository(&name).await?, json, !quick).await,
@@ -49,9 +79,17 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
         }
         Repo::Remove { name } => {
             cluster.remove_repository(&name)?;
+            cluster.release_bases(&name).await?;
             output::done(json, &json!({ "removed": name }))
         }
     }
+}
+
+fn describe(policy: RepositoryPolicy) -> String {
+    let rate = policy.bytes_per_second.map_or("unlimited".to_owned(), |rate| format!("{}/s", size(rate)));
+    let kept =
+        policy.keep_deleted_ms.map_or("forever".to_owned(), |ms| output::interval(Duration::from_millis(ms)));
+    format!("rate          {rate}\nverify-days   {}\nkeep-deleted  {kept}\n", policy.verify_days)
 }
 
 fn print(json: bool, value: &Value, text: &str) -> anyhow::Result<()> {
@@ -98,7 +136,12 @@ fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 async fn show(repository: &Repository, json: bool, volume: Option<Name>) -> anyhow::Result<()> {
     let (mut backups, stored_bytes) = (repository.backups().await?, repository.stored_bytes().await?);
     if let Some(volume) = volume {
-        backups.retain(|backup| backup.snapshots.iter().any(|snapshot| snapshot.target.volume == volume));
+        backups.retain(|backup| {
+            backup
+                .snapshots
+                .iter()
+                .any(|snapshot| snapshot.target.volume == volume || snapshot.volume == volume)
+        });
     }
     if json {
         let backups: Value = backups.iter().map(backup_json).collect();
@@ -127,7 +170,7 @@ async fn show(repository: &Repository, json: bool, volume: Option<Name>) -> anyh
 }
 
 fn backup_json(backup: &StoredBackup) -> Value {
-    let snapshot = |it: &StoredSnapshot| json!({ "snapshot": it.target.to_string(), "created_ms": output::millis(it.created), "size_bytes": it.size_bytes });
+    let snapshot = |it: &StoredSnapshot| json!({ "snapshot": it.target.to_string(), "volume": it.volume, "created_ms": output::millis(it.created), "size_bytes": it.size_bytes });
     json!({
         "id": backup.id,
         "cluster": backup.cluster,
@@ -138,19 +181,19 @@ fn backup_json(backup: &StoredBackup) -> Value {
     })
 }
 
+/// Without a `rule`, the names are of deleted volumes.
 async fn forget(
     repository: &Repository,
     json: bool,
     names: &[String],
-    rule: Retention,
+    rule: Option<Retention>,
     dry_run: bool,
 ) -> anyhow::Result<()> {
-    let ids = if rule.keeps_all() {
-        repository.identify(names).await?
-    } else if let Ok(volumes) = names.iter().map(Name::new).collect::<Result<Vec<_>, _>>() {
-        repository.expired(&volumes, rule).await?
-    } else {
-        fail!(Invalid, "with --keep, name volumes instead of snapshots")
+    let ids = match (rule, names.iter().map(Name::new).collect::<Result<Vec<_>, _>>()) {
+        (Some(rule), _) if rule.keeps_all() => repository.identify(names).await?,
+        (Some(rule), Ok(volumes)) => repository.expired(&volumes, rule).await?,
+        (None, Ok(volumes)) => repository.of_deleted(&volumes).await?,
+        (_, Err(_)) => fail!(Invalid, "with --keep or --deleted, name volumes instead of snapshots"),
     };
     let all: BTreeMap<_, _> =
         repository.backups().await?.into_iter().map(|it| (it.id, it.snapshots)).collect();
@@ -247,14 +290,22 @@ pub(crate) async fn restore(cluster: &Cluster, json: bool, command: Restore) -> 
                 &format!("{file}: restored from {from}\n"),
             );
         }
-        (Some(backup), None) => Box::pin(repository.restore(&backup, &options)).await?,
-        (None, _) => Box::pin(repository.restore_all()).await?,
+        (Some(backup), None) if !command.all => Box::pin(repository.restore(&backup, &options)).await?,
+        (first, _) => {
+            let options = RestoreAllOptions::new()
+                .patterns(first.into_iter().chain(command.patterns).collect())
+                .dry_run(command.dry_run);
+            Box::pin(repository.restore_all_with(&options)).await?
+        }
     };
     let (mut shown, mut text) = (Vec::new(), String::new());
     for Restored { volume, from, backup, result, .. } in &restored {
         let (new, error) = (*result == Ok(true), result.as_ref().err().map(ToString::to_string));
         shown.push(json!({ "volume": volume, "from": from.to_string(), "backup": backup, "new": new, "error": error }));
         text += &match error {
+            None if new && command.dry_run => {
+                format!("{volume}: would be restored from {from}, in the backup {backup}\n")
+            }
             None if new => format!("{volume}: restored from {from}\n"),
             None => format!("{volume}: exists with {from}, and is left as it is\n"),
             Some(_) if restored.len() == 1 => String::new(),

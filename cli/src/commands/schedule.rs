@@ -1,16 +1,20 @@
 //! `csnap schedule …`
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use csnap::internal::fail;
 use csnap::internal::text::{names, utc};
-use csnap::{BackupPlan, Cluster, Code, Name, Rule, Schedule, ScheduleOptions, Scope, Target, TimeOfDay};
+use csnap::{
+    BackupPlan, Cluster, Code, Name, Rule, RunningBackup, Schedule, ScheduleOptions, Scope, Target, TimeOfDay,
+};
 use csnap_proto::message::policy::is_pattern;
 use serde_json::{Value, json};
 
 use crate::{args, output};
 
 type Pattern = (String, Rule, ScheduleOptions);
+type Running = BTreeMap<Name, RunningBackup>;
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Schedule) -> anyhow::Result<()> {
     match command {
@@ -41,12 +45,25 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Schedule) 
         }
         args::Schedule::List => {
             let (patterns, schedules) = (cluster.schedule_patterns().await?, cluster.schedules().await?);
+            let volumes = if schedules.iter().any(|it| it.options.backup.is_some()) {
+                cluster.volumes().await?
+            } else {
+                Vec::new()
+            };
+            let running = Running::from_iter(
+                volumes.iter().filter_map(|it| Some((it.name.clone(), it.running_backup()?))),
+            );
+            let with_progress = |schedule: &Schedule| {
+                let mut shown = as_json(schedule);
+                shown["running_backup"] = running_of(schedule, &running).map(|it| json!({ "node": it.node, "done_bytes": it.done_bytes, "total_bytes": it.total_bytes })).into();
+                shown
+            };
             if json {
                 output::json(
-                    &schedules.iter().map(as_json).chain(patterns.iter().map(pattern_json)).collect(),
+                    &schedules.iter().map(with_progress).chain(patterns.iter().map(pattern_json)).collect(),
                 )
             } else {
-                show(&patterns, &schedules)
+                show(&patterns, &schedules, &running)
             }
         }
         args::Schedule::Remove { volumes, if_exists } => {
@@ -108,10 +125,14 @@ async fn set(
             pruned.len()
         )),
     }
-    show(pattern.as_slice(), &schedules)
+    show(pattern.as_slice(), &schedules, &Running::new())
 }
 
-fn show(patterns: &[Pattern], schedules: &[Schedule]) -> anyhow::Result<()> {
+fn running_of<'a>(schedule: &Schedule, running: &'a Running) -> Option<&'a RunningBackup> {
+    schedule.volumes.iter().find_map(|name| running.get(name))
+}
+
+fn show(patterns: &[Pattern], schedules: &[Schedule], running: &Running) -> anyhow::Result<()> {
     let row = |volumes: String,
                rule: &Rule,
                runs: [String; 2],
@@ -137,7 +158,12 @@ fn show(patterns: &[Pattern], schedules: &[Schedule]) -> anyhow::Result<()> {
             schedule.last_run.map_or("-".to_owned(), utc),
             utc(schedule.next_run) + &missed.unwrap_or_default(),
         ];
-        row(names(&schedule.volumes), &schedule.rule, runs, &schedule.options, schedule.pattern.as_ref())
+        let mut cells =
+            row(names(&schedule.volumes), &schedule.rule, runs, &schedule.options, schedule.pattern.as_ref());
+        if let Some((notes, backup)) = cells.last_mut().zip(running_of(schedule, running)) {
+            *notes += &format!("; a backup is {backup}");
+        }
+        cells
     };
     let headings = ["VOLUMES", "EVERY", "KEEP", "DAILY", "WEEKLY", "MONTHLY", "LAST RUN", "NEXT RUN", ""];
     output::print(&output::table(
@@ -182,6 +208,7 @@ fn pattern_json((pattern, rule, options): &Pattern) -> Value {
         "next_run_ms": null,
         "missed_because": null,
         "unfrozen_because": null,
+        "running_backup": null,
     })
 }
 

@@ -40,6 +40,7 @@ pub(super) fn location(access: &Access) -> anyhow::Result<Location> {
     };
     let mut server = S3Options::new(endpoint, credentials);
     (server.region, server.ca) = (access.region.clone(), access.ca_file.as_deref().map(read).transpose()?);
+    (server.proxy, server.virtual_host) = (access.proxy.clone(), access.virtual_host);
     Ok(Location::S3 { path: path.to_owned(), server })
 }
 

@@ -1,5 +1,8 @@
 //! Repositories in a directory, through the commands. `tests/s3` has real buckets, and `backup/tests` the protocol.
 
+mod recovery;
+mod routine;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
@@ -49,6 +52,14 @@ fn hash(cluster: &Cluster, snapshot: &str) -> String {
 
 fn backups(cluster: &Cluster) -> Vec<Value> {
     rows(&json(cluster, "repo show r")["backups"]).to_vec()
+}
+
+fn count(cluster: &Cluster, volume: &str) -> usize {
+    rows(&json(cluster, &format!("repo show r {volume}"))["backups"]).len()
+}
+
+fn run_all(cluster: &Cluster, lines: &[&str]) {
+    lines.iter().for_each(|line| drop(csnap(cluster, line)));
 }
 
 /// Creates the repository `r`. Returns its parent directory, and the arguments that add it elsewhere.
@@ -259,8 +270,11 @@ fn the_repositories_of_format_1_are_read_without_a_cluster() {
             );
         }
         assert_ne!(Nbd::must_open(&socket, "base").write(0, &[1; 512]), 0);
+        csnap(&host, &format!("repo forget {name} base@one base@two clone@two"));
+        assert_eq!(json(&host, &format!("repo prune {name}"))["freed_bytes"], 0, "they are being served");
         signal(server.id(), "TERM");
         server.wait().unwrap();
+        assert_eq!(json(&host, &format!("repo prune {name}"))["kept_bytes"], 0);
     }
 }
 

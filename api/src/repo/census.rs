@@ -1,0 +1,125 @@
+//! Looks at the cluster for a repository's [inventory](csnap_backup::core::inventory).
+
+use std::collections::BTreeMap;
+
+use csnap_backup::core::inventory::{Census, Inventory, Member, State};
+use csnap_backup::shell::millis;
+use csnap_backup::unless_full;
+use csnap_proto::message::label::{DRAFT, ObjectId, RESTORED};
+use csnap_proto::message::operate::VolumeInfo;
+use csnap_proto::{Name, VolumeId};
+use serde_json::to_value;
+
+use super::handle::Repository;
+use super::properties::{StoredSchedule, is_deleted};
+use super::state::LAST;
+use crate::history::Actor;
+use crate::label::{self, Labels};
+use crate::schedule::{self, Schedule};
+use crate::session::Session;
+use crate::trash;
+
+/// The cluster's volumes, with their labels and schedules.
+pub(super) struct View {
+    pub(super) volumes: Vec<VolumeInfo>,
+    pub(super) schedules: Vec<Schedule>,
+    labels: BTreeMap<ObjectId, Labels>,
+}
+
+impl View {
+    pub(super) async fn take(session: &mut Session) -> anyhow::Result<Self> {
+        let schedules =
+            if session.has_policies().await { schedule::list(session).await? } else { Vec::new() };
+        Ok(Self { schedules, volumes: session.volumes().await?, labels: label::list(session, false).await? })
+    }
+
+    pub(super) fn label(&self, volume: VolumeId, key: &str) -> Option<&str> {
+        Some(self.labels.get(&(volume, None))?.get(key)?)
+    }
+
+    pub(super) fn volume(&self, name: &Name) -> Option<&VolumeInfo> {
+        self.volumes.binary_search_by_key(&name, |volume| &volume.name).ok().map(|nth| &self.volumes[nth])
+    }
+
+    /// For a [`History`](csnap_backup::core::history::History).
+    pub(super) fn names(&self, pool: &str) -> BTreeMap<(String, u64, u64), Name> {
+        self.volumes
+            .iter()
+            .filter(|it| !is_deleted(it))
+            .map(|it| ((pool.to_owned(), it.id.0, it.created.0), it.name.clone()))
+            .collect()
+    }
+
+    pub(super) async fn census(&self, session: &mut Session, repository: &Name) -> anyhow::Result<Census> {
+        let mut schedules = BTreeMap::new();
+        for schedule in &self.schedules {
+            schedules.extend(schedule.volumes.iter().map(|name| (name, schedule)));
+        }
+        let (mut volumes, last) = (Vec::new(), format!("{LAST}{repository}"));
+        for volume in
+            self.volumes.iter().filter(|volume| !is_deleted(volume) && self.label(volume.id, DRAFT).is_none())
+        {
+            let (schedule, restored_from) =
+                (schedules.get(&volume.name).copied(), self.label(volume.id, RESTORED));
+            let belongs = restored_from.or(self.label(volume.id, &last)).is_some()
+                || schedule.is_some_and(|schedule| schedule.backs_up_to(repository));
+            let member = Member {
+                id: volume.id.0,
+                created_ms: volume.created.0,
+                name: volume.name.clone(),
+                schedule: to_value(schedule.map(StoredSchedule::of).transpose()?)?,
+                restored_from: restored_from.map(str::to_owned),
+                state: State::Live,
+            };
+            volumes.push((member, belongs));
+        }
+        let mut census =
+            Census { volumes, trash: Vec::new(), patterns: Vec::new(), repository: repository.clone() };
+        for (pattern, rule, options) in schedule::patterns(session).await? {
+            census.patterns.push(to_value(StoredSchedule::new(pattern, rule, &options)?)?);
+        }
+        if session.has_extended_policies().await? {
+            census.trash = trash::list(session).await?.iter().map(|entry| entry.volume.0).collect();
+        }
+        Ok(census)
+    }
+}
+
+impl Repository {
+    /// Brings an inventory of this cluster up to date.
+    pub(super) async fn follower(
+        &self,
+        session: &mut Session,
+    ) -> anyhow::Result<impl Fn(&mut Inventory) + Sync + use<>> {
+        let census = View::take(session).await?.census(session, &self.name).await?;
+        let history = if session.has_policies().await {
+            self.cluster.clone().on_event(|_| {}).history().await?
+        } else {
+            Vec::new()
+        };
+        // Schedules have a short history of their own.
+        let events = history.into_iter().filter(|event| !matches!(event.actor, Actor::Schedule));
+        let (events, core) =
+            (Vec::from_iter(events.map(|event| (event.number, millis(event.time)))), self.core.clone());
+        Ok(move |inventory: &mut Inventory| core.follow_census(inventory, &census, &events))
+    }
+
+    /// A full repository keeps its last one.
+    pub(super) async fn store_inventory(&self, session: &mut Session) -> anyhow::Result<()> {
+        let (pool, follow) = (session.pool_toml().await?.id.to_string(), self.follower(session).await?);
+        session
+            .during(async {
+                self.named(unless_full(self.core.update_inventory(&pool, follow).await)).map(drop)
+            })
+            .await
+    }
+
+    /// The stored inventory of a cluster. That of this cluster is brought up to date.
+    pub(super) async fn inventory(&self, session: &mut Session, cluster: &str) -> anyhow::Result<Inventory> {
+        let mut inventory = session.during(async { self.named(self.core.inventory(cluster).await) }).await?;
+        if session.pool_toml().await?.id.to_string() == cluster {
+            self.follower(session).await?(&mut inventory);
+        }
+        Ok(inventory)
+    }
+}
