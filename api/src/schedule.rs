@@ -366,7 +366,7 @@ async fn remove(session: &mut Session, mut volumes: Vec<Name>, if_exists: bool) 
     {
         fail!(NotFound, "{name} has no schedule; see csnap schedule list");
     }
-    volumes.retain(is_scheduled);
+    volumes.retain(|name| is_scheduled(name) && !dismissed.contains(name));
     volumes.sort();
     volumes.dedup();
     for volume in &volumes {

@@ -12,7 +12,7 @@ use csnap_proto::{Name, Target, WallMillis};
 
 use super::handle::{Repository, target_of};
 use crate::error::{Result, fail};
-use crate::internal::text::{system_time, utc};
+use crate::internal::text::{self, system_time, utc};
 use crate::selector::Selector;
 
 /// A backup in a repository: one snapshot, or several that were taken together.
@@ -91,6 +91,12 @@ pub(super) fn matching<'a>(history: &'a History, name: &str) -> anyhow::Result<V
     if found.is_empty() {
         fail!(NotFound, "the repository has no backup of {name}; see csnap repo show");
     }
+    // On the cluster that had the volume first, a trial restore elsewhere changes nothing.
+    if let Some(first) = found.iter().min_by_key(|it| it.volume.created_ms).map(|it| it.volume.cluster)
+        && history.home.as_deref() == Some(first)
+    {
+        found.retain(|it| it.volume.cluster == first);
+    }
     // A restored cluster has the same snapshots as the lost one.
     if found.iter().any(|it| it.image.token != found[0].image.token) {
         check_one_cluster(&found)?;
@@ -155,7 +161,7 @@ impl Repository {
         Ok(self.expired_by(volumes, Rule::Keep(rule)).await?)
     }
 
-    /// The same with a rule that keeps none, for volumes that no longer exist. Those of this cluster that do exist keep their backups.
+    /// The same with a rule that keeps none, for volumes that no longer exist. One that its cluster had when it was last seen keeps its backups.
     pub async fn of_deleted(&self, volumes: &[Name]) -> Result<Vec<String>> {
         Ok(self.expired_by(volumes, Rule::ForgetAll).await?)
     }
@@ -168,22 +174,27 @@ impl Repository {
                 check_one_cluster(&found)?;
                 let cluster = found[0].volume.cluster;
                 let mut inventory = self.named(self.core.inventory(cluster).await)?;
-                match self.cluster.glance().await.filter(|(.., pool)| pool == cluster) {
-                    Some((mut session, ..)) => self.follower(&mut session).await?(&mut inventory),
-                    // The operator has named a cluster, which may be gone with all its volumes.
-                    None if !self.origin.is_empty() => inventory.volumes.clear(),
-                    None => fail!(
-                        Invalid,
-                        "this host cannot see whether {volume} still exists; if it does not, give --cluster {cluster:.8}"
-                    ),
+                if let Some((mut session, ..)) =
+                    self.cluster.glance().await.filter(|(.., pool)| pool == cluster)
+                {
+                    self.follower(&mut session).await?(&mut inventory);
                 }
-                found.retain(|it| {
-                    inventory.member(it.volume).is_none_or(|member| member.state != State::Live)
-                });
+                if inventory.repository.is_none() {
+                    fail!(
+                        Invalid,
+                        "this host cannot see whether {volume} still exists; run this on a node of its cluster, or give the ids of its backups"
+                    );
+                }
+                let is_gone = |it: &Found<'_>| {
+                    inventory.member(it.volume).map_or(it.volume.created_ms.is_none(), |member| {
+                        matches!(member.state, State::Deleted { .. } | State::Lost)
+                    })
+                };
+                found.retain(|it| it.name == volume && is_gone(it));
                 if found.is_empty() {
                     fail!(
                         Busy,
-                        "the volume that was backed up as {volume} still exists; to thin out its backups, give --keep"
+                        "the volume that was backed up as {volume} still exists, is in the trash, or was renamed; to thin out its backups, give --keep"
                     );
                 }
             }
@@ -191,6 +202,18 @@ impl Repository {
         }
         let rule_of = |it: &Found<'_>| named.contains(&(it.id, it.image.volume_id)).then_some(rule);
         let expiry = self.named(self.core.expiry(&history, &rule_of, false).await)?;
+        let backups = BTreeSet::from_iter(named.iter().map(|(id, _)| *id));
+        let others = history
+            .images()
+            .into_iter()
+            .filter(|it| !it.image.only_parent && backups.contains(&it.id) && rule_of(it).is_none());
+        let others = Vec::from_iter(BTreeSet::from_iter(others.map(|it| it.name.clone())));
+        if !others.is_empty() {
+            self.cluster.events.notice(&format!(
+                "the backups that also have {} stay, unless you name all their volumes",
+                text::names(&others)
+            ));
+        }
         if !expiry.suspects.is_empty() {
             self.cluster
                 .events
@@ -216,7 +239,7 @@ impl Repository {
             if !name.parse::<Target>().is_ok_and(|target| target.snapshot.is_some()) {
                 fail!(
                     Invalid,
-                    "{name} is neither VOL@SNAP nor an id; to thin out a volume's backups, give --keep"
+                    "{name} is neither VOL@SNAP nor an id; to thin out a volume's backups, give --keep, or for all of a deleted one, --deleted"
                 );
             }
             let mut found = matching(&history, name)?;
@@ -264,15 +287,16 @@ impl Repository {
             self.cluster.events.notice(&format!("warning: the backup {id} is left out, because {fault}"));
         }
         records.retain(|_, record| record.cluster.starts_with(&self.origin));
-        let mut names = BTreeMap::new();
+        let (mut names, mut home) = (BTreeMap::new(), None);
         for cluster in BTreeSet::from_iter(records.values().map(|record| record.cluster.clone())) {
             let members = self.named(self.core.inventory(&cluster).await)?.volumes.into_iter();
             names.extend(members.map(|it| ((cluster.clone(), it.id, it.created_ms), it.name)));
         }
         if let Some((mut session, view, pool)) = self.cluster.glance().await {
             names.extend(view.names(&pool));
+            home = Some(pool);
             session.close().await;
         }
-        Ok(History { records, names })
+        Ok(History { records, names, home })
     }
 }

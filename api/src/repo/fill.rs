@@ -12,7 +12,7 @@ use csnap_backup::format::Image;
 use csnap_client::Volume;
 use csnap_proto::message::label::{DRAFT, DRAFT_OF, RESTORED};
 use csnap_proto::message::operate::{OperatorRequest, Source};
-use csnap_proto::message::policy::PolicyRequest;
+use csnap_proto::message::policy::{PolicyRequest, is_pattern};
 use csnap_proto::{Name, RequestToken, Target, VolumeId, WallMillis};
 use futures_util::{StreamExt, TryStreamExt};
 use tokio::sync::watch;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::handle::{Repository, target_of};
 use super::plan::Chain;
 use super::properties::{Properties, source_text};
-use super::state::{RESTORED_UP_TO, WANTED};
+use super::state::{OWN_SCHEDULE, RESTORED_UP_TO, WANTED};
 use crate::base;
 use crate::copy::{PIECES_AT_ONCE, attach, zero};
 use crate::create::{VolumeOptions, create};
@@ -36,7 +36,7 @@ use crate::session::{Session, live};
 use crate::stream::Identity;
 use crate::volume::Layout;
 
-const CHECKPOINT_EVERY: Duration = Duration::from_secs(2);
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 
 /// Less progress than this is not worth keeping.
 const CHECKPOINT_BYTES_MIN: u64 = csnap_backup::format::REGION_BYTES;
@@ -127,13 +127,20 @@ impl<'a> Draft<'a> {
         };
         let mut draft =
             Self { repository, session, name, id, labels: Labels::new(), is_durable, is_published };
+        let newest = chain.newest().image;
+        let had_own = Properties::of(newest)?.schedule.is_some_and(|it| !is_pattern(&it.of));
+        let wanted = format!(
+            "{}{}",
+            newest.volume,
+            if had_own && !chain.is_under_own_name() { OWN_SCHEDULE } else { "" }
+        );
         let owner = draft.session.attach_config().await?.instance.to_string();
         draft.labels = draft
             .label(vec![
                 (DRAFT, is_durable.then_some(owner)),
                 (DRAFT_OF, is_durable.then(|| chain.name.to_string())),
                 (RESTORED, Some(source_text(chain.newest()))),
-                (WANTED, chain.wants_backups.then(|| chain.newest().image.volume.to_string())),
+                (WANTED, chain.wants_backups.then_some(wanted)),
             ])
             .await?;
         Ok(draft)
@@ -244,10 +251,15 @@ impl<'a> Draft<'a> {
     ) -> anyhow::Result<()> {
         let (mut saved, mut has_ended) = (*position.borrow(), false);
         while !has_ended {
-            has_ended = self
-                .session
-                .during(async { Ok(timeout(CHECKPOINT_EVERY, position.wait_for(|_| false)).await.is_ok()) })
-                .await?;
+            // The first checkpoint does not wait for its time.
+            let due_at = if self.is_durable && saved == 0 { CHECKPOINT_BYTES_MIN } else { u64::MAX };
+            let wait = async {
+                Ok(matches!(
+                    timeout(CHECKPOINT_EVERY, position.wait_for(|offset| *offset >= due_at)).await,
+                    Ok(Err(_))
+                ))
+            };
+            has_ended = self.session.during(wait).await?;
             let offset = *position.borrow();
             if !self.is_durable || offset < saved + CHECKPOINT_BYTES_MIN {
                 continue;

@@ -7,7 +7,7 @@ use csnap_proto::message::label::{DRAFT, DRAFT_OF, RESTORED};
 use csnap_proto::{Name, WallMillis};
 
 use super::properties::source_of;
-use super::state::{Check, FAILURE, UPKEEP, WANTED};
+use super::state::{Check, FAILURE, OWN_SCHEDULE, UPKEEP, WANTED};
 use crate::internal::text::{self, system_time};
 use crate::schedule::Schedule;
 use crate::volume::Volume;
@@ -78,18 +78,14 @@ pub(crate) fn troubles(schedules: &[Schedule], volumes: &[Volume]) -> Vec<Troubl
         all.extend(trouble.map(|trouble| (trouble, format!("run csnap repo verify {repository} --quick"))));
     }
     let safe = BTreeSet::from_iter(backed_up(schedules, volumes).map(|(volume, _)| &volume.name));
-    all.extend(
-        volumes
-            .iter()
-            .filter(|volume| !safe.contains(&volume.name))
-            .filter_map(|volume| of_restored(volume, volumes)),
-    );
+    all.extend(volumes.iter().filter_map(|volume| of_restored(volume, volumes, safe.contains(&volume.name))));
     all
 }
 
 fn of_restored(
     Volume { name, labels, attachments, owners, .. }: &Volume,
     volumes: &[Volume],
+    is_backed_up: bool,
 ) -> Option<Trouble> {
     if labels.contains_key(DRAFT) {
         let (wanted, (id, _)) = (labels.get(DRAFT_OF)?, source_of(labels.get(RESTORED)?)?);
@@ -100,10 +96,16 @@ fn of_restored(
             .is_empty()
             .then(|| (format!("the restore of {wanted} from the backup {id} is unfinished"), cure));
     }
-    let original: Name = labels.get(WANTED)?.parse().ok()?;
+    let wanted = labels.get(WANTED).filter(|wanted| !is_backed_up || wanted.ends_with(OWN_SCHEDULE))?;
+    let original: Name = wanted.trim_end_matches(OWN_SCHEDULE).parse().ok()?;
+    let lack = if is_backed_up {
+        "follows a pattern instead of the schedule that it had"
+    } else {
+        "is no longer backed up"
+    };
     // A copy beside its original is only for inspection, unless a guest runs on it.
     (original == *name || find(volumes, &original).is_none() || !owners.is_empty()).then(|| (
-        format!("{name} was restored from scheduled backups, and is no longer backed up"),
+        format!("{name} was restored from scheduled backups, and {lack}"),
         format!("run csnap schedule set {name} with --backup-to, or accept that with csnap schedule remove {name}"),
     ))
 }

@@ -131,7 +131,16 @@ impl<'a> Planner<'a, '_> {
     }
 
     fn name_of(&self, it: &Found<'a>) -> &'a Name {
-        if self.is_at_home
+        // Unless two volumes have swapped their names.
+        let has_made_way = || {
+            *it.name != it.image.volume
+                && !self.all.iter().any(|other| {
+                    other.volume != it.volume
+                        && other.volume.cluster == self.cluster
+                        && (*other.name == it.image.volume || other.image.volume == *it.name)
+                })
+        };
+        if self.is_at_home && has_made_way()
             || it.image.only_parent && Properties::of(it.image).is_ok_and(|of| of.volume_deleted)
         {
             &it.image.volume
@@ -174,6 +183,16 @@ impl<'a> Planner<'a, '_> {
         let superseded =
             BTreeMap::from_iter(self.all.iter().filter(is_superseded).map(|it| (it.id, it.name)));
         for (name, id) in chains.values().map(|chain| (&chain.name, chain.newest().id)) {
+            if let Some(other) = self
+                .all
+                .iter()
+                .find(|it| it.id == id && !it.image.only_parent && !is_wanted(self.name_of(it)))
+            {
+                self.events.notice(&format!(
+                    "warning: {} is left out, though it was snapshotted with {name}",
+                    other.name
+                ));
+            }
             if let Some(other) = superseded.get(&id) {
                 self.events.notice(&format!("warning: {other} has a newer backup than {name}, with which it was snapshotted; the backup {id} has both"));
             }

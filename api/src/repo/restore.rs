@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use csnap_backup::core::history::{Found, History, VolumeKey};
+use csnap_backup::core::history::{Found, History, VolumeKey, breaks};
 use csnap_backup::core::inventory::Inventory;
-use csnap_proto::message::label::RESTORED;
+use csnap_proto::message::label::{DRAFT_OF, RESTORED};
 use csnap_proto::message::policy::Limit;
 use csnap_proto::{Name, Target};
 
@@ -13,7 +13,7 @@ use super::census::View;
 use super::fill::{Present, has_drafts};
 use super::handle::{Repository, target_of};
 use super::plan::{Chain, Planner};
-use super::properties::{Properties, source_text};
+use super::properties::{Properties, source_of, source_text};
 use crate::delete::DeleteOptions;
 use crate::diff;
 use crate::error::{Code, Error, Result, code_of, fail, unless_missing};
@@ -142,6 +142,16 @@ impl Repository {
             }
             chains.push(chain);
         }
+        let all = history.images();
+        self.tell_of_breaks(&all, &chains);
+        for it in chains.iter().map(Chain::newest).filter(|it| *it.name != it.image.volume) {
+            if let Some(other) = all
+                .iter()
+                .rfind(|other| *other.name == it.image.volume && other.volume.cluster == it.volume.cluster)
+            {
+                self.cluster.events.notice(&format!("warning: this is the volume that was renamed to {}; the last backup of the other {} is {}", it.name, other.name, other.id));
+            }
+        }
         let restore = async {
             let (done, whole) = self.restore_chains(&destination, chains, false).await?;
             self.restore_schedules(&whole).await.map(|()| done)
@@ -182,6 +192,7 @@ impl Repository {
         let chains = planner.plan(&options.patterns, |name| {
             destination.has_drafts && destination.view.volume(name).is_none()
         })?;
+        self.tell_of_breaks(&all, &chains);
         let ids = Vec::from_iter(
             chains.iter().flat_map(|chain| &chain.images).map(|it| it.id).filter(|_| !options.dry_run),
         );
@@ -200,6 +211,14 @@ impl Repository {
             self.restore_schedules(&whole).await.map(|()| done)
         };
         Ok(self.reading(ids, restore).await?)
+    }
+
+    fn tell_of_breaks(&self, all: &[Found<'_>], chains: &[Chain<'_>]) {
+        for [last, _] in breaks(all) {
+            if chains.iter().map(Chain::newest).any(|it| it.volume == last.volume && it.id > last.id) {
+                self.cluster.events.notice(&format!("warning: the pool was put back from a copy; the writes to {} that this undid are in the backup {}", last.name, last.id));
+            }
+        }
     }
 
     /// Also returns the inventory of the cluster that made the backups.
@@ -221,6 +240,21 @@ impl Repository {
         let (mut done, mut whole, mut present) = (Vec::new(), Vec::new(), Vec::new());
         for mut chain in chains {
             let newest = chain.newest();
+            for draft in destination
+                .view
+                .volumes
+                .iter()
+                .filter(|it| destination.view.label(it.id, DRAFT_OF) == Some(chain.name.as_str()))
+            {
+                if let Some((id, _)) = destination
+                    .view
+                    .label(draft.id, RESTORED)
+                    .and_then(source_of)
+                    .filter(|(id, _)| *id != newest.id)
+                {
+                    self.cluster.events.notice(&format!("warning: {} has a part of the backup {id}; to resume, restore that id instead, and otherwise delete that volume", draft.name));
+                }
+            }
             let result = match destination.view.volume(&chain.name) {
                 Some(volume) => {
                     let mut there = Vec::new();

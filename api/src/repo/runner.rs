@@ -33,8 +33,8 @@ use crate::session::Session;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Looking for work, and tidying up, each take at most this part of the time.
-const UPKEEP_SHARE: u32 = 50;
+/// Looking for work takes at most this part of the time.
+const LOOK_SHARE: u32 = 50;
 
 /// While it has the turn, a node opens the repository anew this often, and gives way if that takes too long.
 const PROBE_EVERY: Duration = Duration::from_secs(15);
@@ -140,8 +140,9 @@ impl Runner {
     /// Also returns the pause until the next look.
     async fn look(&self, session: &mut Session) -> anyhow::Result<(Look, Duration)> {
         let began = Instant::now();
-        let look = Look::take(session, &self.name).await?;
-        Ok((look, (UPKEEP_SHARE * began.elapsed()).clamp(LOOK_EVERY, 10 * LOOK_EVERY)))
+        let mut look = Look::take(session, &self.name).await?;
+        look.is_used = self.cluster.remember_schedule(&self.name, look.is_used);
+        Ok((look, (LOOK_SHARE * began.elapsed()).clamp(LOOK_EVERY, 10 * LOOK_EVERY)))
     }
 
     /// Returns when nothing runs, and nothing is due.

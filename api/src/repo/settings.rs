@@ -141,6 +141,16 @@ impl Cluster {
         Repository::new(self.clone(), name.clone(), opened.with_cache(Arc::new(CacheDirectory::new(cache))))
     }
 
+    /// Whether a schedule uses the repository, or has ever done so. The backups of its last volume must still expire.
+    pub(super) fn remember_schedule(&self, name: &Name, is_used: bool) -> bool {
+        let Ok(settings) = self.settings(name) else { return is_used };
+        let mark = self.cache_dir(&settings.key).join("scheduled");
+        if is_used {
+            let _ = File::create_new(&mark);
+        }
+        is_used || mark.exists()
+    }
+
     fn cache_dir(&self, key: &Key) -> PathBuf {
         let dir =
             Installed::running_in(self.dir()).map_or_else(|| settings_dir(self.dir()), |node| node.state);

@@ -29,6 +29,8 @@ use crate::sparse;
 /// A changed range of this length may be a trim, and is searched for holes before it is read.
 const SEARCHED_BYTES_MIN: u64 = 4 << 20;
 
+const PROGRESS_STEP_BYTES: u64 = 1 << 20;
+
 pub(super) struct Snapshots {
     pub(super) cluster: Cluster,
     pub(super) config: ClientConfig,
@@ -126,12 +128,18 @@ impl Source for Snapshots {
         Box::pin(async move {
             let snapshot = self.attach(image).await.map_err(of_source)?;
             let changes = self.changes(image, &snapshot, base).await.map_err(of_source)?;
-            let progress = self
-                .cluster
-                .events
-                .progress(changes.written.iter().map(|range| range.end - range.start).sum());
+            let (mut starts, mut total_bytes) = (Vec::new(), 0);
+            for range in &changes.written {
+                if starts.last().is_none_or(|(_, before)| total_bytes - before >= PROGRESS_STEP_BYTES)
+                    || range.end - range.start >= PROGRESS_STEP_BYTES
+                {
+                    starts.push((range.start, total_bytes));
+                }
+                total_bytes += range.end - range.start;
+            }
+            let progress = self.cluster.events.progress(total_bytes);
             let pace = self.pace.clone();
-            Ok((Arc::new(Attached { snapshot, progress, pace }) as Arc<dyn Content>, changes))
+            Ok((Arc::new(Attached { snapshot, progress, starts, pace }) as Arc<dyn Content>, changes))
         })
     }
 }
@@ -139,6 +147,8 @@ impl Source for Snapshots {
 struct Attached {
     snapshot: Arc<Volume>,
     progress: Progress,
+    /// The offsets of some of the changes, each with the length of all changes before it.
+    starts: Vec<(u64, u64)>,
     pace: Pace,
 }
 
@@ -146,15 +156,20 @@ impl Content for Attached {
     fn read(&self, bytes: Range<u64>) -> BoxFuture<'_, csnap_backup::Result<Bytes>> {
         Box::pin(async move {
             let length = usize::try_from(bytes.end - bytes.start).map_err(of_source)?;
+            // Zeros are not uploaded, but reading them is a sign of life.
             self.snapshot
                 .read(bytes.start, length)
                 .await
                 .map_err(of_source)
-                .inspect(|_| self.progress.advance(length as u64))
+                .inspect(|_| self.progress.advance(0))
         })
     }
 
-    fn on_progress(&self, _: u64, bytes: u64) -> BoxFuture<'_, ()> {
+    fn on_progress(&self, offset: u64, bytes: u64) -> BoxFuture<'_, ()> {
+        let (passed, rest) = self.starts.split_at(self.starts.partition_point(|(start, _)| *start <= offset));
+        let most = rest.first().map_or(u64::MAX, |(_, before)| *before);
+        self.progress
+            .advance_to(passed.last().map_or(0, |(start, before)| most.min(before + offset - start)));
         Box::pin(async move {
             if let Some(until) = self.pace.charge(bytes) {
                 sleep_until(until).await;

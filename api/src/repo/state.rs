@@ -37,6 +37,9 @@ pub(super) const PROGRESS: &str = "csnap/backup-progress";
 /// On a restored volume that had scheduled backups, until it has them again: the name that it had.
 pub(super) const WANTED: &str = "csnap/backup-wanted";
 
+/// Follows that name on the copy of a volume whose schedule named it. A pattern is then no substitute.
+pub(super) const OWN_SCHEDULE: &str = " own";
+
 /// On the draft of a restore: the snapshot that is being written, and the offset before which it is durable.
 pub(super) const RESTORED_UP_TO: &str = "csnap/restored-up-to";
 
@@ -64,7 +67,7 @@ pub struct LastBackup {
 pub struct RunningBackup {
     /// The node that makes it.
     pub node: Name,
-    /// What it has read of the changes of its current volume.
+    /// What it has stored of the changes of its current volume.
     pub done_bytes: u64,
     /// The length of those changes.
     pub total_bytes: u64,
@@ -230,7 +233,7 @@ impl Repository {
         let correct = async {
             let bases = base::kept(&mut session, &owner).await?;
             let records = session.during(async { Ok(self.core.catalog().await?.records) }).await?;
-            let history = History { records, names: view.names(&pool) };
+            let history = History { records, names: view.names(&pool), home: None };
             let (mut good, mut stored) = (BTreeMap::<_, Vec<u64>>::new(), BTreeSet::new());
             for it in history.images() {
                 let is_lost = lost.iter().any(|(id, image)| {

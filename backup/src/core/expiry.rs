@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::history::{Found, History};
+use super::history::{Found, History, breaks};
 use super::prune::those;
 use super::repository::Repository;
 use super::retention::Retention;
@@ -73,6 +73,8 @@ fn kept(members: &[(Found<'_>, Option<Rule>)], suspects: &BTreeSet<BackupId>) ->
         kept.extend(all.iter().rev().map(|it| it.id).take_while(|id| suspects.contains(id)));
         let good = Vec::from_iter(all.iter().copied().filter(|it| !suspects.contains(&it.id)));
         for images in [all, good] {
+            // The second of a pair stays too, because nothing else shows the break.
+            kept.extend(breaks(&images).flatten().map(|it| it.id));
             let snapshots = Vec::from_iter(images.chunk_by(|a, b| a.image.token == b.image.token));
             let is_kept = rule.keeps(&Vec::from_iter(snapshots.iter().map(|same| same[0].image.taken_ms)));
             kept.extend(

@@ -38,6 +38,18 @@ pub struct History {
     pub records: BTreeMap<BackupId, Record>,
     /// Volumes that are known apart from their backups, by cluster, id and time of creation.
     pub names: BTreeMap<(String, u64, u64), Name>,
+    /// The cluster of this host, if it has one.
+    pub home: Option<String>,
+}
+
+/// Each pair of images between which the pool was put back from a copy. The first has writes that the pool has lost since.
+pub fn breaks<'a, 'b>(in_order: &'b [Found<'a>]) -> impl Iterator<Item = [Found<'a>; 2]> + 'b {
+    in_order.windows(2).map(|pair| [pair[0], pair[1]]).filter(|[last, next]| {
+        last.volume == next.volume
+            && !last.image.only_parent
+            && next.image.epoch <= last.image.epoch
+            && next.image.token != last.image.token
+    })
 }
 
 impl History {

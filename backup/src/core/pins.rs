@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use super::repository::{Canary, Repository};
 use crate::Result;
+use crate::error::damage_apart;
 use crate::format::{BackupId, folder};
 
 /// The pin of a reader that has died ends after this.
@@ -38,8 +39,12 @@ impl Repository {
 
     /// A pin has run out only if the clocks of the hosts and that of the store say so.
     pub(super) async fn is_pinned(&self, id: BackupId) -> Result<bool> {
-        let readers: Readers = self.document(id.under(folder::PINNED)).await?;
-        if readers.is_empty() || self.canary == Some(Canary::IgnorePins) {
+        // A pin that cannot be read goes by the store's clock alone.
+        let found = damage_apart(
+            self.get(id.under(folder::PINNED), |bytes| serde_json::from_slice(bytes).ok()).await,
+        )?;
+        let readers: Readers = found.clone().unwrap_or_default().unwrap_or_default();
+        if found.is_ok() && readers.is_empty() || self.canary == Some(Canary::IgnorePins) {
             return Ok(false);
         }
         if readers.values().any(|renewed_ms| self.host.now_ms().abs_diff(*renewed_ms) < PIN_LASTS_MS) {

@@ -174,7 +174,7 @@ impl Pruner<'_> {
         let mut expired = &forgotten - &remains;
         expired.retain(|id| now_ms.saturating_sub(marks[id].modified_ms) >= MARKS_STAY_MS);
 
-        for folder in [folder::RECORDS, folder::FINISHED] {
+        for folder in [folder::STARTED, folder::RECORDS, folder::FINISHED] {
             self.delete_in(folder, &(&dead | &expired)).await?;
         }
         let (pins, known) = (repository.list(folder::PINNED, BackupId::parse).await?, self.known());

@@ -269,12 +269,24 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Deletes a damaged one, so that it is made anew.
+    /// Deletes a damaged one, so that it is made anew. Only the operator knows the policy, and a read error may pass.
     async fn check_register(&mut self, name: String) -> Result<()> {
-        if let Err(fault) = damage_apart(self.repository.get(name.clone(), |_| Some(())).await)? {
-            self.findings.faults.insert(fault.to_string());
-            let _ = self.repository.store.delete(&[name]).await;
-        }
+        let fault = match damage_apart(self.repository.store.get(&name, None).await)? {
+            Ok(found)
+                if found.as_ref().is_none_or(|object| self.repository.unseal(&name, object).is_some()) =>
+            {
+                return Ok(());
+            }
+            Ok(_) if name == policy::NAME => {
+                "policy is damaged, so the defaults apply until csnap repo set changes it".to_owned()
+            }
+            Ok(_) => {
+                let _ = self.repository.store.delete(std::slice::from_ref(&name)).await;
+                damaged(&name).to_string()
+            }
+            Err(fault) => fault.to_string(),
+        };
+        self.findings.faults.insert(fault);
         Ok(())
     }
 

@@ -265,24 +265,28 @@ impl S3 {
 
     /// A conditional write. If that is refused although the object has not changed, the server has no such writes.
     async fn update_once(&self, name: &str, change: &Change<'_>) -> Result<(), Failure> {
-        let mut refused_at = None;
+        let (mut last, mut refusals) = (None, 0);
         loop {
             let old = self.get_tagged(name, None).await?;
             let Some(new) = change(old.clone().map(|(content, _)| content)) else { return Ok(()) };
-            let mode = match &old {
-                _ if refused_at.as_ref() == Some(&old) => {
-                    return self.put_once(name, new, PutMode::Overwrite).await;
-                }
-                Some((_, None)) => PutMode::Overwrite,
-                Some((_, e_tag)) => PutMode::Update(UpdateVersion { e_tag: e_tag.clone(), version: None }),
-                None => PutMode::Create,
+            if last != old {
+                refusals = 0;
+            }
+            let matching =
+                |e_tag: &str| PutMode::Update(UpdateVersion { e_tag: Some(e_tag.to_owned()), version: None });
+            let mode = match (&old, refusals) {
+                (None, 0) => PutMode::Create,
+                (Some((_, Some(e_tag))), 0) => matching(e_tag),
+                // Ceph's gateway compares the tag without its quotes.
+                (Some((_, Some(e_tag))), 1) => matching(e_tag.trim_matches('"')),
+                _ => return self.put_once(name, new, PutMode::Overwrite).await,
             };
             match self.put_once(name, new, mode).await {
                 Err(failure)
                     if failure.may_lack_feature()
                         || matches!(failure, Failure::Answer { status: 304 | 412, .. }) =>
                 {
-                    refused_at = Some(old)
+                    (last, refusals) = (old, refusals + 1)
                 }
                 result => return result,
             }

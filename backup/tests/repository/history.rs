@@ -26,6 +26,7 @@ struct Command {
     /// A backup returns its id.
     work: BoxFuture<'static, Result<Option<BackupId>>>,
     stalled_until: u64,
+    is_backup: bool,
 }
 
 struct World {
@@ -90,6 +91,7 @@ impl World {
 
     fn start_a_command(&mut self) {
         let (repository, listed) = (self.repository.clone(), Vec::from_iter(self.listed()));
+        let mut is_backup = false;
         let work = match self.rng.below(9) {
             8 if !listed.is_empty() => restore(
                 repository,
@@ -103,7 +105,7 @@ impl World {
                 async move { repository.prune(abandoned_after_ms).await.map(|_| None) }.boxed()
             }
             3..5 if !listed.is_empty() => {
-                let id = listed[self.rng.index(listed.len())];
+                let id = listed[self.rng.index(2 * listed.len()).min(listed.len() - 1)];
                 self.forgotten.insert(id);
                 async move { repository.forget(id).await.map(|()| None) }.boxed()
             }
@@ -114,10 +116,11 @@ impl World {
                         BTreeSet::from([(); 2].map(|()| self.rng.index(self.cluster.volumes.len())));
                     self.last = volumes.into_iter().map(|volume| self.cluster.snapshot(volume)).collect();
                 }
+                is_backup = true;
                 self.cluster.back_up(&repository, &self.last).map_ok(|stored| Some(stored.id)).boxed()
             }
         };
-        self.commands.push(Command { work, stalled_until: 0 });
+        self.commands.push(Command { work, stalled_until: 0, is_backup });
     }
 
     /// Lets one command make one request, or a few that it has under way at once.
@@ -166,6 +169,17 @@ impl World {
                                     .any(|id| error.to_string().contains(&id.to_string())) => {}
                         Err(error) => return Err(format!("a command failed: {error}")),
                     }
+                } else if self.commands[nth].is_backup
+                    && self
+                        .bucket
+                        .state()
+                        .log
+                        .last()
+                        .is_some_and(|(verb, name)| *verb == "get" && name.starts_with("indexes/"))
+                    && self.rng.chance(0.3)
+                {
+                    // Just before or after its claim, long enough for a forget and a prune.
+                    self.commands[nth].stalled_until = now + self.rng.below(1500);
                 }
             }
         }

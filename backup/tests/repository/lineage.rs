@@ -51,13 +51,15 @@ struct World {
     /// By the true time.
     deleted_ms: BTreeMap<usize, u64>,
     expired: BTreeSet<usize>,
+    /// The last backups of epochs that the pool then had a second time.
+    overtaken: BTreeSet<BackupId>,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
         let (bucket, repository) = Bucket::with_repository(seed, None);
         bucket.state().now_ms = 10_000 * DAY_MS;
-        let (pool, copy, made, deleted_ms, expired) = Default::default();
+        let (pool, copy, made, deleted_ms, expired, overtaken) = Default::default();
         let repository = repository.with_cache(Bucket::for_cache());
         Self {
             rng: Rng::new(!seed),
@@ -69,6 +71,7 @@ impl World {
             made,
             deleted_ms,
             expired,
+            overtaken,
         }
     }
 
@@ -108,7 +111,7 @@ impl World {
                 self.cluster.volumes.push(self.cluster.volumes[0].clone());
             }
             6 => {
-                drop(self.deleted_ms.insert(self.pool.volumes.remove(nth).serial, self.bucket.state().now_ms))
+                self.deleted_ms.insert(self.pool.volumes.remove(nth).serial, self.bucket.state().now_ms);
             }
             7 => self.pool.volumes[nth].member.name = name,
             8 => self.pool.volumes[nth].skipped = Some(self.snapshot(nth)),
@@ -144,6 +147,12 @@ impl World {
             ..Record::default()
         };
         let stored = run(self.repository.back_up(&record, &mut self.cluster)).unwrap();
+        let last = self
+            .made
+            .get(serial)
+            .and_then(BTreeMap::last_key_value)
+            .filter(|(last, (_, of))| **last < token.0 && of.images[0].epoch >= record.images[0].epoch);
+        self.overtaken.extend(last.map(|(_, (id, _))| *id));
         self.made.entry(*serial).or_default().insert(token.0, (stored.id, stored.record));
     }
 
@@ -179,7 +188,8 @@ impl World {
             run(repository.unpin(it.id, 0)).unwrap();
         }
         for (serial, made) in &mut self.made {
-            let newest = Vec::from_iter(made.values().rev().take(2).map(|(id, _)| *id));
+            let mut newest = Vec::from_iter(made.values().rev().take(2).map(|(id, _)| *id));
+            newest.extend(made.values().map(|(id, _)| *id).filter(|id| self.overtaken.contains(id)));
             if newest.iter().any(|id| expiry.expired.contains(id)) {
                 if self.deleted_ms.get(serial).is_none_or(|at_ms| self.bucket.state().now_ms - at_ms < DAY_MS)
                 {

@@ -109,9 +109,10 @@ fn period(text: &str) -> Result<Duration, String> {
     if text.eq_ignore_ascii_case("forever") {
         return Ok(Duration::MAX);
     }
-    Some(quantity::duration(text)?)
+    quantity::duration(text)
+        .ok()
         .filter(|period| !period.is_zero())
-        .ok_or("give a time above 0, or forever".to_owned())
+        .ok_or("give a time above 0, such as 90d, or forever".to_owned())
 }
 
 #[derive(Debug, Args)]

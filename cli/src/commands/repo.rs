@@ -29,8 +29,14 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
             policy.verify_days = verify_days.unwrap_or(before.verify_days);
             policy.keep_deleted_ms =
                 keep_deleted.map_or(before.keep_deleted_ms, |period| period.as_millis().try_into().ok());
-            if policy != before {
+            if rate.is_some() || verify_days.is_some() || keep_deleted.is_some() {
                 repository.set_policy(policy).await?;
+            }
+            if let Some(period) = keep_deleted.filter(|period| period.as_secs() < 86_400) {
+                output::note(format_args!(
+                    "warning: the backups of a deleted volume now stay for only {} s; m means minutes",
+                    period.as_secs()
+                ));
             }
             print(json, &json!(policy), &describe(policy))
         }
@@ -86,7 +92,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
 }
 
 fn describe(policy: RepositoryPolicy) -> String {
-    let rate = policy.bytes_per_second.map_or("unlimited".to_owned(), |rate| format!("{}/s", size(rate)));
+    let rate = policy.bytes_per_second.map_or("unlimited".to_owned(), size);
     let kept =
         policy.keep_deleted_ms.map_or("forever".to_owned(), |ms| output::interval(Duration::from_millis(ms)));
     format!("rate          {rate}\nverify-days   {}\nkeep-deleted  {kept}\n", policy.verify_days)
@@ -193,7 +199,9 @@ async fn forget(
         (Some(rule), _) if rule.keeps_all() => repository.identify(names).await?,
         (Some(rule), Ok(volumes)) => repository.expired(&volumes, rule).await?,
         (None, Ok(volumes)) => repository.of_deleted(&volumes).await?,
-        (_, Err(_)) => fail!(Invalid, "with --keep or --deleted, name volumes instead of snapshots"),
+        (_, Err(_)) => {
+            fail!(Invalid, "with --keep or --deleted, name volumes instead of snapshots or patterns")
+        }
     };
     let all: BTreeMap<_, _> =
         repository.backups().await?.into_iter().map(|it| (it.id, it.snapshots)).collect();

@@ -8,10 +8,10 @@ use csnap_proto::{Name, VolumeId};
 use tokio::time::Instant;
 
 use super::task::Task;
-use super::{UPKEEP_SHARE, upkeep};
+use super::upkeep;
 use crate::error::{Code, code_of};
 use crate::repo::census::View;
-use crate::repo::state::{LAST, LAST_RUN};
+use crate::repo::state::LAST;
 use crate::session::Session;
 
 /// Each takes about 100 MiB.
@@ -19,6 +19,9 @@ const BACKUPS_AT_ONCE: usize = 3;
 
 /// The pause after a failure doubles from the first of these to the second.
 const RETRY_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(600)];
+
+/// The retention takes at most this part of the time.
+const RETENTION_SHARE: u32 = 10;
 
 /// A backup that did not fit begins anew, so it takes at most this part of the time.
 const FUTILE_SHARE: u32 = 4;
@@ -58,8 +61,9 @@ impl Job {
 pub(super) struct Look {
     /// The one whose last backup is the oldest comes first.
     tasks: Vec<Task>,
-    /// `None` if no schedule has ever used the repository.
-    census: Option<Census>,
+    census: Census,
+    /// A schedule uses the repository, or has done so.
+    pub(super) is_used: bool,
     wants_verification: bool,
 }
 
@@ -67,15 +71,13 @@ impl Look {
     pub(super) async fn take(session: &mut Session, repository: &Name) -> anyhow::Result<Self> {
         let (view, last) = (View::take(session).await?, format!("{LAST}{repository}"));
         let (tasks, census) = (Task::all(&view, repository), view.census(session, repository).await?);
-        let was_used = view.volumes.iter().any(|volume| {
-            view.label(volume.id, LAST_RUN).and_then(|run| run.split(' ').next()) == Some(repository.as_str())
-        });
         let has_pattern =
             census.patterns.iter().any(|pattern| pattern["backup"]["repository"] == repository.as_str());
         let has_backups = tasks.iter().any(|task| view.label(task.volumes[0].0, &last).is_some());
         Ok(Self {
             wants_verification: has_backups && upkeep::is_verification_due(&view, repository),
-            census: (was_used || has_pattern || !tasks.is_empty()).then_some(census),
+            is_used: has_pattern || !tasks.is_empty(),
+            census,
             tasks,
         })
     }
@@ -87,7 +89,7 @@ pub(super) struct Agenda {
     /// When each job may begin again, and its last pause if it failed.
     pauses: BTreeMap<Key, (Instant, Option<Duration>)>,
     /// The census that the inventory has, and since when.
-    stored: Option<(Option<Census>, Instant)>,
+    stored: Option<(Census, Instant)>,
     /// Nothing has happened since the retention was applied.
     is_tidy: bool,
     /// A backup has failed for lack of space since then.
@@ -102,14 +104,13 @@ impl Agenda {
         };
         let room = BACKUPS_AT_ONCE - self.running.range(..Key::Inventory).count();
         let backups = look.tasks.iter().filter(|task| task.due_ms.is_some()).cloned().map(Job::Backup);
-        let is_used = look.census.is_some() || self.stored.is_some();
         let is_stored = self
             .stored
             .as_ref()
             .is_some_and(|(census, since)| *census == look.census && since.elapsed() < UPKEEP_EVERY);
         let upkeep = [
-            (is_used && !is_stored).then_some(Job::Inventory),
-            (is_used && !self.is_tidy).then_some(Job::Retention { is_full: self.is_full }),
+            (look.is_used && !is_stored).then_some(Job::Inventory),
+            (look.is_used && !self.is_tidy).then_some(Job::Retention { is_full: self.is_full }),
             look.wants_verification.then_some(Job::Verification),
         ];
         backups.filter(may_begin).take(room).chain(upkeep.into_iter().flatten().filter(may_begin)).collect()
@@ -141,7 +142,7 @@ impl Agenda {
                 self.pauses.remove(&Key::Retention);
                 FUTILE_SHARE * took
             }
-            (Job::Retention { .. }, _) => (UPKEEP_SHARE * took).min(UPKEEP_EVERY),
+            (Job::Retention { .. }, _) => (RETENTION_SHARE * took).min(UPKEEP_EVERY),
             (Job::Verification, None) => UPKEEP_EVERY,
             (Job::Verification, Some(_)) => FUTILE_SHARE * took,
             (Job::Backup(_) | Job::Inventory, _) => Duration::ZERO,

@@ -16,7 +16,7 @@ use super::watch::Watch;
 use crate::repo::census::View;
 use crate::repo::handle::Repository;
 use crate::repo::pace::Pace;
-use crate::repo::state::{LAST_RUN, PROGRESS, WANTED};
+use crate::repo::state::{LAST_RUN, OWN_SCHEDULE, PROGRESS, WANTED};
 use crate::schedule::{BackupPlan, Schedule};
 use crate::session::Session;
 use crate::{base, label};
@@ -98,7 +98,13 @@ impl Task {
         );
         for (id, _) in &self.volumes {
             label::set(session, (*id, None), LAST_RUN.to_owned(), Some(done.clone())).await?;
-            label::set(session, (*id, None), WANTED.to_owned(), None).await?;
+            if label::of(session, (*id, None))
+                .await?
+                .get(WANTED)
+                .is_some_and(|wanted| !wanted.ends_with(OWN_SCHEDULE))
+            {
+                label::set(session, (*id, None), WANTED.to_owned(), None).await?;
+            }
         }
         Ok(())
     }

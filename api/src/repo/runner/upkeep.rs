@@ -93,7 +93,7 @@ pub(super) fn is_verification_due(view: &View, repository: &Name) -> bool {
         .is_none_or(|last| last.at_ms / DAY_MS != System.now_ms() / DAY_MS || !last.trouble.is_empty())
 }
 
-/// Reads the shares of all days since the last verification.
+/// Reads the shares of all days since the last verification, and records each.
 pub(super) async fn verify(
     session: &mut Session,
     repository: &Repository,
@@ -105,12 +105,26 @@ pub(super) async fn verify(
     }
     let last_ms =
         Check::last(&view, &repository.name).map(|last| last.at_ms).filter(|last_ms| *last_ms <= now_ms);
-    let last_ms = last_ms.unwrap_or(now_ms.saturating_sub(DAY_MS));
-    let share = Share::new(policy.verify_days, last_ms / DAY_MS + 1, now_ms / DAY_MS - last_ms / DAY_MS);
-    let result = session.during(repository.verify_share(share)).await;
-    let check = match &result {
-        Ok(found) => Check::of(found, now_ms),
-        Err(error) => Check { at_ms: last_ms, trouble: label_text("has failed", session, error) },
-    };
-    check.publish(session, &repository.name).await.and(result.map(drop))
+    let oldest_ms = now_ms.saturating_sub(u64::from(policy.verify_days) * DAY_MS);
+    let mut last_ms = last_ms.unwrap_or(now_ms.saturating_sub(DAY_MS)).max(oldest_ms);
+    loop {
+        let day = last_ms / DAY_MS + 1;
+        let next_ms = if day < now_ms / DAY_MS { day * DAY_MS } else { now_ms };
+        let result = session
+            .during(repository.verify_share(Share::new(
+                policy.verify_days,
+                day,
+                (day <= now_ms / DAY_MS).into(),
+            )))
+            .await;
+        let check = match &result {
+            Ok(found) => Check::of(found, next_ms),
+            Err(error) => Check { at_ms: last_ms, trouble: label_text("has failed", session, error) },
+        };
+        check.publish(session, &repository.name).await.and(result)?;
+        if next_ms == now_ms {
+            return Ok(());
+        }
+        last_ms = next_ms;
+    }
 }

@@ -52,6 +52,11 @@ impl Failure {
     pub(super) fn explain(&self) -> (ErrorKind, String) {
         let (status, code) = match self {
             Self::Transport(why) if why.contains("certificate") => {
+                let why = if why.contains("CaUsedAsEndEntity") || why.contains("UnknownIssuer") {
+                    "the server's certificate is not trusted"
+                } else {
+                    why
+                };
                 return (
                     ErrorKind::Denied,
                     format!("{why}; for a private authority or a self-signed certificate, give --ca-file"),

@@ -37,6 +37,7 @@ fn a_second_disaster_gives_the_last_volumes_names_and_schedules() {
     drop(first);
 
     let second = successor(&access);
+    refused(&second, "repo forget r demo --deleted", "still exists");
     refused(&second, "restore --all --repo r demo typo*", "matches 'typo*'");
     assert_eq!(restored(&second, "--dry-run a* demo"), ["archive", "demo"]);
     assert!(rows(&json(&second, "volume list")).is_empty());
@@ -98,7 +99,7 @@ fn an_interrupted_restore_resumes_within_its_volume() {
         .find(|name| name.starts_with("restoring-w"))
         .unwrap();
     refused(&cluster, &format!("volume rename {draft} w"), "unfinished restore");
-    assert!(Nbd::try_open(&cluster.socket(1), draft).is_err());
+    assert!(Nbd::open(&cluster.socket(1), draft).is_err());
 
     std::fs::rename(dir.path().join("away"), &packs[2]).unwrap();
     std::fs::remove_file(&packs[0]).unwrap();
