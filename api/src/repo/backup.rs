@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use csnap_backup::core::Stored;
-use csnap_backup::core::history::{VOLUME_CREATED, VOLUME_EPOCH};
+use csnap_backup::core::history::{BESIDE, FOLLOWS, VOLUME_CREATED, VOLUME_EPOCH};
 use csnap_backup::format::{Image, Record};
 use csnap_proto::Target;
-use csnap_proto::message::label::RESERVED;
+use csnap_proto::message::label::{PENDING, RESERVED};
 use csnap_proto::message::operate::SnapshotInfo;
 use csnap_proto::message::volume::Head;
 
@@ -91,6 +91,14 @@ impl Repository {
         let done = self.store(session, &record, pace).await;
         let done = done.with_context(|| format!("cannot back up {} to {}", group[0].target, self.name))?;
         if has_labels {
+            for (volume, _) in &ids {
+                if label::of(session, (*volume, None)).await?.get(&self.key_of_last_id())
+                    < Some(&done.backup.id)
+                {
+                    label::set(session, (*volume, None), self.key_of_last_id(), Some(done.backup.id.clone()))
+                        .await?;
+                }
+            }
             if scheduled {
                 base::keep_for_schedule(session, &self.name, &ids).await?;
             } else {
@@ -107,6 +115,11 @@ impl Repository {
             }
         }
         Ok(done)
+    }
+
+    /// By the repository's id, because its name may differ between hosts.
+    fn key_of_last_id(&self) -> String {
+        format!("{}{:.16}", state::LAST_ID, self.core.key().id())
     }
 
     async fn store(&self, session: &mut Session, record: &Record, pace: &Pace) -> anyhow::Result<BackedUp> {
@@ -139,6 +152,10 @@ impl Repository {
         let schedules =
             if session.has_policies().await { schedule::list(session).await? } else { Vec::new() };
         let (usage, mut images, mut left) = (session.usage().await?, BTreeMap::new(), group.to_vec());
+        let has_labels = session.has_labels().await?;
+        let kept =
+            [base::kept(session, PENDING).await?, base::kept(session, &base::owner_for(&self.name)).await?]
+                .concat();
         while let Some(snapshot) = left.pop() {
             let id = (snapshot.volume, snapshot.epoch);
             if images.contains_key(&id) {
@@ -156,7 +173,10 @@ impl Repository {
                 parent = Some(token_of(session, &found).await?);
                 left.push(found);
             }
+            let mut beside = session.snapshots(Some(&volume.name)).await?;
+            beside.retain(|other| kept.contains(&(other.volume, other.epoch)));
             let mut labels = label::of(session, (volume.id, None)).await?;
+            let follows = has_labels.then(|| labels.remove(&self.key_of_last_id()).unwrap_or_default());
             labels.retain(|key, _| !key.starts_with(RESERVED));
             let properties = Properties {
                 thin: matches!(volume.head, Head::Thin { .. }),
@@ -175,6 +195,8 @@ impl Repository {
             let mut settings = serde_json::to_value(properties)?;
             (settings[VOLUME_CREATED], settings[VOLUME_EPOCH]) =
                 (volume.created.0.into(), volume.epoch.0.into());
+            (settings[FOLLOWS], settings[BESIDE]) =
+                (follows.into(), beside.iter().map(|other| other.created.0).collect());
             let image = Image {
                 token: token_of(session, &snapshot).await?,
                 volume: volume.name,

@@ -67,7 +67,7 @@ impl StoredBackup {
 }
 
 /// The images that a name can mean, the oldest first. There is at least one.
-pub(super) fn matching<'a>(history: &'a History, name: &str) -> anyhow::Result<Vec<Found<'a>>> {
+fn candidates<'a>(history: &'a History, name: &str) -> anyhow::Result<Vec<Found<'a>>> {
     let (first, rest) = name.split_once('/').map_or((name, None), |(id, rest)| (id, Some(rest)));
     let id = BackupId::parse(first).filter(|id| rest.is_some() || history.records.contains_key(id));
     let selector = if id.is_some() { rest } else { Some(name) }.map(str::parse::<Selector>).transpose()?;
@@ -91,12 +91,12 @@ pub(super) fn matching<'a>(history: &'a History, name: &str) -> anyhow::Result<V
     if found.is_empty() {
         fail!(NotFound, "the repository has no backup of {name}; see csnap repo show");
     }
-    // On the cluster that had the volume first, a trial restore elsewhere changes nothing.
-    if let Some(first) = found.iter().min_by_key(|it| it.volume.created_ms).map(|it| it.volume.cluster)
-        && history.home.as_deref() == Some(first)
-    {
-        found.retain(|it| it.volume.cluster == first);
-    }
+    Ok(found)
+}
+
+/// The same, unless they differ and come from several clusters.
+pub(super) fn matching<'a>(history: &'a History, name: &str) -> anyhow::Result<Vec<Found<'a>>> {
+    let found = candidates(history, name)?;
     // A restored cluster has the same snapshots as the lost one.
     if found.iter().any(|it| it.image.token != found[0].image.token) {
         check_one_cluster(&found)?;
@@ -169,7 +169,12 @@ impl Repository {
     async fn expired_by(&self, volumes: &[Name], rule: Rule) -> anyhow::Result<Vec<String>> {
         let (history, mut named) = (self.history().await?, BTreeSet::new());
         for volume in volumes {
-            let mut found = matching(&history, volume.as_str())?;
+            // A trial restore elsewhere must not stop a cluster from thinning out its own backups.
+            let mut found = candidates(&history, volume.as_str())?;
+            found.retain(|it| history.home.as_deref() == Some(it.volume.cluster));
+            if found.is_empty() {
+                found = matching(&history, volume.as_str())?;
+            }
             if matches!(rule, Rule::ForgetAll) {
                 check_one_cluster(&found)?;
                 let cluster = found[0].volume.cluster;

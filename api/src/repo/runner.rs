@@ -40,6 +40,9 @@ const LOOK_SHARE: u32 = 50;
 const PROBE_EVERY: Duration = Duration::from_secs(15);
 const PROBE_WITHIN: Duration = Duration::from_secs(60);
 
+/// A node that cannot open the repository lets its turn run out, and gives the others time for a look.
+const AWAY_AFTER_FAILURE: Duration = Duration::from_secs(25);
+
 /// Whether the node whose sockets are in `dir` has a repository.
 #[must_use]
 pub fn is_needed(dir: &std::path::Path) -> bool {
@@ -119,7 +122,7 @@ impl Runner {
         let (repository, runner) = (self.name.clone(), self.id);
         let turn = |renews| PolicyRequest::BackupTurn { repository: repository.clone(), runner, renews };
         loop {
-            let (look, pause) = self.look(&mut session).await?;
+            let (look, mut pause) = self.look(&mut session).await?;
             if !self.agenda.due(&look).is_empty() && session.policy(turn(false)).await.is_ok() {
                 let mut own = self.cluster.session().await?;
                 let keep_turn = async {
@@ -130,7 +133,7 @@ impl Runner {
                 tokio::select! {
                     biased;
                     () = keep_turn => anyhow::bail!("another node has the turn"),
-                    done = Box::pin(self.work(&mut session)) => done?,
+                    away = Box::pin(self.work(&mut session)) => pause += away?,
                 }
             }
             session.pause(pause).await?;
@@ -145,14 +148,14 @@ impl Runner {
         Ok((look, (LOOK_SHARE * began.elapsed()).clamp(LOOK_EVERY, 10 * LOOK_EVERY)))
     }
 
-    /// Returns when nothing runs, and nothing is due.
-    async fn work(&mut self, session: &mut Session) -> anyhow::Result<()> {
+    /// Returns when nothing runs, and nothing is due, with the time for which to leave the turn to others.
+    async fn work(&mut self, session: &mut Session) -> anyhow::Result<Duration> {
         let (mut running, mut probed_at) = (JoinSet::new(), Instant::now());
         loop {
             let (look, pause) = self.look(session).await?;
             let due = self.agenda.due(&look);
             if due.is_empty() && running.is_empty() {
-                return Ok(());
+                return Ok(Duration::ZERO);
             }
             if !due.is_empty() || probed_at.elapsed() > PROBE_EVERY {
                 due.iter().for_each(|job| self.agenda.on_started(job, &look));
@@ -165,6 +168,9 @@ impl Runner {
                             self.on_ended(session, &job, Some(&error)).await?;
                         }
                         give_way_after(error)?;
+                        if running.is_empty() {
+                            return Ok(AWAY_AFTER_FAILURE);
+                        }
                     }
                 }
                 probed_at = Instant::now();

@@ -22,6 +22,9 @@ use crate::{base, label};
 /// With a repository's name: when the newest snapshot that it has was taken, in milliseconds since 1970.
 pub(super) const LAST: &str = "csnap/backup/";
 
+/// With a repository's id: the id of the last backup there. A copy of the pool has an older one.
+pub(super) const LAST_ID: &str = "csnap/backup-id/";
+
 /// The repository and the time of the last run of the schedule that was backed up.
 pub(super) const LAST_RUN: &str = "csnap/backup-run";
 

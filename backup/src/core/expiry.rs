@@ -74,7 +74,7 @@ fn kept(members: &[(Found<'_>, Option<Rule>)], suspects: &BTreeSet<BackupId>) ->
         let good = Vec::from_iter(all.iter().copied().filter(|it| !suspects.contains(&it.id)));
         for images in [all, good] {
             // The second of a pair stays too, because nothing else shows the break.
-            kept.extend(breaks(&images).flatten().map(|it| it.id));
+            kept.extend(breaks(&images).iter().flatten().map(|it| it.id));
             let snapshots = Vec::from_iter(images.chunk_by(|a, b| a.image.token == b.image.token));
             let is_kept = rule.keeps(&Vec::from_iter(snapshots.iter().map(|same| same[0].image.taken_ms)));
             kept.extend(

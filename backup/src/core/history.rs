@@ -13,6 +13,11 @@ use crate::format::{BackupId, Image, Record};
 pub const VOLUME_CREATED: &str = "volume_created_ms";
 pub const VOLUME_EPOCH: &str = "volume_epoch";
 
+/// What the pool knew of the volume's backups: the id of the last finished one or an empty text, and the times of the snapshots that
+/// it kept for others.
+pub const FOLLOWS: &str = "follows";
+pub const BESIDE: &str = "beside_ms";
+
 /// Identifies a volume for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VolumeKey<'a> {
@@ -43,13 +48,29 @@ pub struct History {
 }
 
 /// Each pair of images between which the pool was put back from a copy. The first has writes that the pool has lost since.
-pub fn breaks<'a, 'b>(in_order: &'b [Found<'a>]) -> impl Iterator<Item = [Found<'a>; 2]> + 'b {
-    in_order.windows(2).map(|pair| [pair[0], pair[1]]).filter(|[last, next]| {
-        last.volume == next.volume
-            && !last.image.only_parent
-            && next.image.epoch <= last.image.epoch
-            && next.image.token != last.image.token
-    })
+#[must_use]
+pub fn breaks<'a>(in_order: &[Found<'a>]) -> Vec<[Found<'a>; 2]> {
+    let (members, mut breaks) =
+        (Vec::from_iter(in_order.iter().copied().filter(|it| !it.image.only_parent)), Vec::new());
+    for all in members.chunk_by(|a, b| a.volume == b.volume) {
+        let mut by_id = all.to_vec();
+        by_id.sort_by_key(|it| it.id);
+        for pair in by_id.windows(2).filter(|pair| was_unknown(pair[0], pair[1].image)) {
+            breaks.extend(all.iter().rfind(|it| it.id <= pair[0].id).map(|last| [*last, pair[1]]));
+        }
+    }
+    breaks
+}
+
+/// Whether the pool had no trace of an `earlier` backup when it made that of `image`. Older releases show it only by their epochs.
+fn was_unknown(earlier: Found<'_>, image: &Image) -> bool {
+    let is_beside =
+        image.settings[BESIDE].as_array().is_some_and(|all| all.contains(&earlier.image.taken_ms.into()));
+    match earlier.image.settings[FOLLOWS].as_str().and(image.settings[FOLLOWS].as_str()) {
+        _ if image.token == earlier.image.token => false,
+        Some(follows) => BackupId::parse(follows) < Some(earlier.id) && !is_beside,
+        None => image.epoch <= earlier.image.epoch && !precedes(image, earlier.image),
+    }
 }
 
 impl History {

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::builder::Builder;
-use super::history::VOLUME_EPOCH;
+use super::history::{FOLLOWS, VOLUME_EPOCH};
 use super::packer::Packer;
 use super::plan::Plan;
 use super::repository::{Canary, Repository};
@@ -66,7 +66,7 @@ impl Repository {
             }
             // Newer snapshots may have been taken and backed up by now.
             for settings in record.images.iter_mut().filter_map(|image| image.settings.as_object_mut()) {
-                settings.remove(VOLUME_EPOCH);
+                settings.retain(|key, _| key != VOLUME_EPOCH && key != FOLLOWS);
             }
         }
         self.attempt(record, source).await

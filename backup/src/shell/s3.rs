@@ -350,6 +350,7 @@ impl Store for S3 {
                     result => return result,
                 }
             }
+            unreadable().remove(name);
             get().await.map_err(|failure| {
                 unreadable().insert(name.to_owned());
                 ErrorKind::Damaged

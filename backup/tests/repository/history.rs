@@ -241,7 +241,7 @@ impl World {
         // Marks age only while the repository is in use.
         let marks = ["0", "1", "2"].map(|digit| BackupId::parse(&digit.repeat(24)).unwrap());
         for id in marks {
-            self.bucket.state().now_ms += 8 * DAY_MS;
+            self.bucket.state().now_ms += 30 * DAY_MS;
             run(self.repository.forget(id)).unwrap();
             run(self.repository.prune(DAY_MS)).unwrap();
         }
@@ -310,19 +310,41 @@ fn a_crash_at_any_request_loses_nothing() {
     }
 }
 
+/// Stops a backup after each of its requests, and meanwhile forgets its base and prunes. Returns whether it always restores.
+fn outlives_its_base(open: impl Fn(Repository) -> Repository) -> bool {
+    for steps in 0.. {
+        let ((_, repository), mut cluster) = (Bucket::with_repository(0, None), Cluster::new(8));
+        cluster.volumes[0].0.write(0..8, &mut Rng::new(0));
+        let (repository, [first, second]) = (open(repository), [0; 2].map(|volume| cluster.snapshot(volume)));
+        let base = run(cluster.back_up(&repository, &[first])).unwrap().id;
+        let mut backup = cluster.back_up(&repository, &[second]);
+        if (0..steps).any(|_| backup.poll_unpin(&mut Context::from_waker(Waker::noop())).is_ready()) {
+            break;
+        }
+        run(repository.forget(base)).unwrap();
+        run(repository.prune(DAY_MS)).unwrap();
+        let stored = run(backup).unwrap();
+        if cluster.check(&repository, stored.id, &stored.record).is_err() {
+            return false;
+        }
+    }
+    true
+}
+
+#[test]
+fn a_backup_outlives_a_base_that_is_pruned_at_any_request() {
+    assert!(outlives_its_base(|repository| repository));
+}
+
 #[cfg(feature = "canary")]
 #[test]
 fn each_canary_is_caught() {
     use csnap_backup::core::Canary::*;
+    assert!(!outlives_its_base(|repository| repository.breaking(Some(TrustClaim))));
     // Each search begins at a seed that is known to catch its canary.
-    for (canary, first) in [
-        (PruneUploads, 0),
-        (IgnoreCancellation, 0),
-        (TrustListings, 0),
-        (IgnorePins, 0),
-        (PruneClaimed, 0),
-        (TrustClaim, 0),
-    ] {
+    for (canary, first) in
+        [(PruneUploads, 5), (IgnoreCancellation, 0), (TrustListings, 1), (IgnorePins, 0), (PruneClaimed, 120)]
+    {
         let is_caught = |seed| {
             let world = World::new(seed);
             let mut world = World { repository: world.repository.clone().breaking(Some(canary)), ..world };

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use csnap_backup::core::expiry::Rule;
-use csnap_backup::core::history::{Found, History, VOLUME_CREATED, VOLUME_EPOCH};
+use csnap_backup::core::history::{FOLLOWS, Found, History, VOLUME_CREATED, VOLUME_EPOCH};
 use csnap_backup::core::inventory::{Census, Event, Member, State};
 use csnap_backup::core::{Repository, Retention};
 use csnap_backup::format::{BackupId, Image, Record};
@@ -29,6 +29,7 @@ struct Volume {
     epoch: u64,
     /// A snapshot that was not backed up in its turn.
     skipped: Option<Image>,
+    last_backup: Option<BackupId>,
 }
 
 /// All that a copy of the pool has.
@@ -51,7 +52,7 @@ struct World {
     /// By the true time.
     deleted_ms: BTreeMap<usize, u64>,
     expired: BTreeSet<usize>,
-    /// The last backups of epochs that the pool then had a second time.
+    /// The last backups from before the pool was put back.
     overtaken: BTreeSet<BackupId>,
 }
 
@@ -107,6 +108,7 @@ impl World {
                     member,
                     epoch: 1,
                     skipped: None,
+                    last_backup: None,
                 });
                 self.cluster.volumes.push(self.cluster.volumes[0].clone());
             }
@@ -139,8 +141,10 @@ impl World {
     }
 
     fn back_up(&mut self, nth: usize, image: Image) {
-        let (Volume { serial, member, epoch, .. }, token) = (&self.pool.volumes[nth], image.token);
-        let settings = json!({ VOLUME_CREATED: member.created_ms, VOLUME_EPOCH: epoch });
+        let (Volume { serial, member, epoch, last_backup, .. }, token) =
+            (&self.pool.volumes[nth], image.token);
+        let follows = last_backup.map(|id| id.to_string()).unwrap_or_default();
+        let settings = json!({ VOLUME_CREATED: member.created_ms, VOLUME_EPOCH: epoch, FOLLOWS: follows });
         let record = Record {
             cluster: POOL.to_owned(),
             images: vec![Image { settings, volume: member.name.clone(), ..image }],
@@ -151,9 +155,10 @@ impl World {
             .made
             .get(serial)
             .and_then(BTreeMap::last_key_value)
-            .filter(|(last, (_, of))| **last < token.0 && of.images[0].epoch >= record.images[0].epoch);
+            .filter(|(_, (id, _))| Some(*id) > *last_backup);
         self.overtaken.extend(last.map(|(_, (id, _))| *id));
         self.made.entry(*serial).or_default().insert(token.0, (stored.id, stored.record));
+        self.pool.volumes[nth].last_backup = Some(stored.id);
     }
 
     fn apply_retention(&mut self) -> Result<(), String> {

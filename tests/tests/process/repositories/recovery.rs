@@ -131,6 +131,23 @@ fn a_repository_of_an_older_release_takes_backups_and_is_pruned() {
     assert_eq!(hash(&cluster, "copy@three"), hash(&cluster, "base@three"));
 }
 
+#[test]
+fn a_stored_roster_inventory_and_policy_are_read() {
+    let (host, archive) = (
+        Cluster::new(1, Vec::new()),
+        concat!(env!("CARGO_MANIFEST_DIR"), "/golden/repository-1-roster.tar.xz"),
+    );
+    assert!(Command::new("tar").args(["-xf", archive, "-C"]).arg(host.scratch()).status().unwrap().success());
+    csnap(
+        &host,
+        &format!("repo add r {0}/encrypted --passphrase-file {0}/passphrase", host.scratch().display()),
+    );
+    assert_eq!(json(&host, "repo set r")["bytes_per_second"], 10 << 20);
+    assert_eq!(count(&host, "renamed"), 1);
+    assert_eq!(json(&host, "repo prune r")["freed_bytes"], 0);
+    assert_eq!(json(&host, "repo verify r")["backups"], 2);
+}
+
 /// A search through the holes would outlast the test's time limit.
 #[test]
 fn huge_sparse_volumes_and_their_clones_are_copied_exactly() {
