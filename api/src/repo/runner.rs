@@ -27,6 +27,7 @@ use super::handle::Repository;
 use super::pace::Pace;
 use super::state::{FAILURE, PROGRESS};
 use crate::cluster::Cluster;
+use crate::error::{Code, code_of};
 use crate::internal::random::draw;
 use crate::label;
 use crate::session::Session;
@@ -40,7 +41,7 @@ const LOOK_SHARE: u32 = 50;
 const PROBE_EVERY: Duration = Duration::from_secs(15);
 const PROBE_WITHIN: Duration = Duration::from_secs(60);
 
-/// A node that cannot open the repository lets its turn run out, and gives the others time for a look.
+/// A node that cannot open or write the repository lets its turn run out, and gives the others time for a look.
 const AWAY_AFTER_FAILURE: Duration = Duration::from_secs(25);
 
 /// Whether the node whose sockets are in `dir` has a repository.
@@ -180,7 +181,11 @@ impl Runner {
             {
                 let (job, result) = ended?;
                 self.on_ended(session, &job, result.as_ref().err()).await?;
+                let is_denied = result.as_ref().is_err_and(|error| code_of(error) == Code::Denied);
                 result.or_else(give_way_after)?;
+                if is_denied && running.is_empty() && matches!(job, Job::Backup(_)) {
+                    return Ok(AWAY_AFTER_FAILURE);
+                }
             }
         }
     }

@@ -101,13 +101,23 @@ impl History {
             }
             it.name = names.entry(it.volume).or_insert(it.name);
         }
-        let mut volumes: BTreeMap<_, Vec<Found<'_>>> = BTreeMap::new();
-        for it in all {
-            let earlier = volumes.entry((!it.image.only_parent, it.volume)).or_default();
-            let newer = earlier.iter().rev().take_while(|other| precedes(it.image, other.image)).count();
-            earlier.insert(earlier.len() - newer, it);
+        all.sort_by_key(|it| (!it.image.only_parent, it.volume));
+        // Epochs are compared only between two breaks.
+        let is_unbroken = |a: &Found<'_>, b: &Found<'_>| {
+            (a.image.only_parent, a.volume) == (b.image.only_parent, b.volume)
+                && (a.image.only_parent || !was_unknown(*a, b.image))
+        };
+        for line in all.chunk_by_mut(is_unbroken) {
+            for nth in 1..line.len() {
+                let newer = line[..nth]
+                    .iter()
+                    .rev()
+                    .take_while(|other| precedes(line[nth].image, other.image))
+                    .count();
+                line[nth - newer..=nth].rotate_right(1);
+            }
         }
-        volumes.into_values().flatten().collect()
+        all
     }
 }
 
