@@ -53,6 +53,7 @@ pub enum Access {
 
 /// A guest that a disk belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredOwner", into = "StoredOwner")]
 pub struct Owner {
     /// Drawn by the exporter.
     pub id: GuestId,
@@ -65,11 +66,49 @@ pub struct Owner {
     /// With whom it shares the disk.
     pub access: Access,
     /// A movable guest without a connection, whose node cannot see whether it runs.
-    #[serde(default)]
     pub is_away: bool,
     /// Its node has written the volume during this ownership. The destination of a migration has not.
-    #[serde(default)]
     pub has_written: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredOwner {
+    id: GuestId,
+    node: Name,
+    consumer: Consumer,
+    program: String,
+    access: StoredAccess,
+}
+
+/// The first variants have the encoding of an [`Access`], which is what older journals and bindings hold here.
+#[derive(Serialize, Deserialize)]
+enum StoredAccess {
+    Exclusive,
+    Plain,
+    Movable,
+    Multi,
+    ReadOnly,
+    With { access: Access, is_away: bool, has_written: bool },
+}
+
+impl From<StoredOwner> for Owner {
+    fn from(StoredOwner { id, node, consumer, program, access }: StoredOwner) -> Self {
+        let (access, is_away, has_written) = match access {
+            StoredAccess::Exclusive => (Access::Exclusive, false, false),
+            StoredAccess::Plain => (Access::Plain, false, false),
+            StoredAccess::Movable => (Access::Movable, false, false),
+            StoredAccess::Multi => (Access::Multi, false, false),
+            StoredAccess::ReadOnly => (Access::ReadOnly, false, false),
+            StoredAccess::With { access, is_away, has_written } => (access, is_away, has_written),
+        };
+        Self { id, node, consumer, program, access, is_away, has_written }
+    }
+}
+
+impl From<Owner> for StoredOwner {
+    fn from(Owner { id, node, consumer, program, access, is_away, has_written }: Owner) -> Self {
+        Self { id, node, consumer, program, access: StoredAccess::With { access, is_away, has_written } }
+    }
 }
 
 impl Owner {
