@@ -30,6 +30,8 @@ pub enum Feature {
     Owners = 8,
     /// Writers record the lengths of head files and layers, and every server removes a record with its file.
     LengthRecords = 9,
+    /// Servers merge the layers that no snapshot tells apart, so a closed layer can change.
+    MergedLayers = 10,
 }
 
 impl Feature {
@@ -44,6 +46,7 @@ impl Feature {
         Self::ThinByDefault,
         Self::Owners,
         Self::LengthRecords,
+        Self::MergedLayers,
     ];
 
     /// Its name in `pool.toml`.
@@ -60,6 +63,7 @@ impl Feature {
             Self::ThinByDefault => "thin-by-default",
             Self::Owners => "owners",
             Self::LengthRecords => "length-records",
+            Self::MergedLayers => "merged-layers",
         }
     }
 

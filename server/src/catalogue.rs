@@ -5,6 +5,7 @@
 //! catalogue/<term>-<generation>.stale   says that catalogues before this one may be wrong
 //! <term>-<generation>.stale             the same, if the server cannot write to catalogue/
 //! catalogue/<volume>.<epoch>            index of a closed layer: which chunks it holds; written once
+//! catalogue/<volume>.<epoch>.m<round>   the same after a merge in the layer's group
 //! catalogue/<volume>.<epoch>.<chunks>   the same of the open layer of a detached volume
 //! ```
 //!
@@ -13,6 +14,8 @@
 //! The catalogue is written in the background, so it lags behind the journal. *Invariant:* **before a record that can make a catalogue
 //! false is appended, a stale marker that outranks that catalogue is durable.** Names begin with the term, so nothing that a deposed
 //! server writes outranks a successor's file.
+
+use std::ops::Range;
 
 use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::{ChunkSize, Epoch, Layer, Name, Term, VolumeId};
@@ -75,6 +78,27 @@ pub(crate) struct VolumeEntry {
     pub(crate) is_deleted: bool,
     /// An import, a receive or a rollback by copying is under way.
     pub(crate) is_unfinished: bool,
+    /// Stored behind the catalogue, where those of older releases end.
+    #[serde(skip)]
+    pub(crate) merged: MergedGroups,
+}
+
+/// The epochs of groups in which layers were merged, each with the number of a round.
+pub(crate) type MergedGroups = Vec<(Range<Epoch>, u64)>;
+
+impl Catalogue {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        encode(&(self, Vec::from_iter(self.volumes.iter().map(|volume| &volume.merged))))
+    }
+
+    async fn read<S: Storage>(storage: &S, name: &str) -> Option<Self> {
+        let bytes = sidefile::read(storage, &path(name), FILE_BYTES_MAX).await.ok()??;
+        let Some((mut catalogue, merged)) = decode::<(Self, Vec<MergedGroups>)>(&bytes) else {
+            return decode(&bytes);
+        };
+        catalogue.volumes.iter_mut().zip(merged).for_each(|(volume, merged)| volume.merged = merged);
+        Some(catalogue)
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -96,7 +120,12 @@ impl VolumeEntry {
     /// The name in the directory of a layer's index.
     pub(crate) fn index_name(&self, epoch: Epoch) -> String {
         let closed = format!("{}.{epoch}", self.id.file_name());
-        if epoch == self.epoch { format!("{closed}.{}", self.open_layer_chunks) } else { closed }
+        // An older index lists dead chunks too, which a merge can uncover. So every layer of the group needs a new one.
+        match self.merged.iter().filter(|(group, _)| group.contains(&epoch)).map(|(_, round)| round).max() {
+            _ if epoch == self.epoch => format!("{closed}.{}", self.open_layer_chunks),
+            Some(round) => format!("{closed}.m{round}"),
+            None => closed,
+        }
     }
 
     /// The layers that have an index.
@@ -141,7 +170,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(Some(body).filter(|body| blake3::hash(body) == *hash)?).ok()
 }
 
-/// A catalogue or an index; `None` if it is missing, damaged or unreadable.
+/// An index; `None` if it is missing, damaged or unreadable.
 pub(crate) async fn read<T: DeserializeOwned, S: Storage>(storage: &S, name: &str) -> Option<T> {
     decode(&sidefile::read(storage, &path(name), FILE_BYTES_MAX).await.ok()??)
 }
@@ -169,7 +198,7 @@ pub(crate) async fn newest<S: Storage>(storage: &S) -> Newest {
     let versions = versions(storage).await.unwrap_or_default();
     let term = versions.first().map_or(Term(0), |(version, _)| version.term);
     for (nth, (_, name)) in versions.iter().enumerate() {
-        if let Some(catalogue) = read(storage, name).await {
+        if let Some(catalogue) = Catalogue::read(storage, name).await {
             return Newest {
                 catalogue: Some(catalogue),
                 is_current: nth == 0 && !name.ends_with(STALE),

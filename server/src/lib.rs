@@ -1,10 +1,10 @@
-//! The csnap server: owns all metadata of a pool; carries no client data; writes no head.
+//! The csnap server: owns all metadata of a pool; carries no client data.
 //!
 //! - [`core`]: decisions, a pure step machine;
 //! - [`state`]: what the journal records: volumes, snapshots, the versioned chunk map, store space, sessions;
 //! - [`term`]: procedures that make a server a term: journal, gate, seal, takeover, checkpoint;
 //! - [`replay`]: the seam between the two; [`pages`]: what both know of the files in which large maps lie;
-//! - [`copy`], [`arena`], `sums`, `bury`, `measure`, `coherence`, [`work`]: procedures that carry a core's outputs out;
+//! - [`copy`], [`arena`], `sums`, `bury`, [`merge`], `measure`, `coherence`, [`work`]: procedures that carry a core's outputs out;
 //! - [`extents`]: where a sparse file holds data;
 //! - [`origin`]: adopted origins; `sidefile`: small files beside the journal;
 //! - [`check`]: the offline verifier; [`salvage`]: reads a pool without its journal, from the `catalogue`;
@@ -23,6 +23,7 @@ pub mod copy;
 pub mod core;
 pub mod extents;
 mod measure;
+pub mod merge;
 pub mod origin;
 pub mod pages;
 pub mod replay;

@@ -1,8 +1,8 @@
 //! Sums of closed layers, the procedure: a layer that nobody writes any more is read, and a file with the sums of its blocks appears
 //! beside it, whole or not at all.
 //!
-//! Whoever comes late, a deposed server even, does no harm: the content of a closed layer is what it is, and so are its sums. Only
-//! dead places may be punched meanwhile, which nobody reads. But sums must not outlive their layer: see [`Naming`].
+//! Whoever comes late, a deposed server even, does no harm: a closed layer keeps its content until it has sums and all earlier
+//! servers are dead. Only dead places may be punched meanwhile, which nobody reads. But sums must not outlive their layer: see [`Naming`].
 
 use std::cell::Cell;
 use std::ops::Range;

@@ -23,6 +23,7 @@ use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
 use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone, run_of};
 use crate::extents::Extents;
+use crate::merge::{MergeFailure, MergeJob};
 use crate::sidefile::Draft;
 use crate::state::{LayerVersions, OpenPages, Origin, State};
 use crate::sums::{Naming, remove, sum_layer};
@@ -203,6 +204,14 @@ impl<S: Storage> Workbench<S> {
             }
         };
         Ok(Some(Done { input, checkpoint: checkpointed }))
+    }
+
+    /// Makes the copy that [`ServerCore::take_merge`](crate::core::ServerCore::take_merge) asks for.
+    ///
+    /// # Errors
+    /// No data that anybody reads has changed.
+    pub async fn merge(&self, job: MergeJob) -> Result<(), MergeFailure> {
+        job.run(&self.storage, self.broken).await
     }
 
     /// Takes the lock on our own gate, which says to everybody on this host that we live. The kernel gives it up when

@@ -46,3 +46,15 @@ pub async fn record<S: VolumeStorage>(storage: &S, layer: Layer, bytes: u64) -> 
     };
     storage.set_len(&file, sectors).await
 }
+
+/// The same for the server, which alone extends a closed layer.
+///
+/// # Errors
+/// As [`record`].
+pub async fn record_of_closed<S: Storage>(storage: &S, layer: Layer, bytes: u64) -> Result<()> {
+    let file = match storage.open(&path(layer), Access::ReadWrite).await {
+        Err(StorageError::NotFound { .. }) => storage.create(&path(layer)).await?,
+        opened => opened?,
+    };
+    storage.set_len(&file, bytes / SECTOR_BYTES).await
+}

@@ -129,7 +129,7 @@ pub enum Access {
     Read,
     /// Reading only, small pieces anywhere: nothing is read ahead.
     ReadScattered,
-    /// The same of a file that nobody changes any more: also from this host's cache, where others share the medium.
+    /// The same, also from this host's cache, where others share the storage. So reads may miss later changes by other hosts.
     ReadFinal,
     /// Reading and writing.
     ReadWrite,

@@ -10,7 +10,7 @@
 //! - `layers`: the same for a thin volume, where chunks lie in several files;
 //! - `drain`: stopping for a snapshot create; `presync`, `brake`: what keeps that stop short; `syncs`: flushes;
 //! - `reads`: the four-message read; `locks`: the three-message read; `known`: places that are kept; `forget`: store locations
-//!   that are about to be reused;
+//!   that are about to be reused; `merges`: chunks that move to another layer;
 //! - `release`: the orderly end.
 //!
 //! *Architecture Invariants*: a write is issued only to chunks that are unique in the current epoch, and never between an
@@ -36,6 +36,7 @@ mod gather;
 mod known;
 mod layers;
 mod locks;
+mod merges;
 mod presync;
 mod reads;
 mod release;
@@ -100,6 +101,7 @@ pub struct ClientCore {
     writeback: Writeback,
     reads: Reads,
     forgets: Forgets,
+    merges: merges::Merges,
     release: Releasing,
     /// The server put a query off: none is sent until then.
     put_off_until: Option<Time>,
@@ -192,6 +194,7 @@ impl ClientCore {
             writeback,
             reads,
             forgets: Forgets::default(),
+            merges: merges::Merges::default(),
             release: Releasing::No,
             put_off_until: None,
             #[cfg(feature = "canary")]
@@ -418,6 +421,7 @@ impl ClientCore {
         self.ask_where(now, out);
         self.write_back(now, out);
         self.go_on_reading(now, out);
+        self.confirm_merges(out);
         self.go_on_releasing(out);
         self.put_off_until = self.put_off_until.filter(|until| now < *until);
     }
@@ -540,6 +544,7 @@ impl ClientCore {
                 out.push(Output::Limit(limit));
             }
             FromServer::Claimed(claim) => self.on_claimed(claim),
+            FromServer::Merged(merge) => self.on_merged(&merge),
             FromServer::Recall(claim) => self.on_recall(claim),
             FromServer::IdentifyOk(_) | FromServer::Operated(_) | FromServer::Obstacle(_) => {
                 self.break_off(now, "an answer that nobody asked for", out);

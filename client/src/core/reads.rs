@@ -199,6 +199,16 @@ impl ClientCore {
         is_thin.then(|| geometry.chunk.chunks_in(geometry.size_bytes))
     }
 
+    /// Those chunks of `range` that are known to be at `from` have moved.
+    pub(super) fn relocate_known(&mut self, range: ChunkRange, from: Place, to: Place) {
+        let Some(chunk) = self.geometry().map(|geometry| geometry.chunk) else { return };
+        for range in range.chunks().map(ChunkRange::one) {
+            if self.reads.known.first_run(range, chunk).is_some_and(|known| known.place == from) {
+                self.reads.known.learn(&Extent { range, place: to }, chunk);
+            }
+        }
+    }
+
     /// Nothing counts any more of what was known of places.
     pub(super) fn forget_places(&mut self) {
         if !self.config.canaries.has(Canary::KeepFreedPlaces) {

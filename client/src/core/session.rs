@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
+use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::{Forget, FromServer, Head, Identify, IdentifyOk, ToServer};
 use csnap_proto::{Epoch, Frame, RequestId, Term, Time};
@@ -183,7 +184,7 @@ impl ClientCore {
             attach: self.config.attach.clone(),
             cached_epoch: self.epoch(),
         };
-        let frame = self.frame(ToServer::Identify(identify));
+        let frame = Frame { term: FOLLOWS_MERGES, ..self.frame(ToServer::Identify(identify)) };
         let deadline = now.after(self.lease() / 2);
         self.link = Link::Identifying { conn, term, id: frame.id, deadline };
         out.push(Output::Send { conn, frame });
@@ -222,6 +223,7 @@ impl ClientCore {
             layers.on_broken();
         }
         self.release.on_broken();
+        self.merges.on_broken();
     }
 
     fn pause(&mut self, now: Time, suspect: Term) {

@@ -1,6 +1,6 @@
 //! The cache of open layers and arenas.
 //!
-//! A volume that had a snapshot every hour lies in thousands of layers, and opening one takes as long as ten reads. So an attachment
+//! A volume with thousands of snapshots lies in as many layers, and opening one takes as long as ten reads. So an attachment
 //! keeps as many as its process can afford, and beyond that evicts by second chance.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -1,4 +1,4 @@
-//! Data that no longer changes: closed layers, and the arenas of the snapshot store. Every read is compared with its checksums.
+//! Data that guests no longer change: closed layers, and the arenas of the snapshot store. Every read is compared with its checksums.
 //!
 //! If a checksum is missing or corrupt, the block is returned unverified. A bad checksum file never fails a read.
 
@@ -14,7 +14,7 @@ use csnap_proto::sums::{
 };
 use csnap_proto::{Layer, VolumeId};
 use csnap_storage::{Access, StorageError, VolumeStorage};
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 
 use super::cache::{FileId, OpenFiles};
 use super::merge::{self, Span};
@@ -89,9 +89,22 @@ impl<S: VolumeStorage> ClosedFiles<S> {
         Ok(file)
     }
 
+    pub(super) fn close(&self, layer: Layer) {
+        lock(&self.open).remove(FileId::Layer(layer));
+    }
+
     pub(super) fn clear(&self) {
         lock(&self.open).clear();
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Sound,
+    /// The number of the first bad block.
+    Damaged(u64),
+    /// The checksums are missing or corrupt.
+    Unverified,
 }
 
 pub(super) struct ClosedFile<S: VolumeStorage> {
@@ -102,6 +115,8 @@ pub(super) struct ClosedFile<S: VolumeStorage> {
     summer: Summer,
     /// The file with the checksums, and where they begin in it.
     sums: OnceLock<(S::File, u64)>,
+    /// The checksums of a layer once more, opened at the first mismatch.
+    uncached_sums: OnceCell<S::File>,
     verified: Verified,
     unverified_reads: AtomicU64,
     is_look_due: AtomicBool,
@@ -138,6 +153,7 @@ impl<S: VolumeStorage> ClosedFile<S> {
             data,
             summer,
             sums,
+            uncached_sums: OnceCell::new(),
             verified,
             unverified_reads,
             is_look_due,
@@ -156,7 +172,7 @@ impl<S: VolumeStorage> ClosedFile<S> {
             (offset / BLOCK, |at, buf: &mut [u8]| self.storage.try_read(file, start + at, buf));
         let sums = self.summer.sums(first, buf);
         self.was_verified(first, &sums)
-            || self.compare(first, &sums, |at, buf| read(at, buf).map(drop)) == Some(None)
+            || self.compare(first, &sums, |at, buf| read(at, buf).map(drop)) == Verdict::Sound
     }
 
     /// Exactly `len` bytes, as they were written.
@@ -190,28 +206,41 @@ impl<S: VolumeStorage> ClosedFile<S> {
         if self.was_verified(first, &sums) {
             return Ok(());
         }
+        let mut verdict = self.judge(file, *start, first, &sums).await;
+        if let (Verdict::Damaged(_) | Verdict::Unverified, FileId::Layer(layer)) = (verdict, self.id) {
+            // This host's cache may hold the checksums from before a merge.
+            let path = layer.sums_path();
+            let uncached = self.uncached_sums.get_or_try_init(|| self.storage.open_data(&path, Access::Read));
+            let Ok(uncached) = Box::pin(uncached).await else { return Ok(()) };
+            verdict = Box::pin(self.judge(uncached, 0, first, &sums)).await;
+            if verdict == Verdict::Sound {
+                Box::pin(self.storage.forget_unwritten(file)).await;
+            }
+        }
+        let Verdict::Damaged(block) = verdict else { return Ok(()) };
+        let (path, offset) = (self.data.path(), block * BLOCK);
+        Err(IoFailure::Media(format!(
+            "the medium damaged {path}: the {BLOCK} bytes at {offset} are not what was written there"
+        )))
+    }
+
+    /// Compares `sums` of the blocks from `first` on with those that `file` has from byte `start` on.
+    async fn judge(&self, file: &S::File, start: u64, first: u64, sums: &[u32]) -> Verdict {
         let pages = place_of(first).0 * PAGE..(place_of(first + sums.len() as u64 - 1).0 + 1) * PAGE;
         let len = as_len(pages.end - pages.start);
         for _ in 0..PAGE_READS {
             let Ok(known) = self.storage.read(file, start + pages.start, len).await else { break };
-            let (known, saw_mismatch) = (padded(known, len), Cell::new(false));
+            let known = padded(known, len);
             let read = |at: u64, buf: &mut [u8]| {
-                // Only a mismatch makes the comparison ask for a whole page.
-                saw_mismatch.set(saw_mismatch.get() || buf.len() == PAGE_BYTES);
                 buf.copy_from_slice(&known[as_len(at - pages.start)..][..buf.len()]);
                 Some(())
             };
-            if let Some(Some(block)) = self.compare(first, &sums, read) {
-                let (path, offset) = (self.data.path(), block * BLOCK);
-                return Err(IoFailure::Media(format!(
-                    "the medium damaged {path}: the {BLOCK} bytes at {offset} are not what was written there"
-                )));
-            }
-            if !saw_mismatch.get() {
-                break;
+            match self.compare(first, sums, read) {
+                Verdict::Unverified => {}
+                verdict => return verdict,
             }
         }
-        Ok(())
+        Verdict::Unverified
     }
 
     /// Blocks of an arena are reused, so an earlier checksum proves nothing there.
@@ -219,18 +248,23 @@ impl<S: VolumeStorage> ClosedFile<S> {
         matches!(self.id, FileId::Layer(layer) if self.verified.has(layer.volume, first, sums))
     }
 
-    /// The first damaged block, if any; `None` if `read` could not get the stored checksums.
-    fn compare(
-        &self,
-        first: u64,
-        sums: &[u32],
-        read: impl Fn(u64, &mut [u8]) -> Option<()>,
-    ) -> Option<Option<u64>> {
-        let damaged = self.summer.first_unlike(first, sums, |at, buf| read(at, buf).ok_or(())).ok()?;
-        if let (None, FileId::Layer(layer)) = (damaged, self.id) {
+    /// Compares `sums` of the blocks from `first` on with the stored ones, which `read` fetches.
+    fn compare(&self, first: u64, sums: &[u32], read: impl Fn(u64, &mut [u8]) -> Option<()>) -> Verdict {
+        let saw_mismatch = Cell::new(false);
+        let read = |at, buf: &mut [u8]| {
+            // Only a mismatch makes the comparison ask for a whole page.
+            saw_mismatch.set(saw_mismatch.get() || buf.len() == PAGE_BYTES);
+            read(at, buf).ok_or(())
+        };
+        let verdict = match self.summer.first_unlike(first, sums, read) {
+            Ok(Some(block)) => Verdict::Damaged(block),
+            Ok(None) if !saw_mismatch.get() => Verdict::Sound,
+            _ => Verdict::Unverified,
+        };
+        if let (Verdict::Sound, FileId::Layer(layer)) = (verdict, self.id) {
             self.verified.keep(layer.volume, first, sums);
         }
-        Some(damaged)
+        verdict
     }
 
     /// Whether it is time to look for the checksums: after the first read, the second, the fourth, and so on.

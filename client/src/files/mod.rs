@@ -214,6 +214,14 @@ impl<S: VolumeStorage> Files<S> {
         self.closed.clear();
     }
 
+    /// The server has moved chunks out of these layers, and so has changed another closed layer.
+    pub fn on_merged(&self, sources: &[Layer]) {
+        if !sources.is_empty() {
+            self.storage.expect_changes_of_others();
+        }
+        sources.iter().for_each(|source| self.closed.close(*source));
+    }
+
     /// Closes everything and releases the head's lock. No write is in flight.
     pub async fn close(&self) {
         let head = self.state().head.replace(Err(IoFailure::Media(RequestError::Released.to_string())));

@@ -271,17 +271,19 @@ impl<S: VolumeStorage> Files<S> {
                 Ok(vec![BlockRun::new(bytes.end - bytes.start, place == Place::Zero)])
             }
             Place::Origin => self.file(target).await?.runs_of_unchanged(bytes, RUNS_MAX).await,
-            Place::Layer(layer) => self.runs_in_layer(layer, bytes, RUNS_MAX).await,
+            Place::Layer(layer) => self.closed.get(FileId::Layer(layer)).await?.runs(bytes, RUNS_MAX).await,
             Place::Base(base) => host.base_runs(base, bytes).await,
         }
     }
 
+    /// Also sees merges that this attachment has yet to hear of.
     pub(crate) async fn runs_in_layer(
         &self,
         layer: Layer,
         bytes: Range<u64>,
         most: usize,
     ) -> Result<Vec<BlockRun>, IoFailure> {
+        self.storage.expect_changes_of_others();
         self.closed.get(FileId::Layer(layer)).await?.runs(bytes, most).await
     }
 

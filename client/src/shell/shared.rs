@@ -174,6 +174,7 @@ impl Shared {
     fn carry_out_all(self: &Arc<Self>, mut state: MutexGuard<'_, State>, started: &mut VecDeque<Io>) {
         let earlier = started.len();
         state.update_mark(false);
+        self.files.on_merged(&state.core.take_merged_layers());
         while !state.outputs.is_empty() {
             for output in std::mem::take(&mut state.outputs) {
                 self.carry_out(&mut state, output, started);

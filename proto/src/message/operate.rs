@@ -344,6 +344,12 @@ pub enum OperatorRequest {
         /// Continue there.
         after: Option<BirthCursor>,
     },
+    /// The layers that wait to be merged, a page at a time. → [`OperatorReply::MergeBacklog`]. Only for a server that knows
+    /// [`Feature::MergedLayers`](crate::Feature::MergedLayers).
+    MergeBacklog {
+        /// The first layer to count.
+        from: crate::Layer,
+    },
 }
 
 /// What a server does to the test file of an [`OperatorRequest::Probe`], in blocks of 4 KiB.
@@ -420,6 +426,7 @@ impl OperatorRequest {
                 | Self::SnapshotHash { hash: None, .. }
                 | Self::Diff { .. }
                 | Self::Mapped { .. }
+                | Self::MergeBacklog { .. }
                 | Self::VolumeBorrow { .. }
                 | Self::Owner(_)
                 | Self::Status

@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Family;
+use super::merge::Merge;
 use super::operate::{OperatorReply, OperatorRequest, Refusal};
 use super::owner::{Access, GUESTS_MAX, Obstacle};
 use crate::frame::Message;
@@ -206,7 +207,7 @@ pub enum Place {
     Store(Location),
     /// Still on the origin: marked, to be confirmed by message 4; or locked, until message 3.
     Origin,
-    /// In a layer of a thin volume, where it stays. What lies beyond the end of the file reads as zeros.
+    /// In a layer of a thin volume, where it stays until a [`FromServer::Merged`]. What lies beyond the end of the file reads as zeros.
     Layer(Layer),
     /// Wherever that snapshot has it when it is read ([`Attach::Base`]). What lies beyond its end reads as zeros.
     Base(Base),
@@ -323,6 +324,8 @@ pub enum ToServer {
         /// Of the Advice.
         advice: RequestToken,
     },
+    /// Confirms the [`FromServer::Merged`] of this volume: no I/O uses the old locations. Has no answer.
+    MergeFollowed(VolumeId),
 }
 
 /// Server to client or operator.
@@ -416,6 +419,8 @@ pub enum FromServer {
     Limit(super::policy::Limit),
     /// The cause of the [`Self::Refused`] that follows, for an operator that has asked for causes.
     Obstacle(Obstacle),
+    /// Unasked: chunks of the attached volume, or of an ancestor, have moved. → [`ToServer::MergeFollowed`].
+    Merged(Merge),
 }
 
 pub(super) fn check_ranges(ranges: &[ChunkRange]) -> Result<(), &'static str> {
@@ -468,6 +473,7 @@ impl Message for FromServer {
                 if extents.iter().all(good) { Ok(()) } else { Err("an empty or overflowing extent") }
             }
             Self::Operated(reply) => reply.check(),
+            Self::Merged(merge) => merge.check(),
             Self::IdentifyOk(IdentifyOk {
                 geometry: Some(Geometry { head: Head::Adopted { path, .. }, .. }),
                 ..
@@ -507,6 +513,7 @@ impl ToServer {
             Self::Reclaim(_) => "Reclaim",
             Self::Presyncing { .. } => "Presyncing",
             Self::Presynced { .. } => "Presynced",
+            Self::MergeFollowed(_) => "MergeFollowed",
         }
     }
 
@@ -523,6 +530,7 @@ impl ToServer {
                 | Self::Reclaim(_)
                 | Self::Presyncing { .. }
                 | Self::Presynced { .. }
+                | Self::MergeFollowed(_)
         )
     }
 }
@@ -555,9 +563,11 @@ impl FromServer {
             Self::Obstacle(_) => "Obstacle",
             Self::Claimed(_) => "Claimed",
             Self::Recall(_) => "Recall",
+            Self::Merged(_) => "Merged",
         }
     }
 }
 
-/// A server's term as the header of its frames carries it; operators and clients send 0.
+/// A server's term as the header of its frames carries it; operators and clients send 0, or
+/// [`FOLLOWS_MERGES`](super::merge::FOLLOWS_MERGES).
 pub const NO_TERM: Term = Term(0);

@@ -5,7 +5,7 @@ use csnap_proto::{Epoch, FreeBatchId, SessionId, VolumeId};
 
 use super::canary::Canary;
 use super::paging::Work;
-use super::punch::PUNCH_SLICE_EXTENTS;
+use super::punch::{GENTLE_PUNCH_BYTES, PUNCH_SLICE_EXTENTS};
 use super::ticks::TICK;
 use super::{Out, Output, ServerCore};
 use crate::state::{Attached, Burial, Origin, Record, cost_of};
@@ -19,6 +19,9 @@ const REAP_SLICE_RECORDS: usize = 6;
 
 /// Batches of frees that become free in one slice: some ten thousands of places, a few milliseconds.
 const BATCHES_PER_SLICE: usize = 8;
+
+/// A volume with more dead layers than this has a backlog, and its layers are removed without rests.
+const GENTLE_LAYERS_MAX: usize = 64;
 
 impl ServerCore {
     pub(super) fn on_tick(&mut self, out: Out) {
@@ -51,9 +54,13 @@ impl ServerCore {
         self.ticks.on_slice(!self.pages.is_waiting(Work::Reclaim));
         self.free_confirmed();
         self.punch_slice(out);
+        self.merge_layers();
         if let Some(burial) = self.search_burial() {
-            self.reclaim.begin_layer();
-            let bury = Output::Bury { burial, gently_above: self.gently_above() };
+            let (Burial::Punch { layer, .. } | Burial::Remove { layer }) = burial;
+            self.reclaim.begin_layer(layer);
+            let is_behind = self.will_merge(layer.volume)
+                && self.state.layers_with_dead(layer.volume) > GENTLE_LAYERS_MAX;
+            let bury = Output::Bury { burial, gently_above: self.gently_above().filter(|_| !is_behind) };
             if self.config.broken.breaks(Canary::BuryBeforeRecord) {
                 out.push(bury);
             } else {
@@ -91,23 +98,30 @@ impl ServerCore {
             return None;
         }
         let found = self.attempt(Work::Punch, || self.next_burial(PUNCH_SLICE_EXTENTS))?;
-        if found.is_none() && !self.capabilities.punch {
+        if found.is_none() && !(self.capabilities.punch && self.is_all_merged()) {
             self.reclaim.pause_layer_search(self.now.after(TICK));
         }
         found
     }
 
     fn next_burial(&self, runs: usize) -> Option<Burial> {
-        match self.capabilities.punch {
-            true => self.state.next_burial(runs, self.reclaim.failed_layers()),
-            false => self.state.next_removal(self.reclaim.failed_layers()),
-        }
+        let spared =
+            self.reclaim.failed_layers().iter().copied().chain(self.merging.layers_in_use()).collect();
+        let can_wait = self.can_dead_space_wait();
+        self.state.next_burial_of(runs, &spared, |volume| match self.capabilities.punch {
+            // A merge that overwrites small ranges in place keeps their file contiguous.
+            true if can_wait && self.will_merge(volume) => GENTLE_PUNCH_BYTES,
+            true => 0,
+            false => u64::MAX,
+        })
     }
 
     /// Deleted volumes whose files may go, and are not being removed yet.
     fn waiting_for_removal(&self) -> impl Iterator<Item = VolumeId> {
         let all_dead = self.state.older_terms().next().is_none();
-        self.state.removable_heads().filter(move |volume| all_dead && self.reclaim.may_remove(*volume))
+        self.state.removable_heads().filter(move |volume| {
+            all_dead && self.reclaim.may_remove(*volume) && !self.merging.is_copying(*volume)
+        })
     }
 
     /// What removes the files of a volume that was deleted, or never came to be.
@@ -175,6 +189,7 @@ impl ServerCore {
         let will_confirm =
             |session: &SessionId| patient && (coming_back || self.connections.of_session(*session).is_some());
         self.reclaim.is_busy()
+            || self.merging.will_release_layers(self.now, self.config.client_lease)
             || self.waiting_for_removal().next().is_some()
             || self.state.awaited().any(|sessions| sessions.iter().all(will_confirm))
             || self.state.next_doomed().is_some()

@@ -158,6 +158,12 @@ pub enum Flaw {
     JoinAbsentGuest,
     /// A tool of a fenced exporter returns to a volume that has changed.
     AdmitFencedTool,
+    /// Layers are merged while an earlier server can still punch or copy.
+    MergeBesideOlderServer,
+    /// A merged layer is punched or removed while clients may still read it.
+    RemoveBeforeRecall,
+    /// The map names the copies of a merge before they are durable.
+    SwitchBeforeSync,
 }
 
 /// The one rule that this server breaks: none, outside tests.

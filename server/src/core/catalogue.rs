@@ -26,6 +26,7 @@ impl CatalogueChanges {
             | Record::VolumeDelete { .. }
             | Record::SnapshotRename { .. }
             | Record::SnapshotDoom { .. }
+            | Record::MergeSwitched(_)
             | Record::SnapshotDelete { .. } => true,
             Record::SessionOpen { attached, .. } if attached.writes().is_some() => true,
             Record::SessionEnd { session }

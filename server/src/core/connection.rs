@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use csnap_proto::limits::{CONNECTIONS_MAX, HANDSHAKE_MS_MAX};
+use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::ToServer;
 use csnap_proto::{Frame, FreeBatchId, InstanceId, Name, RequestId, Secret, SessionId, Time};
@@ -34,6 +35,7 @@ pub(super) struct Connection {
     /// Who the operator says it is, for the history.
     pub(super) user: Option<String>,
     pub(super) wants_obstacles: bool,
+    pub(super) follows_merges: bool,
     pub(super) heard: Time,
     /// Highest batch of freed locations that it was told to forget.
     pub(super) told: FreeBatchId,
@@ -126,6 +128,7 @@ impl ServerCore {
             is_authenticated,
             user: None,
             wants_obstacles: false,
+            follows_merges: false,
             heard: self.now,
             told: FreeBatchId(0),
         };
@@ -190,7 +193,8 @@ impl ServerCore {
         if self.draining {
             return; // The peer asks the next server again.
         }
-        let Some(connection) = self.connections.get(conn) else { return };
+        let Some(connection) = self.connections.get_mut(conn) else { return };
+        connection.follows_merges |= frame.term >= FOLLOWS_MERGES;
         let id = frame.id;
         if id == RequestId(0) {
             // Unnumbered requests would not count against the limit of unanswered ones.
@@ -217,6 +221,7 @@ impl ServerCore {
             (Some(_), ToServer::Commit { epoch, raised }) => self.on_commit(conn, id, epoch, raised),
             (Some(_), ToServer::Claim(claim, mode)) => self.on_claim(conn, claim, mode),
             (Some(_), ToServer::Unclaim(claim)) => self.on_unclaim(conn, claim),
+            (Some(_), ToServer::MergeFollowed(volume)) => self.on_merge_followed(conn, volume),
             (Some(_), ToServer::Reclaim(claims)) => self.on_reclaim(conn, claims),
             (Some(_), ToServer::Operate { sequence, lowest_unanswered, request }) => {
                 self.on_operate(conn, id, sequence, lowest_unanswered, request);

@@ -43,6 +43,7 @@ mod layers;
 mod loans;
 mod locks;
 mod marks;
+mod merge;
 mod operate;
 mod origins;
 mod over;
@@ -169,6 +170,7 @@ pub struct ServerCore {
     ticks: ticks::Ticks,
     reclaim: reclaim::Reclaim,
     summing: sums::Summing,
+    merging: merge::Merging,
     holes: holes::HoleSearch,
     compaction: compact::Compaction,
     watch: full::Watch,
@@ -222,6 +224,7 @@ impl ServerCore {
             ticks: ticks::Ticks::new(now),
             reclaim: reclaim::Reclaim::default(),
             summing: sums::Summing::default(),
+            merging: merge::Merging::default(),
             holes: holes::HoleSearch::default(),
             compaction: compact::Compaction::default(),
             watch: full::Watch::default(),
@@ -382,6 +385,7 @@ impl ServerCore {
             assert!(self.state.damage().is_some(), "{corrupt}, while applying {record:?}");
         }
         self.pipeline.record(&record);
+        self.note_for_merging(&record);
     }
 
     /// Sends once everything recorded so far is durable and the gate was seen open.

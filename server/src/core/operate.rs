@@ -314,7 +314,10 @@ impl ServerCore {
             }
             R::Policy(PolicyRequest::AwaitFreeze(held)) => return self.on_await_freeze(key, held),
             R::Policy(request) => self.on_policy(key, request),
-            query => self.query(&query).expect("every other request is a query"),
+            query => {
+                self.pause_merges_for(&query);
+                self.query(&query).expect("every other request is a query")
+            }
         };
         self.answer(key, result);
     }

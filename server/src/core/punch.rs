@@ -80,6 +80,15 @@ impl ServerCore {
         self.grants.space_came_back();
     }
 
+    pub(super) fn has_guests(&self) -> bool {
+        self.state.sessions().any(|session| session.attached != Attached::Operator)
+    }
+
+    /// Whether the pool can do without the dead ranges of layers for a while.
+    pub(super) fn can_dead_space_wait(&self) -> bool {
+        self.watch.spare_bytes > self.state.dead_bytes().saturating_mul(FREE_PER_DEAD)
+    }
+
     /// See [`Output::Bury`].
     pub(super) fn gently_above(&self) -> Option<u64> {
         self.ample_bytes().map(|ample| self.config.low_bytes.saturating_add(ample))
@@ -87,8 +96,7 @@ impl ServerCore {
 
     /// Guests come first while more than this is free above the low mark; `None` if there are no guests.
     fn ample_bytes(&self) -> Option<u64> {
-        let has_guests = self.state.sessions().any(|session| session.attached != Attached::Operator);
         let dead_bytes = || self.state.dead_bytes().saturating_add(self.state.unused_store_bytes());
-        has_guests.then(|| AMPLE_BYTES.max(dead_bytes().saturating_mul(FREE_PER_DEAD)))
+        self.has_guests().then(|| AMPLE_BYTES.max(dead_bytes().saturating_mul(FREE_PER_DEAD)))
     }
 }

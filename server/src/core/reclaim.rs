@@ -39,11 +39,12 @@ struct Failure {
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
     punching: Punching,
-    is_at_layer: bool,
+    /// The layer that is being punched or removed.
+    layer: Option<Layer>,
     /// Layers whose dead space this server could not free, and the reason for the last one.
     failed_layers: BTreeSet<Layer>,
     layer_failure: Option<String>,
-    /// Where holes cannot be punched, dead chunks pile up in many layers. Those are searched once a tick, not once a turn.
+    /// Where holes cannot be punched, or merges are due, dead chunks pile up in many layers. Those are searched once a tick, not once a turn.
     next_layer_search: Time,
     /// The deleted volume whose files are being removed. Guests bear the rate of one removal.
     removing: Option<VolumeId>,
@@ -69,7 +70,7 @@ impl Reclaim {
 
     /// Whether the storage is freeing something, or is about to go on.
     pub(super) fn is_busy(&self) -> bool {
-        self.punching != Punching::Idle || self.is_at_layer || self.removing.is_some()
+        self.punching != Punching::Idle || self.layer.is_some() || self.removing.is_some()
     }
 
     /// Why space is not being freed, for `csnap status`.
@@ -109,7 +110,7 @@ impl Reclaim {
     }
 
     pub(super) fn may_search_layers(&self, now: Time) -> bool {
-        !self.is_at_layer && now >= self.next_layer_search
+        self.layer.is_none() && now >= self.next_layer_search
     }
 
     pub(super) fn pause_layer_search(&mut self, until: Time) {
@@ -120,12 +121,16 @@ impl Reclaim {
         &self.failed_layers
     }
 
-    pub(super) fn begin_layer(&mut self) {
-        assert!(!std::mem::replace(&mut self.is_at_layer, true), "one layer at a time");
+    pub(super) fn layer(&self) -> Option<Layer> {
+        self.layer
+    }
+
+    pub(super) fn begin_layer(&mut self, layer: Layer) {
+        assert!(self.layer.replace(layer).is_none(), "one layer at a time");
     }
 
     pub(super) fn end_layer(&mut self, layer: Layer, failure: Option<String>) {
-        self.is_at_layer = false;
+        self.layer = None;
         if failure.is_some() {
             self.failed_layers.insert(layer);
             self.layer_failure = failure;

@@ -99,6 +99,7 @@ impl ServerCore {
             self.drop_connection(older, CloseReason::Superseded, out);
         }
         self.welcome(conn, id, attached);
+        self.repeat_recalls(identify.session);
     }
 
     /// Whether the session may come, and what it has attached.

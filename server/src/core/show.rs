@@ -72,6 +72,7 @@ impl ServerCore {
                 Some((ranges, next)) => Ok(OperatorReply::Mapped(ranges, next)),
                 None => Err(Refusal::new(RefusalKind::NotFound, "the volume no longer exists")),
             },
+            R::MergeBacklog { from } => Ok(self.merge_backlog(*from)),
             R::SnapshotsWeigh { targets } => self.weigh(targets),
             R::SpaceHeld { name } => {
                 self.held_by_snapshots(name, Epoch::FIRST, None).map(|page| OperatorReply::Held(page.rows))

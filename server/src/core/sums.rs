@@ -45,11 +45,17 @@ impl ServerCore {
         self.pipeline.then(sum);
     }
 
-    /// Lists one more slice of a layer's chunks. A closed layer only loses chunks, so slices of different moments cover all of them.
+    /// Lists one more slice of a layer's chunks. A closed layer only loses chunks until it has checksums, so slices of different moments cover all of them.
     fn next_sum(&mut self) -> Option<Output> {
         let (layer, page, mut extents) = match self.summing.listing.take() {
             Some(listing) => listing,
-            None => (self.state.next_unsummed(&self.summing.failed)?, 0, Extents::default()),
+            None => {
+                let is_due = |layer: &Layer| {
+                    self.state.awaits_checksums(*layer) && !self.summing.failed.contains(layer)
+                };
+                let urgent = self.merging.awaits_checksums.filter(is_due);
+                (urgent.or_else(|| self.state.next_unsummed(&self.summing.failed))?, 0, Extents::default())
+            }
         };
         if layer.epoch == Epoch::BEFORE_ALL {
             return Some(Output::Sum { layer });

@@ -148,6 +148,7 @@ impl<S: Storage> Salvage<S> {
                 rollbacks: Vec::new(),
                 layers: Vec::new(),
                 open_layer_chunks: 0,
+                merged: Vec::new(),
                 snapshots: Vec::new(),
                 is_attached: true,
                 is_deleted: false,

@@ -152,7 +152,7 @@ impl<S: Storage> Cataloguer<S> {
         catalogue.journal = (self.term, self.journal.position().0);
         self.keep_adoptions(&catalogue).await?;
         let directory = sidefile::directory(&self.storage, CATALOGUE).await?;
-        self.publish(&version.name(), catalogue::encode(&catalogue)).await?;
+        self.publish(&version.name(), catalogue.encode()).await?;
         self.storage.sync_dir(&directory).await?;
         let mut others: BTreeSet<String> = self.storage.list(CATALOGUE).await?.into_iter().collect();
         for volume in &catalogue.volumes {

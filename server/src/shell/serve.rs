@@ -71,6 +71,7 @@ pub(super) async fn serve<S: Storage>(
     journal.look_for_pile().await?;
     let mut core = ServerCore::new(term, config, state, now(), wall());
     core.set_features(pool.toml.features);
+    core.enable_merging();
     core.set_fence_agents(site.access.fence_agents.keys().cloned().collect());
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);
     let kept_open = descriptors.kept_open(FILES_KEPT_OPEN_MAX);
@@ -260,7 +261,19 @@ impl<S: Storage> Server<S> {
         self.look_for_the_dead();
         self.closings.sum_up(now());
         self.core.borrow_mut().end_turn(&mut out);
+        self.start_merge();
         Ok(self.perform(out))
+    }
+
+    fn start_merge(&self) {
+        let Some(job) = self.core.borrow_mut().take_merge() else { return };
+        let (bench, core, done) = (self.bench.clone(), self.core.clone(), self.done.clone());
+        spawn_local(async move {
+            let copied =
+                bench.merge(job).await.inspect_err(|failure| tracing::warn!("{failure}; will try again"));
+            core.borrow_mut().on_merge_copied(now(), copied);
+            let _ = done.send(Ok(Done { input: Input::Tick, checkpoint: None }));
+        });
     }
 
     fn take_in(&mut self, input: Input, out: &mut Vec<Output>) {

@@ -96,6 +96,9 @@ impl State {
             Record::LayerPunched { layer, ranges } => self.apply_punched(*layer, ranges),
             Record::LayerRemoved { layer } => self.apply_layer_removed(*layer),
             Record::LayerSummed { layer } => self.apply_summed(*layer),
+            Record::MergeBegun(merge) => self.volume_mut(merge.target.volume)?.begin_merge(merge),
+            Record::MergeSwitched(merge) => self.volume_mut(merge.target.volume)?.switch_merge(merge),
+            Record::MergeRecalled { volume } => self.volume_mut(*volume)?.end_recall(),
             Record::VolumeFlattened { volume } => self.apply_flattened(*volume),
             Record::InheritanceTaken { volume, ranges, next } => {
                 self.any_volume_mut(*volume)?.take_inheritance(ranges, *next)

@@ -130,6 +130,11 @@ impl Births {
         self.pages.get(key).is_some_and(|bits| bits[bit])
     }
 
+    /// Whether that is so of any chunk of a range.
+    pub(super) fn has_any(&self, epoch: Epoch, range: ChunkRange) -> bool {
+        masks(range).any(|(page, mask)| self.pages.get((epoch, page)).is_some_and(|bits| (bits & mask).any()))
+    }
+
     /// How many chunks were born in the epochs from one to another, both included.
     pub(super) fn count(&self, from: Epoch, until: Epoch) -> u64 {
         let pages = self.pages.from((from, 0)).take_while(|((epoch, _), _)| *epoch <= until);

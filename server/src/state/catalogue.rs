@@ -27,6 +27,7 @@ impl State {
             is_deleted: self.is_doomed(id, snapshot.epoch),
             needs_store: !volume.is_settled(snapshot.epoch) && !is_in_head(snapshot.epoch),
         });
+        let merged = volume.layers.iter().flat_map(|layers| layers.merges.last_into.iter());
         Some(VolumeEntry {
             id,
             name: volume.name.clone(),
@@ -39,6 +40,7 @@ impl State {
             rollbacks: volume.lineage.rollbacks().map(|rollback| (rollback.to, rollback.at)).collect(),
             layers: Vec::new(),
             open_layer_chunks: 0,
+            merged: merged.map(|(target, round)| (volume.group_of(*target), *round)).collect(),
             snapshots: snapshots.collect(),
             is_attached,
             is_deleted: volume.doomed,

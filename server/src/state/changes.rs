@@ -5,7 +5,7 @@ use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::message::operate::BirthCursor;
 use csnap_proto::units::{Chunk, ChunkRange};
 
-use super::State;
+use super::{State, Walk};
 
 /// Pages of births that one look takes in: about a millisecond of work.
 const PAGES_PER_LOOK_MAX: usize = 1024;
@@ -29,13 +29,17 @@ impl State {
         volume: VolumeId,
         after: Option<BirthCursor>,
     ) -> Option<(Vec<ChunkRange>, Option<BirthCursor>)> {
-        let start = after.unwrap_or(BirthCursor { epoch: Epoch::BEFORE_ALL, page: 0 });
+        let walk = Walk::resume(self.volume(volume)?, after);
+        let start = walk.after.unwrap_or(BirthCursor { epoch: Epoch::BEFORE_ALL, page: 0 });
         let mut pages = self.volume(volume)?.map.births().pages(start, Epoch(u64::MAX)).map(|(at, _)| at);
         let range = |at: BirthCursor| ChunkRange {
             first: Chunk(at.page.saturating_mul(CHUNKS_PER_PAGE)),
             count: CHUNKS_PER_PAGE,
         };
-        Some((pages.by_ref().take(PAGES_PER_LOOK_MAX).map(range).collect(), pages.next()))
+        Some((
+            pages.by_ref().take(PAGES_PER_LOOK_MAX).map(range).collect(),
+            pages.next().map(|at| walk.cursor(at)),
+        ))
     }
 
     /// Runs of chunks that were written after the epoch `from`, up to the epoch `until`, and where to look on, if there is
@@ -53,10 +57,11 @@ impl State {
         let Some(volume) = self.volume(volume) else { return (runs, None) };
         let lineage = &volume.lineage;
         let first = BirthCursor { epoch: lineage.fork(from, until).next(), page: 0 };
-        let start = after.map_or(first, |after| after.max(first));
+        let walk = Walk::resume(volume, after);
+        let start = walk.after.map_or(first, |after| after.max(first));
         for (looked, (at, chunks)) in volume.map.births().pages(start, until.max(from)).enumerate() {
             if looked == PAGES_PER_LOOK_MAX || runs.len() >= RUNS_PER_LOOK {
-                return (runs, Some(at));
+                return (runs, Some(walk.cursor(at)));
             }
             if !lineage.sees(from, at.epoch) && !lineage.sees(until, at.epoch) {
                 continue;

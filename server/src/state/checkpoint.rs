@@ -14,6 +14,7 @@
 use csnap_proto::ids::{
     Epoch, FreeBatchId, InstanceId, Name, PoolId, Secret, Sequence, SessionId, Term, VolumeId,
 };
+use csnap_proto::message::merge::Merge;
 use csnap_proto::message::operate::ContentHash;
 use csnap_proto::units::{Chunk, ChunkSize, StoreExtent, WallMillis};
 use serde::{Deserialize, Serialize};
@@ -157,6 +158,13 @@ pub(super) enum Row {
     },
     /// One of the records that rebuild the policies.
     Policy(PolicyRecord),
+    /// Follows [`Row::Thin`], if layers were ever merged.
+    Merges {
+        rounds: u64,
+        recall: Option<Merge>,
+    },
+    /// Follows [`Row::Merges`]: the last round into each layer.
+    MergeTargets(Vec<(Epoch, u64)>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -225,6 +233,8 @@ impl Row {
             | Self::Fading(_)
             | Self::RolledBackUnder(_)
             | Self::Inheriting(_)
+            | Self::Merges { .. }
+            | Self::MergeTargets(_)
             | Self::Unsummed { .. } => (3, 1),
             Self::Dying { .. } => (3, 2),
             Self::Snapshots { .. } | Self::Fates { .. } | Self::Hashes { .. } => (3, 3),
@@ -384,6 +394,10 @@ fn volume_rows(volume: &Volume, form: Form, whole_bytes_max: u64) -> impl Iterat
     let row = std::iter::once(Row::Volume(Box::new(row)));
     let first = row.chain(thin).chain(unsummed).chain(volume.restoring.map(Row::Restoring));
     let first = first.chain(volume.layers.as_ref().and_then(|layers| layers.inheriting).map(Row::Inheriting));
+    let rounds = Some(volume.merge_rounds()).filter(|rounds| *rounds > 0);
+    let first = first.chain(rounds.map(|rounds| Row::Merges { rounds, recall: volume.recall().cloned() }));
+    let targets = volume.layers.iter().flat_map(|layers| layers.merges.last_into.iter());
+    let first = first.chain(in_rows(targets.map(|(layer, round)| (*layer, *round)), Row::MergeTargets));
     let first = first.chain(volume.doomed.then_some(Row::Doomed));
     let first = first.chain(in_rows(volume.lineage.rollbacks(), |rollbacks| Row::Rollbacks { rollbacks }));
     let first = first.chain(volume.lineage.fading.map(Row::Fading));

@@ -11,18 +11,20 @@
 //! A volume that is in-place gets thin when the first clone is made of a snapshot that it did not change since: from then on
 //! nothing overwrites its head. Any other snapshot of it is a *base*: its clones read it as readers of snapshots do.
 //!
-//! What nobody reads any more is *dead*, and its space goes back to the file system. Nobody ever writes there again, for no epoch
-//! comes back: whoever punches late, or twice, a deposed server even, does no harm. Nobody reads there either: a writer says
+//! What nobody reads any more is *dead*, and its space goes back to the file system. Only a [merge](super::merge) writes there again,
+//! when no punch can come late. Nobody reads there: a writer says
 //! that it raised a chunk when its reads of the old place are over, and a volume is left alone while a snapshot of it that was
 //! deleted by force is still open.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use csnap_proto::ids::{Epoch, VolumeId};
 use csnap_proto::limits::CHUNKS_PER_MESSAGE_MAX;
 use csnap_proto::units::{Chunk, ChunkRange, Layer};
 
 use super::dead::Dead;
+use super::merge::Merges;
 use super::pending::Chore;
 use super::record::{Kept, Origin};
 use super::session::Session;
@@ -45,6 +47,7 @@ pub(super) struct Layers {
     pub(super) dead: Dead,
     /// Closed ones whose content could still change unnoticed.
     pub(super) unsummed: Unsummed,
+    pub(super) merges: Merges,
 }
 
 /// What is to be done about dead places.
@@ -68,8 +71,8 @@ pub enum Burial {
 
 impl Layers {
     pub(super) fn new(from: Epoch, in_place: Epoch, parent: Option<(VolumeId, Epoch)>) -> Self {
-        let (dead, unsummed) = Default::default();
-        Self { from, in_place, parent, inheriting: None, dead, unsummed }
+        let (dead, unsummed, merges) = Default::default();
+        Self { from, in_place, parent, inheriting: None, dead, unsummed, merges }
     }
 
     /// The layer that has what was born in an epoch.
@@ -199,20 +202,24 @@ impl Volume {
         layer > Epoch::BEFORE_ALL && !self.map.births().has(layer)
     }
 
-    fn next_removal(&self, spared: &BTreeSet<Layer>) -> Option<Burial> {
-        let mut layers = self.layers.as_ref()?.dead.layers().map(|epoch| Layer { volume: self.id, epoch });
-        let layer = layers.find(|layer| self.is_all_dead(layer.epoch) && !spared.contains(layer))?;
-        Some(Burial::Remove { layer })
+    /// The first layer to remove, or with at least `punch_bytes_min` to punch in so many `runs`.
+    fn next_burial(&self, runs: usize, spared: &BTreeSet<Layer>, punch_bytes_min: u64) -> Option<Burial> {
+        let dead = &self.layers.as_ref()?.dead;
+        let recalled = BTreeSet::from_iter(self.recall().into_iter().flat_map(|merge| merge.sources()));
+        let chunks_min = punch_bytes_min / self.chunk.bytes();
+        let layers = dead.layers().map(|epoch| Layer { volume: self.id, epoch });
+        layers.filter(|layer| !spared.contains(layer) && !recalled.contains(layer)).find_map(|layer| {
+            if self.is_all_dead(layer.epoch) {
+                return Some(Burial::Remove { layer });
+            }
+            let ranges = (dead.chunks_of(layer.epoch) >= chunks_min)
+                .then(|| Self::first_runs(dead, layer.epoch, runs))?;
+            let is_enough = ranges.iter().map(|range| range.count).sum::<u64>() >= chunks_min;
+            is_enough.then_some(Burial::Punch { layer, ranges, chunk_bytes: self.chunk.bytes() })
+        })
     }
 
-    fn next_burial(&self, runs: usize, spared: &BTreeSet<Layer>) -> Option<Burial> {
-        let dead = &self.layers.as_ref()?.dead;
-        let mut layers = dead.layers().map(|epoch| Layer { volume: self.id, epoch });
-        let layer = layers.find(|layer| !spared.contains(layer))?;
-        let epoch = layer.epoch;
-        if self.is_all_dead(epoch) {
-            return Some(Burial::Remove { layer });
-        }
+    fn first_runs(dead: &Dead, epoch: Epoch, runs: usize) -> Vec<ChunkRange> {
         let mut ranges: Vec<ChunkRange> = Vec::new();
         for (chunk, _) in dead.of(epoch).zip(0..CHUNKS_PER_MESSAGE_MAX) {
             let joins = ranges.last().is_some_and(|last| last.end() == chunk);
@@ -224,7 +231,7 @@ impl Volume {
                 None => ranges.push(ChunkRange::one(chunk)),
             }
         }
-        Some(Burial::Punch { layer, ranges, chunk_bytes: self.chunk.bytes() })
+        ranges
     }
 }
 
@@ -244,7 +251,7 @@ impl State {
     }
 
     /// Who has a snapshot of the volume open that is deleted: what he reads must stay what it is.
-    fn late_reader(&self, volume: &Volume) -> Option<&Session> {
+    pub(crate) fn late_reader(&self, volume: &Volume) -> Option<&Session> {
         let is_late = |session: &&Session| {
             session.attached.snapshot().is_some_and(|(_, epoch)| volume.snapshots.get(epoch).is_none())
         };
@@ -279,12 +286,24 @@ impl State {
     /// time.
     #[must_use]
     pub fn next_burial(&self, runs: usize, spared: &BTreeSet<Layer>) -> Option<Burial> {
-        self.reclaimable().find_map(|volume| volume.next_burial(runs, spared))
+        self.next_burial_of(runs, spared, |_| 0)
     }
 
-    /// The same where holes cannot be punched: only layers that are dead as a whole. The other dead chunks stay on record.
-    pub(crate) fn next_removal(&self, spared: &BTreeSet<Layer>) -> Option<Burial> {
-        self.reclaimable().find_map(|volume| volume.next_removal(spared))
+    /// The same, without punches that are smaller than a volume's `punch_bytes_min`. Their dead chunks stay on record.
+    pub(crate) fn next_burial_of(
+        &self,
+        runs: usize,
+        spared: &BTreeSet<Layer>,
+        punch_bytes_min: impl Fn(VolumeId) -> u64,
+    ) -> Option<Burial> {
+        self.reclaimable().find_map(|volume| volume.next_burial(runs, spared, punch_bytes_min(volume.id)))
+    }
+
+    /// The number of a volume's layers that have dead chunks.
+    pub(crate) fn layers_with_dead(&self, volume: VolumeId) -> usize {
+        self.volume(volume)
+            .and_then(|volume| volume.layers.as_ref())
+            .map_or(0, |layers| layers.dead.layers().count())
     }
 
     fn reclaimable(&self) -> impl Iterator<Item = &Volume> {
@@ -374,6 +393,7 @@ impl State {
             Some(layers) if !needed && layer.epoch >= layers.from => {
                 layers.dead.take_all(layer.epoch);
                 layers.unsummed.take(layer.epoch);
+                Arc::make_mut(&mut layers.merges.last_into).remove(&layer.epoch);
                 Ok(())
             }
             _ => Err(Corrupt::new(format!(

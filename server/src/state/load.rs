@@ -138,6 +138,8 @@ impl Loader {
             | Row::Doomed
             | Row::Unsummed { .. }
             | Row::Inheriting(_)
+            | Row::Merges { .. }
+            | Row::MergeTargets(_)
             | Row::Rollbacks { .. }
             | Row::Fading(_)
             | Row::RolledBackUnder(_)
@@ -302,6 +304,10 @@ impl Loader {
                     return Err(Corrupt::new("a layer that awaits its checksums is still writable"));
                 };
                 unsummed.into_iter().for_each(|layer| layers.unsummed.add(layer));
+            }
+            Row::Merges { rounds, recall } => return volume.load_merges(rounds, recall),
+            Row::MergeTargets(targets) => {
+                Arc::make_mut(&mut volume.thin_mut()?.merges.last_into).extend(targets)
             }
             Row::Fading(fading) => {
                 if fading.rollback.at > volume.epoch || fading.rollback.at <= fading.next.epoch {

@@ -184,6 +184,27 @@ impl ChunkMap {
         Some(())
     }
 
+    /// Whether the births of a chunk would still ascend if `birth` became `new`.
+    pub(super) fn may_change_birth(&self, chunk: Chunk, birth: Epoch, new: Epoch) -> bool {
+        self.version_before(chunk, birth).is_none_or(|(before, _)| before < new)
+            && (self.head_birth(chunk) == birth || new < self.end_of(chunk, birth))
+    }
+
+    /// The content that was born in `birth` has moved to the layer of `new`.
+    pub(super) fn change_birth(&mut self, chunk: Chunk, birth: Epoch, new: Epoch) {
+        if let Some(kept) = self.versions.remove((chunk, birth)) {
+            self.versions.insert((chunk, new), kept);
+        } else if new == Epoch::BEFORE_ALL {
+            self.heads.remove(chunk);
+        } else {
+            self.heads.insert(chunk, new);
+        }
+        self.births.take(birth, chunk);
+        if new != Epoch::BEFORE_ALL {
+            self.births.add(new, chunk);
+        }
+    }
+
     fn has_versions(&self, chunk: Chunk) -> bool {
         self.versions.from((chunk, Epoch::BEFORE_ALL)).next().is_some_and(|((of, _), _)| of == chunk)
     }

@@ -35,6 +35,7 @@ mod lineage;
 mod load;
 mod locate;
 mod map;
+mod merge;
 mod pages;
 mod parts;
 mod pending;
@@ -48,6 +49,7 @@ mod stretches;
 mod tests;
 mod unsummed;
 mod volume;
+mod walk;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -71,6 +73,7 @@ pub(crate) use holes::RaisedRun;
 pub use layers::Burial;
 pub use load::Loader;
 pub use map::Sharing;
+pub(crate) use merge::MergePlan;
 pub use pages::{MapMemory, OpenPages, Unwritten};
 pub use policies::{Clock, Policies, PolicyRecord, Schedule, Stamp, Trashed};
 pub(crate) use reap::{cost_of, runs_of};
@@ -81,6 +84,7 @@ pub use record::{
 pub use session::{Session, StoredResult};
 pub use space::{Held, NeedSpace};
 pub use volume::{Snapshot, Volume};
+pub(crate) use walk::Walk;
 
 /// A record or a checkpoint that cannot be: damaged, or made by a bug.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -11,6 +11,7 @@ use csnap_proto::ids::{
     Epoch, FreeBatchId, InstanceId, Name, PoolId, RequestToken, Secret, Sequence, SessionId, Term, VolumeId,
 };
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, PATH_BYTES_MAX, VOLUME_BYTES_MAX};
+use csnap_proto::message::merge::Merge;
 use csnap_proto::message::operate::{BirthCursor, ContentHash, OperatorReply, Refusal};
 use csnap_proto::units::{
     BLOCKS_PER_ARENA, Chunk, ChunkRange, ChunkSize, Layer, Location, StoreExtent, WallMillis,
@@ -519,6 +520,16 @@ pub enum Record {
         /// Process on that node, for people.
         pid: u32,
     },
+    /// Chunks are about to be copied to another layer. Only in a pool with
+    /// [`Feature::MergedLayers`](csnap_proto::Feature::MergedLayers), as are the next two.
+    MergeBegun(Merge),
+    /// The copies are durable, and take the place of those chunks that still exist.
+    MergeSwitched(Merge),
+    /// No client reads the old locations of the last merge any more.
+    MergeRecalled {
+        /// Whose merge.
+        volume: VolumeId,
+    },
 }
 
 impl Record {
@@ -567,6 +578,7 @@ impl Record {
             }
             Self::Result { result, .. } => result_is_bounded(result),
             Self::Policy(record) => record.is_bounded(),
+            Self::MergeBegun(merge) | Self::MergeSwitched(merge) => merge.check().is_ok(),
             Self::Raised { ranges, .. }
             | Self::HolesFound { ranges, .. }
             | Self::InheritanceTaken { ranges, .. }
@@ -630,6 +642,9 @@ impl Record {
             Self::VolumeReadopt { .. } => "VolumeReadopt",
             Self::Policy(_) => "Policy",
             Self::SessionInherited { .. } => "SessionInherited",
+            Self::MergeBegun(_) => "MergeBegun",
+            Self::MergeSwitched(_) => "MergeSwitched",
+            Self::MergeRecalled { .. } => "MergeRecalled",
         }
     }
 }
@@ -663,7 +678,9 @@ impl Record {
             | Self::InheritanceTaken { volume, .. }
             | Self::Moved { volume, .. }
             | Self::Reaped { volume, .. }
+            | Self::MergeRecalled { volume }
             | Self::SnapshotReaped { volume, .. } => Some(*volume),
+            Self::MergeBegun(merge) | Self::MergeSwitched(merge) => Some(merge.target.volume),
             Self::LayerPunched { layer, .. } | Self::LayerRemoved { layer } | Self::LayerSummed { layer } => {
                 Some(layer.volume)
             }

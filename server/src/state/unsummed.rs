@@ -66,6 +66,12 @@ impl State {
         })
     }
 
+    pub(crate) fn awaits_checksums(&self, layer: Layer) -> bool {
+        self.volume(layer.volume)
+            .and_then(|volume| volume.layers.as_ref())
+            .is_some_and(|layers| layers.unsummed.has(layer.epoch))
+    }
+
     /// Closed layers that have sums, oldest first.
     pub fn summed_layers(&self) -> impl Iterator<Item = Layer> {
         let of = |volume: &Volume| {

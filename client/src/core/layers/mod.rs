@@ -108,6 +108,15 @@ impl Layers {
         self.places.start_at(Place::Layer(Layer::head(self.volume)));
     }
 
+    /// Those chunks of `range` that are known to be at `from` have moved.
+    pub(super) fn relocate(&mut self, range: ChunkRange, from: Place, to: Place) {
+        for part in pages_of(range).filter_map(|page| page_range(page).meet(range)) {
+            for (run, _) in self.places.runs(part).into_iter().flatten().filter(|(_, place)| *place == from) {
+                self.places.set(run, to);
+            }
+        }
+    }
+
     /// The volume got larger.
     pub(super) fn grow(&mut self, size_bytes: u64) {
         self.size_bytes = size_bytes;

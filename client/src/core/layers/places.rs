@@ -1,7 +1,7 @@
 //! Where the chunks of a thin volume lie, as far as its writer knows.
 //!
 //! A page has 512 chunks, as runs of one place each: a layer has every chunk as far from its start as it is in the volume. What
-//! is not here is merely not known: an evicted page costs a message, never correctness. Only the writer moves chunks, so
+//! is not here is merely not known: an evicted page costs a message, never correctness. The writer moves chunks, and hears of merges, so
 //! what is known stays true until the volume is rolled back to a snapshot; where there are several, see [`super::multi`].
 //!
 //! A volume that has just got its first snapshot lies on its head as a whole, and nobody need be asked where: so it is with the

@@ -273,6 +273,8 @@ pub enum OperatorReply {
     Owner(OwnerReply),
     /// Answer to an [`OperatorRequest::Mapped`]: ranges in any order, and where to continue.
     Mapped(Vec<ChunkRange>, Option<BirthCursor>),
+    /// Answer to an [`OperatorRequest::MergeBacklog`], and where to continue.
+    MergeBacklog(Vec<crate::message::merge::Backlog>, Option<crate::Layer>),
 }
 
 impl OperatorReply {

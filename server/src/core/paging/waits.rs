@@ -29,6 +29,7 @@ pub(in crate::core) enum Work {
     FindHoles,
     CountLayers,
     Compact,
+    Merge,
     ForeseeSpace,
     DropSnapshot(Option<VolumeId>),
 }

@@ -1,0 +1,226 @@
+//! The copy of a merge round: chunks are read from their layers, verified, and made durable in the target with their checksums.
+//!
+//! It changes only ranges of the target that nobody reads, and the checksums of those ranges. So it may be cut short anywhere.
+
+mod file;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use csnap_proto::message::merge::{Merge, Stall};
+use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, SUMS_PER_PAGE, Summer};
+use csnap_proto::{ChunkSize, Epoch, Layer};
+use csnap_storage::{Access, Storage, StorageError};
+use futures_util::{StreamExt, stream};
+
+use self::file::LayerFile;
+use crate::core::canary::{Broken, Flaw};
+use crate::extents::Extents;
+use crate::state::Volume;
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Enough to hide a network's latency, and few enough to leave the journal its share of the queue.
+const OPERATIONS_AT_ONCE: usize = 8;
+
+/// The most that one operation reads or writes.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// A copy that the core has ordered.
+#[derive(Clone, Debug)]
+pub struct MergeJob {
+    merge: Merge,
+    chunk: ChunkSize,
+    size_bytes: u64,
+    /// The target's checksum pages that change, and whether each may cover live data already.
+    pages: BTreeMap<u64, bool>,
+    /// Without this much free space, the copy may only overwrite.
+    free_bytes_min: u64,
+}
+
+/// A copy that did not happen.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot merge {}: {cause}", layer.path())]
+pub struct MergeFailure {
+    pub(crate) layer: Layer,
+    cause: Cause,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Cause {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error("the file is truncated")]
+    Truncated,
+    #[error("the block at byte {0} fails its checksum")]
+    Damaged(u64),
+}
+
+impl MergeFailure {
+    pub(crate) fn stall(&self) -> Stall {
+        let cure = match self.cause {
+            Cause::Storage(StorageError::NoSpace { .. }) => return lack_of_space(),
+            Cause::Storage(StorageError::Io { .. }) => "check the pool's storage; the server tries again",
+            _ => "restore the volume from a backup; csnap check --data lists all damage",
+        };
+        Stall { cause: self.to_string(), cure: cure.to_owned() }
+    }
+}
+
+pub(crate) fn lack_of_space() -> Stall {
+    Stall {
+        cause: "the pool has too little free space".to_owned(),
+        cure: "add space, or delete volumes or snapshots".to_owned(),
+    }
+}
+
+impl MergeJob {
+    pub(crate) fn new(volume: &Volume, merge: &Merge, low_bytes: u64, can_punch: bool) -> Self {
+        let (chunk, size_bytes) = (volume.chunk, volume.size_bytes);
+        let mut job =
+            Self { merge: merge.clone(), chunk, size_bytes, pages: BTreeMap::new(), free_bytes_min: 0 };
+        let has_data =
+            |page| volume.has_any(merge.target.epoch, chunk.covering(page * COVERED_BYTES, COVERED_BYTES));
+        job.pages =
+            job.pieces().map(|(_, bytes)| page_of(bytes.start)).map(|page| (page, has_data(page))).collect();
+        // Without holes, a source frees nothing until all of it has moved.
+        job.free_bytes_min = match can_punch {
+            true => {
+                job.pieces().map(|(_, bytes)| bytes.end - bytes.start).fold(low_bytes, u64::saturating_add)
+            }
+            false => merge
+                .sources()
+                .map(|source| volume.bytes_in(source.epoch))
+                .fold(low_bytes, u64::saturating_add),
+        };
+        job
+    }
+
+    /// The chunks that move.
+    #[must_use]
+    pub fn merge(&self) -> &Merge {
+        &self.merge
+    }
+
+    /// The byte ranges to copy, each with its source, and each within one checksum page.
+    fn pieces(&self) -> impl Iterator<Item = (Layer, Range<u64>)> {
+        self.merge.moves().flat_map(|(source, range)| {
+            let end = self.chunk.offset_of(range.end());
+            let from = move |at: u64| {
+                (at < end).then(|| at..end.min(at + PIECE_BYTES).min((page_of(at) + 1) * COVERED_BYTES))
+            };
+            std::iter::successors(from(self.chunk.offset_of(range.first)), move |last| from(last.end))
+                .map(move |bytes| (source, bytes))
+        })
+    }
+
+    pub(crate) async fn run<S: Storage>(&self, storage: &S, broken: Broken) -> Result<(), MergeFailure> {
+        let of_target = |cause| MergeFailure { layer: self.merge.target, cause };
+        let (target, pages) = self.open_target(storage).await.map_err(of_target)?;
+        if storage.free_bytes().await.map_err(|error| of_target(error.into()))? < self.free_bytes_min {
+            self.check_only_overwrites(storage, &pages)?;
+        }
+        let mut data = Vec::new();
+        for layer in self.merge.sources() {
+            data.extend(self.read(storage, layer).await.map_err(|cause| MergeFailure { layer, cause })?);
+        }
+        data.sort_unstable_by_key(|(offset, _)| *offset);
+        self.write(&target, data, pages, broken).await.map_err(|error| of_target(error.into()))
+    }
+
+    /// Also returns the target's present checksums. A page that is torn or lost, and so protects nothing, is made anew.
+    async fn open_target<'a, S: Storage>(&self, storage: &'a S) -> Result<(LayerFile<'a, S>, Pages), Cause> {
+        let layer = self.merge.target;
+        let (length_min, written) = match layer.epoch {
+            Epoch::BEFORE_ALL => (self.size_bytes, Extents::of_head(storage, layer.volume).await?),
+            _ => (0, None),
+        };
+        let target = LayerFile::open(storage, layer, Access::ReadWrite, length_min).await?;
+        let (written, blank) = (written.unwrap_or_else(Extents::all), Extents::default());
+        let pages =
+            all(&self.pages, async |(&page, &has_data)| match target.stored_checksums(page).await? {
+                Some(sums) => Ok::<_, StorageError>((page, sums)),
+                None => Ok((
+                    page,
+                    target.compute_checksums(page, if has_data { &written } else { &blank }).await?,
+                )),
+            });
+        let pages = pages.await?.into_iter().collect();
+        Ok((target, pages))
+    }
+
+    /// On storage without holes, a block that once had data is still allocated.
+    fn check_only_overwrites<S: Storage>(&self, storage: &S, pages: &Pages) -> Result<(), MergeFailure> {
+        let allocates = |(_, bytes): &(Layer, Range<u64>)| {
+            let old = &pages[&page_of(bytes.start)][slot_of(bytes.start)..=slot_of(bytes.end - 1)];
+            storage.capabilities().punch
+                || old.chunks(self.chunk.blocks() as usize).any(|chunk| chunk.iter().all(|sum| *sum == 0))
+        };
+        self.pieces().find(allocates).map_or(Ok(()), |(layer, _)| {
+            Err(MergeFailure {
+                layer,
+                cause: StorageError::NoSpace { path: self.merge.target.path() }.into(),
+            })
+        })
+    }
+
+    async fn read<S: Storage>(&self, storage: &S, layer: Layer) -> Result<Vec<(u64, Bytes)>, Cause> {
+        let source = LayerFile::open(storage, layer, Access::Read, 0).await?;
+        let pieces = Vec::from_iter(self.pieces().filter(|(of, _)| *of == layer).map(|(_, bytes)| bytes));
+        let mut numbers = Vec::from_iter(pieces.iter().map(|bytes| page_of(bytes.start)));
+        numbers.dedup();
+        let pages = all(numbers, async |page| source.stored_checksums(page).await.map(|sums| (page, sums)));
+        let pages = BTreeMap::from_iter(pages.await?);
+        all(pieces, async |bytes| {
+            let (offset, content) = (bytes.start, source.read(bytes).await?);
+            let stored = pages[&page_of(offset)].iter().flat_map(|sums| &sums[slot_of(offset)..]);
+            match stored
+                .zip(Summer::of_layer(layer).sums(offset / BLOCK, &content))
+                .position(|(a, b)| *a != b)
+            {
+                Some(block) => Err(Cause::Damaged(offset + block as u64 * BLOCK)),
+                None => Ok((offset, content)),
+            }
+        })
+        .await
+    }
+
+    async fn write<S: Storage>(
+        &self,
+        target: &LayerFile<'_, S>,
+        data: Vec<(u64, Bytes)>,
+        mut pages: Pages,
+        broken: Broken,
+    ) -> Result<(), StorageError> {
+        for (offset, content) in &data {
+            let sums = Summer::of_layer(self.merge.target).sums(offset / BLOCK, content);
+            let page = pages.get_mut(&page_of(*offset)).expect("every piece has its page");
+            page[slot_of(*offset)..][..sums.len()].copy_from_slice(&sums);
+        }
+        target.prepare_for(&data, self.size_bytes).await?;
+        all(data, async |(offset, content)| target.write(offset, content, self.chunk).await).await?;
+        target.store_checksums(pages).await?;
+        if broken.has(Flaw::SwitchBeforeSync) { Ok(()) } else { target.sync().await }
+    }
+}
+
+/// The checksums of whole pages, by the page's number.
+type Pages = BTreeMap<u64, Vec<u32>>;
+
+fn page_of(offset: u64) -> u64 {
+    offset / COVERED_BYTES
+}
+
+fn slot_of(offset: u64) -> usize {
+    (offset / BLOCK % SUMS_PER_PAGE) as usize
+}
+
+/// Does the work for several items at once. It goes on after an error, because an abandoned write could land in a later round.
+async fn all<I, T, E>(
+    items: impl IntoIterator<Item = I>,
+    work: impl AsyncFn(I) -> Result<T, E>,
+) -> Result<Vec<T>, E> {
+    let results = stream::iter(items).map(|item| work(item)).buffer_unordered(OPERATIONS_AT_ONCE);
+    results.collect::<Vec<_>>().await.into_iter().collect()
+}
