@@ -1,6 +1,7 @@
 //! Judges a cluster: what is wrong, and the cure for each problem.
 
 mod exporters;
+mod merging;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -118,7 +119,7 @@ type Finding = (Severity, String, String);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 19] = [
+const CHECKS: [(&str, Check); 20] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", certificates),
     ("links", links),
@@ -139,6 +140,7 @@ const CHECKS: [(&str, Check); 19] = [
     ("devices", devices),
     ("backups", backups),
     ("guests", guests),
+    ("merging", merging::merging),
 ];
 
 impl Cluster {

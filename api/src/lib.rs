@@ -61,6 +61,7 @@ mod instance;
 #[doc(hidden)]
 pub mod internal;
 mod label;
+mod merging;
 mod node;
 #[doc(hidden)]
 pub mod observation;

@@ -10,6 +10,7 @@ use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
 use csnap_nbd_export::exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls, stats};
 use csnap_proto::message::local::{AgentDetails, ExporterTrouble, FromAgent, ToAgent};
+use csnap_proto::message::merge::Backlog;
 use csnap_proto::message::policy::Marked;
 use csnap_proto::{Name, Target};
 use csnap_storage::rados;
@@ -47,6 +48,7 @@ pub struct Observation {
     pub local: Vec<LocalNode>,
     pub schedules: Vec<Schedule>,
     pub(crate) marked: Vec<Marked>,
+    pub(crate) merge_backlog: BTreeMap<String, Backlog>,
     /// This host's certificates, with their expiry in seconds since 1970.
     pub certificates: BTreeMap<PathBuf, Result<i64, String>>,
     pub(crate) now: i64,
@@ -136,6 +138,7 @@ impl Site {
             local,
             schedules: Vec::new(),
             marked: Vec::new(),
+            merge_backlog: BTreeMap::new(),
             certificates,
             now,
             is_on_ceph: self.is_on_ceph,
@@ -147,6 +150,10 @@ impl Site {
 }
 
 impl Observation {
+    pub fn unmerged_layers(&self, volume: &crate::Volume) -> u64 {
+        self.merge_backlog.get(&volume.id).map_or(0, |row| row.layers)
+    }
+
     async fn ask_server(&mut self) -> anyhow::Result<()> {
         if self.status.server.state != ServerState::Serving {
             return Ok(());
@@ -158,6 +165,7 @@ impl Observation {
             self.status.volumes.iter_mut().flatten().for_each(|volume| volume.add_usage(&usage));
         }
         self.relabel_exports(&mut session).await?;
+        self.merge_backlog = crate::merging::backlog(&mut session).await?;
         session.close().await;
         Ok(())
     }

@@ -23,6 +23,8 @@ pub struct SnapshotSpace {
     pub unreclaimable_bytes: Option<u64>,
     /// The largest shares of `held_bytes`, if they were asked for.
     pub held_by: Vec<HeldBy>,
+    /// Layers of deleted snapshots that wait to be merged.
+    pub unmerged_layers: u64,
 }
 
 /// Space that is freed when all of some adjacent snapshots are deleted.
@@ -69,6 +71,7 @@ async fn snapshot_space(
         snapshots,
         bytes,
     };
+    let backlog = crate::merging::backlog(session).await?;
     let mut all = Vec::new();
     for volume in volumes {
         let measured = async {
@@ -80,6 +83,7 @@ async fn snapshot_space(
         };
         all.push(SnapshotSpace {
             unreclaimable_bytes,
+            unmerged_layers: backlog.get(&volume.id.file_name()).map_or(0, |row| row.layers),
             volume: volume.name,
             snapshots: volume.snapshots,
             held_bytes: volume.store_bytes,

@@ -94,6 +94,8 @@ async fn holes(session: &mut Session, disk: &Volume) -> anyhow::Result<Vec<(u64,
                 Some(next)
             }
             _ => {
+                // Also before the head: a merge moves chunks there, and removes their entries.
+                add_mapped(session, current, &mut used).await?;
                 session.during(add_head(current, &mut used)).await?;
                 None
             }

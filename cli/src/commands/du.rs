@@ -45,11 +45,14 @@ fn table(all: &[(Volume, SnapshotSpace)]) -> String {
         all.iter().any(|(_, space)| space.unreclaimable_bytes.is_some()).then_some("NOT RECLAIMABLE"),
     );
     headings.extend(["USED", "SIZE"]);
+    let has_backlog = all.iter().any(|(_, space)| space.unmerged_layers > 0);
+    headings.extend(has_backlog.then_some("LAYERS TO MERGE"));
     let mut rows = Vec::new();
     for (volume, space) in all {
         let mut row = vec![space.volume.to_string(), size(space.held_bytes), space.snapshots.to_string()];
         row.extend(space.unreclaimable_bytes.map(size));
         row.extend([known(volume.used_bytes), size(volume.size_bytes)]);
+        row.extend(has_backlog.then(|| space.unmerged_layers.to_string()));
         rows.push(row);
         rows.extend(space.held_by.iter().map(|held| vec![String::new(), size(held.bytes), range(held)]));
     }
@@ -66,6 +69,7 @@ fn as_json(volume: &Volume, space: &SnapshotSpace, why: bool) -> Value {
         "snapshots": space.snapshots,
         "held_bytes": space.held_bytes,
         "unreclaimable_bytes": space.unreclaimable_bytes.unwrap_or(0),
+        "unmerged_layers": space.unmerged_layers,
     });
     if why {
         row["held_by"] = space.held_by.iter().map(held_by).collect();

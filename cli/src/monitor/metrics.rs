@@ -156,6 +156,12 @@ impl Families {
                 labels,
                 volume.snapshot_bytes as f64,
             );
+            self.gauge(
+                "volume_unmerged_layers",
+                "Layers of deleted snapshots that wait to be merged.",
+                labels,
+                seen.unmerged_layers(volume) as f64,
+            );
             if let Some(iops) = volume.limits.and_then(|limits| limits.iops) {
                 self.gauge(
                     "volume_limit_iops",
