@@ -256,6 +256,10 @@ pub struct Slow {
     pub copy: u64,
     /// Reads of pages of the map by servers. Every one takes this long.
     pub page_read: u64,
+    /// Writes to layers by servers, which merge them.
+    pub merge_write: u64,
+    /// Punches of layers by servers.
+    pub punch: u64,
 }
 
 /// See the module.
@@ -295,6 +299,8 @@ pub struct Plan {
     pub drain_patience: Duration,
     /// The pool.
     pub pool: PoolToml,
+    /// Whether the pool has been upgraded to merge layers.
+    pub merges: bool,
     /// What the pool's disk can do.
     pub capabilities: Capabilities,
     /// Whether its users cache names and sizes.
@@ -383,6 +389,7 @@ impl Plan {
         capabilities.fence = pool.shared && multi.is_empty() && Rng::new(seed ^ 0x0066_656e_6365).chance(0.6);
         Self {
             seed,
+            merges: !seed.is_multiple_of(5),
             capabilities,
             caching,
             nodes,
@@ -443,6 +450,8 @@ impl Plan {
                 head_read: [0, 0, 20_000, 200_000][rng.index(4)],
                 store_read: [0, 0, 100_000, 1_000_000][rng.index(4)],
                 copy: 0,
+                merge_write: 0,
+                punch: 0,
                 page_read: [0, 0, 5_000, 200_000][Rng::new(seed ^ 0x7061_6765).index(4)],
             },
             faults,
@@ -488,6 +497,16 @@ impl Plan {
             hot_blocks: 64,
         };
         plan
+    }
+
+    /// The same with thin volumes whose snapshots come and go quickly, so that layers are merged all the time.
+    #[must_use]
+    pub fn merging(mut self) -> Self {
+        self.merges = true;
+        self.work.thin = (0..self.work.volumes.len()).collect();
+        (self.work.create_every, self.work.operate_every) = (700_000, 200_000);
+        (self.slow.merge_write, self.slow.punch) = (300_000, 300_000);
+        self
     }
 
     /// The same with one lockd, and without clients of its keys and locks: for worlds that are about something else.

@@ -57,6 +57,7 @@ pub const STATES: &[&str] = &[
     "a connection broke on one side only",
     "a clock stood still",
     "freed space was reused",
+    "layers were merged under a client",
     "versions were moved out of a sparse arena",
     "an empty arena was unlinked",
     "several requests became one write",

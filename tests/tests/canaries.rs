@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use csnap_client::core::{Canaries as ClientCanaries, Canary as ClientCanary};
-use csnap_server::core::canary::{Broken, Canary as CoreCanary};
+use csnap_server::core::canary::{Broken, Canary as CoreCanary, Flaw};
 use csnap_server::term::canary::{Canaries as TermCanaries, Canary as TermCanary};
 use csnap_storage::sim::{Caching, OperationKind};
 use csnap_tests::campaign;
@@ -24,6 +24,10 @@ fn core(canary: CoreCanary) -> Canaries {
     Canaries { core: Broken::rule(canary), ..Canaries::default() }
 }
 
+fn flaw(flaw: Flaw) -> Canaries {
+    Canaries { core: Broken::flaw(flaw), ..Canaries::default() }
+}
+
 fn client(canary: ClientCanary) -> Canaries {
     Canaries { client: ClientCanaries::of(&[canary]), ..Canaries::default() }
 }
@@ -32,6 +36,7 @@ fn client(canary: ClientCanary) -> Canaries {
 fn busy(plan: Plan, faults: &[Fault], every: u64) -> Plan {
     let plan = plan.with_one_lockd().on_local_disk();
     let mut plan = Plan { faults: faults.to_vec(), fault_every: every, storm: 20_000_000, ..plan };
+    plan.merges = false;
     plan.work.volumes.truncate(2);
     plan.work.volumes.iter_mut().for_each(|(chunk, blocks)| (*chunk, *blocks) = (4096, 64));
     plan.work.thin.clear();
@@ -477,4 +482,11 @@ fn canary_share_an_earlier_sync() {
             plan
         },
     );
+}
+
+#[test]
+fn canary_remove_a_merged_layer_before_the_recall() {
+    is_caught(1, "remove before the recall", &flaw(Flaw::RemoveBeforeRecall), |plan| {
+        slow_reads(busy(plan, &[], 1).merging())
+    });
 }

@@ -1,11 +1,11 @@
 //! Each ordering of operations, broken on purpose: the exploration must notice.
 
-use csnap_server::core::canary::{Broken as BrokenCore, Canary};
+use csnap_server::core::canary::{Broken as BrokenCore, Canary, Flaw};
 use csnap_server::term::canary::{Canaries, Canary as TermCanary};
 
 use crate::explore::{Options, Seen, explore};
 use crate::frozen::freeze_after;
-use crate::history::{Step, in_place, thin};
+use crate::history::{Step, in_place, merging, thin};
 use crate::server::Broken;
 
 /// Histories within which a broken rule must show.
@@ -72,4 +72,29 @@ fn a_frozen_server_that_breaks_a_rule_is_noticed() {
         let (operations, violation) = noticed.flatten().unwrap_or_else(|| panic!("{rule:?} was not noticed"));
         println!("{rule:?}: after {operations} operations: {violation}");
     }
+}
+
+fn flawed(flaw: Flaw) -> Broken {
+    Broken { core: BrokenCore::flaw(flaw), ..Broken::default() }
+}
+
+#[test]
+fn a_merge_that_switches_before_its_sync_is_noticed() {
+    let options = Options {
+        history: merging,
+        broken: flawed(Flaw::SwitchBeforeSync),
+        states: 2,
+        interrupted: u64::MAX,
+    };
+    println!("{}", explore(0, &options, &mut Seen::default()).expect_err("it is noticed"));
+}
+
+#[test]
+fn a_late_punch_under_a_merge_is_noticed() {
+    println!("{}", crate::late::punch(&flawed(Flaw::MergeBesideOlderServer)).expect_err("it is noticed"));
+}
+
+#[test]
+fn a_late_copy_under_a_merge_is_noticed() {
+    println!("{}", crate::late::copy(&flawed(Flaw::MergeBesideOlderServer)).expect_err("it is noticed"));
 }

@@ -9,7 +9,7 @@ use csnap_storage::sim::executor::{Task, run};
 use csnap_storage::sim::{Rng, SimDisk, SimNode};
 
 use crate::explore::new_pool;
-use crate::history::{Step, in_place, thin};
+use crate::history::{Step, in_place, merging, thin};
 use crate::life::{live, send_again};
 use crate::model::{Change, Ledger};
 use crate::server::{Broken, Gone, Server};
@@ -79,6 +79,11 @@ fn a_server_frozen_at_any_operation_changes_nothing_when_it_goes_on() {
 #[test]
 fn a_server_frozen_at_any_operation_on_thin_volumes_changes_nothing_when_it_goes_on() {
     freeze_everywhere(&thin(0));
+}
+
+#[test]
+fn a_server_frozen_at_any_operation_of_a_merge_changes_nothing_when_it_goes_on() {
+    freeze_everywhere(&merging(0));
 }
 
 fn freeze_everywhere(history: &[Step]) {

@@ -234,6 +234,58 @@ pub(crate) fn thin(seed: u64) -> Vec<Step> {
     varied(steps, seed, rng)
 }
 
+/// Merges into the head file, into an older layer and into a newer one, beside a writer, a clone and a rollback.
+pub(crate) fn merging(seed: u64) -> Vec<Step> {
+    use Step::{Ask, Attach, Checkpoint, Flush, Release, RollBack, Settle, Takeover, Write};
+    let rng = &mut Rng::new(seed);
+    let mut some = |chunks| some_of(chunks, rng);
+    let steps = vec![
+        create("a", SMALL, true),
+        Attach("a"),
+        Write(run(0, 5)),
+        snapshot("a", "s1"),
+        Write(run(3, 3)),
+        snapshot("a", "s2"),
+        Write(run(0, 1)),
+        snapshot("a", "s3"),
+        Write(run(1, 6)),
+        snapshot("a", "s4"),
+        Write(some(8)),
+        delete_snapshot("a", "s2"),
+        Settle,
+        Ask(Change::Clone { volume: "b", of: ("a", "s4") }),
+        RollBack { volume: "a", snapshot: "s1", keep: "left" },
+        Write(some(8)),
+        delete_snapshot("a", "s3"),
+        Checkpoint,
+        Flush,
+        Settle,
+        delete("b"),
+        delete_snapshot("a", "s4"),
+        Takeover,
+        delete_snapshot("a", "left"),
+        snapshot("a", "s5"),
+        delete_snapshot("a", "s1"),
+        Write(some(8)),
+        Release,
+        Settle,
+    ];
+    varied(steps, seed, rng)
+}
+
+/// Three versions of the same chunks, of which the oldest is deleted. With `is_closed`, a merge fills the dead range of the head file.
+/// Otherwise the second version is still in the open layer, and the range is punched.
+pub(crate) fn overwritten(is_closed: bool) -> Vec<Step> {
+    use Step::{Attach, Release, Settle, Write};
+    let mut steps =
+        vec![create("a", SMALL, true), Attach("a"), Write(run(0, 2)), snapshot("a", "s1"), Write(run(0, 2))];
+    if is_closed {
+        steps.extend([snapshot("a", "s2"), Write(run(0, 2))]);
+    }
+    steps.extend([Release, Settle, delete_snapshot("a", "s1"), Settle]);
+    steps
+}
+
 /// Content of the origin that is adopted: durable before anybody of us sees it, and zeros, as far as the ledger knows.
 pub(crate) fn put_origins(disk: &SimDisk) {
     disk.put_file(&origin_path("d"), &vec![0; usize::try_from(SMALL.0).expect("small")]).expect("a new disk");

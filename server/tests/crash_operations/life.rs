@@ -368,6 +368,24 @@ pub(crate) async fn send_again(server: &mut Server, ledger: &Ledger) -> Result<(
     Ok(())
 }
 
+/// The same, followed by further changes that need no writer.
+pub(crate) async fn make_changes(
+    server: &mut Server,
+    ledger: &mut Ledger,
+    changes: &[Change],
+) -> Result<(), Gone> {
+    send_again(server, ledger).await?;
+    if ledger.in_hand.is_some() {
+        ledger.acknowledged();
+    }
+    for change in changes {
+        ledger.ask(*change);
+        operated(server.ask(OPERATOR, operate(ledger)).await?)?;
+        ledger.acknowledged();
+    }
+    Ok(())
+}
+
 /// What an agent says of a writer that it saw dead.
 fn reap(server: &Server, writer: InstanceId) -> Change {
     let of_writer = server.state().sessions().filter(|session| session.instance == writer);

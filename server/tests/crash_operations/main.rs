@@ -1,6 +1,6 @@
 //! Operations of the shipped server under power loss: creating, adopting, renaming and deleting volumes and snapshots,
 //! writing with copy-out, working off what deletes leave, checkpoints, takeovers, a full disk; and of thin volumes commits,
-//! clones, rollbacks, flattening, sums, and the holes and removals of layers.
+//! clones, rollbacks, flattening, sums, merges, and the holes and removals of layers.
 //!
 //! One process of each sort (operator, writer, server) lives through a history on the simulated disk. After each of its
 //! operations the power is lost, with subsets of the sectors, sizes and names that were not synced; from each disk that
@@ -22,6 +22,7 @@ mod explore;
 mod frozen;
 mod ground;
 mod history;
+mod late;
 mod life;
 mod model;
 #[path = "../seeds/mod.rs"]
@@ -31,7 +32,7 @@ mod server;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use explore::{Options, Seen, explore};
-use history::{Step, in_place, thin};
+use history::{Step, in_place, merging, thin};
 use seeds::seeds;
 use server::Broken;
 
@@ -46,6 +47,11 @@ fn no_crash_of_an_operation_breaks_a_promise() {
 #[test]
 fn no_crash_of_an_operation_on_thin_volumes_breaks_a_promise() {
     explore_all(thin);
+}
+
+#[test]
+fn no_crash_of_a_merge_breaks_a_promise() {
+    explore_all(merging);
 }
 
 fn explore_all(history: fn(u64) -> Vec<Step>) {

@@ -8,9 +8,11 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::volume::{FromServer, ToServer};
-use csnap_proto::{Frame, Name, RequestId, Term, Time, WallMillis};
+use csnap_proto::{Feature, Frame, Name, RequestId, Term, Time, WallMillis};
 use csnap_server::core::{self, Config, ConnId, Input, Output, ServerCore};
+use csnap_server::merge::MergeFailure;
 use csnap_server::replay::StateReplay;
 use csnap_server::state::{MapMemory, State};
 use csnap_server::term::canary::Canaries;
@@ -64,6 +66,7 @@ enum Ended {
     Carried(Option<Done>),
     Checkpointed,
     FoundDead(Vec<Term>),
+    Merged(Result<(), MergeFailure>),
     Kept,
 }
 
@@ -102,7 +105,9 @@ impl Server {
         let node = Name::new("n1").expect("a good name");
         // Small slices, so that crashes come in between.
         let config = Config { reap_slice_versions: 2, broken: broken.core, ..Config::of(node) };
-        let core = ServerCore::new(term, config, taken.replay.into_state(), Time(0), WallMillis(0));
+        let mut core = ServerCore::new(term, config, taken.replay.into_state(), Time(0), WallMillis(0));
+        core.set_features(Feature::MergedLayers.into());
+        core.enable_merging();
         let mut server = Self {
             core,
             bench,
@@ -132,7 +137,7 @@ impl Server {
     pub(crate) fn say(&mut self, conn: ConnId, message: ToServer) -> RequestId {
         self.requests += 1;
         let id = RequestId(self.requests);
-        self.give(Input::Frame { conn, frame: Frame { id, term: Term(0), message } });
+        self.give(Input::Frame { conn, frame: Frame { id, term: FOLLOWS_MERGES, message } });
         id
     }
 
@@ -165,7 +170,10 @@ impl Server {
             if let Some(found) = look(self) {
                 return Ok(found);
             }
-            if self.inbox.is_empty() && self.running.is_empty() {
+            if !self.inbox.is_empty() {
+                continue;
+            }
+            if self.running.is_empty() {
                 ticks += 1;
                 if ticks > TICKS_MAX {
                     return Err(Gone::Failed("what is waited for does not come".to_owned()));
@@ -195,6 +203,7 @@ impl Server {
         let state = self.state();
         self.inbox.is_empty()
             && self.running.is_empty()
+            && self.core.is_all_merged()
             && state.next_reap(1).is_none()
             && state.next_doomed().is_none()
             && state.next_burial(1, &BTreeSet::new()).is_none()
@@ -217,11 +226,19 @@ impl Server {
             self.core.step(self.now, WallMillis(0), input, &mut out);
         }
         self.core.end_turn(&mut out);
+        if let Some(job) = self.core.take_merge() {
+            let bench = self.bench.clone();
+            self.run(async move { Ok(Ended::Merged(bench.merge(job).await)) });
+        }
         if self.keeper.is_none() {
             self.keeper = Some(self.keep());
         }
         for output in out {
             match output {
+                // The writer of a history caches no locations.
+                Output::Send { conn, frame: Frame { message: FromServer::Merged(merge), .. } } => {
+                    self.say(conn, ToServer::MergeFollowed(merge.target.volume));
+                }
                 Output::Send { conn, frame } => self.sent.push((conn, frame)),
                 Output::Close { .. } => {}
                 Output::Exit { .. } => return Err(Gone::Deposed),
@@ -292,6 +309,7 @@ impl Server {
                 }
                 self.give(input);
             }
+            Ended::Merged(result) => self.core.on_merge_copied(self.now, result),
             Ended::Checkpointed => self.checkpoints += 1,
             Ended::FoundDead(terms) => self.give(Input::TermsDead { terms }),
             Ended::Carried(None) | Ended::Kept => {}

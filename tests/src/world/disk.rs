@@ -61,6 +61,8 @@ impl World {
             (Some(Process::Exporter(_)), OperationKind::Read, Some("head")) => slow.head_read,
             (Some(Process::Exporter(_)), OperationKind::Read, Some("store")) => slow.store_read,
             (Some(Process::Server(_)), OperationKind::Read, Some("head")) => slow.copy,
+            (Some(Process::Server(_)), OperationKind::Write, Some("head")) => slow.merge_write,
+            (Some(Process::Server(_)), OperationKind::Punch, Some("head")) => slow.punch,
             // A fence needs the consensus of the monitors.
             (Some(Process::Server(_)), OperationKind::TryLock, Some("")) => 1_000_000,
             (Some(Process::Server(_)), OperationKind::Read, _) if path.contains("/pages-") => {

@@ -157,6 +157,10 @@ impl World {
         }) {
             return;
         }
+        let is_merged = |world: &Self| matches!(world.serving().and_then(|id| world.process(id)), Some(Process::Server(server)) if server.is_all_merged());
+        if !self.expect("layers are merged", is_merged) {
+            return;
+        }
         if !self.expect("the server comes to rest", |world| world.live_digest() == world.durable_digest()) {
             return;
         }

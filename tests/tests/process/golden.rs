@@ -43,6 +43,7 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
         "pool-3-labels",
         "pool-3-backups",
         "pool-3-owners",
+        "pool-3-merges",
     ] {
         let (mut cluster, dir) = opened(archive);
         let salvaged = dir.join("salvaged");
@@ -146,7 +147,7 @@ fn a_new_kind_of_record_waits_for_pool_upgrade() {
     cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
     assert!(cluster.refused(1, &["volume", "readopt", "v"]).contains("\"readopt\"; run csnap pool upgrade"));
     assert!(std::fs::read(&settings).unwrap() == before, "the last release can still open the pool");
-    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 7);
+    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 8);
     assert!(cluster.data().join("pool/length").is_dir());
     cluster.csnap(&["volume", "readopt", "v"]);
     assert!(cluster.csnap(&["pool", "upgrade"]).contains("already"));

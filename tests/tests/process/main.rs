@@ -54,6 +54,7 @@ mod lock_load;
 mod lockds;
 mod locks;
 mod lockspace;
+mod merging;
 mod messages;
 mod migration;
 mod monitoring;

@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use csnap_proto::ids::{Epoch, RequestToken, SessionId, VolumeId};
+use csnap_proto::message::merge::Merge;
 use csnap_proto::message::volume::{Extent, Place};
 use csnap_proto::units::{Chunk, ChunkRange, ChunkSize, Layer, Location, WallMillis};
 use proptest::prelude::*;
 
 use super::world::{World, name, range, session_id};
 use crate::state::{
-    Attached, Burial, Kept, LayerVersions, Origin, RaisedRun, Record, Sharing, SupersededRun,
+    Attached, Burial, Kept, LayerVersions, MergePlan, Origin, RaisedRun, Record, Sharing, SupersededRun,
 };
 
 /// Chunks of the first volume: more than one page of bits.
@@ -35,6 +36,8 @@ struct Pool {
     readers: BTreeMap<SessionId, (VolumeId, Epoch, Vec<Extent>, Vec<u64>)>,
     /// Where nobody has looked for holes yet.
     raised: VecDeque<RaisedRun>,
+    /// A merge whose copy is made.
+    copied: Option<Merge>,
 }
 
 fn index(number: u64) -> usize {
@@ -44,7 +47,8 @@ fn index(number: u64) -> usize {
 impl Pool {
     fn new(is_thin: bool) -> Self {
         let (volumes, files, sums, stored, readers, raised) = Default::default();
-        let mut pool = Self { world: World::new(), volumes, files, sums, stored, readers, raised };
+        let mut pool =
+            Self { world: World::new(), volumes, files, sums, stored, readers, raised, copied: None };
         let thin = is_thin.then_some((Epoch::FIRST.next(), None));
         pool.create(CHUNKS, thin, vec![0; index(CHUNKS)]);
         pool
@@ -293,7 +297,8 @@ impl Pool {
         if self.end_doomed() {
             return true;
         }
-        if let Some(burial) = self.world.state.next_burial(budget, &BTreeSet::new()) {
+        let in_use = self.copied.iter().flat_map(|merge| merge.sources().chain([merge.target])).collect();
+        if let Some(burial) = self.world.state.next_burial(budget, &in_use) {
             self.bury(burial);
             return true;
         }
@@ -308,6 +313,63 @@ impl Pool {
             self.world.record(Record::HeadRemoved { volume });
         }
         self.world.reap(budget)
+    }
+
+    /// The next step of a merge in any volume; false if there is none.
+    fn merge(&mut self) -> bool {
+        let state = &self.world.state;
+        let ready =
+            || state.volumes().filter(|volume| volume.is_reclaimed() && state.late_reader(volume).is_none());
+        let recalled = state.volumes().find_map(|volume| volume.recall().cloned());
+        if let Some(merge) = recalled {
+            self.follow(&merge);
+            self.world.record(Record::MergeRecalled { volume: merge.target.volume });
+        } else if let Some(merge) = self.copied.take() {
+            if ready().any(|volume| volume.id == merge.target.volume) {
+                self.world.record(Record::MergeSwitched(merge));
+            }
+        } else {
+            let plan = |volume, epoch| match state.plan_merge(volume, Epoch(epoch), &BTreeSet::new()) {
+                MergePlan::Copy(merge) => Some(merge),
+                _ => None,
+            };
+            let Some(merge) =
+                ready().find_map(|volume| (0..volume.epoch.0).find_map(|epoch| plan(volume, epoch)))
+            else {
+                return false;
+            };
+            self.world.record(Record::MergeBegun(merge.clone()));
+            for (source, chunk) in
+                merge.moves().flat_map(|(source, range)| range.chunks().map(move |chunk| (source, chunk.0)))
+            {
+                let content = self.files[&(source, chunk)];
+                self.files.insert((merge.target, chunk), content);
+                self.sums.get_mut(&merge.target).expect("a target has checksums").insert(chunk, content);
+            }
+            self.copied = Some(merge);
+        }
+        true
+    }
+
+    /// Readers correct the locations that they know.
+    fn follow(&mut self, merge: &Merge) {
+        let moved = |Extent { range, place }: Extent| match place {
+            Place::Layer(layer) => Vec::from_iter(range.chunks().map(|chunk| {
+                let has_moved = merge.moves().any(|(source, run)| source == layer && run.contains(chunk));
+                Extent {
+                    range: ChunkRange::one(chunk),
+                    place: Place::Layer(if has_moved { merge.target } else { layer }),
+                }
+            })),
+            _ => vec![Extent { range, place }],
+        };
+        for (_, _, extents, _) in self.readers.values_mut() {
+            *extents = extents.drain(..).flat_map(moved).collect();
+        }
+    }
+
+    fn settle(&mut self) {
+        while self.tidy(1000) || self.merge() {}
     }
 
     fn bury(&mut self, burial: Burial) {
@@ -390,7 +452,7 @@ impl Pool {
                 self.delete_volume(volume);
             }
             self.check();
-            while self.tidy(3) {}
+            while self.tidy(3) || self.merge() {}
             self.check();
         }
         assert_eq!(self.volumes.len(), 1, "all clones are gone");
@@ -404,6 +466,7 @@ impl Pool {
             .collect();
         assert!(self.files.keys().all(|place| needed.contains(place)), "nothing else takes space");
         assert_eq!(self.world.state.store_bytes(self.volumes[0].id), 0);
+        assert!(self.world.state.layers().count() <= 1, "only the open layer is left beside the head file");
     }
 }
 
@@ -419,6 +482,7 @@ enum Step {
     Open { volume: usize, nth: usize },
     End { nth: usize },
     Tidy { budget: usize },
+    Merge,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -437,6 +501,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (volume, 0..9usize).prop_map(|(volume, nth)| Step::Open { volume, nth }),
         1 => (0..4usize).prop_map(|nth| Step::End { nth }),
         9 => (1..20usize).prop_map(|budget| Step::Tidy { budget }),
+        9 => Just(Step::Merge),
     ]
 }
 
@@ -456,6 +521,10 @@ fn run(pool: &mut Pool, step: &Step) {
         Step::Open { volume, nth } => pool.open(volume % volumes, nth),
         Step::End { nth } => pool.end(nth),
         Step::Tidy { budget } => drop(pool.tidy(budget)),
+        Step::Merge => {
+            while pool.tidy(1000) {}
+            pool.merge();
+        }
     }
 }
 
@@ -539,6 +608,62 @@ fn snapshots_of_a_flattened_clone_keep_what_they_had_of_its_parent_and_hold_its_
     }
     assert_eq!(held(&pool), 45);
     pool.wind_up();
+}
+
+#[test]
+fn layers_and_the_map_depend_only_on_the_snapshots_that_exist() {
+    let mut pool = Pool::new(true);
+    for hour in 0..200 {
+        pool.snapshot(0);
+        pool.write(0, hour, 1, hour + 1);
+        if hour >= 3 {
+            pool.delete(0, 0);
+        }
+        pool.settle();
+    }
+    pool.check();
+    let volume = pool.world.state.volume(pool.volumes[0].id).expect("lives");
+    assert_eq!((pool.world.state.layers().count(), volume.map.heads().count()), (3, 3));
+}
+
+#[test]
+fn the_smaller_layer_moves_into_the_larger() {
+    for (counts, target) in [([9, 2], 2), ([2, 9], 3)] {
+        let mut pool = Pool::new(true);
+        for (first, count) in [0, 100].into_iter().zip(counts) {
+            pool.snapshot(0);
+            pool.write(0, first, count, 7);
+        }
+        pool.snapshot(0);
+        pool.delete(0, 1);
+        pool.settle();
+        pool.check();
+        assert!(pool.files.keys().all(|(layer, _)| layer.epoch == Epoch(target)), "{:?}", pool.files);
+    }
+}
+
+#[test]
+fn a_diff_misses_nothing_that_a_merge_moves_behind_its_cursor() {
+    const PAGES: u64 = 1100;
+    let mut pool = Pool::new(true);
+    pool.create(PAGES * 512, Some((Epoch::FIRST.next(), None)), vec![0; index(PAGES * 512)]);
+    pool.snapshot(1);
+    (1..PAGES).for_each(|page| pool.write(1, page * 512, 1, 1));
+    pool.snapshot(1);
+    pool.write(1, 0, 1, 2);
+    pool.snapshot(1);
+    let (id, span) = (pool.volumes[1].id, (Epoch(1), Epoch(3)));
+    let (mut runs, mut after) = pool.world.state.changes(id, span, None);
+    assert!(after.is_some());
+    pool.delete(1, 1);
+    pool.settle();
+    while after.is_some() {
+        let (more, next) = pool.world.state.changes(id, span, after);
+        runs.extend(more);
+        // As released clients do.
+        after = next.filter(|next| Some(*next) > after);
+    }
+    assert_eq!(BTreeSet::from_iter(runs.iter().map(|run| run.first)).len(), index(PAGES));
 }
 
 #[test]

@@ -403,6 +403,11 @@ impl ExporterProc {
         let Some(attachment) = self.attachments.get_mut(&number) else { return };
         let mut out = Vec::new();
         attachment.core.step(now, input, &mut out);
+        let merged = attachment.core.take_merged_layers();
+        if !merged.is_empty() {
+            sim.tally.reached("layers were merged under a client");
+        }
+        attachment.files.on_merged(&merged);
         for output in out {
             self.carry_out(sim, number, output);
         }

@@ -66,6 +66,7 @@ enum Ended {
     Followed(Box<Standby>, Result<Followed, TermError>),
     TookOver(Box<Result<Ready, TermError>>),
     FoundDead(Vec<Term>),
+    Merged(Result<(), csnap_server::merge::MergeFailure>),
     Carried(Result<Option<Done>, Fatal>, Position),
     Checkpointed(Result<bool, Fatal>),
     Kept(Result<Prepared, Fatal>),
@@ -327,6 +328,7 @@ impl ServerProc {
             Ended::Carried(Ok(done), position) => self.on_carried(sim, done, position),
             Ended::FoundDead(terms) if terms.is_empty() => {}
             Ended::FoundDead(terms) => self.input(sim, Input::TermsDead { terms }),
+            Ended::Merged(result) => self.on_merged(sim, result),
             Ended::Kept(Ok(Prepared::NoSpace)) => sim.tell(RETRY, self.id, Event::Timer(KEEP)),
             Ended::Kept(Ok(Prepared::Ready)) => self.keep_segments(),
             Ended::Checkpointed(Ok(written)) => {

@@ -4,6 +4,7 @@ use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Term, VolumeId, WallMillis};
 use csnap_server::core::{BatchId, Exit, Input, Output, Task};
+use csnap_server::merge::MergeFailure;
 use csnap_server::term::{Fatal, Journal, Position, Prepared, names};
 use csnap_server::work::Done;
 use csnap_storage::Fate;
@@ -54,6 +55,11 @@ impl ServerProc {
                 .spawn(async move { Ended::FoundDead(bench.find_dead(terms).await.unwrap_or_default()) });
         }
         serving.core.end_turn(&mut out);
+        if let Some(job) = serving.core.take_merge() {
+            sim.note(|| format!("term {} copies {:?}", serving.term, job.merge()));
+            let bench = serving.bench.clone();
+            self.tasks.spawn(async move { Ended::Merged(bench.merge(job).await) });
+        }
         for output in out {
             self.carry_out(sim, output);
         }
@@ -183,6 +189,21 @@ impl ServerProc {
             });
         }
         self.input(sim, input);
+    }
+
+    pub(super) fn on_merged(&mut self, sim: &mut Sim, result: Result<(), MergeFailure>) {
+        let Phase::Serving(serving) = &mut self.phase else { return };
+        sim.note(|| format!("term {} has copied: {result:?}", serving.term));
+        sim.tally.did("merge rounds", u64::from(result.is_ok()));
+        if !gate_is_open(sim, serving.term) {
+            sim.tally.reached("a deposed server copied for a merge");
+        }
+        serving.core.on_merge_copied(sim.clock(self.host), result);
+        self.input(sim, Input::Tick);
+    }
+
+    pub(crate) fn is_all_merged(&self) -> bool {
+        matches!(&self.phase, Phase::Serving(serving) if serving.core.is_all_merged())
     }
 
     pub(super) fn look_round(&mut self, sim: &mut Sim) {

@@ -91,7 +91,11 @@ impl ServerProc {
             broken: sim.plan.canaries.core,
         };
         let wall = WallMillis(sim.now() / 1000);
-        let core = ServerCore::new(term, config, state, sim.clock(self.host), wall);
+        let mut core = ServerCore::new(term, config, state, sim.clock(self.host), wall);
+        if sim.plan.merges {
+            core.set_features(csnap_proto::Feature::MergedLayers.into());
+            core.enable_merging();
+        }
         self.phase = Phase::Serving(Box::new(Serving {
             term,
             core,
