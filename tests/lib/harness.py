@@ -82,10 +82,10 @@ class Harness:
 
 
 @contextmanager
-def isolated(name: str) -> Iterator[Harness]:
+def isolated(name: str, has_own_network: bool = True) -> Iterator[Harness]:
     """Restarts this program as process 1 of new namespaces. Its ports and firewall are then private, and its exit ends every process."""
     if os.getpid() != 1:
-        namespaces = ["--net", "--pid", "--mount-proc", "--fork", "--kill-child"]
+        namespaces = ["--net"] * has_own_network + ["--pid", "--mount-proc", "--fork", "--kill-child"]
         os.execvp("unshare", ["unshare", *namespaces, sys.executable, "-B", *sys.argv])
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.environ["PATH"] += ":/usr/sbin:/sbin"

@@ -58,9 +58,9 @@ class Image:
     def check_block_status(self) -> None:
         extents: list[int] = []
         offset = 0
-        while offset < BLOCKS * BLOCK_BYTES:
+        while offset < len(self.writes) * BLOCK_BYTES:
             extents.clear()
-            self.disk.block_status(BLOCKS * BLOCK_BYTES - offset, offset, lambda _context, _offset, found, _error: extents.extend(found))
+            self.disk.block_status(len(self.writes) * BLOCK_BYTES - offset, offset, lambda _context, _offset, found, _error: extents.extend(found))
             for length, flags in zip(extents[::2], extents[1::2], strict=True):
                 if flags & nbd.STATE_ZERO and any(self.writes[offset // BLOCK_BYTES : (offset + length) // BLOCK_BYTES]):
                     raise Failure(f"{self.name}: block status reports zeros for written data in {length} bytes at {offset}")
@@ -69,7 +69,7 @@ class Image:
     def check_all(self) -> None:
         # Block status comes first, because a read may repair what it would get wrong.
         self.check_block_status()
-        for first in range(0, BLOCKS, BLOCKS_PER_MIB):
+        for first in range(0, len(self.writes), BLOCKS_PER_MIB):
             self.check_read(first, BLOCKS_PER_MIB)
 
 
