@@ -27,7 +27,7 @@ use self::file::{Found, IN_USE, RECORD_BYTES_MAX, Record, has_byte_locks, is_at,
 use crate::cluster::Cluster;
 use crate::copy::{attach, for_each_piece, release, total};
 use crate::draft::{Draft, publish_new};
-use crate::error::{Result, fail};
+use crate::error::{Result, fail, unless_missing};
 use crate::session::{Session, expect_snapshot};
 use crate::sparse;
 use crate::{base, diff, image};
@@ -201,12 +201,9 @@ impl Job<'_> {
         const CURE: &str = "choose another file, or replace it with --force";
         let (volume, now) = (&self.snapshot.target().volume, file.metadata()?);
         if let Found::Record(record) = found {
-            let mut is_own = record.snapshot.split('@').next() == Some(volume.as_str());
             // The volume may have been renamed.
-            for older in self.session.snapshots(Some(volume)).await? {
-                is_own =
-                    is_own || diff::token_of(self.session, &older.target).await?.to_string() == record.id;
-            }
+            let is_own = record.snapshot.split('@').next() == Some(volume.as_str())
+                || self.snapshot_in(record).await?.is_some();
             if !is_own {
                 fail!(Exists, "it is the backup of {}; {CURE}", record.snapshot.escape_debug());
             }
@@ -258,24 +255,34 @@ impl Job<'_> {
             return Ok(Err("the file was modified after the last backup"));
         }
         let geometry = self.snapshot.geometry().clone();
-        let older = self.session.snapshots(Some(&geometry.target.volume)).await?;
-        for SnapshotInfo { target: since, epoch, .. } in older.into_iter().rev() {
-            if Some(epoch) > geometry.snapshot
-                || diff::token_of(self.session, &since).await?.to_string() != record.id
-            {
-                continue;
+        const GONE: &str = "the snapshot of the last backup is gone, or is not an older one of this volume";
+        let older = self.snapshot_in(record).await?.filter(|older| Some(older.epoch) <= geometry.snapshot);
+        let Some(SnapshotInfo { target: since, .. }) = older else { return Ok(Err(GONE)) };
+        let Some(changed) =
+            unless_missing(diff::between(self.session, &since, &geometry.target).await, true)?
+        else {
+            return Ok(Err(GONE));
+        };
+        changed.check_to(&geometry)?;
+        ensure!(
+            changed.of.from_token.to_string() == record.id,
+            "{since} was renamed during the command; try again"
+        );
+        // An adopted origin may have had data where the volume grew.
+        let grown = sparse::data_from(self.session, self.snapshot, record.size_bytes).await?;
+        Ok(Ok((since, [changed.ranges, grown].concat())))
+    }
+
+    /// The volume's snapshot that a record names. A schedule may delete others during the search.
+    async fn snapshot_in(&mut self, record: &Record) -> anyhow::Result<Option<SnapshotInfo>> {
+        for snapshot in self.session.snapshots(Some(&self.snapshot.target().volume)).await?.into_iter().rev()
+        {
+            let token = unless_missing(diff::token_of(self.session, &snapshot.target).await, true)?;
+            if token.is_some_and(|token| token.to_string() == record.id) {
+                return Ok(Some(snapshot));
             }
-            let changed = diff::between(self.session, &since, &geometry.target).await?;
-            changed.check_to(&geometry)?;
-            ensure!(
-                changed.of.from_token.to_string() == record.id,
-                "{since} was renamed during the command; try again"
-            );
-            // An adopted origin may have had data where the volume grew.
-            let grown = sparse::data_from(self.session, self.snapshot, record.size_bytes).await?;
-            return Ok(Ok((since, [changed.ranges, grown].concat())));
         }
-        Ok(Err("the snapshot of the last backup is gone, or is not an older one of this volume"))
+        Ok(None)
     }
 
     /// Copies everything to a new file, which gets the name, owner and mode of the `old` one.
