@@ -43,7 +43,7 @@ class Crowd:
         cluster.must("snapshot", "create", "golden@image")
         hourly = max(2, volumes // 50)
         layouts = ["thin", "clone", "thin", "clone", "in-place"]
-        self.tenants = [self.create(f"{'hourly' if n < hourly else 'daily'}-{n}", layouts[n % len(layouts)]) for n in range(volumes)]
+        self.tenants = [self.create(f"{'hourly' if n < hourly else 'seldom'}-{n}", layouts[n % len(layouts)]) for n in range(volumes)]
         self.hourly = self.tenants[:hourly]
         self.set_policies()
         self.threads = [threading.Thread(target=self.repeat, args=[job], daemon=True) for job in (self.run_guests, self.operate)]
@@ -56,8 +56,10 @@ class Crowd:
         must("repo", "init", "nas", root / "repository", "--passphrase-file", root / "passphrase")
         must("trash", "keep", "5s")
         must("schedule", "set", "hourly-*", "--every", "1s", "--keep", "6", "--backup-to", "nas", "--backup-every", "24s", "--backup-keep", "2")
-        must("schedule", "set", "daily-*", "--every", "24s", "--keep", "1")
-        must("schedule", "set", "daily-*5", "--every", "24s", "--keep", "1", "--keep-daily", "2", "--keep-weekly", "2")
+        # Two processors can take about ten snapshots a second beside everything else.
+        seldom = f"{len(self.tenants) // 2}s"
+        must("schedule", "set", "seldom-*", "--every", seldom, "--keep", "1")
+        must("schedule", "set", "seldom-*5", "--every", seldom, "--keep", "1", "--keep-daily", "2", "--keep-weekly", "2")
 
     def open(self, name: str, node: str, writes: list[int]) -> Image:
         disk = nbd.NBD()
@@ -183,7 +185,7 @@ class Crowd:
     def finish(self) -> None:
         self.is_over.set()
         self.cluster.harness.wait_until("the guests have stopped", lambda: not any(thread.is_alive() for thread in self.threads))
-        for pattern in ["hourly-*", "daily-*", "daily-*5"]:
+        for pattern in ["hourly-*", "seldom-*", "seldom-*5"]:
             self.cluster.must("schedule", "remove", pattern)
         for tenant in [self.golden, *self.tenants]:
             for image in [tenant.image, *tenant.snapshots.values()]:

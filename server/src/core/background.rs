@@ -20,7 +20,7 @@ const REAP_SLICE_RECORDS: usize = 6;
 /// Batches of frees that become free in one slice: some ten thousands of places, a few milliseconds.
 const BATCHES_PER_SLICE: usize = 8;
 
-/// A volume with more dead layers than this has a backlog, and its layers are removed without rests.
+/// With dead chunks in more layers than this, the pool has a backlog, and small layers are reclaimed without rests.
 const GENTLE_LAYERS_MAX: usize = 64;
 
 impl ServerCore {
@@ -57,9 +57,9 @@ impl ServerCore {
         self.merge_layers();
         if let Some(burial) = self.search_burial() {
             let (Burial::Punch { layer, .. } | Burial::Remove { layer }) = burial;
-            self.reclaim.begin_layer(layer);
-            let is_behind = self.will_merge(layer.volume)
-                && self.state.layers_with_dead(layer.volume) > GENTLE_LAYERS_MAX;
+            self.reclaim.begin_layer(burial.clone());
+            let is_behind = self.state.dead_bytes_in(layer) < GENTLE_PUNCH_BYTES
+                && self.state.has_dead_in_more_than(GENTLE_LAYERS_MAX);
             let bury = Output::Bury { burial, gently_above: self.gently_above().filter(|_| !is_behind) };
             if self.config.broken.breaks(Canary::BuryBeforeRecord) {
                 out.push(bury);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use csnap_proto::{FreeBatchId, Layer, Time, VolumeId};
 
 use super::io::BatchId;
+use crate::state::Burial;
 
 /// Space that could not be freed is tried again after this. Such a failure harms no guest, so it must not end the server.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -39,8 +40,8 @@ struct Failure {
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
     punching: Punching,
-    /// The layer that is being punched or removed.
-    layer: Option<Layer>,
+    /// The punch or removal of a layer that is under way.
+    burial: Option<Burial>,
     /// Layers whose dead space this server could not free, and the reason for the last one.
     failed_layers: BTreeSet<Layer>,
     layer_failure: Option<String>,
@@ -70,7 +71,7 @@ impl Reclaim {
 
     /// Whether the storage is freeing something, or is about to go on.
     pub(super) fn is_busy(&self) -> bool {
-        self.punching != Punching::Idle || self.layer.is_some() || self.removing.is_some()
+        self.punching != Punching::Idle || self.burial.is_some() || self.removing.is_some()
     }
 
     /// Why space is not being freed, for `csnap status`.
@@ -110,7 +111,7 @@ impl Reclaim {
     }
 
     pub(super) fn may_search_layers(&self, now: Time) -> bool {
-        self.layer.is_none() && now >= self.next_layer_search
+        self.burial.is_none() && now >= self.next_layer_search
     }
 
     pub(super) fn pause_layer_search(&mut self, until: Time) {
@@ -122,15 +123,19 @@ impl Reclaim {
     }
 
     pub(super) fn layer(&self) -> Option<Layer> {
-        self.layer
+        self.burial.as_ref().map(|(Burial::Punch { layer, .. } | Burial::Remove { layer })| *layer)
     }
 
-    pub(super) fn begin_layer(&mut self, layer: Layer) {
-        assert!(self.layer.replace(layer).is_none(), "one layer at a time");
+    pub(super) fn is_removing_layer(&self, layer: Layer) -> bool {
+        self.burial == Some(Burial::Remove { layer })
+    }
+
+    pub(super) fn begin_layer(&mut self, burial: Burial) {
+        assert!(self.burial.replace(burial).is_none(), "one layer at a time");
     }
 
     pub(super) fn end_layer(&mut self, layer: Layer, failure: Option<String>) {
-        self.layer = None;
+        self.burial = None;
         if failure.is_some() {
             self.failed_layers.insert(layer);
             self.layer_failure = failure;

@@ -57,6 +57,9 @@ impl ServerCore {
                 (urgent.or_else(|| self.state.next_unsummed(&self.summing.failed))?, 0, Extents::default())
             }
         };
+        if self.reclaim.is_removing_layer(layer) {
+            return None;
+        }
         if layer.epoch == Epoch::BEFORE_ALL {
             return Some(Output::Sum { layer });
         }
@@ -73,11 +76,16 @@ impl ServerCore {
         None
     }
 
+    /// Whether a failure to checksum a layer matters. A merge may have emptied the layer, which is then removed under its reader.
+    pub(crate) fn needs_checksums(&self, layer: Layer) -> bool {
+        self.state.awaits_checksums(layer) && !self.reclaim.is_removing_layer(layer)
+    }
+
     pub(super) fn on_summed(&mut self, layer: Layer, failed: Option<String>) {
         self.summing.is_busy = false;
         if failed.is_none() {
             self.record(Record::LayerSummed { layer });
-        } else {
+        } else if self.needs_checksums(layer) {
             self.summing.failed.insert(layer);
             self.summing.again = self.now.after(AGAIN);
             self.summing.next = self.now.after(NEXT_AFTER_FAILURE);

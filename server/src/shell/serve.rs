@@ -285,6 +285,7 @@ impl<S: Storage> Server<S> {
 
     /// Starts the checkpoint that an append carried; its input is the core's.
     fn digest(&mut self, done: Done) -> Input {
+        warn_of(&done.input, &self.core.borrow());
         if matches!(done.input, Input::Appended { .. }) {
             self.has_news.notify_one();
         }
@@ -378,9 +379,7 @@ impl<S: Storage> Server<S> {
                         if commits {
                             answers.borrow_mut().end(now());
                         }
-                        if let Some(Ok(Done { input, .. })) = &result {
-                            warn_of(input);
-                        }
+
                         if let Some(result) = result {
                             let _ = done.send(result);
                         }
@@ -445,9 +444,9 @@ async fn power_off<S: Storage>(
 }
 
 /// Tells people of background work that failed, which nobody waits for.
-fn warn_of(input: &Input) {
+fn warn_of(input: &Input, core: &ServerCore) {
     match input {
-        Input::Summed { layer, failed: Some(reason) } => {
+        Input::Summed { layer, failed: Some(reason) } if core.needs_checksums(*layer) => {
             tracing::warn!(
                 layer = layer.path(),
                 reason,

@@ -299,11 +299,20 @@ impl State {
         self.reclaimable().find_map(|volume| volume.next_burial(runs, spared, punch_bytes_min(volume.id)))
     }
 
-    /// The number of a volume's layers that have dead chunks.
-    pub(crate) fn layers_with_dead(&self, volume: VolumeId) -> usize {
-        self.volume(volume)
-            .and_then(|volume| volume.layers.as_ref())
-            .map_or(0, |layers| layers.dead.layers().count())
+    /// Whether more than so many layers of the pool have dead chunks.
+    pub(crate) fn has_dead_in_more_than(&self, layers: usize) -> bool {
+        self.pending(Chore::Bury)
+            .flat_map(|volume| &volume.layers)
+            .flat_map(|of| of.dead.layers())
+            .nth(layers)
+            .is_some()
+    }
+
+    pub(crate) fn dead_bytes_in(&self, layer: Layer) -> u64 {
+        let layers = self.volume(layer.volume).and_then(|volume| volume.layers.as_ref());
+        layers
+            .map_or(0, |layers| layers.dead.chunks_of(layer.epoch))
+            .saturating_mul(self.chunk_bytes(layer.volume))
     }
 
     fn reclaimable(&self) -> impl Iterator<Item = &Volume> {
