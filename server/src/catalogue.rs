@@ -86,6 +86,9 @@ pub(crate) struct VolumeEntry {
 /// The epochs of groups in which layers were merged, each with the number of a round.
 pub(crate) type MergedGroups = Vec<(Range<Epoch>, u64)>;
 
+/// The round of a group that is still being merged. No index is written for it.
+pub(crate) const IN_FLUX: u64 = u64::MAX;
+
 impl Catalogue {
     pub(crate) fn encode(&self) -> Vec<u8> {
         encode(&(self, Vec::from_iter(self.volumes.iter().map(|volume| &volume.merged))))
@@ -121,14 +124,19 @@ impl VolumeEntry {
     pub(crate) fn index_name(&self, epoch: Epoch) -> String {
         let closed = format!("{}.{epoch}", self.id.file_name());
         // An older index lists dead chunks too, which a merge can uncover. So every layer of the group needs a new one.
-        match self.merged.iter().filter(|(group, _)| group.contains(&epoch)).map(|(_, round)| round).max() {
+        match self.round_of(epoch) {
             _ if epoch == self.epoch => format!("{closed}.{}", self.open_layer_chunks),
             Some(round) => format!("{closed}.m{round}"),
             None => closed,
         }
     }
 
-    /// The layers that have an index.
+    /// The last merge in the group of a layer.
+    pub(crate) fn round_of(&self, epoch: Epoch) -> Option<u64> {
+        self.merged.iter().filter(|(group, _)| group.contains(&epoch)).map(|(_, round)| *round).max()
+    }
+
+    /// The layers that need an index.
     pub(crate) fn indexed(&self) -> impl Iterator<Item = Epoch> {
         self.layers.iter().copied().chain((self.open_layer_chunks > 0).then_some(self.epoch))
     }

@@ -1,6 +1,6 @@
 //! The copy of a merge round: chunks are read from their layers, verified, and made durable in the target with their checksums.
 //!
-//! It changes only ranges of the target that nobody reads, and the checksums of those ranges. So it may be cut short anywhere.
+//! It changes only ranges that nobody reads, and the checksums of those ranges. So it may be cut short anywhere.
 
 mod file;
 
@@ -35,6 +35,8 @@ pub struct MergeJob {
     size_bytes: u64,
     /// The target's checksum pages that change, and whether each may cover live data already.
     pages: BTreeMap<u64, bool>,
+    /// Where the live data of each source ends.
+    ends: Vec<(Layer, u64)>,
     /// Without this much free space, the copy may only overwrite.
     free_bytes_min: u64,
 }
@@ -76,24 +78,17 @@ pub(crate) fn lack_of_space() -> Stall {
 }
 
 impl MergeJob {
-    pub(crate) fn new(volume: &Volume, merge: &Merge, low_bytes: u64, can_punch: bool) -> Self {
+    pub(crate) fn new(volume: &Volume, merge: &Merge, low_bytes: u64) -> Self {
         let (chunk, size_bytes) = (volume.chunk, volume.size_bytes);
+        let ends = merge.sources().map(|source| (source, volume.end_of_layer(source.epoch))).collect();
         let mut job =
-            Self { merge: merge.clone(), chunk, size_bytes, pages: BTreeMap::new(), free_bytes_min: 0 };
+            Self { merge: merge.clone(), chunk, size_bytes, pages: BTreeMap::new(), ends, free_bytes_min: 0 };
         let has_data =
             |page| volume.has_any(merge.target.epoch, chunk.covering(page * COVERED_BYTES, COVERED_BYTES));
         job.pages =
             job.pieces().map(|(_, bytes)| page_of(bytes.start)).map(|page| (page, has_data(page))).collect();
-        // Without holes, a source frees nothing until all of it has moved.
-        job.free_bytes_min = match can_punch {
-            true => {
-                job.pieces().map(|(_, bytes)| bytes.end - bytes.start).fold(low_bytes, u64::saturating_add)
-            }
-            false => merge
-                .sources()
-                .map(|source| volume.bytes_in(source.epoch))
-                .fold(low_bytes, u64::saturating_add),
-        };
+        job.free_bytes_min =
+            job.pieces().map(|(_, bytes)| bytes.end - bytes.start).fold(low_bytes, u64::saturating_add);
         job
     }
 
@@ -116,6 +111,9 @@ impl MergeJob {
     }
 
     pub(crate) async fn run<S: Storage>(&self, storage: &S, broken: Broken) -> Result<(), MergeFailure> {
+        for &(layer, end) in self.ends.iter().filter(|_| !storage.capabilities().punch) {
+            file::cut(storage, layer, end).await.map_err(|cause| MergeFailure { layer, cause })?;
+        }
         let of_target = |cause| MergeFailure { layer: self.merge.target, cause };
         let (target, pages) = self.open_target(storage).await.map_err(of_target)?;
         if storage.free_bytes().await.map_err(|error| of_target(error.into()))? < self.free_bytes_min {
@@ -224,3 +222,6 @@ async fn all<I, T, E>(
     let results = stream::iter(items).map(|item| work(item)).buffer_unordered(OPERATIONS_AT_ONCE);
     results.collect::<Vec<_>>().await.into_iter().collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -47,7 +47,7 @@ pub async fn record<S: VolumeStorage>(storage: &S, layer: Layer, bytes: u64) -> 
     storage.set_len(&file, sectors).await
 }
 
-/// The same for the server, which alone extends a closed layer.
+/// Sets the record of a closed layer, durably. The server calls this after it has extended the layer, or before it shortens it.
 ///
 /// # Errors
 /// As [`record`].
@@ -56,5 +56,6 @@ pub async fn record_of_closed<S: Storage>(storage: &S, layer: Layer, bytes: u64)
         Err(StorageError::NotFound { .. }) => storage.create(&path(layer)).await?,
         opened => opened?,
     };
-    storage.set_len(&file, bytes / SECTOR_BYTES).await
+    storage.set_len(&file, bytes / SECTOR_BYTES).await?;
+    storage.sync(&file).await
 }

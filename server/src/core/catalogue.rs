@@ -26,7 +26,6 @@ impl CatalogueChanges {
             | Record::VolumeDelete { .. }
             | Record::SnapshotRename { .. }
             | Record::SnapshotDoom { .. }
-            | Record::MergeSwitched(_)
             | Record::SnapshotDelete { .. } => true,
             Record::SessionOpen { attached, .. } if attached.writes().is_some() => true,
             Record::SessionEnd { session }
@@ -41,6 +40,10 @@ impl CatalogueChanges {
             | Record::HeadRemoved { .. } => false,
             _ => return,
         };
+        self.count(invalidates);
+    }
+
+    pub(super) fn count(&mut self, invalidates: bool) {
         self.all += 1;
         if invalidates {
             self.invalidating = self.all;

@@ -12,6 +12,7 @@ mod queue;
 mod recall;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use csnap_proto::message::merge::{Merge, Stall};
@@ -23,7 +24,7 @@ use self::recall::Recalls;
 use super::canary::Flaw;
 use super::paging::Work;
 use super::ticks::TICK;
-use super::{BatchId, ServerCore};
+use super::{BatchId, ByVolume, ServerCore};
 use crate::merge::{MergeFailure, MergeJob};
 use crate::state::{MergePlan, Record, Session, Volume, Walk};
 
@@ -39,6 +40,8 @@ pub(super) struct Merging {
     queue: Queue,
     recalls: Recalls,
     round: Option<(Merge, Phase)>,
+    /// See [`ServerCore::group_in_flux`].
+    in_flux: ByVolume<Range<Epoch>>,
     /// A target whose checksums are to be made before others.
     pub(super) awaits_checksums: Option<Layer>,
 }
@@ -113,6 +116,26 @@ impl ServerCore {
         !self.merges() || (queue.is_empty() && recalls.is_empty() && round.is_none())
     }
 
+    /// The group of a volume whose chunks are moving. The catalogue has no indexes of its layers, so only the first round makes the
+    /// catalogue stale.
+    #[must_use]
+    pub fn group_in_flux(&self, volume: VolumeId) -> Option<Range<Epoch>> {
+        self.merging.in_flux.get(&volume).cloned()
+    }
+
+    fn end_flux(&mut self, volume: VolumeId) {
+        if self.merging.in_flux.remove(&volume).is_some() {
+            self.catalogue.count(false);
+        }
+    }
+
+    /// The server drains, and switches no map any more.
+    pub(super) fn stop_merging(&mut self) {
+        Vec::from_iter(self.merging.in_flux.keys().copied())
+            .into_iter()
+            .for_each(|volume| self.end_flux(volume));
+    }
+
     fn merges(&self) -> bool {
         self.merging.is_enabled && self.features.has(Feature::MergedLayers)
     }
@@ -136,6 +159,7 @@ impl ServerCore {
             Record::VolumeDelete { volume } => {
                 self.merging.queue.remove(volume);
                 self.merging.recalls.remove(&volume);
+                self.end_flux(volume);
             }
             _ => {}
         }
@@ -187,16 +211,22 @@ impl ServerCore {
         self.merging.queue.pass(id);
         match plan {
             MergePlan::Nothing => {
-                self.merging.queue.on_group_done(id, epoch, volume.group_of(epoch), self.now)
+                self.merging.queue.on_group_done(id, epoch, volume.group_of(epoch), self.now);
+                self.end_flux(id);
             }
             MergePlan::Checksum(target) => {
                 self.merging.awaits_checksums = Some(target);
                 self.merging.queue.delay(id, self.now.after(TICK));
+                let stall = self.summing.has_failed(target).then(|| Stall {
+                    cause: format!("cannot compute the checksums of {}", target.path()),
+                    cure: "see the server's log".to_owned(),
+                });
+                self.set_stall(id, stall);
             }
             MergePlan::Copy(merge) => {
                 let stall = self.hindrance(volume);
                 let may_begin = stall.is_none() && self.reclaim.layer() != Some(merge.target);
-                self.merging.queue.set_stall(id, stall, self.now);
+                self.set_stall(id, stall);
                 if may_begin {
                     self.record(Record::MergeBegun(merge.clone()));
                     let job = job.expect("every copy has a job");
@@ -209,6 +239,13 @@ impl ServerCore {
         Some(())
     }
 
+    fn set_stall(&mut self, volume: VolumeId, stall: Option<Stall>) {
+        if stall.is_some() {
+            self.end_flux(volume);
+        }
+        self.merging.queue.set_stall(volume, stall, self.now);
+    }
+
     fn plan_round(
         &self,
         volume: &Volume,
@@ -218,7 +255,7 @@ impl ServerCore {
         let plan = self.state.plan_merge(volume, epoch, failed);
         let MergePlan::Copy(merge) = &plan else { return (plan, None) };
         self.state.rehearse(&[Record::MergeBegun(merge.clone())]);
-        let job = MergeJob::new(volume, merge, self.config.low_bytes, self.capabilities.punch);
+        let job = MergeJob::new(volume, merge, self.config.low_bytes);
         (plan, Some(job))
     }
 
@@ -234,6 +271,10 @@ impl ServerCore {
         if volume.is_reclaimed()
             && self.has_pages_for(Work::Merge, || self.state.rehearse(std::slice::from_ref(&record)))
         {
+            let group = volume.group_of(merge.target.epoch);
+            if self.merging.in_flux.insert(id, group.clone()) != Some(group) {
+                self.catalogue.count(true);
+            }
             self.merging.round = None;
             self.record(record);
             self.begin_recall(id);

@@ -291,7 +291,10 @@ impl ServerCore {
             Input::Summed { layer, failed } => self.on_summed(layer, failed),
             Input::TermsDead { terms } => self.end_terms(terms),
             Input::CheckpointDue => self.checkpoint_due = true,
-            Input::Drain => self.draining = true,
+            Input::Drain => {
+                self.draining = true;
+                self.stop_merging();
+            }
             Input::Tick => self.on_tick(out),
         }
     }

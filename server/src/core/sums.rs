@@ -28,6 +28,12 @@ pub(super) struct Summing {
     next: Time,
 }
 
+impl Summing {
+    pub(super) fn has_failed(&self, layer: Layer) -> bool {
+        self.failed.contains(&layer)
+    }
+}
+
 impl ServerCore {
     pub(super) fn sum_next_layer(&mut self, out: Out) {
         if self.summing.is_busy || self.now < self.summing.next {

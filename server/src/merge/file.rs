@@ -10,7 +10,7 @@ use csnap_proto::blob::is_zero;
 use csnap_proto::sums::{BLOCK_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer, sums_in};
 use csnap_proto::{ChunkSize, Epoch, Layer};
 use csnap_storage::written::{REGION_BYTES, WRITTEN};
-use csnap_storage::{Access, Result, Storage, StorageError, lengths};
+use csnap_storage::{Access, Result, Storage, StorageError, lengths, zeros};
 
 use super::{BLOCK, Cause, Pages, all};
 use crate::extents::Extents;
@@ -138,6 +138,18 @@ impl<'a, S: Storage> LayerFile<'a, S> {
     }
 }
 
+/// Frees the end of a layer, which earlier rounds have moved. The length record shrinks first, or the layer would count as damaged.
+pub(super) async fn cut<S: Storage>(storage: &S, layer: Layer, end: u64) -> std::result::Result<(), Cause> {
+    let source = LayerFile::open(storage, layer, Access::Read, 0).await?;
+    if source.recorded_length > end {
+        lengths::record_of_closed(storage, layer, end).await?;
+    }
+    if source.length > end {
+        storage.set_len(&storage.open(&layer.path(), Access::ReadWrite).await?, end).await?;
+    }
+    Ok(())
+}
+
 /// Bytes beyond the end of the file are zeros.
 async fn read_padded<S: Storage>(storage: &S, file: &S::File, bytes: Range<u64>) -> Result<Bytes> {
     let len = usize::try_from(bytes.end - bytes.start).expect("a piece fits in memory");
@@ -147,6 +159,10 @@ async fn read_padded<S: Storage>(storage: &S, file: &S::File, bytes: Range<u64>)
     let found = if is_hole { Bytes::new() } else { storage.read(file, bytes.start, len).await? };
     if found.len() == len {
         return Ok(found);
+    }
+    if let Some((_, zeros)) = zeros(bytes).next().filter(|(_, zeros)| found.is_empty() && zeros.len() == len)
+    {
+        return Ok(zeros);
     }
     let mut padded = vec![0; len];
     padded[..found.len()].copy_from_slice(&found);

@@ -11,7 +11,7 @@ use tokio::time::{Duration, sleep, timeout};
 
 use super::breath::Breath;
 use super::now;
-use crate::catalogue::{self, Catalogue, IndexPage, Version, VolumeEntry};
+use crate::catalogue::{self, Catalogue, IN_FLUX, IndexPage, Version, VolumeEntry};
 use crate::core::ServerCore;
 use crate::origin;
 use crate::sidefile::{self, Draft};
@@ -78,12 +78,17 @@ impl<S: Storage> Cataloguer<S> {
         }
     }
 
+    /// Call it after every turn.
+    pub(super) fn notice_changes(&self) {
+        if self.core.borrow().catalogue_changes().all > self.begun.get() {
+            self.changed.notify_one();
+        }
+    }
+
     /// Call it for every append. Returns the generation of a stale marker that must be [written](Self::mark) first.
     pub(super) fn marker_due(&self) -> Option<u64> {
         let changes = self.core.borrow().catalogue_changes();
-        if changes.all > self.begun.get() {
-            self.changed.notify_one();
-        }
+
         let is_new = self.covered.replace(changes.invalidating) < changes.invalidating;
         (is_new && self.marked.get() <= self.begun.get()).then(|| {
             self.marked.set(changes.all);
@@ -156,7 +161,7 @@ impl<S: Storage> Cataloguer<S> {
         self.storage.sync_dir(&directory).await?;
         let mut others: BTreeSet<String> = self.storage.list(CATALOGUE).await?.into_iter().collect();
         for volume in &catalogue.volumes {
-            for epoch in volume.indexed() {
+            for epoch in volume.indexed().filter(|epoch| volume.round_of(*epoch) != Some(IN_FLUX)) {
                 let name = volume.index_name(epoch);
                 if !others.remove(&name) {
                     self.write_index(volume, volume.layer(epoch), &name).await?;
@@ -198,6 +203,7 @@ impl<S: Storage> Cataloguer<S> {
     }
 
     async fn with_layers(&self, mut volume: VolumeEntry) -> VolumeEntry {
+        volume.merged.extend(self.core.borrow().group_in_flux(volume.id).map(|group| (group, IN_FLUX)));
         let Some(mut from) = volume.layers_from.filter(|from| *from <= volume.epoch) else { return volume };
         loop {
             let epochs = self.look(|state| state.written_epochs(volume.id, from)).await;

@@ -262,6 +262,7 @@ impl<S: Storage> Server<S> {
         self.closings.sum_up(now());
         self.core.borrow_mut().end_turn(&mut out);
         self.start_merge();
+        self.cataloguer.notice_changes();
         Ok(self.perform(out))
     }
 

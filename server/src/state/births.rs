@@ -130,9 +130,19 @@ impl Births {
         self.pages.get(key).is_some_and(|bits| bits[bit])
     }
 
-    /// Whether that is so of any chunk of a range.
-    pub(super) fn has_any(&self, epoch: Epoch, range: ChunkRange) -> bool {
-        masks(range).any(|(page, mask)| self.pages.get((epoch, page)).is_some_and(|bits| (bits & mask).any()))
+    /// The parts of a range that were born in `epoch`.
+    pub(super) fn runs_within(&self, epoch: Epoch, range: ChunkRange) -> impl Iterator<Item = ChunkRange> {
+        masks(range).flat_map(move |(page, mask)| {
+            runs_in(page, self.pages.get((epoch, page)).unwrap_or_default() & mask)
+        })
+    }
+
+    /// The runs that were born in `epoch`, the last first. None reaches over the end of a page.
+    pub(super) fn runs_from_end(&self, epoch: Epoch) -> impl Iterator<Item = ChunkRange> {
+        let before =
+            move |page| self.pages.last_before((epoch, page)).filter(|((found, _), _)| *found == epoch);
+        let pages = std::iter::successors(before(u64::MAX), move |((_, page), _)| before(*page));
+        pages.flat_map(|((_, page), bits)| Vec::from_iter(runs_in(page, bits)).into_iter().rev())
     }
 
     /// How many chunks were born in the epochs from one to another, both included.
@@ -183,6 +193,10 @@ pub(super) fn page_end(page: u64, bits: Bits) -> Option<u64> {
 
 fn place(epoch: Epoch, chunk: Chunk) -> ((Epoch, u64), usize) {
     ((epoch, chunk.0 / CHUNKS_PER_PAGE), index(chunk.0 % CHUNKS_PER_PAGE))
+}
+
+fn runs_in(page: u64, bits: Bits) -> impl Iterator<Item = ChunkRange> {
+    super::runs_of(ones(bits).map(move |bit| Chunk(page.saturating_mul(CHUNKS_PER_PAGE).saturating_add(bit))))
 }
 
 /// The bits that are set, in order.

@@ -36,16 +36,19 @@ impl Dead {
         self.chunks += news;
     }
 
-    /// It is not dead any more, but gone; whether it was.
-    pub(super) fn take(&mut self, layer: Epoch, chunk: Chunk) -> bool {
+    /// A run is not dead any more, but gone or in use; `false`, without a change, unless all of it was dead.
+    pub(super) fn take_run(&mut self, layer: Epoch, range: ChunkRange) -> bool {
         let Some((of_layer, count)) = Arc::make_mut(&mut self.layers).get_mut(&layer) else { return false };
-        let was = of_layer.take(layer, chunk);
-        *count -= u64::from(was);
-        self.chunks -= u64::from(was);
-        if !of_layer.has(layer) {
+        if of_layer.runs_within(layer, range).map(|run| run.count).sum::<u64>() < range.count {
+            return false;
+        }
+        of_layer.take_run(layer, range);
+        *count -= range.count;
+        self.chunks -= range.count;
+        if *count == 0 {
             self.take_all(layer);
         }
-        was
+        true
     }
 
     /// The layer is gone.

@@ -384,11 +384,11 @@ impl State {
         else {
             return Ok(());
         };
-        for chunk in ranges.iter().flat_map(|range| range.chunks()) {
-            if !layers.dead.take(layer.epoch, chunk) {
+        for range in ranges {
+            if !layers.dead.take_run(layer.epoch, *range) {
                 return Err(Corrupt::new(format!(
-                    "chunk {chunk:?} of the layer of epoch {} was reclaimed, but is still needed",
-                    layer.epoch
+                    "chunk {:?} of the layer of epoch {} was reclaimed, but is still needed",
+                    range.first, layer.epoch
                 )));
             }
         }

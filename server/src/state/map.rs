@@ -184,24 +184,30 @@ impl ChunkMap {
         Some(())
     }
 
-    /// Whether the births of a chunk would still ascend if `birth` became `new`.
-    pub(super) fn may_change_birth(&self, chunk: Chunk, birth: Epoch, new: Epoch) -> bool {
-        self.version_before(chunk, birth).is_none_or(|(before, _)| before < new)
-            && (self.head_birth(chunk) == birth || new < self.end_of(chunk, birth))
+    /// Whether the births of these chunks would still ascend if `birth` became `new`.
+    pub(super) fn may_change_births(&self, range: ChunkRange, birth: Epoch, new: Epoch) -> bool {
+        let fits = |chunk| {
+            self.version_before(chunk, birth).is_none_or(|(before, _)| before < new)
+                && (self.head_birth(chunk) == birth || new < self.end_of(chunk, birth))
+        };
+        self.versions_of(range).next().is_none() || range.chunks().all(fits)
     }
 
-    /// The content that was born in `birth` has moved to the layer of `new`.
-    pub(super) fn change_birth(&mut self, chunk: Chunk, birth: Epoch, new: Epoch) {
-        if let Some(kept) = self.versions.remove((chunk, birth)) {
-            self.versions.insert((chunk, new), kept);
-        } else if new == Epoch::BEFORE_ALL {
-            self.heads.remove(chunk);
-        } else {
-            self.heads.insert(chunk, new);
+    /// The content of these chunks that was born in `birth` has moved to the layer of `new`.
+    pub(super) fn change_births(&mut self, range: ChunkRange, birth: Epoch, new: Epoch) {
+        let has_versions = self.versions_of(range).next().is_some();
+        for chunk in range.chunks() {
+            if has_versions && let Some(kept) = self.versions.remove((chunk, birth)) {
+                self.versions.insert((chunk, new), kept);
+            } else if new != Epoch::BEFORE_ALL {
+                self.heads.insert(chunk, new);
+            }
         }
-        self.births.take(birth, chunk);
-        if new != Epoch::BEFORE_ALL {
-            self.births.add(new, chunk);
+        self.births.take_run(birth, range);
+        if new == Epoch::BEFORE_ALL {
+            self.heads.take_range(range.first, range.end(), |_, head| head == birth);
+        } else {
+            self.births.add_run(new, range);
         }
     }
 

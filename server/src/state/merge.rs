@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use csnap_proto::limits::RANGES_PER_MESSAGE_MAX;
 use csnap_proto::message::merge::Merge;
-use csnap_proto::message::operate::BirthCursor;
+
 use csnap_proto::{Chunk, ChunkRange, Epoch, Layer, VolumeId};
 
 use super::layers::Layers;
@@ -103,14 +103,14 @@ impl Volume {
         largest.1
     }
 
-    /// The live data of a layer other than the head file.
-    pub(crate) fn bytes_in(&self, layer: Epoch) -> u64 {
-        self.map.births().count(layer, layer).saturating_mul(self.chunk.bytes())
+    /// Where the live data of a layer ends, in bytes. Not for the head file.
+    pub(crate) fn end_of_layer(&self, layer: Epoch) -> u64 {
+        self.map.births().runs_from_end(layer).next().map_or(0, |last| self.chunk.offset_of(last.end()))
     }
 
     /// Whether anybody may read one of these chunks in the layer.
     pub(crate) fn has_any(&self, layer: Epoch, range: ChunkRange) -> bool {
-        layer == Epoch::BEFORE_ALL || self.map.births().has_any(layer, range)
+        layer == Epoch::BEFORE_ALL || self.map.births().runs_within(layer, range).next().is_some()
     }
 
     fn are_alike(&self, source: Epoch, target: Epoch) -> bool {
@@ -125,14 +125,14 @@ impl Volume {
     }
 
     /// The chunks of a round that are still in their source, each with the source's epoch.
-    fn survivors(&self, merge: &Merge) -> Result<Vec<(Epoch, Chunk)>, Corrupt> {
+    fn survivors(&self, merge: &Merge) -> Result<Vec<(Epoch, ChunkRange)>, Corrupt> {
         let target = merge.target.epoch;
-        let chunks =
-            merge.runs.iter().flat_map(|&(source, range)| range.chunks().map(move |chunk| (source, chunk)));
-        let alive =
-            Vec::from_iter(chunks.filter(|&(source, chunk)| self.map.births().contains(source, chunk)));
-        let fits = |&(source, chunk): &(Epoch, Chunk)| {
-            self.are_alike(source, target) && self.map.may_change_birth(chunk, source, target)
+        let alive = merge.runs.iter().flat_map(|&(source, range)| {
+            self.map.births().runs_within(source, range).map(move |run| (source, run))
+        });
+        let alive = Vec::from_iter(alive);
+        let fits = |&(source, run): &(Epoch, ChunkRange)| {
+            self.are_alike(source, target) && self.map.may_change_births(run, source, target)
         };
         if self.is_reclaimed() && self.recall().is_none() && alive.iter().all(fits) {
             Ok(alive)
@@ -147,23 +147,21 @@ impl Volume {
 
     /// The copies count as dead until the switch, so that an abandoned round leaks no space.
     pub(super) fn begin_merge(&mut self, merge: &Merge) -> Result<(), Corrupt> {
-        for (_, chunk) in self.survivors(merge)? {
-            self.bury(ChunkRange::one(chunk), merge.target.epoch);
+        for (_, run) in self.survivors(merge)? {
+            self.bury(run, merge.target.epoch);
         }
         Ok(())
     }
 
     pub(super) fn switch_merge(&mut self, merge: &Merge) -> Result<(), Corrupt> {
         let target = merge.target.epoch;
-        for (source, chunk) in self.survivors(merge)? {
-            self.map.change_birth(chunk, source, target);
+        for (source, run) in self.survivors(merge)? {
+            self.map.change_births(run, source, target);
             let dead = &mut self.thin_mut()?.dead;
-            if !dead.take(target, chunk) {
-                return Err(Corrupt::new(format!(
-                    "the copy of chunk {chunk:?} was reclaimed before its use"
-                )));
+            if !dead.take_run(target, run) {
+                return Err(Corrupt::new("a merge's copies were reclaimed before their use"));
             }
-            dead.add(source, chunk);
+            dead.add_run(source, run);
         }
         let merges = &mut self.thin_mut()?.merges;
         merges.rounds = merges.rounds.wrapping_add(1);
@@ -189,6 +187,7 @@ impl Volume {
 
 impl State {
     /// The next round in the group of `epoch`, of a volume that [is reclaimed](Volume::is_reclaimed).
+    /// A source is emptied from its end, so that storage without holes can free its space bit by bit.
     pub(crate) fn plan_merge(&self, volume: &Volume, epoch: Epoch, spared: &BTreeSet<Layer>) -> MergePlan {
         let layers = volume.layers_in(volume.group_of(epoch), Epoch::BEFORE_ALL);
         let layers = Vec::from_iter(layers.filter(|layer| !spared.contains(layer)).take(ROUND_LAYERS_MAX));
@@ -201,21 +200,22 @@ impl State {
         }
         let sources =
             layers.iter().map(|layer| layer.epoch).filter(|source| volume.are_alike(*source, target.epoch));
-        let chunks = sources.flat_map(|epoch| {
-            let pages = volume.map.births().pages(BirthCursor { epoch, page: 0 }, epoch);
-            pages.flat_map(|(_, chunks)| chunks).map(move |chunk| (epoch, chunk))
-        });
-        let (mut runs, read) = (Vec::<(Epoch, ChunkRange)>::new(), self.paging.read_since());
-        for ((source, chunk), _) in chunks.zip(0..ROUND_BYTES / volume.chunk.bytes()) {
-            match runs.last_mut() {
-                _ if !volume.map.may_change_birth(chunk, source, target.epoch) => {}
-                Some((last, run)) if *last == source && run.end() == chunk => run.count += 1,
-                _ => runs.push((source, ChunkRange::one(chunk))),
+        let candidates = sources
+            .flat_map(|source| volume.map.births().runs_from_end(source).map(move |run| (source, run)));
+        let (mut runs, mut left, read) =
+            (Vec::new(), ROUND_BYTES / volume.chunk.bytes(), self.paging.read_since());
+        for (source, run) in candidates {
+            let count = run.count.min(left);
+            let run = ChunkRange { first: Chunk(run.end().0 - count), count };
+            if volume.map.may_change_births(run, source, target.epoch) {
+                runs.push((source, run));
             }
-            if runs.len() == RANGES_PER_MESSAGE_MAX || read() > 4 * READS_PER_SLICE_MAX {
+            left -= count;
+            if left == 0 || runs.len() == RANGES_PER_MESSAGE_MAX || read() > 4 * READS_PER_SLICE_MAX {
                 break;
             }
         }
+        runs.reverse();
         if runs.is_empty() { MergePlan::Nothing } else { MergePlan::Copy(Merge { target, runs }) }
     }
 
