@@ -486,7 +486,7 @@ fn canary_share_an_earlier_sync() {
 
 #[test]
 fn canary_remove_a_merged_layer_before_the_recall() {
-    is_caught(1, "remove before the recall", &flaw(Flaw::RemoveBeforeRecall), |plan| {
+    is_caught(4, "remove before the recall", &flaw(Flaw::RemoveBeforeRecall), |plan| {
         slow_reads(busy(plan, &[], 1).merging())
     });
 }

@@ -225,3 +225,28 @@ fn a_sparse_volume_costs_what_was_written() {
     let used = pair.bytes("used_bytes");
     assert!((8 << 20..4 * LITTLE).contains(&used), "{used} bytes are used");
 }
+
+/// The guest has read the head's checksums before the server, on the other node, merges layers into that file.
+#[test]
+fn layers_are_merged_under_a_guest_and_their_space_returns() {
+    let pair = Pair::start_with("full_below_bytes = 16777216");
+    let (mut image, node) = (filled(&pair, "thin"), 3 - pair.serving());
+    let mut disk = pair.open(node, "thin");
+    // Each layer keeps one chunk that no later one covers.
+    for hour in 1..=8 {
+        pair.csnap(1, &format!("snapshot create thin@{hour}"));
+        image.write(&mut disk, hour * 64 * KIB..4 * MIB, hour as u8 + 1);
+    }
+    pair.csnap(1, "snapshot create thin@last");
+    let checksummed = || pair.heads(3 - node).iter().filter(|name| name.ends_with(".sums")).count();
+    wait_until("the closed layers have checksums", || checksummed() == 9);
+    image.assert_in(&mut disk);
+
+    (1..=8).for_each(|hour| pair.csnap_soon(1, &format!("snapshot delete thin@{hour}")));
+    wait_until("one file has all the data", || {
+        image.assert_in(&mut disk);
+        checksummed() == 1 && pair.bytes("used_bytes") < 5 << 20
+    });
+    image.assert_in(&mut disk);
+    image.assert_in(&mut pair.open(3 - node, "thin@last"));
+}
