@@ -15,6 +15,9 @@ pub const VERSION: u32 = 1;
 /// Most replicas of a pool.
 pub const REPLICAS_MAX: usize = 9;
 
+/// Most files of a pool, and most names. It keeps a store's state small enough for memory, and for one message.
+pub const FILES_MAX: usize = 200_000;
+
 /// Most bytes of one read or write.
 pub const PIECE_BYTES: usize = 256 << 10;
 

@@ -9,7 +9,9 @@ use futures_util::future::{join_all, try_join_all};
 use rustix::io::Errno;
 
 use super::horizon::Horizon;
-use super::protocol::{Answer, Call, Change, EXTENTS_MAX, FileId, Outcome, PIECE_BYTES, Query, Refusal};
+use super::protocol::{
+    Answer, Call, Change, EXTENTS_MAX, FILES_MAX, FileId, Outcome, PIECE_BYTES, Query, Refusal,
+};
 use super::{Address, Session, connection};
 use crate::errno::{FENCED, explained, fenced, storage_error};
 use crate::handles::{Lock, Opened};
@@ -150,6 +152,11 @@ fn error(path: &str, what: &'static str, refusal: Refusal) -> StorageError {
         Refusal::NotDirectory => Errno::NOTDIR,
         Refusal::NotEmpty => Errno::NOTEMPTY,
         Refusal::Invalid => Errno::INVAL,
+        // A full disk refuses only writes. Callers must still treat this as a full pool.
+        Refusal::NoSpace if matches!(what, "create" | "mkdir" | "link") => {
+            let path = format!("{path} (a replicated pool holds at most {FILES_MAX} files)");
+            return StorageError::NoSpace { path };
+        }
         Refusal::NoSpace => Errno::NOSPC,
         Refusal::Stale => Errno::STALE,
         Refusal::TooLarge => {
@@ -416,5 +423,18 @@ impl VolumeStorage for ReplicatedStorage {
 
     async fn may_be_written(&self, file: &ReplicatedFile, run: Option<Run>) -> Result<bool> {
         Ok(file.0.opened.is_locked_as(Lock(run)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_name_counts_as_a_full_pool_and_names_the_limit() {
+        let refused = error("f", "create", Refusal::NoSpace);
+        assert!(matches!(refused, StorageError::NoSpace { .. }));
+        assert!(refused.to_string().contains("at most 200000 files"));
+        assert_eq!(error("f", "write", Refusal::NoSpace).to_string(), "f: no space left");
     }
 }
