@@ -118,6 +118,12 @@ pub trait VolumeStorage: Storage {
     /// As [`Storage::sync`], and writes the file's length again, in case an earlier sync failed to.
     fn sync_with_length(&self, file: &Self::File) -> impl Future<Output = Result<()>>;
 
+    /// As [`Self::sync_with_length`] for each of these files below the root, with few flushes of the device where that is possible.
+    /// A failure counts for all of them, and for every other call of this method that runs at the same time.
+    fn sync_together(&self, files: &[Self::File]) -> impl Future<Output = Result<()>> {
+        sync_each(self, files)
+    }
+
     /// As [`Storage::sync`], but leaves room for other files' I/O for as long as `has_time` returns true.
     fn sync_gently(
         &self,
@@ -153,6 +159,11 @@ pub trait VolumeStorage: Storage {
             Ok(!is_free)
         }
     }
+}
+
+pub(crate) async fn sync_each<S: VolumeStorage>(storage: &S, files: &[S::File]) -> Result<()> {
+    let syncs = Vec::from_iter(files.iter().map(|file| storage.sync_with_length(file)));
+    futures_util::future::join_all(syncs).await.into_iter().collect()
 }
 
 /// Zeros for a byte range, in pieces that are large enough to stream, each with its offset.

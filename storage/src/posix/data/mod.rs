@@ -2,7 +2,7 @@
 //!
 //! - `direct`: writes in a shared pool; `cached`: reads and writes in a single-host pool;
 //! - `ahead`, `pace`, `backlog`: read-ahead, stall detection and early writeback for the page cache;
-//! - `ranges`: the order of overlapping changes; `open`: opening a data file, and probing it.
+//! - `ranges`: the order of overlapping changes; `open`: opening a data file, and probing it; `together`: one sync for many files.
 
 pub(super) mod ahead;
 mod backlog;
@@ -11,6 +11,7 @@ mod direct;
 mod open;
 mod pace;
 mod ranges;
+mod together;
 
 use std::fs::File;
 use std::ops::Range;
@@ -204,6 +205,10 @@ impl VolumeStorage for PosixStorage {
     /// Changes the file's times, so that the inode is written. Setting the same length could cut off another writer's data.
     async fn sync_with_length(&self, file: &PosixFile) -> Result<()> {
         file.blocking("fsync", |file| touch(file, UTIME_NOW).and_then(|()| fs::fsync(file.fd()))).await
+    }
+
+    async fn sync_together(&self, files: &[PosixFile]) -> Result<()> {
+        together::sync(self, files).await
     }
 
     /// Syncs the backlog, then what was written meanwhile, and so on for as long as each round halves it.
