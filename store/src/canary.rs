@@ -32,6 +32,14 @@ pub enum Flaw {
     SpreadDamage,
     /// Answer a local read without waiting for its entry.
     ReadBeforeIndex,
+    /// Change part of a block while a restart would still take its checksum from an outdated list.
+    KeepOutdatedList,
+    /// Resume a resync without the changes since its interruption.
+    ResumeWithoutChanges,
+    /// Resume a resync without the ranges that older entries have overwritten since.
+    ResumeOverOlderData,
+    /// Go on from a delta of the checkpoint that may not be durable.
+    TrustUnsyncedDelta,
 }
 
 #[cfg(feature = "canary")]

@@ -25,6 +25,7 @@ pub mod message;
 #[cfg(feature = "shell")]
 pub mod shell;
 pub mod state;
+mod tracked;
 
 use std::ops::Range;
 

@@ -149,7 +149,7 @@ pub struct Replica {
     pub quorum: usize,
     /// The last entry that it knows a majority to have.
     pub agreed: u64,
-    /// The last entry that is synced in its main store.
+    /// The last entry that is synced in its main store, except for the ranges that a resync has yet to copy.
     pub synced: u64,
     pub free_bytes: u64,
     /// Why its disk is of no use.
@@ -202,6 +202,8 @@ pub enum Order {
     Condition,
     /// From protocol version 2 on.
     DataBytes,
+    /// A store that does not know this order closes the connection.
+    Upkeep,
 }
 
 /// To an [`Order`].
@@ -223,6 +225,21 @@ pub enum Response {
     Condition(Condition, Option<u64>),
     /// The size of the regions in which the replica has data.
     DataBytes(u64),
+    Upkeep(Upkeep),
+}
+
+/// How near a store is to its limits, and how its own scrubs go.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Upkeep {
+    /// The pool's files, and their limit.
+    pub files: (usize, usize),
+    /// The registered processes, and their limit.
+    pub sessions: (usize, usize),
+    /// The end of the last scrub, in seconds since 1970.
+    pub scrubbed_at: Option<u64>,
+    /// A scrub has begun, and not ended.
+    pub is_scrubbing: bool,
 }
 
 /// The group as one replica sees it.

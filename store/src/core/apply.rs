@@ -23,7 +23,8 @@ const BYTES_FOR_A_RANGE: u64 = 64;
 /// leaves the reserve for urgent writes alone.
 const JOURNAL_GROWS_ABOVE_SEGMENTS: u64 = 24;
 
-/// One job has at most so many effects, and so many batches that need a sync. A longer one could pass for a hung disk.
+/// One job has at most so many effects, and begins no further batch once it has so many files to sync. A longer one could pass for a
+/// hung disk.
 const JOB_EFFECTS_MAX: usize = 256;
 const JOB_SYNCS_MAX: usize = 8;
 
@@ -63,6 +64,8 @@ pub(super) struct Applier {
     pub(super) whole_from: u64,
     /// The next checkpoint is due now, even if nothing has changed.
     pub(super) wants_checkpoint: bool,
+    /// The bytes that deltas may still take. At 0, the next checkpoint is whole.
+    pub(super) delta_room: u64,
     /// The operators whose scrub waits for a checkpoint that needs no segment before this one.
     pub(super) scrubs: Vec<(ConnId, u64)>,
     /// The last entry of the journal at the start.
@@ -85,6 +88,7 @@ impl Applier {
             saved,
             // The others can remember this run only once it is stored.
             wants_checkpoint: true,
+            delta_room: 0,
             scrubs: Vec::new(),
             recovered,
             bytes: 0,
@@ -165,12 +169,13 @@ impl Store {
         for (index, (file, effect)) in self.overlay.after(applied) {
             // The disk may do a job without yielding.
             let is_long = bytes > self.segments(1) / 16 || effects.len() == JOB_EFFECTS_MAX;
-            if !is_batched(effect) {
-                files_with_sync.remove(file);
+            let begins_batch =
+                !is_batched(effect) || effects.last().is_some_and(|(_, last)| !is_batched(last));
+            if begins_batch {
+                syncs += std::mem::take(&mut files_with_sync).len();
             }
-            let has_edges = edges_of(effect).next().is_some();
-            syncs += usize::from(has_edges && (!is_batched(effect) || files_with_sync.insert(*file)));
-            if index > last || is_long || syncs > JOB_SYNCS_MAX {
+            files_with_sync.extend(edges_of(effect).map(|_| *file));
+            if index > last || is_long || syncs >= JOB_SYNCS_MAX {
                 last = last.min(index - 1);
                 break;
             }
@@ -213,9 +218,10 @@ impl Store {
         wanted.max(allowed).min(resume).max(self.applier.head.first)
     }
 
-    /// A replica without a copy has nothing worth a checkpoint, and may still hold the files of a damaged one.
+    /// Until its first copy begins, a replica has nothing worth a checkpoint, and may still hold the files of a damaged one.
     pub(super) fn has_unsaved_knowledge(&self) -> bool {
-        self.state.group != 0 && (self.applier.wants_checkpoint || self.state.local != self.applier.saved)
+        (self.state.group != 0 || self.state.local.unfinished.is_some())
+            && (self.applier.wants_checkpoint || self.state.local != self.applier.saved)
     }
 
     pub(super) fn checkpoint(&mut self) {
@@ -243,6 +249,7 @@ impl Store {
     }
 
     fn prepare_checkpoint(&mut self, index: u64) {
+        self.note_resync_progress();
         let (resume, whole_from) = (self.segment_after(index), self.applier.whole_from);
         let (first, last) = (self.first_segment(resume), &self.applier.head);
         let is_needed = (index, first, resume, whole_from)
@@ -251,24 +258,34 @@ impl Store {
         (self.applier.checkpointed_at, self.applier.wants_checkpoint) = (self.ticks, false);
         if is_needed {
             assert!(first <= resume, "the journal keeps every entry after the checkpoint");
-            let ranges_max = crate::len_of(0..self.segments(1) / BYTES_FOR_A_RANGE);
-            self.state.changed.trim(self.synced_everywhere(), ranges_max);
+            self.state.changed.trim(self.synced_everywhere(), crate::len_of(0..self.ranges_max()));
             let mut shape = self.raft.store().shape.up_to(index);
             shape.drop_before(first, index);
             let head = Head { id: self.id(), hard: self.hard(), shape, first, resume, whole_from };
-            let (bytes, scrubs) = (
-                head.encode(&self.state),
-                self.applier
-                    .scrubs
-                    .extract_if(.., |(_, segment)| *segment <= resume)
-                    .map(|(conn, _)| conn)
-                    .collect(),
-            );
+            let scrubs = self.applier.scrubs.extract_if(.., |(_, segment)| *segment <= resume);
+            let scrubs = Vec::from_iter(scrubs.map(|(conn, _)| conn));
+            // A whole checkpoint also replaces one that was damaged on the disk.
+            let bytes = self.encode_checkpoint(&head, !scrubs.is_empty() || self.life == Life::Closing);
             self.applier.checkpointing = Checkpointing::Waiting(
                 Prepared { head, index, local: self.state.local.clone(), scrubs },
                 bytes,
             );
         }
+    }
+
+    /// The size at which the index of changed regions is coarsened.
+    pub(super) fn ranges_max(&self) -> u64 {
+        self.segments(1) / BYTES_FOR_A_RANGE
+    }
+
+    /// A whole checkpoint is due once the deltas are as large as the last whole one, and as a segment.
+    fn encode_checkpoint(&mut self, head: &Head, must_be_whole: bool) -> bytes::Bytes {
+        let (delta, room) = (self.state.take_delta(&self.applier.saved), self.applier.delta_room);
+        let is_whole = must_be_whole || room == 0;
+        let bytes = if is_whole { head.encode(&self.state) } else { head.encode_delta(&delta) };
+        let len = (bytes.len() as u64).next_multiple_of(crate::BLOCK);
+        self.applier.delta_room = if is_whole { len.max(self.segments(1)) } else { room.saturating_sub(len) };
+        bytes
     }
 
     /// Stores a state that a resync has brought the main store up to.

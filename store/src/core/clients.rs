@@ -17,7 +17,7 @@ use crate::state::{Command, Named, State};
 pub(super) const RESERVE_SEGMENTS: [u64; 2] = [32, 8];
 
 /// A client within the last so many ticks makes the store busy.
-const BUSY_TICKS: u64 = 8;
+const BUSY_TICKS: u64 = 2;
 
 /// Whom to answer.
 #[derive(Clone, Copy, Debug)]

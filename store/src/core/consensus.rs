@@ -178,7 +178,7 @@ impl Store {
         }
         let is_faster = |heard: &Heard| {
             heard.write_ticks <= stuck_ticks.max(STUCK_TICKS) / FASTER_TIMES
-                && (stuck_ticks > STUCK_TICKS || Some(heard.replica.synced) >= awaited)
+                && (stuck_ticks > STUCK_TICKS || !heard.is_behind && Some(heard.replica.synced) >= awaited)
         };
         let faster: Vec<_> =
             self.other_well_voters().filter(|id| self.heard_of(*id).is_some_and(is_faster)).collect();
@@ -356,6 +356,7 @@ impl Store {
             return self.fail(format!("entry {} is from a newer csnap; upgrade this one", entry.index));
         }
         (self.state.index, self.state.term) = (entry.index, entry.term);
+        self.drop_overtaken_resync();
         if self.is_raft_leader() && entry.term == self.raft.raft.term && !self.leads() {
             self.consensus.led_term = Some(entry.term);
             let leader = Leader { nonce: self.settings.seed, first_index: entry.index };
@@ -368,10 +369,10 @@ impl Store {
             Some(Command::Change { session, number, answered, change }) => {
                 let applied = self.state.apply(session, number, answered, change);
                 is_effective = applied.is_new && matches!(applied.outcome, Some(Ok(_)));
-                applied
-                    .effect
-                    .into_iter()
-                    .for_each(|(file, effect)| self.overlay.push(entry.index, file, effect));
+                if let Some((file, effect)) = applied.effect {
+                    self.copy_again(file, &effect.bytes());
+                    self.overlay.push(entry.index, file, effect);
+                }
                 self.clients.on_outcome(entry.index, applied.outcome);
             }
             Some(Command::Group(change)) => {

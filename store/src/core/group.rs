@@ -132,7 +132,10 @@ impl Store {
             dir: self.settings.dir.clone(),
             quorum: self.settings.quorum,
             agreed: self.state.index,
-            synced: self.applier.synced,
+            synced: self
+                .applier
+                .synced
+                .max(self.applier.saved.unfinished.as_ref().map_or(0, |resync| resync.index)),
             free_bytes: self.group.free_bytes,
             failure: self.failure.clone(),
             resync: self.resync.as_ref().map(super::resync::Resync::progress),

@@ -100,6 +100,10 @@ impl Mender {
         self.present.as_ref().map(|mend| mend.pin)
     }
 
+    pub(super) fn is_idle(&self) -> bool {
+        self.damaged.is_empty()
+    }
+
     /// Whether a read that began at `pin` may have seen a block before or during a repair that is over now.
     pub(super) fn may_have_raced(&self, pin: Pin) -> bool {
         self.written_at > pin.jobs
@@ -231,7 +235,9 @@ impl Store {
         }
         if self.state.names.size(file).is_err() {
             return self.end_mend(file, mend.bytes);
-        } else if let Some(copy) = mend.copy.take_if(|_| self.applier.is_idle()) {
+        } else if let Some(copy) =
+            mend.copy.take_if(|_| self.applier.is_idle() && self.may_repair(file, &mend.bytes))
+        {
             return self.write_copy(mend, copy);
         } else if mend.copy.is_none() && untried_voters == 0 {
             return self.give_up(file, mend.bytes.start);
@@ -298,6 +304,8 @@ impl Store {
     pub(super) fn on_mend_written(&mut self) {
         if let Some((file, bytes)) = self.mender.writing.take() {
             (self.mender.written_at, self.mender.withheld) = (self.applier.pin().jobs, None);
+            // No entry would bring the repair back after a restart.
+            self.applier.wants_checkpoint = true;
             self.mender.repaired_blocks += (bytes.end - bytes.start) / BLOCK;
             self.note(format!(
                 "the range of {} bytes at {} of {} had wrong checksums, and is repaired",

@@ -5,8 +5,8 @@
 //!
 //! - `consensus`, `log`, `writer`: Raft, its log in memory, and that log's way to the disk;
 //! - `clients`: changes and queries; `local_reads`: reads without the leader;
-//! - `overlay`, `reads`: what is agreed and not applied, and reads through it;
-//! - `admission`: limits on unapplied entries; `apply`: the main store and checkpoints; `mend`, `resync`: content from other replicas;
+//! - `overlay`, `reads`: what is agreed and not applied, and reads through it; `walk`: reads that skip holes; `scrub`: the monthly one;
+//! - `admission`: limits on unapplied entries; `apply`: the main store and checkpoints; `mend`, `resync`, `resume`: content from other replicas;
 //! - `group`: reports, founding and membership; `doubt`: what excludes a replica; `orders`: the command line.
 
 mod admission;
@@ -22,7 +22,10 @@ mod mend;
 mod orders;
 mod overlay;
 mod reads;
+mod resume;
 mod resync;
+mod scrub;
+mod walk;
 mod writer;
 
 use core::net::SocketAddr;
@@ -164,6 +167,7 @@ pub struct Store {
     applier: apply::Applier,
     mender: mend::Mender,
     resync: Option<resync::Resync>,
+    scrubber: scrub::Scrubber,
     group: group::Group,
 }
 
@@ -194,10 +198,12 @@ impl Store {
             early_reads: Vec::new(),
             mender: mend::Mender::new(settings.seed),
             resync: None,
+            scrubber: scrub::Scrubber::default(),
             group: group::Group::new(free_bytes),
             settings,
         };
         store.draw_election_timeout();
+        store.copy_journal_again();
         match store.condition().clone() {
             Condition::Complete => {}
             Condition::Incomplete(why) => {
@@ -237,6 +243,7 @@ impl Store {
         if self.failure.is_none() {
             self.answer_changes();
             self.write_journal();
+            self.go_on_scrubbing();
             self.go_on_reading();
             self.go_on_resyncing();
             self.go_on_mending();

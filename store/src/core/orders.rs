@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use csnap_proto::Name;
-use csnap_storage::replicated::protocol::{Change, FileId};
+use csnap_storage::replicated::protocol::{Change, FILES_MAX, FileId};
 
 use super::group::CLOSE_ENTRIES;
 use super::{ConnId, Output, Store};
 use crate::ReplicaId;
 use crate::message::{
-    Entry, EntryState, JournalRow, MemberView, OF_ANOTHER_POOL, Order, Response, Role, View,
+    Entry, EntryState, JournalRow, MemberView, OF_ANOTHER_POOL, Order, Response, Role, Upkeep, View,
 };
-use crate::state::{Command, GroupChange, Member, Members, Named};
+use crate::state::{Command, GroupChange, Member, Members, Named, SESSIONS_MAX};
 
 impl Store {
     pub(super) fn on_order(&mut self, conn: ConnId, order: Order) {
@@ -19,6 +19,12 @@ impl Store {
             Order::Show => Response::View(self.view()),
             Order::Journal { count } => Response::Journal(self.journal(count as usize)),
             Order::Condition => Response::Condition(self.condition().clone(), self.state.pool()),
+            Order::Upkeep => Response::Upkeep(Upkeep {
+                files: (self.state.names.count(), FILES_MAX),
+                sessions: (self.state.registered_sessions(), SESSIONS_MAX),
+                scrubbed_at: self.state.local.scrub.ended_at,
+                is_scrubbing: self.state.local.scrub.next.is_some(),
+            }),
             Order::Files if self.takes_part() && self.resync.is_none() => {
                 self.writer.end_segment();
                 self.applier.wants_checkpoint = true;

@@ -13,6 +13,7 @@ use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA};
 use super::apply::Pin;
 use super::clients::Asker;
 use super::overlay::overlap;
+use super::walk::Walk;
 use super::{Canary, ConnId, Output, Store};
 use crate::disk::{Blocks, Job, READ_BYTES_MAX, sum_of};
 use crate::message::{Body, Piece, Response};
@@ -25,25 +26,28 @@ const READING_BYTES_MAX: u64 = 8 << 20;
 /// Fetches beyond so many waiting reads are put off.
 const QUEUE_MAX: usize = 4096;
 
-#[derive(Debug)]
-enum Reader {
+#[derive(Clone, Debug)]
+pub(super) enum Reader {
     /// With the bytes that it wants.
     Client(Asker, Range<u64>),
     Peer(ReplicaId, u64),
     Scrub(ConnId),
+    OwnScrub,
 }
 
 #[derive(Debug)]
-struct Read {
-    reader: Reader,
-    file: FileId,
+pub(super) struct Read {
+    pub(super) reader: Reader,
+    pub(super) file: FileId,
     /// Whole blocks.
-    bytes: Range<u64>,
+    pub(super) bytes: Range<u64>,
+    /// The walk that it is a part of.
+    pub(super) walk: Option<u64>,
 }
 
 impl Read {
     fn cost(&self) -> u64 {
-        (self.bytes.end - self.bytes.start).min(READ_BYTES_MAX)
+        self.bytes.end - self.bytes.start
     }
 
     fn is_of_client(&self) -> bool {
@@ -60,7 +64,9 @@ struct Examination {
 #[derive(Default)]
 pub(super) struct Reads {
     last_id: u64,
-    queue: VecDeque<Read>,
+    pub(super) queue: VecDeque<Read>,
+    /// By the id of their search.
+    pub(super) walks: BTreeMap<u64, Walk>,
     /// By id, each with the tick of its start.
     on_disk: BTreeMap<u64, (Read, Pin, u64)>,
     on_disk_bytes: u64,
@@ -81,11 +87,19 @@ impl Reads {
 
     pub(super) fn busy_since(&self) -> Option<u64> {
         let examining = self.examining.values().next().map(|(.., since)| *since);
-        self.on_disk.values().next().map(|(.., since)| *since).into_iter().chain(examining).min()
+        let searching = self.walks.values().find_map(|walk| walk.searching_since);
+        self.on_disk
+            .values()
+            .next()
+            .map(|(.., since)| *since)
+            .into_iter()
+            .chain(examining)
+            .chain(searching)
+            .min()
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.on_disk.is_empty() && self.examining.is_empty()
+        self.busy_since().is_none()
     }
 
     pub(super) fn retry_damaged(&mut self) {
@@ -98,6 +112,14 @@ fn are_blocks(bytes: &Range<u64>) -> bool {
 }
 
 impl Piece {
+    /// The parts that are zeros.
+    pub(crate) fn holes(&self) -> impl Iterator<Item = Range<u64>> {
+        let starts = self.runs.iter().map(|(offset, data)| offset + data.len() as u64);
+        let ends = self.runs.iter().map(|(offset, _)| *offset).chain([self.bytes.end]);
+        let holes = [self.bytes.start].into_iter().chain(starts).zip(ends).map(|(start, end)| start..end);
+        holes.filter(|hole| !hole.is_empty())
+    }
+
     /// Whether a correct replica could have sent it for these bytes.
     pub(super) fn answers(&self, asked: &Range<u64>) -> bool {
         let follow = |at: u64, (offset, data): &(u64, Bytes)| {
@@ -132,7 +154,7 @@ fn runs_of(Blocks { start, data, damaged }: &Blocks) -> Vec<(u64, Bytes)> {
 impl Store {
     pub(super) fn read_for_client(&mut self, asker: Asker, file: FileId, wanted: Range<u64>) {
         let bytes = blocks_around(&(wanted.start..wanted.end.min(FILE_BYTES_MAX)));
-        self.reads.queue.push_back(Read { reader: Reader::Client(asker, wanted), file, bytes });
+        self.reads.queue.push_back(Read { reader: Reader::Client(asker, wanted), file, bytes, walk: None });
     }
 
     pub(super) fn on_fetch(
@@ -143,21 +165,24 @@ impl Store {
         bytes: Range<u64>,
         at_least: u64,
     ) {
-        if self.state.members.with_id(from).is_some() {
-            self.read_piece(Read { reader: Reader::Peer(from, id), file, bytes }, at_least);
+        // A slow walk is asked for again.
+        if self.state.members.with_id(from).is_some()
+            && !self.reads.walks.values().any(|walk| walk.answers(from, id))
+        {
+            self.read_piece(Read { reader: Reader::Peer(from, id), file, bytes, walk: None }, at_least);
         }
     }
 
     pub(super) fn read_for_scrub(&mut self, conn: ConnId, file: FileId, bytes: Range<u64>, at_least: u64) {
-        self.read_piece(Read { reader: Reader::Scrub(conn), file, bytes }, at_least);
+        self.read_piece(Read { reader: Reader::Scrub(conn), file, bytes, walk: None }, at_least);
     }
 
     /// The search for data does not see the overlay, so the main store itself must have `at_least`.
-    fn read_piece(&mut self, read: Read, at_least: u64) {
+    pub(super) fn read_piece(&mut self, read: Read, at_least: u64) {
         let is_able = self.takes_part() && self.resync.is_none() && are_blocks(&read.bytes);
         if is_able
             && at_least <= self.state.index
-            && self.reads.queue.len() + self.reads.unsettled.len() < QUEUE_MAX
+            && self.reads.queue.len() + self.reads.unsettled.len() + self.reads.walks.len() < QUEUE_MAX
         {
             if at_least <= self.applier.applied {
                 self.reads.queue.push_back(read);
@@ -165,12 +190,17 @@ impl Store {
                 self.reads.unsettled.push_back((self.state.index, read));
             }
         } else {
-            self.put_off(&read.reader);
+            self.put_off(&read);
         }
     }
 
-    fn put_off(&mut self, reader: &Reader) {
-        match *reader {
+    fn put_off(&mut self, read: &Read) {
+        // A walk is put off once, with the first of its parts.
+        if read.walk.is_some_and(|walk| self.reads.walks.remove(&walk).is_none()) {
+            return;
+        }
+        match read.reader {
+            Reader::OwnScrub => self.on_scrubbed(read.file, None),
             Reader::Peer(to, id) => self.send(to, Body::Fetched { id, piece: None, is_busy: false }),
             Reader::Scrub(conn) => self.out.push(Output::Respond { conn, response: Response::Again }),
             // Any other was redirected when this replica lost the lead.
@@ -221,10 +251,14 @@ impl Store {
             if self.resync.is_some()
                 || matches!(read.reader, Reader::Client(asker, _) if !self.is_connected(asker))
             {
-                self.put_off(&read.reader);
+                self.put_off(&read);
                 continue;
             }
             self.reads.last_id += 1;
+            if read.cost() > READ_BYTES_MAX {
+                self.begin_walk(self.reads.last_id, read);
+                continue;
+            }
             self.reads.on_disk_bytes += read.cost();
             self.out.push(Output::Start(Job::Read {
                 id: self.reads.last_id,
@@ -236,7 +270,9 @@ impl Store {
     }
 
     pub(super) fn on_examined(&mut self, id: u64, answer: Answer) {
-        let (asker, file, _) = self.reads.examining.remove(&id).expect("it was asked for");
+        let Some((asker, file, _)) = self.reads.examining.remove(&id) else {
+            return self.on_searched(id, answer);
+        };
         let outcome = match (self.state.names.size(file), answer) {
             (Err(refusal), _) => Err(refusal),
             (Ok(size_bytes), Answer::Stat { allocated_bytes, .. }) => {
@@ -276,7 +312,7 @@ impl Store {
         let (read, pin, _) = self.reads.on_disk.remove(&id).expect("it was asked for");
         self.reads.on_disk_bytes -= read.cost();
         if matches!(read.reader, Reader::Client(asker, _) if !self.can_answer(asker)) {
-            return self.put_off(&read.reader);
+            return self.put_off(&read);
         }
         let size = self.state.names.size(read.file);
         if size.is_err() {
@@ -312,7 +348,7 @@ impl Store {
             return if matches!(read.reader, Reader::Client(..)) {
                 self.reads.queue.push_back(read)
             } else {
-                self.put_off(&read.reader)
+                self.put_off(&read)
             };
         }
         let damaged =
@@ -321,11 +357,8 @@ impl Store {
         if let (Reader::Peer(to, _), Some(block)) = (&read.reader, damaged.first())
             && self.withholds_damage(*to, read.file, *block)
         {
-            return self.put_off(&read.reader);
+            return self.put_off(&read);
         }
-        let index = self.state.index.max(self.applier.whole_from);
-        let piece =
-            |runs| Piece { bytes: read.bytes.start..found.end, runs, damaged: blocks.damaged.clone(), index };
         match (&read.reader, size) {
             (Reader::Client(asker, _), Err(refusal)) => self.answer(*asker, Err(refusal)),
             (Reader::Client(asker, wanted), Ok(size)) if blocks.damaged.is_empty() => {
@@ -339,16 +372,28 @@ impl Store {
                 self.answer(*asker, Err(Refusal::Damaged))
             }
             (Reader::Client(..), _) => self.reads.damaged.push(read),
-            (Reader::Peer(to, id), _) => self.send(
-                *to,
-                Body::Fetched { id: *id, piece: Some(piece(runs_of(&blocks))), is_busy: self.is_busy() },
-            ),
-            (Reader::Scrub(conn), _) => {
-                let sums =
-                    (blocks.start..).step_by(BLOCK_BYTES).zip(blocks.data.chunks(BLOCK_BYTES).map(sum_of));
-                let response = Response::Sums(piece(Vec::new()), sums.filter(|(_, sum)| *sum != 0).collect());
-                self.out.push(Output::Respond { conn: *conn, response });
+            _ => self.on_part_read(read, runs_of(&blocks), blocks.damaged),
+        }
+    }
+
+    /// Answers a read of another replica or of a scrub.
+    pub(super) fn deliver(&mut self, read: Read, runs: Vec<(u64, Bytes)>, damaged: Vec<u64>) {
+        let mut piece =
+            Piece { bytes: read.bytes, runs, damaged, index: self.state.index.max(self.applier.whole_from) };
+        match read.reader {
+            Reader::Peer(to, id) => {
+                self.send(to, Body::Fetched { id, piece: Some(piece), is_busy: self.is_busy() })
             }
+            Reader::Scrub(conn) => {
+                let runs = std::mem::take(&mut piece.runs);
+                let sums = runs.iter().flat_map(|(offset, data)| {
+                    (*offset..).step_by(BLOCK_BYTES).zip(data.chunks(BLOCK_BYTES).map(sum_of))
+                });
+                let response = Response::Sums(piece, sums.filter(|(_, sum)| *sum != 0).collect());
+                self.out.push(Output::Respond { conn, response });
+            }
+            Reader::OwnScrub => self.on_scrubbed(read.file, Some(&piece)),
+            Reader::Client(..) => unreachable!("a client gets plain data"),
         }
     }
 }

@@ -1,22 +1,28 @@
-//! The checkpoint file: a magic number, the format, a CRC-32C, and a body. The core's part of the body is a [`Head`] and a [`State`].
-//! The disk adds a serial number and the record of written regions.
+//! The checkpoint: a file with a whole one, and a file with the *deltas* that lead from there to the last one.
+//!
+//! The core's part of each is a [`Head`] and a [`State`] or its changes. The disk adds the record of written regions. Each delta's
+//! checksum continues that of its predecessor, so no leftover passes for a delta. Only the progress file tells a torn end from damage.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use csnap_storage::{Access, VolumeStorage};
+use csnap_storage::{Access, BLOCK_BYTES, VolumeStorage};
 use serde::{Deserialize, Serialize};
 
-use super::checksums::Written;
 use super::journal::Hard;
+use super::written::{Written, WrittenDelta, WrittenInFormat2};
 use super::{DiskError, Result, if_found, open_or_create, private, sync_dir};
 use crate::ReplicaId;
-use crate::state::{PRIVATE, State};
+use crate::state::{Local, PRIVATE, State, StateDelta};
 
 pub(super) const FILE: &str = "checkpoint";
+const DELTAS: &str = "deltas";
+
+/// Begins the core's part of a delta in a job. A whole checkpoint begins with the replica's id, which is never 0.
+pub(super) const DELTA_TAG: &[u8] = b"\0delta";
 
 const MAGIC: &[u8; 11] = b"csnap-store";
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 const DAMAGED: DiskError = DiskError::Damaged("the checkpoint");
 
 /// The journal up to some entry, without the entries' commands.
@@ -51,7 +57,12 @@ impl Head {
     /// What [`Job::Checkpoint`](super::Job::Checkpoint) takes.
     #[must_use]
     pub fn encode(&self, state: &State) -> Bytes {
-        crate::encode(&(self, state, &state.local))
+        crate::encode(&(self, state, &state.local, state.local.scrub, &state.local.unfinished))
+    }
+
+    /// The same for a delta. The first checkpoint after the disk was opened must be whole.
+    pub(crate) fn encode_delta(&self, delta: &StateDelta) -> Bytes {
+        [DELTA_TAG, &crate::encode(&(self, delta))].concat().into()
     }
 }
 
@@ -63,11 +74,35 @@ pub struct Checkpoint {
     pub state: State,
 }
 
-/// What the file holds.
+/// What the files hold.
 pub(super) struct Stored {
     pub(super) checkpoint: Checkpoint,
     /// The disk's part. Format 1 has none.
     pub(super) main: Option<(u64, Written)>,
+    /// The body of the last delta, and what it follows.
+    pub(super) last: Option<(Tail, Bytes)>,
+}
+
+/// Where the next delta goes, and the checksum that it continues.
+#[derive(Clone, Copy)]
+pub(super) struct Tail {
+    offset: usize,
+    sum: u32,
+}
+
+impl Tail {
+    /// A delta has its length and its checksum before its body, and shares no block with another.
+    fn after(self, body: &[u8]) -> Self {
+        let offset = (self.offset + 8 + body.len()).next_multiple_of(BLOCK_BYTES);
+        Self { offset, sum: crc32c::crc32c_append(self.sum, body).max(1) }
+    }
+
+    fn body_in(self, deltas: &[u8]) -> Option<&[u8]> {
+        let (len, rest) = deltas.get(self.offset..)?.split_first_chunk()?;
+        let (sum, rest) = rest.split_first_chunk()?;
+        let body = rest.get(..u32::from_le_bytes(*len) as usize)?;
+        (self.after(body).sum == u32::from_le_bytes(*sum)).then_some(body)
+    }
 }
 
 /// From format 2 on it covers the format too, so that a damaged format is not taken for a newer one.
@@ -75,44 +110,91 @@ fn sum_of(format: u8, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&[format]), body)
 }
 
-fn decode(bytes: &[u8]) -> Result<Stored> {
+fn decode(bytes: &[u8], deltas: &[u8]) -> Result<Stored> {
     let ([format, sum @ ..], body) =
         bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<5>).ok_or(DAMAGED)?;
     let sum = u32::from_le_bytes(*sum);
     match *format {
-        1 if sum == crc32c::crc32c(body) => {
-            Ok(Stored { checkpoint: postcard::from_bytes(body).map_err(|_| DAMAGED)?, main: None })
-        }
-        FORMAT if sum == sum_of(FORMAT, body) => {
-            let (mut checkpoint, local, main): (Checkpoint, _, _) =
+        1 if sum == crc32c::crc32c(body) => Ok(Stored {
+            checkpoint: postcard::from_bytes(body).map_err(|_| DAMAGED)?,
+            main: None,
+            last: None,
+        }),
+        2 if sum == sum_of(2, body) => {
+            let (mut checkpoint, local, serial, written): (Checkpoint, _, _, WrittenInFormat2) =
                 postcard::from_bytes(body).map_err(|_| DAMAGED)?;
             checkpoint.state.local = local;
-            Ok(Stored { checkpoint, main: Some(main) })
+            Ok(Stored { checkpoint, main: Some((serial, written.into())), last: None })
         }
+        FORMAT if sum == sum_of(FORMAT, body) => decode_with_deltas(body, sum, deltas).map_err(|_| DAMAGED),
         newer if newer > FORMAT && sum == sum_of(newer, body) => Err(DiskError::Newer),
         _ => Err(DAMAGED),
     }
 }
 
-pub(super) async fn read(storage: &impl VolumeStorage) -> Result<Stored> {
-    let file = if_found(storage.open(&private(FILE), Access::Read).await)?.ok_or(DAMAGED)?;
-    let size = storage.stat_file(&file).await?.size_bytes;
-    decode(&storage.read(&file, 0, crate::len_of(0..size.min(1 << 30))).await?)
+fn decode_with_deltas(body: &[u8], sum: u32, deltas: &[u8]) -> postcard::Result<Stored> {
+    let (mut checkpoint, local, scrub, unfinished, mut serial, mut written): (
+        Checkpoint,
+        _,
+        _,
+        _,
+        u64,
+        Written,
+    ) = postcard::from_bytes(body)?;
+    checkpoint.state.local = Local { scrub, unfinished, ..local };
+    let (mut tail, mut last) = (Tail { offset: 0, sum }, None);
+    while let Some(body) = tail.body_in(deltas) {
+        let (head, of_state, of_written): (Head, StateDelta, WrittenDelta) = postcard::from_bytes(body)?;
+        checkpoint.head = head;
+        checkpoint.state.apply_delta(of_state);
+        written.apply_delta(of_written);
+        (last, tail, serial) = (Some((tail, body)), tail.after(body), serial.saturating_add(1));
+    }
+    let last = last.map(|(tail, body)| (tail, Bytes::copy_from_slice(body)));
+    Ok(Stored { checkpoint, main: Some((serial, written)), last })
 }
 
-/// `of_core` is from [`Head::encode`], and `written` an encoded [`Written`].
+/// A missing file is empty.
+async fn read_file(storage: &impl VolumeStorage, name: &str) -> Result<Bytes> {
+    let Some(file) = if_found(storage.open(&private(name), Access::Read).await)? else {
+        return Ok(Bytes::new());
+    };
+    let size = storage.stat_file(&file).await?.size_bytes;
+    Ok(storage.read(&file, 0, crate::len_of(0..size.min(1 << 30))).await?)
+}
+
+pub(super) async fn read(storage: &impl VolumeStorage) -> Result<Stored> {
+    decode(&read_file(storage, FILE).await?, &read_file(storage, DELTAS).await?)
+}
+
+/// Writes a delta, and syncs it.
+pub(super) async fn append(storage: &impl VolumeStorage, tail: Tail, body: &[u8]) -> Result<Tail> {
+    let (next, len) = (tail.after(body), u32::try_from(body.len()).expect("the state is bounded"));
+    let mut bytes = [&len.to_le_bytes(), &next.sum.to_le_bytes(), body].concat();
+    bytes.resize(next.offset - tail.offset, 0);
+    let file = open_or_create(storage, &private(DELTAS)).await?;
+    storage.write(&file, tail.offset as u64, bytes.into()).await?;
+    storage.sync_with_length(&file).await?;
+    Ok(next)
+}
+
+/// Writes a whole checkpoint. `of_core` is from [`Head::encode`], and `written` an encoded [`Written`].
 pub(super) async fn write(
     storage: &impl VolumeStorage,
     of_core: &[u8],
     serial: u64,
     written: &[u8],
-) -> Result<()> {
+) -> Result<Tail> {
     let body = [of_core, &crate::encode(&serial), written].concat();
-    let bytes = [&MAGIC[..], &[FORMAT], &sum_of(FORMAT, &body).to_le_bytes(), &body].concat();
+    let sum = sum_of(FORMAT, &body);
+    let bytes = [&MAGIC[..], &[FORMAT], &sum.to_le_bytes(), &body].concat();
     let new = private("checkpoint.new");
     let file = open_or_create(storage, &new).await?;
     storage.set_len(&file, bytes.len() as u64).await?;
     storage.write_and_sync(&file, 0, bytes.into()).await?;
     storage.rename(&new, &private(FILE)).await?;
-    Ok(sync_dir(storage, PRIVATE).await?)
+    let deltas = open_or_create(storage, &private(DELTAS)).await?;
+    sync_dir(storage, PRIVATE).await?;
+    storage.set_len(&deltas, 0).await?;
+    Ok(Tail { offset: 0, sum })
 }

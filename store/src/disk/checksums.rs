@@ -1,10 +1,9 @@
-//! The layout of a checksum file, and the record of which parts of it are in use.
+//! The layout of a checksum file.
 //!
-//! The first page of the file holds its stamp. Each further page holds the checksums of one *region* of the data, in eight sectors.
-//! A sector has 127 checksums and its own, which is bound to the file and the place. A power loss tears no sector, so a sector
-//! whose own checksum is wrong is damaged.
+//! The file begins with its stamp. A *region* of the data has its checksums in a *page* of eight sectors with 127 each. While few of
+//! its blocks have data, it has only a *list* of those, in one sector. Every sector has its own checksum, which is bound to the file
+//! and the region. A power loss tears no sector, so a sector whose own checksum is wrong is damaged.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use csnap_storage::BLOCK_BYTES;
@@ -41,14 +40,70 @@ pub(super) fn bytes_of(region: u64) -> Range<u64> {
     region * REGION_SPAN..(region + 1) * REGION_SPAN
 }
 
-/// Where a sector lies in the checksum file.
-pub(super) fn sector_at(sector: u64) -> u64 {
-    BLOCK + sector * SECTOR_BYTES as u64
+/// The most checksums in a list: six bytes each, beside their count and the sector's own checksum.
+pub(super) const LISTED_MAX: usize = (SECTOR_BYTES - 8) / 6;
+
+/// So many regions have their lists in one block, which precedes their pages. Its first sector is left for the stamp.
+const GROUP_REGIONS: u64 = 7;
+
+/// In place of a list's count: the checksums are in the region's page.
+const MOVED: u32 = u32::MAX;
+
+/// The checksums of the blocks that are not zeros, by offset and in order.
+pub(super) type Sums = Vec<(u64, u32)>;
+
+/// How a checksum file is arranged. That never changes while the file exists.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Layout {
+    /// Of a file that was created before format 3.
+    Pages,
+    #[default]
+    ListsAndPages,
 }
 
-/// Where a region's page lies in the checksum file.
-pub(super) fn page_at(region: u64) -> u64 {
-    sector_at(region * SECTORS_PER_REGION)
+impl Layout {
+    pub(super) fn page_at(self, region: u64) -> u64 {
+        match self {
+            Self::Pages => (1 + region) * BLOCK,
+            Self::ListsAndPages => lists_at(region) + (1 + region % GROUP_REGIONS) * BLOCK,
+        }
+    }
+
+    pub(super) fn sector_at(self, sector: u64) -> u64 {
+        self.page_at(sector / SECTORS_PER_REGION) + sector % SECTORS_PER_REGION * SECTOR_BYTES as u64
+    }
+
+    /// The parts of the file that become free when these regions are dropped. `are_unused` says whether none of some regions is written.
+    pub(super) fn freed_by(
+        self,
+        regions: Range<u64>,
+        are_unused: impl Fn(Range<u64>) -> bool,
+    ) -> [Range<u64>; 2] {
+        let (first, last) = (regions.start, regions.end - 1);
+        let pages = self.page_at(first)..self.page_at(last) + BLOCK;
+        if self == Self::Pages {
+            return [pages, 0..0];
+        }
+        let frees_lists = |region: u64| {
+            let group = region - region % GROUP_REGIONS;
+            group > 0 && are_unused(group..group + GROUP_REGIONS)
+        };
+        let start = if frees_lists(first) { lists_at(first) } else { pages.start };
+        if lists_at(last) < start || frees_lists(last) {
+            [start..pages.end, 0..0]
+        } else {
+            [start..lists_at(last), lists_at(last) + BLOCK..pages.end]
+        }
+    }
+}
+
+/// Where the block with a region's list lies.
+fn lists_at(region: u64) -> u64 {
+    region / GROUP_REGIONS * (GROUP_REGIONS + 1) * BLOCK
+}
+
+pub(super) fn list_at(region: u64) -> u64 {
+    lists_at(region) + (1 + region % GROUP_REGIONS) * SECTOR_BYTES as u64
 }
 
 /// Never 0, so that zeros are not valid anywhere.
@@ -64,17 +119,51 @@ pub(super) fn encode(file: FileId, first: u64, sums: &[u32]) -> Vec<u8> {
     for (sector, sums) in (first..).zip(sums.chunks(SUMS_PER_SECTOR)) {
         let start = bytes.len();
         bytes.extend(sums.iter().flat_map(|sum| sum.to_le_bytes()));
-        bytes.extend(seal(file, sector_at(sector), &bytes[start..]));
+        bytes.extend(seal(file, Layout::Pages.sector_at(sector), &bytes[start..]));
     }
     bytes
 }
 
-/// The checksums of one sector; `None` if it is damaged.
-pub(super) fn decode(file: FileId, sector: u64, bytes: &[u8]) -> Option<impl Iterator<Item = u32>> {
+/// The content of a sector; `None` if it is damaged.
+fn unseal(file: FileId, place: u64, bytes: &[u8]) -> Option<&[u8]> {
     let (content, found) = bytes.split_last_chunk()?;
     let is_trusted = Flaw::TrustZeroedChecksums.is_on() && *bytes == [0; SECTOR_BYTES];
-    (*found == seal(file, sector_at(sector), content) || is_trusted)
-        .then(|| content.as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)))
+    (*found == seal(file, place, content) || is_trusted).then_some(content)
+}
+
+/// The checksums of one sector of a page; `None` if it is damaged.
+pub(super) fn decode(file: FileId, sector: u64, bytes: &[u8]) -> Option<impl Iterator<Item = u32>> {
+    let content = unseal(file, Layout::Pages.sector_at(sector), bytes)?;
+    Some(content.as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)))
+}
+
+/// A region's list. Without checksums, it says that they have moved to the page.
+pub(super) fn encode_list(file: FileId, region: u64, sums: Option<&[(u64, u32)]>) -> Vec<u8> {
+    assert!(sums.unwrap_or_default().len() <= LISTED_MAX, "a list fits its sector");
+    let mut bytes = Vec::with_capacity(SECTOR_BYTES);
+    bytes.extend(sums.map_or(MOVED, |sums| sums.len().try_into().expect("it fits")).to_le_bytes());
+    for (at, sum) in sums.unwrap_or_default() {
+        bytes.extend(u16::try_from(at % REGION_SPAN / BLOCK).expect("a region is short").to_le_bytes());
+        bytes.extend(sum.to_le_bytes());
+    }
+    bytes.resize(SECTOR_BYTES - 4, 0);
+    bytes.extend(seal(file, !region, &bytes));
+    bytes
+}
+
+/// What [`encode_list`] was given; `None` if the list is damaged.
+pub(super) fn decode_list(file: FileId, region: u64, bytes: &[u8]) -> Option<Option<Sums>> {
+    let (count, rows) = unseal(file, !region, bytes)?.split_first_chunk()?;
+    let (count, data) = (u32::from_le_bytes(*count), bytes_of(region));
+    if count == MOVED {
+        return Some(None);
+    }
+    let row = |&[low, high, ref sum @ ..]: &[u8; 6]| {
+        (data.start + u64::from(u16::from_le_bytes([low, high])) * BLOCK, u32::from_le_bytes(*sum))
+    };
+    let sums = Sums::from_iter(rows.as_chunks().0.get(..count as usize)?.iter().map(row));
+    let is_valid = sums.is_sorted_by(|a, b| a.0 < b.0) && sums.last().is_none_or(|(at, _)| *at < data.end);
+    is_valid.then_some(Some(sums))
 }
 
 pub(super) const STAMP_BYTES: usize = 12;
@@ -87,54 +176,6 @@ pub(super) fn encode_stamp(id: ReplicaId, file: FileId, stamp: u64) -> Vec<u8> {
 pub(super) fn decode_stamp(id: ReplicaId, file: FileId, bytes: &[u8]) -> Option<u64> {
     let (stamp, found) = bytes.split_first_chunk()?;
     (*found == seal(file, id, stamp)).then_some(u64::from_le_bytes(*stamp))
-}
-
-/// What the replica knows of its files without asking them. A file that is not here is empty.
-pub(super) type Written = BTreeMap<FileId, WrittenFile>;
-
-/// See [`Written`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct WrittenFile {
-    /// Every change raises it. A checksum file with a lower stamp is an older copy.
-    pub(super) stamp: u64,
-    /// A bit for each region whose page of checksums is in use, 64 to a word. All other regions are zeros.
-    regions: BTreeMap<u64, u64>,
-}
-
-impl WrittenFile {
-    pub(super) fn data_bytes(&self) -> u64 {
-        self.regions.values().map(|word| u64::from(word.count_ones()) * REGION_SPAN).sum()
-    }
-
-    pub(super) fn has(&self, region: u64) -> bool {
-        self.regions.get(&(region / 64)).is_some_and(|word| word >> (region % 64) & 1 == 1)
-    }
-
-    /// The regions in use, from `first` on.
-    pub(super) fn from(&self, first: u64) -> impl Iterator<Item = u64> {
-        let set = |(at, word): (&u64, &u64)| {
-            let (at, word) = (*at, *word);
-            (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| at * 64 + bit)
-        };
-        self.regions.range(first / 64..).flat_map(set).skip_while(move |region| *region < first)
-    }
-
-    pub(super) fn add(&mut self, region: u64) {
-        *self.regions.entry(region / 64).or_default() |= 1 << (region % 64);
-    }
-
-    /// Returns whether any of them was in use.
-    pub(super) fn remove(&mut self, regions: Range<u64>) -> bool {
-        let used: Vec<u64> = self.from(regions.start).take_while(|region| *region < regions.end).collect();
-        for region in &used {
-            let word = self.regions.get_mut(&(region / 64)).expect("it was just found");
-            *word &= !(1 << (region % 64));
-            if *word == 0 {
-                self.regions.remove(&(region / 64));
-            }
-        }
-        !used.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -150,11 +191,30 @@ mod tests {
     }
 
     #[test]
-    fn regions_are_added_listed_and_removed_across_words() {
-        let mut file = WrittenFile::default();
-        [0, 63, 64, 200].into_iter().for_each(|region| file.add(region));
-        assert!(file.from(1).eq([63, 64, 200]));
-        assert!(file.remove(63..200) && !file.remove(1..200));
-        assert!(file.from(0).eq([0, 200]) && !file.has(64));
+    fn a_list_is_valid_only_in_its_own_place() {
+        let full =
+            Sums::from_iter((0..).map(|block| (3 * REGION_SPAN + 12 * block * BLOCK, 9)).take(LISTED_MAX));
+        for sums in [None, Some(Vec::new()), Some(full)] {
+            let list = encode_list(7, 3, sums.as_deref());
+            assert_eq!(decode_list(7, 3, &list), Some(sums));
+            assert!(decode_list(8, 3, &list).is_none() && decode_list(7, 4, &list).is_none());
+        }
+        assert!(decode_list(7, 3, &[0; SECTOR_BYTES]).is_none());
+    }
+
+    #[test]
+    fn dropped_regions_free_their_checksums_and_no_others() {
+        let layout = Layout::ListsAndPages;
+        for dropped in (0..30).flat_map(|start| (start + 1..30).map(move |end| start..end)) {
+            for kept in (0..30).filter(|kept| !dropped.contains(kept)) {
+                let freed = layout.freed_by(dropped.clone(), |regions| !regions.contains(&kept));
+                let is_freed = |at: u64| freed.iter().any(|bytes| bytes.contains(&at));
+                assert!(![0, list_at(kept), layout.page_at(kept)].into_iter().any(is_freed));
+                for region in dropped.clone() {
+                    assert!(is_freed(layout.page_at(region)));
+                    assert!(is_freed(list_at(region)) || [0, lists_at(kept)].contains(&lists_at(region)));
+                }
+            }
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Converts a replica of format 1, whose checksum files were plain arrays and which had no record of written regions.
 //!
-//! The new checksum files are written beside the old ones. The first checkpoint of format 2 makes them count, and then they take
+//! The new checksum files are written beside the old ones. The first checkpoint of a later format makes them count, and then they take
 //! the old names. A crash before that checkpoint leaves a replica of format 1.
 
 use std::collections::BTreeSet;
@@ -8,11 +8,10 @@ use std::collections::BTreeSet;
 use csnap_storage::replicated::protocol::FileId;
 use csnap_storage::{Access, BLOCK_BYTES, VolumeStorage};
 
-use super::checksums::{
-    self, REGION_SPAN, SECTORS_PER_REGION, UNKNOWN, Written, WrittenFile, bytes_of, page_at, sum_of,
-};
+use super::checksums::{self, Layout, REGION_SPAN, SECTORS_PER_REGION, UNKNOWN, bytes_of, sum_of};
 use super::journal::Scanned;
 use super::main::{FILES, SUMS, edges_of, path_of, read_exact};
+use super::written::{Form, Written, WrittenFile};
 use super::{Checkpoint, DiskError, Result, if_found, open_or_create, private, sync_dir};
 use crate::canary::Flaw;
 use crate::{BLOCK, ReplicaId, len_of};
@@ -43,12 +42,12 @@ pub(super) async fn convert<S: VolumeStorage>(
     for (file, effect) in journal.entries.iter().filter_map(|(_, entry)| later.replay(entry)) {
         torn.extend(edges_of(&effect).map(|at| (file, at)));
     }
-    let mut written = Written::new();
+    let mut written = Written::default();
     for (file, _) in state.names.sizes() {
         let may_be_gone = later.names.size(file).is_err() || head.whole_from > state.index;
         let open = async |dir| if_found(storage.open_data(&path_of(dir, file), Access::Read).await);
         match open(FILES).await?.zip(open(SUMS).await?) {
-            Some(old) => drop(written.insert(file, convert_file(storage, head.id, file, &old, &torn).await?)),
+            Some(old) => convert_file(storage, head.id, file, &old, &torn, &mut written).await?,
             None if may_be_gone => {}
             None => return Err(DiskError::Damaged("a file of the main store")),
         }
@@ -63,10 +62,12 @@ async fn convert_file<S: VolumeStorage>(
     file: FileId,
     (data, old): &(S::File, S::File),
     torn: &BTreeSet<(FileId, u64)>,
-) -> Result<WrittenFile> {
+    written: &mut Written,
+) -> Result<()> {
     let new = open_or_create(storage, &(path_of(SUMS, file) + NEW)).await?;
     storage.set_len(&new, 0).await?;
-    let (mut written, mut at) = (WrittenFile::default(), 0);
+    written.files.insert(file, WrittenFile { stamp: 0, layout: Layout::Pages });
+    let mut at = 0;
     loop {
         let by_sums = storage.next_data(old, at / BLOCK * SUM_BYTES).await?.map(|at| at / SUM_BYTES * BLOCK);
         let Some(next) = by_sums.into_iter().chain(storage.next_data(data, at).await?).min() else { break };
@@ -89,17 +90,17 @@ async fn convert_file<S: VolumeStorage>(
         }
         if sums.iter().any(|sum| *sum != 0) {
             let page = checksums::encode(file, region * SECTORS_PER_REGION, &sums);
-            storage.write(&new, page_at(region), page.into()).await?;
-            written.add(region);
+            storage.write(&new, Layout::Pages.page_at(region), page.into()).await?;
+            written.add(file, region, Form::Page);
         }
         at = bytes.end;
     }
-    let mut stamp = checksums::encode_stamp(id, file, written.stamp);
+    let mut stamp = checksums::encode_stamp(id, file, 0);
     stamp.resize(len_of(0..BLOCK), 0);
     storage.write_and_sync(&new, 0, stamp.into()).await?;
     // The process of format 1 may have died with changes in the page cache, which the new checksums now cover.
     storage.sync(data).await?;
-    Ok(written)
+    Ok(())
 }
 
 /// The files whose new checksums do not have their name yet.
@@ -117,7 +118,7 @@ pub(super) async fn discard(storage: &impl VolumeStorage) -> Result<()> {
     Ok(sync_dir(storage, &dir).await?)
 }
 
-/// Gives the new checksum files their names, once the checkpoint is of format 2.
+/// Gives the new checksum files their names, once the checkpoint is of a later format.
 pub(super) async fn finish(storage: &impl VolumeStorage) -> Result<()> {
     let (dir, converted) = (private(SUMS), unfinished(storage).await?);
     for name in &converted {

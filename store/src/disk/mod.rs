@@ -1,7 +1,7 @@
 //! A replica's directory, and the jobs that the core has done in it.
 //!
 //! ```text
-//! .replica/checkpoint   the state as of the last entry that is synced in the main store
+//! .replica/checkpoint   with .replica/deltas: the state as of the last entry that is synced in the main store
 //! .replica/progress     how far the checkpoints and the journal have come
 //! .replica/journal/N    preallocated files, each of which holds one segment at a time
 //! .replica/files/ID     the main store; .replica/sums/ID has a checksum for each block
@@ -18,6 +18,7 @@ mod open;
 mod progress;
 mod recover;
 mod view;
+mod written;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -142,6 +143,8 @@ pub struct Disk<S: VolumeStorage> {
     slots: journal::Slots<S>,
     main: Main<S>,
     progress: ProgressFile<S>,
+    /// `None` until a whole checkpoint was written.
+    tail: Cell<Option<checkpoint::Tail>>,
     has_ballast: Cell<bool>,
     /// The directory still holds what a former replica has left.
     has_remains: Cell<bool>,
@@ -175,6 +178,12 @@ impl<S: VolumeStorage> Disk<S> {
     /// The size of the regions in which the replica has data.
     pub fn data_bytes(&self) -> u64 {
         self.main.data_bytes()
+    }
+
+    /// Lets the replica keep about so many descriptors open. A changed file stays open until it is synced, so with too few, writes to
+    /// many files need more syncs.
+    pub fn allow_descriptors(&self, count: usize) {
+        self.main.allow_open(count / 2);
     }
 
     /// Does a job.
@@ -227,8 +236,16 @@ impl<S: VolumeStorage> Disk<S> {
             self.hide_remains().await?;
             format1::discard(&self.storage).await?;
         }
-        let (synced, serial) = (self.main.sync_all().await?, self.progress.get().checkpoint + 1);
-        checkpoint::write(&self.storage, of_core, serial, &synced.written).await?;
+        let delta = of_core.strip_prefix(checkpoint::DELTA_TAG);
+        let (synced, serial) =
+            (self.main.sync_all(delta.is_none()).await?, self.progress.get().checkpoint + 1);
+        self.tail.set(Some(match delta {
+            Some(delta) => {
+                let tail = self.tail.get().expect("the first checkpoint is whole");
+                checkpoint::append(&self.storage, tail, &[delta, &synced.written].concat()).await?
+            }
+            None => checkpoint::write(&self.storage, of_core, serial, &synced.written).await?,
+        }));
         self.progress.rewrite(serial).await?;
         self.main.on_checkpointed(synced);
         if self.has_remains.take() { self.main.unlink_strays().await } else { Ok(()) }

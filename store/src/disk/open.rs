@@ -3,14 +3,15 @@
 //! If there is any doubt, the store starts as an empty replica with a new id, and the leader refills it. The directory stays as it
 //! is until that begins, so that `csnap store recover` can still use it if no majority is complete.
 
+use bytes::Bytes;
 use csnap_proto::Name;
 use csnap_storage::{StorageError, VolumeStorage};
 
-use super::checkpoint::{self, Stored};
-use super::checksums::Written;
+use super::checkpoint::{self, Stored, Tail};
 use super::journal::{self, Scan, Scanned, Slots};
 use super::main::{self, FILES, Main, SUMS};
 use super::progress::{Progress, ProgressFile};
+use super::written::Written;
 use super::{
     Checkpoint, Disk, DiskError, Head, Recovered, Result, Sizes, format1, if_found, open_or_create, private,
     sync_dir, view,
@@ -24,6 +25,7 @@ use crate::state::{PRIVATE, State};
 pub(super) struct Inspected {
     pub(super) checkpoint: Checkpoint,
     pub(super) scan: Scan,
+    last_delta: Option<(Tail, Bytes)>,
     pub(super) damaged_files: Vec<u64>,
     /// Why it may lack something that it has acknowledged, for people.
     pub(super) doubts: Vec<String>,
@@ -94,9 +96,10 @@ impl<S: VolumeStorage> Disk<S> {
         let mut disk = Self {
             sizes,
             slots: Slots::new(storage.clone(), sizes.segment_bytes),
-            main: Main::new(storage.clone(), Written::new(), Progress::default()),
+            main: Main::new(storage.clone(), Written::default(), Progress::default(), sizes),
             progress: ProgressFile::new(storage.clone(), Progress::default()),
             has_ballast: if_found(storage.stat(&private("ballast")).await)?.is_some().into(),
+            tail: None.into(),
             has_remains: false.into(),
             storage,
             _lock,
@@ -111,14 +114,18 @@ impl<S: VolumeStorage> Disk<S> {
         }
     }
 
-    async fn inspect_replica(&mut self, Stored { mut checkpoint, main }: Stored) -> Result<Inspected> {
+    async fn inspect_replica(&mut self, Stored { mut checkpoint, main, last }: Stored) -> Result<Inspected> {
         let (serial, written) = match main {
             Some(main) => main,
             None => (1, self.convert(&mut checkpoint).await?),
         };
         format1::finish(&self.storage).await?;
         let (id, mut doubts) = (checkpoint.head.id, Vec::new());
-        if let Condition::Incomplete(why) = &checkpoint.state.local.condition {
+        // A replica whose refill has begun has its new id already, and none of the files that were in doubt.
+        let is_refilling = checkpoint.state.group == 0 && checkpoint.state.local.unfinished.is_some();
+        if let Condition::Incomplete(why) = &checkpoint.state.local.condition
+            && !is_refilling
+        {
             doubts.push(why.clone());
         }
         let progress = Progress::read(&self.storage).await?.filter(|progress| progress.id == id);
@@ -128,7 +135,7 @@ impl<S: VolumeStorage> Disk<S> {
             doubts.push(format!("{PRIVATE}/progress is missing or damaged"));
         }
         if serial < known.checkpoint {
-            doubts.push("the checkpoint is an older copy".to_owned());
+            doubts.push("the checkpoint is an older copy, or its deltas are damaged".to_owned());
         }
         // The others judge this replica by the checkpoint's marks, so the journal must have all that those claim.
         let reached = known.journal.max(checkpoint.state.local.runs.furthest());
@@ -144,10 +151,10 @@ impl<S: VolumeStorage> Disk<S> {
             let [data, sums] = [FILES, SUMS].map(|dir| main::path_of(dir, *file));
             doubts.push(format!("{data} or {sums} is missing, damaged or an older copy"));
         }
-        Ok(Inspected { checkpoint, scan, damaged_files, doubts })
+        Ok(Inspected { checkpoint, scan, last_delta: last, damaged_files, doubts })
     }
 
-    /// Brings a replica of format 1 to format 2.
+    /// Brings a replica of format 1 to the present format.
     async fn convert(&mut self, checkpoint: &mut Checkpoint) -> Result<Written> {
         self.measure().await?;
         let scan = self.slots.scan(checkpoint, true).await?;
@@ -169,11 +176,18 @@ impl<S: VolumeStorage> Disk<S> {
     }
 
     fn use_files(&mut self, written: Written, progress: Progress) {
-        self.main = Main::new(self.storage.clone(), written, progress);
+        self.main = Main::new(self.storage.clone(), written, progress, self.sizes);
         self.progress = ProgressFile::new(self.storage.clone(), progress);
     }
 
-    async fn resume(&self, Inspected { checkpoint, scan, .. }: Inspected) -> Result<(Checkpoint, Scanned)> {
+    async fn resume(
+        &self,
+        Inspected { checkpoint, scan, last_delta, .. }: Inspected,
+    ) -> Result<(Checkpoint, Scanned)> {
+        // The last process may have died before it synced the delta.
+        if let Some((tail, body)) = last_delta.filter(|_| !Flaw::TrustUnsyncedDelta.is_on()) {
+            checkpoint::append(&self.storage, tail, &body).await?;
+        }
         view::hide(&self.storage, &checkpoint.state.names).await?;
         self.main.unlink_strays().await?;
         self.slots.preallocate(self.sizes.segments).await?;
@@ -189,7 +203,7 @@ impl<S: VolumeStorage> Disk<S> {
     /// With a doubt, what the directory holds stays until the first checkpoint.
     async fn begin_anew(&mut self, id: ReplicaId, doubt: Option<String>) -> Result<(Checkpoint, Scanned)> {
         let (head, mut state) = (Head { id, ..Head::default() }, State::default());
-        self.use_files(Written::new(), Progress { id, starts: 1, ..Progress::default() });
+        self.use_files(Written::default(), Progress { id, starts: 1, ..Progress::default() });
         self.has_remains.set(true);
         match doubt {
             Some(why) => state.local.condition = Condition::Incomplete(why),

@@ -83,7 +83,7 @@ impl<S: VolumeStorage> Survivor<S> {
     /// # Errors
     /// If the disk fails.
     pub async fn recover(self, group: u64, unix_seconds: u64, address: SocketAddr) -> Result<()> {
-        let Self { disk, node, found: Inspected { checkpoint, scan, damaged_files, doubts } } = self;
+        let Self { disk, node, found: Inspected { checkpoint, scan, damaged_files, doubts, .. } } = self;
         let (head, mut state) = (checkpoint.head, checkpoint.state);
         if scan.journal.entries.iter().any(|(_, entry)| State::is_from_newer_release(entry)) {
             return Err(DiskError::Newer);

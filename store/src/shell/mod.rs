@@ -8,7 +8,7 @@ mod recover;
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use csnap_storage::Storage;
@@ -18,6 +18,7 @@ use csnap_transport::Tls;
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
+use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::{LocalSet, spawn_local};
@@ -107,6 +108,9 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
         let (disk, recovered) =
             Disk::open(storage.clone(), &config.node, getrandom::u64()?.max(1), config.sizes()).await?;
         ensure!(recovered.free_bytes >= free_bytes_min, "the disk is full");
+        // The other half is left for connections.
+        let descriptors = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
+        disk.allow_descriptors(descriptors.unwrap_or(usize::MAX) / 2);
         // A disk that is too full for the tests has passed them before.
         if storage.probe().await.is_ok() {
             let file = storage
@@ -169,6 +173,7 @@ impl Daemon {
                 () = &mut shutdown => self.store.take_in(Input::Stop),
                 _ = ticks.tick() => {
                     self.announce_members();
+                    self.store.set_time(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
                     self.store.take_in(Input::Tick);
                 }
                 Some(done) = self.jobs.next() => self.store.take_in(Input::Done(done)),

@@ -1,24 +1,25 @@
 //! The index of changed regions: which byte ranges were written since the replica that lags most, each with the last entry that did.
 //! It may name too much, never too little.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use serde::{Deserialize, Serialize};
 
+use crate::tracked::Tracked;
+
 /// See the module.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Changed {
     /// It covers the entries after this one.
-    since: u64,
+    pub(super) since: u64,
     /// From file and start to end and entry. They do not overlap.
-    ranges: BTreeMap<(FileId, u64), (u64, u64)>,
+    pub(super) ranges: Tracked<(FileId, u64), (u64, u64)>,
 }
 
 impl Changed {
     pub(super) fn since(index: u64) -> Self {
-        Self { since: index, ranges: BTreeMap::new() }
+        Self { since: index, ranges: Tracked::default() }
     }
 
     /// Whether it knows all that changed after this entry.
@@ -47,20 +48,25 @@ impl Changed {
     }
 
     pub(super) fn forget_file(&mut self, file: FileId) {
-        self.ranges.extract_if((file, 0)..=(file, u64::MAX), |_, _| true).for_each(drop);
+        self.ranges.remove_if((file, 0)..=(file, u64::MAX), |_| true);
     }
 
     /// Forgets the entries up to `index`. If more than `ranges_max` ranges are left, joins the closest until half as many are.
     pub fn trim(&mut self, index: u64, ranges_max: usize) {
         if index > self.since {
             self.since = index;
-            self.ranges.retain(|_, (_, changed)| *changed > index);
+            self.ranges.remove_if(.., |(_, changed)| *changed <= index);
         }
         if self.ranges.len() > ranges_max {
-            let mut gap = 0;
-            while self.ranges.len() > ranges_max / 2 && gap < FILE_BYTES_MAX {
-                self.ranges = joined(std::mem::take(&mut self.ranges), gap).into_iter().collect();
+            let (mut rows, mut gap) =
+                (Vec::from_iter(self.ranges.iter().map(|(key, value)| (*key, *value))), 0);
+            while rows.len() > ranges_max / 2 && gap < FILE_BYTES_MAX {
+                rows = joined(rows, gap);
                 gap = 2 * gap + crate::BLOCK;
+            }
+            if rows.len() < self.ranges.len() {
+                self.ranges.remove_if(.., |_| true);
+                rows.into_iter().for_each(|(key, value)| self.ranges.insert(key, value));
             }
         }
     }

@@ -4,7 +4,9 @@
 //! how far the others have come.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
+use csnap_storage::replicated::protocol::FileId;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicaId;
@@ -124,6 +126,29 @@ pub(crate) enum Kinship {
     AncestorOrStranger,
 }
 
+/// How far the replica's own scrubs have come. Times are in seconds since 1970.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ScrubProgress {
+    pub(crate) due_at: Option<u64>,
+    pub(crate) ended_at: Option<u64>,
+    /// The file and the offset at which the present scrub goes on.
+    pub(crate) next: Option<(FileId, u64)>,
+}
+
+/// How far a resync has come: outside `left`, the main store is as of entry `index` of `group`, or newer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Unfinished {
+    pub(crate) group: u64,
+    pub(crate) index: u64,
+    /// Whole blocks, in any order.
+    pub(crate) left: Vec<(FileId, Range<u64>)>,
+    /// The newest entry that the copied data may include.
+    pub(crate) newest: u64,
+    /// For reports.
+    pub(crate) is_full: bool,
+    pub(crate) done_bytes: u64,
+}
+
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Local {
@@ -134,6 +159,11 @@ pub(crate) struct Local {
     pub(crate) leaders: Leaders,
     /// A replica without a copy may have it from another group than the one that it then joins.
     pub(crate) recovery: Option<Recovery>,
+    /// Format 2 lacks these two, so a checkpoint stores them after the rest.
+    #[serde(skip)]
+    pub(crate) scrub: ScrubProgress,
+    #[serde(skip)]
+    pub(crate) unfinished: Option<Unfinished>,
 }
 
 impl Local {

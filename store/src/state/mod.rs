@@ -1,7 +1,8 @@
-//! Everything about a pool except the content of its files. It changes when an entry is committed, identically on every replica, and each
-//! checkpoint holds all of it.
+//! Everything about a pool except the content of its files. It changes when an entry is committed, identically on every replica, and
+//! checkpoints store it.
 
 mod changed;
+mod delta;
 mod local;
 mod members;
 mod names;
@@ -18,9 +19,13 @@ use csnap_storage::replicated::protocol::{
 use serde::{Deserialize, Serialize};
 
 pub use self::changed::Changed;
-pub(crate) use self::local::{Kinship, Leader, Leaders, Local, Mark, Recovery, Runs};
+pub(crate) use self::delta::StateDelta;
+pub(crate) use self::local::{
+    Kinship, Leader, Leaders, Local, Mark, Recovery, Runs, ScrubProgress, Unfinished,
+};
 pub use self::members::{GroupChange, Member, Members};
 pub use self::names::{Named, Names, PRIVATE};
+pub(crate) use self::sessions::SESSIONS_MAX;
 use self::sessions::{Sessions, Turn};
 use crate::ReplicaId;
 use crate::message::Entry;
@@ -193,6 +198,10 @@ impl State {
     #[must_use]
     pub fn is_fenced(&self, session: SessionId) -> bool {
         self.sessions.is_fenced(session)
+    }
+
+    pub(crate) fn registered_sessions(&self) -> usize {
+        self.sessions.registered()
     }
 
     pub(crate) fn knows(&self, session: SessionId) -> bool {

@@ -1,15 +1,14 @@
 //! Paths, link counts and sizes.
 
-use std::collections::BTreeMap;
-
-use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId, Refusal};
+use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FILES_MAX, FileId, Refusal};
 use serde::{Deserialize, Serialize};
+
+use crate::tracked::Tracked;
 
 /// The directory of a replica's own files. No name of the pool may hide it.
 pub const PRIVATE: &str = ".replica";
 
-/// These keep the state small enough for memory, and for one message.
-const NAMES_MAX: usize = 200_000;
+/// Keeps the state small enough for memory, and for one message.
 const PATH_BYTES_MAX: usize = 200;
 
 type Result<T> = std::result::Result<T, Refusal>;
@@ -23,7 +22,7 @@ pub enum Named {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct File {
+pub(super) struct File {
     size: u64,
     links: u32,
 }
@@ -31,8 +30,8 @@ struct File {
 /// See the module. A file without a name stays until it is freed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Names {
-    paths: BTreeMap<String, Named>,
-    files: BTreeMap<FileId, File>,
+    pub(super) paths: Tracked<String, Named>,
+    pub(super) files: Tracked<FileId, File>,
 }
 
 impl Names {
@@ -81,6 +80,16 @@ impl Names {
         self.files.iter().filter(|(_, file)| file.links == 0).map(|(id, _)| *id).collect()
     }
 
+    /// The number that [`FILES_MAX`] limits.
+    pub(crate) fn count(&self) -> usize {
+        self.paths.len().max(self.files.len())
+    }
+
+    /// The first file with this id or a higher one.
+    pub(crate) fn file_from(&self, first: FileId) -> Option<FileId> {
+        self.files.range(first..).next().map(|(file, _)| *file)
+    }
+
     pub(super) fn resize(&mut self, file: FileId, size: u64) -> Result<()> {
         let file = self.files.get_mut(&file).ok_or(Refusal::Stale)?;
         file.size = (size <= FILE_BYTES_MAX).then_some(size).ok_or(Refusal::TooLarge)?;
@@ -100,14 +109,14 @@ impl Names {
     pub(super) fn link(&mut self, from: &str, to: &str) -> Result<()> {
         let id = self.file_at(from)?;
         self.insert(to, Named::File(id))?;
-        self.files.entry(id).and_modify(|file| file.links += 1);
+        self.files.get_mut(&id).into_iter().for_each(|file| file.links += 1);
         Ok(())
     }
 
     /// Returns the file if that was its last name.
     pub(super) fn unlink(&mut self, path: &str) -> Result<Option<FileId>> {
         let id = self.file_at(path)?;
-        self.paths.remove(path);
+        self.paths.remove(&path.to_owned());
         let file = self.files.get_mut(&id).ok_or(Refusal::Stale)?;
         file.links = file.links.saturating_sub(1);
         Ok((file.links == 0).then_some(id))
@@ -118,7 +127,7 @@ impl Names {
         if self.below(path).next().is_some() {
             return Err(Refusal::NotEmpty);
         }
-        self.paths.remove(path).map(drop).ok_or(Refusal::Invalid)
+        self.paths.remove(&path.to_owned()).map(drop).ok_or(Refusal::Invalid)
     }
 
     /// Returns the file that had the name `to`, if that was its last.
@@ -177,7 +186,7 @@ impl Names {
         if self.paths.contains_key(path) {
             return Err(Refusal::Exists);
         }
-        if self.paths.len().max(self.files.len()) >= NAMES_MAX {
+        if self.count() >= FILES_MAX {
             return Err(Refusal::NoSpace);
         }
         self.paths.insert(path.to_owned(), named);

@@ -6,12 +6,14 @@ use csnap_storage::replicated::protocol::{Answer, Outcome, Refusal, SessionId, W
 use csnap_storage::{Fate, Run};
 use serde::{Deserialize, Serialize};
 
+use crate::tracked::Tracked;
+
 /// Beyond so many, the session that was idle for longest is forgotten, those without a registered run first. A forgotten session can
 /// change nothing, and one with a run cannot read once it has reconnected, so that is as safe as a fence.
-const SESSIONS_MAX: usize = 4096;
+pub(crate) const SESSIONS_MAX: usize = 4096;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Session {
+pub(super) struct Session {
     /// The number of its last change, and the index of that entry.
     number: u64,
     index: u64,
@@ -30,7 +32,7 @@ pub(super) enum Turn {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Sessions(BTreeMap<SessionId, Session>);
+pub(super) struct Sessions(pub(super) Tracked<SessionId, Session>);
 
 impl Sessions {
     pub(super) fn is_fenced(&self, id: SessionId) -> bool {
@@ -48,7 +50,7 @@ impl Sessions {
             }
             self.make_room();
         }
-        let session = self.0.entry(id).or_default();
+        let session = self.0.or_default(id);
         while session.outcomes.first_key_value().is_some_and(|(oldest, _)| *oldest <= answered) {
             session.outcomes.pop_first();
         }
@@ -74,12 +76,14 @@ impl Sessions {
     }
 
     pub(super) fn register(&mut self, id: SessionId, run: Run) {
-        self.0.entry(id).and_modify(|session| _ = session.runs.insert(run));
+        self.0.get_mut(&id).into_iter().for_each(|session| _ = session.runs.insert(run));
     }
 
     /// A run that is not registered has never touched a volume, or was fenced before.
     pub(super) fn fence(&mut self, run: Run, fate: Fate) {
-        for session in self.0.values_mut().filter(|session| session.runs.contains(&run)) {
+        let of_run = self.0.iter().filter(|(_, session)| session.runs.contains(&run));
+        for id in Vec::from_iter(of_run.map(|(id, _)| *id)) {
+            let session = self.0.or_default(id);
             session.is_fenced |= fate != Fate::Finished;
             if fate != Fate::Lost {
                 session.runs.remove(&run);
@@ -88,7 +92,14 @@ impl Sessions {
     }
 
     pub(super) fn fence_all(&mut self) {
-        self.0.values_mut().for_each(|session| session.is_fenced = true);
+        for id in Vec::from_iter(self.0.keys().copied()) {
+            self.0.or_default(id).is_fenced = true;
+        }
+    }
+
+    /// The number of sessions that it would harm to forget.
+    pub(super) fn registered(&self) -> usize {
+        self.0.values().filter(|session| !session.is_fenced && !session.runs.is_empty()).count()
     }
 
     fn make_room(&mut self) {

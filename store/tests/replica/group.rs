@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use csnap_storage::Storage;
 use csnap_storage::replicated::protocol::{
-    Answer, Call, Change, Outcome, Query, REPLICAS_MAX, Reply, Request,
+    Answer, Call, Change, FileId, Outcome, Query, REPLICAS_MAX, Reply, Request,
 };
 use csnap_storage::sim::{Rng, SimDisk, SimNode, SimStorage, executor};
 use csnap_store::core::{Input, Output, Settings, Store};
 use csnap_store::disk::{Disk, DiskError, Job, Sizes};
-use csnap_store::message::Body;
+use csnap_store::message::{Body, Replica};
 
 pub(crate) const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8 };
 
@@ -71,6 +71,8 @@ pub(crate) struct Group {
     /// No message passes between these two sets of seats.
     pub(crate) cut: [Vec<usize>; 2],
     pub(crate) failures: Vec<(usize, String)>,
+    /// Of the last change that [`Self::must`] has made.
+    number: u64,
 }
 
 impl Group {
@@ -96,6 +98,7 @@ impl Group {
             down: None,
             cut: Default::default(),
             failures: Vec::new(),
+            number: 0,
         };
         group.tick(60);
         group
@@ -182,6 +185,42 @@ impl Group {
 
     pub(crate) fn create(&mut self, number: u64, path: &str) -> Option<Outcome> {
         self.change(number, Change::Create { path: path.to_owned() })
+    }
+
+    /// Makes the next change, which must succeed.
+    pub(crate) fn must(&mut self, change: Change) -> Answer {
+        self.number += 1;
+        let conn = self.said.len() as u64;
+        let outcome = self.call(Call::Change { number: self.number, answered: self.number - 1, change });
+        self.give(self.leader().expect("there is a leader"), Input::Closed { conn });
+        outcome.expect("it is answered").expect("it succeeds")
+    }
+
+    pub(crate) fn new_file(&mut self) -> FileId {
+        let created = self.must(Change::Create { path: format!("file-{}", self.number) });
+        let Answer::File(file) = created else { panic!("it is not created") };
+        file
+    }
+
+    pub(crate) fn write_block(&mut self, file: FileId, offset: u64, byte: u8) {
+        self.must(Change::Write { file, offset, is_urgent: false, data: vec![byte; 4096].into() });
+    }
+
+    /// In a seat's data file.
+    pub(crate) fn byte_at(&self, seat: usize, file: FileId, offset: u64) -> Option<u8> {
+        self.disks[seat].peek_at(&format!(".replica/files/{file}"), offset, 1)?.first().copied()
+    }
+
+    pub(crate) fn report_of(&self, seat: usize) -> Replica {
+        self.stores[seat].1.view().members.swap_remove(seat).replica.expect("it knows itself")
+    }
+
+    /// Starts a seat's store again after a power loss.
+    pub(crate) fn power_cycle(&mut self, seat: usize, seed: u64) {
+        let disk = self.disks[seat].fork();
+        disk.power_loss(seed);
+        self.hung_jobs.retain(|(hung, _)| *hung != seat);
+        self.restart(seat.try_into().expect("few"), disk);
     }
 
     pub(crate) fn write_a_file(&mut self) {

@@ -7,7 +7,10 @@ use csnap_store::state::{Effect, State};
 use crate::group::open;
 
 const FILE: u64 = 9;
-const BYTES: usize = 3 * 4096;
+const BYTES: usize = 6 * 4096;
+
+/// Two more blocks overflow the list of checksums.
+const FILLED_BYTES: usize = 3 * 4096;
 
 fn apply(effects: &[Effect], is_replay: bool) -> Job {
     Job::Apply { effects: effects.iter().map(|effect| (FILE, effect.clone())).collect(), is_replay }
@@ -19,12 +22,10 @@ fn prepared() -> SimDisk {
     let (disk, _) = open(&medium, 0, 1).expect("it opens");
     let progress = medium.peek(".replica/progress").expect("it exists");
     let id = u64::from_le_bytes(*progress.first_chunk().expect("it begins with the id"));
-    executor::run(
-        disk.perform(apply(
-            &[Effect::Create, Effect::Write { offset: 0, data: vec![1; BYTES].into() }],
-            false,
-        )),
-    );
+    executor::run(disk.perform(apply(
+        &[Effect::Create, Effect::Write { offset: 0, data: vec![1; FILLED_BYTES].into() }],
+        false,
+    )));
     executor::run(disk.perform(Job::Checkpoint(Head { id, ..Head::default() }.encode(&State::default()))));
     medium.fork()
 }
@@ -37,9 +38,11 @@ async fn apply_in_jobs(disk: &Disk<SimStorage>, effects: &[Effect], each: usize,
 
 fn ends_whole(medium: &SimDisk, seed: u64) -> bool {
     let (mut rng, mut expected, mut effects) = (Rng::new(seed), vec![1; BYTES], Vec::new());
+    expected[FILLED_BYTES..].fill(0);
+    let len = if seed.is_multiple_of(2) { FILLED_BYTES } else { BYTES };
     for turn in 2..8 {
-        let (start, byte) = (rng.index(BYTES), if rng.chance(0.4) { 0 } else { turn });
-        let end = BYTES.min(start + 1 + rng.index(5000));
+        let (start, byte) = (rng.index(len), if rng.chance(0.4) { 0 } else { turn });
+        let end = len.min(start + 1 + rng.index(5000));
         expected[start..end].fill(byte);
         effects.push(match byte {
             0 => Effect::Zero(start as u64..end as u64),
@@ -80,5 +83,12 @@ fn partly_written_and_trimmed_blocks_are_whole_after_any_crashes() {
 #[cfg(feature = "canary")]
 fn canary_replay_over_data_that_is_not_durable() {
     csnap_store::canary::FLAW.set(Some(csnap_store::canary::Flaw::ReplayOverUnsynced));
+    assert!(first_failing_seed().is_some());
+}
+
+#[test]
+#[cfg(feature = "canary")]
+fn canary_keep_an_outdated_list() {
+    csnap_store::canary::FLAW.set(Some(csnap_store::canary::Flaw::KeepOutdatedList));
     assert!(first_failing_seed().is_some());
 }

@@ -70,14 +70,18 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
 
 #[test]
 fn a_golden_replica_recovers_from_its_checkpoint_and_journal() {
-    for archive in ["replica-1", "replica-2"] {
+    for archive in ["replica-1", "replica-2", "replica-3"] {
         let (mut cluster, dir) = opened(archive);
-        cluster.up();
-        for name in ["thin", "thin@a"] {
-            let image = std::fs::read(dir.join(format!("images/{name}.raw"))).unwrap();
-            assert!(content(&cluster, name) == image, "{archive}: {name}");
+        // The second start finds the present format.
+        for _ in 0..2 {
+            cluster.up();
+            for name in ["thin", "thin@a"] {
+                let image = std::fs::read(dir.join(format!("images/{name}.raw"))).unwrap();
+                assert!(content(&cluster, name) == image, "{archive}: {name}");
+            }
+            cluster.csnap(&["store", "scrub"]);
+            cluster.down();
         }
-        cluster.csnap(&["store", "scrub"]);
     }
 }
 

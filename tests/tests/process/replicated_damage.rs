@@ -99,7 +99,7 @@ fn a_replica_in_doubt_is_refilled_without_an_operator() {
     csnap(&cluster, "store scrub");
     while_down(&cluster, 1, || std::fs::remove_file(copy_of(&dirs[0], 4)).unwrap());
     wait_until_refilled(&cluster, 1, 4);
-    while_down(&cluster, 2, || overwrite(&dirs[1].join(".replica/checkpoint"), 11, &[3]));
+    while_down(&cluster, 2, || overwrite(&dirs[1].join(".replica/checkpoint"), 11, &[99]));
     wait_until_refilled(&cluster, 2, 4);
     data::put(&cluster, "v", 0, &content(0)[..4096]);
     wait_until("it has the write", || member(&cluster, 3)["lag_entries"] == 0);

@@ -7,19 +7,17 @@
 //! A replay lays old entries over newer data, so its checksums are of mixtures. The next replay arrives at the same mixture only
 //! if that data is durable, so it is synced first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use csnap_storage::{BLOCK_BYTES, VolumeStorage};
 
-use super::{Blocks, Main, Pair};
+use super::sums::NewSums;
+use super::{Main, Pair, read_exact};
 use crate::canary::Flaw;
 use crate::disk::Result;
-use crate::disk::checksums::{
-    self, REGION_SPAN, SECTOR_SPAN, SECTORS_PER_REGION, SUMS_PER_SECTOR, UNKNOWN, bytes_of, page_at,
-    sector_at, spans, sum_of,
-};
+use crate::disk::checksums::{REGION_SPAN, UNKNOWN, bytes_of, spans, sum_of};
 use crate::message::Piece;
 use crate::state::Effect;
 use crate::{BLOCK, blocks_around, len_of};
@@ -27,8 +25,14 @@ use crate::{BLOCK, blocks_around, len_of};
 /// A resync syncs after so many bytes, so that no sync takes long enough to pass for a hung disk.
 const PATCHED_BYTES_MAX: u64 = 64 << 20;
 
-/// New checksums, by the offset of their block.
-type Sums = BTreeMap<u64, u32>;
+/// Effects on one file that share their syncs with those on other files.
+struct Batch<'a, F> {
+    pair: &'a Pair<F>,
+    effects: Vec<Effect>,
+    sums: NewSums,
+    /// The regions in which blocks are changed in part.
+    edge_regions: BTreeSet<u64>,
+}
 
 /// A block that an effect changes in part. Its new checksum comes from this copy: a second read could return damage, and hide it.
 struct Edge {
@@ -43,7 +47,7 @@ pub(crate) fn edges_of(effect: &Effect) -> impl Iterator<Item = u64> + use<> {
     [bytes.start, bytes.end].into_iter().filter(|at| at % BLOCK != 0).map(|at| at - at % BLOCK)
 }
 
-/// Whether an effect can share a sync with its neighbours in the same file. One that may drop a region cannot.
+/// Whether an effect can share a sync with its neighbours. One that may drop a region cannot.
 pub(crate) fn is_batched(effect: &Effect) -> bool {
     match effect {
         Effect::Write { .. } => true,
@@ -61,44 +65,70 @@ impl<S: VolumeStorage> Main<S> {
     /// Returns the blocks that were damaged, and that an effect changed only in part.
     pub(in crate::disk) async fn apply(
         &self,
-        effects: Vec<(FileId, Effect)>,
+        mut effects: Vec<(FileId, Effect)>,
         is_replay: bool,
     ) -> Result<Vec<(FileId, u64)>> {
         self.unlink_released().await?;
-        let (mut by_file, mut damaged) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
-        effects.into_iter().for_each(|(file, effect)| by_file.entry(file).or_default().push(effect));
-        for (file, effects) in by_file {
-            if effects.contains(&Effect::Remove) {
-                self.remove(file).await?;
-                continue;
+        let removals = effects.iter().filter(|(_, effect)| *effect == Effect::Remove);
+        for removed in Vec::from_iter(removals.map(|(file, _)| *file)) {
+            effects.retain(|(file, _)| *file != removed);
+            self.remove(removed).await?;
+        }
+        let mut damaged = Vec::new();
+        for effects in effects.chunk_by(|a, b| is_batched(&a.1) && is_batched(&b.1)) {
+            let (mut by_file, mut pairs, mut batches) =
+                (BTreeMap::<_, Vec<_>>::new(), Vec::new(), Vec::new());
+            effects.iter().for_each(|(file, effect)| by_file.entry(*file).or_default().push(effect.clone()));
+            for file in by_file.keys() {
+                pairs.push(self.pair_to_change(*file).await?);
             }
-            let pair = self.pair_to_change(file).await?;
-            for batch in effects.chunk_by(|a, b| is_batched(a) && is_batched(b)) {
-                let sums = self.change(&pair, batch, is_replay, &[]).await?;
-                damaged.extend(sums.into_iter().filter(|(_, sum)| *sum == UNKNOWN).map(|(at, _)| (file, at)));
+            for (pair, effects) in pairs.iter().zip(by_file.into_values()) {
+                batches.push(self.prepare(pair, effects, is_replay).await?);
             }
-            self.stamp(&pair).await?;
+            self.write_batches(&batches, is_replay).await?;
+            for Batch { pair, sums, .. } in batches {
+                damaged
+                    .extend(sums.into_iter().filter(|(_, sum)| *sum == UNKNOWN).map(|(at, _)| (pair.id, at)));
+                self.stamp(pair).await?;
+            }
         }
         Ok(damaged)
     }
 
     /// Writes what another replica has sent. The blocks that were damaged there are damaged here too.
     pub(in crate::disk) async fn patch(&self, pieces: Vec<(FileId, Piece)>) -> Result<()> {
+        self.unlink_released().await?;
         for (file, piece) in pieces {
-            let (pair, mut at, mut writes) =
-                (self.pair_to_change(file).await?, piece.bytes.start, Vec::new());
-            for (offset, data) in piece.runs {
-                self.change(&pair, &[Effect::Zero(at..offset)], false, &[]).await?;
-                at = offset + data.len() as u64;
-                self.inner.borrow_mut().patched_bytes += data.len() as u64;
-                writes.push(Effect::Write { offset, data });
+            let pair = self.pair_to_change(file).await?;
+            for hole in self.holes_to_punch(file, &piece).await? {
+                self.write_batches(&[self.prepare(&pair, vec![Effect::Zero(hole)], false).await?], false)
+                    .await?;
             }
-            self.change(&pair, &[Effect::Zero(at..piece.bytes.end)], false, &[]).await?;
-            self.change(&pair, &writes, false, &piece.damaged).await?;
+            self.inner.borrow_mut().patched_bytes +=
+                piece.runs.iter().map(|(_, data)| data.len() as u64).sum::<u64>();
+            let writes = piece.runs.into_iter().map(|(offset, data)| Effect::Write { offset, data });
+            let mut batch = self.prepare(&pair, writes.collect(), false).await?;
+            for block in piece.damaged {
+                batch.sums.entry(block).and_modify(|sum| *sum = UNKNOWN);
+            }
+            self.write_batches(&[batch], false).await?;
             self.stamp(&pair).await?;
         }
         let is_due = self.inner.borrow().patched_bytes >= PATCHED_BYTES_MAX;
         if is_due { self.sync_in_change(self.sync()).await } else { Ok(()) }
+    }
+
+    /// The holes of a piece. If they are many, one search leaves out those that the file has already.
+    async fn holes_to_punch(&self, file: FileId, piece: &Piece) -> Result<Vec<Range<u64>>> {
+        let mut holes = Vec::from_iter(piece.holes());
+        if holes.len() > 2 {
+            let extents = self.extents(file, piece.bytes.clone(), 2 * holes.len()).await?;
+            holes.retain(|hole| {
+                let next = extents.get(extents.partition_point(|extent| extent.end <= hole.start));
+                next.is_none_or(|extent| extent.start < hole.end)
+            });
+        }
+        Ok(holes)
     }
 
     /// Takes a damaged file as it is, because no other copy is left. Data whose checksums are gone gets new ones. Other blocks are
@@ -106,88 +136,84 @@ impl<S: VolumeStorage> Main<S> {
     pub(in crate::disk) async fn accept(&self, file: FileId) -> Result<()> {
         let pair = self.open(file, true).await?;
         let size = self.storage.stat_file(&pair.data).await?.size_bytes;
-        let regions = self.with_file(file, |written| Vec::from_iter(written.from(0))).unwrap_or_default();
-        for bytes in regions.into_iter().map(bytes_of).filter(|bytes| bytes.start < size) {
-            let (Blocks { data, .. }, stored) = self.read_blocks(&pair, bytes.clone()).await?;
-            if stored.iter().all(|sum| *sum == UNKNOWN) {
-                let sums = bytes.step_by(BLOCK_BYTES).zip(data.chunks(BLOCK_BYTES).map(sum_of));
-                self.write_sums(&pair, &sums.collect()).await?;
+        let regions = Vec::from_iter(self.written().regions(file, spans(&(0..size), REGION_SPAN)));
+        for bytes in regions.into_iter().map(bytes_of) {
+            let blocks = bytes.clone().step_by(BLOCK_BYTES);
+            if self.sums_of(&pair, &bytes).await?.into_iter().eq(blocks.clone().map(|at| (at, UNKNOWN))) {
+                let mut sums = NewSums::from_iter(blocks.map(|at| (at, 0)));
+                for extent in self.allocated_in(&pair, vec![bytes]).await? {
+                    let data = read_exact(&self.storage, &pair.data, extent.clone()).await?;
+                    sums.extend(extent.step_by(BLOCK_BYTES).zip(data.chunks(BLOCK_BYTES).map(sum_of)));
+                }
+                self.write_sums(&pair, &sums).await?;
             }
         }
         self.stamp(&pair).await
     }
 
-    /// Applies one batch. The blocks in `unknown` get no valid checksum. Returns the checksums that it wrote.
-    async fn change(
+    /// Begins and drops regions, and works out the new checksums.
+    async fn prepare<'a>(
         &self,
-        pair: &Pair<S::File>,
-        effects: &[Effect],
+        pair: &'a Pair<S::File>,
+        effects: Vec<Effect>,
         is_replay: bool,
-        unknown: &[u64],
-    ) -> Result<Sums> {
-        let mut sums = Sums::new();
-        for effect in effects {
+    ) -> Result<Batch<'a, S::File>> {
+        let writes = effects.iter().filter(|effect| matches!(effect, Effect::Write { .. }));
+        self.begin_regions(pair, writes.flat_map(|write| spans(&write.bytes(), REGION_SPAN)).collect())
+            .await?;
+        let mut sums = NewSums::new();
+        for effect in &effects {
             let whole = blocks_within(&effect.bytes());
             if let Effect::Write { offset, data } = effect {
-                self.begin_regions(pair, spans(&effect.bytes(), REGION_SPAN)).await?;
                 let blocks = data.get(len_of(*offset..whole.start)..).unwrap_or_default().chunks(BLOCK_BYTES);
-                let sum = |(at, block)| (at, if unknown.contains(&at) { UNKNOWN } else { sum_of(block) });
-                sums.extend(whole.step_by(BLOCK_BYTES).zip(blocks).map(sum));
+                sums.extend(whole.step_by(BLOCK_BYTES).zip(blocks.map(sum_of)));
             } else {
                 assert!(effects.len() == 1 || is_batched(effect), "no region is dropped within a batch");
                 self.clear_sums(pair, whole, &mut sums).await?;
             }
         }
-        let has_edges = self.sum_edges(pair, effects, is_replay, &mut sums).await?;
-        if has_edges && is_replay && !Flaw::ReplayOverUnsynced.is_on() {
-            self.sync_in_change(self.sync_file(&pair.data)).await?;
-        }
-        self.write_sums(pair, &sums).await?;
-        if has_edges {
-            self.sync_in_change(self.sync_file(&pair.sums)).await?;
-        }
-        for effect in effects {
-            self.write_data(pair, effect, is_replay).await?;
-        }
-        Ok(sums)
+        let edge_regions = self.sum_edges(pair, &effects, is_replay, &mut sums).await?;
+        Ok(Batch { pair, effects, sums, edge_regions })
     }
 
-    /// Makes regions written, and all zeros, that were not.
-    async fn begin_regions(&self, pair: &Pair<S::File>, regions: Range<u64>) -> Result<()> {
-        for region in regions.filter(|region| !self.has_region(pair.id, *region)) {
-            // It may have data from after the checkpoint.
-            let bytes = bytes_of(region);
-            self.punch(&pair.data, bytes.start..bytes.end.min(FILE_BYTES_MAX)).await?;
-            let zeros = vec![0; len_of(bytes) / BLOCK_BYTES];
-            let page = checksums::encode(pair.id, region * SECTORS_PER_REGION, &zeros);
-            self.storage.write(&pair.sums, page_at(region), page.into()).await?;
-            self.note_change(pair, |written| written.add(region));
+    /// Writes the checksums and the data of different files, in the order that the module describes.
+    async fn write_batches(&self, batches: &[Batch<'_, S::File>], is_replay: bool) -> Result<()> {
+        let sync = async |files: Vec<_>| {
+            if files.is_empty() { Ok(()) } else { self.sync_in_change(self.sync_files(files)).await }
+        };
+        let with_edges = || batches.iter().filter(|batch| !batch.edge_regions.is_empty());
+        if is_replay && !Flaw::ReplayOverUnsynced.is_on() {
+            sync(with_edges().map(|batch| batch.pair.data.clone()).collect()).await?;
+        }
+        for batch in batches {
+            self.write_sums(batch.pair, &batch.sums).await?;
+        }
+        sync(with_edges().map(|batch| batch.pair.sums.clone()).collect()).await?;
+        let mut retired = BTreeMap::new();
+        for Batch { pair, edge_regions, .. } in with_edges().filter(|_| !Flaw::KeepOutdatedList.is_on()) {
+            for region in edge_regions {
+                if self.retire_list(pair, *region).await? {
+                    retired.insert(pair.id, pair.sums.clone());
+                }
+            }
+        }
+        sync(retired.into_values().collect()).await?;
+        for Batch { pair, effects, .. } in batches {
+            for effect in effects {
+                self.write_data(pair, effect, is_replay).await?;
+            }
         }
         Ok(())
     }
 
-    /// Drops the regions that these blocks cover, and notes checksums of zeros for the rest.
-    async fn clear_sums(&self, pair: &Pair<S::File>, blocks: Range<u64>, sums: &mut Sums) -> Result<()> {
-        let regions = blocks.start.div_ceil(REGION_SPAN)..blocks.end / REGION_SPAN;
-        if self.with_file(pair.id, |written| written.remove(regions.clone())) == Some(true) {
-            self.punch(&pair.sums, page_at(regions.start)..page_at(regions.end)).await?;
-        }
-        let ends = [blocks.start / REGION_SPAN, blocks.end / REGION_SPAN];
-        for region in ends.into_iter().filter(|region| self.has_region(pair.id, *region)).map(bytes_of) {
-            let cleared = region.start.max(blocks.start)..region.end.min(blocks.end);
-            sums.extend(cleared.step_by(BLOCK_BYTES).map(|at| (at, 0)));
-        }
-        Ok(())
-    }
-
-    /// Notes the checksums of the blocks that the effects change in part. Returns whether there are any.
+    /// Notes the checksums of the blocks that the effects change in part. Returns the regions of those blocks.
     async fn sum_edges(
         &self,
         pair: &Pair<S::File>,
         effects: &[Effect],
         is_replay: bool,
-        sums: &mut Sums,
-    ) -> Result<bool> {
+        sums: &mut NewSums,
+    ) -> Result<BTreeSet<u64>> {
         let mut edges = BTreeMap::new();
         for at in effects.iter().flat_map(edges_of).filter(|at| self.has_region(pair.id, at / REGION_SPAN)) {
             if let std::collections::btree_map::Entry::Vacant(place) = edges.entry(at) {
@@ -210,26 +236,7 @@ impl<S: VolumeStorage> Main<S> {
                 sums.insert(*at, if edge.is_verified { sum_of(&edge.content) } else { UNKNOWN });
             }
         }
-        Ok(!edges.is_empty())
-    }
-
-    async fn write_sums(&self, pair: &Pair<S::File>, sums: &Sums) -> Result<()> {
-        let sums = Vec::from_iter(sums.iter().map(|(at, sum)| (*at, *sum)));
-        for run in sums.chunk_by(|a, b| b.0 / SECTOR_SPAN <= a.0 / SECTOR_SPAN + 1) {
-            let sectors = spans(&(run[0].0..run[run.len() - 1].0 + BLOCK), SECTOR_SPAN);
-            assert!(
-                sectors.clone().all(|sector| self.has_region(pair.id, sector / SECTORS_PER_REGION)),
-                "checksums lie in written regions"
-            );
-            let mut all = self.read_sectors(pair, sectors.clone()).await?;
-            assert_eq!(all.len(), sectors.clone().count() * SUMS_PER_SECTOR);
-            for (at, sum) in run {
-                all[len_of(sectors.start * SECTOR_SPAN..*at) / BLOCK_BYTES] = *sum;
-            }
-            let encoded = checksums::encode(pair.id, sectors.start, &all);
-            self.storage.write(&pair.sums, sector_at(sectors.start), encoded.into()).await?;
-        }
-        Ok(())
+        Ok(edges.keys().map(|at| at / REGION_SPAN).collect())
     }
 
     async fn write_data(&self, pair: &Pair<S::File>, effect: &Effect, is_replay: bool) -> Result<()> {
@@ -246,7 +253,7 @@ impl<S: VolumeStorage> Main<S> {
         Ok(())
     }
 
-    async fn punch(&self, file: &S::File, bytes: Range<u64>) -> Result<()> {
+    pub(super) async fn punch(&self, file: &S::File, bytes: Range<u64>) -> Result<()> {
         if !bytes.is_empty() {
             self.storage.punch(file, bytes.start, bytes.end - bytes.start).await?;
         }
@@ -264,9 +271,7 @@ impl<S: VolumeStorage> Main<S> {
             let mut at = 0;
             while let Some(data) = self.storage.next_data(&pair.data, at).await? {
                 let region = data / REGION_SPAN;
-                let unwritten =
-                    |written: &mut checksums::WrittenFile| (region..).find(|next| !written.has(*next));
-                let first = self.with_file(file, unwritten).flatten().expect("the file is written");
+                let first = (region..).find(|next| !self.has_region(file, *next)).expect("a file ends");
                 at = bytes_of(first.max(region + 1)).start;
                 if first == region {
                     self.punch(&pair.data, data..at.min(size)).await?;

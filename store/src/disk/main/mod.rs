@@ -1,6 +1,6 @@
 //! The main store: each file's content, and beside it a checksum for each block.
 //!
-//! This file opens, syncs and removes files; `change` writes them, and `read` reads them.
+//! This file opens, syncs and removes files; `change` writes them, `read` reads them, and `sums` keeps their checksums.
 //!
 //! Invariants:
 //! - [`Written`] alone says where a file has data. A hole, a short file or a zeroed checksum inside a written region is damage;
@@ -9,8 +9,9 @@
 
 mod change;
 mod read;
+mod sums;
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::ops::Range;
@@ -24,17 +25,25 @@ use futures_util::future::join_all;
 pub(crate) use self::change::{edges_of, is_batched};
 pub use self::read::Blocks;
 pub(crate) use self::read::READ_BYTES_MAX;
-use super::checksums::{self, STAMP_BYTES, Written, WrittenFile};
+use super::checksums::{self, LISTED_MAX, STAMP_BYTES};
 use super::progress::Progress;
-use super::{DiskError, Result, if_found, private, sync_dir};
+use super::written::Written;
+use super::{DiskError, Result, Sizes, if_found, private, sync_dir};
 use crate::canary::Flaw;
 use crate::{BLOCK, ReplicaId, len_of};
 
 pub(super) const FILES: &str = "files";
 pub(super) const SUMS: &str = "sums";
 
-/// Beyond so many open files, those that are synced are closed.
-const OPEN_MAX: usize = 256;
+/// The bounds of [`Inner::open_max`]. The lower fits the usual limit of 1,024 descriptors. With the upper, a sync is forced at most
+/// once in 8,192 writes, which is rarer than checkpoints are.
+const OPEN_MAX: [usize; 2] = [256, 16_384];
+
+/// A delta of the checkpoint verifies the names of so many open files, in turn.
+const NAME_CHECKS_MAX: usize = 64;
+
+/// A list holds at most one checksum for so many bytes of a segment, so that the small files of a simulation get pages too.
+const SEGMENT_BYTES_PER_LISTED: u64 = 16 << 10;
 
 /// So many files are checked at once at a start.
 const CHECKS_MAX: usize = 32;
@@ -51,6 +60,10 @@ struct Pair<F> {
 struct Inner<F> {
     written: Written,
     pairs: BTreeMap<FileId, Pair<F>>,
+    /// Beyond so many open files, those that are synced are closed. Half as many may be dirty.
+    open_max: usize,
+    /// The last file whose name was verified.
+    name_checked: FileId,
     /// The files that need a sync, each with the clock of its last change.
     dirty: BTreeMap<FileId, u64>,
     /// Counts changes, also across restarts. Stamps are taken from it.
@@ -83,6 +96,7 @@ pub(super) struct Synced {
 pub(super) struct Main<S: VolumeStorage> {
     storage: S,
     id: ReplicaId,
+    listed_max: usize,
     inner: RefCell<Inner<S::File>>,
 }
 
@@ -107,12 +121,19 @@ pub(super) async fn read_exact<S: VolumeStorage>(
 }
 
 impl<S: VolumeStorage> Main<S> {
-    pub(super) fn new(storage: S, written: Written, Progress { id, starts, .. }: Progress) -> Self {
+    pub(super) fn new(
+        storage: S,
+        written: Written,
+        Progress { id, starts, .. }: Progress,
+        sizes: Sizes,
+    ) -> Self {
         // Above every stamp of an earlier start, also one that a power loss has undone.
-        let clock = written.values().map(|file| file.stamp).fold(starts << 40, u64::max);
+        let clock = written.files.values().map(|file| file.stamp).fold(starts << 40, u64::max);
         let inner = Inner {
             written,
             pairs: BTreeMap::new(),
+            open_max: OPEN_MAX[0],
+            name_checked: 0,
             dirty: BTreeMap::new(),
             clock,
             removed: BTreeSet::new(),
@@ -120,24 +141,29 @@ impl<S: VolumeStorage> Main<S> {
             patched_bytes: 0,
             syncs: Syncs::default(),
         };
-        Self { storage, id, inner: RefCell::new(inner) }
+        let listed_max = len_of(0..sizes.segment_bytes / SEGMENT_BYTES_PER_LISTED).min(LISTED_MAX);
+        Self { storage, id, listed_max, inner: RefCell::new(inner) }
     }
 
-    fn with_file<T>(&self, file: FileId, look: impl FnOnce(&mut WrittenFile) -> T) -> Option<T> {
-        self.inner.borrow_mut().written.get_mut(&file).map(look)
+    pub(super) fn allow_open(&self, files: usize) {
+        self.inner.borrow_mut().open_max = files.clamp(OPEN_MAX[0], OPEN_MAX[1]);
+    }
+
+    fn written(&self) -> Ref<'_, Written> {
+        Ref::map(self.inner.borrow(), |inner| &inner.written)
     }
 
     pub(super) fn data_bytes(&self) -> u64 {
-        self.inner.borrow().written.values().map(WrittenFile::data_bytes).sum()
+        self.written().data_bytes()
     }
 
     fn has_region(&self, file: FileId, region: u64) -> bool {
-        self.with_file(file, |written| written.has(region)) == Some(true)
+        self.written().form(file, region).is_some()
     }
 
     /// The files that are missing, or older than the checkpoint knows them.
     pub(super) async fn damaged_files(&self) -> Result<Vec<FileId>> {
-        let (files, mut damaged) = (Vec::from_iter(self.inner.borrow().written.keys().copied()), Vec::new());
+        let (files, mut damaged) = (Vec::from_iter(self.written().files.keys().copied()), Vec::new());
         let check = async |file: &FileId| match self.pair(*file).await? {
             Some(pair) => self.check_stamp(&pair).await,
             None => Ok(()),
@@ -165,7 +191,7 @@ impl<S: VolumeStorage> Main<S> {
 
     /// `None` for a file that is not written.
     async fn pair(&self, file: FileId) -> Result<Option<Pair<S::File>>> {
-        let is_written = || self.inner.borrow().written.contains_key(&file);
+        let is_written = || self.written().files.contains_key(&file);
         if let Some(pair) = self.inner.borrow().pairs.get(&file) {
             return Ok(Some(pair.clone()));
         }
@@ -176,8 +202,9 @@ impl<S: VolumeStorage> Main<S> {
         if !is_written() {
             return Ok(None);
         }
-        let (pair, Inner { pairs, dirty, .. }) = (opened.ok_or(DAMAGED)?, &mut *self.inner.borrow_mut());
-        if pairs.len() >= OPEN_MAX {
+        let (pair, Inner { pairs, dirty, open_max, .. }) =
+            (opened.ok_or(DAMAGED)?, &mut *self.inner.borrow_mut());
+        if pairs.len() >= *open_max {
             pairs.retain(|file, _| dirty.contains_key(file));
         }
         Ok(Some(pairs.entry(file).or_insert(pair).clone()))
@@ -194,7 +221,7 @@ impl<S: VolumeStorage> Main<S> {
         Ok(pair)
     }
 
-    /// Frees everything but the stamp.
+    /// Frees everything but the block of the stamp.
     async fn cut_short(&self, pair: &Pair<S::File>) -> Result<()> {
         self.storage.set_len(&pair.data, 0).await?;
         Ok(self.storage.set_len(&pair.sums, BLOCK).await?)
@@ -203,7 +230,9 @@ impl<S: VolumeStorage> Main<S> {
     async fn check_stamp(&self, pair: &Pair<S::File>) -> Result<()> {
         // A read can race with a write of the stamp.
         for _ in 0..3 {
-            let Some(expected) = self.with_file(pair.id, |written| written.stamp) else { return Ok(()) };
+            let Some(expected) = self.written().files.get(&pair.id).map(|file| file.stamp) else {
+                return Ok(());
+            };
             let found = checksums::decode_stamp(
                 self.id,
                 pair.id,
@@ -222,29 +251,32 @@ impl<S: VolumeStorage> Main<S> {
     async fn stamp(&self, pair: &Pair<S::File>) -> Result<()> {
         let stamp = self.inner.borrow().clock + 1;
         self.storage.write(&pair.sums, 0, checksums::encode_stamp(self.id, pair.id, stamp).into()).await?;
-        let dirty_files = self.note_change(pair, |written| written.stamp = stamp);
-        if dirty_files >= OPEN_MAX / 2 { self.sync_in_change(self.sync()).await } else { Ok(()) }
+        self.note_change(pair, |written| written.files.or_default(pair.id).stamp = stamp);
+        let is_due = self.inner.borrow().dirty.len() >= self.inner.borrow().open_max / 2;
+        if is_due { self.sync_in_change(self.sync()).await } else { Ok(()) }
     }
 
-    /// Records what has been written, and returns the number of dirty files. A dirty file stays open, so that its sync learns of
-    /// every error.
-    fn note_change(&self, pair: &Pair<S::File>, record: impl FnOnce(&mut WrittenFile)) -> usize {
+    /// Records what has been written. A dirty file stays open, so that its sync learns of every error.
+    fn note_change(&self, pair: &Pair<S::File>, record: impl FnOnce(&mut Written)) {
         let inner = &mut *self.inner.borrow_mut();
-        record(inner.written.entry(pair.id).or_default());
+        record(&mut inner.written);
         inner.clock += 1;
         inner.pairs.entry(pair.id).or_insert_with(|| pair.clone());
         inner.dirty.insert(pair.id, inner.clock);
         inner.removed.remove(&pair.id);
         inner.released.remove(&pair.id);
-        inner.dirty.len()
     }
 
-    async fn sync_file(&self, file: &S::File) -> Result<()> {
+    async fn sync_files(&self, files: Vec<S::File>) -> Result<()> {
         // After a failed sync the replay writes everything again, but perhaps without changing a length.
-        let synced = self.storage.sync_with_length(file).await;
+        let synced = self.storage.sync_together(&files).await;
         if let Err(error) = &synced {
             self.inner.borrow_mut().syncs.failure.get_or_insert(error.clone().into());
-            self.storage.forget_unwritten(file).await;
+            // The error may be that of any file.
+            let open = Vec::from_iter(self.inner.borrow().pairs.values().cloned());
+            for file in files.iter().chain(open.iter().flat_map(|pair| [&pair.data, &pair.sums])) {
+                self.storage.forget_unwritten(file).await;
+            }
         }
         Ok(synced?)
     }
@@ -257,7 +289,7 @@ impl<S: VolumeStorage> Main<S> {
             inner.dirty.iter().map(|(file, clock)| (*clock, inner.pairs[file].clone())).collect()
         };
         let files = dirty.iter().flat_map(|(_, pair)| [&pair.data, &pair.sums]);
-        join_all(files.map(|file| self.sync_file(file))).await.into_iter().collect::<Result<()>>()?;
+        self.sync_files(files.cloned().collect()).await?;
         sync_dir(&self.storage, &private(FILES)).await?;
         sync_dir(&self.storage, &private(SUMS)).await?;
         let still = &mut self.inner.borrow_mut().dirty;
@@ -279,11 +311,13 @@ impl<S: VolumeStorage> Main<S> {
         synced
     }
 
-    /// Syncs everything, for a checkpoint.
-    pub(super) async fn sync_all(&self) -> Result<Synced> {
+    /// Syncs everything, for a whole checkpoint or a delta.
+    pub(super) async fn sync_all(&self, is_whole: bool) -> Result<Synced> {
         let synced = {
-            let inner = self.inner.borrow();
-            Synced { written: crate::encode(&inner.written), removed: inner.removed.clone() }
+            let Inner { written, removed, .. } = &mut *self.inner.borrow_mut();
+            let delta = written.take_delta();
+            let written = if is_whole { crate::encode(written) } else { crate::encode(&delta) };
+            Synced { written, removed: removed.clone() }
         };
         self.sync().await?;
         let begun = self.inner.borrow().syncs.begun;
@@ -296,23 +330,28 @@ impl<S: VolumeStorage> Main<S> {
             Poll::Ready(syncs.failure.clone().map_or(Ok(()), Err))
         })
         .await?;
-        self.check_names().await?;
+        self.check_names(if is_whole { usize::MAX } else { NAME_CHECKS_MAX }).await?;
         Ok(synced)
     }
 
-    /// Fails if an open file has lost its name, and closes those that are synced.
-    async fn check_names(&self) -> Result<()> {
+    /// Fails if one of the next `most` open files has lost its name. Those that are synced are closed, so their next use finds that out.
+    async fn check_names(&self, most: usize) -> Result<()> {
         let open: Vec<_> = {
-            let Inner { pairs, dirty, .. } = &mut *self.inner.borrow_mut();
-            pairs.retain(|file, _| dirty.contains_key(file));
-            pairs.values().cloned().collect()
+            let Inner { pairs, dirty, name_checked, .. } = &mut *self.inner.borrow_mut();
+            let in_turn = pairs.range(*name_checked..).chain(pairs.range(..*name_checked));
+            let mut open = Vec::from_iter(in_turn.take(most).map(|(_, pair)| pair.clone()));
+            *name_checked = open.last().map_or(0, |pair| pair.id);
+            for synced in open.extract_if(.., |pair| !dirty.contains_key(&pair.id)) {
+                pairs.remove(&synced.id);
+            }
+            open
         };
         for pair in open {
             for (dir, file) in [(FILES, &pair.data), (SUMS, &pair.sums)] {
                 let named = if_found(self.storage.stat(&path_of(dir, pair.id)).await)?;
                 let is_same =
                     named.map(|stat| stat.identity) == Some(self.storage.stat_file(file).await?.identity);
-                if !is_same && self.inner.borrow().written.contains_key(&pair.id) {
+                if !is_same && self.written().files.contains_key(&pair.id) {
                     return Err(DAMAGED);
                 }
             }
@@ -331,7 +370,7 @@ impl<S: VolumeStorage> Main<S> {
         let Some(pair) = self.pair(file).await? else { return Ok(()) };
         {
             let inner = &mut *self.inner.borrow_mut();
-            inner.written.remove(&file);
+            inner.written.remove_file(file);
             inner.pairs.remove(&file);
             inner.dirty.remove(&file);
             inner.removed.insert(file);
@@ -342,7 +381,7 @@ impl<S: VolumeStorage> Main<S> {
     /// Leaves the main store with at most these files.
     pub(super) async fn keep(&self, wanted: &BTreeSet<FileId>) -> Result<()> {
         let others =
-            Vec::from_iter(self.inner.borrow().written.keys().copied().filter(|file| !wanted.contains(file)));
+            Vec::from_iter(self.written().files.keys().copied().filter(|file| !wanted.contains(file)));
         for file in others {
             self.remove(file).await?;
         }
@@ -368,7 +407,7 @@ impl<S: VolumeStorage> Main<S> {
     pub(super) async fn unlink_strays(&self) -> Result<()> {
         let mut strays = ids_in(&self.storage, FILES).await?;
         strays.extend(ids_in(&self.storage, SUMS).await?);
-        strays.retain(|file| !self.inner.borrow().written.contains_key(file));
+        strays.retain(|file| !self.written().files.contains_key(file));
         self.unlink(strays).await
     }
 }

@@ -9,17 +9,26 @@ use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA, VolumeStorage};
 use super::{Main, Pair, read_exact};
 use crate::canary::Flaw;
 use crate::disk::Result;
-use crate::disk::checksums::{
-    self, REGION_SPAN, SECTOR_BYTES, SECTOR_SPAN, SECTORS_PER_REGION, SUMS_PER_SECTOR, UNKNOWN, bytes_of,
-    sector_at, spans, sum_of,
-};
+use crate::disk::checksums::{REGION_SPAN, bytes_of, spans, sum_of};
 use crate::{BLOCK, blocks_around, len_of};
 
 /// The most that one read returns.
 pub(crate) const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// One search for data looks into at most so many written regions.
-const SEARCH_REGIONS: usize = 16;
+/// One search for data looks into at most so many written regions: enough to fill a read if each has one block.
+const SEARCH_REGIONS: usize = 256;
+
+/// It looks into no further region once it has found so many blocks for each extent that was asked for.
+const SEARCH_BLOCKS_PER_EXTENT: usize = 4;
+
+/// Adds a range to a sorted list, joined with the last if they touch.
+fn push_joined(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
+    match ranges.last_mut() {
+        _ if next.is_empty() => {}
+        Some(last) if last.end >= next.start => last.end = last.end.max(next.end),
+        _ => ranges.push(next),
+    }
+}
 
 /// What a read found.
 #[derive(Debug)]
@@ -57,7 +66,10 @@ impl<S: VolumeStorage> Main<S> {
     ) -> Result<(Blocks, Vec<u32>)> {
         let unwritten: Vec<u64> =
             spans(&bytes, REGION_SPAN).filter(|region| !self.has_region(pair.id, *region)).collect();
-        let sums = self.sums_of(pair, &bytes).await?;
+        let mut sums = vec![0; len_of(bytes.clone()) / BLOCK_BYTES];
+        for (at, sum) in self.sums_of(pair, &bytes).await? {
+            sums[len_of(bytes.start..at) / BLOCK_BYTES] = sum;
+        }
         let mut data = read_exact(&self.storage, &pair.data, bytes.clone()).await?;
         for region in unwritten.into_iter().map(bytes_of) {
             let mut zeroed = Vec::from(data);
@@ -69,45 +81,8 @@ impl<S: VolumeStorage> Main<S> {
         Ok((Blocks { start: bytes.start, data, damaged }, sums))
     }
 
-    /// The stored checksums of whole blocks.
-    async fn sums_of(&self, pair: &Pair<S::File>, bytes: &Range<u64>) -> Result<Vec<u32>> {
-        let sectors = spans(bytes, SECTOR_SPAN);
-        let skipped = len_of(sectors.start * SECTOR_SPAN..bytes.start) / BLOCK_BYTES;
-        let sums = self.read_sectors(pair, sectors).await?;
-        Ok(sums.into_iter().skip(skipped).take(len_of(bytes.clone()) / BLOCK_BYTES).collect())
-    }
-
-    /// Their checksums: zeros outside the written regions, and [`UNKNOWN`] for a damaged sector.
-    pub(super) async fn read_sectors(&self, pair: &Pair<S::File>, sectors: Range<u64>) -> Result<Vec<u32>> {
-        let are_written: Vec<bool> =
-            sectors.clone().map(|sector| self.has_region(pair.id, sector / SECTORS_PER_REGION)).collect();
-        let mut sums = vec![0; are_written.len() * SUMS_PER_SECTOR];
-        let mut needs_read = are_written.contains(&true);
-        // A read can race with a write of the same sector, so a damaged one is read again.
-        for _ in 0..2 {
-            if !std::mem::take(&mut needs_read) {
-                break;
-            }
-            let found =
-                read_exact(&self.storage, &pair.sums, sector_at(sectors.start)..sector_at(sectors.end))
-                    .await?;
-            let each = sectors.clone().zip(found.chunks(SECTOR_BYTES)).zip(sums.chunks_mut(SUMS_PER_SECTOR));
-            for (((sector, bytes), sums), _) in each.zip(&are_written).filter(|(_, is_written)| **is_written)
-            {
-                match checksums::decode(pair.id, sector, bytes) {
-                    Some(decoded) => sums.iter_mut().zip(decoded).for_each(|(sum, decoded)| *sum = decoded),
-                    None => {
-                        sums.fill(UNKNOWN);
-                        needs_read = true;
-                    }
-                }
-            }
-        }
-        Ok(sums)
-    }
-
     /// The ranges that may hold data, as [`VolumeStorage::extents`] lists them. There is at least one. With `most` 0, only
-    /// its start counts.
+    /// its start counts. In a written region, a block is a hole only if its checksum and the file system both say so.
     pub(in crate::disk) async fn extents(
         &self,
         file: FileId,
@@ -116,51 +91,64 @@ impl<S: VolumeStorage> Main<S> {
     ) -> Result<Vec<Range<u64>>> {
         let Some(pair) = self.pair(file).await? else { return Ok(vec![NO_MORE_DATA]) };
         let start = bytes.start.min(FILE_BYTES_MAX);
-        let next = |written: &mut checksums::WrittenFile| {
-            Vec::from_iter(written.from(start / REGION_SPAN).take(SEARCH_REGIONS + 1))
+        let (mut data, mut zeros, mut blocks, mut at) = (Vec::new(), Vec::new(), 0, start - start % BLOCK);
+        let next = |at: u64| {
+            let region = self.written().regions(file, at / REGION_SPAN..u64::MAX).next();
+            region.map(bytes_of).map_or(NO_MORE_DATA, |region| region.start.max(at)..region.end)
         };
-        let (mut found, regions) = (Vec::<Range<u64>>::new(), self.with_file(file, next).unwrap_or_default());
-        let mut rest = Some(NO_MORE_DATA);
-        for (turn, region) in regions.into_iter().map(bytes_of).enumerate() {
-            let region = region.start.max(start)..region.end;
-            if turn == SEARCH_REGIONS || region.start >= bytes.end || found.len() > most {
-                rest = (found.is_empty() || region.start >= bytes.end).then_some(region);
+        let mut region = next(at);
+        for _ in 0..SEARCH_REGIONS {
+            if region.start >= bytes.end || data.len() > most || blocks / SEARCH_BLOCKS_PER_EXTENT > most {
                 break;
             }
-            for block in self.blocks_with_data(&pair, blocks_around(&region)).await? {
-                match found.last_mut() {
-                    Some(last) if last.end == block => last.end += BLOCK,
-                    _ => found.push(block.max(start)..block + BLOCK),
-                }
+            at = region.start;
+            for (block, _) in
+                self.sums_of(&pair, &region).await?.into_iter().filter(|_| !Flaw::TrustHoles.is_on())
+            {
+                push_joined(&mut zeros, at..block);
+                (at, blocks) = (block + BLOCK, blocks + 1);
+                push_joined(&mut data, block..at);
             }
+            push_joined(&mut zeros, at..region.end);
+            region = next(region.end);
+        }
+        if !zeros.is_empty() && !Flaw::TrustZeroedChecksums.is_on() {
+            data.extend(self.allocated_in(&pair, zeros).await?);
+            data.sort_by_key(|extent| extent.start);
         }
         self.check_stamp(&pair).await?;
-        found.extend(rest);
+        let mut found = Vec::new();
+        data.into_iter().for_each(|extent| push_joined(&mut found, extent));
+        if found.is_empty() || region.start >= bytes.end {
+            found.push(region);
+        }
+        found[0].start = found[0].start.max(start);
         found.truncate(most.clamp(1, 1 + found.partition_point(|extent| extent.end < bytes.end)));
         Ok(found)
     }
 
-    /// The offsets of blocks in a written region. A block is a hole only if its checksum and the file system both say so.
-    async fn blocks_with_data(&self, pair: &Pair<S::File>, bytes: Range<u64>) -> Result<Vec<u64>> {
-        let mut sums = self.sums_of(pair, &bytes).await?;
-        if Flaw::TrustHoles.is_on() {
-            sums.fill(0);
+    /// The blocks of these ranges in which the file system has data.
+    pub(super) async fn allocated_in(
+        &self,
+        pair: &Pair<S::File>,
+        ranges: Vec<Range<u64>>,
+    ) -> Result<Vec<Range<u64>>> {
+        let starts = ranges.iter().map(|bytes| bytes.start).collect();
+        let (firsts, mut found) = (self.storage.next_data_each(&pair.data, starts).await?, Vec::new());
+        for (bytes, first) in ranges.into_iter().zip(firsts) {
+            let Some(first) = first.filter(|first| *first < bytes.end) else { continue };
+            let extents = self.storage.extents(&pair.data, first..bytes.end, usize::MAX).await?;
+            let within = extents.into_iter().filter(|extent| extent.start < bytes.end);
+            found.extend(within.map(|extent| blocks_around(&(extent.start..extent.end.min(bytes.end)))));
         }
-        let mut allocated = Vec::new();
-        if sums.contains(&0) && !Flaw::TrustZeroedChecksums.is_on() {
-            allocated = self.storage.extents(&pair.data, bytes.clone(), sums.len()).await?;
-        }
-        let is_allocated = |block: u64| {
-            let after = allocated.partition_point(|extent| extent.end <= block);
-            allocated.get(after).is_some_and(|extent| extent.start < block + BLOCK)
-        };
-        let blocks = bytes.step_by(BLOCK_BYTES).zip(sums);
-        Ok(blocks.filter(|(block, sum)| *sum != 0 || is_allocated(*block)).map(|(block, _)| block).collect())
+        Ok(found)
     }
 
-    /// The space that a file takes.
+    /// The space that a file takes with its checksums. The block of the stamp is left out, so that an empty file takes none.
     pub(in crate::disk) async fn allocated_bytes(&self, file: FileId) -> Result<u64> {
         let Some(pair) = self.pair(file).await? else { return Ok(0) };
-        Ok(self.storage.stat_file(&pair.data).await?.allocated_bytes)
+        let (data, sums) =
+            (self.storage.stat_file(&pair.data).await?, self.storage.stat_file(&pair.sums).await?);
+        Ok(data.allocated_bytes + sums.allocated_bytes.saturating_sub(BLOCK))
     }
 }
