@@ -1,6 +1,7 @@
 //! Judges a cluster: what is wrong, and the cure for each problem.
 
 mod exporters;
+mod limits;
 mod merging;
 
 use std::collections::BTreeSet;
@@ -119,7 +120,7 @@ type Finding = (Severity, String, String);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 20] = [
+const CHECKS: [(&str, Check); 21] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", certificates),
     ("links", links),
@@ -141,6 +142,7 @@ const CHECKS: [(&str, Check); 20] = [
     ("backups", backups),
     ("guests", guests),
     ("merging", merging::merging),
+    ("limits", limits::limits),
 ];
 
 impl Cluster {

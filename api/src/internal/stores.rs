@@ -10,7 +10,7 @@ use csnap_storage::pool::Location;
 use csnap_storage::replicated::protocol::{OF_SEVERAL_POOLS, Party, REPLICAS_MAX, most_named};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_storage::replicated::{self, Address};
-use csnap_store::message::{Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, View};
+use csnap_store::message::{Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, Upkeep, View};
 use csnap_store::shell::StoreConfig;
 use csnap_transport::{Tls, TlsConfig, Unreached};
 use futures_util::future::join_all;
@@ -139,7 +139,7 @@ impl Stores {
     pub async fn survey(&self) -> Survey {
         let answers = match self.ask_all().await {
             Ok(answers) => answers,
-            Err(why) => return Survey(Err(why.to_owned()), BTreeMap::new(), None),
+            Err(why) => return Survey(Err(why.to_owned()), BTreeMap::new(), None, BTreeMap::new()),
         };
         let contacts = answers.iter().map(|(address, answer)| (*address, Contact::of(answer))).collect();
         let views = || answers.values().flatten().map(|(view, _)| view);
@@ -161,6 +161,7 @@ impl Stores {
                     .unwrap_or_default()),
                 contacts,
                 None,
+                BTreeMap::new(),
             );
         };
         for member in &mut view.members {
@@ -181,7 +182,9 @@ impl Stores {
             .for_each(|member| member.role = Role::Follower);
         let followed = views().filter(|other| other.term == view.term).find_map(|other| other.leader.clone());
         count_data_in_resyncs(&mut view).await;
-        Survey(Ok(view), contacts, followed)
+        let running = view.members.iter().filter(|member| member.role != Role::Away);
+        let upkeep = join_all(running.map(upkeep_of)).await.into_iter().flatten().collect();
+        Survey(Ok(view), contacts, followed, upkeep)
     }
 }
 
@@ -199,6 +202,14 @@ async fn count_data_in_resyncs(view: &mut View) {
         {
             (resync.done_bytes, resync.total_bytes) = (done.min(resync.done_bytes).min(total), total);
         }
+    }
+}
+
+/// `None` for a store of an older release.
+async fn upkeep_of(member: &MemberView) -> Option<(Name, Upkeep)> {
+    match timeout(SHOW_WITHIN, async { Line::to(member.address).await?.ask(&Order::Upkeep).await }).await {
+        Ok(Ok(Response::Upkeep(upkeep))) => Some((member.node.clone(), upkeep)),
+        _ => None,
     }
 }
 
@@ -289,6 +300,7 @@ pub struct Survey(
     pub Result<View, String>,
     pub(super) BTreeMap<SocketAddr, Contact>,
     pub(super) Option<Name>,
+    BTreeMap<Name, Upkeep>,
 );
 
 impl Survey {
@@ -298,6 +310,10 @@ impl Survey {
 
     pub fn member(&self, node: &Name) -> Option<&MemberView> {
         self.members().iter().find(|member| member.node == *node)
+    }
+
+    pub fn upkeep(&self, member: &MemberView) -> Option<&Upkeep> {
+        self.3.get(&member.node)
     }
 
     pub fn leader(&self) -> Option<&MemberView> {

@@ -86,7 +86,7 @@ pub(crate) fn summary(survey: &Survey) -> String {
 
 pub(crate) fn as_json(survey: &Survey) -> Value {
     let member = |member: &MemberView| {
-        let replica = member.replica.as_ref();
+        let (replica, upkeep) = (member.replica.as_ref(), survey.upkeep(member));
         json!({
             "node": member.node,
             "address": member.address,
@@ -101,6 +101,10 @@ pub(crate) fn as_json(survey: &Survey) -> Value {
             "copied_bytes": replica.map(|replica| replica.copied_bytes),
             "repaired_blocks": replica.map(|replica| replica.repaired_blocks),
             "lost_blocks": replica.map(|replica| replica.lost_blocks),
+            "files": upkeep.map(|upkeep| upkeep.files.0),
+            "sessions": upkeep.map(|upkeep| upkeep.sessions.0),
+            "scrubbing": upkeep.map(|upkeep| upkeep.is_scrubbing),
+            "scrubbed_at": upkeep.and_then(|upkeep| upkeep.scrubbed_at),
         })
     };
     let view = survey.0.as_ref().ok();

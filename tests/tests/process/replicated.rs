@@ -564,3 +564,17 @@ fn a_guest_reads_without_the_other_hosts_and_without_its_own_replica() {
     assert_eq!(guest.read(0, 4096), Ok(vec![!byte; 4096]));
     signal(pids[0], "CONT");
 }
+
+#[test]
+fn the_counts_that_health_judges_follow_what_exists() {
+    let cluster = start();
+    let count = |what: &str| member(&cluster, 1)[what].as_u64().unwrap();
+    let (image, files, sessions) = (cluster.scratch().join("image"), count("files"), count("sessions"));
+    std::fs::write(&image, content(0)).unwrap();
+    for number in 0..5 {
+        csnap(&cluster, &format!("volume create v{number} --from {}", image.display()));
+    }
+    wait_until("the files count, and the ended commands do not", || {
+        count("files") >= files + 5 && count("sessions") <= sessions + 1
+    });
+}
