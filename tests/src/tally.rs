@@ -85,6 +85,8 @@ pub const STATES_OF_STORES: &[&str] = &[
     "a store's disk failed it",
     "a replica was resynced from the index",
     "a replica got a full copy",
+    "a resync was resumed",
+    "a replica scrubbed itself",
     "a damaged block was repaired",
     "a replica found its files damaged",
     "a restored replica was recognised",

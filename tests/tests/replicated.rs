@@ -106,7 +106,7 @@ fn canary_answer_before_the_quorum() {
 
 #[test]
 fn canary_read_from_a_deposed_leader() {
-    is_caught(25, &[Isolate], breaking(Canary::ReadWhenDeposed));
+    is_caught(65, &[Isolate], breaking(Canary::ReadWhenDeposed));
 }
 
 #[test]
@@ -122,13 +122,13 @@ fn canary_read_without_the_overlay() {
 
 #[test]
 fn canary_free_journal_space_before_the_main_store_is_synced() {
-    is_caught(5, &[PowerLoss], breaking(Canary::FreeBeforeSync));
+    is_caught(4, &[PowerLoss], breaking(Canary::FreeBeforeSync));
 }
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
-    is_caught(154, &[Isolate, LoseDisk], |plan| {
+    is_caught(41, &[Isolate, LoseDisk], |plan| {
         breaking(Canary::VoteWhenIncomplete)(plan);
         flawed(Flaw::TrustRestored)(plan);
     });
@@ -136,17 +136,17 @@ fn canary_vote_of_an_incomplete_replica() {
 
 #[test]
 fn canary_store_a_stale_commit_index() {
-    is_caught(10, &[Members, Isolate], flawed(Flaw::StaleCommit));
+    is_caught(8, &[Members, Isolate], flawed(Flaw::StaleCommit));
 }
 
 #[test]
 fn canary_take_zeroed_checksums_for_holes() {
-    is_caught(48, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
+    is_caught(44, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
 }
 
 #[test]
 fn canary_ask_only_the_file_system_for_holes() {
-    is_caught(101, &[Rot, Scrub], flawed(Flaw::TrustHoles));
+    is_caught(19, &[Rot, Scrub], flawed(Flaw::TrustHoles));
 }
 
 #[test]
@@ -156,12 +156,12 @@ fn canary_take_a_short_journal_for_a_torn_one() {
 
 #[test]
 fn canary_trust_a_restored_replica() {
-    is_caught(28, &[Restore, Isolate], flawed(Flaw::TrustRestored));
+    is_caught(34, &[Restore, Isolate], flawed(Flaw::TrustRestored));
 }
 
 #[test]
 fn canary_resync_waits_for_its_lost_source() {
-    is_caught(386, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
+    is_caught(219, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn canary_resync_a_block_that_could_be_repaired() {
         });
         report.tally.count("repairs of replicas that were not damaged") > 0
     };
-    let mut seeds = std::iter::once(2).chain(1..1000);
+    let mut seeds = std::iter::once(98).chain(1..1000);
     let seed = seeds.find(|seed| spreads(*seed, Some(Flaw::SpreadDamage))).expect("the canary is caught");
     println!("caught by seed {seed}");
     assert!(!spreads(seed, None), "damage spreads without the canary too");

@@ -105,6 +105,10 @@ impl StoreProc {
             _ => return,
         };
         let Some((_, store)) = &mut self.running else { return };
+        // For some stores a month passes in under three seconds, so that they scrub themselves.
+        if self.id.0.is_multiple_of(4) {
+            store.set_time(sim.now());
+        }
         inputs.into_iter().for_each(|input| store.take_in(input));
         for output in store.settle() {
             self.carry_out(sim, output);
@@ -247,6 +251,8 @@ impl StoreProc {
                 let states = [
                     ("resyncing the changed", "a replica was resynced from the index"),
                     ("resyncing in full", "a replica got a full copy"),
+                    ("resync goes on", "a resync was resumed"),
+                    ("scrub has ended", "a replica scrubbed itself"),
                     ("is repaired", "a damaged block was repaired"),
                     ("no longer leads", "a store lost the lead"),
                     ("remove the replica", "a replica was removed"),
