@@ -122,6 +122,21 @@ fn a_replica_scrubs_itself_each_month_and_goes_on_after_a_restart() {
 }
 
 #[test]
+fn a_block_that_the_scrub_cannot_read_is_written_again() {
+    let (mut group, file) = with_scattered_blocks(1);
+    let (seat, path_prefix) = (group.follower(), format!(".replica/files/{file}"));
+    group.disks[seat].poke(&path_prefix, 0, &[7]).unwrap();
+    let fault = Fault::once(OperationKind::Read, 1, FaultError::Io);
+    group.disks[seat].fail(Fault { path_prefix, persistent: true, ..fault });
+    for day in [100, 131] {
+        group.stores[seat].1.set_time(day * DAY);
+        group.tick(100);
+    }
+    assert_eq!(group.byte_at(seat, file, 0), Some(1));
+    assert_eq!(upkeep(&mut group, seat).scrubbed_at, Some(131 * DAY));
+}
+
+#[test]
 fn removed_files_leave_nothing_behind() {
     let (mut group, kept) = with_scattered_blocks(1);
     for round in 0..300 {
