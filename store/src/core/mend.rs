@@ -13,9 +13,10 @@ use csnap_storage::replicated::protocol::FileId;
 use super::apply::{Pin, TRAILING_SEGMENTS};
 use super::consensus::STUCK_TICKS;
 use super::overlay::{Overlay, overlap};
+use super::reads::runs_of;
 use super::{REPORT_TICKS, Store};
 use crate::canary::Flaw;
-use crate::disk::Job;
+use crate::disk::{Blocks, Job};
 use crate::message::{Body, Piece};
 use crate::state::{Effect, Member};
 use crate::{BLOCK, ReplicaId, len_of};
@@ -259,8 +260,9 @@ impl Store {
         assert_eq!(copy.len(), len_of(bytes.clone()));
         copy.iter_mut().zip(newer).for_each(|(byte, newer)| *byte = newer.unwrap_or(*byte));
         self.mender.writing = Some((*file, bytes.clone()));
-        let piece =
-            Piece { bytes: bytes.clone(), runs: vec![(bytes.start, Bytes::from(copy))], ..Piece::default() };
+        // Zeros stay holes: damaged checksums of scattered data cover mostly those.
+        let runs = runs_of(&Blocks { start: bytes.start, data: Bytes::from(copy), damaged: Vec::new() });
+        let piece = Piece { bytes: bytes.clone(), runs, ..Piece::default() };
         self.change_main_store(Job::Patch(vec![(*file, piece)]));
     }
 

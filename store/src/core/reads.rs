@@ -139,7 +139,7 @@ impl Piece {
 }
 
 /// The blocks that are not zeros, or are damaged.
-fn runs_of(Blocks { start, data, damaged }: &Blocks) -> Vec<(u64, Bytes)> {
+pub(super) fn runs_of(Blocks { start, data, damaged }: &Blocks) -> Vec<(u64, Bytes)> {
     let mut runs: Vec<Range<usize>> = Vec::new();
     for (at, block) in (0..).step_by(BLOCK_BYTES).zip(data.chunks(BLOCK_BYTES)) {
         match runs.last_mut() {

@@ -27,6 +27,8 @@ pub(super) struct Inspected {
     pub(super) scan: Scan,
     last_delta: Option<(Tail, Bytes)>,
     pub(super) damaged_files: Vec<u64>,
+    /// A later checkpoint is lost.
+    pub(super) is_outdated: bool,
     /// Why it may lack something that it has acknowledged, for people.
     pub(super) doubts: Vec<String>,
 }
@@ -134,7 +136,8 @@ impl<S: VolumeStorage> Disk<S> {
         if progress.is_none() {
             doubts.push(format!("{PRIVATE}/progress is missing or damaged"));
         }
-        if serial < known.checkpoint {
+        let is_outdated = serial < known.checkpoint;
+        if is_outdated {
             doubts.push("the checkpoint is an older copy, or its deltas are damaged".to_owned());
         }
         // The others judge this replica by the checkpoint's marks, so the journal must have all that those claim.
@@ -151,7 +154,7 @@ impl<S: VolumeStorage> Disk<S> {
             let [data, sums] = [FILES, SUMS].map(|dir| main::path_of(dir, *file));
             doubts.push(format!("{data} or {sums} is missing, damaged or an older copy"));
         }
-        Ok(Inspected { checkpoint, scan, last_delta: last, damaged_files, doubts })
+        Ok(Inspected { checkpoint, scan, last_delta: last, damaged_files, is_outdated, doubts })
     }
 
     /// Brings a replica of format 1 to the present format.

@@ -62,6 +62,12 @@ impl<S: VolumeStorage> Survivor<S> {
         if let Condition::Excluded(why) = &checkpoint.state.local.condition {
             damage.push(why.clone());
         }
+        if self.found.is_outdated {
+            damage.push(
+                "a recovery deletes newer files unless the journal has them, so copy the directory first"
+                    .to_owned(),
+            );
+        }
         if checkpoint.head.whole_from > state.index {
             damage.push("a resync was interrupted, so its files mix older and newer data".to_owned());
         }

@@ -82,6 +82,9 @@ fn a_refill_beside_a_guest_costs_its_data_and_takes_no_hole_for_zeros() {
     let heard = group.said.iter().filter(|(to, _)| *to == new).map(|(_, bytes)| postcard::from_bytes(bytes));
     let pieces = heard.filter(|said| matches!(said, Ok(Envelope { body: Body::Fetched { .. }, .. }))).count();
     assert!(pieces < 20, "{pieces} pieces");
+    let repaired =
+        executor::run(group.disks[leader].storage(SimNode(1)).stat(&format!(".replica/files/{file}")));
+    assert_eq!(repaired.unwrap().allocated_bytes, 600 * 4096, "the repair keeps the holes");
 }
 
 fn upkeep(group: &mut Group, seat: usize) -> Upkeep {
