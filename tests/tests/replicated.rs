@@ -150,11 +150,6 @@ fn canary_ask_only_the_file_system_for_holes() {
 }
 
 #[test]
-fn canary_take_a_short_journal_for_a_torn_one() {
-    is_caught(318, &[Rot, Scrub, Isolate], flawed(Flaw::TrustShortJournal));
-}
-
-#[test]
 fn canary_trust_a_restored_replica() {
     is_caught(34, &[Restore, Isolate], flawed(Flaw::TrustRestored));
 }
@@ -167,16 +162,6 @@ fn canary_resync_waits_for_its_lost_source() {
 #[test]
 fn canary_leave_a_pool_that_lacks_answered_writes() {
     is_caught(448, &[Move], flawed(Flaw::ShowUndecided));
-}
-
-#[test]
-fn canary_trust_a_block_in_a_replay() {
-    is_caught(249, &[Rot, Scrub], flawed(Flaw::TrustReplayedBlock));
-}
-
-#[test]
-fn canary_trust_an_older_copy_of_a_file() {
-    is_caught(423, &[Rot, Scrub], flawed(Flaw::TrustOlderFile));
 }
 
 /// Data is lost only after further rare faults, so this looks for the first step. If the seed no longer shows it, searches for another.

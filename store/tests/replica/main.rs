@@ -4,6 +4,7 @@
 
 mod admission;
 mod checkpoints;
+mod damage;
 mod group;
 mod recovery;
 mod replay;
