@@ -310,7 +310,7 @@ impl Store {
             self.applier.wants_checkpoint = true;
             self.mender.repaired_blocks += (bytes.end - bytes.start) / BLOCK;
             self.note(format!(
-                "the range of {} bytes at {} of {} had wrong checksums, and is repaired",
+                "the range of {} bytes at {} of {} had wrong checksums or was unreadable, and is repaired",
                 bytes.end - bytes.start,
                 bytes.start,
                 self.name_of(file)

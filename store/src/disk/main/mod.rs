@@ -73,6 +73,8 @@ struct Inner<F> {
     released: BTreeSet<FileId>,
     /// Bytes that resyncs have written since the last sync.
     patched_bytes: u64,
+    /// Reads that have met a bad sector since the disk was opened.
+    bad_reads: u32,
     syncs: Syncs,
 }
 
@@ -139,6 +141,7 @@ impl<S: VolumeStorage> Main<S> {
             removed: BTreeSet::new(),
             released: BTreeSet::new(),
             patched_bytes: 0,
+            bad_reads: 0,
             syncs: Syncs::default(),
         };
         let listed_max = len_of(0..sizes.segment_bytes / SEGMENT_BYTES_PER_LISTED).min(LISTED_MAX);

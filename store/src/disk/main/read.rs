@@ -21,6 +21,9 @@ const SEARCH_REGIONS: usize = 256;
 /// It looks into no further region once it has found so many blocks for each extent that was asked for.
 const SEARCH_BLOCKS_PER_EXTENT: usize = 4;
 
+/// A further read that meets a bad sector fails the disk: either repairs do not help, or the disk is dying.
+const BAD_READS_MAX: u32 = 4;
+
 /// Adds a range to a sorted list, joined with the last if they touch.
 fn push_joined(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
     match ranges.last_mut() {
@@ -62,7 +65,10 @@ impl<S: VolumeStorage> Main<S> {
             return Ok(Blocks { start, data: vec![0; len_of(bytes)].into(), damaged: Vec::new() });
         };
         let blocks = match self.read_blocks(&pair, bytes.clone()).await {
-            Err(error) if is_bad_sector(&error) => self.read_around_bad_sectors(&pair, bytes).await?,
+            Err(error) if is_bad_sector(&error) && self.inner.borrow().bad_reads < BAD_READS_MAX => {
+                self.inner.borrow_mut().bad_reads += 1;
+                self.read_around_bad_sectors(&pair, bytes).await?
+            }
             read => read?.0,
         };
         self.check_stamp(&pair).await?;
