@@ -36,7 +36,7 @@ impl<'a, S: Storage> LayerFile<'a, S> {
         length_min: u64,
     ) -> std::result::Result<Self, Cause> {
         let data = storage.open(&layer.path(), access).await?;
-        let recorded_length = lengths::recorded(storage, layer).await?;
+        let recorded_length = recorded_length(storage, layer).await?;
         let length = storage.stat_file(&data).await?.size_bytes;
         if length < recorded_length.max(length_min) {
             return Err(Cause::Truncated);
@@ -148,6 +148,15 @@ pub(super) async fn cut<S: Storage>(storage: &S, layer: Layer, end: u64) -> std:
         storage.set_len(&storage.open(&layer.path(), Access::ReadWrite).await?, end).await?;
     }
     Ok(())
+}
+
+/// The last server may have changed the record on another host. Measuring the open file renews this host's cached attributes.
+async fn recorded_length<S: Storage>(storage: &S, layer: Layer) -> Result<u64> {
+    match storage.open(&lengths::path(layer), Access::Read).await {
+        Err(StorageError::NotFound { .. }) => return Ok(0),
+        record => storage.stat_file(&record?).await?,
+    };
+    lengths::recorded(storage, layer).await
 }
 
 /// Bytes beyond the end of the file are zeros.

@@ -113,6 +113,7 @@ fn a_volume_that_has_aged_without_the_feature_is_merged_after_pool_upgrade() {
     assert_eq!((layers(&cluster).len(), backlog(&cluster)), (40, 39));
     assert!(cluster.csnap(&["metrics"]).contains("csnap_volume_unmerged_layers{volume=\"v\"} 39"));
     assert!(cluster.csnap(&["du"]).contains("LAYERS TO MERGE"));
+    assert!(health(&cluster).contains("run csnap pool upgrade"));
     cluster.csnap(&["pool", "upgrade"]);
     wait_until("only the open layer is left", || layers(&cluster).len() == 1);
     guest.check();

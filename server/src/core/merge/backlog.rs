@@ -13,6 +13,16 @@ const LAYERS_PER_PAGE: usize = 2048;
 /// Each row may carry two sentences.
 const ROWS_PER_PAGE: usize = 64;
 
+/// In a pool that was not upgraded, fewer surplus layers of a volume are not worth a warning.
+const NOTABLE_LAYERS_MIN: usize = 32;
+
+fn lack_of_feature(layers: usize) -> Option<Stall> {
+    (layers >= NOTABLE_LAYERS_MIN).then(|| Stall {
+        cause: "the pool is of an earlier release".to_owned(),
+        cure: "run csnap pool upgrade; earlier releases then refuse the pool".to_owned(),
+    })
+}
+
 impl ServerCore {
     pub(in crate::core) fn merge_backlog(&self, from: Layer) -> OperatorReply {
         let (mut rows, mut left) = (Vec::new(), LAYERS_PER_PAGE);
@@ -28,7 +38,8 @@ impl ServerCore {
             });
             let layers = surplus.by_ref().take(left).count();
             left -= layers;
-            rows.push(Backlog { volume: id, layers: layers as u64, stall: self.lasting_stall(id, entry) });
+            let stall = if self.merges() { self.lasting_stall(id, entry) } else { lack_of_feature(layers) };
+            rows.push(Backlog { volume: id, layers: layers as u64, stall });
             if let Some(next) = surplus.next() {
                 return OperatorReply::MergeBacklog(rows, Some(next));
             }
