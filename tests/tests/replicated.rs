@@ -112,7 +112,7 @@ fn canary_read_from_a_deposed_leader() {
 #[test]
 fn canary_local_read_before_its_index() {
     is_caught_in(7, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
-    is_caught_in(5, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
+    is_caught_in(3, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
 }
 
 #[test]

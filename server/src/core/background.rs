@@ -107,8 +107,8 @@ impl ServerCore {
     fn next_burial(&self, runs: usize) -> Option<Burial> {
         let spared =
             self.reclaim.failed_layers().iter().copied().chain(self.merging.layers_in_use()).collect();
-        let can_wait = self.can_dead_space_wait();
-        self.state.next_burial_of(runs, &spared, |volume| match self.capabilities.punch {
+        let (can_wait, after) = (self.can_dead_space_wait(), self.reclaim.last_volume());
+        self.state.next_burial_of(after, runs, &spared, |volume| match self.capabilities.punch {
             // A merge that overwrites small ranges in place keeps their file contiguous.
             true if can_wait && self.will_merge(volume) => GENTLE_PUNCH_BYTES,
             true => 0,

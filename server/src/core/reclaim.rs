@@ -42,6 +42,8 @@ pub(super) struct Reclaim {
     punching: Punching,
     /// The punch or removal of a layer that is under way.
     burial: Option<Burial>,
+    /// The volume of the last one. Volumes take turns.
+    last_volume: Option<VolumeId>,
     /// Layers whose dead space this server could not free, and the reason for the last one.
     failed_layers: BTreeSet<Layer>,
     layer_failure: Option<String>,
@@ -126,6 +128,10 @@ impl Reclaim {
         self.burial.as_ref().map(|(Burial::Punch { layer, .. } | Burial::Remove { layer })| *layer)
     }
 
+    pub(super) fn last_volume(&self) -> Option<VolumeId> {
+        self.last_volume
+    }
+
     pub(super) fn is_removing_layer(&self, layer: Layer) -> bool {
         self.burial == Some(Burial::Remove { layer })
     }
@@ -135,7 +141,7 @@ impl Reclaim {
     }
 
     pub(super) fn end_layer(&mut self, layer: Layer, failure: Option<String>) {
-        self.burial = None;
+        (self.burial, self.last_volume) = (None, Some(layer.volume));
         if failure.is_some() {
             self.failed_layers.insert(layer);
             self.layer_failure = failure;

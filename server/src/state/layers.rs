@@ -286,17 +286,22 @@ impl State {
     /// time.
     #[must_use]
     pub fn next_burial(&self, runs: usize, spared: &BTreeSet<Layer>) -> Option<Burial> {
-        self.next_burial_of(runs, spared, |_| 0)
+        self.next_burial_of(None, runs, spared, |_| 0)
     }
 
     /// The same, without punches that are smaller than a volume's `punch_bytes_min`. Their dead chunks stay on record.
+    /// The search begins `after` a volume and wraps around, so that a busy volume does not starve the others.
     pub(crate) fn next_burial_of(
         &self,
+        after: Option<VolumeId>,
         runs: usize,
         spared: &BTreeSet<Layer>,
         punch_bytes_min: impl Fn(VolumeId) -> u64,
     ) -> Option<Burial> {
-        self.reclaimable().find_map(|volume| volume.next_burial(runs, spared, punch_bytes_min(volume.id)))
+        let had_turn = |volume: &&Volume| Some(volume.id) <= after;
+        let mut in_turn =
+            self.reclaimable().skip_while(had_turn).chain(self.reclaimable().take_while(had_turn));
+        in_turn.find_map(|volume| volume.next_burial(runs, spared, punch_bytes_min(volume.id)))
     }
 
     /// Whether more than so many layers of the pool have dead chunks.

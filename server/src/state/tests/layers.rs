@@ -667,6 +667,25 @@ fn a_diff_misses_nothing_that_a_merge_moves_behind_its_cursor() {
 }
 
 #[test]
+fn volumes_take_turns_in_giving_space_back() {
+    let mut pool = Pool::new(true);
+    pool.create(CHUNKS, Some((Epoch::FIRST.next(), None)), vec![0; index(CHUNKS)]);
+    for volume in [0, 1] {
+        pool.snapshot(volume);
+        pool.write(volume, 0, 1, 1);
+        pool.delete(volume, 0);
+    }
+    while pool.end_doomed() || pool.world.reap(100) {}
+    let next = |after| {
+        let (Burial::Punch { layer, .. } | Burial::Remove { layer }) =
+            pool.world.state.next_burial_of(after, 1, &BTreeSet::new(), |_| 0)?;
+        Some(layer.volume)
+    };
+    let [first, second] = [0, 1].map(|volume| Some(pool.volumes[volume].id));
+    assert_eq!([None, first, second].map(next), [first, second, first]);
+}
+
+#[test]
 fn a_look_up_goes_through_any_number_of_clones() {
     const DEPTH: usize = 10_000;
     let mut pool = Pool::new(true);
