@@ -37,7 +37,7 @@ impl Guest {
     }
 
     fn check(&mut self) {
-        assert!(self.disk.read(0, SIZE).unwrap() == self.image);
+        assert!(self.disk.read(0, SIZE).expect("the read succeeds") == self.image);
     }
 }
 
@@ -46,18 +46,24 @@ fn delete(cluster: &Cluster, hour: usize) {
 }
 
 fn layers(cluster: &Cluster) -> Vec<PathBuf> {
-    let files = cluster.data().join("pool/head").read_dir().unwrap().map(|entry| entry.unwrap().path());
-    let is_layer =
-        |file: &PathBuf| file.extension().is_some_and(|end| end.to_str().unwrap().parse::<u64>().is_ok());
+    let files = cluster
+        .data()
+        .join("pool/head")
+        .read_dir()
+        .expect("it is readable")
+        .map(|entry| entry.expect("it is readable").path());
+    let is_layer = |file: &PathBuf| {
+        file.extension().is_some_and(|end| end.to_str().expect("UTF-8").parse::<u64>().is_ok())
+    };
     files.filter(is_layer).collect()
 }
 
 fn backlog(cluster: &Cluster) -> u64 {
-    json(cluster, &["du", "v"])[0]["unmerged_layers"].as_u64().unwrap()
+    json(cluster, &["du", "v"])[0]["unmerged_layers"].as_u64().expect("a count")
 }
 
 fn health(cluster: &Cluster) -> String {
-    String::from_utf8(cluster.run(&["health"]).stdout).unwrap()
+    String::from_utf8(cluster.run(&["health"]).stdout).expect("UTF-8")
 }
 
 #[test]
