@@ -5,7 +5,7 @@
 //! A record is a file without data, with one byte of length for each sector. So it takes no space, and changes atomically.
 //!
 //! Invariant: a length is recorded only after it is durable. So a record that is old, lost or missing never fails a sound file, and
-//! needs no sync.
+//! needs no sync. The exception is a layer that a merge shortens: its record is lowered first, and durably.
 
 use csnap_proto::Layer;
 
