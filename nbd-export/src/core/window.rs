@@ -1,6 +1,6 @@
 //! A byte buffer of bounded size that is filled at one end and consumed at the other. Its memory is initialised once, so that a read
 //! can be aimed at its free part again and again without clearing it. A window takes memory only when it is first used, and
-//! [`FIRST_BYTES`] as long as that is enough: of a thousand connections most say little.
+//! doubles as needed. Allocating the whole capacity would be free only until the allocator reuses memory, which it must clear.
 //!
 //! Invariant: `start <= end <= bytes.len()`; an empty window starts at 0, so that the same few pages stay in the cache.
 
@@ -14,13 +14,15 @@ pub struct Window {
     capacity: usize,
     start: usize,
     end: usize,
+    /// The last commit reached the end of `bytes`.
+    was_filled: bool,
 }
 
 impl Window {
     /// An empty window that can hold `capacity` bytes.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        Self { bytes: Vec::new(), capacity, start: 0, end: 0 }
+        Self { bytes: Vec::new(), capacity, start: 0, end: 0, was_filled: false }
     }
 
     /// What is in it.
@@ -65,7 +67,7 @@ impl Window {
             if len + wanted <= self.bytes.len() {
                 self.bytes.copy_within(self.start..self.end, 0);
             } else {
-                let size = if len + wanted <= FIRST_BYTES { FIRST_BYTES } else { self.capacity };
+                let size = (len + wanted).next_multiple_of(FIRST_BYTES).max(2 * self.bytes.len());
                 let mut bytes = vec![0; size.min(self.capacity)];
                 bytes[..len].copy_from_slice(self.filled());
                 self.bytes = bytes;
@@ -75,17 +77,22 @@ impl Window {
         &mut self.bytes[self.end..]
     }
 
-    /// The free part for what a client may send: `wanted` bytes of it once one sent so much that the first ones were not enough.
+    /// The free part for what a client may send. It is larger after an arrival that filled the window, and has `wanted` bytes once
+    /// the window has its full size.
     pub fn free_for_arrival(&mut self, wanted: usize) -> &mut [u8] {
-        let says_little =
-            self.bytes.len() <= FIRST_BYTES && (self.bytes.is_empty() || self.end < self.bytes.len());
-        self.free(if says_little { 1 } else { wanted })
+        let wanted = match std::mem::take(&mut self.was_filled) {
+            _ if self.bytes.len() == self.capacity => wanted,
+            true => self.bytes.len() - self.len() + 1,
+            false => 1,
+        };
+        self.free(wanted)
     }
 
     /// The first `count` bytes of the free part now belong to the content.
     pub fn commit(&mut self, count: usize) {
         assert!(count <= self.bytes.len() - self.end, "committed beyond the capacity");
         self.end += count;
+        self.was_filled = self.end == self.bytes.len();
     }
 
     /// Appends `data`. No room for it is a bug.
@@ -116,8 +123,22 @@ mod tests {
         let all = window.free_for_arrival(1 << 16).len();
         window.commit(all);
         window.free_for_arrival(1 << 16)[0] = 7;
-        assert_eq!((window.bytes.len(), window.len(), window.room()), (1 << 20, all, (1 << 20) - all));
+        assert_eq!((window.bytes.len(), window.len(), window.room()), (2 * all, all, (1 << 20) - all));
         assert!(window.filled().starts_with(b"a request"));
+    }
+
+    #[test]
+    fn a_window_grows_with_its_use_up_to_its_capacity() {
+        let mut window = Window::new(1 << 20);
+        window.free(70_000);
+        assert_eq!(window.bytes.len(), 72 << 10);
+        let arrivals = [(); 5].map(|()| {
+            let all = window.free_for_arrival(1 << 16).len();
+            window.commit(all);
+            window.consume(all);
+            all >> 10
+        });
+        assert_eq!(arrivals, [72, 144, 288, 576, 1024]);
     }
 
     #[test]
