@@ -140,6 +140,11 @@ pub trait VolumeStorage: Storage {
     /// After a failed sync: drops the data that the sync lost from this host's cache, so that reads show what the storage has.
     fn forget_unwritten(&self, file: &Self::File) -> impl Future<Output = ()>;
 
+    /// Drops the file's clean pages from this host's cache, so that the next reads reach the device.
+    fn evict(&self, _file: &Self::File) -> impl Future<Output = ()> {
+        async {}
+    }
+
     /// Tries to take the writer lock. If the process dies, the lock lasts until its last operation on this storage has ended.
     fn try_lock_writer(&self, file: &Self::File, writer: &Writer) -> impl Future<Output = Result<bool>>;
 

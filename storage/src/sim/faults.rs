@@ -1,9 +1,11 @@
 //! Failures that are put in wait for operations.
 
+use std::collections::BTreeSet;
+
 use super::SimNode;
 use super::operation::{Operation, OperationKind};
 use super::state::failed;
-use crate::StorageError;
+use crate::{BLOCK_BYTES, StorageError};
 
 pub(super) const EIO: i32 = 5;
 
@@ -55,6 +57,8 @@ impl Fault {
 #[derive(Debug, Default)]
 pub(super) struct Faults {
     waiting: Vec<Fault>,
+    /// By path and offset.
+    pub(super) bad_blocks: BTreeSet<(String, u64)>,
     pub(super) struck: u64,
 }
 
@@ -68,9 +72,30 @@ impl Faults {
         self.waiting.clear();
     }
 
+    /// A write of a whole block heals it. A write of a part has to read the rest, and fails.
+    fn meets_bad_block(&mut self, operation: &Operation) -> bool {
+        let (bytes, is_write) = match operation {
+            Operation::Read { offset, len, .. } => (*offset..offset.saturating_add(*len as u64), false),
+            Operation::Write { offset, data, .. } => {
+                (*offset..offset.saturating_add(data.len() as u64), true)
+            }
+            _ => return false,
+        };
+        let mut is_met = false;
+        self.bad_blocks.retain(|(path, at)| {
+            let end = at + BLOCK_BYTES as u64;
+            let touches =
+                path == operation.path().trim_start_matches('/') && bytes.start < end && *at < bytes.end;
+            let heals = touches && is_write && bytes.start <= *at && end <= bytes.end;
+            is_met |= touches && !heals;
+            !heals
+        });
+        is_met
+    }
+
     /// The error that `operation` has to report, if one was in wait for it.
     pub(super) fn strike(&mut self, node: SimNode, operation: &Operation) -> Option<StorageError> {
-        let mut error = None;
+        let mut error = self.meets_bad_block(operation).then_some(FaultError::Io);
         for fault in self.waiting.iter_mut().filter(|fault| fault.matches(node, operation)) {
             fault.nth = fault.nth.saturating_sub(1);
             if fault.nth == 0 {

@@ -176,6 +176,11 @@ impl SimDisk {
         self.0.borrow_mut().faults.add(fault);
     }
 
+    /// Makes the block at `offset` of the file at `path` unreadable, until it is overwritten whole.
+    pub fn spoil_block(&self, path: &str, offset: u64) {
+        self.0.borrow_mut().faults.bad_blocks.insert((path.to_owned(), offset));
+    }
+
     /// Takes back every failure in wait.
     pub fn heal(&self) {
         self.0.borrow_mut().faults.clear();

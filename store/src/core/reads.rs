@@ -194,6 +194,19 @@ impl Store {
         }
     }
 
+    /// The file whose scrub begins with this job. The caller passes it to [`Disk::evict`](crate::disk::Disk::evict) first, or the cache
+    /// would hide damage on the device.
+    #[must_use]
+    pub fn file_to_evict(&self, job: &Job) -> Option<FileId> {
+        let read = match job {
+            Job::Read { id, .. } => &self.reads.on_disk.get(id)?.0,
+            Job::Examine { id, .. } => &self.reads.walks.get(id)?.read,
+            _ => return None,
+        };
+        let is_scrub = matches!(read.reader, Reader::Scrub(_) | Reader::OwnScrub);
+        (is_scrub && read.walk.is_none() && read.bytes.start == 0).then_some(read.file)
+    }
+
     fn put_off(&mut self, read: &Read) {
         // A walk is put off once, with the first of its parts.
         if read.walk.is_some_and(|walk| self.reads.walks.remove(&walk).is_none()) {

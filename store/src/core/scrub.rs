@@ -12,7 +12,7 @@ use crate::message::Piece;
 /// From the beginning of one scrub to that of the next.
 const PERIOD_SECONDS: u64 = 30 * 86_400;
 
-/// A store does not scrub for this long after its start. Guests may be booting, and a sector whose read fails the disk must not keep
+/// A store does not scrub for this long after its start. Guests may be booting, and a sector that no write heals must not keep
 /// the replica out of the quorum.
 const WARM_UP_SECONDS: u64 = 3600;
 

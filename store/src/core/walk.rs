@@ -15,7 +15,7 @@ use crate::{BLOCK, ReplicaId, len_of};
 /// See the module.
 pub(super) struct Walk {
     /// After the search, its range is that of the piece.
-    read: Read,
+    pub(super) read: Read,
     pub(super) searching_since: Option<u64>,
     unread_parts: usize,
     runs: Vec<(u64, Bytes)>,

@@ -12,8 +12,8 @@ use csnap_storage::{BLOCK_BYTES, VolumeStorage};
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, Head, Result, if_found, open_or_create, private, sync_dir};
+use crate::ReplicaId;
 use crate::message::Entry;
-use crate::{ReplicaId, len_of};
 
 pub(super) const DIR: &str = "journal";
 
@@ -199,7 +199,7 @@ impl<S: VolumeStorage> Slots<S> {
             return Ok(Bytes::new());
         };
         let size = self.storage.stat_file(&file).await?.size_bytes;
-        Ok(self.storage.read(&file, 0, len_of(0..size.min(bytes_max))).await?)
+        Ok(super::sectors::read(&self.storage, &file, 0..size.min(bytes_max)).await?)
     }
 
     /// The entries of a segment, up to the first damage.

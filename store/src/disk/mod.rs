@@ -17,6 +17,7 @@ mod main;
 mod open;
 mod progress;
 mod recover;
+mod sectors;
 mod view;
 mod written;
 
@@ -184,6 +185,11 @@ impl<S: VolumeStorage> Disk<S> {
     /// many files need more syncs.
     pub fn allow_descriptors(&self, count: usize) {
         self.main.allow_open(count / 2);
+    }
+
+    /// Makes the next reads of a file reach the device. See [`Store::file_to_evict`](crate::core::Store::file_to_evict).
+    pub async fn evict(&self, file: FileId) {
+        self.main.evict(file).await;
     }
 
     /// Does a job.

@@ -8,10 +8,10 @@ use std::cell::{Cell, RefCell};
 use bytes::{Buf, BufMut};
 use csnap_storage::{Access, StorageError, VolumeStorage};
 
-use super::{Result, if_found, private, sync_dir};
+use super::{Result, if_found, private, sectors, sync_dir};
 use crate::ReplicaId;
 
-const FILE: &str = "progress";
+pub(super) const FILE: &str = "progress";
 const BYTES: usize = 44;
 
 /// The file's content.
@@ -48,8 +48,10 @@ impl Progress {
 
     /// `None` if the file is missing or damaged.
     pub(super) async fn read(storage: &impl VolumeStorage) -> Result<Option<Self>> {
-        let Some(file) = if_found(storage.open(&private(FILE), Access::Read).await)? else { return Ok(None) };
-        Ok(Self::decode(&storage.read(&file, 0, BYTES).await?))
+        let Some(file) = if_found(storage.open(&private(FILE), Access::ReadWrite).await)? else {
+            return Ok(None);
+        };
+        Ok(Self::decode(&sectors::read_and_clear(storage, &file, 0..BYTES as u64).await?))
     }
 }
 

@@ -270,9 +270,17 @@ impl Daemon {
                     _ = self.connections.entry(conn).and_modify(|connection| connection.push(None, &response))
                 }
                 Output::Send { to, envelope } => self.peers.push(to, envelope),
-                Output::Start(job) => self.jobs.extend(
-                    self.disk.clone().map(|disk| async move { disk.perform(job).await }.boxed_local()),
-                ),
+                Output::Start(job) => {
+                    let Some(disk) = self.disk.clone() else { continue };
+                    let cached = self.store.file_to_evict(&job);
+                    let perform = async move {
+                        if let Some(file) = cached {
+                            disk.evict(file).await;
+                        }
+                        disk.perform(job).await
+                    };
+                    self.jobs.push(perform.boxed_local());
+                }
                 Output::Note(text) => info!("{text}"),
                 Output::Failed(why) => {
                     error!("this replica leaves the quorum, and opens its directory again: {why}");

@@ -11,6 +11,7 @@ mod replay;
 mod resume;
 mod resync;
 mod scale;
+mod sectors;
 
 use bytes::Bytes;
 use csnap_storage::replicated::protocol::{Answer, Call, Change, FILE_BYTES_MAX, Query, Refusal};

@@ -125,30 +125,6 @@ fn a_replica_scrubs_itself_each_month_and_goes_on_after_a_restart() {
 }
 
 #[test]
-fn a_block_that_cannot_be_read_is_written_again() {
-    let (mut group, file) = with_scattered_blocks(1);
-    let leader = group.leader().unwrap();
-    for nth in [1, 2] {
-        let fault = Fault::once(OperationKind::Read, nth, FaultError::Io);
-        group.disks[leader].fail(Fault { path_prefix: format!(".replica/files/{file}"), ..fault });
-    }
-    let read = group.call(Call::Query(Query::Read { file, offset: 0, len: 1 }));
-    assert_eq!(read, Some(Ok(Answer::Data(vec![1].into()))));
-    assert_eq!((group.report_of(leader).repaired_blocks, group.failures.len()), (1, 0));
-}
-
-#[test]
-fn a_block_that_stays_unreadable_fails_the_disk_of_the_leader() {
-    let (mut group, file) = with_scattered_blocks(1);
-    let (leader, path_prefix) = (group.leader().unwrap(), format!(".replica/files/{file}"));
-    let fault = Fault::once(OperationKind::Read, 1, FaultError::Io);
-    group.disks[leader].fail(Fault { path_prefix, persistent: true, ..fault });
-    group.call(Call::Query(Query::Read { file, offset: 0, len: 1 }));
-    group.tick(100);
-    assert!(group.failures.iter().any(|(seat, why)| *seat == leader && why.contains("errno 5")));
-}
-
-#[test]
 fn removed_files_leave_nothing_behind() {
     let (mut group, kept) = with_scattered_blocks(1);
     for round in 0..300 {

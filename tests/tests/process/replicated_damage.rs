@@ -188,3 +188,20 @@ fn a_process_that_the_survivor_never_saw_cannot_read_after_a_recovery() {
     assert!(refusal.contains("forgotten this process"), "{refusal}");
     wait_until_well(&cluster, 3);
 }
+
+#[test]
+fn a_scrub_reads_the_disk_and_not_the_page_cache() {
+    let cluster = start();
+    drop(filled(&cluster, "v", 12));
+    csnap(&cluster, "store scrub");
+    let copy = copy_of(&dirs(&cluster)[0], 12);
+    std::fs::File::open(&copy).unwrap().sync_all().unwrap();
+    std::fs::read(&copy).unwrap();
+    let read_bytes = || {
+        let io = std::fs::read_to_string(format!("/proc/{}/io", pid(&member(&cluster, 1)))).unwrap();
+        io.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse::<usize>().ok()).unwrap()
+    };
+    let before = read_bytes();
+    csnap(&cluster, "store scrub");
+    assert!(read_bytes() - before >= 12 * MIB, "only {} bytes came from the disk", read_bytes() - before);
+}

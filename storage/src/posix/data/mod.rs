@@ -236,6 +236,11 @@ impl VolumeStorage for PosixStorage {
         let _ = file.blocking("drop cache", forget).await;
     }
 
+    async fn evict(&self, file: &PosixFile) {
+        let evict = |file: &PosixFile| rustix::fs::fadvise(file.fd(), 0, None, rustix::fs::Advice::DontNeed);
+        let _ = file.blocking("drop cache", evict).await;
+    }
+
     /// In a shared pool the lock is on a description of its own. After an NFS 4 client has lost its lease, it fails all I/O through a
     /// description that held a lock, but recovers the others.
     async fn try_lock_writer(&self, file: &PosixFile, writer: &Writer) -> Result<bool> {

@@ -28,7 +28,7 @@ pub(crate) use self::read::READ_BYTES_MAX;
 use super::checksums::{self, LISTED_MAX, STAMP_BYTES};
 use super::progress::Progress;
 use super::written::Written;
-use super::{DiskError, Result, Sizes, if_found, private, sync_dir};
+use super::{DiskError, Result, Sizes, if_found, private, sectors, sync_dir};
 use crate::canary::Flaw;
 use crate::{BLOCK, ReplicaId, len_of};
 
@@ -73,8 +73,6 @@ struct Inner<F> {
     released: BTreeSet<FileId>,
     /// Bytes that resyncs have written since the last sync.
     patched_bytes: u64,
-    /// Reads that have met a bad sector since the disk was opened.
-    bad_reads: u32,
     syncs: Syncs,
 }
 
@@ -117,8 +115,8 @@ pub(super) async fn read_exact<S: VolumeStorage>(
     file: &S::File,
     bytes: Range<u64>,
 ) -> Result<Bytes> {
-    let (start, len) = (bytes.start, len_of(bytes));
-    let found = storage.read(file, start, len).await?;
+    let len = len_of(bytes.clone());
+    let found = sectors::read_and_clear(storage, file, bytes).await?;
     Ok(if found.len() == len { found } else { [&found[..], &vec![0; len - found.len()]].concat().into() })
 }
 
@@ -141,7 +139,6 @@ impl<S: VolumeStorage> Main<S> {
             removed: BTreeSet::new(),
             released: BTreeSet::new(),
             patched_bytes: 0,
-            bad_reads: 0,
             syncs: Syncs::default(),
         };
         let listed_max = len_of(0..sizes.segment_bytes / SEGMENT_BYTES_PER_LISTED).min(LISTED_MAX);
@@ -239,7 +236,7 @@ impl<S: VolumeStorage> Main<S> {
             let found = checksums::decode_stamp(
                 self.id,
                 pair.id,
-                &self.storage.read(&pair.sums, 0, STAMP_BYTES).await?,
+                &sectors::read_and_clear(&self.storage, &pair.sums, 0..STAMP_BYTES as u64).await?,
             );
             // After a failed sync, a file may have older content with matching checksums.
             self.inner.borrow().syncs.failure.clone().map_or(Ok(()), Err)?;

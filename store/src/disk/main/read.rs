@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
-use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA, StorageError, VolumeStorage};
+use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA, VolumeStorage};
 
-use super::{FILES, Main, Pair, read_exact};
+use super::{Main, Pair, read_exact};
 use crate::canary::Flaw;
+use crate::disk::Result;
 use crate::disk::checksums::{REGION_SPAN, bytes_of, spans, sum_of};
-use crate::disk::{DiskError, Result};
 use crate::{BLOCK, blocks_around, len_of};
 
 /// The most that one read returns.
@@ -21,9 +21,6 @@ const SEARCH_REGIONS: usize = 256;
 /// It looks into no further region once it has found so many blocks for each extent that was asked for.
 const SEARCH_BLOCKS_PER_EXTENT: usize = 4;
 
-/// A further read that meets a bad sector fails the disk: either repairs do not help, or the disk is dying.
-const BAD_READS_MAX: u32 = 4;
-
 /// Adds a range to a sorted list, joined with the last if they touch.
 fn push_joined(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
     match ranges.last_mut() {
@@ -31,14 +28,6 @@ fn push_joined(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
         Some(last) if last.end >= next.start => last.end = last.end.max(next.end),
         _ => ranges.push(next),
     }
-}
-
-/// Whether the medium has failed to read a file's data. Unreadable checksums fail the whole disk: they are written in parts of a block,
-/// which cannot replace a sector.
-fn is_bad_sector(error: &DiskError) -> bool {
-    const EIO: i32 = 5;
-    let DiskError::Storage(StorageError::Io { errno: EIO, path, .. }) = error else { return false };
-    path.rsplit('/').nth(1) == Some(FILES)
 }
 
 /// What a read found.
@@ -64,34 +53,17 @@ impl<S: VolumeStorage> Main<S> {
         let Some(pair) = self.pair(file).await? else {
             return Ok(Blocks { start, data: vec![0; len_of(bytes)].into(), damaged: Vec::new() });
         };
-        let blocks = match self.read_blocks(&pair, bytes.clone()).await {
-            Err(error) if is_bad_sector(&error) && self.inner.borrow().bad_reads < BAD_READS_MAX => {
-                self.inner.borrow_mut().bad_reads += 1;
-                self.read_around_bad_sectors(&pair, bytes).await?
-            }
-            read => read?.0,
-        };
+        let (blocks, _) = self.read_blocks(&pair, bytes).await?;
         self.check_stamp(&pair).await?;
         Ok(blocks)
     }
 
-    /// A block that cannot be read counts as damaged. Its repair overwrites it, which makes the disk replace the sector.
-    async fn read_around_bad_sectors(&self, pair: &Pair<S::File>, bytes: Range<u64>) -> Result<Blocks> {
-        let (mut data, mut damaged) = (Vec::new(), Vec::new());
-        for at in bytes.clone().step_by(BLOCK_BYTES) {
-            match self.read_blocks(pair, at..at + BLOCK).await {
-                Ok((block, _)) => {
-                    data.extend_from_slice(&block.data);
-                    damaged.extend(block.damaged);
-                }
-                Err(error) if is_bad_sector(&error) => {
-                    data.extend([0; BLOCK_BYTES]);
-                    damaged.push(at);
-                }
-                Err(error) => return Err(error),
-            }
+    /// An error is left to the read that follows.
+    pub(in crate::disk) async fn evict(&self, file: FileId) {
+        if let Ok(Some(pair)) = self.pair(file).await {
+            self.storage.evict(&pair.data).await;
+            self.storage.evict(&pair.sums).await;
         }
-        Ok(Blocks { start: bytes.start, data: data.into(), damaged })
     }
 
     /// With their stored checksums.

@@ -123,7 +123,12 @@ impl<S: VolumeStorage> Main<S> {
 
     async fn write_list(&self, pair: &Pair<S::File>, region: u64, sums: Option<&[(u64, u32)]>) -> Result<()> {
         let list = checksums::encode_list(pair.id, region, sums);
-        Ok(self.storage.write(&pair.sums, list_at(region), list.into()).await?)
+        let written = self.storage.write(&pair.sums, list_at(region), list.into()).await;
+        if written.is_err() {
+            // Nothing has read a new region's list. If it lies in a bad sector, this lets the replay succeed.
+            self.read_list(pair, region).await?;
+        }
+        Ok(written?)
     }
 
     /// Writes the sectors from `first` on, with `new` in place of some of their checksums.
