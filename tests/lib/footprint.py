@@ -9,15 +9,15 @@ from pathlib import Path
 MIB = 1 << 20
 
 
-def of_pool(pool: str) -> tuple[int, float]:
-    """The files or objects of a directory, a replica or a Ceph pool, and their allocated MiB."""
+def of_pool(pool: str, skipped: str = "") -> tuple[int, float]:
+    """The files or objects of a directory, a replica or a Ceph pool, and their allocated MiB. `skipped` names a subdirectory."""
     if pool.startswith("rados://"):
         name = pool.split("/")[2].rpartition("@")[2]
         pools = json.loads(subprocess.run(["rados", "df", "--format=json"], check=True, capture_output=True).stdout)["pools"]
         return next((found["num_objects"], found["size_bytes"] / MIB) for found in pools if found["name"] == name)
     blocks = []
     for directory, _, names in os.walk(pool):
-        for name in names:
+        for name in names if Path(directory).name != skipped else []:
             with suppress(FileNotFoundError):
                 blocks.append(Path(directory, name).stat().st_blocks)
     return len(blocks), sum(blocks) * 512 / MIB
