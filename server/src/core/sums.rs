@@ -24,6 +24,8 @@ pub(super) struct Summing {
     /// The layer whose chunks are being listed, the next map page, and what was found so far.
     listing: Option<(Layer, u64, Extents)>,
     failed: BTreeSet<Layer>,
+    /// The least free space that was seen since just before the first of those failures.
+    free_bytes_min: u64,
     again: Time,
     next: Time,
 }
@@ -31,6 +33,15 @@ pub(super) struct Summing {
 impl Summing {
     pub(super) fn has_failed(&self, layer: Layer) -> bool {
         self.failed.contains(&layer)
+    }
+
+    /// The failures may have been for lack of space, and a merge may be waiting for those checksums.
+    pub(super) fn on_space_seen(&mut self, free_bytes: u64) {
+        if free_bytes / 2 > self.free_bytes_min {
+            self.failed.clear();
+        }
+        self.free_bytes_min =
+            if self.failed.is_empty() { free_bytes } else { self.free_bytes_min.min(free_bytes) };
     }
 }
 

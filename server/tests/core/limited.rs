@@ -129,6 +129,20 @@ fn a_layer_is_checksummed_only_where_the_map_has_chunks() {
 }
 
 #[test]
+fn checksums_that_failed_in_a_full_pool_are_made_when_space_returns() {
+    let mut desk = thin(&[range(0, 1)]);
+    desk.held.sums = true;
+    desk.snapshot(9, "z");
+    let Some(Output::SumWithin { layer, .. }) = desk.waiting.pop() else { panic!("nothing is checksummed") };
+    desk.give(Input::Summed { layer, failed: Some("no space left".to_owned()) });
+    for (free_bytes, attempts) in [(2 << 20, 0), (1 << 30, 1)] {
+        desk.held.free_bytes = Some(free_bytes);
+        (0..20).for_each(|_| desk.pass(Duration::from_secs(1)));
+        assert_eq!(desk.waiting.len(), attempts);
+    }
+}
+
+#[test]
 fn files_that_cannot_be_removed_are_reported_and_tried_again() {
     let mut desk = desk();
     desk.connect(1, 1, Attach::Operator);
