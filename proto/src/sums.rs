@@ -5,9 +5,12 @@
 //! block. They are in pages of 4 KiB, each a CRC-32C of the page and 1023 sums: a page that the medium damaged accuses nobody.
 //!
 //! - **Layers** of a thin volume are at rest once their epoch is over. Then the server reads them, and puts the sums into a file beside
-//!   each. Zeros have the sum 0: where a layer has a hole the file has one, too.
+//!   each. Zeros have the sum 0: where a layer has a hole the file has one, too. Nearly empty pages share a [list](list_of).
 //! - **Arenas** of the store have them behind their blocks, in the same file, put there with the content. A sum of 0 says nothing.
 
+mod list;
+
+pub use self::list::{Pages, list_of};
 use crate::blob::is_zero;
 use crate::ids::Term;
 use crate::limits::{ARENA_BYTES, CHUNK_BYTES_MIN};
@@ -39,6 +42,18 @@ const PAGE_READS: u32 = 3;
 
 // Arenas are numbered in these blocks.
 const _: () = assert!(BLOCK_BYTES as u64 == CHUNK_BYTES_MIN);
+
+/// What stored checksums say about some blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Verdict {
+    /// All blocks match.
+    Sound,
+    /// The number of the first bad block.
+    Damaged(u64),
+    /// The checksums are missing or corrupt.
+    Unverified,
+}
 
 /// Makes and compares the sums of one layer or arena.
 #[derive(Clone, Copy, Debug)]
@@ -144,40 +159,69 @@ impl Summer {
         sums: &[u32],
         read: impl Fn(u64, &mut [u8]) -> Result<(), E>,
     ) -> Result<Option<u64>, E> {
-        let (mut block, mut rest) = (first, sums);
-        while !rest.is_empty() {
-            let (page, at) = place_of(block);
-            let count = rest.len().min((PAGE_BYTES - at) / SUM_BYTES);
-            let mut known = [0; PAGE_BYTES];
-            let known = &mut known[..count * SUM_BYTES];
-            read(page * PAGE_BYTES as u64 + at as u64, known)?;
-            let (now, later) = rest.split_at(count);
-            let unlike =
-                now.iter().zip(parse(known)).position(|(sum, known)| !self.is_silent(known) && *sum != known);
-            if let Some(nth) = unlike
-                && self.page_may_accuse(page, &read)?
-            {
-                return Ok(Some(block + nth as u64));
-            }
-            (block, rest) = (block + count as u64, later);
-        }
-        Ok(None)
+        Ok(match self.judge(first, sums, read)? {
+            Verdict::Damaged(block) => Some(block),
+            Verdict::Sound | Verdict::Unverified => None,
+        })
     }
 
-    fn page_may_accuse<E>(
+    /// Compares `sums` of the blocks from `first` on with the stored ones. `read` is as for [`Self::first_damaged`], and stays within a page.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn judge<E>(
+        self,
+        first: u64,
+        sums: &[u32],
+        read: impl Fn(u64, &mut [u8]) -> Result<(), E>,
+    ) -> Result<Verdict, E> {
+        let (mut block, mut rest, mut verdict) = (first, sums, Verdict::Sound);
+        while !rest.is_empty() {
+            let (number, at) = place_of(block);
+            let (now, later) = rest.split_at(rest.len().min((PAGE_BYTES - at) / SUM_BYTES));
+            let mut known = [0; PAGE_BYTES];
+            let known = &mut known[..now.len() * SUM_BYTES];
+            read(number * PAGE_BYTES as u64 + at as u64, known)?;
+            let matches = self.first_mismatch(now, known).is_none();
+            // Lost blocks read as zeros, and so does a page that is in a list.
+            if !matches || (self.has_holes && is_zero(known)) {
+                match self.intact_page(number, &read)?.map(|page| self.first_mismatch(now, &page[at..])) {
+                    Some(Some(nth)) => return Ok(Verdict::Damaged(block + nth as u64)),
+                    None if !matches && now.iter().any(|sum| *sum != 0) => verdict = Verdict::Unverified,
+                    _ => {}
+                }
+            }
+            (block, rest) = (block + now.len() as u64, later);
+        }
+        Ok(verdict)
+    }
+
+    fn first_mismatch(self, sums: &[u32], stored: &[u8]) -> Option<usize> {
+        sums.iter().zip(parse(stored)).position(|(sum, stored)| !self.is_silent(stored) && *sum != stored)
+    }
+
+    /// The page, from its own place or from its group's list.
+    fn intact_page<E>(
         self,
         number: u64,
         read: &impl Fn(u64, &mut [u8]) -> Result<(), E>,
-    ) -> Result<bool, E> {
-        // A server may be writing other sums beside these.
-        for _ in 0..PAGE_READS {
-            let mut page = [0; PAGE_BYTES];
-            read(number * PAGE_BYTES as u64, &mut page)?;
+    ) -> Result<Option<Vec<u8>>, E> {
+        let read_page = |number| {
+            let mut page = vec![0; PAGE_BYTES];
+            read(number * PAGE_BYTES as u64, &mut page).map(|()| page)
+        };
+        // In an arena, a server may be writing other sums beside these.
+        for _ in 0..if self.has_holes { 1 } else { PAGE_READS } {
+            let page = read_page(number)?;
             if self.may_accuse(number, &page) {
-                return Ok(true);
+                return Ok(Some(page));
             }
         }
-        Ok(false)
+        if !self.has_holes {
+            return Ok(None);
+        }
+        let list = list_of(number);
+        Ok(self.listed_page(number, &read_page(list)?).map(|sums| self.page(number, &sums)))
     }
 
     fn page_crc(self, number: u64, rest: &[u8]) -> u32 {

@@ -2,6 +2,7 @@
 //!
 //! It changes only ranges that nobody reads, and the checksums of those ranges. So it may be cut short anywhere.
 
+mod checksums;
 mod file;
 
 use std::collections::BTreeMap;
@@ -9,11 +10,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use csnap_proto::message::merge::{Merge, Stall};
-use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, SUMS_PER_PAGE, Summer};
+use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, Pages, SUMS_PER_PAGE, Summer};
 use csnap_proto::{ChunkSize, Epoch, Layer};
 use csnap_storage::{Access, Storage, StorageError};
 use futures_util::{StreamExt, stream};
 
+use self::checksums::StoredChecksums;
 use self::file::LayerFile;
 use crate::core::canary::{Broken, Flaw};
 use crate::extents::Extents;
@@ -115,7 +117,7 @@ impl MergeJob {
             file::cut(storage, layer, end).await.map_err(|cause| MergeFailure { layer, cause })?;
         }
         let of_target = |cause| MergeFailure { layer: self.merge.target, cause };
-        let (target, pages) = self.open_target(storage).await.map_err(of_target)?;
+        let (target, stored, pages) = self.open_target(storage).await.map_err(of_target)?;
         if storage.free_bytes().await.map_err(|error| of_target(error.into()))? < self.free_bytes_min {
             self.check_only_overwrites(storage, &pages)?;
         }
@@ -124,11 +126,14 @@ impl MergeJob {
             data.extend(self.read(storage, layer).await.map_err(|cause| MergeFailure { layer, cause })?);
         }
         data.sort_unstable_by_key(|(offset, _)| *offset);
-        self.write(&target, data, pages, broken).await.map_err(|error| of_target(error.into()))
+        self.write(&target, data, stored, pages, broken).await.map_err(|error| of_target(error.into()))
     }
 
     /// Also returns the target's present checksums. A page that is torn or lost, and so protects nothing, is made anew.
-    async fn open_target<'a, S: Storage>(&self, storage: &'a S) -> Result<(LayerFile<'a, S>, Pages), Cause> {
+    async fn open_target<'a, S: Storage>(
+        &self,
+        storage: &'a S,
+    ) -> Result<(LayerFile<'a, S>, StoredChecksums, Pages), Cause> {
         let layer = self.merge.target;
         let (length_min, written) = match layer.epoch {
             Epoch::BEFORE_ALL => (self.size_bytes, Extents::of_head(storage, layer.volume).await?),
@@ -136,16 +141,15 @@ impl MergeJob {
         };
         let target = LayerFile::open(storage, layer, Access::ReadWrite, length_min).await?;
         let (written, blank) = (written.unwrap_or_else(Extents::all), Extents::default());
-        let pages =
-            all(&self.pages, async |(&page, &has_data)| match target.stored_checksums(page).await? {
-                Some(sums) => Ok::<_, StorageError>((page, sums)),
-                None => Ok((
-                    page,
-                    target.compute_checksums(page, if has_data { &written } else { &blank }).await?,
-                )),
-            });
+        let stored = target.stored_checksums(self.pages.keys().copied()).await?;
+        let pages = all(&self.pages, async |(&page, &has_data)| match stored.page(page) {
+            Some(sums) => Ok::<_, StorageError>((page, sums.clone())),
+            None => {
+                Ok((page, target.compute_checksums(page, if has_data { &written } else { &blank }).await?))
+            }
+        });
         let pages = pages.await?.into_iter().collect();
-        Ok((target, pages))
+        Ok((target, stored, pages))
     }
 
     /// On storage without holes, a block that once had data is still allocated.
@@ -166,13 +170,10 @@ impl MergeJob {
     async fn read<S: Storage>(&self, storage: &S, layer: Layer) -> Result<Vec<(u64, Bytes)>, Cause> {
         let source = LayerFile::open(storage, layer, Access::Read, 0).await?;
         let pieces = Vec::from_iter(self.pieces().filter(|(of, _)| *of == layer).map(|(_, bytes)| bytes));
-        let mut numbers = Vec::from_iter(pieces.iter().map(|bytes| page_of(bytes.start)));
-        numbers.dedup();
-        let pages = all(numbers, async |page| source.stored_checksums(page).await.map(|sums| (page, sums)));
-        let pages = BTreeMap::from_iter(pages.await?);
+        let stored = source.stored_checksums(pieces.iter().map(|bytes| page_of(bytes.start))).await?;
         all(pieces, async |bytes| {
             let (offset, content) = (bytes.start, source.read(bytes).await?);
-            let stored = pages[&page_of(offset)].iter().flat_map(|sums| &sums[slot_of(offset)..]);
+            let stored = stored.page(page_of(offset)).into_iter().flat_map(|sums| &sums[slot_of(offset)..]);
             match stored
                 .zip(Summer::of_layer(layer).sums(offset / BLOCK, &content))
                 .position(|(a, b)| *a != b)
@@ -188,6 +189,7 @@ impl MergeJob {
         &self,
         target: &LayerFile<'_, S>,
         data: Vec<(u64, Bytes)>,
+        stored: StoredChecksums,
         mut pages: Pages,
         broken: Broken,
     ) -> Result<(), StorageError> {
@@ -198,13 +200,12 @@ impl MergeJob {
         }
         target.prepare_for(&data, self.size_bytes).await?;
         all(data, async |(offset, content)| target.write(offset, content, self.chunk).await).await?;
-        target.store_checksums(pages).await?;
+        for writes in stored.replace(pages).into_iter().filter(|writes| !writes.is_empty()) {
+            target.store_checksums(writes).await?;
+        }
         if broken.has(Flaw::SwitchBeforeSync) { Ok(()) } else { target.sync().await }
     }
 }
-
-/// The checksums of whole pages, by the page's number.
-type Pages = BTreeMap<u64, Vec<u32>>;
 
 fn page_of(offset: u64) -> u64 {
     offset / COVERED_BYTES

@@ -7,13 +7,13 @@
 use std::cell::Cell;
 use std::ops::Range;
 
-use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer};
-use csnap_proto::{Layer, Term};
+use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, Pages, SUMS_PER_PAGE, Summer, list_of};
+use csnap_proto::{Feature, Features, Layer, Term};
 use csnap_storage::{Access, Storage, StorageError, lengths};
 
 use crate::extents::Extents;
 use crate::term::names;
-use crate::term::wait::Turns;
+use crate::term::wait::{Signal, Turns};
 
 /// Blocks that are read at once: some 50 microseconds of work, for which others wait.
 const BLOCKS_AT_ONCE: u64 = 93;
@@ -44,11 +44,13 @@ pub(crate) enum SumError {
 /// How the server of one term names sums and removes layers, so that no sums get their name after their layer has gone: a crash
 /// would leave them for good.
 ///
-/// It does the two in turns. An earlier server takes no turns with it, but names only a draft that it had before it saw its gate open;
+/// It does the two in turns, though several removals at once. An earlier server takes no turns with it, but names only a draft that it had before it saw its gate open;
 /// that gate was closed since, and all such drafts go before the first layer does.
 pub(crate) struct Naming {
     term: Term,
     turns: Turns,
+    removals: Cell<usize>,
+    removal_ended: Signal,
     /// The drafts of earlier terms were removed.
     is_alone: Cell<bool>,
 }
@@ -56,7 +58,8 @@ pub(crate) struct Naming {
 impl Naming {
     /// For a term that has closed the gates of those before it.
     pub(crate) fn new(term: Term) -> Self {
-        Self { term, turns: Turns::default(), is_alone: Cell::new(false) }
+        let (turns, removals, removal_ended, is_alone) = Default::default();
+        Self { term, turns, removals, removal_ended, is_alone }
     }
 
     /// Removes a layer, its length record and its sums, if they are there; not durably.
@@ -65,7 +68,7 @@ impl Naming {
         storage: &S,
         layer: Layer,
     ) -> Result<(), StorageError> {
-        let _turn = self.turns.take().await;
+        let turn = self.turns.take().await;
         if !self.is_alone.get() {
             // Not durably: a power cut that brings one back ends its maker.
             for earlier in names::terms(storage).await?.into_iter().take_while(|term| *term < self.term) {
@@ -73,14 +76,23 @@ impl Naming {
             }
             self.is_alone.set(true);
         }
-        remove(storage, &lengths::path(layer)).await?;
-        remove(storage, &layer.path()).await?;
-        remove(storage, &layer.sums_path()).await
+        self.removals.update(|count| count + 1);
+        drop(turn);
+        let removed = async {
+            remove(storage, &lengths::path(layer)).await?;
+            remove(storage, &layer.path()).await?;
+            remove(storage, &layer.sums_path()).await
+        };
+        let removed = removed.await;
+        self.removals.update(|count| count - 1);
+        self.removal_ended.raise();
+        removed
     }
 
     /// Makes the draft the sums of `layer`, or removes it if that is gone; not durably.
     async fn name_draft<S: Storage>(&self, storage: &S, layer: Layer) -> Result<(), StorageError> {
         let (draft, _turn) = (names::sums_draft(self.term), self.turns.take().await);
+        self.removal_ended.until(|| (self.removals.get() == 0).then_some(())).await;
         match storage.stat(&layer.path()).await {
             Ok(_) => storage.rename(&draft, &layer.sums_path()).await,
             Err(StorageError::NotFound { .. }) => remove(storage, &draft).await,
@@ -95,6 +107,7 @@ pub(crate) async fn sum_layer<S: Storage>(
     storage: &S,
     layer: Layer,
     extents: &Extents,
+    features: Features,
     naming: &Naming,
     is_open: impl AsyncFnOnce() -> bool,
     pause: impl AsyncFn(),
@@ -120,7 +133,7 @@ pub(crate) async fn sum_layer<S: Storage>(
     let heads = storage.open_dir(names::HEADS).await?;
     remove(storage, &draft).await?;
     let named = async {
-        write_sums(storage, layer, &content, extents, &draft, &pause).await?;
+        write_sums(storage, layer, &content, extents, features, &draft, &pause).await?;
         if !is_open().await {
             return Err(SumError::Deposed);
         }
@@ -138,6 +151,7 @@ async fn write_sums<S: Storage>(
     layer: Layer,
     content: &S::File,
     extents: &Extents,
+    features: Features,
     draft: &str,
     pause: &impl AsyncFn(),
 ) -> Result<(), StorageError> {
@@ -152,22 +166,36 @@ async fn write_sums<S: Storage>(
             pause().await;
         }
     };
+    let write =
+        async |page, bytes: Vec<u8>| storage.write(&sums, page * PAGE_BYTES as u64, bytes.into()).await;
+    let write_group = async |group: Pages| {
+        for (page, bytes) in summer.pack(group) {
+            write(page, bytes).await?;
+        }
+        Ok::<_, StorageError>(())
+    };
+    let mut group = Pages::new();
     while let Some(from) = extents.next(at)
         && let Some(data) = storage.next_data(content, from).await?
     {
         let page = data / COVERED_BYTES;
         let blocks = page * SUMS_PER_PAGE..(page + 1) * SUMS_PER_PAGE;
-        let bytes = match sums_within(storage, content, summer, blocks, extents, &on_read).await {
-            Ok(found) => summer.page(page, &found),
+        if group.keys().next().is_some_and(|first| list_of(*first) != list_of(page)) {
+            write_group(std::mem::take(&mut group)).await?;
+        }
+        match sums_within(storage, content, summer, blocks, extents, &on_read).await {
+            // An earlier release would not verify blocks by a list.
+            Ok(found) if features.has(Feature::MergedLayers) => drop(group.insert(page, found)),
+            Ok(found) => write(page, summer.page(page, &found)).await?,
             Err(StorageError::Io { .. }) if unread < UNREAD_PAGES_MAX => {
                 unread += 1;
-                vec![0xff; PAGE_BYTES]
+                write(page, vec![0xff; PAGE_BYTES]).await?;
             }
             Err(error) => return Err(error),
-        };
-        storage.write(&sums, page * PAGE_BYTES as u64, bytes.into()).await?;
+        }
         at = (page + 1) * COVERED_BYTES;
     }
+    write_group(group).await?;
     storage.sync(&sums).await
 }
 
@@ -283,7 +311,16 @@ mod tests {
             storage.set_len(&layer, 64 << 30).await?;
             storage.write(&layer, at, data.to_vec().into()).await?;
             let extents = std::iter::once(at..at + 16384).collect();
-            sum_layer(&storage, LAYER, &extents, &Naming::new(Term(1)), async || true, async || ()).await
+            sum_layer(
+                &storage,
+                LAYER,
+                &extents,
+                Features::NONE,
+                &Naming::new(Term(1)),
+                async || true,
+                async || (),
+            )
+            .await
         })
         .expect("the disk is well");
         assert!(disk.operations() < 30, "{} operations", disk.operations());
@@ -295,13 +332,47 @@ mod tests {
     }
 
     #[test]
+    fn blocks_that_lie_4_mib_apart_cost_under_2_percent_in_checksums() {
+        let disk = SimDisk::new(1);
+        disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
+        disk.put_file(&LAYER.path(), &[]).expect("a fresh disk");
+        let (storage, naming, blocks) = (disk.storage(SimNode(1)), Naming::new(Term(1)), 510);
+        let stat = run(async {
+            let layer = storage.open(&LAYER.path(), Access::ReadWrite).await?;
+            for nth in 0..blocks {
+                storage.write(&layer, nth << 22, vec![9; BLOCK_BYTES].into()).await?;
+            }
+            sum_layer(
+                &storage,
+                LAYER,
+                &Extents::all(),
+                Features::STANDARD,
+                &naming,
+                async || true,
+                async || (),
+            )
+            .await?;
+            Ok::<_, SumError>(storage.stat(&LAYER.sums_path()).await?)
+        });
+        assert_eq!(stat.expect("the disk is well").allocated_bytes, 8 * PAGE_BYTES as u64);
+    }
+
+    #[test]
     fn a_truncated_layer_gets_no_checksums() {
         let disk = SimDisk::new(1);
         disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
         disk.put_file(&LAYER.path(), &[9; BLOCK_BYTES]).expect("a fresh disk");
         disk.put_file(&lengths::path(LAYER), &[0; 9]).expect("a fresh disk");
         let (storage, naming) = (disk.storage(SimNode(1)), Naming::new(Term(1)));
-        let summed = run(sum_layer(&storage, LAYER, &Extents::all(), &naming, async || true, async || ()));
+        let summed = run(sum_layer(
+            &storage,
+            LAYER,
+            &Extents::all(),
+            Features::STANDARD,
+            &naming,
+            async || true,
+            async || (),
+        ));
         assert!(matches!(summed, Err(SumError::Truncated)), "{summed:?}");
     }
 
@@ -327,7 +398,9 @@ mod tests {
         let (own, later) = (Naming::new(Term(1)), Naming::new(remover));
         let sum = async {
             let is_open = async || gate::reads_open(&first, Term(1)).await.expect("the disk is well");
-            let summed = sum_layer(&first, LAYER, &Extents::all(), &own, is_open, async || ()).await;
+            let summed =
+                sum_layer(&first, LAYER, &Extents::all(), Features::STANDARD, &own, is_open, async || ())
+                    .await;
             assert!(summed.is_ok() || remover > Term(1), "{summed:?}");
         };
         let remove = async {

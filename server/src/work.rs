@@ -373,6 +373,7 @@ impl<S: Storage> Workbench<S> {
                 &self.storage,
                 layer,
                 &extents.unwrap_or_else(Extents::all),
+                self.pool.toml.features,
                 &self.naming,
                 is_open,
                 pause,

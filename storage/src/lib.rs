@@ -23,6 +23,7 @@ use bytes::Bytes;
 mod buffer;
 mod capabilities;
 #[cfg(feature = "shell")]
+pub mod checksums;
 mod errno;
 #[cfg(feature = "shell")]
 #[doc(hidden)]

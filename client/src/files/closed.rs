@@ -2,7 +2,7 @@
 //!
 //! If a checksum is missing or corrupt, the block is returned unverified. A bad checksum file never fails a read.
 
-use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -10,9 +10,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use csnap_proto::blob::is_zero;
 use csnap_proto::sums::{
-    ARENA_SUMS_AT, BLOCK_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, place_of,
+    ARENA_SUMS_AT, BLOCK_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, Verdict, place_of,
 };
 use csnap_proto::{Layer, VolumeId};
+use csnap_storage::checksums::Checksums;
 use csnap_storage::{Access, StorageError, VolumeStorage};
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -98,15 +99,6 @@ impl<S: VolumeStorage> ClosedFiles<S> {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
-    Sound,
-    /// The number of the first bad block.
-    Damaged(u64),
-    /// The checksums are missing or corrupt.
-    Unverified,
-}
-
 pub(super) struct ClosedFile<S: VolumeStorage> {
     storage: S,
     id: FileId,
@@ -172,7 +164,7 @@ impl<S: VolumeStorage> ClosedFile<S> {
             (offset / BLOCK, |at, buf: &mut [u8]| self.storage.try_read(file, start + at, buf));
         let sums = self.summer.sums(first, buf);
         self.was_verified(first, &sums)
-            || self.compare(first, &sums, |at, buf| read(at, buf).map(drop)) == Verdict::Sound
+            || self.compare(first, &sums, |at, buf| read(at, buf).map(drop).ok_or(())) == Ok(Verdict::Sound)
     }
 
     /// Exactly `len` bytes, as they were written.
@@ -226,21 +218,37 @@ impl<S: VolumeStorage> ClosedFile<S> {
 
     /// Compares `sums` of the blocks from `first` on with those that `file` has from byte `start` on.
     async fn judge(&self, file: &S::File, start: u64, first: u64, sums: &[u32]) -> Verdict {
-        let pages = place_of(first).0 * PAGE..(place_of(first + sums.len() as u64 - 1).0 + 1) * PAGE;
-        let len = as_len(pages.end - pages.start);
         for _ in 0..PAGE_READS {
-            let Ok(known) = self.storage.read(file, start + pages.start, len).await else { break };
-            let known = padded(known, len);
-            let read = |at: u64, buf: &mut [u8]| {
-                buf.copy_from_slice(&known[as_len(at - pages.start)..][..buf.len()]);
-                Some(())
-            };
-            match self.compare(first, sums, read) {
-                Verdict::Unverified => {}
-                verdict => return verdict,
+            match self.fetch_and_compare(file, start, first, sums).await {
+                Ok(Verdict::Unverified) => {}
+                verdict => return verdict.unwrap_or(Verdict::Unverified),
             }
         }
         Verdict::Unverified
+    }
+
+    /// Reads each page that the comparison asks for.
+    async fn fetch_and_compare(
+        &self,
+        file: &S::File,
+        start: u64,
+        first: u64,
+        sums: &[u32],
+    ) -> Result<Verdict, StorageError> {
+        let (mut pages, mut missing) = (BTreeMap::new(), place_of(first).0);
+        loop {
+            let page = self.storage.read(file, start + missing * PAGE, PAGE_BYTES).await?;
+            pages.insert(missing, padded(page, PAGE_BYTES));
+            let read = |at: u64, buf: &mut [u8]| {
+                let page = pages.get(&(at / PAGE)).ok_or(at / PAGE)?;
+                buf.copy_from_slice(&page[as_len(at % PAGE)..][..buf.len()]);
+                Ok(())
+            };
+            match self.compare(first, sums, read) {
+                Ok(verdict) => return Ok(verdict),
+                Err(number) => missing = number,
+            }
+        }
     }
 
     /// Blocks of an arena are reused, so an earlier checksum proves nothing there.
@@ -249,22 +257,17 @@ impl<S: VolumeStorage> ClosedFile<S> {
     }
 
     /// Compares `sums` of the blocks from `first` on with the stored ones, which `read` fetches.
-    fn compare(&self, first: u64, sums: &[u32], read: impl Fn(u64, &mut [u8]) -> Option<()>) -> Verdict {
-        let saw_mismatch = Cell::new(false);
-        let read = |at, buf: &mut [u8]| {
-            // Only a mismatch makes the comparison ask for a whole page.
-            saw_mismatch.set(saw_mismatch.get() || buf.len() == PAGE_BYTES);
-            read(at, buf).ok_or(())
-        };
-        let verdict = match self.summer.first_unlike(first, sums, read) {
-            Ok(Some(block)) => Verdict::Damaged(block),
-            Ok(None) if !saw_mismatch.get() => Verdict::Sound,
-            _ => Verdict::Unverified,
-        };
+    fn compare<E>(
+        &self,
+        first: u64,
+        sums: &[u32],
+        read: impl Fn(u64, &mut [u8]) -> Result<(), E>,
+    ) -> Result<Verdict, E> {
+        let verdict = self.summer.judge(first, sums, read)?;
         if let (Verdict::Sound, FileId::Layer(layer)) = (verdict, self.id) {
             self.verified.keep(layer.volume, first, sums);
         }
-        verdict
+        Ok(verdict)
     }
 
     /// Whether it is time to look for the checksums: after the first read, the second, the fourth, and so on.
@@ -293,9 +296,10 @@ impl<S: VolumeStorage> ClosedFile<S> {
         let Some((sums, _)) = self.find_sums().await else { return Ok(runs) };
         // Otherwise the checksum file shows no holes either, and all of it would be read.
         if self.data.reports_holes().await {
+            let mut sums = Checksums::new(&self.storage, sums, 0, self.summer);
             for run in &mut runs {
                 let blocks = at.div_ceil(BLOCK)..(at + run.len).div_ceil(BLOCK);
-                if run.hole && self.were_zeros(sums, blocks).await != Ok(true) {
+                if run.hole && were_zeros(&mut sums, blocks).await != Ok(true) {
                     *run = BlockRun::new(run.len, false);
                 }
                 at += run.len;
@@ -303,20 +307,22 @@ impl<S: VolumeStorage> ClosedFile<S> {
         }
         Ok(runs)
     }
+}
 
-    /// Whether all these blocks have the checksum of zeros.
-    async fn were_zeros(&self, sums: &S::File, mut blocks: Range<u64>) -> Result<bool, StorageError> {
-        while !blocks.is_empty() {
-            let (page, from) = place_of(blocks.start);
-            let end = blocks.end.min((page + 1) * SUMS_PER_PAGE);
-            let len = as_len(end - blocks.start) * size_of::<u32>();
-            if !is_zero(&self.storage.read(sums, page * PAGE + from as u64, len).await?) {
-                return Ok(false);
-            }
-            let next =
-                if end < blocks.end { self.storage.next_data(sums, (page + 1) * PAGE).await? } else { None };
-            blocks.start = next.map_or(blocks.end, |next| next / PAGE * SUMS_PER_PAGE);
+/// Whether all these blocks have the checksum of zeros.
+async fn were_zeros<S: VolumeStorage>(
+    sums: &mut Checksums<'_, S>,
+    mut blocks: Range<u64>,
+) -> Result<bool, StorageError> {
+    while !blocks.is_empty() {
+        let (page, from) = place_of(blocks.start);
+        let end = blocks.end.min((page + 1) * SUMS_PER_PAGE);
+        let len = as_len(end - blocks.start) * size_of::<u32>();
+        if !is_zero(&sums.page(page).await?[from..][..len]) {
+            return Ok(false);
         }
-        Ok(true)
+        let next = if end < blocks.end { sums.next_page(page + 1).await? } else { None };
+        blocks.start = next.map_or(blocks.end, |next| next * SUMS_PER_PAGE);
     }
+    Ok(true)
 }

@@ -8,6 +8,7 @@ use csnap_proto::sums::{
     ARENA_SUMS_AT, BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, sums_in,
 };
 use csnap_proto::{BLOCKS_PER_ARENA, Epoch, Layer, Location, Term};
+use csnap_storage::checksums::Checksums;
 use csnap_storage::{Access, Storage, StorageError};
 
 use super::{CheckReport, Finding};
@@ -145,11 +146,15 @@ impl<F: Clone> AtRest<F> {
     ) -> Result<(), StorageError> {
         let (mut page, mut silent_pages) = (0, 0);
         let mut damaged = 0..0;
-        while let Some(next) = self.next_page(storage, extents, page).await? {
+        let mut sums = Checksums::new(storage, &self.sums, self.sums_at, self.summer);
+        while let Some(next) = self.next_page(storage, &mut sums, extents, page).await? {
             page = next + 1;
             let first = next * SUMS_PER_PAGE;
             let blocks = first..self.blocks.min(first + SUMS_PER_PAGE);
-            let known = self.known(storage, next).await?;
+            let known = match sums.page(next).await {
+                Err(StorageError::Io { .. }) => vec![0xff; PAGE_BYTES],
+                known => known?,
+            };
             let read =
                 sums_within(storage, &self.content, self.summer, blocks.clone(), extents, &async |_| ())
                     .await;
@@ -169,12 +174,15 @@ impl<F: Clone> AtRest<F> {
             };
             let differs = |known, found| known != found && !self.summer.is_silent(known);
             let pairs = blocks.zip(sums_in(&known).zip(found));
-            let mut unlike = pairs.filter(|(_, (known, found))| differs(*known, *found)).peekable();
+            // An interrupted merge leaves data without checksums where nobody reads.
+            let mut unlike = pairs
+                .filter(|(block, (known, found))| differs(*known, *found) && is_needed(*block))
+                .peekable();
             if unlike.peek().is_some() && !self.summer.may_accuse(next, &known) {
                 silent_pages += 1;
                 continue;
             }
-            for (block, _) in unlike.filter(|(block, _)| is_needed(*block)) {
+            for (block, _) in unlike {
                 if damaged.end != block {
                     self.report(std::mem::replace(&mut damaged, block..block), report);
                 }
@@ -199,35 +207,19 @@ impl<F: Clone> AtRest<F> {
         }
     }
 
-    /// A page of sums; one that cannot be read says nothing.
-    async fn known<S: Storage<File = F>>(&self, storage: &S, page: u64) -> Result<Vec<u8>, StorageError> {
-        match storage.read(&self.sums, self.sums_offset(page), PAGE_BYTES).await {
-            Err(StorageError::Io { .. }) => Ok(vec![0xff; PAGE_BYTES]),
-            known => {
-                let mut known = known?.to_vec();
-                known.resize(PAGE_BYTES, 0);
-                Ok(known)
-            }
-        }
-    }
-
-    fn sums_offset(&self, page: u64) -> u64 {
-        self.sums_at + page * PAGE_BYTES as u64
-    }
-
     /// The first page from `page` on where there are sums, or content, and no earlier than the next of the `extents`.
     async fn next_page<S: Storage<File = F>>(
         &self,
         storage: &S,
+        sums: &mut Checksums<'_, S>,
         extents: &Extents,
         page: u64,
     ) -> Result<Option<u64>, StorageError> {
         let Some(page) = extents.next(page * COVERED_BYTES).map(|at| at / COVERED_BYTES) else {
             return Ok(None);
         };
-        let sums = storage.next_data(&self.sums, self.sums_offset(page)).await?;
+        let sums = sums.next_page(page).await?;
         let content = storage.next_data(&self.content, page * COVERED_BYTES).await?;
-        let sums = sums.map(|at| (at - self.sums_at) / PAGE_BYTES as u64);
         let next = sums.into_iter().chain(content.map(|at| at / COVERED_BYTES)).min();
         Ok(next.filter(|page| *page < self.blocks.div_ceil(SUMS_PER_PAGE)))
     }
@@ -235,7 +227,7 @@ impl<F: Clone> AtRest<F> {
 
 #[cfg(test)]
 mod tests {
-    use csnap_proto::{Epoch, VolumeId};
+    use csnap_proto::{Epoch, Features, VolumeId};
     use csnap_storage::sim::executor::run;
     use csnap_storage::sim::{SimDisk, SimNode, SimStorage};
 
@@ -250,7 +242,15 @@ mod tests {
     async fn checked(storage: &SimStorage) -> Result<(Vec<String>, usize), StorageError> {
         let mut report = CheckReport::default();
         let layer = AtRest::open(storage, Content::Layer(LAYER)).await?.expect("it has sums");
-        layer.check(storage, &Extents::all(), |block| block != 7, |_| (), &mut report).await?;
+        layer
+            .check(
+                storage,
+                &Extents::all(),
+                |block| ![7, 6 * SUMS_PER_PAGE].contains(&block),
+                |_| (),
+                &mut report,
+            )
+            .await?;
         Ok((report.damage.into_iter().map(|finding| finding.what).collect(), report.notes.len()))
     }
 
@@ -261,6 +261,12 @@ mod tests {
 
     #[test]
     fn every_change_of_a_layer_is_named_where_there_is_evidence() {
+        // The checksums of the far block are in the first page's list, or in a page of their own.
+        damage_is_named(Features::STANDARD, 0);
+        damage_is_named(Features::NONE, 1);
+    }
+
+    fn damage_is_named(features: Features, found_without_first_page: usize) {
         let disk = SimDisk::new(1);
         disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
         let storage = disk.storage(SimNode(1));
@@ -271,10 +277,12 @@ mod tests {
             for block in [0, 5, SUMS_PER_PAGE - 1, SUMS_PER_PAGE, far] {
                 storage.write(&layer, block * BLOCK, vec![9; BLOCK_BYTES].into()).await?;
             }
-            sum_layer(&storage, LAYER, &Extents::all(), &Naming::new(Term(1)), async || true, async || ())
+            let naming = Naming::new(Term(1));
+            sum_layer(&storage, LAYER, &Extents::all(), features, &naming, async || true, async || ())
                 .await
                 .expect("the disk is well");
-            assert_eq!(checked(&storage).await?, (vec![], 0));
+            change(&storage, &LAYER.path(), 6 * SUMS_PER_PAGE * BLOCK).await?;
+            assert_eq!(checked(&storage).await?, (vec![], 0), "the copy of an interrupted merge");
             // Also where there was nothing, and where nobody reads. Where a whole page of sums is zeros it may as well be lost.
             for block in [5, 6, 7, 4 * SUMS_PER_PAGE, far] {
                 change(&storage, &LAYER.path(), block * BLOCK).await?;
@@ -283,8 +291,10 @@ mod tests {
                 format!("the {bytes} bytes at {} are not what was written there", block * BLOCK)
             };
             assert_eq!(checked(&storage).await?, (vec![at(8192, 5), at(4096, far)], 1));
+            storage.punch(&layer, far * BLOCK, BLOCK).await?;
+            assert_eq!(checked(&storage).await?, (vec![at(8192, 5), at(4096, far)], 1));
             change(&storage, &LAYER.sums_path(), 0).await?;
-            assert_eq!(checked(&storage).await?, (vec![at(4096, far)], 1));
+            assert_eq!(checked(&storage).await?, (vec![at(4096, far); found_without_first_page], 1));
             Ok::<_, StorageError>(())
         })
         .expect("the disk is well");

@@ -7,12 +7,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use csnap_proto::blob::is_zero;
-use csnap_proto::sums::{BLOCK_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer, sums_in};
+use csnap_proto::sums::{BLOCK_BYTES, PAGE_BYTES, SUMS_PER_PAGE, Summer};
 use csnap_proto::{ChunkSize, Epoch, Layer};
 use csnap_storage::written::{REGION_BYTES, WRITTEN};
 use csnap_storage::{Access, Result, Storage, StorageError, lengths, zeros};
 
-use super::{BLOCK, Cause, Pages, all};
+use super::checksums::{StoredChecksums, Writes};
+use super::{BLOCK, Cause, all};
 use crate::extents::Extents;
 use crate::sums::sums_within;
 
@@ -53,11 +54,8 @@ impl<'a, S: Storage> LayerFile<'a, S> {
         read_padded(self.storage, &self.data, bytes).await
     }
 
-    /// `None` if the page is missing or corrupt.
-    pub(super) async fn stored_checksums(&self, page: u64) -> Result<Option<Vec<u32>>> {
-        let Some(sums) = &self.sums else { return Ok(None) };
-        let stored = self.storage.read(sums, page * PAGE_BYTES as u64, PAGE_BYTES).await?;
-        Ok(Summer::of_layer(self.layer).may_accuse(page, &stored).then(|| sums_in(&stored).collect()))
+    pub(super) async fn stored_checksums(&self, pages: impl Iterator<Item = u64>) -> Result<StoredChecksums> {
+        StoredChecksums::read(self.storage, self.sums.as_ref(), Summer::of_layer(self.layer), pages).await
     }
 
     pub(super) async fn compute_checksums(&self, page: u64, within: &Extents) -> Result<Vec<u32>> {
@@ -123,10 +121,9 @@ impl<'a, S: Storage> LayerFile<'a, S> {
     }
 
     /// Durable when it returns.
-    pub(super) async fn store_checksums(&self, pages: Pages) -> Result<()> {
+    pub(super) async fn store_checksums(&self, pages: Writes) -> Result<()> {
         let file = self.sums.as_ref().expect("a target has a checksum file");
-        let store = async |(page, sums): (u64, Vec<u32>)| {
-            let content = Summer::of_layer(self.layer).page(page, &sums);
+        let store = async |(page, content): (u64, Vec<u8>)| {
             write_or_punch(self.storage, file, page * PAGE_BYTES as u64, content.into()).await
         };
         all(pages, store).await?;

@@ -85,6 +85,7 @@ impl<S: Storage> Salvage<S> {
                         copier.doubt(
                             "a layer has no index, so older data may show where it was trimmed or zeroed",
                         );
+                        copier.allow_holes(file.clone());
                         copy_rest(file, size_bytes, &mut supplied, copier).await?;
                     }
                 }

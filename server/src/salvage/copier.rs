@@ -6,10 +6,9 @@ use std::io;
 use std::ops::Range;
 
 use csnap_proto::blob::is_zero;
-use csnap_proto::sums::{
-    ARENA_SUMS_AT, BLOCK_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, sums_in,
-};
+use csnap_proto::sums::{ARENA_SUMS_AT, BLOCK_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, sums_in};
 use csnap_proto::{Epoch, Layer, Term, VolumeId};
+use csnap_storage::checksums::Checksums;
 use csnap_storage::{Access, Identity, Storage, StorageError};
 
 use crate::arena::arena_path;
@@ -62,16 +61,23 @@ pub(super) struct Copier<'a, S: Storage> {
     write: &'a mut dyn FnMut(u64, &[u8]) -> io::Result<()>,
     /// `None` for a file that cannot be opened.
     open: BTreeMap<File, Option<Open<S::File>>>,
+    /// See [`Self::allow_holes`].
+    punched: BTreeSet<File>,
     doubts: BTreeSet<String>,
 }
 
 impl<'a, S: Storage> Copier<'a, S> {
     pub(super) fn new(storage: &'a S, write: &'a mut dyn FnMut(u64, &[u8]) -> io::Result<()>) -> Self {
-        Self { storage, write, open: BTreeMap::new(), doubts: BTreeSet::new() }
+        Self { storage, write, open: BTreeMap::new(), punched: BTreeSet::new(), doubts: BTreeSet::new() }
     }
 
     pub(super) fn doubt(&mut self, why: impl Into<String>) {
         self.doubts.insert(why.into());
+    }
+
+    /// The file is read where it may be dead. A merge punches the chunks that it has moved, and leaves their checksums.
+    pub(super) fn allow_holes(&mut self, file: File) {
+        self.punched.insert(file);
     }
 
     pub(super) fn into_doubts(self) -> Vec<String> {
@@ -98,9 +104,9 @@ impl<'a, S: Storage> Copier<'a, S> {
         };
         // Data that the file has lost, by a cut or a hole, is found only through its checksums.
         let summed = async {
-            let (_, sums, _) = open.sums.as_ref().filter(|(summer, ..)| summer.has_holes())?;
-            let first_page = from / BLOCK / SUMS_PER_PAGE * PAGE_BYTES as u64;
-            let page = self.storage.next_data(sums, first_page).await.ok()?? / PAGE_BYTES as u64;
+            let (summer, sums, _) = open.sums.as_ref().filter(|(summer, ..)| summer.has_holes())?;
+            let mut sums = Checksums::new(self.storage, sums, 0, *summer);
+            let page = sums.next_page(from / BLOCK / SUMS_PER_PAGE).await.ok()??;
             Some(from.max(page * SUMS_PER_PAGE * BLOCK)).filter(|_| self.storage.capabilities().holes)
         };
         [data.await, summed.await].into_iter().flatten().min()
@@ -160,13 +166,13 @@ impl<'a, S: Storage> Copier<'a, S> {
         content.resize(length, 0);
         if let Some((summer, sums, sums_at)) = &open.sums {
             let number = blocks.start / SUMS_PER_PAGE;
-            let page = self
-                .storage
-                .read(sums, sums_at + number * PAGE_BYTES as u64, PAGE_BYTES)
-                .await
-                .unwrap_or_default();
+            let mut sums = Checksums::new(self.storage, sums, *sums_at, *summer);
+            let page = sums.page(number).await.unwrap_or_default();
             let known = sums_in(&page).skip((blocks.start % SUMS_PER_PAGE) as usize);
-            let differs = |(known, found)| known != found && !summer.is_silent(known);
+            let may_be_punched = self.punched.contains(file);
+            let differs = |(known, found)| {
+                known != found && !summer.is_silent(known) && !(may_be_punched && found == 0)
+            };
             if summer.may_accuse(number, &page) && known.zip(summer.sums(blocks.start, &content)).any(differs)
             {
                 self.doubt(format!("{} has blocks that fail their checksum", file.path()));

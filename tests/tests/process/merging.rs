@@ -1,6 +1,6 @@
 //! Layers of deleted snapshots are merged, under guests and readers.
 
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
 use super::clients::path;
@@ -158,4 +158,31 @@ fn merging_waits_for_a_frozen_exporter_and_health_names_it() {
     frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
     wait_until("only the open layer is left", || layers(&cluster).len() == 1);
     guest.check();
+}
+
+#[test]
+fn scattered_blocks_share_their_checksum_pages_and_stay_verified_after_a_merge() {
+    const STRIDE: u64 = 4 << 20;
+    let cluster = Cluster::start(1);
+    cluster.csnap(&["volume", "create", "v", "--size", "1G", "--layout", "thin"]);
+    let mut disk = Nbd::must_open(&cluster.socket(1), "v");
+    for hour in 0..2 {
+        for nth in (hour..250).step_by(2) {
+            assert_eq!(disk.write(nth * STRIDE, &noise(nth, BLOCK)), 0);
+        }
+        cluster.csnap(&["snapshot", "create", &format!("v@{hour}")]);
+    }
+    let head = layers(&cluster).remove(0).with_extension("");
+    delete(&cluster, 0);
+    wait_until("the head file has all blocks", || layers(&cluster).is_empty());
+    assert!(head.with_extension("sums").metadata().unwrap().blocks() * 512 <= 8 * BLOCK as u64);
+
+    // One block was in the head file before the merge, and one came with it.
+    let file = std::fs::File::options().write(true).open(&head).unwrap();
+    for (nth, wrong) in [(100, 7), (201, 0)] {
+        file.write_all_at(&[wrong; BLOCK], nth * STRIDE).unwrap();
+        assert_eq!(disk.read(nth * STRIDE, BLOCK), Err(5));
+        file.write_all_at(&noise(nth, BLOCK), nth * STRIDE).unwrap();
+    }
+    assert!((0..250).all(|nth| disk.read(nth * STRIDE, BLOCK) == Ok(noise(nth, BLOCK))));
 }
