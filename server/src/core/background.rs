@@ -23,6 +23,10 @@ const BATCHES_PER_SLICE: usize = 8;
 /// With dead chunks in more layers than this, the pool has a backlog, and small layers are reclaimed without rests.
 const GENTLE_LAYERS_MAX: usize = 64;
 
+/// Small layers that are reclaimed at once during a backlog. Each waits for a dozen round trips to the storage, so one at a time
+/// is slower than schedules, which snapshot many volumes in one batch.
+const LAYERS_AT_ONCE_MAX: usize = 16;
+
 impl ServerCore {
     pub(super) fn on_tick(&mut self, out: Out) {
         self.drop_silent(out);
@@ -55,22 +59,34 @@ impl ServerCore {
         self.free_confirmed();
         self.punch_slice(out);
         self.merge_layers();
-        if let Some(burial) = self.search_burial() {
-            let (Burial::Punch { layer, .. } | Burial::Remove { layer }) = burial;
-            self.reclaim.begin_layer(burial.clone());
-            let is_behind = self.state.dead_bytes_in(layer) < GENTLE_PUNCH_BYTES
-                && self.state.has_dead_in_more_than(GENTLE_LAYERS_MAX);
-            let bury = Output::Bury { burial, gently_above: self.gently_above().filter(|_| !is_behind) };
-            if self.config.broken.breaks(Canary::BuryBeforeRecord) {
-                out.push(bury);
-            } else {
-                self.pipeline.then(bury);
-            }
-        }
+        while self.reclaim_next_layer(out).is_some() {}
         self.sum_next_layer(out);
         self.search_holes();
         self.count_layers();
         self.remove_next_volume(out);
+    }
+
+    /// Begins one more punch or removal of a layer, if there is any to begin.
+    fn reclaim_next_layer(&mut self, out: Out) -> Option<()> {
+        let under_way = self.reclaim.layers().len();
+        let has_backlog = self.state.has_dead_in_more_than(GENTLE_LAYERS_MAX);
+        if under_way >= if has_backlog { LAYERS_AT_ONCE_MAX } else { 1 } {
+            return None;
+        }
+        let burial = self.search_burial()?;
+        let (Burial::Punch { layer, .. } | Burial::Remove { layer }) = burial;
+        let is_unthrottled = has_backlog && self.state.dead_bytes_in(layer) < GENTLE_PUNCH_BYTES;
+        if under_way > 0 && !is_unthrottled {
+            return None;
+        }
+        self.reclaim.begin_layer(burial.clone());
+        let bury = Output::Bury { burial, gently_above: self.gently_above().filter(|_| !is_unthrottled) };
+        if self.config.broken.breaks(Canary::BuryBeforeRecord) {
+            out.push(bury);
+        } else {
+            self.pipeline.then(bury);
+        }
+        Some(())
     }
 
     fn remove_next_volume(&mut self, out: Out) {
@@ -105,8 +121,8 @@ impl ServerCore {
     }
 
     fn next_burial(&self, runs: usize) -> Option<Burial> {
-        let spared =
-            self.reclaim.failed_layers().iter().copied().chain(self.merging.layers_in_use()).collect();
+        let in_use = self.merging.layers_in_use().chain(self.reclaim.layers());
+        let spared = self.reclaim.failed_layers().iter().copied().chain(in_use).collect();
         let (can_wait, after) = (self.can_dead_space_wait(), self.reclaim.last_volume());
         self.state.next_burial_of(after, runs, &spared, |volume| match self.capabilities.punch {
             // A merge that overwrites small ranges in place keeps their file contiguous.

@@ -225,7 +225,7 @@ impl ServerCore {
             }
             MergePlan::Copy(merge) => {
                 let stall = self.hindrance(volume);
-                let may_begin = stall.is_none() && self.reclaim.layer() != Some(merge.target);
+                let may_begin = stall.is_none() && self.reclaim.layers().all(|layer| layer != merge.target);
                 self.set_stall(id, stall);
                 if may_begin {
                     self.record(Record::MergeBegun(merge.clone()));

@@ -1,8 +1,8 @@
 //! The progress of giving space back: what is under way, and what has failed.
 //!
-//! Invariant: at most one punch of the arenas, one punch or removal of a layer, and one removal of a volume are under way.
+//! Invariant: at most one punch of the arenas, one removal of a volume, and for each layer one punch or removal are under way.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use csnap_proto::{FreeBatchId, Layer, Time, VolumeId};
@@ -40,8 +40,8 @@ struct Failure {
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
     punching: Punching,
-    /// The punch or removal of a layer that is under way.
-    burial: Option<Burial>,
+    /// The punches and removals of layers that are under way.
+    burials: BTreeMap<Layer, Burial>,
     /// The volume of the last one. Volumes take turns.
     last_volume: Option<VolumeId>,
     /// Layers whose dead space this server could not free, and the reason for the last one.
@@ -73,7 +73,7 @@ impl Reclaim {
 
     /// Whether the storage is freeing something, or is about to go on.
     pub(super) fn is_busy(&self) -> bool {
-        self.punching != Punching::Idle || self.burial.is_some() || self.removing.is_some()
+        self.punching != Punching::Idle || !self.burials.is_empty() || self.removing.is_some()
     }
 
     /// Why space is not being freed, for `csnap status`.
@@ -113,7 +113,7 @@ impl Reclaim {
     }
 
     pub(super) fn may_search_layers(&self, now: Time) -> bool {
-        self.burial.is_none() && now >= self.next_layer_search
+        now >= self.next_layer_search
     }
 
     pub(super) fn pause_layer_search(&mut self, until: Time) {
@@ -124,8 +124,9 @@ impl Reclaim {
         &self.failed_layers
     }
 
-    pub(super) fn layer(&self) -> Option<Layer> {
-        self.burial.as_ref().map(|(Burial::Punch { layer, .. } | Burial::Remove { layer })| *layer)
+    /// The layers that are being punched or removed.
+    pub(super) fn layers(&self) -> impl ExactSizeIterator<Item = Layer> {
+        self.burials.keys().copied()
     }
 
     pub(super) fn last_volume(&self) -> Option<VolumeId> {
@@ -133,15 +134,17 @@ impl Reclaim {
     }
 
     pub(super) fn is_removing_layer(&self, layer: Layer) -> bool {
-        self.burial == Some(Burial::Remove { layer })
+        self.burials.get(&layer) == Some(&Burial::Remove { layer })
     }
 
     pub(super) fn begin_layer(&mut self, burial: Burial) {
-        assert!(self.burial.replace(burial).is_none(), "one layer at a time");
+        let (Burial::Punch { layer, .. } | Burial::Remove { layer }) = burial;
+        self.last_volume = Some(layer.volume);
+        assert!(self.burials.insert(layer, burial).is_none(), "one punch or removal of a layer at a time");
     }
 
     pub(super) fn end_layer(&mut self, layer: Layer, failure: Option<String>) {
-        (self.burial, self.last_volume) = (None, Some(layer.volume));
+        self.burials.remove(&layer);
         if failure.is_some() {
             self.failed_layers.insert(layer);
             self.layer_failure = failure;

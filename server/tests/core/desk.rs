@@ -26,6 +26,7 @@ pub(crate) struct Held {
     pub(crate) tasks: bool,
     pub(crate) sums: bool,
     pub(crate) removals: bool,
+    pub(crate) burials: bool,
     /// What is free, if not plenty.
     pub(crate) free_bytes: Option<u64>,
     /// What comes of syncs of heads, if not success.
@@ -108,6 +109,7 @@ impl Desk {
             Output::SumWithin { .. } if self.held.sums => self.waiting.push(output),
             Output::Start { .. } if self.held.tasks => self.waiting.push(output),
             Output::RemoveHead { .. } if self.held.removals => self.waiting.push(output),
+            Output::Bury { .. } if self.held.burials => self.waiting.push(output),
             Output::Append { batch, body, .. } => {
                 assert!(body.len() <= BATCH_BYTES_MAX, "the journal takes no batch of {} bytes", body.len());
                 self.journal.extend(Record::decode_batch(&body).expect("the core's own records"));

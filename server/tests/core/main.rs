@@ -21,6 +21,7 @@ mod owners;
 mod punches;
 mod put_off;
 mod reads;
+mod reclaim;
 mod restores;
 mod rollbacks;
 mod schedules;
