@@ -160,7 +160,7 @@ async fn read_file(storage: &impl VolumeStorage, name: &str) -> Result<Bytes> {
         return Ok(Bytes::new());
     };
     let size = storage.stat_file(&file).await?.size_bytes;
-    Ok(super::sectors::read(storage, &file, 0..size.min(1 << 30)).await?)
+    Ok(super::sectors::read(storage, &file, 0..size.min(1 << 30)).await?.0)
 }
 
 pub(super) async fn read(storage: &impl VolumeStorage) -> Result<Stored> {

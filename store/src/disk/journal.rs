@@ -153,7 +153,7 @@ pub(super) struct Slots<S: VolumeStorage> {
     open: RefCell<Option<(u64, S::File)>>,
 }
 
-fn path_of(slot: u64) -> String {
+pub(super) fn path_of(slot: u64) -> String {
     private(format_args!("{DIR}/{slot}"))
 }
 
@@ -199,7 +199,7 @@ impl<S: VolumeStorage> Slots<S> {
             return Ok(Bytes::new());
         };
         let size = self.storage.stat_file(&file).await?.size_bytes;
-        Ok(super::sectors::read(&self.storage, &file, 0..size.min(bytes_max)).await?)
+        Ok(super::sectors::read(&self.storage, &file, 0..size.min(bytes_max)).await?.0)
     }
 
     /// The entries of a segment, up to the first damage.

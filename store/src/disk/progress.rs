@@ -11,7 +11,7 @@ use csnap_storage::{Access, StorageError, VolumeStorage};
 use super::{Result, if_found, private, sectors, sync_dir};
 use crate::ReplicaId;
 
-pub(super) const FILE: &str = "progress";
+const FILE: &str = "progress";
 const BYTES: usize = 44;
 
 /// The file's content.
@@ -48,10 +48,8 @@ impl Progress {
 
     /// `None` if the file is missing or damaged.
     pub(super) async fn read(storage: &impl VolumeStorage) -> Result<Option<Self>> {
-        let Some(file) = if_found(storage.open(&private(FILE), Access::ReadWrite).await)? else {
-            return Ok(None);
-        };
-        Ok(Self::decode(&sectors::read_and_clear(storage, &file, 0..BYTES as u64).await?))
+        let Some(file) = if_found(storage.open(&private(FILE), Access::Read).await)? else { return Ok(None) };
+        Ok(Self::decode(&sectors::read(storage, &file, 0..BYTES as u64).await?.0))
     }
 }
 
@@ -100,7 +98,7 @@ impl<S: VolumeStorage> ProgressFile<S> {
         // An append and a checkpoint may write at the same time, and the older content may land last.
         loop {
             let (file, progress) = (self.file.borrow().clone().expect("it was rewritten"), self.get());
-            self.storage.write(&file, 0, progress.encode().into()).await?;
+            sectors::write(&self.storage, &file, 0, progress.encode().into()).await?;
             if progress == self.get() {
                 return Ok(());
             }

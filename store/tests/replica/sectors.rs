@@ -61,6 +61,22 @@ fn a_bad_sector_in_any_other_file_gets_the_replica_refilled() {
 }
 
 #[test]
+fn a_read_leaves_the_last_copy_of_a_bad_sector_as_it_is() {
+    for dir in ["files", "sums"] {
+        let mut group = Group::new(1);
+        let file = group.new_file();
+        group.write_block(file, 0, 1);
+        group.tick(200);
+        group.disks[0].spoil_block(&format!(".replica/{dir}/{file}"), 0);
+        let read = || Call::Query(Query::Read { file, offset: 0, len: 1 });
+        assert!(!matches!(group.call(read()), Some(Ok(_))));
+        group.tick(200);
+        let mut group = Group::on(vec![group.crash()]);
+        assert_eq!(group.call(read()), Some(Ok(Answer::Data(vec![1].into()))), "{dir}");
+    }
+}
+
+#[test]
 fn a_disk_that_reads_nothing_fails_and_keeps_its_data() {
     let (mut group, file) = with_a_block();
     let seat = group.follower();

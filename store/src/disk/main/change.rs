@@ -16,8 +16,8 @@ use csnap_storage::{BLOCK_BYTES, VolumeStorage};
 use super::sums::NewSums;
 use super::{Main, Pair, read_exact};
 use crate::canary::Flaw;
-use crate::disk::Result;
 use crate::disk::checksums::{REGION_SPAN, UNKNOWN, bytes_of, spans, sum_of};
+use crate::disk::{Result, sectors};
 use crate::message::Piece;
 use crate::state::Effect;
 use crate::{BLOCK, blocks_around, len_of};
@@ -106,6 +106,7 @@ impl<S: VolumeStorage> Main<S> {
             }
             self.inner.borrow_mut().patched_bytes +=
                 piece.runs.iter().map(|(_, data)| data.len() as u64).sum::<u64>();
+            let runs = piece.runs.iter().map(|(offset, data)| *offset..offset + data.len() as u64).collect();
             let writes = piece.runs.into_iter().map(|(offset, data)| Effect::Write { offset, data });
             let mut batch = self.prepare(&pair, writes.collect(), false).await?;
             for block in piece.damaged {
@@ -113,6 +114,7 @@ impl<S: VolumeStorage> Main<S> {
             }
             self.write_batches(&[batch], false).await?;
             self.stamp(&pair).await?;
+            self.check_repair(&pair, runs).await?;
         }
         let is_due = self.inner.borrow().patched_bytes >= PATCHED_BYTES_MAX;
         if is_due { self.sync_in_change(self.sync()).await } else { Ok(()) }
@@ -200,7 +202,8 @@ impl<S: VolumeStorage> Main<S> {
         sync(retired.into_values().collect()).await?;
         for Batch { pair, effects, .. } in batches {
             for effect in effects {
-                self.write_data(pair, effect, is_replay).await?;
+                let write = async || self.write_data(pair, effect, is_replay).await;
+                sectors::change(&self.storage, &pair.data, effect.bytes(), write).await?;
             }
         }
         Ok(())
@@ -239,7 +242,12 @@ impl<S: VolumeStorage> Main<S> {
         Ok(edges.keys().map(|at| at / REGION_SPAN).collect())
     }
 
-    async fn write_data(&self, pair: &Pair<S::File>, effect: &Effect, is_replay: bool) -> Result<()> {
+    async fn write_data(
+        &self,
+        pair: &Pair<S::File>,
+        effect: &Effect,
+        is_replay: bool,
+    ) -> csnap_storage::Result<()> {
         match effect {
             Effect::Write { offset, data } => self.storage.write(&pair.data, *offset, data.clone()).await?,
             Effect::Zero(bytes) => self.punch(&pair.data, bytes.clone()).await?,
@@ -253,7 +261,7 @@ impl<S: VolumeStorage> Main<S> {
         Ok(())
     }
 
-    pub(super) async fn punch(&self, file: &S::File, bytes: Range<u64>) -> Result<()> {
+    pub(super) async fn punch(&self, file: &S::File, bytes: Range<u64>) -> csnap_storage::Result<()> {
         if !bytes.is_empty() {
             self.storage.punch(file, bytes.start, bytes.end - bytes.start).await?;
         }

@@ -73,6 +73,8 @@ struct Inner<F> {
     released: BTreeSet<FileId>,
     /// Bytes that resyncs have written since the last sync.
     patched_bytes: u64,
+    /// The files in which a read has met a bad sector since their last repair.
+    unreadable: BTreeMap<FileId, StorageError>,
     syncs: Syncs,
 }
 
@@ -115,9 +117,12 @@ pub(super) async fn read_exact<S: VolumeStorage>(
     file: &S::File,
     bytes: Range<u64>,
 ) -> Result<Bytes> {
-    let len = len_of(bytes.clone());
-    let found = sectors::read_and_clear(storage, file, bytes).await?;
-    Ok(if found.len() == len { found } else { [&found[..], &vec![0; len - found.len()]].concat().into() })
+    let (start, len) = (bytes.start, len_of(bytes));
+    Ok(padded(storage.read(file, start, len).await?, len))
+}
+
+fn padded(found: Bytes, len: usize) -> Bytes {
+    if found.len() == len { found } else { [&found[..], &vec![0; len - found.len()]].concat().into() }
 }
 
 impl<S: VolumeStorage> Main<S> {
@@ -139,6 +144,7 @@ impl<S: VolumeStorage> Main<S> {
             removed: BTreeSet::new(),
             released: BTreeSet::new(),
             patched_bytes: 0,
+            unreadable: BTreeMap::new(),
             syncs: Syncs::default(),
         };
         let listed_max = len_of(0..sizes.segment_bytes / SEGMENT_BYTES_PER_LISTED).min(LISTED_MAX);
@@ -236,7 +242,7 @@ impl<S: VolumeStorage> Main<S> {
             let found = checksums::decode_stamp(
                 self.id,
                 pair.id,
-                &sectors::read_and_clear(&self.storage, &pair.sums, 0..STAMP_BYTES as u64).await?,
+                &sectors::read(&self.storage, &pair.sums, 0..STAMP_BYTES as u64).await?.0,
             );
             // After a failed sync, a file may have older content with matching checksums.
             self.inner.borrow().syncs.failure.clone().map_or(Ok(()), Err)?;
@@ -250,7 +256,8 @@ impl<S: VolumeStorage> Main<S> {
     /// Ends a change.
     async fn stamp(&self, pair: &Pair<S::File>) -> Result<()> {
         let stamp = self.inner.borrow().clock + 1;
-        self.storage.write(&pair.sums, 0, checksums::encode_stamp(self.id, pair.id, stamp).into()).await?;
+        sectors::write(&self.storage, &pair.sums, 0, checksums::encode_stamp(self.id, pair.id, stamp).into())
+            .await?;
         self.note_change(pair, |written| written.files.or_default(pair.id).stamp = stamp);
         let is_due = self.inner.borrow().dirty.len() >= self.inner.borrow().open_max / 2;
         if is_due { self.sync_in_change(self.sync()).await } else { Ok(()) }
@@ -373,6 +380,7 @@ impl<S: VolumeStorage> Main<S> {
             inner.written.remove_file(file);
             inner.pairs.remove(&file);
             inner.dirty.remove(&file);
+            inner.unreadable.remove(&file);
             inner.removed.insert(file);
         }
         self.cut_short(&pair).await

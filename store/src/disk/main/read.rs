@@ -6,10 +6,10 @@ use bytes::Bytes;
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA, VolumeStorage};
 
-use super::{Main, Pair, read_exact};
+use super::{Main, Pair, padded};
 use crate::canary::Flaw;
-use crate::disk::Result;
 use crate::disk::checksums::{REGION_SPAN, bytes_of, spans, sum_of};
+use crate::disk::{Result, sectors};
 use crate::{BLOCK, blocks_around, len_of};
 
 /// The most that one read returns.
@@ -66,6 +66,29 @@ impl<S: VolumeStorage> Main<S> {
         }
     }
 
+    /// Reads one file of `pair`. Bad sectors and bytes beyond the end are zeros.
+    pub(super) async fn read_part(
+        &self,
+        pair: &Pair<S::File>,
+        file: &S::File,
+        bytes: Range<u64>,
+    ) -> Result<Bytes> {
+        let (found, bad_sector) = sectors::read(&self.storage, file, bytes.clone()).await?;
+        self.inner.borrow_mut().unreadable.extend(bad_sector.map(|error| (pair.id, error)));
+        Ok(padded(found, len_of(bytes)))
+    }
+
+    /// Fails if a repair has left these blocks unreadable. Their readers would otherwise wait for one repair after another.
+    pub(super) async fn check_repair(&self, pair: &Pair<S::File>, runs: Vec<Range<u64>>) -> Result<()> {
+        if self.inner.borrow_mut().unreadable.remove(&pair.id).is_none() {
+            return Ok(());
+        }
+        for run in runs {
+            self.read_blocks(pair, run).await?;
+        }
+        self.inner.borrow_mut().unreadable.remove(&pair.id).map_or(Ok(()), |error| Err(error.into()))
+    }
+
     /// With their stored checksums.
     pub(super) async fn read_blocks(
         &self,
@@ -78,7 +101,7 @@ impl<S: VolumeStorage> Main<S> {
         for (at, sum) in self.sums_of(pair, &bytes).await? {
             sums[len_of(bytes.start..at) / BLOCK_BYTES] = sum;
         }
-        let mut data = read_exact(&self.storage, &pair.data, bytes.clone()).await?;
+        let mut data = self.read_part(pair, &pair.data, bytes.clone()).await?;
         for region in unwritten.into_iter().map(bytes_of) {
             let mut zeroed = Vec::from(data);
             zeroed[len_of(bytes.start..region.start)..len_of(bytes.start..region.end.min(bytes.end))].fill(0);

@@ -10,13 +10,13 @@ use std::ops::Range;
 use csnap_storage::replicated::protocol::FILE_BYTES_MAX;
 use csnap_storage::{BLOCK_BYTES, VolumeStorage};
 
-use super::{Main, Pair, read_exact};
-use crate::disk::Result;
+use super::{Main, Pair};
 use crate::disk::checksums::{
     self, Layout, REGION_SPAN, SECTOR_BYTES, SECTOR_SPAN, SECTORS_PER_REGION, SUMS_PER_SECTOR, Sums, UNKNOWN,
     bytes_of, list_at, spans,
 };
 use crate::disk::written::Form;
+use crate::disk::{Result, sectors};
 use crate::{BLOCK, len_of};
 
 /// Checksums to store, by the offset of their block.
@@ -51,7 +51,7 @@ impl<S: VolumeStorage> Main<S> {
     async fn read_list(&self, pair: &Pair<S::File>, region: u64) -> Result<Option<Sums>> {
         let at = list_at(region);
         for _ in 0..READS_MAX {
-            let found = read_exact(&self.storage, &pair.sums, at..at + SECTOR_BYTES as u64).await?;
+            let found = self.read_part(pair, &pair.sums, at..at + SECTOR_BYTES as u64).await?;
             if let Some(list) = checksums::decode_list(pair.id, region, &found) {
                 return Ok(list);
             }
@@ -64,7 +64,7 @@ impl<S: VolumeStorage> Main<S> {
         let at = self.written().layout(pair.id).sector_at(sectors.start);
         let (len, mut sums) = ((sectors.end - sectors.start) * SECTOR_BYTES as u64, Vec::new());
         for _ in 0..READS_MAX {
-            let found = read_exact(&self.storage, &pair.sums, at..at + len).await?;
+            let found = self.read_part(pair, &pair.sums, at..at + len).await?;
             sums.clear();
             for (sector, bytes) in sectors.clone().zip(found.chunks(SECTOR_BYTES)) {
                 match checksums::decode(pair.id, sector, bytes) {
@@ -123,12 +123,7 @@ impl<S: VolumeStorage> Main<S> {
 
     async fn write_list(&self, pair: &Pair<S::File>, region: u64, sums: Option<&[(u64, u32)]>) -> Result<()> {
         let list = checksums::encode_list(pair.id, region, sums);
-        let written = self.storage.write(&pair.sums, list_at(region), list.into()).await;
-        if written.is_err() {
-            // Nothing has read a new region's list. If it lies in a bad sector, this lets the replay succeed.
-            self.read_list(pair, region).await?;
-        }
-        Ok(written?)
+        Ok(sectors::write(&self.storage, &pair.sums, list_at(region), list.into()).await?)
     }
 
     /// Writes the sectors from `first` on, with `new` in place of some of their checksums.
@@ -143,7 +138,8 @@ impl<S: VolumeStorage> Main<S> {
             sums[len_of(first * SECTOR_SPAN..*at) / BLOCK_BYTES] = *sum;
         }
         let at = self.written().layout(pair.id).sector_at(first);
-        Ok(self.storage.write(&pair.sums, at, checksums::encode(pair.id, first, &sums).into()).await?)
+        Ok(sectors::write(&self.storage, &pair.sums, at, checksums::encode(pair.id, first, &sums).into())
+            .await?)
     }
 
     /// Makes the list of a region that uses its page say so. The page must be synced. Returns whether the list has changed.
