@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::SimNode;
 use super::operation::{Operation, OperationKind};
-use super::state::failed;
+use super::state::{State, failed};
 use crate::{BLOCK_BYTES, StorageError};
 
 pub(super) const EIO: i32 = 5;
@@ -73,9 +73,11 @@ impl Faults {
     }
 
     /// A write of a whole block heals it. A write of a part has to read the rest, and fails.
-    fn meets_bad_block(&mut self, operation: &Operation) -> bool {
+    fn meets_bad_block(&mut self, state: &State, operation: &Operation) -> bool {
         let (bytes, is_write) = match operation {
-            Operation::Read { offset, len, .. } => (*offset..offset.saturating_add(*len as u64), false),
+            Operation::Read { file, offset, len } if *offset < state.file(file.inode()).size() => {
+                (*offset..offset.saturating_add(*len as u64), false)
+            }
             Operation::Write { offset, data, .. } => {
                 (*offset..offset.saturating_add(data.len() as u64), true)
             }
@@ -94,8 +96,14 @@ impl Faults {
     }
 
     /// The error that `operation` has to report, if one was in wait for it.
-    pub(super) fn strike(&mut self, node: SimNode, operation: &Operation) -> Option<StorageError> {
-        let mut error = self.meets_bad_block(operation).then_some(FaultError::Io);
+    pub(super) fn strike(
+        &mut self,
+        state: &State,
+        node: SimNode,
+        operation: &Operation,
+    ) -> Option<StorageError> {
+        let mut error =
+            (!self.bad_blocks.is_empty() && self.meets_bad_block(state, operation)).then_some(FaultError::Io);
         for fault in self.waiting.iter_mut().filter(|fault| fault.matches(node, operation)) {
             fault.nth = fault.nth.saturating_sub(1);
             if fault.nth == 0 {

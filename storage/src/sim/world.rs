@@ -222,7 +222,7 @@ impl World {
 
     fn ask_disk(&mut self, node: SimNode, operation: &Operation, submitted_at: u64) -> Result<Answer> {
         operation.check(&self.state).or_else(|error| self.retry_with_space(operation, error))?;
-        if let Some(error) = self.faults.strike(node, operation) {
+        if let Some(error) = self.faults.strike(&self.state, node, operation) {
             self.fail(node, operation, submitted_at, &error);
             return Err(error);
         }

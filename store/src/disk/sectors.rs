@@ -66,8 +66,10 @@ pub(super) async fn change<S: VolumeStorage>(
     let clear_and_repeat = async {
         let mut is_cleared = false;
         for edge in [bytes.start, bytes.end].into_iter().filter(|at| at % BLOCK != 0) {
-            if read(storage, file, edge..edge + 1).await?.1.is_some() {
-                storage.write(file, edge - edge % BLOCK, vec![0; BLOCK_BYTES].into()).await?;
+            // The edge itself may be the end of the file, where no read fails.
+            let at = edge - edge % BLOCK;
+            if read(storage, file, at..at + BLOCK).await?.1.is_some() {
+                storage.write(file, at, vec![0; BLOCK_BYTES].into()).await?;
                 is_cleared = true;
             }
         }
