@@ -22,8 +22,8 @@ use bytes::Bytes;
 
 mod buffer;
 mod capabilities;
-#[cfg(feature = "shell")]
 pub mod checksums;
+#[cfg(feature = "shell")]
 mod errno;
 #[cfg(feature = "shell")]
 #[doc(hidden)]
