@@ -280,6 +280,12 @@ mod tests {
 
     const LAYER: Layer = Layer { volume: VolumeId(7), epoch: Epoch(3) };
 
+    async fn sum_all(storage: &impl Storage) -> Result<(), SumError> {
+        let naming = Naming::new(Term(1));
+        sum_layer(storage, LAYER, &Extents::all(), Features::STANDARD, &naming, async || true, async || ())
+            .await
+    }
+
     #[test]
     fn holes_have_their_sums_without_being_read() {
         let storage = SimDisk::new(1).storage(SimNode(1));
@@ -336,22 +342,13 @@ mod tests {
         let disk = SimDisk::new(1);
         disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
         disk.put_file(&LAYER.path(), &[]).expect("a fresh disk");
-        let (storage, naming, blocks) = (disk.storage(SimNode(1)), Naming::new(Term(1)), 510);
+        let (storage, blocks) = (disk.storage(SimNode(1)), 510);
         let stat = run(async {
             let layer = storage.open(&LAYER.path(), Access::ReadWrite).await?;
             for nth in 0..blocks {
                 storage.write(&layer, nth << 22, vec![9; BLOCK_BYTES].into()).await?;
             }
-            sum_layer(
-                &storage,
-                LAYER,
-                &Extents::all(),
-                Features::STANDARD,
-                &naming,
-                async || true,
-                async || (),
-            )
-            .await?;
+            sum_all(&storage).await?;
             Ok::<_, SumError>(storage.stat(&LAYER.sums_path()).await?)
         });
         assert_eq!(stat.expect("the disk is well").allocated_bytes, 8 * PAGE_BYTES as u64);
@@ -363,16 +360,8 @@ mod tests {
         disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
         disk.put_file(&LAYER.path(), &[9; BLOCK_BYTES]).expect("a fresh disk");
         disk.put_file(&lengths::path(LAYER), &[0; 9]).expect("a fresh disk");
-        let (storage, naming) = (disk.storage(SimNode(1)), Naming::new(Term(1)));
-        let summed = run(sum_layer(
-            &storage,
-            LAYER,
-            &Extents::all(),
-            Features::STANDARD,
-            &naming,
-            async || true,
-            async || (),
-        ));
+        let storage = disk.storage(SimNode(1));
+        let summed = run(sum_all(&storage));
         assert!(matches!(summed, Err(SumError::Truncated)), "{summed:?}");
     }
 
