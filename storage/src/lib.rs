@@ -286,6 +286,10 @@ pub trait Storage: Clone + 'static {
     fn overwrite_in_place(&self, _dir: &Self::Dir) -> impl Future<Output = ()> {
         async {}
     }
+    /// Whether writing zeros to a range in advance makes a later write there faster, or sure to find space.
+    fn gains_from_prefill(&self) -> bool {
+        true
+    }
     /// Bytes that the file system would still take, or [`FREE_BYTES_UNKNOWN`].
     fn free_bytes(&self) -> impl Future<Output = Result<u64>>;
     /// Frees files that have lost their last name, where a crash or an open handle has left that undone.

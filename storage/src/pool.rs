@@ -254,6 +254,10 @@ impl<D: Storage> Storage for PoolStorage<D> {
         with!(self, file, |driver| driver.keep_open(file))
     }
 
+    fn gains_from_prefill(&self) -> bool {
+        with!(self, |driver| driver.gains_from_prefill())
+    }
+
     fn announce(&self) {
         with!(self, |driver| driver.announce());
     }

@@ -39,6 +39,11 @@ pub trait VolumeStorage: Storage {
         self.create(path)
     }
 
+    /// Opens a file for reads and for [`Storage::write_and_sync`] of whole blocks. The driver may bypass this host's cache for both.
+    fn open_log(&self, path: &str) -> impl Future<Output = Result<Self::File>> {
+        self.open(path, Access::ReadWrite)
+    }
+
     /// The optional properties of one data file. An adopted origin may lie on other storage than the pool. `None` while they cannot
     /// be probed, as in a full pool.
     fn capabilities_of(&self, _file: &Self::File) -> impl Future<Output = Option<Capabilities>> {

@@ -84,6 +84,7 @@ async fn start(
     let (started, reactor) = oneshot::channel();
     let run = move || match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(async {
+            csnap_storage::replicated::take_shortcuts();
             let _ = started.send(new());
             let _ = stopped.await;
         }),

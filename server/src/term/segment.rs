@@ -1,5 +1,5 @@
 //! Empty segments: files of zeros, fully written and synced ahead, so that an append changes neither size nor allocation
-//! and cannot run out of space.
+//! and cannot run out of space. Where that gains nothing, they are sparse.
 //!
 //! Each term keeps two set aside for the terms after it in the chain: `next-0` is its direct successor's, `next-1` that
 //! one's. The chain is one line, so nobody else ever takes them; the term itself never writes them after their name
@@ -34,6 +34,10 @@ pub(super) async fn write_zeros<S: Storage>(
         }
         file => file?,
     };
+    if !storage.gains_from_prefill() {
+        storage.set_len(&file, bytes).await?;
+        return storage.sync(&file).await.map(|()| file);
+    }
     let mut offset = 0;
     while offset < bytes {
         let step = usize::try_from(bytes - offset).unwrap_or(PIECE_BYTES).min(PIECE_BYTES);

@@ -28,6 +28,8 @@ pub struct PosixDir(pub(super) PosixFile);
 pub(super) struct IoMode {
     pub(super) direct: bool,
     pub(super) on_ring: bool,
+    /// Every write is durable when it returns.
+    pub(super) synchronous: bool,
 }
 
 struct OpenFile {
@@ -63,6 +65,10 @@ impl PosixFile {
     #[must_use]
     pub fn is_direct(&self) -> bool {
         self.0.mode.direct
+    }
+
+    pub(super) fn is_synchronous(&self) -> bool {
+        self.0.mode.synchronous
     }
 
     /// The extra state of a data file.

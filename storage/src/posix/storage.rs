@@ -42,7 +42,8 @@ impl PosixStorage {
         let (directory, has_server) = open_root(root).map_err(|errno| cannot_open(root, errno))?;
         let has_no_use_for_ring = has_server && options.backend == Backend::Auto;
         let engine = Engine::new(if has_no_use_for_ring { Backend::Threads } else { options.backend })?;
-        let mode = IoMode { direct: options.shared, on_ring: engine.uses_ring(has_server) };
+        let mode =
+            IoMode { direct: options.shared, on_ring: engine.uses_ring(has_server), synchronous: false };
         Ok(Self::new(directory, Queue::new(&engine, OPERATIONS_MAX, THREADS), mode))
     }
 
@@ -56,7 +57,11 @@ impl PosixStorage {
             (Queue::new(engine, VOLUME_OPERATIONS_MAX, VOLUME_OPERATIONS_MAX), root.to_owned());
         let opened = queue.blocking(move || open_root(&path)).await;
         let (directory, has_server) = opened.map_err(|errno| cannot_open(root, errno))?;
-        Ok(Self::new(directory, queue, IoMode { direct: shared, on_ring: engine.uses_ring(has_server) }))
+        Ok(Self::new(
+            directory,
+            queue,
+            IoMode { direct: shared, on_ring: engine.uses_ring(has_server), synchronous: false },
+        ))
     }
 
     fn new(root: OwnedFd, queue: Queue, mode: IoMode) -> Self {
@@ -119,8 +124,9 @@ impl PosixStorage {
         PosixFile::new(fd, path, mode, Arc::clone(&self.queue), data)
     }
 
-    async fn open_with(&self, path: &str, flags: OFlags) -> Result<PosixFile> {
-        let mode = IoMode { direct: flags.contains(OFlags::DIRECT), ..self.mode };
+    pub(super) async fn open_with(&self, path: &str, flags: OFlags) -> Result<PosixFile> {
+        let (direct, synchronous) = (flags.contains(OFlags::DIRECT), flags.contains(OFlags::DSYNC));
+        let mode = IoMode { direct, synchronous, ..self.mode };
         let (root, flags) = (self.root.clone(), flags | OFlags::CLOEXEC);
         match self
             .submit(path, "open", Operation::Open { root, path: self.locate(path).await?, flags })
@@ -342,6 +348,9 @@ impl Storage for PosixStorage {
     /// If the storage is shared and the range is not whole blocks.
     async fn write_and_sync(&self, file: &PosixFile, offset: u64, data: Bytes) -> Result<()> {
         let Some(write) = whole_blocks_write(file, offset, data) else { return self.sync(file).await };
+        if file.is_synchronous() {
+            return file.submit("synchronous write", write).await.map(drop);
+        }
         let committed = self.queue.commit(write, Operation::Sync { file: file.clone() }).await;
         committed.map(drop).map_err(|errno| storage_error(file.path(), "write and fdatasync", errno))
     }

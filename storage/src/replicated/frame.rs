@@ -7,9 +7,12 @@
 //! Each side's first message is a *greeting*. It is framed as in version 1, and ends with the newest version that the sender speaks
 //! and a CRC-32C. Version 1 ignores that end, and sends none.
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use super::payload;
 
 /// The newest version of the protocols of stores.
 pub const VERSION_NEWEST: u8 = 3;
@@ -21,6 +24,10 @@ const CONTINUES: u32 = 1 << 31;
 
 /// A buffer that has grown beyond this is replaced once it is used up.
 const KEPT_BYTES_MAX: usize = 1 << 20;
+
+/// The room that a read gets beyond the end of the present frame, and the size of a new buffer.
+const SPARE_BYTES_MIN: usize = 8 << 10;
+const BUFFER_BYTES_MIN: usize = 64 << 10;
 
 /// Why a connection is of no more use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -67,6 +74,105 @@ fn sum_of(word: u32, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&word.to_le_bytes()), body)
 }
 
+/// Messages that are ready to be sent. Long guest data is not copied into them.
+#[derive(Debug)]
+pub struct Frames {
+    has_checksums: bool,
+    /// All but the payloads.
+    bytes: Vec<u8>,
+    /// Each with the place in `bytes` before which it goes.
+    payloads: Vec<(usize, Bytes)>,
+}
+
+impl Frames {
+    /// For a connection with this version.
+    #[must_use]
+    pub fn new(version: u8) -> Self {
+        Self { has_checksums: version > 1, bytes: Vec::new(), payloads: Vec::new() }
+    }
+
+    /// In bytes.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.parts(0, 0).map(<[u8]>::len).sum()
+    }
+
+    /// Whether it has no message.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// Takes the messages out.
+    #[must_use]
+    pub fn take(&mut self) -> Self {
+        let (bytes, payloads) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.payloads));
+        Self { has_checksums: self.has_checksums, bytes, payloads }
+    }
+
+    /// Appends a message.
+    pub fn push(&mut self, message: &impl Serialize) {
+        let (start, first_payload) = (self.bytes.len(), self.payloads.len());
+        let body = start + if self.has_checksums { 8 } else { 4 };
+        self.bytes.reserve(128);
+        self.bytes.resize(body, 0);
+        postcard::serialize_with_flavor(message, Appender(self)).expect("writing to memory does not fail");
+        let len: usize = self.parts(body, first_payload).map(<[u8]>::len).sum();
+        if self.has_checksums && len > BODY_BYTES_MAX {
+            self.bytes.truncate(start);
+            self.payloads.truncate(first_payload);
+            let mut whole = Vec::with_capacity(4 + len);
+            encode(message, &mut whole);
+            return self.bytes.append(&mut with_checksums(&whole));
+        }
+        let word = u32::try_from(len).expect("messages are bounded");
+        self.bytes[start..start + 4].copy_from_slice(&word.to_le_bytes());
+        if self.has_checksums {
+            let sum = self.parts(body, first_payload).fold(sum_of(word, &[]), crc32c::crc32c_append);
+            self.bytes[start + 4..body].copy_from_slice(&sum.to_le_bytes());
+        }
+    }
+
+    /// Everything from this place and this payload on.
+    fn parts(&self, mut at: usize, first_payload: usize) -> impl Iterator<Item = &[u8]> {
+        let payloads = self.payloads[first_payload..].iter().map(|(place, data)| (*place, &data[..]));
+        payloads
+            .chain([(self.bytes.len(), &[][..])])
+            .flat_map(move |(place, data)| [&self.bytes[std::mem::replace(&mut at, place)..place], data])
+    }
+
+    /// What goes over the connection, in order. No part is empty.
+    pub fn into_parts(self) -> impl Iterator<Item = Bytes> {
+        let (mut at, bytes) = (0, Bytes::from(self.bytes));
+        (self.payloads.into_iter().chain([(bytes.len(), Bytes::new())]))
+            .flat_map(move |(place, data)| [bytes.slice(std::mem::replace(&mut at, place)..place), data])
+            .filter(|part| !part.is_empty())
+    }
+}
+
+struct Appender<'a>(&'a mut Frames);
+
+impl Flavor for Appender<'_> {
+    type Output = ();
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.bytes.push(byte);
+        Ok(())
+    }
+
+    fn try_extend(&mut self, data: &[u8]) -> postcard::Result<()> {
+        match payload::shared(data) {
+            Some(payload) => self.0.payloads.push((self.0.bytes.len(), payload)),
+            None => self.0.bytes.extend_from_slice(data),
+        }
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}
+
 /// The frame of a first message.
 #[must_use]
 pub fn greeting(message: &impl Serialize, version: u8) -> Vec<u8> {
@@ -80,7 +186,7 @@ pub fn greeting(message: &impl Serialize, version: u8) -> Vec<u8> {
     frame
 }
 
-/// Turns received bytes into messages. It allocates only for bytes that have arrived.
+/// Turns received bytes into messages. It allocates for at most one frame that has not arrived.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: BytesMut,
@@ -92,6 +198,16 @@ pub struct Decoder {
 impl Decoder {
     /// Where received bytes go.
     pub fn buffer(&mut self) -> &mut BytesMut {
+        &mut self.buffer
+    }
+
+    /// The same, with room for the next read. The rest of the present frame fits, so that it is not moved again.
+    pub fn room(&mut self) -> &mut BytesMut {
+        let word = self.buffer.first_chunk().map_or(0, |word| u32::from_le_bytes(*word) & !CONTINUES);
+        let wanted = (word as usize).min(BODY_BYTES_MAX).saturating_sub(self.buffer.len()) + SPARE_BYTES_MIN;
+        if self.buffer.capacity() - self.buffer.len() < wanted {
+            self.buffer.reserve(wanted.max(BUFFER_BYTES_MIN));
+        }
         &mut self.buffer
     }
 
@@ -120,16 +236,17 @@ impl Decoder {
     /// # Errors
     /// If it is not valid.
     pub fn next<M: DeserializeOwned>(&mut self, bytes_max: usize) -> Result<Option<(M, usize)>, FrameError> {
-        let decode = |body: &[u8]| {
-            Ok(Some((postcard::from_bytes(body).map_err(|_| FrameError::Malformed)?, body.len())))
+        let decode = |body: Bytes| {
+            let message = payload::sharing(&body, || postcard::from_bytes(&body));
+            Ok(Some((message.map_err(|_| FrameError::Malformed)?, body.len())))
         };
         while let Some((body, continues)) = self.frame(bytes_max.saturating_sub(self.begun.len()))? {
             if self.begun.is_empty() && !continues {
-                return decode(&body);
+                return decode(body.freeze());
             }
             self.begun.extend_from_slice(&body);
             if !continues {
-                return decode(&std::mem::take(&mut self.begun));
+                return decode(std::mem::take(&mut self.begun).into());
             }
         }
         Ok(None)
@@ -167,6 +284,7 @@ impl Decoder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replicated::protocol::Answer;
 
     fn after(greeting: &[u8]) -> (Decoder, Result<Option<(u32, u8)>, FrameError>) {
         let mut decoder = Decoder::default();
@@ -187,6 +305,41 @@ mod tests {
             assert_eq!(after(&greeting(&7_u32, offered)).1, Ok(Some((7, agreed))));
         }
         assert_eq!(postcard::from_bytes(&greeting(&7_u32, 2)[4..]), Ok(7_u32), "as version 1 reads it");
+    }
+
+    #[test]
+    fn frames_are_the_same_whether_their_data_is_copied_or_not() {
+        let long = payload::SHARED_BYTES_MIN;
+        let data = |len: usize| Answer::Data((0..=250).cycle().take(len).collect());
+        let messages = [&[0][..], &[long - 1, long, 5, long], &[long], &[BODY_BYTES_MAX, long], &[9]]
+            .map(|lens| Vec::from_iter(lens.iter().map(|len| data(*len))));
+        for version in [1, 2] {
+            let (mut frames, mut plain) = (Frames::new(version), Vec::new());
+            for message in &messages {
+                frames.push(message);
+                encode(message, &mut plain);
+            }
+            let expected = if version == 1 { plain } else { with_checksums(&plain) };
+            assert_eq!(frames.len(), expected.len());
+            assert!(Vec::from_iter(frames.into_parts()).concat() == expected, "version {version}");
+        }
+    }
+
+    #[test]
+    fn only_long_data_shares_its_memory() {
+        for (len, is_shared) in [(payload::SHARED_BYTES_MIN - 1, false), (payload::SHARED_BYTES_MIN, true)] {
+            let (data, mut frames) = (Bytes::from(vec![7; len]), Frames::new(2));
+            frames.push(&Answer::Data(data.clone()));
+            let parts = Vec::from_iter(frames.into_parts());
+            assert_eq!(parts.iter().any(|part| part.as_ptr() == data.as_ptr()), is_shared);
+
+            let (mut decoder, _) = after(&greeting(&7_u32, 2));
+            decoder.buffer().extend(parts.concat());
+            let received = decoder.buffer().as_ptr_range();
+            let Ok(Some((Answer::Data(found), _))) = decoder.next(1 << 20) else { panic!("it is lost") };
+            assert!(found == data);
+            assert_eq!(received.contains(&found.as_ptr()), is_shared);
+        }
     }
 
     #[test]

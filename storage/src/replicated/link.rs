@@ -93,7 +93,7 @@ impl Link {
     /// To be called until it returns `None`: after every event, after a new call, and at the [deadline](Self::deadline).
     pub fn poll(&mut self, now: Duration) -> Option<Action> {
         let is_due = self.deadline().is_some_and(|deadline| deadline <= now);
-        match &mut self.phase {
+        match self.phase {
             Phase::Resting { .. } if is_due => {
                 self.phase = Phase::Connecting { since: now };
                 Some(Action::Connect(self.replicas[0]))
@@ -106,15 +106,18 @@ impl Link {
                 self.rest(now);
                 Some(Action::Close)
             }
-            Phase::Connected { expecting_since } => {
-                let requests = self.session.take_requests();
-                (!requests.is_empty()).then(|| {
-                    expecting_since.get_or_insert(now);
-                    Action::Send(requests)
-                })
-            }
-            Phase::Resting { .. } | Phase::Connecting { .. } => None,
+            _ => Some(self.take_requests(now)).filter(|requests| !requests.is_empty()).map(Action::Send),
         }
+    }
+
+    /// What is to be sent now, if there is a connection.
+    pub(super) fn take_requests(&mut self, now: Duration) -> Vec<Request> {
+        let Phase::Connected { expecting_since } = &mut self.phase else { return Vec::new() };
+        let requests = self.session.take_requests();
+        if !requests.is_empty() {
+            expecting_since.get_or_insert(now);
+        }
+        requests
     }
 
     /// When to poll at the latest.

@@ -1,7 +1,8 @@
 //! [`ReplicatedStorage`]: the storage traits on a group of `csnap store` daemons. `docs/internals/store.md` describes the other side.
 //!
 //! - [`protocol`]: requests and replies; [`frame`]: their frames; [`wire`]: connections;
-//! - [`Session`]: a process's calls in flight; [`Link`]: which replica it talks to, without I/O; `connection`: the thread that does that I/O;
+//! - [`Session`]: a process's calls in flight; [`Link`]: which replica it talks to, without I/O; `carrier`: that I/O;
+//! - `connection`: the thread that runs the carriers; `shortcut`: threads that do without it;
 //! - `storage`: the traits; `horizon`: what a local read must not be older than.
 //!
 //! Invariants: every change is durable on a quorum when it returns, so a sync has nothing to do. Changes take effect once, in the order in
@@ -10,15 +11,21 @@
 #[cfg(feature = "shell")]
 mod address;
 #[cfg(feature = "shell")]
+mod carrier;
+#[cfg(feature = "shell")]
 mod connection;
 pub mod frame;
 #[cfg(feature = "shell")]
 mod horizon;
 #[cfg(feature = "shell")]
 mod link;
+#[doc(hidden)]
+pub mod payload;
 pub mod protocol;
 #[cfg(feature = "shell")]
 mod session;
+#[cfg(feature = "shell")]
+mod shortcut;
 #[cfg(feature = "shell")]
 mod storage;
 #[cfg(feature = "shell")]
@@ -32,5 +39,7 @@ pub use self::connection::{tls, use_locator, use_tls};
 pub use self::link::{Action, Link};
 #[cfg(feature = "shell")]
 pub use self::session::Session;
+#[cfg(feature = "shell")]
+pub use self::shortcut::take_shortcuts;
 #[cfg(feature = "shell")]
 pub use self::storage::{ReplicatedFile, ReplicatedStorage};

@@ -92,6 +92,7 @@ pub enum Change {
         file: FileId,
         offset: u64,
         is_urgent: bool,
+        #[serde(with = "super::payload")]
         data: Bytes,
     },
     Punch {
@@ -242,7 +243,7 @@ pub enum Answer {
         size_bytes: u64,
         allocated_bytes: u64,
     },
-    Data(Bytes),
+    Data(#[serde(with = "super::payload")] Bytes),
     Extents(Vec<Range<u64>>),
     Orphans(Vec<FileId>),
     FreeBytes(u64),

@@ -3,13 +3,15 @@
 //! Local reads have a session of their own, inside the first. They are given up with their connection, and repeated at the leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use futures_util::FutureExt;
 use tokio::sync::{Notify, oneshot};
 
+use super::carrier::Carrier;
 use super::horizon::Horizon;
 use super::protocol::{Call, Change, Outcome, Position, Query, Request, SessionId, WINDOW};
+use super::shortcut;
 use crate::handles::OpenFiles;
 
 const KEPT: &str = "a call to the leader is kept until it is answered";
@@ -23,6 +25,8 @@ pub struct Session {
     pub(super) files: OpenFiles,
     /// `None` if this is the session of the local reads.
     local: Option<Arc<Self>>,
+    /// Unset if the caller drives the link.
+    pub(super) carrier: OnceLock<Weak<Carrier>>,
 }
 
 struct Waiting {
@@ -51,14 +55,16 @@ impl Session {
     /// `id` must be random.
     #[must_use]
     pub fn new(id: SessionId) -> Self {
-        let with = |local| Self {
-            id,
-            calls: Mutex::default(),
-            submitted: Notify::new(),
-            files: OpenFiles::default(),
-            local,
-        };
-        with(Some(Arc::new(with(None))))
+        Self::with(id, Some(Self::for_local_reads(id)))
+    }
+
+    pub(super) fn for_local_reads(id: SessionId) -> Arc<Self> {
+        Arc::new(Self::with(id, None))
+    }
+
+    fn with(id: SessionId, local: Option<Arc<Self>>) -> Self {
+        let (calls, submitted, files, carrier) = Default::default();
+        Self { id, calls, submitted, files, local, carrier }
     }
 
     /// The session of the local reads, for a [`Link`](super::Link) to the replica on this host alone.
@@ -83,7 +89,7 @@ impl Session {
         change: Change,
         horizon: &Arc<Horizon>,
     ) -> impl Future<Output = Outcome> + use<> {
-        let calls = &mut *self.calls();
+        let mut calls = self.calls();
         calls.last_number += 1;
         let call = Call::Change { number: calls.last_number, answered: 0, change };
         self.submit(calls, call, horizon).map(|told| told.expect(KEPT))
@@ -94,7 +100,7 @@ impl Session {
         query: Query,
         horizon: &Arc<Horizon>,
     ) -> impl Future<Output = Outcome> + use<> {
-        self.submit(&mut self.calls(), Call::Query(query), horizon).map(|told| told.expect(KEPT))
+        self.submit(self.calls(), Call::Query(query), horizon).map(|told| told.expect(KEPT))
     }
 
     /// Is answered once there is a leader.
@@ -104,29 +110,40 @@ impl Session {
 
     /// `None` if the local replica is absent, behind or slow.
     pub(super) async fn ask_locally(&self, call: Call, horizon: &Arc<Horizon>) -> Option<Outcome> {
-        let local = self.local();
-        let told = {
-            let calls = &mut *local.calls();
-            if !calls.is_connected {
-                if !std::mem::replace(&mut calls.was_missed, true) {
-                    local.submitted.notify_one();
-                }
-                return None;
-            }
-            local.submit(calls, call, horizon)
+        let told = match shortcut::of(self) {
+            Some(shortcut) => shortcut.local.submit_if_connected(call, horizon),
+            None => self.local().submit_if_connected(call, horizon),
         };
-        told.await.ok()
+        told?.await.ok()
+    }
+
+    fn submit_if_connected(&self, call: Call, horizon: &Arc<Horizon>) -> Option<oneshot::Receiver<Outcome>> {
+        let mut calls = self.calls();
+        if calls.is_connected {
+            return Some(self.submit(calls, call, horizon));
+        }
+        if !std::mem::replace(&mut calls.was_missed, true) {
+            self.submitted.notify_one();
+        }
+        None
     }
 
     pub(super) fn invalidate(&self, horizon: &Horizon) {
         horizon.invalidate(self.calls().last_id);
     }
 
-    fn submit(&self, calls: &mut Calls, call: Call, horizon: &Arc<Horizon>) -> oneshot::Receiver<Outcome> {
+    fn submit(
+        &self,
+        mut calls: MutexGuard<'_, Calls>,
+        call: Call,
+        horizon: &Arc<Horizon>,
+    ) -> oneshot::Receiver<Outcome> {
         let (tell, told) = oneshot::channel();
         calls.last_id += 1;
-        calls.waiting.insert(calls.last_id, Waiting { call, tell, horizon: Arc::clone(horizon) });
-        self.submitted.notify_one();
+        let id = calls.last_id;
+        calls.waiting.insert(id, Waiting { call, tell, horizon: Arc::clone(horizon) });
+        drop(calls);
+        shortcut::of(self).as_ref().map_or(&self.submitted, |shortcut| &shortcut.submitted).notify_one();
         told
     }
 

@@ -350,6 +350,11 @@ impl Storage for ReplicatedStorage {
         Ok(())
     }
 
+    /// Every write passes through the journal, and is admitted by the free space alone.
+    fn gains_from_prefill(&self) -> bool {
+        false
+    }
+
     async fn free_bytes(&self) -> Result<u64> {
         match self.query("", "statvfs", Query::FreeBytes).await? {
             Answer::FreeBytes(bytes) => Ok(bytes),

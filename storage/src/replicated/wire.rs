@@ -1,24 +1,29 @@
 //! Connections to a store. [`frame`] has what goes over them.
 
-use std::io;
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::{Buf, Bytes};
 use csnap_proto::Role;
 use csnap_transport::{ReadHalf, Stream, Tls, Unreached, WriteHalf, listener, relay};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 pub use super::frame::encode;
-use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, VERSION_NEWEST};
+use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, Frames, VERSION_NEWEST};
 use super::protocol::{Hello, Party, VERSION, Welcome};
 
 /// The longest message: a replica's whole state, or a listing of a pool's files.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 
-/// The least room that a read gets.
-const READ_BYTES: usize = 64 << 10;
+/// One system call sends at most so many parts of frames.
+const PARTS_MAX: usize = 64;
 
 const GREETING_BYTES_MAX: usize = 1024;
 
@@ -48,25 +53,85 @@ pub async fn send(stream: &mut WriteHalf, message: &impl Serialize) -> io::Resul
 pub struct Writer {
     stream: WriteHalf,
     version: u8,
+    unsent: VecDeque<Bytes>,
+    unsent_bytes: usize,
 }
 
 impl Writer {
+    fn new(stream: WriteHalf, version: u8) -> Self {
+        Self { stream, version, unsent: VecDeque::new(), unsent_bytes: 0 }
+    }
+
     /// The newest version that both sides speak.
     #[must_use]
     pub fn version(&self) -> u8 {
         self.version
     }
 
-    /// Sends what [`encode`] has made. Each mebibyte may take `timeout`.
+    /// Empty frames of that version.
+    #[must_use]
+    pub fn frames(&self) -> Frames {
+        Frames::new(self.version)
+    }
+
+    pub(super) fn queue(&mut self, frames: Frames) {
+        self.unsent_bytes += frames.len();
+        self.unsent.extend(frames.into_parts());
+    }
+
+    /// Sends and flushes what is queued.
+    pub(super) fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_send_until(context, 0)
+    }
+
+    fn poll_send_until(&mut self, context: &mut Context<'_>, left_bytes: usize) -> Poll<io::Result<()>> {
+        while self.unsent_bytes > left_bytes {
+            let stream = Pin::new(&mut self.stream);
+            let mut count = ready!(if self.unsent.len() == 1 {
+                stream.poll_write(context, &self.unsent[0])
+            } else {
+                let parts = Vec::from_iter(self.unsent.iter().take(PARTS_MAX).map(|part| IoSlice::new(part)));
+                stream.poll_write_vectored(context, &parts)
+            })?;
+            if count == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.unsent_bytes -= count;
+            while let Some(sent) = self.unsent.pop_front_if(|part| part.len() <= count) {
+                count -= sent.len();
+            }
+            self.unsent.front_mut().into_iter().for_each(|part| part.advance(count));
+        }
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    async fn send_queued(&mut self, timeout: Duration) -> io::Result<()> {
+        while self.unsent_bytes > 0 {
+            let left_bytes = self.unsent_bytes.saturating_sub(BODY_BYTES_MAX);
+            tokio::time::timeout(timeout, poll_fn(|context| self.poll_send_until(context, left_bytes)))
+                .await??;
+        }
+        Ok(())
+    }
+
+    /// Sends frames of this connection's version. Each mebibyte may take `timeout`.
     ///
     /// # Errors
     /// The stream's, or that the time is up.
+    pub async fn write_frames(&mut self, frames: Frames, timeout: Duration) -> io::Result<()> {
+        self.queue(frames);
+        self.send_queued(timeout).await
+    }
+
+    /// The same for what [`encode`] has made.
+    ///
+    /// # Errors
+    /// As [`Self::write_frames`].
     pub async fn write(&mut self, frames: Vec<u8>, timeout: Duration) -> io::Result<()> {
         let frames = if self.version > 1 { frame::with_checksums(&frames) } else { frames };
-        for part in frames.chunks(BODY_BYTES_MAX) {
-            tokio::time::timeout(timeout, write(&mut self.stream, part)).await??;
-        }
-        Ok(())
+        self.unsent_bytes += frames.len();
+        self.unsent.extend(Some(Bytes::from(frames)).filter(|frames| !frames.is_empty()));
+        self.send_queued(timeout).await
     }
 
     /// Sends one message. The caller bounds the time.
@@ -74,9 +139,9 @@ impl Writer {
     /// # Errors
     /// The stream's.
     pub async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let mut frame = Vec::new();
-        encode(message, &mut frame);
-        self.write(frame, Duration::MAX).await
+        let mut frames = self.frames();
+        frames.push(message);
+        self.write_frames(frames, Duration::MAX).await
     }
 }
 
@@ -102,6 +167,11 @@ impl Reader {
         self.until(|decoder| decoder.next(bytes_max)).await
     }
 
+    /// The same without waiting or reading.
+    pub(super) fn arrived<M: DeserializeOwned>(&mut self, bytes_max: usize) -> Result<Option<M>, FrameError> {
+        Ok(self.decoder.next(bytes_max)?.map(|(message, _)| message))
+    }
+
     async fn until<T>(
         &mut self,
         decode: impl Fn(&mut Decoder) -> Result<Option<T>, FrameError>,
@@ -112,8 +182,7 @@ impl Reader {
             {
                 return Ok(found);
             }
-            self.decoder.buffer().reserve(READ_BYTES);
-            if self.stream.read_buf(self.decoder.buffer()).await? == 0 {
+            if self.stream.read_buf(self.decoder.room()).await? == 0 {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection"));
             }
         }
@@ -132,7 +201,7 @@ pub async fn accept(
     let (hello, version): (Hello, _) = reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
     let welcome = judge(hello);
     let _ = write(&mut stream, &frame::greeting(&welcome, version)).await;
-    Ok(welcome.map(|()| (hello.party, reader, Writer { stream, version })))
+    Ok(welcome.map(|()| (hello.party, reader, Writer::new(stream, version))))
 }
 
 /// Connects to a store, and says hello. The caller bounds the time.
@@ -187,5 +256,5 @@ async fn connect_in(
     let (welcome, version): (Welcome, _) =
         reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
     welcome.map_err(Unreached::Refused)?;
-    Ok((reader, Writer { stream, version }))
+    Ok((reader, Writer::new(stream, version)))
 }

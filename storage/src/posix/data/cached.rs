@@ -15,7 +15,7 @@ use super::{BLOCK, data_of};
 use crate::errno::{errno_of, storage_error};
 use crate::posix::operation::{FOLIO_BYTES_MAX, Operation, WriteJob};
 use crate::posix::{PosixFile, PosixStorage};
-use crate::{AlignedBuffer, Result, VolumeStorage};
+use crate::{AlignedBuffer, BLOCK_BYTES, Result, VolumeStorage};
 
 /// A longer read or write is queued even if the cache could take it at once: the copy would hold up the caller's other tasks.
 const INLINE_BYTES_MAX: usize = 256 << 10;
@@ -55,7 +55,8 @@ impl PageCache {
         // The kernel reads a page before it changes part of it.
         let needs_no_read =
             |edge: u64| edge.is_multiple_of(BLOCK) || self.try_read(file, edge, &mut [0]).is_some();
-        if !self.pace.is_quick() || !needs_no_read(offset) || !needs_no_read(end) {
+        let shares_page = !offset.is_multiple_of(BLOCK) && offset / BLOCK == end / BLOCK;
+        if !self.pace.is_quick() || !needs_no_read(offset) || !(shares_page || needs_no_read(end)) {
             return Ok(false);
         }
         let Some(_inline) = INLINE_WRITES.enter() else { return Ok(false) };
@@ -95,7 +96,8 @@ impl PosixStorage {
     ) -> Option<Bytes> {
         let (data, cache) = file.data().and_then(|data| Some((data, data.cache.as_ref()?)))?;
         if len <= INLINE_BYTES_MAX {
-            let mut buffer = AlignedBuffer::recycled(len);
+            let mut buffer =
+                if len < BLOCK_BYTES { AlignedBuffer::unaligned(len) } else { AlignedBuffer::recycled(len) };
             if self.try_read(file, offset, buffer.as_mut_slice()) == Some(len) {
                 return Some(buffer.freeze());
             }

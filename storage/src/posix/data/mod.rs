@@ -30,7 +30,8 @@ use super::uring::Pinned;
 use super::{PosixFile, PosixStorage, forget_unwritten, perform, uncached, writers};
 use crate::errno::errno_of;
 use crate::{
-    Access, BLOCK_BYTES, Capabilities, NO_MORE_DATA, Result, Run, Storage, VolumeStorage, Writer, zeros,
+    Access, BLOCK_BYTES, Capabilities, NO_MORE_DATA, Result, Run, Storage, StorageError, VolumeStorage,
+    Writer, zeros,
 };
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -98,6 +99,17 @@ impl VolumeStorage for PosixStorage {
 
     async fn create_data(&self, path: &str) -> Result<PosixFile> {
         open::open(self, path, Access::ReadWrite, OFlags::CREATE | OFlags::EXCL).await
+    }
+
+    /// On the ring, one direct and synchronous write wakes no thread of ours. A FUSE daemon might ignore the flag, but is not on the ring.
+    async fn open_log(&self, path: &str) -> Result<PosixFile> {
+        if self.mode.on_ring {
+            match self.open_with(path, OFlags::RDWR | OFlags::DIRECT | OFlags::DSYNC).await {
+                Err(StorageError::Io { errno, .. }) if errno == Errno::INVAL.raw_os_error() => {}
+                opened => return opened,
+            }
+        }
+        Storage::open(self, path, Access::ReadWrite).await
     }
 
     async fn capabilities_of(&self, file: &PosixFile) -> Option<Capabilities> {

@@ -24,7 +24,7 @@ pub(super) async fn open(
     access: Access,
     create: OFlags,
 ) -> Result<PosixFile> {
-    let IoMode { direct: shared, on_ring } = storage.mode;
+    let IoMode { direct: shared, on_ring, .. } = storage.mode;
     let origin = path.starts_with('/').then(|| Path::new(path).to_owned());
     let located = match origin {
         Some(_) => CString::new(path).map_err(|_| storage_error(path, "open", Errno::INVAL))?,
@@ -56,7 +56,7 @@ pub(super) async fn open(
     let (changes, capabilities, writer_lock, buffered) = Default::default();
     let cache = (!direct).then(PageCache::default);
     let data = Data { sector_bytes, changes, cache, capabilities, writer_lock, buffered };
-    Ok(storage.file(fd, path, IoMode { direct, on_ring }, Some(data)))
+    Ok(storage.file(fd, path, IoMode { direct, on_ring, synchronous: false }, Some(data)))
 }
 
 /// A command that runs as root must not lock the daemons out.

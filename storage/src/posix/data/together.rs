@@ -57,17 +57,41 @@ mod tests {
         command.status().is_ok_and(|status| status.success())
     }
 
-    #[tokio::test]
-    async fn many_files_share_their_flushes_and_a_failure_is_reported() {
-        let (medium, dir) = (Medium::new(64 << 20), tempfile::tempdir().unwrap());
-        let Some(device) = LoopDevice::on(medium.path(), 512) else { return };
+    /// `None` where this machine has no loop devices or mounts.
+    fn ext4_on(medium: &Medium) -> Option<(LoopDevice, PosixStorage)> {
+        let (device, dir) = (LoopDevice::on(medium.path(), 512)?, tempfile::tempdir().unwrap());
         assert!(run(Command::new("mkfs.ext4").arg("-q").arg(device.path())));
-        if !run(Command::new("mount").args([device.path(), dir.path()])) {
-            return println!("no mounts here");
-        }
+        run(Command::new("mount").args([device.path(), dir.path()])).then_some(())?;
         let storage = PosixStorage::open(dir.path(), PosixOptions::default());
         assert!(run(Command::new("umount").arg("--lazy").arg(dir.path())));
-        let (storage, mut files) = (storage.unwrap(), Vec::new());
+        Some((device, storage.unwrap()))
+    }
+
+    fn flushes(device: &LoopDevice) -> u64 {
+        let stat = Path::new("/sys/block").join(device.path().file_name().unwrap()).join("stat");
+        std::fs::read_to_string(stat).unwrap().split_whitespace().nth(15).unwrap().parse().unwrap()
+    }
+
+    #[tokio::test]
+    async fn each_write_to_a_log_flushes_the_device_and_a_failure_is_reported() {
+        let medium = Medium::new(64 << 20);
+        let Some((device, storage)) = ext4_on(&medium) else { return println!("no mounts here") };
+        storage.create("log").await.unwrap();
+        let log = storage.open_log("log").await.unwrap();
+        for byte in 1..10 {
+            let before = flushes(&device);
+            storage.write_and_sync(&log, 0, vec![byte; 8192].into()).await.unwrap();
+            assert!(flushes(&device) > before);
+            assert_eq!(storage.read(&log, 5000, 2).await.unwrap(), [byte; 2][..]);
+        }
+        medium.take_no_more();
+        storage.write_and_sync(&log, 0, vec![0; 8192].into()).await.unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn many_files_share_their_flushes_and_a_failure_is_reported() {
+        let (medium, mut files) = (Medium::new(64 << 20), Vec::new());
+        let Some((device, storage)) = ext4_on(&medium) else { return println!("no mounts here") };
         for number in 0..200 {
             files.push(storage.create_data(&number.to_string()).await.unwrap());
         }
@@ -77,13 +101,9 @@ mod tests {
             }
             storage.sync_together(&files).await
         };
-        let stat = Path::new("/sys/block").join(device.path().file_name().unwrap()).join("stat");
-        let flushes = || -> u64 {
-            std::fs::read_to_string(&stat).unwrap().split_whitespace().nth(15).unwrap().parse().unwrap()
-        };
-        let before = flushes();
+        let before = flushes(&device);
         write_and_sync().await.unwrap();
-        let count = flushes() - before;
+        let count = flushes(&device) - before;
         assert!((1..20).contains(&count), "{count} flushes");
         medium.take_no_more();
         write_and_sync().await.unwrap_err();

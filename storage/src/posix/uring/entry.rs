@@ -161,7 +161,7 @@ mod tests {
     fn no_sync_that_began_is_repeated() {
         let engine = Engine::new(Backend::Threads).expect("threads are always to be had");
         let opened = OwnedFd::from(std::fs::File::open("/dev/null").expect("it is there"));
-        let mode = IoMode { direct: false, on_ring: false };
+        let mode = IoMode { direct: false, on_ring: false, synchronous: false };
         let file = PosixFile::new(opened, "null", mode, Arc::new(Queue::new(&engine, 1, 1)), None);
         let operations = |errno: Errno| {
             let repeated =
