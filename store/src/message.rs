@@ -321,6 +321,7 @@ pub struct Entry {
     /// Raft allows one uncommitted change of the group at a time.
     pub changes_group: bool,
     /// An encoded [`Command`](crate::state::Command), or nothing.
+    #[serde(with = "csnap_storage::replicated::payload")]
     pub command: Bytes,
 }
 

@@ -1,4 +1,6 @@
 //! Applies agreed entries to the main store in the background, and writes the checkpoints that let their journal space go.
+//!
+//! The overlay serves reads meanwhile, so entries gather for up to a tick. A job then changes each page of checksums and each stamp once.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +10,7 @@ use super::overlay::cost_of;
 use super::writer::WINDOW_SEGMENTS;
 use super::{Canary, ConnId, Life, Output, Store};
 use crate::disk::{Head, Job, edges_of, is_batched};
-use crate::state::{Local, State};
+use crate::state::{Effect, Local, State};
 
 /// A replica with anything to sync writes a checkpoint at least this often.
 const CHECKPOINT_TICKS: u64 = 80;
@@ -70,8 +72,12 @@ pub(super) struct Applier {
     pub(super) scrubs: Vec<(ConnId, u64)>,
     /// The last entry of the journal at the start.
     recovered: u64,
+    /// The cost of all effects that are agreed, and of those that are applied.
+    agreed_bytes: u64,
     bytes: u64,
     jobs: u64,
+    /// Before this tick, a job begins only if it is full or awaited.
+    gathers_until: u64,
     /// The job in flight ends at this entry, with this cost, and began at this tick.
     in_flight: Option<(u64, u64, u64)>,
     checkpointing: Checkpointing,
@@ -91,8 +97,10 @@ impl Applier {
             delta_room: 0,
             scrubs: Vec::new(),
             recovered,
+            agreed_bytes: 0,
             bytes: 0,
             jobs: 0,
+            gathers_until: 0,
             in_flight: None,
             checkpointing: Checkpointing::No,
             checkpointed_at: 0,
@@ -111,6 +119,10 @@ impl Applier {
     /// The journal has a new entry with this index, which cannot have been applied before.
     pub(super) fn on_new_entry(&mut self, index: u64) {
         self.recovered = self.recovered.min(index - 1);
+    }
+
+    pub(super) fn on_agreed(&mut self, effect: &Effect) {
+        self.agreed_bytes += cost_of(effect);
     }
 
     /// Up to this entry, the main store may be ahead.
@@ -147,6 +159,20 @@ impl Store {
         self.out.push(Output::Start(job));
     }
 
+    fn job_bytes_max(&self) -> u64 {
+        self.segments(1) / 16
+    }
+
+    fn is_apply_due(&self) -> bool {
+        let applier = &self.applier;
+        let is_full = applier.agreed_bytes - applier.bytes > self.job_bytes_max()
+            || self.raft.store().work_after(applier.applied) >= JOB_EFFECTS_MAX as u64;
+        let is_awaited = self.reads.wait_for_applier()
+            || applier.applied < applier.replay_until()
+            || matches!(applier.checkpointing, Checkpointing::Waiting(..));
+        self.ticks >= applier.gathers_until || is_full || is_awaited
+    }
+
     pub(super) fn apply(&mut self) {
         let (applied, trailing) = (self.applier.applied, self.segments(TRAILING_SEGMENTS));
         assert!(applied <= self.state.index, "only agreed entries are applied");
@@ -157,18 +183,19 @@ impl Store {
         self.raft.mut_store().trim(applied, trailing);
         if !self.applier.is_idle()
             || applied == self.state.index
+            || !self.is_apply_due()
             || read.is_some_and(|pin| self.applier.bytes_since(pin) > trailing)
         {
             return;
         }
-        let replay_until = self.applier.replay_until();
+        let (replay_until, is_late) = (self.applier.replay_until(), self.ticks >= self.applier.gathers_until);
         let is_replay = applied < replay_until;
         let (mut last, mut effects, mut bytes) =
             (if is_replay { self.state.index.min(replay_until) } else { self.state.index }, Vec::new(), 0);
         let (mut syncs, mut files_with_sync) = (0, BTreeSet::new());
         for (index, (file, effect)) in self.overlay.after(applied) {
             // The disk may do a job without yielding.
-            let is_long = bytes > self.segments(1) / 16 || effects.len() == JOB_EFFECTS_MAX;
+            let is_long = bytes > self.job_bytes_max() || effects.len() == JOB_EFFECTS_MAX;
             let begins_batch =
                 !is_batched(effect) || effects.last().is_some_and(|(_, last)| !is_batched(last));
             if begins_batch {
@@ -187,6 +214,8 @@ impl Store {
             return self.go_on_reading();
         }
         self.applier.in_flight = Some((last, bytes, self.ticks));
+        // What this job has no room for has gathered long enough.
+        self.applier.gathers_until = self.ticks + u64::from(last == self.state.index || !is_late);
         self.out.push(Output::Start(Job::Apply { effects, is_replay }));
     }
 

@@ -51,8 +51,9 @@ impl Clients {
         self.sessions.insert(conn, session);
     }
 
+    /// A process may have several connections.
     pub(super) fn count(&self) -> usize {
-        self.sessions.len()
+        BTreeSet::from_iter(self.sessions.values()).len()
     }
 
     /// It sends everything again.

@@ -371,6 +371,7 @@ impl Store {
                 is_effective = applied.is_new && matches!(applied.outcome, Some(Ok(_)));
                 if let Some((file, effect)) = applied.effect {
                     self.copy_again(file, &effect.bytes());
+                    self.applier.on_agreed(&effect);
                     self.overlay.push(entry.index, file, effect);
                 }
                 self.clients.on_outcome(entry.index, applied.outcome);

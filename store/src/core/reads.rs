@@ -102,6 +102,10 @@ impl Reads {
         self.busy_since().is_none()
     }
 
+    pub(super) fn wait_for_applier(&self) -> bool {
+        !self.unsettled.is_empty() || !self.examinations.is_empty()
+    }
+
     pub(super) fn retry_damaged(&mut self) {
         self.queue.extend(self.damaged.drain(..));
     }

@@ -6,7 +6,7 @@ use super::log::cost;
 use super::{Output, Store};
 use crate::canary::Flaw;
 use crate::disk::Job;
-use crate::disk::journal::{self, Hard, Position, Scanned};
+use crate::disk::journal::{Draft, Hard, Position, Scanned};
 use crate::message::Entry;
 
 /// A replica takes no entries while so many segments lie after its checkpoint. That bounds its memory, and its recovery.
@@ -163,8 +163,8 @@ impl Store {
         if !Flaw::StaleCommit.is_on() {
             hard.commit = writer.first_queued().map_or(committed, |first| committed.min(first - 1));
         }
-        let body = journal::body(hard, &entries);
-        let len = journal::record_bytes(&body) as u64;
+        let draft = Draft::new(hard, &entries);
+        let len = draft.record_bytes() as u64;
         if writer.next.offset + len > segment_bytes {
             writer.end_segment();
         }
@@ -182,11 +182,8 @@ impl Store {
             writer.placed = last.index;
         }
         assert!(hard.commit <= writer.placed, "the journal has what it calls agreed");
-        let job = Job::Append {
-            slot: writer.slots[&at.segment],
-            offset: at.offset,
-            record: journal::record(id, *at, &body),
-        };
+        let job =
+            Job::Append { slot: writer.slots[&at.segment], offset: at.offset, record: draft.record(id, *at) };
         (at.offset, at.number) = (at.offset + len, at.number + 1);
         writer.in_flight = Some(InFlight { since: self.ticks, end: (at.segment, at.offset), batches });
         self.out.push(Output::Start(job));

@@ -137,6 +137,21 @@ pub(super) fn decode(file: FileId, sector: u64, bytes: &[u8]) -> Option<impl Ite
     Some(content.as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)))
 }
 
+/// Replaces some checksums in one sector of a page. If it was damaged, the others become [`UNKNOWN`].
+pub(super) fn change(file: FileId, sector: u64, bytes: &mut [u8], new: &[(u64, u32)]) {
+    let place = Layout::Pages.sector_at(sector);
+    let is_damaged = unseal(file, place, bytes).is_none();
+    let (content, sealed) = bytes.split_last_chunk_mut().expect("it is a sector");
+    let sums = content.as_chunks_mut().0;
+    if is_damaged {
+        sums.fill(UNKNOWN.to_le_bytes());
+    }
+    for (at, sum) in new {
+        sums[crate::len_of(sector * SECTOR_SPAN..*at) / BLOCK_BYTES] = sum.to_le_bytes();
+    }
+    *sealed = seal(file, place, content);
+}
+
 /// A region's list. Without checksums, it says that they have moved to the page.
 pub(super) fn encode_list(file: FileId, region: u64, sums: Option<&[(u64, u32)]>) -> Vec<u8> {
     assert!(sums.unwrap_or_default().len() <= LISTED_MAX, "a list fits its sector");

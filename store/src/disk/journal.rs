@@ -8,10 +8,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
-use csnap_storage::{BLOCK_BYTES, VolumeStorage};
+use csnap_storage::{AlignedBuffer, BLOCK_BYTES, VolumeStorage};
+use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
-use super::{Checkpoint, Head, Result, if_found, open_or_create, private, sync_dir};
+use super::main::padded;
+use super::{Checkpoint, Head, Result, if_found, private, sync_dir};
 use crate::ReplicaId;
 use crate::message::Entry;
 
@@ -49,20 +51,56 @@ pub fn body(hard: Hard, entries: &[Entry]) -> Bytes {
 /// The length of the record with this body.
 #[must_use]
 pub fn record_bytes(body: &[u8]) -> usize {
-    (HEADER_BYTES + body.len()).next_multiple_of(BLOCK_BYTES)
+    with_header(body.len())
 }
 
 /// A whole record.
 #[must_use]
 pub fn record(id: ReplicaId, at: Position, body: &[u8]) -> Bytes {
-    let mut record = Vec::with_capacity(record_bytes(body));
-    [id, at.segment, at.number].into_iter().for_each(|number| record.put_u64_le(number));
-    record.put_u32_le(u32::try_from(body.len()).expect("records are bounded"));
-    record.put_u32_le(crc32c::crc32c(body));
-    record.put_u32_le(crc32c::crc32c(&record));
-    record.extend_from_slice(body);
-    record.resize(record_bytes(body), 0);
-    record.into()
+    record_with(id, at, body.len(), |room| room.copy_from_slice(body))
+}
+
+/// A body that is not encoded yet, so that its data is copied only into the record.
+pub(crate) struct Draft<'a> {
+    content: (Hard, &'a [Entry]),
+    len: usize,
+}
+
+impl<'a> Draft<'a> {
+    pub(crate) fn new(hard: Hard, entries: &'a [Entry]) -> Self {
+        let len = postcard::serialize_with_flavor(&(hard, entries), Size::default());
+        Self { content: (hard, entries), len: len.expect("counting does not fail") }
+    }
+
+    pub(crate) fn record_bytes(&self) -> usize {
+        with_header(self.len)
+    }
+
+    pub(crate) fn record(&self, id: ReplicaId, at: Position) -> Bytes {
+        record_with(id, at, self.len, |room| {
+            postcard::to_slice(&self.content, room).expect("it was measured");
+        })
+    }
+}
+
+fn with_header(body_bytes: usize) -> usize {
+    (HEADER_BYTES + body_bytes).next_multiple_of(BLOCK_BYTES)
+}
+
+/// A record in memory that direct I/O accepts.
+fn record_with(id: ReplicaId, at: Position, body_bytes: usize, fill: impl FnOnce(&mut [u8])) -> Bytes {
+    let mut record = AlignedBuffer::recycled(with_header(body_bytes));
+    let (header, rest) = record.as_mut_slice().split_at_mut(HEADER_BYTES);
+    let (body, padding) = rest.split_at_mut(body_bytes);
+    fill(body);
+    padding.fill(0);
+    let (fields, sum) = header.split_last_chunk_mut().expect("it ends with its checksum");
+    let mut room = &mut *fields;
+    [id, at.segment, at.number].into_iter().for_each(|number| room.put_u64_le(number));
+    room.put_u32_le(u32::try_from(body_bytes).expect("records are bounded"));
+    room.put_u32_le(crc32c::crc32c(body));
+    *sum = crc32c::crc32c(fields).to_le_bytes();
+    record.freeze()
 }
 
 struct Header {
@@ -181,21 +219,34 @@ impl<S: VolumeStorage> Slots<S> {
     pub(super) async fn append(&self, slot: u64, offset: u64, record: Bytes) -> Result<()> {
         let file = match self.open.take() {
             Some((open, file)) if open == slot => file,
-            _ => {
-                let file = open_or_create(&self.storage, &path_of(slot)).await?;
-                sync_dir(&self.storage, &private(DIR)).await?;
-                file
-            }
+            _ => Box::pin(self.open_to_append(slot)).await?,
         };
         self.storage.write_and_sync(&file, offset, record).await?;
         self.open.replace(Some((slot, file)));
         Ok(())
     }
 
-    /// A missing file is empty.
+    async fn open_to_append(&self, slot: u64) -> Result<S::File> {
+        let path = path_of(slot);
+        let file = match if_found(self.storage.open_log(&path).await)? {
+            Some(file) => file,
+            None => {
+                self.storage.create(&path).await?;
+                self.storage.open_log(&path).await?
+            }
+        };
+        // Before Linux 6.7, ext4 may lose the length that a direct, synchronous write has added.
+        if self.storage.stat_file(&file).await?.size_bytes < self.segment_bytes {
+            self.storage.set_len(&file, self.segment_bytes).await?;
+            self.storage.sync(&file).await?;
+        }
+        sync_dir(&self.storage, &private(DIR)).await?;
+        Ok(file)
+    }
+
+    /// A missing file is empty. Reads take the same way as appends, or a cache could keep what an append has replaced.
     async fn read(&self, slot: u64, bytes_max: u64) -> Result<Bytes> {
-        let Some(file) = if_found(self.storage.open(&path_of(slot), csnap_storage::Access::Read).await)?
-        else {
+        let Some(file) = if_found(self.storage.open_log(&path_of(slot)).await)? else {
             return Ok(Bytes::new());
         };
         let size = self.storage.stat_file(&file).await?.size_bytes;
@@ -254,7 +305,9 @@ impl<S: VolumeStorage> Slots<S> {
                 (found.hard, end) = (hard, (segment, bytes.end as u64));
                 found.next = Position { segment, offset: end.1, number: number + 1 };
                 extend(&mut found.entries, segment, entries);
-                last = Some((slot, bytes.start as u64, file.slice(bytes.start..bytes.end.min(file.len()))));
+                // The file may end within the record's padding.
+                let record = file.slice(bytes.start..bytes.end.min(file.len()));
+                last = Some((slot, bytes.start as u64, padded(record, bytes.len())));
             }
         }
         found.entries.retain(|(_, entry)| entry.index > state.index);

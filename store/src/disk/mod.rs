@@ -208,8 +208,12 @@ impl<S: VolumeStorage> Disk<S> {
             Job::Load { slot, segment } => {
                 Done::Loaded { segment, entries: self.slots.load(id, slot, segment).await? }
             }
-            Job::Apply { effects, is_replay } => Done::Applied(self.main.apply(effects, is_replay).await?),
-            Job::Patch(pieces) => self.main.patch(pieces).await.map(|()| Done::Applied(Vec::new()))?,
+            Job::Apply { effects, is_replay } => {
+                Done::Applied(Box::pin(self.main.apply(effects, is_replay)).await?)
+            }
+            Job::Patch(pieces) => {
+                Box::pin(self.main.patch(pieces)).await.map(|()| Done::Applied(Vec::new()))?
+            }
             Job::Keep(files) => self.main.keep(&files).await.map(|()| Done::Applied(Vec::new()))?,
             Job::Read { id, file, bytes } => {
                 Done::Read { id, blocks: Some(self.main.read(file, bytes).await?) }
@@ -227,8 +231,8 @@ impl<S: VolumeStorage> Disk<S> {
             }
             Job::Checkpoint(bytes) => Box::pin(self.checkpoint(&bytes)).await.map(|()| Done::Checkpointed)?,
             Job::Show(names) => {
-                self.main.make_plain(names.sizes()).await?;
-                view::show(&self.storage, &names).await.map(|()| Done::Shown)?
+                Box::pin(self.main.make_plain(names.sizes())).await?;
+                Box::pin(view::show(&self.storage, &names)).await.map(|()| Done::Shown)?
             }
             Job::Measure => {
                 self.progress.sync_if_changed().await?;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csnap_proto::{Caller, Role};
-use csnap_storage::replicated::protocol::{Hello, PIECE_BYTES, Party, Reply, Request, VERSION};
+use csnap_storage::replicated::frame::Frames;
+use csnap_storage::replicated::protocol::{Call, Hello, PIECE_BYTES, Party, Reply, Request, VERSION};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_transport::users::LocalPeer;
 use csnap_transport::{Complaints, Hall, Stream, Tls};
@@ -28,10 +29,16 @@ const WRITE_WITHIN: Duration = Duration::from_secs(2);
 const CLIENT_BYTES: usize = 32 << 20;
 const PEER_BYTES: usize = 8 << 20;
 
+/// The same for local reads. An exporter has a connection for each core, and must not hold up other hosts' writes.
+const LOCAL_READ_BYTES: usize = 16 << 20;
+
 /// What a request counts for besides its data. It also bounds the frames without data.
 const REQUEST_BYTES: usize = 1024;
 
 pub(super) type Memory = Option<OwnedSemaphorePermit>;
+
+/// Replies, with the memory of their requests.
+type Unsent = (Frames, Vec<Memory>);
 
 pub(super) enum Event {
     Opened(ConnId, Connection),
@@ -40,10 +47,10 @@ pub(super) enum Event {
 
 /// The sending side of a client's or an operator's connection.
 pub(super) struct Connection {
-    queue: mpsc::UnboundedSender<(Vec<u8>, Vec<Memory>)>,
+    queue: mpsc::UnboundedSender<Unsent>,
     /// By request.
     unanswered: BTreeMap<u64, Memory>,
-    unsent: (Vec<u8>, Vec<Memory>),
+    unsent: Unsent,
     /// It is a client that understands [`Reply::Pool`].
     wants_pool: bool,
 }
@@ -54,7 +61,7 @@ impl Connection {
     }
 
     pub(super) fn push(&mut self, request: Option<u64>, message: &impl serde::Serialize) {
-        wire::encode(message, &mut self.unsent.0);
+        self.unsent.0.push(message);
         self.unsent.1.extend(request.and_then(|request| self.unanswered.remove(&request)));
     }
 
@@ -66,7 +73,7 @@ impl Connection {
 
     pub(super) fn flush(&mut self) {
         if !self.unsent.0.is_empty() {
-            let _ = self.queue.send(std::mem::take(&mut self.unsent));
+            let _ = self.queue.send((self.unsent.0.take(), std::mem::take(&mut self.unsent.1)));
         }
     }
 }
@@ -76,6 +83,7 @@ struct Door {
     tls: Option<Tls>,
     events: mpsc::Sender<Event>,
     client_memory: Arc<Semaphore>,
+    local_read_memory: Arc<Semaphore>,
     peer_memory: Arc<Semaphore>,
 }
 
@@ -84,6 +92,7 @@ pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, events: mpsc
         tls,
         events,
         client_memory: Semaphore::new(CLIENT_BYTES).into(),
+        local_read_memory: Semaphore::new(LOCAL_READ_BYTES).into(),
         peer_memory: Semaphore::new(PEER_BYTES).into(),
     };
     let (hall, complaints) =
@@ -154,13 +163,18 @@ impl Door {
             return drop(writer);
         }
         let (queue, unsent) = mpsc::unbounded_channel();
-        let refusals = queue.downgrade();
+        let refusals = (queue.downgrade(), writer.version());
         let wants_pool = matches!(party, Party::Client(_)) && writer.version() > 1;
         let _ = self
             .events
             .send(Event::Opened(
                 conn,
-                Connection { queue, unanswered: BTreeMap::new(), unsent: Default::default(), wants_pool },
+                Connection {
+                    queue,
+                    unanswered: BTreeMap::new(),
+                    unsent: (writer.frames(), Vec::new()),
+                    wants_pool,
+                },
             ))
             .await;
         let read = async {
@@ -186,8 +200,9 @@ impl Door {
     async fn read_client(&self, conn: ConnId, mut reader: Reader) -> io::Result<()> {
         loop {
             let (request, _): (Request, _) = reader.next(PIECE_BYTES + REQUEST_BYTES).await?;
-            let memory =
-                take(&self.client_memory, request.call.bytes().min(PIECE_BYTES) + REQUEST_BYTES).await;
+            let is_local = matches!(request.call, Call::LocalRead { .. });
+            let budget = if is_local { &self.local_read_memory } else { &self.client_memory };
+            let memory = take(budget, request.call.bytes().min(PIECE_BYTES) + REQUEST_BYTES).await;
             self.tell(Input::Request { conn, request }, memory).await;
         }
     }
@@ -209,18 +224,15 @@ impl Door {
         conn: ConnId,
         mut reader: Reader,
         caller: Option<Caller>,
-        refusals: mpsc::WeakUnboundedSender<(Vec<u8>, Vec<Memory>)>,
+        (refusals, version): (mpsc::WeakUnboundedSender<Unsent>, u8),
     ) -> io::Result<()> {
         loop {
             let (order, _) = reader.next(REQUEST_BYTES).await?;
             let changes_group =
                 matches!(order, Order::Add { .. } | Order::Remove { .. } | Order::Move { .. });
             if changes_group && caller.as_ref().is_some_and(|caller| caller.role != Role::Operator) {
-                let mut frame = Vec::new();
-                wire::encode(
-                    &Response::Refused("this needs an operator's certificate".to_owned()),
-                    &mut frame,
-                );
+                let mut frame = Frames::new(version);
+                frame.push(&Response::Refused("this needs an operator's certificate".to_owned()));
                 let _ = refusals.upgrade().map(|queue| queue.send((frame, Vec::new())));
             } else {
                 self.tell(Input::Order { conn, order }, None).await;
@@ -233,9 +245,9 @@ async fn take(memory: &Arc<Semaphore>, bytes: usize) -> Memory {
     Arc::clone(memory).acquire_many_owned(u32::try_from(bytes).expect("it is bounded")).await.ok()
 }
 
-async fn write(mut writer: Writer, mut unsent: mpsc::UnboundedReceiver<(Vec<u8>, Vec<Memory>)>) {
+async fn write(mut writer: Writer, mut unsent: mpsc::UnboundedReceiver<Unsent>) {
     while let Some((frames, _memory)) = unsent.recv().await {
-        if writer.write(frames, WRITE_WITHIN).await.is_err() {
+        if writer.write_frames(frames, WRITE_WITHIN).await.is_err() {
             return;
         }
     }

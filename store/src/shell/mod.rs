@@ -20,7 +20,7 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{error, info};
@@ -88,10 +88,15 @@ pub async fn run(config: StoreConfig, shutdown: impl Future<Output = ()>) -> any
         let (events, queue) = mpsc::channel(EVENTS_MAX);
         spawn_local(incoming::accept(listener, tls.clone(), events.clone()));
         let (connections, jobs, peers) = (BTreeMap::new(), FuturesUnordered::new(), Peers::new(tls, events));
-        Daemon { config, store, disk: Some(disk), jobs, connections, peers, announced: None }
-            .serve(queue, shutdown)
-            .await;
-        Ok(())
+        let daemon = Daemon { config, store, disk: Some(disk), jobs, connections, peers, announced: None };
+        // As a task, it follows a connection's task at once. The runtime would first poll for I/O again.
+        let (stop, stopped) = oneshot::channel::<()>();
+        let mut serving = spawn_local(daemon.serve(queue, stopped.map(drop)));
+        tokio::select! {
+            ended = &mut serving => return Ok(ended?),
+            () = shutdown => drop(stop),
+        }
+        Ok(serving.await?)
     };
     LocalSet::new().run_until(Box::pin(serve)).await
 }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use csnap_storage::replicated::frame::{Frames, VERSION_NEWEST};
 use csnap_storage::replicated::protocol::Party;
 use csnap_storage::replicated::wire;
 use csnap_transport::{Tls, Unreached};
@@ -27,12 +28,13 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 const DIAL_AGAIN: Duration = Duration::from_millis(50);
 
-type Frames = (Vec<u8>, OwnedSemaphorePermit);
+type Queued = (Frames, OwnedSemaphorePermit);
 
 struct Peer {
-    queue: mpsc::UnboundedSender<Frames>,
+    queue: mpsc::UnboundedSender<Queued>,
     room: Arc<Semaphore>,
-    unsent: Vec<u8>,
+    /// `None` after each flush, because the version may change until the next.
+    unsent: Option<Frames>,
     /// When it last reported; or when the connection was begun.
     heard: Instant,
     /// It speaks only version 1 of the protocol.
@@ -65,7 +67,7 @@ impl Peers {
             Peer {
                 queue,
                 room: Semaphore::new(QUEUE_BYTES).into(),
-                unsent: Vec::new(),
+                unsent: None,
                 heard: Instant::now(),
                 is_old,
             }
@@ -74,19 +76,20 @@ impl Peers {
             Body::Status(report, _) if peer.is_old.get() => Body::Report(report),
             body => body,
         };
-        wire::encode(&envelope, &mut peer.unsent);
+        let version = if peer.is_old.get() { 1 } else { VERSION_NEWEST };
+        peer.unsent.get_or_insert_with(|| Frames::new(version)).push(&envelope);
     }
 
     pub(super) fn flush(&mut self) {
         let now = Instant::now();
         self.peers.retain(|address, peer| {
-            let frames = std::mem::take(&mut peer.unsent);
-            // A state may be larger than the whole queue.
-            let bytes = u32::try_from(frames.len().min(QUEUE_BYTES / 2)).expect("it is bounded");
-            match Arc::clone(&peer.room).try_acquire_many_owned(bytes) {
-                _ if frames.is_empty() => {}
-                Ok(room) => drop(peer.queue.send((frames, room))),
-                Err(_) => drop(self.events.try_send(Event::Input(Input::Unreachable(*address), None))),
+            if let Some(frames) = peer.unsent.take() {
+                // A state may be larger than the whole queue.
+                let bytes = u32::try_from(frames.len().min(QUEUE_BYTES / 2)).expect("it is bounded");
+                match Arc::clone(&peer.room).try_acquire_many_owned(bytes) {
+                    Ok(room) => drop(peer.queue.send((frames, room))),
+                    Err(_) => drop(self.events.try_send(Event::Input(Input::Unreachable(*address), None))),
+                }
             }
             now < peer.heard + PATIENCE
         });
@@ -97,7 +100,7 @@ impl Peers {
 async fn carry(
     to: SocketAddr,
     tls: Option<Tls>,
-    mut queue: mpsc::UnboundedReceiver<Frames>,
+    mut queue: mpsc::UnboundedReceiver<Queued>,
     is_old: Rc<Cell<bool>>,
     events: mpsc::Sender<Event>,
 ) {
@@ -110,7 +113,7 @@ async fn carry(
                 }
                 let write = async {
                     while let Some((frames, _room)) = queue.recv().await {
-                        writer.write(frames, PATIENCE).await.ok()?;
+                        writer.write_frames(frames, PATIENCE).await.ok()?;
                     }
                     Some(())
                 };

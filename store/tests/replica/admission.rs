@@ -1,6 +1,6 @@
 //! Small entries that cost much space or time in the data files.
 
-use csnap_storage::replicated::protocol::{Answer, Call, Change, FileId, Refusal, Request};
+use csnap_storage::replicated::protocol::{Answer, Call, Change, FileId, Query, Refusal, Request};
 use csnap_storage::sim::SimDisk;
 use csnap_store::core::Input;
 use csnap_store::disk::{Job, Sizes};
@@ -78,6 +78,24 @@ fn a_slow_follower_takes_on_few_trims_at_a_time() {
     group.end_hung_jobs();
     group.tick(100);
     assert_eq!(index(&group, slow), index(&group, leader));
+}
+
+#[test]
+fn writes_gather_for_a_tick_and_are_read_meanwhile() {
+    JOURNAL.set(Sizes { segment_bytes: 8 * MIB, ..SIZES });
+    let mut group = Group::new(1);
+    let file = group.new_file();
+    (1..=20).for_each(|byte| group.write_block(file, u64::from(byte) * MIB, byte));
+    assert_eq!(group.byte_at(0, file, 20 * MIB), None);
+    let read = group.call(Call::Query(Query::Read { file, offset: 20 * MIB, len: 1 }));
+    assert_eq!(read, Some(Ok(Answer::Data(vec![20].into()))));
+
+    group.hung = Some(0);
+    group.hangs = |job| matches!(job, Job::Apply { .. });
+    group.tick(1);
+    assert!(matches!(&group.hung_jobs[..], [(_, Job::Apply { effects, .. })] if effects.len() == 20));
+    group.end_hung_jobs();
+    assert_eq!(group.byte_at(0, file, 20 * MIB), Some(20));
 }
 
 #[test]

@@ -76,6 +76,19 @@ fn damage_makes_a_replica_incomplete_and_is_not_taken_for_a_torn_write() {
 }
 
 #[test]
+fn a_journal_file_that_ends_within_its_last_record_is_made_whole_and_long() {
+    const JOURNAL: &str = ".replica/journal/0";
+    let mut group = Group::new(1);
+    group.write_a_file();
+    let disk = group.disks[0].fork();
+    let whole = disk.peek(JOURNAL).unwrap();
+    let end = whole.iter().rposition(|byte| *byte != 0).unwrap().next_multiple_of(512);
+    disk.put_file(JOURNAL, &whole[..end]).unwrap();
+    assert_eq!(open(&disk, 0, 1).unwrap().1.condition(), &Condition::Complete);
+    assert!(disk.peek(JOURNAL).unwrap() == whole);
+}
+
+#[test]
 fn an_older_journal_is_noticed_even_with_its_own_progress_file() {
     let mut group = Group::new(1);
     group.write_a_file();

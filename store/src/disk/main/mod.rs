@@ -121,7 +121,7 @@ pub(super) async fn read_exact<S: VolumeStorage>(
     Ok(padded(storage.read(file, start, len).await?, len))
 }
 
-fn padded(found: Bytes, len: usize) -> Bytes {
+pub(super) fn padded(found: Bytes, len: usize) -> Bytes {
     if found.len() == len { found } else { [&found[..], &vec![0; len - found.len()]].concat().into() }
 }
 

@@ -91,11 +91,7 @@ impl<S: VolumeStorage> Main<S> {
                 self.write_region(pair, region, &listed).await?;
                 continue;
             }
-            for run in new.chunk_by(|a, b| b.0 / SECTOR_SPAN <= a.0 / SECTOR_SPAN + 1) {
-                let sectors = spans(&(run[0].0..run[run.len() - 1].0 + BLOCK), SECTOR_SPAN);
-                let old = self.read_sectors(pair, sectors.clone()).await?;
-                self.write_sectors(pair, sectors.start, old, run).await?;
-            }
+            self.change_page(pair, region, new).await?;
             self.note_form(pair, region, Form::Page);
         }
         Ok(())
@@ -108,8 +104,10 @@ impl<S: VolumeStorage> Main<S> {
         if is_listed {
             self.write_list(pair, region, Some(sums)).await?;
         } else {
-            let zeros = vec![0; len_of(0..REGION_SPAN / BLOCK)];
-            self.write_sectors(pair, region * SECTORS_PER_REGION, zeros, sums).await?;
+            let mut all = vec![0; len_of(0..REGION_SPAN / BLOCK)];
+            sums.iter().for_each(|(at, sum)| all[len_of(0..at % REGION_SPAN / BLOCK)] = *sum);
+            let (at, first) = (self.written().layout(pair.id).page_at(region), region * SECTORS_PER_REGION);
+            self.storage.write(&pair.sums, at, checksums::encode(pair.id, first, &all).into()).await?;
         }
         self.note_form(pair, region, if is_listed { Form::List } else { Form::Page });
         Ok(())
@@ -126,20 +124,16 @@ impl<S: VolumeStorage> Main<S> {
         Ok(sectors::write(&self.storage, &pair.sums, list_at(region), list.into()).await?)
     }
 
-    /// Writes the sectors from `first` on, with `new` in place of some of their checksums.
-    async fn write_sectors(
-        &self,
-        pair: &Pair<S::File>,
-        first: u64,
-        mut sums: Vec<u32>,
-        new: &[(u64, u32)],
-    ) -> Result<()> {
-        for (at, sum) in new {
-            sums[len_of(first * SECTOR_SPAN..*at) / BLOCK_BYTES] = *sum;
+    /// Puts checksums into a region's page, with one read and one write. The other checksums of a damaged sector become [`UNKNOWN`].
+    async fn change_page(&self, pair: &Pair<S::File>, region: u64, new: &[(u64, u32)]) -> Result<()> {
+        let at = self.written().layout(pair.id).page_at(region);
+        let mut page = self.read_part(pair, &pair.sums, at..at + BLOCK).await?.to_vec();
+        for new in new.chunk_by(|a, b| a.0 / SECTOR_SPAN == b.0 / SECTOR_SPAN) {
+            let sector = new[0].0 / SECTOR_SPAN;
+            let bytes = &mut page[len_of(0..sector % SECTORS_PER_REGION) * SECTOR_BYTES..][..SECTOR_BYTES];
+            checksums::change(pair.id, sector, bytes, new);
         }
-        let at = self.written().layout(pair.id).sector_at(first);
-        Ok(sectors::write(&self.storage, &pair.sums, at, checksums::encode(pair.id, first, &sums).into())
-            .await?)
+        Ok(self.storage.write(&pair.sums, at, page.into()).await?)
     }
 
     /// Makes the list of a region that uses its page say so. The page must be synced. Returns whether the list has changed.
