@@ -18,7 +18,7 @@ use crate::session::{Session, expect_snapshot, unexpected};
 pub struct Changes {
     /// The size of the newer snapshot or volume.
     pub size_bytes: u64,
-    /// The written bytes, rounded to whole chunks. Sorted, disjoint, and within the size.
+    /// The written bytes, rounded to whole chunks, and up to 1 MiB after the end of each log. Sorted, disjoint, and within the size.
     pub ranges: Vec<Range<u64>>,
 }
 

@@ -219,6 +219,8 @@ pub struct Work {
     pub resize: f64,
     /// Probability that a writer makes a clone flat after a request.
     pub flat: f64,
+    /// Half of each writer's requests append to a log.
+    pub logs: bool,
     /// Guests that read snapshots.
     pub readers: usize,
     /// Every how many-th attachment reads its snapshot with three messages a read; 0 for none.
@@ -433,6 +435,7 @@ impl Plan {
                 rollback_every,
                 resize,
                 flat,
+                logs: false,
                 readers: 1 + rng.index(3),
                 locking,
                 think: 10_000 + rng.below(30_000),
@@ -485,6 +488,7 @@ impl Plan {
             rollback_every: 0,
             resize: 0.0,
             flat: 0.0,
+            logs: false,
             readers: 0,
             locking: 0,
             think: 3_000,

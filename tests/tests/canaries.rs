@@ -112,6 +112,16 @@ fn canary_raise_without_the_rest() {
     });
 }
 
+/// Every write covers its chunks whole, so only a copy ahead has a rest.
+#[test]
+fn canary_claim_chunks_ahead_of_a_log_without_copying_them() {
+    is_caught(1, "copy nothing ahead", &client(ClientCanary::RaiseWithoutRest), |plan| {
+        let mut plan = busy(plan, &[], 1_000_000);
+        (plan.work.thin, plan.work.logs) = (vec![0, 1], true);
+        plan
+    });
+}
+
 #[test]
 fn canary_say_before_the_sync() {
     is_caught(3, "say before the sync", &client(ClientCanary::SayBeforeSync), |plan| {

@@ -34,6 +34,16 @@ fn merging_layers_all_the_time_breaks_no_law() {
 }
 
 #[test]
+fn copying_ahead_of_logs_breaks_no_law() {
+    let report = run(12, |plan| {
+        let mut plan = plan.with_one_lockd();
+        (plan.work.logs, plan.work.create_every) = (true, 700_000);
+        plan
+    });
+    assert!(report.tally.count("copies ahead of a log") >= report.worlds);
+}
+
+#[test]
 fn no_world_sees_a_law_broken() {
     let report = run(36, |plan| plan);
     let count = report.worlds;

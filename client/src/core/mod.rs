@@ -7,7 +7,7 @@
 //! - `session`: connections, identification, liveness (failover is a pause: requests wait, they do not fail);
 //! - `writes`: which write may be issued, asking for grants; `gather`: when to ask; `unique`: the cache that makes rewrites
 //!   cost nothing;
-//! - `layers`: the same for a thin volume, where chunks lie in several files;
+//! - `layers`: the same for a thin volume, where chunks lie in several files; `ahead`: copying ahead of a log;
 //! - `drain`: stopping for a snapshot create; `presync`, `brake`: what keeps that stop short; `syncs`: flushes;
 //! - `reads`: the four-message read; `locks`: the three-message read; `known`: places that are kept; `forget`: store locations
 //!   that are about to be reused; `merges`: chunks that move to another layer;
@@ -26,6 +26,7 @@ use csnap_proto::message::owner::Access;
 use csnap_proto::message::volume::{Attach, FromServer, Geometry, NO_TERM, Place, ToServer};
 use csnap_proto::{ChunkRange, Epoch, Frame, RequestId, RequestToken, Term, Time};
 
+mod ahead;
 mod api;
 mod backoff;
 mod brake;
@@ -52,6 +53,7 @@ pub use api::*;
 pub use canary::{Canaries, Canary};
 pub use unique::UniqueCache;
 
+use ahead::Logs;
 pub(crate) use backoff::Backoff;
 use drain::{Advice, Stop};
 use forget::Forgets;
@@ -92,6 +94,7 @@ pub struct ClientCore {
     has_limit: bool,
     fast: Fast,
     writes: Writes,
+    logs: Logs,
     /// Of the writer of a thin volume.
     layers: Option<Layers>,
     stop: Stop,
@@ -187,6 +190,7 @@ impl ClientCore {
             has_limit: false,
             fast: Fast::Closed,
             writes: Writes::default(),
+            logs: Logs::default(),
             layers: None,
             stop: Stop::NotAttached,
             hung_up: None,

@@ -12,6 +12,7 @@ use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::{Forget, FromServer, Head, Identify, IdentifyOk, ToServer};
 use csnap_proto::{Epoch, Frame, RequestId, Term, Time};
 
+use super::ahead::Logs;
 use super::layers::Layers;
 use super::{Attached, Backoff, Canary, ClientCore, ConnId, Fast, Output, RequestError};
 
@@ -365,6 +366,7 @@ impl ClientCore {
         let before = std::mem::replace(&mut attached.epoch, epoch);
         if before != epoch {
             self.forget_unique();
+            self.logs = Logs::default();
             self.enter_layer(before, out);
         }
         self.all_unique |= all_unique && self.is_writer();

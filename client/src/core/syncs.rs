@@ -32,6 +32,7 @@ impl ClientCore {
     /// The request (a flush, or a write with FUA that is on the head) completes with the next sync.
     pub(super) fn begin_flush(&mut self, key: RequestKey, out: &mut Vec<Output>) {
         self.requests.insert(key, Pending::Flush);
+        self.logs.on_flush();
         if self.syncs.io.is_some() && self.config.canaries.has(Canary::FlushSharesEarlierSync) {
             return self.syncs.running.push(key);
         }

@@ -33,6 +33,8 @@ pub(super) struct Writes {
 struct Part {
     request: RequestKey,
     ranges: Vec<ChunkRange>,
+    /// Further chunks that were asked for, because a log is about to reach them.
+    ahead: Option<ChunkRange>,
 }
 
 /// What the server says to a query.
@@ -58,6 +60,8 @@ pub(super) struct Write {
     alone: bool,
     /// What its I/O leaves to be synced, bytes; known once that has begun.
     dirties: u64,
+    /// It has had its one chance to copy ahead.
+    pub(super) has_looked_ahead: bool,
 }
 
 impl Write {
@@ -109,8 +113,16 @@ impl ClientCore {
     pub(super) fn begin_write(&mut self, request: Request, out: &mut Vec<Output>) {
         let chunk = self.attached.as_ref().expect("checked on arrival").geometry.chunk;
         let range = chunk.covering(request.offset, request.len);
-        let write =
-            Write { request, range, unasked: None, asked: 0, refused: None, alone: false, dirties: 0 };
+        let write = Write {
+            request,
+            range,
+            unasked: None,
+            asked: 0,
+            refused: None,
+            alone: false,
+            dirties: 0,
+            has_looked_ahead: false,
+        };
         self.requests.insert(request.key, Pending::Write(write));
         if self.may_issue() && self.is_unique(range) {
             return self.issue(request.key, out);
@@ -198,7 +210,9 @@ impl ClientCore {
             let complete = unasked.is_empty();
             if !ranges.is_empty() {
                 write.asked += 1;
-                parts.push(Part { request: key, ranges });
+                let ahead = self.ahead_of(key).filter(|ahead| budget.take_whole(*ahead));
+                ahead.into_iter().for_each(|ahead| self.logs.on_copied(ahead));
+                parts.push(Part { request: key, ranges, ahead });
             }
             if !complete {
                 break;
@@ -208,7 +222,7 @@ impl ClientCore {
                 break;
             }
         }
-        let ranges = union(parts.iter().flat_map(|part| &part.ranges).copied());
+        let ranges = union(parts.iter().flat_map(|part| part.ranges.iter().chain(&part.ahead)).copied());
         let id = self.send(ToServer::QueryWrite { ranges }, out).expect("the caller saw a connection");
         self.writes.queries.insert(id, parts);
         self.writes.gathering.on_asked(now, waiting, budget.ranges == 0 || budget.chunks == 0);
@@ -241,15 +255,20 @@ impl ClientCore {
         for page in grant.pages {
             self.unique.learn(page);
         }
+        let asked_ahead = parts.iter().any(|part| part.ahead.is_some());
         for part in parts {
             let refused =
                 part.ranges.iter().any(|range| grant.no_space.iter().any(|full| meets(*range, *full)));
-            self.on_part(&part, refused.then_some(RequestError::NoSpace), out);
+            if refused && asked_ahead {
+                self.requeue(part.request);
+            } else {
+                self.on_part(&part, refused.then_some(RequestError::NoSpace), out);
+            }
         }
     }
 
     /// Takes a write back to the start.
-    fn requeue(&mut self, key: RequestKey) {
+    pub(super) fn requeue(&mut self, key: RequestKey) {
         self.drop_parts(key);
         self.write(key).ask_again();
         self.writes.waiting.insert(key);
@@ -292,8 +311,10 @@ impl ClientCore {
         if put_off {
             self.put_off(now);
         }
-        let several = parts.len() > 1;
+        let is_batch = parts.len() > 1;
         for part in parts {
+            // A copy-out also has chunks ahead of a log, and those of other queries. Any of them may be the unreadable one.
+            let several = is_batch || refusal.kind == RefusalKind::Media && !self.write(part.request).alone;
             if put_off || several {
                 self.requeue(part.request);
                 self.write(part.request).alone = several || self.write(part.request).alone;
@@ -366,6 +387,15 @@ struct Budget {
 }
 
 impl Budget {
+    /// Takes all of a range, if it fits.
+    fn take_whole(&mut self, range: ChunkRange) -> bool {
+        let fits = self.ranges > 0 && self.chunks >= range.count;
+        if fits {
+            (self.ranges, self.chunks) = (self.ranges - 1, self.chunks - range.count);
+        }
+        fits
+    }
+
     /// Takes as much off the front of `from` as fits.
     fn take(&mut self, from: &mut VecDeque<ChunkRange>) -> Vec<ChunkRange> {
         let mut taken = Vec::new();

@@ -48,6 +48,8 @@ pub struct Guest {
     since: u64,
     /// Where the last look at everything is, in the calm after the storm.
     swept: u64,
+    /// The end of its log, in blocks.
+    logged: u64,
     /// Its volume is a clone that was not made flat.
     pub(super) has_clone: bool,
     /// What it does to its volume beside requests, if anything.
@@ -68,6 +70,7 @@ impl Guest {
             refused_since: None,
             since: 0,
             swept: 0,
+            logged: 0,
             has_clone: false,
             upkeep: None,
         }
@@ -333,6 +336,8 @@ impl World {
         }
         let ask = if self.guests[index].reads {
             self.any_read(number, size)
+        } else if plan.logs && self.sim.rng.chance(0.5) {
+            self.commit_to_log(index, exporter, number, size)
         } else {
             self.any_request(exporter, number, size)
         };
@@ -350,6 +355,16 @@ impl World {
         let first = if rng.chance(0.7) { cold + rng.below(hot) } else { rng.below(size / BLOCK) };
         let blocks = (1 + rng.below(8)).min(size / BLOCK - first);
         Some(Ask::Io { attachment, op: Op::Read, offset: first * BLOCK, len: blocks * BLOCK, fast: false })
+    }
+
+    /// The log wraps around, through the blocks that other requests use.
+    fn commit_to_log(&mut self, index: usize, exporter: ProcId, number: u64, size: u64) -> Option<Ask> {
+        let first = self.guests[index].logged % (size / BLOCK);
+        let blocks = (1 + self.sim.rng.below(2)).min(size / BLOCK - first);
+        let (offset, len) = (first * BLOCK, blocks * BLOCK);
+        self.attachment(exporter, number).filter(|attachment| !attachment.meets(offset, len))?;
+        self.guests[index].logged = first + blocks;
+        Some(Ask::Io { attachment: number, op: Op::Write { fua: true }, offset, len, fast: false })
     }
 
     /// Guests do not touch what they have a request under way for, as file systems do not.

@@ -430,3 +430,26 @@ fn a_grown_clone_reads_and_writes_the_chunk_in_which_its_parent_ends() {
         assert!(disk.read(MIB, 3 * 4096) == Ok([[2; 4096], [1; 4096], [0; 4096]].concat()), "{layout}");
     }
 }
+
+#[test]
+fn a_log_after_a_snapshot_is_copied_ahead_by_at_most_a_mebibyte() {
+    let cluster = Cluster::start(1);
+    let image = filled(&cluster, "image", 8);
+    for layout in ["thin", "in-place"] {
+        cluster.csnap(&["volume", "create", layout, "--layout", layout, "--from", path(&image)]);
+        let (before, after) = (format!("{layout}@before"), format!("{layout}@after"));
+        cluster.csnap(&["snapshot", "create", &before]);
+        let (mut guest, mut expected) =
+            (Nbd::must_open(&cluster.socket(1), layout), std::fs::read(&image).unwrap());
+        for (commit, at) in expected.chunks_mut(5120).zip((0..).step_by(5120)).take(512) {
+            commit.fill(7);
+            assert_eq!((guest.write(at, commit), guest.flush()), (0, 0));
+        }
+        assert!(guest.read(0, 4 << 20).unwrap() == expected[..4 << 20], "{layout}");
+        cluster.csnap(&["snapshot", "create", &after]);
+        let [(0, len)] = diff(&cluster, &before, &after).0[..] else { panic!("{layout} has gaps") };
+        assert!((512 * 5120 + 1..=512 * 5120 + MIB).contains(&len), "{layout}: {len}");
+        same(&cluster, &before, &image);
+    }
+    check_pool(cluster);
+}

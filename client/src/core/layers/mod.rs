@@ -76,6 +76,8 @@ struct Raising {
     count: u64,
     /// Those that were not in the layer yet.
     fresh: Vec<ChunkRange>,
+    /// It also copies chunks ahead of a log.
+    copies_ahead: bool,
 }
 
 impl Layers {
@@ -193,6 +195,17 @@ impl Layers {
         }
     }
 
+    /// The first chunks of `wanted` that a write can copy up. It ends at byte `to`, and everything from there on must lie in one place.
+    fn copyable(&mut self, mut wanted: ChunkRange, (to, rest): (u64, Carry), own: Place) -> Option<Extent> {
+        // A write that is raising one of them would be overwritten with old data.
+        if let Some((first, _)) = self.raising.range(wanted.first..wanted.end()).next() {
+            wanted.count = Some(first.0 - wanted.first.0).filter(|count| *count > 0)?;
+        }
+        let run = self.places.first_run(wanted)?;
+        let gap = self.chunk.offset_of(wanted.first) - to;
+        (run.place != own && (gap == 0 || rest == Carry { place: run.place, len: gap })).then_some(run)
+    }
+
     /// The new content of a chunk takes along what lies before byte `from` in it, unless it is `own` already.
     fn before(&self, from: u64, places: &[(ChunkRange, Place)], own: Place) -> Carry {
         let start = self.chunk.offset_of(self.chunk.chunk_at(from));
@@ -292,17 +305,25 @@ impl ClientCore {
             Op::WriteZeroes { may_punch, .. } => Content::Zeros { may_punch },
             _ => Content::Data,
         };
-        if skips_rest {
-            (before, after) = (Carry::NOTHING, Carry::NOTHING);
-        }
         self.writes.leave_queue(key);
         if from >= to {
             return self.end_write(key, Ok(()), out);
         }
-        let range = chunk.covering(from, to - from);
+        let mut range = chunk.covering(from, to - from);
         let fresh = places.iter().filter(|(_, place)| *place != own);
-        let fresh = fresh.filter_map(|(run, _)| run.meet(range)).collect();
-        self.layers().raising.insert(range.first, Raising { count: range.count, fresh });
+        let mut fresh = Vec::from_iter(fresh.filter_map(|(run, _)| run.meet(range)));
+        let ahead = self.ahead_of(key).and_then(|wanted| self.layers().copyable(wanted, (to, after), own));
+        if let Some(Extent { range: ahead, place }) = ahead {
+            self.logs.on_copied(ahead);
+            after = Carry { place, len: chunk.offset_of(ahead.end()).min(self.layers().size_bytes) - to };
+            range.count += ahead.count;
+            fresh.push(ahead);
+        }
+        if skips_rest {
+            (before, after) = (Carry::NOTHING, Carry::NOTHING);
+        }
+        let raising = Raising { count: range.count, fresh, copies_ahead: ahead.is_some() };
+        self.layers().raising.insert(range.first, raising);
         self.on_issued(key, before.len + after.len);
         let op = IoOp::Raise {
             request: key,
@@ -329,6 +350,11 @@ impl ClientCore {
         let layers = self.layers();
         let raising = layers.raising.remove(&range.first).expect("it was noted when it began");
         layers.look_again = true;
+        // The cause may lie in chunks that the write does not need.
+        if result.is_err() && raising.copies_ahead && !has_ended {
+            self.on_returned(key);
+            return self.requeue(key);
+        }
         if let (Ok(()), Some(own)) = (&result, own.map(Place::Layer)) {
             layers.places.set(range, own);
             // Of an attachment that ended nobody will hear.

@@ -7,6 +7,7 @@ use csnap_proto::*;
 
 use super::*;
 
+mod ahead;
 mod drains;
 mod random_reads;
 mod random_writes;

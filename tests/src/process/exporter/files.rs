@@ -179,6 +179,9 @@ impl ExporterProc {
             running.buffer[index(at)..][..data.len()].copy_from_slice(data);
         }
         let is_copy_up = matches!(op, IoOp::Raise { .. });
+        if let (IoOp::Raise { after, .. }, Some(geometry)) = (op, &attachment.geometry) {
+            sim.tally.did("copies ahead of a log", (after.len >= geometry.chunk.bytes()).into());
+        }
         // A copy-up by one of several writers counts when the server has recorded it.
         if let Some(request) = changing_request(op).filter(|_| !(is_copy_up && attachment.is_multi)) {
             // After the attachment has ended, a copy-up reaches the layer but is never reported to the server.
