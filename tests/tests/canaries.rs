@@ -148,18 +148,18 @@ fn fencing(plan: Plan) -> Plan {
 
 #[test]
 fn canary_hand_a_volume_over_before_the_fence_is_confirmed() {
-    is_caught(1, "free before the fence", &core(CoreCanary::FreeBeforeFence), fencing);
+    is_caught(2, "free before the fence", &core(CoreCanary::FreeBeforeFence), fencing);
 }
 
 #[test]
 fn canary_touch_a_volume_with_an_older_osd_map() {
     let canaries = Canaries { files: Some(csnap_client::files::Canary::IgnoreFences), ..Canaries::default() };
-    is_caught(2, "ignore fences", &canaries, fencing);
+    is_caught(1, "ignore fences", &canaries, fencing);
 }
 
 #[test]
 fn canary_say_during_reads() {
-    is_caught(20, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
+    is_caught(106, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
         thin(slow_reads(busy(plan, &[], 1_000_000)))
     });
 }
@@ -185,7 +185,7 @@ fn canary_resize_over_a_rollback() {
 #[test]
 fn canary_make_a_clone_flat_without_a_sync() {
     let canaries = Canaries { flat_without_sync: true, ..Canaries::default() };
-    is_caught(3, "make a clone flat without a sync", &canaries, |plan| {
+    is_caught(7, "make a clone flat without a sync", &canaries, |plan| {
         let mut plan = thin(busy(plan, &[Fault::PowerLoss], 2_000_000));
         (plan.work.clones, plan.work.flat) = (6, 0.1);
         plan
@@ -194,7 +194,7 @@ fn canary_make_a_clone_flat_without_a_sync() {
 
 #[test]
 fn canary_keep_unique_bits_over_growth() {
-    is_caught(2, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
+    is_caught(17, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
         let mut plan = busy(plan, &[], 1_000_000);
         (plan.work.resize, plan.work.create_every) = (0.05, 2_000_000);
         plan
@@ -271,7 +271,7 @@ fn canary_act_without_the_gate() {
 
 #[test]
 fn canary_gate_read_before_the_sync() {
-    is_caught(1, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
+    is_caught(3, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
         busy(plan, &[Fault::HitService, Fault::PauseNode], 2_000_000)
     });
 }
@@ -281,7 +281,7 @@ fn canary_look_for_the_seal_before_closing_the_gate() {
     // One server before it seals, while another is between its two looks.
     let before_the_seal = Spot::At(OperationKind::Stat, "/journal-0");
     let at_the_gate = Spot::At(OperationKind::Open, "/gate");
-    is_caught(12, "look for the Seal before closing the gate", &term(TermCanary::SealBeforeGate), |plan| {
+    is_caught(7, "look for the Seal before closing the gate", &term(TermCanary::SealBeforeGate), |plan| {
         let plan = busy(plan, &[Fault::FreezeTakeover, Fault::SlowDisk], 1_000_000);
         Plan { freeze: Some((before_the_seal, at_the_gate)), ..plan }
     });
@@ -313,7 +313,7 @@ fn canary_start_the_walk_anywhere() {
 
 #[test]
 fn canary_confirm_a_create_without_draining_anew() {
-    is_caught(1, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
+    is_caught(18, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
         slow_writes(busy(plan, &[Fault::KillServer, Fault::Cut, Fault::Cut], 300_000))
     });
 }
@@ -421,7 +421,7 @@ fn canary_grant_before_locks_are_uploaded() {
 
 #[test]
 fn canary_upload_no_locks() {
-    is_caught(2, "upload no locks", &client(ClientCanary::UploadNothing), |plan| {
+    is_caught(1, "upload no locks", &client(ClientCanary::UploadNothing), |plan| {
         locking_reads(busy(plan, &[Fault::KillServer, Fault::Cut], 300_000))
     });
 }
@@ -496,7 +496,7 @@ fn canary_share_an_earlier_sync() {
 
 #[test]
 fn canary_remove_a_merged_layer_before_the_recall() {
-    is_caught(4, "remove before the recall", &flaw(Flaw::RemoveBeforeRecall), |plan| {
+    is_caught(1, "remove before the recall", &flaw(Flaw::RemoveBeforeRecall), |plan| {
         slow_reads(busy(plan, &[], 1).merging())
     });
 }

@@ -53,7 +53,7 @@ fn a_fenced_process_that_goes_on_breaks_no_law() {
         assert!(report.failures.is_empty(), "{:?}", report.failures);
         report.tally.states.contains_key("a fenced process went on")
     };
-    let seed = std::iter::once(5).chain(1..300).find(goes_on).expect("a fenced process goes on");
+    let seed = std::iter::once(7).chain(1..300).find(goes_on).expect("a fenced process goes on");
     println!("reached by seed {seed}");
 }
 
@@ -111,7 +111,7 @@ fn canary_read_from_a_deposed_leader() {
 
 #[test]
 fn canary_local_read_before_its_index() {
-    is_caught_in(7, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
+    is_caught_in(2, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
     is_caught_in(3, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
 }
 
@@ -122,13 +122,13 @@ fn canary_read_without_the_overlay() {
 
 #[test]
 fn canary_free_journal_space_before_the_main_store_is_synced() {
-    is_caught(4, &[PowerLoss], breaking(Canary::FreeBeforeSync));
+    is_caught(5, &[PowerLoss], breaking(Canary::FreeBeforeSync));
 }
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
-    is_caught(41, &[Isolate, LoseDisk], |plan| {
+    is_caught(34, &[Isolate, LoseDisk], |plan| {
         breaking(Canary::VoteWhenIncomplete)(plan);
         flawed(Flaw::TrustRestored)(plan);
     });
@@ -136,32 +136,32 @@ fn canary_vote_of_an_incomplete_replica() {
 
 #[test]
 fn canary_store_a_stale_commit_index() {
-    is_caught(8, &[Members, Isolate], flawed(Flaw::StaleCommit));
+    is_caught(1, &[Members, Isolate], flawed(Flaw::StaleCommit));
 }
 
 #[test]
 fn canary_take_zeroed_checksums_for_holes() {
-    is_caught(44, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
+    is_caught(41, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
 }
 
 #[test]
 fn canary_ask_only_the_file_system_for_holes() {
-    is_caught(19, &[Rot, Scrub], flawed(Flaw::TrustHoles));
+    is_caught(18, &[Rot, Scrub], flawed(Flaw::TrustHoles));
 }
 
 #[test]
 fn canary_trust_a_restored_replica() {
-    is_caught(34, &[Restore, Isolate], flawed(Flaw::TrustRestored));
+    is_caught(114, &[Restore, Isolate], flawed(Flaw::TrustRestored));
 }
 
 #[test]
 fn canary_resync_waits_for_its_lost_source() {
-    is_caught(219, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
+    is_caught(239, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
 }
 
 #[test]
 fn canary_leave_a_pool_that_lacks_answered_writes() {
-    is_caught(448, &[Move], flawed(Flaw::ShowUndecided));
+    is_caught(50, &[Move], flawed(Flaw::ShowUndecided));
 }
 
 /// Data is lost only after further rare faults, so this looks for the first step. If the seed no longer shows it, searches for another.
@@ -174,7 +174,7 @@ fn canary_resync_a_block_that_could_be_repaired() {
         });
         report.tally.count("repairs of replicas that were not damaged") > 0
     };
-    let mut seeds = std::iter::once(98).chain(1..1000);
+    let mut seeds = std::iter::once(87).chain(1..1000);
     let seed = seeds.find(|seed| spreads(*seed, Some(Flaw::SpreadDamage))).expect("the canary is caught");
     println!("caught by seed {seed}");
     assert!(!spreads(seed, None), "damage spreads without the canary too");
