@@ -1,6 +1,7 @@
 """Starts the clusters of the Python tests and benchmarks, and runs commands on them."""
 
 import json
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -15,6 +16,7 @@ class Cluster:
     def __init__(self, harness: Harness, binary: str) -> None:
         self.harness, self.binary = harness, binary
         self.dir = harness.root / "cluster"
+        self.env: dict[str, str] = {}
 
     def command(self, *words: str | Path) -> list[str]:
         return [self.binary, "--dir", str(self.dir), *map(str, words)]
@@ -23,7 +25,7 @@ class Cluster:
         """Runs a command that may fail."""
         command = self.command(*words)
         try:
-            return subprocess.run(command, check=False, capture_output=True, text=True, timeout=2 * TIMEOUT_SECONDS)
+            return subprocess.run(command, check=False, capture_output=True, text=True, timeout=2 * TIMEOUT_SECONDS, env=os.environ | self.env)
         except subprocess.TimeoutExpired as error:
             raise Failure(f"csnap {' '.join(map(str, words))} hangs") from error
 
@@ -68,8 +70,25 @@ class Cluster:
         self.binary = str(unpacked.rename(self.harness.root / "csnap"))
 
     def config(self, daemon: str, node: str) -> Path:
-        """The file that `csnap up` writes for the agent or the lockd of a node."""
-        return self.dir / (node if daemon == "agent" else f"lockd{node[1:]}") / f"{daemon}.toml"
+        """The file that `csnap up` writes for the agent, the lockd or the store of a node."""
+        return self.dir / (node if daemon == "agent" else f"{daemon}{node[1:]}") / f"{daemon}.toml"
+
+    def add_tls(self, nodes: list[str]) -> None:
+        """Gives certificates to the commands, and to the daemons whose files `csnap up` has written."""
+
+        def table(role: str, name: str) -> str:
+            self.must("cert", role, name)
+            files = self.dir / f"{role}-{name}"
+            return f"\n[tls]\nca = '{self.dir}/ca.pem'\ncert = '{files}.pem'\nkey = '{files}.key'\n"
+
+        self.must("cert", "ca", self.dir)
+        for node in nodes:
+            of_node = table("node", node)
+            for daemon, text in [("agent", of_node), ("store", of_node), ("lockd", table("lockd", node))]:
+                if (config := self.config(daemon, node)).exists():
+                    config.write_text(config.read_text() + text)
+        (self.dir / "operator.toml").write_text(table("operator", "admin"))
+        self.env["CSNAP_TLS"] = str(self.dir / "operator.toml")
 
     def restart(self, daemon: str, node: str) -> None:
         """Starts one daemon without `csnap up`, after stopping it if it runs."""
