@@ -13,9 +13,6 @@ use super::log::cost;
 use super::{Canary, ConnId, Output, Store};
 use crate::state::{Command, Named, State};
 
-/// Writes are refused when less than so many segments are free: ordinary ones, and urgent ones. What is on its way still fits.
-pub(super) const RESERVE_SEGMENTS: [u64; 2] = [32, 8];
-
 /// A client within the last so many ticks makes the store busy.
 const BUSY_TICKS: u64 = 2;
 
@@ -75,11 +72,6 @@ impl Clients {
 impl Store {
     pub(super) fn is_busy(&self) -> bool {
         self.clients.last_request.is_some_and(|tick| self.ticks < tick + BUSY_TICKS)
-    }
-
-    /// What ordinary writes may still use.
-    pub(super) fn usable_bytes(&self) -> u64 {
-        self.quorum_free_bytes().saturating_sub(self.segments(RESERVE_SEGMENTS[0]))
     }
 
     pub(super) fn on_request(&mut self, conn: ConnId, Request { id, call }: Request) {
@@ -153,8 +145,7 @@ impl Store {
         if self.clients.waiting.is_empty() || !self.can_propose() {
             return;
         }
-        let (free_bytes, mut room) = (self.quorum_free_bytes(), self.room_bytes());
-        let has_space = RESERVE_SEGMENTS.map(|count| free_bytes >= self.segments(count));
+        let (has_space, mut room) = (self.has_space(), self.room_bytes());
         let (mut askers, mut commands) = (Vec::new(), Vec::new());
         let (mut work, mut space) = (self.room_for_work(), self.room_for_space());
         while let Some((asker, mut command)) =

@@ -423,7 +423,8 @@ impl Store {
         }
         let mut matched: Vec<u64> = self.state.members.voters().map(|id| self.matched(id)).collect();
         matched.sort_unstable_by(|a, b| b.cmp(a));
-        matched.get(self.quorum() - 1).map_or(0, |index| self.state.index.min(*index))
+        let on_standby = self.following_standby().map_or(u64::MAX, |id| self.matched(id));
+        matched.get(self.quorum() - 1).map_or(0, |index| self.state.index.min(*index).min(on_standby))
     }
 
     /// Only voters count, so that nobody waits for a new replica's first copy.

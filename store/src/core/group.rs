@@ -36,6 +36,8 @@ pub(super) struct Heard {
     pub(super) is_trusted: bool,
     /// How long its journal writes take. Stores of protocol version 1 do not say, and count as fast.
     pub(super) write_ticks: u64,
+    /// This replica's free space when the report came.
+    pub(super) own_free_bytes: u64,
     is_incomplete: bool,
     tick: u64,
 }
@@ -44,12 +46,15 @@ pub(super) struct Group {
     /// The last report of each node.
     pub(super) heard: BTreeMap<Name, Heard>,
     pub(super) free_bytes: u64,
+    pub(super) has_ballast: bool,
     /// The space that the writes may take which it has admitted since that was measured.
     pub(super) admitted_bytes: u64,
     pub(super) measuring_since: Option<u64>,
     /// The last agreed entry at each of the last reports, oldest first.
     agreed_before: VecDeque<u64>,
     pub(super) copied_bytes: u64,
+    /// Until this tick, both replicas of a pair may vote.
+    pub(super) hands_over_until: u64,
     /// The operator who waits for the change that is under way.
     operator: Option<(ConnId, GroupChange)>,
 }
@@ -59,10 +64,12 @@ impl Group {
         Self {
             heard: BTreeMap::new(),
             free_bytes,
+            has_ballast: true,
             admitted_bytes: 0,
             measuring_since: None,
             agreed_before: VecDeque::new(),
             copied_bytes: 0,
+            hands_over_until: 0,
             operator: None,
         }
     }
@@ -114,16 +121,6 @@ impl Store {
             .fold(self.state.index, u64::min)
     }
 
-    /// The space that a quorum of the replicas has.
-    pub(super) fn quorum_free_bytes(&self) -> u64 {
-        let others =
-            self.state.members.voters().filter(|id| self.is_well(*id)).filter_map(|id| self.heard_of(id));
-        let mut free: Vec<u64> =
-            others.map(|heard| heard.replica.free_bytes).chain([self.group.free_bytes]).collect();
-        free.sort_unstable_by(|a, b| b.cmp(a));
-        free[self.quorum().min(free.len()) - 1]
-    }
-
     pub(super) fn replica(&self) -> Replica {
         Replica {
             node: self.settings.node.clone(),
@@ -136,7 +133,7 @@ impl Store {
                 .applier
                 .synced
                 .max(self.applier.saved.unfinished.as_ref().map_or(0, |resync| resync.index)),
-            free_bytes: self.group.free_bytes,
+            free_bytes: self.reported_free_bytes(),
             failure: self.failure.clone(),
             resync: self.resync.as_ref().map(super::resync::Resync::progress),
             copied_bytes: self.group.copied_bytes,
@@ -222,6 +219,7 @@ impl Store {
             agreed: evidence.filter(|_| is_ours).map(|evidence| evidence.agreed),
             is_trusted,
             write_ticks: evidence.map_or(0, |evidence| evidence.write_ticks),
+            own_free_bytes: self.group.free_bytes,
             is_incomplete: evidence.is_some_and(|evidence| evidence.is_incomplete),
             tick: self.ticks,
         };
@@ -330,9 +328,10 @@ impl Store {
                 return Some(GroupChange::Update { node: node.clone(), id, address });
             }
             let has_caught_up = self.matched(id) > 0 && self.matched(id) + CLOSE_ENTRIES >= self.state.index;
-            (!member.is_voter && has_caught_up).then_some(GroupChange::Promote { id })
+            (!member.is_voter && has_caught_up && !self.wants_one_voter())
+                .then_some(GroupChange::Promote { id })
         };
-        let mut changes = self.state.members.0.iter().filter_map(needed);
+        let mut changes = self.state.members.0.iter().filter_map(needed).chain(self.demotion());
         if let Some(change) = changes.find(|change| self.state.members.changed(change).is_ok()) {
             self.propose(vec![Command::Group(change)]);
         }

@@ -21,10 +21,12 @@ mod log;
 mod mend;
 mod orders;
 mod overlay;
+mod pair;
 mod reads;
 mod resume;
 mod resync;
 mod scrub;
+mod space;
 mod walk;
 mod writer;
 

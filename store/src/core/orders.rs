@@ -36,7 +36,8 @@ impl Store {
             Order::Move { node } => self.move_lead(&node),
             _ if !self.can_change_group() => Response::Again,
             Order::Remove { node }
-                if node == self.settings.node && self.state.members.voters().count() > 1 =>
+                if node == self.settings.node
+                    && (self.state.members.voters().count() > 1 || self.let_standby_vote()) =>
             {
                 self.hand_over();
                 Response::Again
@@ -92,6 +93,10 @@ impl Store {
         match (self.role_of(member), member.id) {
             _ if !self.leads() => Response::Again,
             (Role::Leader, _) => Response::Done,
+            (Role::Follower, _) if !member.is_voter => {
+                self.let_standby_vote();
+                Response::Again
+            }
             (Role::Follower, Some(id)) => {
                 self.raft.transfer_leader(id);
                 Response::Again
@@ -129,7 +134,7 @@ impl Store {
         self.state.index.saturating_sub(has)
     }
 
-    fn role_of(&self, member: &Member) -> Role {
+    pub(super) fn role_of(&self, member: &Member) -> Role {
         let Some(id) = member.id.filter(|id| self.is_well(*id)) else { return Role::Away };
         let is_behind = if id == self.id() {
             self.resync.is_some()
@@ -143,7 +148,7 @@ impl Store {
         let is_stuck = self.heard_of(id).is_some_and(|heard| heard.replica.agreed < self.group.long_agreed());
         match id {
             _ if id == self.raft.raft.leader_id => Role::Leader,
-            _ if is_behind || lags || is_stuck || !member.is_voter => Role::Resyncing,
+            _ if is_behind || lags || is_stuck || !(member.is_voter || self.is_pair()) => Role::Resyncing,
             _ => Role::Follower,
         }
     }

@@ -11,8 +11,8 @@ use std::ops::Range;
 
 use csnap_storage::replicated::protocol::FileId;
 
-use super::clients::RESERVE_SEGMENTS;
 use super::consensus::{self, Consensus};
+use super::space::RESERVE_SEGMENTS;
 use super::{Life, REPORT_TICKS, Store, apply, log, writer};
 use crate::canary::Flaw;
 use crate::disk::journal::{Hard, Position, Scanned};

@@ -181,6 +181,11 @@ impl<S: VolumeStorage> Disk<S> {
         self.main.data_bytes()
     }
 
+    /// Whether it has space to give up when the disk fills.
+    pub fn has_ballast(&self) -> bool {
+        self.has_ballast.get()
+    }
+
     /// Lets the replica keep about so many descriptors open. A changed file stays open until it is synced, so with too few, writes to
     /// many files need more syncs.
     pub fn allow_descriptors(&self, count: usize) {
@@ -267,7 +272,7 @@ impl<S: VolumeStorage> Disk<S> {
         if self.has_ballast.get() && free_bytes < ballast / 2 {
             if_found(self.storage.unlink(&path).await)?;
             sync_dir(&self.storage, PRIVATE).await?;
-        } else if !self.has_ballast.get() && free_bytes > 4 * ballast {
+        } else if !self.has_ballast.get() && free_bytes > 2 * ballast {
             let file = open_or_create(&self.storage, &path).await?;
             self.storage.set_len(&file, ballast).await?;
             self.storage.reserve(&file, 0, ballast).await?;

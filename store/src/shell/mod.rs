@@ -254,6 +254,9 @@ impl Daemon {
 
     /// Returns whether the store goes on.
     fn settle(&mut self) -> bool {
+        if let Some(disk) = &self.disk {
+            self.store.set_has_ballast(disk.has_ballast());
+        }
         for output in self.store.settle() {
             match output {
                 Output::Reply { conn, reply } => {

@@ -113,6 +113,7 @@ impl Group {
             if self.down == Some(seat) || self.deaf == Some(seat) && is_missed {
                 continue;
             }
+            store.set_has_ballast(disk.has_ballast());
             store.take_in(input);
             for output in store.settle() {
                 match output {
@@ -155,7 +156,11 @@ impl Group {
 
     /// Leaves each disk so much free space, and lets the stores measure it.
     pub(crate) fn leave_free(&mut self, bytes: u64) {
-        for disk in &self.disks {
+        self.leave_free_on(0..self.disks.len(), bytes);
+    }
+
+    pub(crate) fn leave_free_on(&mut self, seats: impl IntoIterator<Item = usize>, bytes: u64) {
+        for disk in seats.into_iter().map(|seat| &self.disks[seat]) {
             disk.set_capacity(Some(1 << 40));
             let free = executor::run(disk.storage(SimNode(1)).free_bytes()).expect("it has no fault");
             disk.set_capacity(Some((1 << 40) - free + bytes));

@@ -6,12 +6,14 @@ mod admission;
 mod checkpoints;
 mod damage;
 mod group;
+mod pair;
 mod recovery;
 mod replay;
 mod resume;
 mod resync;
 mod scale;
 mod sectors;
+mod space;
 
 use bytes::Bytes;
 use csnap_storage::replicated::protocol::{Answer, Call, Change, FILE_BYTES_MAX, Query, Refusal};

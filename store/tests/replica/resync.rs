@@ -163,7 +163,7 @@ fn no_replica_is_removed_while_a_resync_may_need_its_copy() {
         let order = Order::Remove { node: name((3 - leader - behind).try_into().unwrap()) };
         group.give(leader, Input::Order { conn: u64::MAX, order });
         group.tick(1);
-        group.stores[leader].1.state().members.voters().count()
+        group.stores[leader].1.state().members.0.len()
     };
     (group.down, group.deaf) = (None, Some(behind));
     group.misses = |body| matches!(body, Body::Fetched { .. });

@@ -186,7 +186,7 @@ impl Plan {
     }
 
     fn with_stores(mut self, rng: &mut Rng, faults: &[StoreFault]) -> Self {
-        let count = [3, 3, 3, 3, 3, 5, 5, 1][rng.index(8)];
+        let count = [3, 3, 3, 3, 3, 5, 5, 1 + usize::from(self.seed.is_multiple_of(2))][rng.index(8)];
         let first = if rng.chance(0.7) { 0 } else { self.hosts };
         let seats = count + usize::from(faults.contains(&StoreFault::Members));
         self.stores = Stores {

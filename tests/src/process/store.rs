@@ -104,7 +104,8 @@ impl StoreProc {
             Event::Timer(REOPEN) => return sim.exit(self.id, "its disk has failed"),
             _ => return,
         };
-        let Some((_, store)) = &mut self.running else { return };
+        let Some((disk, store)) = &mut self.running else { return };
+        store.set_has_ballast(disk.has_ballast());
         // For some stores a month passes in under three seconds, so that they scrub themselves.
         if self.id.0.is_multiple_of(4) {
             store.set_time(sim.now());

@@ -58,7 +58,7 @@ impl World {
                 self.replace_store_disk(seat, empty);
                 return true;
             }
-            (None, None) if members.voters().count() == hosts.len() => {
+            (None, None) if members.voters().count() == hosts.len() || hosts.len() == 2 => {
                 Order::Remove { node: node_name(hosts[self.sim.rng.index(hosts.len())]) }
             }
             _ => return false,
