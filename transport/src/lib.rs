@@ -42,6 +42,9 @@ pub mod listener;
 #[cfg(feature = "shell")]
 mod metered;
 #[cfg(feature = "shell")]
+#[doc(hidden)]
+pub mod netlink;
+#[cfg(feature = "shell")]
 mod pem;
 #[cfg(feature = "shell")]
 mod port;

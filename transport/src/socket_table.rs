@@ -6,10 +6,12 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use rustix::net::AddressFamily;
+use rustix::net::netlink::SOCK_DIAG;
 
-/// Constants of `linux/netlink.h`, `linux/sock_diag.h`, `linux/unix_diag.h` and `linux/inet_diag.h`.
-const NLM_F_REQUEST: u16 = 1;
+use crate::netlink;
+
+/// Constants of `linux/sock_diag.h`, `linux/unix_diag.h` and `linux/inet_diag.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const IPPROTO_TCP: u8 = 6;
 const TCP_ESTABLISHED: u8 = 1;
@@ -17,7 +19,6 @@ const TCP_SYN_RECV: u8 = 3;
 const TCP_LISTEN: u8 = 10;
 const UDIAG_SHOW_PEER: u32 = 4;
 const UNIX_DIAG_PEER: u16 = 2;
-const HEADER_BYTES: usize = 16;
 
 /// One row of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,8 +85,8 @@ impl Ends {
             &[0xff; 8],
         ];
         let reply = ask(&request.concat())?;
-        // struct inet_diag_msg follows the header. Without a connected socket, the lookup falls back to a listener on that port.
-        let socket = Socket { uid: word(&reply, 80)?, inode: word(&reply, 84)?, state: reply[17] };
+        // struct inet_diag_msg. Without a connected socket, the lookup falls back to a listener on that port.
+        let socket = Socket { uid: word(&reply, 64)?, inode: word(&reply, 68)?, state: reply[1] };
         ((socket.state == TCP_LISTEN) == self.is_listener()).then_some(socket)
     }
 
@@ -109,19 +110,9 @@ impl Ends {
     }
 }
 
-/// The kernel's reply with its header, if it has found the socket.
+/// The kernel's reply, if it has found the socket.
 fn ask(request: &[u8]) -> Option<Vec<u8>> {
-    let length = u32::try_from(HEADER_BYTES + request.len()).ok()?.to_ne_bytes();
-    let message =
-        [&length[..], &SOCK_DIAG_BY_FAMILY.to_ne_bytes(), &NLM_F_REQUEST.to_ne_bytes(), &[0; 8], request];
-    let protocol = Some(netlink::SOCK_DIAG);
-    let socket =
-        rustix::net::socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)
-            .ok()?;
-    rustix::net::send(&socket, &message.concat(), SendFlags::empty()).ok()?;
-    let mut reply = [0; 1024];
-    let (length, _) = rustix::net::recv(&socket, &mut reply, RecvFlags::DONTWAIT).ok()?;
-    (reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then(|| reply[..length].to_vec())
+    netlink::request(SOCK_DIAG, SOCK_DIAG_BY_FAMILY, request).ok()
 }
 
 fn word(reply: &[u8], at: usize) -> Option<u32> {
@@ -145,8 +136,8 @@ fn ask_unix(inode: u32) -> Option<Vec<u8>> {
 /// The inode of the other end of a unix socket. `None` for a peer in another network namespace. Not part of the API.
 pub fn unix_peer_inode(socket: impl AsFd) -> Option<u32> {
     let reply = ask_unix(rustix::fs::fstat(socket).ok()?.st_ino.try_into().ok()?)?;
-    // The first attribute follows struct unix_diag_msg.
-    word(&reply, 36).filter(|inode| *inode != 0 && reply[34..36] == UNIX_DIAG_PEER.to_ne_bytes())
+    // The attributes follow struct unix_diag_msg.
+    word(netlink::find(reply.get(16..)?, UNIX_DIAG_PEER)?, 0).filter(|inode| *inode != 0)
 }
 
 /// Whether a process still has this unix socket open, connected or not. Not part of the API.

@@ -128,6 +128,12 @@ pub struct AgentCore {
 }
 
 impl AgentCore {
+    /// Elects the server in another lockspace than the default one, as each further pool of a cluster does. Call it before the first step.
+    #[must_use]
+    pub fn in_lockspace(self, space: csnap_proto::Name) -> Self {
+        Self { client: self.client.in_lockspace(space), ..self }
+    }
+
     /// Takes one input in and settles. Outputs are to be carried out in order.
     pub fn step(&mut self, now: Time, input: Input, out: &mut Vec<Output>) {
         out.append(&mut self.leftovers);

@@ -33,7 +33,7 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap_lockd::client::{ClientConfig, ClientInput, ClientOutput, Identity};
 use csnap_proto::message::local::{FromAgent, ToAgent};
-use csnap_proto::{InstanceId, RequestId, Secret, SessionId, Time};
+use csnap_proto::{InstanceId, Name, RequestId, Secret, SessionId, Time};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -104,8 +104,21 @@ pub async fn run(
     programs: Programs,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
+    run_in(None, config, programs, shutdown).await
+}
+
+/// As [`run`], [in a lockspace](AgentCore::in_lockspace).
+pub async fn run_in(
+    lockspace: Option<Name>,
+    config: NodeConfig,
+    programs: Programs,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let (events, mut inbox) = mpsc::channel(EVENTS_MAX);
     let mut agent = Agent::start(&config, programs, events)?;
+    if let Some(space) = lockspace {
+        agent.core = agent.core.in_lockspace(space);
+    }
     agent.turn(Input::PoolProbed(PoolProbe::Begun))?;
     let mut shutdown = pin!(shutdown);
     let mut asked_to_stop = false;

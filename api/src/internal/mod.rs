@@ -16,4 +16,6 @@ pub mod reservation;
 pub mod stores;
 pub mod text;
 
+pub use csnap_storage::posix::mounts;
+
 pub use crate::error::{code_of, fail, one_line};

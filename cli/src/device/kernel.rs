@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use csnap::Target;
+use csnap::internal::mounts::{self, Entry};
 use csnap_proto::VolumeId;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
@@ -56,15 +57,13 @@ impl Device {
     }
 
     /// The devices whose file is mounted elsewhere, as a pod's raw device is, each with that place. This does not keep a device open.
-    pub(super) fn bound() -> Vec<(Self, String)> {
-        let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-        let parse = |line: &str| {
-            let mut fields = line.split_once(" - devtmpfs ")?.0.split(' ').skip(3);
-            let device = Self(fields.next()?.strip_prefix("/nbd")?.parse().ok()?);
+    pub(super) fn bound() -> Vec<(Self, PathBuf)> {
+        let of_device = |mount: Entry| {
+            let device = Self(mount.root.to_str()?.strip_prefix("/nbd")?.parse().ok()?);
             // A container may have the device's own path in this way.
-            Some((device, fields.next().filter(|point| device.path() != Path::new(point))?.to_owned()))
+            (mount.kind == "devtmpfs" && mount.point != device.path()).then_some((device, mount.point))
         };
-        String::from_utf8_lossy(&table).lines().filter_map(parse).collect()
+        mounts::of("/proc/self").into_iter().flatten().filter_map(of_device).collect()
     }
 
     /// A loop device on top of this one, or a place where its file is mounted.
@@ -74,7 +73,7 @@ impl Device {
             file.is_ok_and(|file| self.path() == Path::new(file.trim_end()))
         };
         let on_top = std::fs::read_dir("/sys/block").ok()?.flatten().find(is_on_top);
-        let bound = || Some(Self::bound().into_iter().find(|(device, _)| *device == self)?.1);
+        let bound = || Some(Self::bound().into_iter().find(|(device, _)| *device == self)?.1.display().to_string());
         on_top.map(|other| format!("/dev/{}", other.file_name().display())).or_else(bound)
     }
 

@@ -1,14 +1,11 @@
 //! The kernel's NBD driver, by generic netlink: `linux/nbd-netlink.h`.
-//!
-//! A message is a header, a command, and attributes, each of them a length, a kind and its value, in the machine's byte order.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use anyhow::{Context, bail};
-use rustix::net::{
-    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
-};
+use csnap_transport::netlink::{self, NESTED, attribute, find};
+use rustix::net::netlink::GENERIC;
 
 /// `GENL_ID_CTRL`, whom one asks for the driver's own number.
 const CONTROL: u16 = 0x10;
@@ -32,14 +29,7 @@ const BACKEND_IDENTIFIER: u16 = 10;
 const SOCKET_ITEM: u16 = 1;
 const SOCKET_FD: u16 = 1;
 
-/// The value is attributes itself.
-const NESTED: u16 = 1 << 15;
-/// Kind of the message that ends an answer, with an error or 0.
-const ERROR: u16 = 2;
-/// It is a request, and wants to know how it went.
-const REQUEST_AND_ACK: u16 = 1 | 4;
-
-const HEADER_BYTES: usize = 16;
+/// `struct genlmsghdr`
 const COMMAND_BYTES: usize = 4;
 
 /// What a device is to be.
@@ -60,20 +50,12 @@ pub(super) struct Connect<'a> {
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Driver {
-    socket: OwnedFd,
     family: u16,
-    sequence: u32,
 }
 
 impl Driver {
     pub(super) fn open() -> anyhow::Result<Self> {
-        let socket = socket_with(
-            AddressFamily::NETLINK,
-            SocketType::RAW,
-            SocketFlags::CLOEXEC,
-            Some(netlink::GENERIC),
-        )?;
-        let mut driver = Self { socket, family: CONTROL, sequence: 0 };
+        let mut driver = Self { family: CONTROL };
         let name = text(CONTROL_FAMILY_NAME, "nbd");
         let told = match driver.ask(CONTROL_GET_FAMILY, &name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -144,66 +126,9 @@ impl Driver {
 
     /// Sends a command; the attributes of the answer.
     fn ask(&mut self, command: u8, attributes: &[u8]) -> io::Result<Vec<u8>> {
-        self.sequence += 1;
-        let length = HEADER_BYTES + COMMAND_BYTES + attributes.len();
-        let length = u32::try_from(length).map_err(|_| io::ErrorKind::InvalidInput)?;
-        let mut message = length.to_ne_bytes().to_vec();
-        message.extend([self.family, REQUEST_AND_ACK].map(u16::to_ne_bytes).concat());
-        message.extend([self.sequence, 0].map(u32::to_ne_bytes).concat());
-        message.extend([command, 1, 0, 0]);
-        message.extend(attributes);
-        send(&self.socket, &message, SendFlags::empty())?;
-
-        let mut told = Vec::new();
-        let mut buffer = vec![0; 16 << 10];
-        loop {
-            let (length, _) = recv(&self.socket, &mut buffer[..], RecvFlags::empty())?;
-            let mut rest = &buffer[..length];
-            while let Some((kind, sequence, body, after)) = next_message(rest) {
-                rest = after;
-                if sequence != self.sequence {
-                    continue;
-                }
-                if kind != ERROR {
-                    told.extend_from_slice(body.get(COMMAND_BYTES..).unwrap_or_default());
-                    continue;
-                }
-                let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-                return if code == 0 { Ok(told) } else { Err(io::Error::from_raw_os_error(-code)) };
-            }
-        }
+        let reply = netlink::request(GENERIC, self.family, &[&[command, 1, 0, 0], attributes].concat())?;
+        Ok(reply.get(COMMAND_BYTES..).unwrap_or_default().to_vec())
     }
-}
-
-/// Kind, sequence and body of the first message, and what comes after it.
-fn next_message(bytes: &[u8]) -> Option<(u16, u32, &[u8], &[u8])> {
-    let header = bytes.first_chunk::<HEADER_BYTES>()?;
-    let [a, b, c, d, e, f, _, _, i, j, k, l, ..] = *header;
-    let length = usize::try_from(u32::from_ne_bytes([a, b, c, d])).ok()?;
-    let body = bytes.get(HEADER_BYTES..length)?;
-    let after = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    Some((u16::from_ne_bytes([e, f]), u32::from_ne_bytes([i, j, k, l]), body, after))
-}
-
-/// The value of the first attribute of a kind.
-fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let [a, b, c, d] = *attributes.first_chunk()?;
-        let (length, kind) = (usize::from(u16::from_ne_bytes([a, b])), u16::from_ne_bytes([c, d]));
-        let value = attributes.get(4..length)?;
-        if kind & !NESTED == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
-}
-
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(4 + value.len()).expect("names and a few sockets");
-    let mut bytes = [length, kind].map(u16::to_ne_bytes).concat();
-    bytes.extend(value);
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
-    bytes
 }
 
 fn number(kind: u16, value: u32) -> Vec<u8> {
@@ -224,22 +149,4 @@ fn connections(sockets: &[OwnedFd]) -> Vec<u8> {
         attribute(SOCKET_ITEM | NESTED, &number(SOCKET_FD, descriptor))
     };
     attribute(SOCKETS | NESTED, &sockets.iter().flat_map(item).collect::<Vec<_>>())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn attributes_are_found_where_they_were_put() {
-        let all = [text(BACKEND_IDENTIFIER, "odd"), number(INDEX, 7), long(SIZE_BYTES, 9)].concat();
-        assert_eq!(all.len() % 4, 0);
-        assert_eq!(find(&all, INDEX), Some(&7u32.to_ne_bytes()[..]));
-        assert_eq!(find(&all, SIZE_BYTES), Some(&9u64.to_ne_bytes()[..]));
-        assert_eq!(find(&all, BACKEND_IDENTIFIER), Some(&b"odd\0"[..]));
-        assert_eq!(find(&all, SOCKETS), None);
-        for length in 0..all.len() {
-            let _ = (find(&all[..length], SIZE_BYTES), next_message(&all[..length]));
-        }
-    }
 }

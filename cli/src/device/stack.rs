@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use csnap::internal::mounts::{self, Entry, unescape};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use rustix::process::Pid;
 
@@ -31,7 +31,7 @@ impl Stack {
             next = others.iter().position(|dir| stack.carries(dir));
         }
         // Btrfs has numbers of its own.
-        for Mount { number, source, point } in mounts("/proc/self") {
+        for Entry { number, source, point, .. } in mounts("/proc/self") {
             if source.starts_with("/dev") && stack.has(source) {
                 stack.numbers.extend(number_of(point).into_iter().chain([number]));
             }
@@ -60,7 +60,7 @@ impl Stack {
     pub(super) fn mount_points(&self) -> Vec<PathBuf> {
         let of_files = Device::bound().into_iter().filter(|(device, _)| self.has(device.path()));
         let own = mounts("/proc/self").into_iter().rev().filter(|mount| self.numbers.contains(&mount.number));
-        own.map(|mount| mount.point).chain(of_files.map(|(_, point)| unescape(point.as_bytes()))).collect()
+        own.map(|mount| mount.point).chain(of_files.map(|(_, point)| point)).collect()
     }
 
     pub(super) fn swap_areas(&self) -> Vec<PathBuf> {
@@ -104,35 +104,8 @@ fn number_of(file: impl AsRef<Path>) -> Option<String> {
     })
 }
 
-struct Mount {
-    number: String,
-    point: PathBuf,
-    source: PathBuf,
-}
-
-/// In the format of proc_pid_mountinfo(5).
-fn mounts(process: impl AsRef<Path>) -> Vec<Mount> {
-    let parse = |line: &[u8]| {
-        let mut fields = line.split(|byte| *byte == b' ');
-        Some(Mount {
-            number: String::from_utf8_lossy(fields.nth(2)?).into_owned(),
-            point: unescape(fields.nth(1)?),
-            source: unescape(fields.skip_while(|field| *field != b"-").nth(2)?),
-        })
-    };
-    let table = std::fs::read(process.as_ref().join("mountinfo")).unwrap_or_default();
-    table.split(|byte| *byte == b'\n').filter_map(parse).collect()
-}
-
-/// The kernel writes white space and backslashes as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut parts = field.split(|byte| *byte == b'\\');
-    let mut path = parts.next().unwrap_or_default().to_vec();
-    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
-        path.extend(u8::from_str_radix(&String::from_utf8_lossy(digits), 8));
-        path.extend(rest);
-    }
-    OsString::from_vec(path).into()
+fn mounts(process: impl AsRef<Path>) -> Vec<Entry> {
+    mounts::of(process).unwrap_or_default()
 }
 
 fn entries(dir: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {

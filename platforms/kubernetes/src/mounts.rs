@@ -1,15 +1,12 @@
 //! Reads and changes this node's mounts. Reading touches no mounted file system, which may be paused or shut down.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use csnap::internal::mounts::{self, Entry};
 use tokio::process::Command;
 
 use crate::error::{Result, fail, io};
-
-const TABLE: &str = "/proc/self/mountinfo";
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Mount {
@@ -22,41 +19,25 @@ pub(crate) struct Mount {
     pub(crate) has_failed: bool,
 }
 
-impl Mount {
-    /// The format is that of proc_pid_mountinfo(5).
-    fn parse(line: &str) -> Option<Self> {
-        let (own, shared) = line.split_once(" - ")?;
-        let [_, _, _, root, point, options, ..] = own.split(' ').collect::<Vec<_>>()[..] else { return None };
-        let [kind, source, shared_options, ..] = shared.split(' ').collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        let is_read_only = |options: &str| {
-            options.split(',').any(|option| ["ro", "emergency_ro", "shutdown"].contains(&option))
+impl From<Entry> for Mount {
+    fn from(Entry { root, point, options, kind, source, shared_options, .. }: Entry) -> Self {
+        let is_read_only = |options: &[String]| {
+            options.iter().any(|option| ["ro", "emergency_ro", "shutdown"].contains(&option.as_str()))
         };
         let is_raw = kind == "devtmpfs";
-        Some(Self {
-            point: unescape(point),
-            device: if is_raw { format!("/dev{root}").into() } else { source.into() },
-            file_system: (!is_raw).then(|| kind.to_owned()),
-            is_read_only: is_read_only(options),
-            has_failed: is_read_only(shared_options) && !is_read_only(options),
-        })
+        Self {
+            point,
+            device: if is_raw { format!("/dev{}", root.display()).into() } else { source },
+            file_system: (!is_raw).then_some(kind),
+            is_read_only: is_read_only(&options),
+            has_failed: is_read_only(&shared_options) && !is_read_only(&options),
+        }
     }
-}
-
-/// The kernel writes white space and backslashes as a backslash and three octal digits.
-fn unescape(text: &str) -> PathBuf {
-    let mut parts = text.split('\\');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
-        bytes.extend(u8::from_str_radix(digits, 8).into_iter().chain(rest.bytes()));
-    }
-    OsString::from_vec(bytes).into()
 }
 
 fn all() -> Result<Vec<Mount>> {
-    let table = std::fs::read(TABLE).map_err(io("read", TABLE))?;
-    Ok(String::from_utf8_lossy(&table).lines().filter_map(Mount::parse).collect())
+    let table = mounts::of("/proc/self").map_err(io("read", "the mount table"))?;
+    Ok(table.into_iter().map(Mount::from).collect())
 }
 
 /// A path of a request, as the kernel would list it.
@@ -138,10 +119,14 @@ pub(crate) async fn run(command: &mut Command, accepted: &[i32]) -> Result<Strin
 mod tests {
     use super::*;
 
+    fn parse(line: &str) -> Option<Mount> {
+        mounts::parse(line.as_bytes()).pop().map(Mount::from)
+    }
+
     #[test]
     fn a_mount_names_its_device_however_it_is_mounted() {
         let raw =
-            Mount::parse(r"90 25 0:5 /nbd12 /pods/a\040-\040b\134 ro,nosuid shared:2 - devtmpfs udev rw")
+            parse(r"90 25 0:5 /nbd12 /pods/a\040-\040b\134 ro,nosuid shared:2 - devtmpfs udev rw")
                 .unwrap();
         assert_eq!((raw.point.to_str(), raw.device.to_str()), (Some(r"/pods/a - b\"), Some("/dev/nbd12")));
         assert!(raw.file_system.is_none() && raw.is_read_only && !raw.has_failed);
@@ -149,7 +134,7 @@ mod tests {
             [("rw,errors=remount-ro", false), ("ro,discard", true), ("rw,emergency_ro", true)]
         {
             let mount =
-                Mount::parse(&format!("91 25 43:0 / /stage rw,relatime - ext4 /dev/nbd0 {options}")).unwrap();
+                parse(&format!("91 25 43:0 / /stage rw,relatime - ext4 /dev/nbd0 {options}")).unwrap();
             assert_eq!(
                 (mount.device.to_str(), mount.has_failed),
                 (Some("/dev/nbd0"), has_failed),

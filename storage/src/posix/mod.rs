@@ -21,6 +21,8 @@ mod identity;
 #[cfg(any(test, feature = "sim"))]
 pub mod loop_device;
 mod lost;
+#[doc(hidden)]
+pub mod mounts;
 mod operation;
 mod perform;
 pub mod probe;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use csnap_transport::Tls;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, OnceCell, oneshot};
 use tokio::time::timeout;
 
 use super::carrier::{Carrier, carry_local_reads};
@@ -66,12 +66,13 @@ async fn search(carrier: &Carrier) {
 
 /// The process's session with this pool, made at the first call. The error is one line for people.
 pub(super) async fn session(address: &Address) -> Result<Arc<Session>, String> {
-    static ALL: tokio::sync::Mutex<BTreeMap<Address, Arc<Session>>> =
-        tokio::sync::Mutex::const_new(BTreeMap::new());
-    let mut all = ALL.lock().await;
-    if let Some(session) = all.get(address) {
-        return Ok(Arc::clone(session));
-    }
+    static ALL: Mutex<BTreeMap<Address, Arc<OnceCell<Arc<Session>>>>> = Mutex::const_new(BTreeMap::new());
+    // A pool that does not answer must not hold up the first contact with another.
+    let session = Arc::clone(ALL.lock().await.entry(address.clone()).or_default());
+    session.get_or_try_init(|| open_session(address)).await.cloned()
+}
+
+async fn open_session(address: &Address) -> Result<Arc<Session>, String> {
     let mut id = [0; 16];
     getrandom::fill(&mut id).map_err(|error| error.to_string())?;
     let (session, (tell, told)) = (Arc::new(Session::new(u128::from_le_bytes(id))), oneshot::channel());
@@ -87,7 +88,6 @@ pub(super) async fn session(address: &Address) -> Result<Arc<Session>, String> {
         .spawn(thread)
         .map_err(|error| error.to_string())?;
     told.await.expect("the thread answers")?;
-    all.insert(address.clone(), Arc::clone(&session));
     Ok(session)
 }
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use rustix::fs::{major, minor};
 
 use super::{Row, Verdict};
+use crate::posix::mounts::{self, Entry};
 
 /// The volume options without which a GlusterFS client serves direct reads from its own cache, and holds back direct writes.
 const GLUSTER_CURE: &str =
@@ -26,22 +27,17 @@ impl Mount {
     /// If `dir` cannot be examined.
     pub fn of(dir: &Path) -> io::Result<Self> {
         let (device, dir) = (rustix::fs::stat(dir)?.st_dev, dir.canonicalize()?);
-        let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
         let device = format!("{}:{}", major(device), minor(device));
-        Ok(Self::find(&String::from_utf8_lossy(&table), &device, &dir))
+        Ok(Self::find(mounts::of("/proc/self").unwrap_or_default(), &device, &dir))
     }
 
-    /// By device number; or by mount point, since a btrfs subvolume has a number of its own. See proc_pid_mountinfo(5).
-    fn find(table: &str, device: &str, dir: &Path) -> Self {
-        let mounts = table.lines().filter_map(|line| {
-            let (place, file_system) = line.split_once(" - ")?;
-            let (mut place, mut file_system) = (place.split(' '), file_system.split(' '));
-            let (is_device, point) = (place.nth(2)? == device, place.nth(1)?.replace("\\040", " "));
-            let (kind, options) = (file_system.next()?, file_system.nth(1)?);
-            (is_device || dir.starts_with(&point)).then_some(((is_device, point.len()), kind, options))
-        });
-        let (_, kind, options) = mounts.max_by_key(|(rank, ..)| *rank).unwrap_or(((false, 0), "unknown", ""));
-        Self { kind: kind.to_owned(), options: options.split(',').map(str::to_owned).collect() }
+    /// By device number; or by mount point, since a btrfs subvolume has a number of its own.
+    fn find(mut table: Vec<Entry>, device: &str, dir: &Path) -> Self {
+        table.retain(|mount| mount.number == device || dir.starts_with(&mount.point));
+        match table.into_iter().max_by_key(|mount| (mount.number == device, mount.point.as_os_str().len())) {
+            Some(mount) => Self { kind: mount.kind, options: mount.shared_options },
+            None => Self { kind: "unknown".to_owned(), options: Vec::new() },
+        }
     }
 
     /// Whether this is a kind of file system that several hosts usually mount.
@@ -126,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_directory_is_found_by_its_device_or_its_longest_mount_point() {
-        let kind = |device, dir| Mount::find(TABLE, device, Path::new(dir)).kind;
+        let kind = |device, dir| Mount::find(mounts::parse(TABLE.as_bytes()), device, Path::new(dir)).kind;
         assert_eq!(kind("0:40", "/elsewhere"), "nfs4");
         assert_eq!(kind("0:99", "/mnt/my pool/p"), "nfs4");
         assert_eq!(kind("0:99", "/mnt/b/subvolume"), "btrfs");
@@ -136,7 +132,7 @@ mod tests {
     #[test]
     fn a_soft_nfs_mount_is_fatal() {
         let verdict =
-            |table: &str| Mount::find(table, "0:40", Path::new("/")).retries().map(|row| row.verdict);
+            |table: &str| Mount::find(mounts::parse(table.as_bytes()), "0:40", Path::new("/")).retries().map(|row| row.verdict);
         assert!(matches!(verdict(TABLE), Some(Verdict::Fatal(cure)) if cure.contains("hard")));
         assert_eq!(verdict(&TABLE.replace("soft", "hard")), Some(Verdict::Works));
     }
