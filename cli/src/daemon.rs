@@ -9,18 +9,21 @@ use anyhow::Context;
 use csnap::Cluster;
 use csnap::internal::hosts::Hosts;
 use csnap::internal::installed::{Installed, use_relays_under};
-use csnap::internal::{agents, exporters, pool};
+use csnap::internal::process::{block_on, ready_until, shutdown};
+use csnap::internal::{agents, binary, exporters, pool};
 use csnap::observation::Site;
 use csnap_agent::shell::Programs;
 use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
+use csnap_host::machine::child::ERRORS_TO_STDOUT;
+use csnap_host::machine::config::local_access;
 use csnap_lockd::shell::LockdConfig;
+use csnap_nbd_export::ExportConfig;
 use csnap_nbd_export::shell::Stop;
-use csnap_nbd_export::{ExportConfig, LocalAccess};
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, ToAgent};
 use csnap_server::shell::{FenceAgent, ServerAccess, ServerConfig};
 use csnap_storage::posix::Backend;
 use csnap_store::shell::StoreConfig;
-use csnap_transport::{Account, Tls};
+use csnap_transport::Tls;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -37,9 +40,6 @@ const RUNNER_PAUSE: Duration = Duration::from_secs(2);
 /// Descriptors that every daemon asks for, as far as the hard limit goes: of an exporter, which needs the most, a
 /// connection takes one and each layer of a thin volume two. So many systemd allows a service.
 const DESCRIPTORS: u64 = 524_288;
-
-/// Set by `csnap up`, which reads the standard output of its daemons and of theirs.
-pub(crate) const ERRORS_TO_STDOUT: &str = "CSNAP_UP_READS_ERRORS";
 
 /// Tells `csnap up`, if it has started this daemon, the error that the daemon exits with.
 pub(crate) fn tell_up(prefix: &str, error: &anyhow::Error) {
@@ -149,8 +149,22 @@ pub(crate) fn store(store: &crate::args::Store) -> anyhow::Result<()> {
     // As for the exporter: the kernel may need this process in order to free memory.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let config = StoreConfig::parse(&read(&daemon)?.0, &daemon.config)?;
-    crate::cluster::replica_dir::check_mounted(&daemon.config, &config.dir)?;
+    csnap_host::machine::replica_dir::check_mounted(&daemon.config, &config.dir)?;
     block_on(async { csnap_store::shell::run_boxed(config, Box::pin(ready_until(shutdown()?))).await })
+}
+
+/// `csnap host`
+pub(crate) fn host(daemon: &Daemon) -> anyhow::Result<()> {
+    start(daemon)?;
+    csnap_host::daemon::run(&daemon.config, env!("CSNAP_VERSION"), daemon.supervisor_pid.is_some())
+}
+
+/// `csnap devices`
+pub(crate) fn devices(daemon: &Daemon) -> anyhow::Result<()> {
+    // The kernel may need a reconnection in order to free memory.
+    let _ = rustix::process::configure_io_flusher_behavior(true);
+    let (config, _) = begin(daemon)?;
+    csnap_devices::service::run(config.node, &config.agent_sock)
 }
 
 /// `csnap export`
@@ -201,7 +215,7 @@ fn run_exporter(config: NodeConfig, takes_over: bool) -> anyhow::Result<()> {
 }
 
 /// What every daemon of a node does first, while it has one thread.
-pub(crate) fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
+fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
     let (text, hosts) = read(daemon)?;
     let config = NodeConfig::parse(&text, &daemon.config)?;
     let tls = config.tls.clone();
@@ -225,21 +239,8 @@ fn read(daemon: &Daemon) -> anyhow::Result<(String, Hosts)> {
     Ok((hosts.resolve_in(&text, &daemon.config)?, hosts))
 }
 
-pub(crate) fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
-    let mut access = LocalAccess::default();
-    let group = config.nbd_unix_group.as_ref().map(Account::gid).transpose();
-    access.unix_group = group.map_err(anyhow::Error::msg).context("nbd_unix_group")?;
-    let users =
-        config.nbd_tcp_users.as_ref().map(|users| users.iter().map(Account::uid).collect()).transpose();
-    access.tcp_users = users.map_err(anyhow::Error::msg).context("nbd_tcp_users")?;
-    access.vhost_records = Some(config.state.join("vhost-user"));
-    access.guest_records = Some(config.state.join("guests"));
-    access.exits_when_fenced = true;
-    Ok(access)
-}
-
 /// Ties the process to its supervisor, logs to stderr, and raises what it may have open.
-pub(crate) fn start(daemon: &Daemon) -> anyhow::Result<()> {
+fn start(daemon: &Daemon) -> anyhow::Result<()> {
     if let Some(supervisor) = daemon.supervisor_pid {
         supervisor::tie_to(supervisor)?;
     }
@@ -276,41 +277,13 @@ fn program(
 ) -> anyhow::Result<Vec<OsString>> {
     let config = config.canonicalize().with_context(|| config.display().to_string())?;
     let mut words: Vec<OsString> =
-        vec![crate::binary::path()?.into(), daemon.into(), "--config".into(), config.into()];
+        vec![binary::path()?.into(), daemon.into(), "--config".into(), config.into()];
     words.extend(supervisor.into_iter().flat_map(|pid| ["--supervisor-pid".into(), pid.to_string().into()]));
     words.extend(hosts.encode().into_iter().flat_map(|hosts| ["--resolved".into(), hosts.into()]));
     Ok(words)
 }
 
-pub(crate) fn block_on(daemon: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
-    let result = runtime.block_on(daemon);
-    runtime.shutdown_background();
-    result
-}
-
-/// Tells systemd that the daemon is ready when it begins to wait for `shutdown`: by then its sockets listen.
-pub(crate) async fn ready_until(shutdown: impl Future<Output = ()>) {
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!("cannot notify systemd: {error}");
-    }
-    shutdown.await;
-}
-
-/// Done at the first SIGTERM or SIGINT.
-pub(crate) fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    })
-}
-
-/// The same, or a soft stop at SIGUSR1: that gives guests errors, so it is no signal that a terminal sends.
+/// As [`shutdown`], or a soft stop at SIGUSR1: that gives guests errors, so it is no signal that a terminal sends.
 fn exporter_stop() -> anyhow::Result<impl Future<Output = Stop>> {
     let (shutdown, mut soft) = (shutdown()?, signal(SignalKind::user_defined1())?);
     Ok(async move {

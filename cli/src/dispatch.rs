@@ -15,11 +15,11 @@ use tokio::time::sleep;
 use crate::args::repo::BackupUse;
 use crate::args::{self, Command, Config, LockdUse, ServerUse};
 use crate::commands::{
-    attach, cert, check, config, du, guest, health, history, lockd, lockspace, manual, node, pool, repo,
-    salvage, schedule, snapshot, status, top, transfer, trash, volume,
+    attach, cert, check, cluster, config, du, guest, health, history, lockd, lockspace, manual, node, pool,
+    repo, salvage, schedule, snapshot, status, top, transfer, trash, volume,
 };
 use crate::monitor::metrics;
-use crate::{cluster, daemon, device, output, stores};
+use crate::{daemon, output, stores};
 
 /// How long a command waits before it asks whether the stores are the reason.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(4);
@@ -103,9 +103,10 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::History => history::show(json, &cluster.history().await?),
 
         Command::Attach(command) => attach::run(cluster, json, &command).await,
-        Command::Detach { device } => {
-            output::done(json, &json!({ "detached": device::detach(dir, &device).await?.to_string_lossy() }))
-        }
+        Command::Detach { device } => output::done(
+            json,
+            &json!({ "detached": csnap_devices::detach(dir, &device).await?.to_string_lossy() }),
+        ),
         Command::Qemu(disk) => guest::qemu(cluster, json, &disk).await,
         Command::Libvirt(disk) => guest::libvirt(cluster, json, &disk).await,
 
@@ -149,7 +150,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::Pool(args::Pool::Upgrade) => {
             pool::run(cluster, json, args::Pool::Upgrade).await?;
             // The pool works without a member record.
-            cluster::create_record_if_missing(dir)
+            csnap_host::commands::members::create_record_if_missing(dir)
                 .await
                 .unwrap_or_else(|error| output::note(csnap::internal::one_line(&error)));
             Ok(())

@@ -3,11 +3,8 @@
 //! It parses, calls the crate `csnap`, and prints. It holds no state. Exit status: 0 done, 1 refused or failed (one line on stderr: what, why, what to do), 2 usage.
 
 mod args;
-mod binary;
-mod cluster;
 mod commands;
 mod daemon;
-mod device;
 mod dispatch;
 mod lock;
 mod monitor;
@@ -32,7 +29,8 @@ fn main() -> ExitCode {
             std::process::abort();
         }));
     }
-    let _ = binary::path();
+    let _ = csnap::internal::binary::path();
+    csnap::internal::process::on_notice(|text| output::note(text));
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,
@@ -61,13 +59,13 @@ fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<ExitCode> {
             daemon::server(&daemon).inspect_err(tell_up("server: "))?
         }
         Command::Attach(ref attach) if let Ok(AttachUse::Keep(remote, device)) = attach.usage() => {
-            device::keep(remote, device, attach.shape)?
+            csnap_devices::keep(remote, device, attach.shape())?
         }
-        Command::Host(daemon) => cluster::run_host(&daemon)?,
-        Command::Devices(daemon) => device::service::run(&daemon)?,
+        Command::Host(daemon) => daemon::host(&daemon)?,
+        Command::Devices(daemon) => daemon::devices(&daemon)?,
         Command::BackupRunner(daemon) => daemon::backup_runner(&daemon)?,
         Command::Up(up) => up::run(dir, up)?,
-        Command::Cluster(Cluster::Supervise { root }) => cluster::supervise(&root)?,
+        Command::Cluster(Cluster::Supervise { root }) => csnap_host::machine::supervise::supervise(&root)?,
         Command::Lock(lock) => return Ok(lock::run(dir, json, lock)),
         Command::Kv(kv) => return Ok(lock::run_kv(dir, json, kv)),
         command => return dispatch::run(dir, json, command),

@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use csnap::Event;
+pub(crate) use csnap::internal::text::quoted;
 use csnap::internal::{code_of, one_line};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -105,12 +106,6 @@ pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
         format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end())
     };
     all.into_iter().map(line).collect()
-}
-
-/// For a shell.
-pub(crate) fn quoted(text: &str) -> String {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._,=@:".contains(&byte));
-    if is_plain && !text.is_empty() { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

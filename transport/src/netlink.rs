@@ -84,7 +84,10 @@ mod tests {
     fn attributes_are_found_where_they_were_put() {
         let all = [attribute(10, b"odd"), attribute(1 | NESTED, &[7; 4]), attribute(2, &[9; 8])].concat();
         assert_eq!(all.len() % 4, 0);
-        assert_eq!([10, 1, 2, 7].map(|kind| find(&all, kind)), [Some(&b"odd"[..]), Some(&[7; 4]), Some(&[9; 8]), None]);
+        assert_eq!(
+            [10, 1, 2, 7].map(|kind| find(&all, kind)),
+            [Some(&b"odd"[..]), Some(&[7; 4]), Some(&[9; 8]), None]
+        );
         for length in 0..all.len() {
             assert_eq!(find(&all[..length], 2), None);
         }

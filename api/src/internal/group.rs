@@ -218,6 +218,26 @@ pub async fn request(lockds: &Lockds, request: GroupRequest) -> anyhow::Result<S
     }
 }
 
+/// Adds the lockd at this address, which says itself who it is. `new` names it in errors.
+pub async fn add(lockds: &Lockds, address: &Address, new: impl std::fmt::Display) -> anyhow::Result<String> {
+    let view = show(lockds, address)
+        .await
+        .with_context(|| format!("cannot add {new}: that lockd must be running"))?;
+    let own = view.replicas.iter().find(|one| one.replica == view.own);
+    let own = own.with_context(|| format!("lockd at {address} did not report its replica number"))?;
+    let node =
+        own.node.clone().with_context(|| format!("lockd at {address} did not report its node name"))?;
+    let peer = own.peer.with_context(|| {
+        format!(
+            "lockd on {node} has no `peer_listen`, so the other replicas cannot reach it; set `peer_listen` \
+             and `peers`, then restart it"
+        )
+    })?;
+    let others: Vec<_> = lockds.addresses().iter().filter(|known| *known != address).cloned().collect();
+    let others = if others.is_empty() { lockds.clone() } else { lockds.at(others) };
+    request(&others, GroupRequest::Add { replica: own.replica, node, address: peer }).await
+}
+
 /// A request about lockspaces.
 pub async fn request_space(lockds: &Lockds, request: SpaceRequest) -> anyhow::Result<SpaceReply> {
     match lead(lockds, ToLockd::Space(request), SPACE_WITHIN).await? {

@@ -3,6 +3,7 @@
 //! Not part of the API: this is visible only because the `csnap` binary also starts and administers those daemons.
 
 pub mod agents;
+pub mod binary;
 pub mod devices;
 mod diagnosis;
 pub mod exporters;
@@ -11,8 +12,11 @@ pub mod hosts;
 pub mod installed;
 pub mod lockds;
 pub mod pool;
+pub mod process;
 pub mod random;
 pub mod reservation;
+pub mod scrub;
+pub mod store_orders;
 pub mod stores;
 pub mod text;
 

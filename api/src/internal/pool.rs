@@ -9,12 +9,13 @@ use csnap_proto::{Feature, PoolId};
 use csnap_server::check::served_by;
 use csnap_server::term::{Pool, PoolError, PoolToml, create_pool, names, open_pool};
 use csnap_storage::pool::{Location, PoolStorage, is_directory};
-use csnap_storage::posix::probe::{self, Report};
+use csnap_storage::posix::probe::{self, Report, Verdict};
 use csnap_storage::posix::{Backend, PosixOptions, directory};
 use csnap_storage::rados::{self, RadosStorage};
 use csnap_storage::replicated::ReplicatedStorage;
 
 use super::agents;
+use super::process::notice;
 use super::random::draw;
 use super::stores::Stores;
 use crate::error::fail;
@@ -85,6 +86,25 @@ pub async fn create(
     // No other program can open a volume's file there, which is the only advantage of the in-place layout.
     let toml = if is_directory(path) { toml } else { toml.with(Feature::ThinByDefault.into()) };
     Ok((create_pool(storage, &toml).await?, report))
+}
+
+/// Creates a pool, and says what its storage lacks. Returns its id, and whether it is shared.
+pub async fn create_at(path: &Path, shared: bool) -> anyhow::Result<(PoolId, bool)> {
+    check_address(path)?;
+    let created = async { create(&open_for_creation(path, shared).await?, path, shared).await };
+    let (made, report) = created.await.with_context(|| format!("pool {}", path.display()))?;
+    for row in &report.rows {
+        if let Verdict::Missing(instead) = &row.verdict {
+            notice(format_args!("this file system lacks \"{}\": {instead}", row.property));
+        }
+    }
+    if shared && report.mount.kind == "fuse.glusterfs" {
+        notice(format_args!("if you have not yet, {}", report.mount.coherence_cure()));
+    }
+    if !shared && report.mount.is_networked() {
+        notice(format_args!("only one host may use this pool; for several hosts, create it with --shared"));
+    }
+    Ok((made.id(), made.toml.shared))
 }
 
 /// Creates the pool, finishes a half-created one, or checks that this version can use the existing one.

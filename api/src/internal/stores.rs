@@ -329,3 +329,16 @@ pub fn word_for(role: Role) -> &'static str {
         Role::Away => "away",
     }
 }
+
+/// One line, for `csnap status`.
+pub fn summary(survey: &Survey) -> String {
+    if let Some(why) = survey.outage() {
+        return format!("{why}; guests wait");
+    }
+    let state = |member: &MemberView| {
+        let lag = (member.role != Role::Leader && member.lag_entries > 0)
+            .then(|| format!(" ({} behind)", member.lag_entries));
+        format!("{} {}{}", member.node, word_for(member.role), lag.unwrap_or_default())
+    };
+    survey.members().iter().map(state).collect::<Vec<_>>().join(", ")
+}

@@ -41,6 +41,12 @@ pub fn nbd_uri(base: &str, export: &str) -> String {
     format!("{address}{slash}{export}{query}")
 }
 
+/// For a shell.
+pub fn quoted(text: &str) -> String {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._,=@:".contains(&byte));
+    if is_plain && !text.is_empty() { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 pub(crate) fn system_time(time: WallMillis) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(time.0)
 }

@@ -5,8 +5,7 @@ use std::str::FromStr;
 
 use clap::Args;
 use csnap::Selector;
-
-use crate::device::{AUTO, DeviceShape, Remote};
+use csnap_devices::{AUTO, DeviceShape, Remote};
 
 #[derive(Debug, Args)]
 pub(crate) struct Attach {
@@ -30,7 +29,7 @@ pub(crate) struct Attach {
     #[arg(long, conflicts_with_all = ["list", "uri", "multi"])]
     pub(crate) movable: bool,
     #[command(flatten)]
-    pub(crate) shape: DeviceShape,
+    shape: Shape,
     /// Run as the background process that reconnects a device.
     #[arg(long, hide = true, requires = "uri")]
     keep: bool,
@@ -68,6 +67,10 @@ pub(crate) enum AttachUse<'a> {
 }
 
 impl Attach {
+    pub(crate) fn shape(&self) -> DeviceShape {
+        DeviceShape { block_size: self.shape.block_size, connections: self.shape.connections }
+    }
+
     /// The use, if the arguments are of one.
     pub(crate) fn usage(&self) -> Result<AttachUse<'_>, &'static str> {
         let by_uri = |uri, device| {
@@ -87,4 +90,28 @@ impl Attach {
             _ => Err("csnap attach takes VOL, VOL DEVICE, --uri URI DEVICE, or --list"),
         }
     }
+}
+
+/// Sector of a device, unless given: what disks of guests have.
+const BLOCK_BYTES: u32 = 512;
+
+/// How a kernel device is set up.
+#[derive(Clone, Copy, Debug, Args)]
+struct Shape {
+    /// Logical block size of the device in bytes: 512, 1024, 2048 or 4096. Always use the same value for a
+    /// volume, or its partitions will not be found.
+    #[arg(long, default_value_t = BLOCK_BYTES, value_parser = parse_block)]
+    block_size: u32,
+    /// Number of NBD connections, 1 to 16. With more than one, the kernel resends a request that takes over
+    /// 30 s, and the original may still complete later, over newer data.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=16))]
+    connections: u8,
+}
+
+fn parse_block(text: &str) -> Result<u32, String> {
+    let bytes = csnap_proto::quantity::size(text)
+        .ok()
+        .and_then(|bytes| u32::try_from(bytes).ok())
+        .filter(|bytes| bytes.is_power_of_two() && (512..=4096).contains(bytes));
+    bytes.ok_or_else(|| "the block size must be 512, 1024, 2048 or 4096".to_owned())
 }

@@ -4,12 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use csnap::Name;
-
-/// Ten years: the authority is exchanged by hand.
-pub(crate) const AUTHORITY_DAYS: u32 = 3650;
-
-/// Two years.
-pub(crate) const CERTIFICATE_DAYS: u32 = 730;
+use csnap_host::ca::{AUTHORITY_DAYS, CERTIFICATE_DAYS};
 
 /// Longest that anything is valid: what the dates of certificates can say is far beyond.
 const DAYS_MAX: i64 = 36_500;

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use csnap_host::Host;
 use csnap_proto::{Name, quantity};
-
-use super::host::Host;
 
 const DAY_SECONDS: u64 = 86_400;
 

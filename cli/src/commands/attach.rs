@@ -4,11 +4,11 @@ use std::path::Path;
 
 use anyhow::bail;
 use csnap::{Cluster, Sharing, Target};
+use csnap_devices::{DeviceShape, Remote};
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use serde_json::json;
 
 use crate::args::{Attach, AttachUse};
-use crate::device::{self, DeviceShape, Remote};
 use crate::output;
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, attach: &Attach) -> anyhow::Result<()> {
@@ -29,20 +29,20 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, attach: &Attach) -> anyho
         AttachUse::Connect(target, device) => {
             let target = cluster.resolve(target).await?;
             let uri = cluster.nbd_uris(&target, sharing).await?.swap_remove(0);
-            let block_size = if attach.multi { MULTI_BLOCK_BYTES } else { attach.shape.block_size };
+            let block_size = if attach.multi { MULTI_BLOCK_BYTES } else { attach.shape().block_size };
             connect(
                 json,
                 uri.parse().map_err(anyhow::Error::msg)?,
                 Some((cluster, target, sharing)),
                 device,
-                DeviceShape { block_size, ..attach.shape },
+                DeviceShape { block_size, ..attach.shape() },
             )
             .await
         }
         AttachUse::ConnectTo(remote, device) => {
-            connect(json, remote.clone(), None, device, attach.shape).await
+            connect(json, remote.clone(), None, device, attach.shape()).await
         }
-        AttachUse::List => device::list(json),
+        AttachUse::List => list(json),
         AttachUse::Keep(..) => bail!("internal error: this command was dispatched to the wrong handler"),
     }
 }
@@ -55,9 +55,20 @@ async fn connect(
     shape: DeviceShape,
 ) -> anyhow::Result<()> {
     let uri = remote.to_string();
-    let device = device::attach(remote, of, wanted, shape).await?;
+    let device = csnap_devices::attach(remote, of, wanted, shape).await?;
     if wanted.is_none() && !json {
         return output::print(&format!("{}\n", device.display()));
     }
     output::done(json, &json!({ "attached": wanted.unwrap_or(&device).to_string_lossy(), "uri": uri }))
+}
+
+fn list(json: bool) -> anyhow::Result<()> {
+    let rows = csnap_devices::list()?.into_iter().map(|(device, uri)| (device.display().to_string(), uri));
+    if json {
+        return output::json(&rows.map(|(device, uri)| json!({ "device": device, "uri": uri })).collect());
+    }
+    output::print(&output::table(
+        &["DEVICE", "URI"],
+        &Vec::from_iter(rows.map(|(device, uri)| vec![device, uri])),
+    ))
 }

@@ -13,8 +13,8 @@ use csnap_proto::{Epoch, VolumeId};
 use serde_json::{Value, json};
 
 use crate::args::guest::{DiskArgs, LibvirtDisk, QemuDisk, Version};
-use crate::device::Remote;
 use crate::output::{self, quoted};
+use csnap_devices::Remote;
 
 /// How long a guest's requests wait for an exporter: a year, as on a kernel device. QEMU has no setting for an unlimited wait.
 const RECONNECT_SECONDS: u32 = 365 * 86_400;

@@ -40,28 +40,12 @@ async fn show(lockds: &Lockds, json: bool) -> anyhow::Result<()> {
     if json { output::json(&as_json(&gathered)) } else { output::print(&as_text(&gathered)) }
 }
 
-/// The new one says itself who it is.
-pub(crate) async fn add(lockds: &Lockds, new: &Whom) -> anyhow::Result<String> {
+async fn add(lockds: &Lockds, new: &Whom) -> anyhow::Result<String> {
     let address = match new {
         Whom::Address(address) => address.clone(),
         Whom::Replica(_) | Whom::Node(_) => find_new(&group::gather(lockds).await, new)?,
     };
-    let view = group::show(lockds, &address)
-        .await
-        .with_context(|| format!("cannot add {new}: that lockd must be running"))?;
-    let own = view.replicas.iter().find(|one| one.replica == view.own);
-    let own = own.with_context(|| format!("lockd at {address} did not report its replica number"))?;
-    let node =
-        own.node.clone().with_context(|| format!("lockd at {address} did not report its node name"))?;
-    let peer = own.peer.with_context(|| {
-        format!(
-            "lockd on {node} has no `peer_listen`, so the other replicas cannot reach it; set `peer_listen` \
-             and `peers`, then restart it"
-        )
-    })?;
-    let others: Vec<_> = lockds.addresses().iter().filter(|known| **known != address).cloned().collect();
-    let others = if others.is_empty() { lockds.clone() } else { lockds.at(others) };
-    group::request(&others, GroupRequest::Add { replica: own.replica, node, address: peer }).await
+    group::add(lockds, &address, new).await
 }
 
 /// Among those that answer: one that is no member before one that is.

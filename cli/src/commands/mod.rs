@@ -3,6 +3,7 @@
 pub(crate) mod attach;
 pub(crate) mod cert;
 pub(crate) mod check;
+pub(crate) mod cluster;
 pub(crate) mod config;
 mod difference;
 pub(crate) mod du;

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use csnap::internal::pool;
 use csnap::{Cluster, PoolUpgrade};
-use csnap_proto::PoolId;
 use csnap_storage::posix::probe::{Mount, Report, Row, Verdict};
 use serde_json::json;
 
@@ -18,7 +17,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Pool) -> anyhow:
             let present = if if_not_exists { pool::open(&path).await.ok() } else { None };
             let (id, shared) = match &present {
                 Some(pool) => (pool.id(), pool.toml.shared),
-                None => create(&path, shared).await?,
+                None => pool::create_at(&path, shared).await?,
             };
             output::done(
                 json,
@@ -37,25 +36,6 @@ async fn upgrade(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         [] => output::print("the pool has all features already\n"),
         _ => output::print(&format!("enabled: {}\n", enabled.join(", "))),
     }
-}
-
-/// Returns its id, and whether it is shared.
-pub(crate) async fn create(path: &Path, shared: bool) -> anyhow::Result<(PoolId, bool)> {
-    pool::check_address(path)?;
-    let created = async { pool::create(&pool::open_for_creation(path, shared).await?, path, shared).await };
-    let (made, report) = created.await.with_context(|| format!("pool {}", path.display()))?;
-    for row in &report.rows {
-        if let Verdict::Missing(instead) = &row.verdict {
-            eprintln!("csnap: this file system lacks \"{}\": {instead}", row.property);
-        }
-    }
-    if shared && report.mount.kind == "fuse.glusterfs" {
-        eprintln!("csnap: if you have not yet, {}", report.mount.coherence_cure());
-    }
-    if !shared && report.mount.is_networked() {
-        eprintln!("csnap: only one host may use this pool; for several hosts, create it with --shared");
-    }
-    Ok((made.id(), made.toml.shared))
 }
 
 async fn probe(path: &Path, json: bool) -> anyhow::Result<()> {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::secrets;
 use crate::args::repo::{Access, Named, Repo, Restore};
-use crate::{daemon, output};
+use crate::output;
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow::Result<()> {
     match command {
@@ -46,7 +46,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
                 .await?
                 .serve_until(&socket, async { stopped.await.unwrap_or(()) })
                 .await?;
-            let shutdown = daemon::shutdown()?;
+            let shutdown = csnap::internal::process::shutdown()?;
             print(json, &json!({ "uri": uri }), &format!("serving {}\n", nbd_uri(&uri, "VOL@SNAP")))?;
             tokio::join!(serving, async {
                 shutdown.await;

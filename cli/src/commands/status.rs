@@ -125,8 +125,11 @@ pub(crate) fn summary(status: &Status) -> String {
         (None, Some(lockd)) => format!("leader {}", lockd.leader),
         (None, None) => "not responding".to_owned(),
     };
-    let stores =
-        status.daemons.stores.as_ref().map(|survey| format!("stores  {}\n", stores::summary(survey)));
+    let stores = status
+        .daemons
+        .stores
+        .as_ref()
+        .map(|survey| format!("stores  {}\n", csnap::internal::stores::summary(survey)));
     let pool = match &status.pool {
         Some(pool) => {
             let free = pool.free_bytes.map_or("free space unknown".to_owned(), |bytes| size(bytes) + " free");

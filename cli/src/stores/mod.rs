@@ -1,27 +1,21 @@
 //! `csnap store`: shows and changes the replicas of a replicated pool.
 
 mod recover;
-pub(crate) mod scrub;
+mod scrub;
 
-use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
-use anyhow::bail;
 use csnap::internal::fail;
-use csnap::internal::stores::{Line, Stores, Survey, show, word_for};
+use csnap::internal::store_orders::{ORDER_WITHIN, add, order};
+use csnap::internal::stores::{Line, Stores, Survey, word_for};
 use csnap::internal::text::size;
 use csnap_proto::Name;
 use csnap_store::message::{MemberView, Order, Response, Role};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::args::StoreAction;
 use crate::output;
-
-/// An order outlasts an election.
-const ORDER_WITHIN: Duration = Duration::from_secs(10);
-const ASK_AGAIN: Duration = Duration::from_millis(50);
 
 pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::Result<()> {
     let at = match action {
@@ -69,19 +63,6 @@ fn member<'a>(survey: &'a Survey, node: &Name) -> anyhow::Result<&'a MemberView>
         Some(member) => Ok(member),
         None => fail!(NotFound, "{node} has no replica; see csnap store show"),
     }
-}
-
-/// One line, for `csnap status`.
-pub(crate) fn summary(survey: &Survey) -> String {
-    if let Some(why) = survey.outage() {
-        return format!("{why}; guests wait");
-    }
-    let state = |member: &MemberView| {
-        let lag = (member.role != Role::Leader && member.lag_entries > 0)
-            .then(|| format!(" ({} behind)", member.lag_entries));
-        format!("{} {}{}", member.node, word_for(member.role), lag.unwrap_or_default())
-    };
-    survey.members().iter().map(state).collect::<Vec<_>>().join(", ")
 }
 
 pub(crate) fn as_json(survey: &Survey) -> Value {
@@ -138,72 +119,6 @@ fn table(survey: &Survey) -> String {
         &survey.members().iter().map(row).collect::<Vec<_>>(),
     );
     table + &survey.outage().map(|why| format!("{why}; guests wait\n")).unwrap_or_default()
-}
-
-pub(crate) async fn add(
-    stores: &Stores,
-    survey: &Survey,
-    node: &Name,
-    address: SocketAddr,
-) -> anyhow::Result<()> {
-    check_new(survey, node, address).await?;
-    order(stores, Order::Add { node: node.clone(), address }, |survey| survey.member(node).is_some()).await
-}
-
-/// A typing mistake must not become a member.
-async fn check_new(survey: &Survey, node: &Name, address: SocketAddr) -> anyhow::Result<()> {
-    if let Some(known) =
-        survey.members().iter().find(|member| member.node == *node || member.address == address)
-    {
-        fail!(Exists, "{} already has a replica, at {}", known.node, known.address);
-    }
-    match show(address).await {
-        Ok(view) if view.seen_by != *node => {
-            fail!(Invalid, "the store at {address} is that of {}, not of {node}", view.seen_by)
-        }
-        Ok(view) if view.term > 0 => fail!(
-            Invalid,
-            "the store at {address} has held a replica before; stop it, remove everything in its directory, including .replica, and start it again"
-        ),
-        Ok(_) => Ok(()),
-        Err(why) => fail!(
-            Unavailable,
-            "cannot reach a store at {address}: {why}; check the address, or start it first"
-        ),
-    }
-}
-
-/// Gives the leader an order, until it is done or refused. `is_done` recognises one whose answer was lost.
-pub(crate) async fn order(
-    stores: &Stores,
-    order: Order,
-    is_done: impl Fn(&Survey) -> bool,
-) -> anyhow::Result<()> {
-    let until = Instant::now() + ORDER_WITHIN;
-    loop {
-        let survey = stores.survey().await;
-        if let Some(leader) = survey.leader() {
-            if is_done(&survey) {
-                return Ok(());
-            }
-            match timeout(ORDER_WITHIN / 2, async { Line::to(leader.address).await?.ask(&order).await }).await
-            {
-                Ok(Ok(Response::Done)) => return Ok(()),
-                Ok(Ok(Response::Refused(why))) => bail!("{why}"),
-                _ => {}
-            }
-        }
-        if Instant::now() > until {
-            fail!(
-                Unavailable,
-                "{}",
-                survey
-                    .outage()
-                    .unwrap_or_else(|| "the stores did not get it done; see csnap store show".to_owned())
-            );
-        }
-        sleep(ASK_AGAIN).await;
-    }
 }
 
 async fn journal(survey: &Survey, node: Option<Name>, count: u32, json: bool) -> anyhow::Result<()> {

@@ -7,10 +7,10 @@ use csnap::internal::agents;
 use csnap::{Cluster, VolumeOptions};
 use csnap_proto::message::local::ServerState;
 
-use super::child::Supervised;
 use super::layout::{Layout, NodeDir, first_volume};
-use super::tell::tell_once;
 use crate::output;
+use csnap_host::machine::child::Supervised;
+use csnap_host::machine::tell::tell_once;
 
 /// Size of the first volume: enough to play with, nothing until it is written.
 const FIRST_VOLUME_BYTES: u64 = 1 << 30;

@@ -31,9 +31,10 @@ pub(super) async fn grow(layout: &Layout) {
         if let Some(add) = first_apart(&gathered) {
             match group::request(&lockds, add).await {
                 Ok(done) => crate::output::note(done),
-                Err(error) => {
-                    super::tell::tell_once("", &format!("cannot add a lockd to the group yet: {error:#}"))
-                }
+                Err(error) => csnap_host::machine::tell::tell_once(
+                    "",
+                    &format!("cannot add a lockd to the group yet: {error:#}"),
+                ),
             }
         }
         tokio::time::sleep(LOOK_AGAIN).await;

@@ -31,10 +31,10 @@ use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::child::Program;
 use super::files::{make_dir, node_name, write};
-use super::tell::tell_once;
 use crate::args;
+use csnap_host::machine::child::Program;
+use csnap_host::machine::tell::tell_once;
 
 /// Agents start after this long even if no lockd answers.
 const LOCKDS_WITHIN: Duration = Duration::from_secs(3);

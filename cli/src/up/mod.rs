@@ -5,29 +5,22 @@
 //! data; killed at any moment, it leaves nothing running (every child is tied to it) and nothing that the next `up`
 //! does not clean.
 
-pub(crate) mod child;
 mod files;
 mod first;
 mod grow;
 mod layout;
-mod log;
 mod stores;
-mod tell;
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Context;
 use csnap::internal::{agents, pool};
+use csnap_host::machine::child::{EXPORTERS_WITHIN, Supervised, stop_all};
 use csnap_proto::message::local::ToAgent;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{args, output};
-use child::Supervised;
 use layout::Layout;
-
-/// An exporter that has not ended by then is left to end with us.
-pub(crate) const EXPORTERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Runs until ^C or SIGTERM.
 pub(crate) fn run(dir: &Path, up: args::Up) -> anyhow::Result<()> {
@@ -94,12 +87,5 @@ async fn stop_exporters(layout: &Layout) {
     for answer in asked {
         // An agent that does not answer is stopped next; its exporter ends with us.
         let _ = answer.await;
-    }
-}
-
-pub(crate) async fn stop_all(children: Vec<Supervised>) {
-    children.iter().for_each(Supervised::ask_to_stop);
-    for child in children {
-        child.stopped().await;
     }
 }

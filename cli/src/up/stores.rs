@@ -8,8 +8,8 @@ use anyhow::Context;
 use csnap_storage::replicated::Address;
 use csnap_store::shell::StoreConfig;
 
-use super::child::Program;
 use super::files::{make_dir, node_name, write};
+use csnap_host::machine::child::Program;
 
 /// All replicas lie on one disk here.
 const JOURNAL_BYTES: u64 = 256 << 20;

@@ -126,8 +126,7 @@ mod tests {
     #[test]
     fn a_mount_names_its_device_however_it_is_mounted() {
         let raw =
-            parse(r"90 25 0:5 /nbd12 /pods/a\040-\040b\134 ro,nosuid shared:2 - devtmpfs udev rw")
-                .unwrap();
+            parse(r"90 25 0:5 /nbd12 /pods/a\040-\040b\134 ro,nosuid shared:2 - devtmpfs udev rw").unwrap();
         assert_eq!((raw.point.to_str(), raw.device.to_str()), (Some(r"/pods/a - b\"), Some("/dev/nbd12")));
         assert!(raw.file_system.is_none() && raw.is_read_only && !raw.has_failed);
         for (options, has_failed) in

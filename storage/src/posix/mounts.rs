@@ -34,7 +34,8 @@ pub fn parse(table: &[u8]) -> Vec<Entry> {
     let entry = |line: &[u8]| {
         let fields = Vec::from_iter(line.split(|byte| *byte == b' '));
         let (own, shared) = fields.split_at(fields.iter().position(|field| *field == b"-")?);
-        let ([_, _, number, root, point, options, ..], [_, kind, source, shared_options, ..]) = (own, shared) else {
+        let ([_, _, number, root, point, options, ..], [_, kind, source, shared_options, ..]) = (own, shared)
+        else {
             return None;
         };
         Some(Entry {

@@ -131,8 +131,11 @@ mod tests {
 
     #[test]
     fn a_soft_nfs_mount_is_fatal() {
-        let verdict =
-            |table: &str| Mount::find(mounts::parse(table.as_bytes()), "0:40", Path::new("/")).retries().map(|row| row.verdict);
+        let verdict = |table: &str| {
+            Mount::find(mounts::parse(table.as_bytes()), "0:40", Path::new("/"))
+                .retries()
+                .map(|row| row.verdict)
+        };
         assert!(matches!(verdict(TABLE), Some(Verdict::Fatal(cure)) if cure.contains("hard")));
         assert_eq!(verdict(&TABLE.replace("soft", "hard")), Some(Verdict::Works));
     }

@@ -1,0 +1,125 @@
+//! `csnap cluster`
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use csnap::internal::text::{quoted, utc};
+use csnap_host::commands::init::{self, Bundles};
+use csnap_host::commands::install::{self, Started};
+use csnap_host::commands::show::{self, Members, Row};
+use csnap_host::commands::{join, members, online, upgrade};
+use serde_json::{Value, json};
+
+use crate::args::Cluster;
+use crate::output;
+
+pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Result<()> {
+    let (object, text) = match command {
+        Cluster::Init { pool, replicated, out, certificate_lifetime, hosts } => {
+            let (is_replicated, pool) = (replicated.is_some(), pool.or(replicated).unwrap_or_default());
+            bundles(&init::init(&pool, is_replicated, &out, certificate_lifetime, hosts).await?)
+        }
+        Cluster::Add { host, out } => bundles(&init::add(dir, out, host)?),
+        Cluster::Install { bundle, root } => {
+            installed(&install::run(&bundle, root.as_deref()).await?, root.is_some())
+        }
+        Cluster::Token { host, expires } => {
+            let (token, expiry) = members::token(dir, host, expires).await?;
+            (json!({ "token": token, "expires_ms": expiry * 1000 }), token)
+        }
+        Cluster::Join { token, root } => {
+            let (node, layout, has) = join::run(&token, root.as_deref()).await?;
+            let [config, dir] = [&layout.config, &layout.run].map(|dir| dir.to_string_lossy());
+            (
+                json!({ "node": node, "config": config, "dir": dir }),
+                format!("{node} has joined the cluster, with {has}"),
+            )
+        }
+        Cluster::Show => show::run(dir).await.map(|members| (json!(members), table(&members)))?,
+        Cluster::Replace { old, with } => {
+            let (has, stays) = members::replace(dir, &old, &with).await?;
+            let next = stays.then(|| format!("; if {old} is to go, run csnap cluster remove {old}"));
+            (
+                json!({ "replaced": old, "with": with }),
+                format!("{with} has {has}{}", next.unwrap_or_default()),
+            )
+        }
+        Cluster::Remove { host } => {
+            members::remove(dir, &host).await?;
+            (json!({ "removed": host }), format!("{host} is removed, and its certificates are revoked"))
+        }
+        Cluster::SetAddress { host } => {
+            members::set_address(dir, &host).await?;
+            (
+                json!({ "node": host.name, "address": host.address }),
+                format!("{} is at {}", host.name, host.address),
+            )
+        }
+        Cluster::SetAuthority { directory } => {
+            let node = members::set_authority(dir, &directory).await?;
+            (json!({ "authority": node }), format!("{node} has the authority"))
+        }
+        Cluster::Upgrade => upgrade(dir, json).await?,
+        Cluster::WaitOnline => return online::wait(dir).await,
+        Cluster::GoOffline => return online::go_offline(dir, csnap_devices::shutdown::release_all).await,
+        Cluster::Supervise { .. } => anyhow::bail!("a daemon is not a command"),
+    };
+    if json { output::json(&object) } else { output::print(&(text + "\n")) }
+}
+
+fn bundles(bundles: &Bundles) -> (Value, String) {
+    let each = bundles.iter().map(|(host, bundle)| {
+        let (name, address, bundle) = (&host.name, &host.address, bundle.to_string_lossy());
+        (
+            json!({ "node": name, "address": address, "bundle": bundle }),
+            format!(
+                "copy {} to {address}, and run there: csnap cluster install {name}.bundle",
+                quoted(&bundle)
+            ),
+        )
+    });
+    let (objects, lines): (Vec<_>, Vec<_>) = each.unzip();
+    (json!({ "bundles": objects }), lines.join("\n"))
+}
+
+fn installed(Started { node, layout, daemons, how }: &Started, has_root: bool) -> (Value, String) {
+    let [config, run] = [&layout.config, &layout.run].map(|dir| dir.to_string_lossy());
+    let dir = if has_root { format!(" --dir {}", quoted(&run)) } else { String::new() };
+    let started = daemons.join(" and ").replacen(" and ", ", ", daemons.len().saturating_sub(2));
+    (
+        json!({ "node": node, "config": config, "dir": run, "started": daemons }),
+        format!(
+            "installed {node} in {config}, and started {started} {how}\nonce every host is installed, run: csnap{dir} health"
+        ),
+    )
+}
+
+fn table(Members { authority, authority_dir, members, progress }: &Members) -> String {
+    let cells = |row: &Row| {
+        let expiry =
+            row.certificate_expires_ms.map(|ms| utc(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)));
+        let known = [row.node.as_str(), &row.address, row.state].map(Some);
+        let cells =
+            known.into_iter().chain([row.lockd, row.replica, row.version.as_deref(), expiry.as_deref()]);
+        cells.map(|cell| cell.unwrap_or("-").to_owned()).collect()
+    };
+    let table = output::table(
+        &["NODE", "ADDRESS", "STATE", "LOCKD", "REPLICA", "VERSION", "CERTIFICATE UNTIL"],
+        &members.iter().map(cells).collect::<Vec<_>>(),
+    );
+    let troubles = members.iter().flat_map(|row| &row.troubles).filter(|trouble| !progress.contains(trouble));
+    let notes: String = progress.iter().chain(troubles).map(|note| format!("\n{note}")).collect();
+    format!("{table}\n{authority} has the authority, in {}{notes}", authority_dir.display())
+}
+
+async fn upgrade(dir: &Path, json: bool) -> anyhow::Result<(Value, String)> {
+    let mut restarted = Vec::new();
+    let release = upgrade::run(dir, |node, daemon| {
+        restarted.push(json!({ "node": node, "daemon": daemon }));
+        if json { Ok(()) } else { output::print(&format!("restarted the {daemon} of {node}\n")) }
+    });
+    let release = release.await?;
+    let text =
+        format!("all daemons run {release}; csnap pool upgrade enables its new features, if it has any");
+    Ok((json!({ "version": release, "restarted": restarted }), text))
+}

@@ -1,0 +1,228 @@
+//! `csnap cluster install`. Everything that can be checked is checked before the first file is written.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use csnap::internal::hosts::Hosts;
+use csnap::internal::installed::Installed;
+use csnap::internal::process::notice;
+use csnap::internal::stores::{self, Stores};
+use csnap::internal::{fail, group, lockds, pool};
+use csnap_agent::NodeConfig;
+use csnap_lockd::client::Lockds;
+use csnap_proto::message::lock::ReplicaView;
+use csnap_proto::{Name, Role};
+use csnap_server::term::names;
+use csnap_storage::Storage;
+use csnap_storage::pool::is_directory;
+use csnap_storage::posix::directory;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::local::Local;
+use crate::bundle::{Bundle, Shared};
+use crate::core::host::Host;
+use crate::core::record::{Member, Record, Service};
+use crate::machine::applied::Applied;
+use crate::machine::files::{self, ADMINISTRATOR, DAEMONS, PUBLIC, Template, write_unless_present};
+use crate::machine::services::Manager;
+use crate::machine::{address, config, replica_dir};
+use crate::wire::Request;
+
+const STORES_ANSWER_WITHIN: Duration = Duration::from_secs(30);
+
+/// A host that is set up.
+pub struct Started {
+    pub node: Name,
+    pub layout: Installed,
+    pub daemons: Vec<&'static str>,
+    /// What keeps the daemons running, in words.
+    pub how: String,
+}
+
+pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> {
+    let (bundle, manager) = (Bundle::read(bundle)?, Manager::choose(root)?);
+    let (layout, addresses) = (manager.layout(), bundle.cluster.addresses(&bundle.host));
+    address::check(&bundle.host, &bundle.cluster.lockds)
+        .with_context(|| format!("this bundle is for {}", bundle.host))?;
+    check_not_another_node(&bundle, &layout)?;
+    let services: Vec<_> =
+        [Service::Store, Service::Lockd].into_iter().filter(|service| addresses.runs(*service)).collect();
+    if services.contains(&Service::Store) {
+        replica_dir::check_is_own(&manager.dir_of(Service::Store, bundle.cluster.replica_dir.as_deref()))?;
+    }
+    prepare_host(&bundle.host, &bundle.cluster, &manager).await?;
+    if !files::config(&layout, "agent").exists() {
+        // The record may have newer addresses than the bundle.
+        Applied { addresses: Some(addresses), ..Applied::read(&layout) }.write(&layout)?;
+    }
+    let how = unpack(&bundle, &services, &manager).await?;
+    if let Some(dir) =
+        bundle.authority.clone().filter(|dir| dir.join("ca.key").exists() && !layout.record_file().exists())
+    {
+        Local::new(&layout.run)?.ask_own::<()>(&Request::TakeAuthority { dir, is_install: true }).await?;
+    }
+    if services.contains(&Service::Store) {
+        found_pool(&layout).await?;
+    }
+    if services.contains(&Service::Lockd)
+        && let Err(error) = Box::pin(readmit_lockd(&bundle, &layout)).await
+    {
+        notice(format_args!("this host's lockd is not in the group: {error:#}; repeat this command"));
+    }
+    let daemons: Vec<_> = services.iter().map(|service| service.daemon()).chain(["agent"]).collect();
+    Ok(Started { node: bundle.host.name, layout, daemons, how })
+}
+
+/// Checks that an agent could run here. Then creates the daemons' user and the directory for their configuration.
+pub(crate) async fn prepare_host(host: &Host, cluster: &Shared, manager: &Manager) -> anyhow::Result<()> {
+    let (layout, pool) = (&manager.layout(), Path::new(&cluster.pool));
+    let template = Template { layout, addresses: &cluster.addresses(host), settings: &cluster.settings };
+    let file = files::config(layout, "agent");
+    NodeConfig::parse(&Hosts::default().resolve_in(&template.agent(&cluster.pool, false), &file)?, &file)?;
+    let is_unused = cluster.replica_dir.is_none() && check_pool(pool, &cluster.pool_id).await?;
+    if let Some((uid, gid)) = manager.create_account().await?.filter(|_| is_directory(pool)) {
+        give_pool(pool, is_unused, uid, gid)?;
+    }
+    std::fs::create_dir_all(&layout.config)
+        .with_context(|| format!("cannot create {}", layout.config.display()))?;
+    Ok(std::fs::set_permissions(&layout.config, Permissions::from_mode(0o755))?)
+}
+
+/// Writes the files that are missing, starts the daemons, and says how.
+pub(crate) async fn unpack(
+    bundle: &Bundle,
+    services: &[Service],
+    manager: &Manager,
+) -> anyhow::Result<String> {
+    let (layout, account, cluster) = (&manager.layout(), manager.account()?, &bundle.cluster);
+    let write =
+        |path: &Path, text: &str, mode| write_unless_present(path, text, mode, account.map(|(_, gid)| gid));
+    write(&layout.config.join("ca.pem"), &bundle.ca, PUBLIC)?;
+    for (role, credentials) in bundle.credentials() {
+        let file = |extension| files::credential(&layout.config, role, &bundle.host.name, extension);
+        write(&file("key"), &credentials.key, if role == Role::Operator { ADMINISTRATOR } else { DAEMONS })?;
+        write(&file("pem"), &credentials.cert, PUBLIC)?;
+    }
+    let template =
+        Template { layout, addresses: &cluster.addresses(&bundle.host), settings: &cluster.settings };
+    // An old bundle must not bring back a daemon that has moved to another host.
+    let is_retired = |file: &Path| !file.exists() && file.with_added_extension("retired").exists();
+    for &service in services.iter().filter(|service| !is_retired(&files::config(layout, service.daemon()))) {
+        manager.set_up(service, &manager.dir_of(service, cluster.replica_dir.as_deref()), &template).await?;
+        config::check(&files::config(layout, service.daemon()))?;
+    }
+    if is_directory(Path::new(&cluster.pool)) {
+        manager.wait_for_mount("agent", Path::new(&cluster.pool)).await?;
+    }
+    write(&files::config(layout, "agent"), &template.agent(&cluster.pool, account.is_some()), PUBLIC)?;
+    config::check(&files::config(layout, "agent"))?;
+    write(&files::config(layout, "host"), &template.tls(Role::Operator), PUBLIC)?;
+    manager.start().await
+}
+
+/// The lockd of a reinstalled host is a new replica, which has to take the place of the former one.
+async fn readmit_lockd(bundle: &Bundle, layout: &Installed) -> anyhow::Result<()> {
+    let addresses =
+        join_all(bundle.cluster.lockds.iter().map(|host| address::resolve(host, files::LOCKD_PORT))).await;
+    let tls = lockds::load_tls(&files::config(layout, "host"))?;
+    let lockds = Lockds::new(addresses.into_iter().flatten().map(Into::into).collect(), Some(tls));
+    let (gathered, node) = (group::gather(&lockds).await, &bundle.host.name);
+    let is_own = |lockd: &ReplicaView| lockd.node.as_ref() == Some(node);
+    let outside = gathered.find(is_own).into_iter().find(|(_, view)| !gathered.is_member(view.own));
+    let has_seat = gathered.replicas().iter().any(|lockd| is_own(lockd) && gathered.is_member(lockd.replica));
+    if let Some((address, _)) = outside.filter(|_| gathered.leader().is_some() && has_seat) {
+        group::add(&lockds, address, node).await?;
+    }
+    Ok(())
+}
+
+/// The host whose store is the last to start creates the pool.
+async fn found_pool(layout: &Installed) -> anyhow::Result<()> {
+    let agent = files::keys(layout, "agent");
+    let pool = Path::new(agent.get("pool").and_then(toml::Value::as_str).unwrap_or_default());
+    stores::use_certificate_under(&layout.run, |why| notice(why));
+    let Some(stores) = Stores::of_pool(pool) else { return Ok(()) };
+    let until = Instant::now() + STORES_ANSWER_WITHIN;
+    while !stores.all_answer().await {
+        // A store that listens is installed, and may only be slow.
+        if !stores.all_listen().await {
+            return Ok(());
+        }
+        if Instant::now() > until {
+            notice("not all stores answer; if the pool is new, repeat this command once they do");
+            return Ok(());
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+    pool::create_unless_present(pool).await
+}
+
+/// Refuses a host that is a node already, unless by this bundle.
+fn check_not_another_node(bundle: &Bundle, layout: &Installed) -> anyhow::Result<()> {
+    let host = &bundle.host;
+    if files::read_json::<Record>(&layout.record_file())
+        .is_some_and(|record| record.member(&host.name).is_ok_and(Member::is_dismissed))
+    {
+        fail!(
+            Denied,
+            "{} was removed from its cluster; let it join again with csnap cluster token",
+            host.name
+        );
+    }
+    let (agent, ca) = (layout.config.join("agent.toml"), layout.config.join("ca.pem"));
+    let node = agent
+        .exists()
+        .then(|| {
+            anyhow::Ok(
+                NodeConfig::read(&Hosts::default().resolve_in(&config::read(&agent)?, &agent)?, &agent)?.node,
+            )
+        })
+        .transpose()?;
+    // Revocation lists may have been appended to either.
+    let authority = bundle.ca.split_inclusive("-----END CERTIFICATE-----").next().unwrap_or_default();
+    if node.is_some_and(|node| node != host.name) || (ca.exists() && !config::read(&ca)?.contains(authority))
+    {
+        fail!(
+            Exists,
+            "{} belongs to another node or cluster; stop its services, and move it and {} away",
+            layout.config.display(),
+            layout.state.display()
+        );
+    }
+    Ok(())
+}
+
+/// Returns whether no server has ever run on the pool, which then has only the term that created it.
+async fn check_pool(path: &Path, id: &str) -> anyhow::Result<bool> {
+    let cure = if is_directory(path) {
+        "mount the shared file system at the same path as on the other hosts"
+    } else {
+        "use the same Ceph cluster as the other hosts"
+    };
+    let pool = pool::open(path).await.with_context(|| format!("cannot find the cluster's pool ({cure})"))?;
+    if pool.id().to_string() != id {
+        fail!(Invalid, "{} holds another pool than the cluster's; {cure}", path.display());
+    }
+    if let Some(why) = pool::probe(path, true).await?.refusal() {
+        fail!(Invalid, "this host cannot use the pool {}: {why}", path.display());
+    }
+    Ok(tokio::task::LocalSet::new().run_until(pool.storage.list(names::TERMS)).await?.len() <= 1)
+}
+
+/// The first host gives the new pool to the service user. The others must have the same id for that user.
+fn give_pool(pool: &Path, is_unused: bool, uid: u32, gid: u32) -> anyhow::Result<()> {
+    match directory::owner(pool)? {
+        owner if owner == uid => Ok(()),
+        0 if is_unused => directory::give(pool, uid, gid)
+            .with_context(|| format!("cannot give {} to the user csnap", pool.display())),
+        owner => fail!(
+            Denied,
+            "{} belongs to user id {owner}, but the services run as csnap, id {uid}; give that user the same id on every host, and make it the pool's owner",
+            pool.display()
+        ),
+    }
+}

@@ -1,0 +1,178 @@
+//! `csnap cluster join`. The host makes its own keys, and uses the token up only once it has passed every check.
+
+use std::path::Path;
+
+use anyhow::Context;
+use csnap::internal::installed::Installed;
+use csnap::internal::process::notice;
+use csnap::internal::{agents, fail, one_line};
+use csnap_proto::{Name, Role};
+use csnap_transport::certificate::{Roots, new_key, public_key};
+use serde::{Deserialize, Serialize};
+
+use super::local::{Local, patiently};
+use super::{install, members};
+use crate::bundle::{Bundle, Credentials, FORMAT, Shared};
+use crate::ca;
+use crate::core::changes::Change;
+use crate::core::record::{ROLES, Record, Service, newest};
+use crate::machine::applied::Applied;
+use crate::machine::files::{self, ADMINISTRATOR, PUBLIC};
+use crate::machine::services::Manager;
+use crate::machine::{address, config};
+use crate::token::{self, Token};
+use crate::wire::{Client, Request};
+
+/// Saved before the token is used, so that an interrupted join can prove that it was this host's.
+#[derive(Serialize, Deserialize)]
+struct Keys {
+    token: String,
+    node: String,
+    operator: String,
+}
+
+/// Returns the host's name, its directories, and what it runs, in words.
+pub async fn run(token: &str, root: Option<&Path>) -> anyhow::Result<(Name, Installed, String)> {
+    let token = if token == "-" {
+        Token::decode(&config::read(Path::new("/dev/stdin"))?)
+    } else {
+        Token::decode(token)
+    }?;
+    let (manager, host, hash) = (Manager::choose(root)?, &token.host, token::hash(&token.secret));
+    let layout = manager.layout();
+    address::check(host, std::slice::from_ref(&token.authority))
+        .with_context(|| format!("this token is for {host}"))?;
+
+    let keys_file = layout.config.join("join.key");
+    let saved = files::read_json(&keys_file).filter(|keys: &Keys| keys.token == hash);
+    let is_repeated = saved.is_some();
+    let keys = saved
+        .map_or_else(|| Ok(Keys { token: hash, node: new_key()?, operator: new_key()? }), Ok)
+        .map_err(|why: String| anyhow::anyhow!(why))?;
+    let record = redeem(&token, &keys, true).await?;
+    let former = if is_repeated { None } else { former_node(&manager, &token, &record).await? };
+    install::prepare_host(host, &Shared::of(&record), &manager).await?;
+    if let Some(former) = former {
+        forget_former_node(&manager, &former).await?;
+    }
+    files::write(&keys_file, &serde_json::to_string(&keys)?, ADMINISTRATOR, None)?;
+
+    let record = redeem(&token, &keys, false).await?;
+    files::write(&layout.config.join("ca.pem"), &record.ca, PUBLIC, None)?;
+    files::write_unless_present(
+        &layout.record_file(),
+        &serde_json::to_string_pretty(&record)?,
+        PUBLIC,
+        None,
+    )?;
+    install::unpack(&bundle(&record, &host.name, keys)?, &[], &manager).await?;
+
+    let (local, fill) = (Local::new(&layout.run)?, Change::Fill(host.name.clone()));
+    local.wait_until_settled(&fill).await?;
+    if let Err(error) = local.ask_authority::<()>(&Request::Change(fill.clone())).await {
+        notice(format_args!(
+            "the cluster is short of lockds or replicas, but gets none: {}; then repeat this command",
+            one_line(&error)
+        ));
+    }
+    let record = local.wait_until_settled(&fill).await?;
+    Ok((host.name.clone(), layout, members::duties(record.member(&host.name)?).to_owned()))
+}
+
+async fn redeem(token: &Token, keys: &Keys, is_trial: bool) -> anyhow::Result<Record> {
+    let public = |key| public_key(key).map_err(anyhow::Error::msg);
+    let request = Request::Join {
+        secret: token.secret,
+        node_key: public(&keys.node)?,
+        operator_key: public(&keys.operator)?,
+        is_trial,
+    };
+    let client = Client::Anonymous(Roots::of(&token.roots).map_err(anyhow::Error::msg)?);
+    patiently(async || client.ask(&token.authority, &request).await).await
+}
+
+fn bundle(record: &Record, node: &Name, keys: Keys) -> anyhow::Result<Bundle> {
+    let credentials = |role, key| {
+        let certificate = newest(&record.member(node)?.certificates, role, ca::seconds())
+            .context("the authority sent no certificate")?;
+        anyhow::Ok(Credentials { cert: certificate.pem().to_owned(), key })
+    };
+    Ok(Bundle {
+        format: FORMAT,
+        checksum: None,
+        host: record.host(node)?,
+        authority: None,
+        cluster: Shared::of(record),
+        ca: record.ca.clone(),
+        node: credentials(Role::Node, keys.node)?,
+        operator: credentials(Role::Operator, keys.operator)?,
+        lockd: None,
+    })
+}
+
+/// The node that this host was until the same cluster removed it. Refuses a host that is any other node.
+async fn former_node(manager: &Manager, token: &Token, record: &Record) -> anyhow::Result<Option<Name>> {
+    let layout = manager.layout();
+    let (agent, ca) = (files::config(&layout, "agent"), layout.config.join("ca.pem"));
+    if !agent.exists() && !ca.exists() {
+        return Ok(None);
+    }
+    let node_in = |file: &Path| {
+        files::text(file).parse::<toml::Table>().ok()?.get("node")?.as_str()?.parse::<Name>().ok()
+    };
+    let node = node_in(&agent)
+        .or_else(|| node_in(&agent.with_added_extension("retired")))
+        .unwrap_or(token.host.name.clone());
+    let is_same_cluster = Roots::parse(&files::text(&ca))
+        .is_ok_and(|roots| roots.authorities().iter().any(|root| token.roots.contains(root)));
+    if !is_same_cluster {
+        fail!(
+            Exists,
+            "{} belongs to another cluster; stop its services, and move it and {} away",
+            layout.config.display(),
+            layout.state.display()
+        );
+    }
+    if node != token.host.name
+        && record.members.contains_key(&node)
+        && !is_revoked(&layout.config, &node, record)
+    {
+        fail!(Exists, "this host is the member {node}; remove that first, or use csnap cluster set-address");
+    }
+    if let Some(client) =
+        agents::status(&layout.run.join("agent.sock")).await.ok().and_then(|mut status| status.clients.pop())
+    {
+        fail!(
+            Busy,
+            "{} is still attached here from before this host was removed; stop its guest first",
+            client.target
+        );
+    }
+    Ok(Some(node))
+}
+
+/// Another host may have taken the name since.
+fn is_revoked(dir: &Path, node: &Name, record: &Record) -> bool {
+    let certificate = files::text(&files::credential(dir, Role::Node, node, "pem")).try_into();
+    certificate.map_or(true, |certificate| {
+        Roots::parse(&record.ca).is_ok_and(|roots| roots.has_revoked(&certificate))
+    })
+}
+
+/// The agent's state stays, because with it the agent releases the volumes that the host had when it was lost.
+async fn forget_former_node(manager: &Manager, node: &Name) -> anyhow::Result<()> {
+    let layout = manager.layout();
+    manager.retire("host").await?;
+    let mut applied = Applied::read(&layout);
+    applied
+        .obsolete
+        .extend(Service::ALL.into_iter().filter(|service| files::config(&layout, service.daemon()).exists()));
+    Applied { obsolete: applied.obsolete, ..Applied::default() }.write(&layout)?;
+    for daemon in ["agent", "lockd", "store"] {
+        manager.retire(daemon).await?;
+    }
+    let credentials = ROLES.into_iter().flat_map(|role| {
+        ["key", "pem"].map(|extension| files::credential(&layout.config, role, node, extension))
+    });
+    credentials.chain([layout.record_file()]).try_for_each(|file| files::set_aside(&file, "retired"))
+}

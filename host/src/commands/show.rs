@@ -1,0 +1,72 @@
+//! `csnap cluster show`
+
+use std::path::{Path, PathBuf};
+
+use csnap_proto::{Name, Role};
+use serde::Serialize;
+
+use super::local::Local;
+use crate::ca;
+use crate::core::record::{Duty, Member, Service, State, newest};
+use crate::wire::{Overview, Report, Request};
+
+/// The fields are the keys of the command's JSON.
+#[derive(Serialize)]
+pub struct Members {
+    pub authority: Name,
+    pub authority_dir: PathBuf,
+    pub members: Vec<Row>,
+    /// What the changes in progress wait for.
+    pub progress: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub struct Row {
+    pub node: Name,
+    pub address: String,
+    pub state: &'static str,
+    pub lockd: Option<&'static str>,
+    pub replica: Option<&'static str>,
+    pub version: Option<String>,
+    pub certificate_expires_ms: Option<u64>,
+    pub troubles: Vec<String>,
+}
+
+pub async fn run(dir: &Path) -> anyhow::Result<Members> {
+    let local = Local::new(dir)?;
+    let authority = local.record().and_then(|record| record.host(&record.authority))?;
+    let Overview { record, reports, progress } = match local.client.ask(&authority, &Request::Overview).await
+    {
+        Ok(overview) => overview,
+        Err(_) => local.ask_own(&Request::Overview).await?,
+    };
+    let report = |name| reports.get(name).and_then(|report| report.as_ref().ok());
+    let members = record.members.iter().map(|(name, member)| row(name, member, report(name))).collect();
+    Ok(Members { authority: record.authority, authority_dir: record.authority_dir, members, progress })
+}
+
+fn row(name: &Name, member: &Member, report: Option<&Report>) -> Row {
+    let duty = |service| match member.duty(service)? {
+        Duty::Adding => Some("adding"),
+        Duty::Active => Some("active"),
+        Duty::Removing => Some("removing"),
+        Duty::Retired => None,
+    };
+    let certificates = report.map_or(&member.certificates, |report| &report.certificates);
+    Row {
+        node: name.clone(),
+        address: member.address.clone(),
+        state: match (member.state, report) {
+            (State::Leaving, _) => "leaving",
+            (_, Some(_)) => "up",
+            (State::Joined, None) => "down",
+            (State::Absent, None) => "absent",
+        },
+        lockd: duty(Service::Lockd),
+        replica: duty(Service::Store),
+        version: report.and_then(|report| report.release.clone()),
+        certificate_expires_ms: newest(certificates, Role::Node, ca::seconds())
+            .map(|certificate| certificate.validity.end.unsigned_abs() * 1000),
+        troubles: report.map(|report| report.troubles.clone()).unwrap_or_default(),
+    }
+}

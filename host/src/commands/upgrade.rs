@@ -1,0 +1,215 @@
+//! `csnap cluster upgrade`: restarts each daemon that does not run the installed binary, one at a time, and only in a whole cluster.
+//!
+//! It keeps no state. A second run finds the daemons that are left.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use csnap::internal::{fail, group, lockds};
+use csnap::{Cluster, Status};
+use csnap_proto::Name;
+use csnap_proto::message::lock::GroupRequest;
+use csnap_store::message::Role;
+use tokio::time::{Instant, sleep};
+
+use super::local::{LOOK_EVERY, Local, patiently};
+use super::members;
+use crate::core::record::{Member, Record, Service, State};
+use crate::wire::{Report, Request};
+
+/// How long the cluster may take to be whole: at the start, and after a restart.
+const WHOLE_AT_FIRST: Duration = Duration::from_secs(20);
+const WHOLE_AGAIN: Duration = Duration::from_secs(120);
+
+/// In the order of their restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Agent,
+    Exporter,
+    Of(Service),
+}
+
+/// Ordered so that the active server and the leaders come last of their kind.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Process {
+    kind: Kind,
+    leads: bool,
+    node: Name,
+    pid: u32,
+}
+
+impl Process {
+    fn daemon(&self) -> &'static str {
+        match self.kind {
+            Kind::Agent => "agent",
+            Kind::Exporter => "exporter",
+            Kind::Of(service) => service.daemon(),
+        }
+    }
+}
+
+/// Calls `on_restart` with each node and daemon. Returns the release that all then run.
+pub async fn run(
+    dir: &Path,
+    mut on_restart: impl FnMut(&Name, &str) -> anyhow::Result<()>,
+) -> anyhow::Result<String> {
+    members::create_record_if_missing(dir).await?;
+    let (local, cluster, mut restarted) = (Local::new(dir)?, Cluster::new(dir), Vec::<Process>::new());
+    // Retried as one, because an interrupted run may have begun a restart that ends a process in between.
+    let look = async |restarted: Option<&Process>| {
+        let status = whole(&cluster, &local.record()?, restarted).await?;
+        let release = common_release(&local, &status).await?;
+        anyhow::Ok((release, first_outdated(&local, &status).await?, status))
+    };
+    let (release, mut outdated, mut status) =
+        within(WHOLE_AT_FIRST, async || look(None).await).await.context("nothing was restarted")?;
+    while let Some(process) = outdated {
+        let name = format!("the {} of {}", process.daemon(), process.node);
+        ensure!(
+            !restarted.iter().any(|done| (done.kind, &done.node) == (process.kind, &process.node)),
+            "{name} runs another binary than the host daemon, even after a restart; check its unit"
+        );
+        restart(&local, &cluster, &status, &process).await.with_context(|| format!("stopped at {name}"))?;
+        let next = within(WHOLE_AGAIN, async || look(Some(&process)).await);
+        (_, outdated, status) = next.await.with_context(|| format!("stopped after {name}"))?;
+        on_restart(&process.node, process.daemon())?;
+        restarted.push(process);
+    }
+    Ok(release)
+}
+
+async fn within<T>(time: Duration, attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let until = Instant::now() + time;
+    loop {
+        match Box::pin(attempt()).await {
+            Err(_) if Instant::now() < until => sleep(LOOK_EVERY).await,
+            result => return result,
+        }
+    }
+}
+
+/// The version that is installed on all hosts.
+async fn common_release(local: &Local, status: &Status) -> anyhow::Result<String> {
+    let (record, mut releases) = (local.record()?, BTreeMap::new());
+    for node in status.nodes.iter().map(|node| &node.name) {
+        let report = local.client.ask::<Report>(&record.host(node)?, &Request::Report).await;
+        let release = report.with_context(|| format!("install the new version on {node} too"))?.release;
+        releases.insert(release.with_context(|| format!("the new binary on {node} does not start"))?, node);
+    }
+    if releases.len() > 1 {
+        let all: Vec<_> = releases.iter().map(|(release, node)| format!("{node} has {release}")).collect();
+        fail!(Invalid, "{}; install the same version on every host first", all.join(", "));
+    }
+    releases.into_keys().next().context("no node is up")
+}
+
+/// The status, unless a daemon is missing or behind, or is still the one that was `restarted`.
+async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) -> anyhow::Result<Status> {
+    let status = cluster.status().await?;
+    let has_exporter = |name: &Name| {
+        status.nodes.iter().any(|node| {
+            node.name == *name && node.agent.as_ref().is_some_and(|agent| !agent.nbd_uris.is_empty())
+        })
+    };
+    let is_old = |old: &&Process| {
+        processes(&status).iter().any(|one| (one.kind, &one.node, one.pid) == (old.kind, &old.node, old.pid))
+    };
+    let (lockds, stores) = (&status.daemons.lockds, &status.daemons.stores);
+    let problem = if let Some(host) = record.hosts(Member::is_changing).pop() {
+        format!("a change of {} is in progress", host.name)
+    } else if let Some(host) =
+        record.hosts(|member| member.state == State::Joined).iter().find(|host| !has_exporter(&host.name))
+    {
+        format!("{} is down, or has no exporter", host.name)
+    } else if let Some(lockds) = lockds.as_ref().filter(|lockds| {
+        lockds.leader().is_none()
+            || lockds.replicas().iter().any(|one| one.voter && !(one.reached && one.caught_up != Some(false)))
+    }) {
+        format!("a lockd is down or behind: {}", lockds.summary())
+    } else if let Some(stores) = stores.as_ref().filter(|stores| {
+        stores.outage().is_some()
+            || stores.members().iter().any(|one| matches!(one.role, Role::Away | Role::Resyncing))
+    }) {
+        format!("a replica is down or behind: {}", csnap::internal::stores::summary(stores))
+    } else if status.pool.is_none() {
+        "no server answers".to_owned()
+    } else if let Some(old) = restarted.filter(is_old) {
+        format!("process {} still runs", old.pid)
+    } else {
+        return Ok(status);
+    };
+    fail!(Unavailable, "{problem}; see csnap health, and repeat the command")
+}
+
+fn processes(status: &Status) -> Vec<Process> {
+    let mut all = Vec::new();
+    let mut add = |kind, leads, node: &Name, pid: Option<u32>| {
+        all.extend(pid.map(|pid| Process { kind, leads, node: node.clone(), pid }))
+    };
+    for (node, agent) in status.nodes.iter().filter_map(|node| Some((&node.name, node.agent.as_ref()?))) {
+        add(Kind::Agent, status.server.node.as_ref() == Some(node), node, Some(agent.pid));
+        add(Kind::Exporter, false, node, agent.exporter_pid);
+    }
+    if let Some(lockds) = &status.daemons.lockds {
+        for lockd in lockds.replicas() {
+            lockd.node.iter().for_each(|node| {
+                add(Kind::Of(Service::Lockd), lockds.state(&lockd) == "leads", node, lockd.pid)
+            });
+        }
+    }
+    for store in status.daemons.stores.iter().flat_map(|stores| stores.members()) {
+        add(
+            Kind::Of(Service::Store),
+            store.role == Role::Leader,
+            &store.node,
+            store.replica.as_ref().map(|replica| replica.pid),
+        );
+    }
+    all.sort();
+    all
+}
+
+async fn first_outdated(local: &Local, status: &Status) -> anyhow::Result<Option<Process>> {
+    let record = local.record()?;
+    // A lockd that was set up by hand, on a machine without an agent, is the operator's to restart.
+    for process in processes(status)
+        .into_iter()
+        .filter(|process| status.nodes.iter().any(|node| node.name == process.node))
+    {
+        let (host, request) = (record.host(&process.node)?, Request::IsCurrent { pid: process.pid });
+        if !patiently(async || local.client.ask::<bool>(&host, &request).await).await? {
+            return Ok(Some(process));
+        }
+    }
+    Ok(None)
+}
+
+/// A move beforehand only shortens the pause, so it may fail. A store hands its lead over by itself.
+async fn restart(local: &Local, cluster: &Cluster, status: &Status, process: &Process) -> anyhow::Result<()> {
+    let service = match process.kind {
+        Kind::Exporter => return Ok(cluster.restart_exporter(&process.node).await?),
+        Kind::Agent => {
+            if let Some(standby) = status.standbys().next().filter(|_| process.leads) {
+                let _ = cluster.move_server(standby).await;
+            }
+            None
+        }
+        Kind::Of(Service::Lockd) if process.leads => {
+            let mut others = status.daemons.lockds.iter().flat_map(|lockds| lockds.replicas());
+            if let Some(other) =
+                others.find(|other| other.voter && other.node.as_ref() != Some(&process.node))
+            {
+                let _ = group::request(
+                    &lockds::find(cluster.dir(), &[])?,
+                    GroupRequest::Move { to: other.replica },
+                )
+                .await;
+            }
+            Some(Service::Lockd)
+        }
+        Kind::Of(service) => Some(service),
+    };
+    local.client.ask(&local.record()?.host(&process.node)?, &Request::Restart(service)).await
+}

@@ -1,0 +1,194 @@
+//! Asks every other host how it is, exchanges the record with it, and publishes the result for `status` and `health`.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use csnap::internal::installed::HostSummary;
+use csnap_proto::Name;
+use csnap_transport::certificate::{Certificate, Roots};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::Instant;
+
+use super::apply;
+use super::state::{Daemon, TICK};
+use crate::ca;
+use crate::core::host::Host;
+use crate::core::record::{Member, Record, State, Version};
+use crate::machine::address;
+use crate::machine::files::{self, HOST_PORT, PUBLIC};
+use crate::wire::{self, Client, Report, Request};
+
+/// The authority asks at every tick, and so does every host of one that has not answered.
+const ASK_EVERY: Duration = Duration::from_secs(10);
+
+/// While a host has yet to apply the record.
+const ASK_SOON: Duration = Duration::from_millis(250);
+
+/// An authority that is away for longer is named as a problem of its own.
+const AUTHORITY_AWAY_SECONDS_MAX: u64 = 3600;
+
+/// Each host has a loop of its own, so that a dead one delays no other.
+pub(super) async fn run(host: &Daemon) -> Infallible {
+    let (clocks, mut authority_seen) = (&RefCell::new(BTreeMap::new()), Instant::now());
+    let (mut rounds, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
+    loop {
+        let version = host.version();
+        if let Some(record) =
+            host.record().ok().filter(|record| record.member(&host.node).is_ok_and(|own| !own.is_dismissed()))
+        {
+            for other in record
+                .hosts(|_| true)
+                .into_iter()
+                .filter(|other| other.name != host.node && asked.insert(other.name.clone()))
+            {
+                rounds.push(async move {
+                    if let Ok(address) = address::resolve(&other, HOST_PORT).await {
+                        host.addresses.borrow_mut().insert(other.name.clone(), address.ip());
+                    }
+                    let ahead = exchange(host, &other).await;
+                    clocks.borrow_mut().insert(other.name.clone(), ahead);
+                    host.pause(version, interval(host, &other.name)).await;
+                    other.name
+                });
+            }
+            if host.answers(&record.authority) {
+                authority_seen = Instant::now();
+            }
+            // The directory appears with the first other daemon.
+            let _ = publish(host, &summary(host, &record, &clocks.borrow(), authority_seen.elapsed()));
+        }
+        tokio::select! {
+            Some(name) = rounds.next() => drop(asked.remove(&name)),
+            () = host.pause(version, TICK / 2) => {}
+        }
+    }
+}
+
+fn interval(host: &Daemon, other: &Name) -> Duration {
+    let is_authority = host.own_record().is_ok();
+    match host.reports.borrow().get(other) {
+        Some(Ok(report)) if !report.troubles.is_empty() => TICK,
+        Some(Ok(report)) if is_authority && report.applied < host.version() => ASK_SOON,
+        Some(Ok(_)) if !is_authority => ASK_EVERY,
+        _ => TICK,
+    }
+}
+
+/// Leaves both hosts with the newer record. Returns by how many seconds the other's clock is ahead at least.
+pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
+    let before = ca::seconds();
+    let mut report = host.ask::<Report>(other, &Request::Report).await;
+    let ahead = report.as_ref().map_or(0, |report| {
+        report.seconds.saturating_sub(report.seconds.clamp(before, ca::seconds().max(before)))
+    });
+    match &mut report {
+        Ok(report) if report.version > host.version() => {
+            if let Ok(record) = host.ask(other, &Request::Record).await {
+                host.note("save the member record", host.adopt(record));
+            }
+        }
+        Ok(report) => {
+            if let Some(record) = host.record().ok().filter(|record| record.version > report.version) {
+                // A failure shows in the next report.
+                let _ = host.ask::<()>(other, &Request::Adopt(Box::new(Record::clone(&record)))).await;
+            }
+        }
+        Err(error) => {
+            let silence = wire::Silence::of(error);
+            host.is_refused.borrow_mut().insert(other.name.clone(), silence == Some(wire::Silence::Refused));
+            if silence != Some(wire::Silence::TimedOut) {
+                // The report already says why the other host is of no help.
+                let _ = ask_anonymously(host, other).await;
+            }
+        }
+    }
+    if host.record().ok().is_none_or(|record| record.host(&other.name).is_ok_and(|still| still == *other)) {
+        host.reports
+            .borrow_mut()
+            .insert(other.name.clone(), report.map_err(|error| error.root_cause().to_string()));
+    }
+    ahead
+}
+
+/// Learns what a host that is refused must know: whether the authority has moved, and whether its certificates were renewed.
+pub(super) async fn ask_anonymously(host: &Daemon, other: &Host) -> anyhow::Result<Version> {
+    let roots = Roots::parse(&files::text(&host.layout.config.join("ca.pem"))).map_err(anyhow::Error::msg)?;
+    let client = Client::Anonymous(roots.ignoring_expiry());
+    let version: Version = client.ask(other, &Request::Version).await?;
+    host.epoch_elsewhere.update(|epoch| epoch.max(version.epoch));
+    if let Ok(offered) =
+        client.ask::<Vec<Certificate>>(other, &Request::Certificates(host.node.clone())).await
+    {
+        apply::install_certificates(host, &offered)?;
+    }
+    Ok(version)
+}
+
+fn summary(
+    host: &Daemon,
+    record: &Record,
+    clocks: &BTreeMap<Name, i64>,
+    authority_away: Duration,
+) -> HostSummary {
+    let (reports, authority) = (host.all_reports(), &record.authority);
+    let is_expected = |(name, member): &(&Name, &Member)| {
+        member.state != State::Absent
+            || host.answers(name)
+            || !member.duties.is_empty() && !member.certificates.is_empty()
+    };
+    let members: Vec<_> = record.members.iter().filter(is_expected).map(|(name, _)| name.clone()).collect();
+    let silent: Vec<_> =
+        members.iter().filter_map(|name| Some((name.clone(), reports.get(name)?.clone().err()?))).collect();
+    let warning = |message: String, cure: &str| (message, cure.to_owned());
+    let troubles = reports.values().flatten().flat_map(|report| report.troubles.clone());
+    let mut warnings: Vec<_> =
+        troubles.map(|trouble| warning(trouble, "the host daemon keeps trying")).collect();
+    for Host { name, .. } in record.hosts(Member::is_changing) {
+        warnings.push(warning(format!("a change of {name} is in progress"), "see csnap cluster show"));
+    }
+    for &service in record.services().iter().filter(|_| !record.removed.is_empty()) {
+        if record.hosts(|member| member.keeps(service)).len() == 2 {
+            warnings.push(warning(
+                format!("only two {service}s are left, so neither may fail"),
+                "let a host join, or run csnap cluster replace REMOVED --with OTHER",
+            ));
+        }
+    }
+    // A peer that refuses a certificate, or is refused, looks like one that is down.
+    for (name, why) in silent.iter().filter(|(name, _)| host.is_refused.borrow().get(name) == Some(&true)) {
+        let cure = "compare the clocks, and start the authority's host; a removed host must join again with csnap cluster token";
+        warnings.push(warning(format!("no connection to {name}: {why}"), cure));
+    }
+    if authority_away.as_secs()
+        > AUTHORITY_AWAY_SECONDS_MAX.min(record.certificate_seconds.unsigned_abs() / 6)
+    {
+        warnings.push(warning(
+            format!("the authority on {authority} is away, so no certificate is renewed"),
+            "start that host, or see csnap help cluster set-authority",
+        ));
+    }
+    let clocks = members.iter().filter_map(|name| Some((name.clone(), *clocks.get(name)?))).collect();
+    let mut others = Vec::from_iter(host.addresses.borrow().clone());
+    others.sort_by_key(|(name, _)| !host.answers(name));
+    HostSummary {
+        members,
+        relays: others.into_iter().map(|(_, ip)| (ip, HOST_PORT).into()).collect(),
+        links_down: reports.values().flatten().flat_map(|report| report.links_down.clone()).collect(),
+        silent,
+        clocks,
+        warnings,
+        authority: Some((authority.clone(), record.certificate_seconds)),
+    }
+}
+
+/// The daemons' user owns the directory, so no existing file or link in it is opened.
+fn publish(host: &Daemon, summary: &HostSummary) -> anyhow::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(&host.layout.run)?;
+    std::io::Write::write_all(&mut file, &serde_json::to_vec(summary)?)?;
+    file.as_file().set_permissions(PermissionsExt::from_mode(PUBLIC))?;
+    Ok(file.persist(host.layout.summary_file()).map(drop)?)
+}

@@ -1,0 +1,130 @@
+//! Answers commands and the other hosts.
+
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::rc::Rc;
+
+use anyhow::Context;
+use csnap::internal::installed::Installed;
+use csnap::internal::{binary, fail};
+use csnap_proto::Role;
+use csnap_transport::{Hall, Place};
+use serde_json::{Value, to_value};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::time::{sleep, timeout};
+
+use super::state::{Daemon, TICK};
+use super::{apply, authority, conduct, gossip, relay};
+use crate::core::record::{Record, Service};
+use crate::machine::address;
+use crate::machine::files::{self, HOST_PORT};
+use crate::wire::{self, CONNECT_WITHIN, Failure, Overview, Request};
+
+/// Listens on all addresses, so that a host can be told of a new one after it has lost the old one.
+pub(super) async fn listen(layout: &Installed) -> anyhow::Result<TcpListener> {
+    let dual_stack = |socket: TcpSocket| {
+        rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv6Addr::UNSPECIFIED, HOST_PORT).into())?;
+        socket.listen(1024)
+    };
+    let listener = match (files::loopback_address(layout), TcpSocket::new_v6()) {
+        (None, Ok(socket)) => dual_stack(socket),
+        (loopback, _) => {
+            TcpListener::bind((loopback.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), HOST_PORT)).await
+        }
+    };
+    listener.with_context(|| format!("cannot listen on port {HOST_PORT}"))
+}
+
+pub(super) async fn run(host: &Rc<Daemon>, listener: TcpListener) -> Infallible {
+    let handshakes = Hall::default();
+    loop {
+        let Ok((socket, from)) = listener.accept().await else {
+            sleep(TICK).await;
+            continue;
+        };
+        let (host, (place, _)) = (Rc::clone(host), handshakes.enter(from.ip().to_canonical().into()));
+        tokio::task::spawn_local(async move {
+            if let Err(error) = Box::pin(serve(&host, socket, place)).await {
+                tracing::debug!("connection from {from}: {error:#}");
+            }
+        });
+    }
+}
+
+/// A request is carried out even if its client goes away.
+async fn serve(host: &Rc<Daemon>, socket: TcpStream, mut place: Place) -> anyhow::Result<()> {
+    let receive = async {
+        socket.set_nodelay(true)?;
+        let (mut stream, caller) = host.tls.accept_anyone(socket).await.map_err(anyhow::Error::msg)?;
+        anyhow::ensure!(
+            caller.as_ref().is_none_or(|caller| caller.role != Role::Client),
+            "the peer is no member"
+        );
+        let request = wire::receive(&mut stream).await?;
+        anyhow::Ok((stream, caller, request))
+    };
+    let (mut stream, caller, request) = tokio::select! {
+        received = timeout(2 * CONNECT_WITHIN, receive) => received??,
+        () = place.lost() => anyhow::bail!("too many handshakes"),
+    };
+    drop(place);
+    let is_operator = caller.as_ref().is_some_and(|caller| caller.role == Role::Operator);
+    if let (Request::Relay(target), Some(caller)) = (&request, caller) {
+        return relay::open(host, stream, caller, *target).await;
+    }
+    let answer = Box::pin(answer(host, is_operator, request)).await.map_err(Failure::from);
+    timeout(CONNECT_WITHIN, wire::send(&mut stream, &answer)).await?
+}
+
+async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::Result<Value> {
+    let done = |()| Value::Null;
+    match request {
+        Request::Join { secret, node_key, operator_key, is_trial } => {
+            host.own_record()?;
+            host.has_asked_all().await;
+            Ok(to_value(authority::join(
+                host,
+                &secret,
+                [(Role::Node, node_key), (Role::Operator, operator_key)],
+                is_trial,
+            )?)?)
+        }
+        Request::Certificates(name) => Ok(to_value(&host.record()?.member(&name)?.certificates)?),
+        Request::Version => Ok(to_value(host.version())?),
+        Request::Relay(_) => fail!(Denied, "this request needs a certificate"),
+        _ if !is_operator => fail!(Denied, "this request needs an operator's certificate"),
+        Request::Report => Ok(to_value(host.report())?),
+        Request::Reaches(target) => Ok(relay::reaches(host, target).await?.into()),
+        Request::Refresh(name) => {
+            gossip::exchange(host, &host.record()?.host(&name)?).await;
+            Ok(Value::Null)
+        }
+        Request::Record => Ok(to_value(&*host.record()?)?),
+        Request::Adopt(record) => {
+            host.note("save the member record", host.adopt(*record));
+            Ok(Value::Null)
+        }
+        Request::Overview => {
+            let (record, progress) = (Record::clone(&*host.record()?), host.progress.borrow().clone());
+            Ok(to_value(Overview { record, reports: host.all_reports(), progress })?)
+        }
+        Request::CheckAddress(own) => {
+            let others = host.record()?.hosts(|_| true);
+            tokio::task::spawn_blocking(move || address::check(&own, &others)).await?.map(done)
+        }
+        Request::Prepare(service) => Ok(to_value(apply::prepare(host, service)?)?),
+        Request::IsCurrent { pid } => Ok(binary::is_run_by(pid)
+            .with_context(|| format!("process {pid} on {} has ended; repeat the command", host.node))?
+            .into()),
+        Request::Restart(service) => {
+            host.manager.restart(service.map_or("agent", Service::daemon)).await.map(done)
+        }
+        Request::TakeAuthority { dir, is_install } => {
+            Box::pin(authority::take(host, dir, is_install)).await.map(done)
+        }
+        Request::Change(change) => Box::pin(conduct::admit(host, &change, false)).await.map(done),
+        Request::Check(change) => Box::pin(conduct::admit(host, &change, true)).await.map(done),
+    }
+}

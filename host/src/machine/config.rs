@@ -1,0 +1,122 @@
+//! What a daemon checks of its file at startup, without the daemon.
+
+use std::io::Read;
+use std::path::Path;
+
+use anyhow::Context;
+use csnap::Code;
+use csnap::internal::fail;
+use csnap::internal::hosts::Hosts;
+use csnap::internal::pool;
+use csnap::internal::process::notice;
+use csnap_agent::NodeConfig;
+use csnap_lockd::shell::LockdConfig;
+use csnap_nbd_export::LocalAccess;
+use csnap_proto::{Caller, Role};
+use csnap_server::shell::FenceAgent;
+use csnap_transport::{Account, Tls, TlsConfig};
+
+/// As in `operator.toml`.
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OnlyTls {
+    tls: TlsConfig,
+}
+
+/// The longest configuration file or bundle.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Returns the daemon that the file is for.
+pub fn check(file: &Path) -> anyhow::Result<&'static str> {
+    let text = read(file)?;
+    let has_key =
+        |key: &str| text.lines().any(|line| line.split_once('=').is_some_and(|(name, _)| name.trim() == key));
+    let is_store = has_key("replicas") || text.contains("[replicas]") || file.ends_with("store.toml");
+    let is_lockd = (has_key("listen") || has_key("dir")) && !has_key("pool");
+    if let Ok(OnlyTls { tls }) = toml::from_str(&text) {
+        return check_certificate(Some(&tls), |_| true)
+            .map(|()| "commands")
+            .with_context(|| file.display().to_string());
+    }
+    let checked = Hosts::default().resolve_in(&text, file).and_then(|text| match () {
+        () if is_store => check_store(&text, file),
+        () if is_lockd => check_lockd(&text, file),
+        () => check_agent(&text, file),
+    });
+    checked.map_err(|error| csnap::Error::new(Code::Invalid, csnap::internal::one_line(&error)).into())
+}
+
+/// A small text file, with the line ends of Unix.
+pub fn read(file: &Path) -> anyhow::Result<String> {
+    let mut text = String::new();
+    let read =
+        std::fs::File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
+    if read.with_context(|| format!("cannot read {}", file.display()))? as u64 > FILE_BYTES_MAX {
+        fail!(Invalid, "{} is longer than the limit of {FILE_BYTES_MAX} bytes", file.display());
+    }
+    Ok(text.replace("\r\n", "\n"))
+}
+
+fn check_lockd(text: &str, file: &Path) -> anyhow::Result<&'static str> {
+    let config = LockdConfig::parse(text, file)?;
+    check_certificate(config.tls.as_ref(), |own| own.role == Role::Lockd)
+        .with_context(|| format!("{}: [tls]", file.display()))?;
+    Ok("lockd")
+}
+
+fn check_store(text: &str, file: &Path) -> anyhow::Result<&'static str> {
+    let config = csnap_store::shell::StoreConfig::parse(text, file)?;
+    check_certificate(config.tls.as_ref(), |own| own.role == Role::Node && own.name == config.node)
+        .with_context(|| format!("{}: [tls]", file.display()))?;
+    if let Some(parent) = config.dir.parent().filter(|parent| !parent.is_dir()) {
+        notice(format_args!(
+            "warning: `dir` lies in {}, which does not exist on this host",
+            parent.display()
+        ));
+    }
+    Ok("store")
+}
+
+fn check_agent(text: &str, file: &Path) -> anyhow::Result<&'static str> {
+    let (config, at) = (NodeConfig::parse(text, file)?, file.display());
+    local_access(&config).with_context(|| at.to_string())?;
+    check_certificate(config.tls.as_ref(), |own| own.role == Role::Node && own.name == config.node)
+        .with_context(|| format!("{at}: [tls]"))?;
+    check_certificate(config.nbd_tls.as_ref(), |_| true).with_context(|| format!("{at}: [nbd_tls]"))?;
+    if config.etcd.is_some() && !cfg!(feature = "etcd") {
+        fail!(Invalid, "{at}: this csnap was built without etcd; build it with --features etcd");
+    }
+    pool::check_address(&config.pool)?;
+    if pool::expect_location(&config.pool).is_err() {
+        notice(format_args!("warning: the pool {} does not exist on this host", config.pool.display()));
+    }
+    for (node, fence) in config.fence.iter().filter(|(_, fence)| !FenceAgent::is_installed(&fence.agent)) {
+        let agent = fence.agent.display();
+        notice(format_args!("warning: [fence.{node}]: {agent} is not installed on this host"));
+    }
+    Ok("agent")
+}
+
+fn check_certificate(config: Option<&TlsConfig>, fits: impl Fn(&Caller) -> bool) -> anyhow::Result<()> {
+    let Some(config) = config else { return Ok(()) };
+    let own = Tls::load(config).map_err(anyhow::Error::msg)?.own().caller;
+    anyhow::ensure!(
+        fits(&own),
+        "{} is for {own}, not for this daemon; see csnap cert",
+        config.cert.display()
+    );
+    Ok(())
+}
+
+pub fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
+    let mut access = LocalAccess::default();
+    let group = config.nbd_unix_group.as_ref().map(Account::gid).transpose();
+    access.unix_group = group.map_err(anyhow::Error::msg).context("nbd_unix_group")?;
+    let users =
+        config.nbd_tcp_users.as_ref().map(|users| users.iter().map(Account::uid).collect()).transpose();
+    access.tcp_users = users.map_err(anyhow::Error::msg).context("nbd_tcp_users")?;
+    access.vhost_records = Some(config.state.join("vhost-user"));
+    access.guest_records = Some(config.state.join("guests"));
+    access.exits_when_fenced = true;
+    Ok(access)
+}

@@ -1,0 +1,294 @@
+//! The files of an installed host: their text, and how they are written.
+
+use std::fs::{File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use csnap::internal::installed::Installed;
+use csnap_proto::{Name, Role};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use toml_edit::{DocumentMut, Item, Value};
+
+use crate::core::host::Host;
+use crate::core::record::{Record, Service, Settings};
+
+pub(crate) const LOCKD_PORT: u16 = 7000;
+pub(crate) const SERVER_PORT: u16 = 7001;
+pub(crate) const PEER_PORT: u16 = 7002;
+pub(crate) const STORE_PORT: u16 = 7003;
+pub(crate) const HOST_PORT: u16 = 7004;
+
+/// Modes of the files. They belong to the installing user, and to the group of the daemons.
+pub(crate) const PUBLIC: u32 = 0o644;
+pub(crate) const DAEMONS: u32 = 0o640;
+pub(crate) const ADMINISTRATOR: u32 = 0o600;
+
+/// As in `packaging/csnap.sysusers`.
+const NBD_GROUP: &str = "csnap-nbd";
+
+/// The keys that should be the same on all hosts.
+pub(crate) const INHERITED: [(&str, &[&str]); 3] = [
+    ("agent", &["client_lease_ms", "full_below_bytes", "on_full"]),
+    ("lockd", &["fast_elections"]),
+    ("store", &["journal_bytes", "quorum"]),
+];
+
+/// The keys that may have the host's own address.
+const LISTENERS: [&str; 5] = ["listen", "metrics_listen", "nbd_tcp", "peer_listen", "server_listen"];
+
+/// The addresses in a host's configuration.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Addresses {
+    pub(crate) own: Host,
+    pub(crate) lockds: Vec<Host>,
+    /// Empty unless the pool is replicated.
+    pub(crate) replicas: Vec<Host>,
+}
+
+impl Addresses {
+    pub(crate) fn of(record: &Record, node: &Name) -> anyhow::Result<Self> {
+        let [lockds, replicas] = Service::ALL.map(|service| record.hosts(|member| member.runs(service)));
+        Ok(Self { own: record.host(node)?, lockds, replicas })
+    }
+
+    pub(crate) fn runs(&self, service: Service) -> bool {
+        if service == Service::Lockd { &self.lockds } else { &self.replicas }.contains(&self.own)
+    }
+
+    /// The keys of a daemon's file that list other hosts.
+    fn lists(&self, daemon: &str) -> Vec<(&'static str, Value)> {
+        let lockds = |port| self.lockds.iter().map(|host| host.at(port)).collect();
+        match daemon {
+            "lockd" => vec![("peers", lockds(PEER_PORT))],
+            "store" => vec![(
+                "replicas",
+                self.replicas.iter().map(|host| (host.name.as_str(), host.at(STORE_PORT))).collect(),
+            )],
+            _ if self.replicas.is_empty() => vec![("lockd", lockds(LOCKD_PORT))],
+            _ => vec![("pool", replicated_pool(&self.replicas).into()), ("lockd", lockds(LOCKD_PORT))],
+        }
+    }
+
+    /// The text of a daemon's file with these addresses. Its other keys and its comments stay.
+    pub(crate) fn put_into(&self, text: &str, daemon: &str, former: &Host) -> anyhow::Result<String> {
+        let mut file: DocumentMut = text.parse()?;
+        for (key, value) in self.lists(daemon) {
+            match file.get_mut(key).and_then(Item::as_value_mut) {
+                Some(old) => overwrite(old, value),
+                None => drop(file.insert(key, value.into())),
+            }
+        }
+        let renumber = |value: &mut Value| {
+            let port = value.as_str().and_then(|text| text.rsplit_once(':')?.1.parse().ok());
+            if let Some(port) =
+                port.filter(|port| value.as_str() == Some(&former.at(*port)) && *former != self.own)
+            {
+                overwrite(value, self.own.at(port).into());
+            }
+        };
+        for key in LISTENERS {
+            match file.get_mut(key).and_then(Item::as_value_mut) {
+                Some(Value::Array(values)) => values.iter_mut().for_each(renumber),
+                value => value.into_iter().for_each(renumber),
+            }
+        }
+        Ok(file.to_string())
+    }
+}
+
+/// Keeps the comment behind the value.
+fn overwrite(old: &mut Value, mut new: Value) {
+    *new.decor_mut() = old.decor().clone();
+    *old = new;
+}
+
+pub(crate) fn replicated_pool(replicas: &[Host]) -> String {
+    csnap_storage::replicated::Address::location(replicas.iter().map(|host| host.at(STORE_PORT)))
+}
+
+/// What a host's configuration files are made of.
+pub(crate) struct Template<'a> {
+    pub(crate) layout: &'a Installed,
+    pub(crate) addresses: &'a Addresses,
+    pub(crate) settings: &'a Settings,
+}
+
+impl Template<'_> {
+    pub(crate) fn agent(&self, pool: &str, has_nbd_group: bool) -> String {
+        let Installed { state, run, .. } = self.layout;
+        let mut keys = Vec::from_iter(self.addresses.replicas.is_empty().then(|| ("pool", pool.into())));
+        keys.extend([
+            ("server_listen", self.addresses.own.at(SERVER_PORT).into()),
+            ("state", path(&state.join("agent"))),
+            ("agent_sock", path(&run.join("agent.sock"))),
+            ("nbd_unix", path(&run.join("nbd.sock"))),
+        ]);
+        keys.extend(has_nbd_group.then(|| ("nbd_unix_group", NBD_GROUP.into())));
+        self.config("agent", Role::Node, keys)
+    }
+
+    pub(crate) fn service(&self, service: Service, dir: &Path) -> String {
+        let (own, dir) = (&self.addresses.own, ("dir", path(dir)));
+        match service {
+            Service::Lockd => self.config(
+                "lockd",
+                Role::Lockd,
+                vec![
+                    dir,
+                    ("listen", Value::from_iter([own.at(LOCKD_PORT)])),
+                    ("peer_listen", own.at(PEER_PORT).into()),
+                ],
+            ),
+            Service::Store => self.config("store", Role::Node, vec![dir]),
+        }
+    }
+
+    pub(crate) fn tls(&self, role: Role) -> String {
+        let (dir, node) = (&self.layout.config, &self.addresses.own.name);
+        let [ca, cert, key] =
+            [dir.join("ca.pem"), credential(dir, role, node, "pem"), credential(dir, role, node, "key")]
+                .map(|file| path(&file));
+        format!("[tls]\nca = {ca}\ncert = {cert}\nkey = {key}\n")
+    }
+
+    fn config(&self, daemon: &str, role: Role, keys: Vec<(&str, Value)>) -> String {
+        let keys = [("node", self.addresses.own.name.as_str().into())]
+            .into_iter()
+            .chain(keys)
+            .chain(self.addresses.lists(daemon));
+        let inherited = self
+            .settings
+            .get(daemon)
+            .into_iter()
+            .flatten()
+            .filter_map(|(key, value)| Some((key.as_str(), value.parse().ok()?)));
+        let lines: String = keys.chain(inherited).map(|(key, value)| format!("{key} = {value}\n")).collect();
+        format!(
+            "# csnap cluster keeps the addresses in this file up to date. Put further keys above [tls], and test the file with csnap config check.\n{lines}\n{}",
+            self.tls(role)
+        )
+    }
+}
+
+fn path(path: &Path) -> Value {
+    path.to_string_lossy().as_ref().into()
+}
+
+pub(crate) fn config(layout: &Installed, daemon: &str) -> PathBuf {
+    layout.config.join(if daemon == "host" { "operator" } else { daemon }).with_extension("toml")
+}
+
+/// A certificate or its key, on a host or in the authority's directory.
+pub(crate) fn credential(dir: &Path, role: Role, node: &Name, extension: &str) -> PathBuf {
+    dir.join(format!("{role}-{node}.{extension}"))
+}
+
+/// The keys of a daemon's file; none if it cannot be read.
+pub(crate) fn keys(layout: &Installed, daemon: &str) -> toml::Table {
+    text(&config(layout, daemon)).parse().unwrap_or_default()
+}
+
+/// The ports of csnap's daemons: the standard ones, and those in this host's files.
+pub(crate) fn ports(layout: &Installed) -> std::collections::BTreeSet<u16> {
+    let (agent, lockd) = (keys(layout, "agent"), keys(layout, "lockd"));
+    let values = [agent.get("pool"), agent.get("lockd"), agent.get("server_listen"), lockd.get("peers")];
+    let items = values
+        .into_iter()
+        .flatten()
+        .flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
+    let addresses = items.filter_map(toml::Value::as_str).flat_map(|text| text.split([',', '/']));
+    let configured = addresses.filter_map(|address| address.rsplit_once(':')?.1.trim().parse().ok());
+    configured.chain([LOCKD_PORT, SERVER_PORT, PEER_PORT, STORE_PORT, HOST_PORT]).collect()
+}
+
+/// The host's address if it is a loopback address, as when several installations share one machine.
+pub(crate) fn loopback_address(layout: &Installed) -> Option<std::net::IpAddr> {
+    let address: std::net::SocketAddr = keys(layout, "agent").get("server_listen")?.as_str()?.parse().ok()?;
+    Some(address.ip()).filter(std::net::IpAddr::is_loopback)
+}
+
+/// Whether the operator has chosen other ports, or etcd. The record knows neither, so such files are left alone.
+pub(crate) fn is_customised(layout: &Installed) -> bool {
+    let agent = keys(layout, "agent");
+    let text = |key| agent.get(key).map(toml::Value::to_string).unwrap_or_default();
+    let has_other_ports =
+        |text: &str, port: u16| !text.split(',').all(|address| address.contains(&format!(":{port}")));
+    !agent.is_empty()
+        && (has_other_ports(&text("lockd"), LOCKD_PORT)
+            || text("pool").contains("replicated:") && has_other_ports(&text("pool"), STORE_PORT))
+}
+
+/// Empty if the file cannot be read.
+pub(crate) fn text(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+/// `None` if the file is missing or damaged.
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_str(&text(path)).ok()
+}
+
+/// Writes a file durably, and whole or not at all. One that exists keeps its owner and mode. Returns whether the text is new.
+pub(crate) fn write(path: &Path, text: &str, mode: u32, group: Option<u32>) -> anyhow::Result<bool> {
+    if std::fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
+        return Ok(false);
+    }
+    let write = || {
+        let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let (dir, old) = (path.parent().context("it is no file")?, path.metadata().ok());
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        fchown(&file, old.as_ref().map(MetadataExt::uid), old.as_ref().map(MetadataExt::gid).or(group))?;
+        file.as_file().set_permissions(old.map_or(Permissions::from_mode(mode), |old| old.permissions()))?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        anyhow::Ok(File::open(dir)?.sync_all()?)
+    };
+    write().map(|()| true).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// A file that exists may have been edited or renewed.
+pub(crate) fn write_unless_present(
+    path: &Path,
+    text: &str,
+    mode: u32,
+    group: Option<u32>,
+) -> anyhow::Result<()> {
+    if path.exists() { Ok(()) } else { write(path, text, mode, group).map(drop) }
+}
+
+/// Gives a file a further extension, if it exists.
+pub(crate) fn set_aside(path: &Path, extension: &str) -> anyhow::Result<()> {
+    match std::fs::rename(path, path.with_added_extension(extension)) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        renamed => renamed.with_context(|| format!("cannot rename {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_addresses_leave_the_operators_keys_and_comments() {
+        let [former, own]: [Host; 2] = ["n1=10.0.0.1", "n1=fd00::1"].map(|host| host.parse().unwrap());
+        let addresses = Addresses { own: own.clone(), lockds: vec![own.clone()], replicas: vec![own] };
+        let agent = |at: &str| {
+            format!(
+                "# mine\npool = \"replicated://{at}:7003\"\nlockd = [\"{at}:7000\"] # why\nmetrics_listen = \"{at}:9\"\nnbd_tcp = '10.0.0.11:1'\n"
+            )
+        };
+        assert_eq!(addresses.put_into(&agent("10.0.0.1"), "agent", &former).unwrap(), agent("[fd00::1]"));
+        let store = addresses
+            .put_into("quorum = 'all'\n[replicas]\nn1 = '10.0.0.1:7003'\n", "store", &former)
+            .unwrap();
+        assert_eq!(
+            store.parse::<toml::Table>().unwrap(),
+            toml::toml! { quorum = "all"
+            replicas = { n1 = "[fd00::1]:7003" } }
+        );
+    }
+}

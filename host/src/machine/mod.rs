@@ -1,0 +1,12 @@
+//! One host: its addresses, its files and its daemons.
+
+pub(crate) mod address;
+pub(crate) mod applied;
+pub mod child;
+pub mod config;
+pub(crate) mod files;
+mod log;
+pub mod replica_dir;
+pub(crate) mod services;
+pub mod supervise;
+pub mod tell;

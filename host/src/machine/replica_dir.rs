@@ -1,0 +1,100 @@
+//! The directory of an installed host's replica.
+//!
+//! If its disk is not mounted, a store would take the empty mount point for a new disk, and fill the root file system. So the file
+//! `store.mount` beside `store.toml` remembers the mount point.
+
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use csnap::internal::fail;
+use csnap_store::state::PRIVATE;
+
+use super::files::{self, PUBLIC};
+
+/// The mount point of the file system that has the path, or would get it.
+fn mount_point(path: &Path) -> PathBuf {
+    let existing = path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
+    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    existing
+        .ancestors()
+        .take_while(|above| device(above) == device(&existing))
+        .last()
+        .unwrap_or(&existing)
+        .to_owned()
+}
+
+fn has_own_mount(config: &Path, dir: &Path) -> bool {
+    ![mount_point(config).as_path(), Path::new("/")].contains(&mount_point(dir).as_path())
+}
+
+pub(crate) fn has_replica(dir: &Path) -> bool {
+    dir.join(PRIVATE).exists()
+}
+
+pub(crate) fn remember_mount(config: &Path, dir: &Path) -> anyhow::Result<()> {
+    if has_own_mount(config, dir) {
+        files::write(
+            &config.with_extension("mount"),
+            &format!("{}\n", mount_point(dir).display()),
+            PUBLIC,
+            None,
+        )?;
+    }
+    Ok(())
+}
+
+/// Refuses to begin a new replica where a disk should be mounted.
+pub fn check_mounted(config: &Path, dir: &Path) -> anyhow::Result<()> {
+    let file = config.with_extension("mount");
+    match std::fs::read_to_string(&file) {
+        Ok(mount) if !has_replica(dir) && !mount_point(dir).starts_with(mount.trim_end()) => fail!(
+            NotFound,
+            "the replica's disk is not mounted at {}; mount it, or delete {} to build a new replica without it",
+            mount.trim_end(),
+            file.display()
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a host on which nothing shows that it was meant to hold a replica.
+pub(crate) fn check_prepared(config: &Path, dir: &Path) -> anyhow::Result<()> {
+    if !dir.exists() && !has_own_mount(config, dir) {
+        fail!(
+            NotFound,
+            "{} would lie on the root file system; mount the disk, or create the directory to allow that",
+            dir.display()
+        );
+    }
+    check_mounted(config, dir)
+}
+
+/// What is in the directory, without what a new file system has.
+pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|entry| entry.file_name() != "lost+found")
+        .map(|entry| entry.path())
+}
+
+/// The directory must be new, empty, or a replica already.
+pub(crate) fn check_is_own(dir: &Path) -> anyhow::Result<()> {
+    if !has_replica(dir) && entries(dir).next().is_some() {
+        fail!(Exists, "{} is not empty; a replica needs a directory of its own", dir.display());
+    }
+    Ok(())
+}
+
+pub(crate) fn create(config: &Path, dir: &Path, account: Option<(u32, u32)>) -> anyhow::Result<()> {
+    check_mounted(config, dir)?;
+    let create = || {
+        dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        account.map_or(Ok(()), |(uid, gid)| std::os::unix::fs::chown(dir, Some(uid), Some(gid)))
+    };
+    create().with_context(|| format!("cannot create {}", dir.display()))?;
+    remember_mount(config, dir)
+}
