@@ -10,7 +10,7 @@ use crate::event::{Event, Events};
 use crate::internal::{agents, installed, lockds, stores};
 use crate::session::Session;
 
-/// A csnap cluster, reached through this host's agent.
+/// A csnap cluster, reached through this host's agent. A handle is for one [pool](Self::pool).
 ///
 /// The handle holds no connection, and is cheap to clone. Operations can run on it concurrently. Of those that attach volumes, a node
 /// allows 1,024 at once, and a process keeps the most that it has used until it exits.
@@ -40,9 +40,16 @@ impl Cluster {
     }
 
     /// The cluster that the `csnap` command uses by default: `$CSNAP_DIR`, or else `./csnap-data`, or else this host's installed node.
+    /// `$CSNAP_POOL_NAME` chooses its [pool](Self::pool).
     #[must_use]
     pub fn local() -> Self {
-        Self::new(std::env::var_os("CSNAP_DIR").map_or_else(installed::default_dir, PathBuf::from))
+        let first =
+            Self::new(std::env::var_os("CSNAP_DIR").map_or_else(installed::default_dir, PathBuf::from));
+        let Some(name) = std::env::var("CSNAP_POOL_NAME").ok().filter(|name| !name.is_empty()) else {
+            return first;
+        };
+        // No agent is found for a pool that does not exist.
+        first.pool(&name).unwrap_or_else(|_| first.at(first.dir.join(installed::POOLS).join(name)))
     }
 
     /// Reports the events of this handle's operations to `handler`, which must not block. To tell concurrent operations apart, give
@@ -66,6 +73,10 @@ impl Cluster {
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    pub(crate) fn at(&self, dir: PathBuf) -> Self {
+        Self { dir, events: self.events.clone() }
     }
 
     /// A session on the node of the first agent that answers. It finds the server through any agent.

@@ -3,6 +3,7 @@
 mod exporters;
 mod limits;
 mod merging;
+mod pools;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -80,6 +81,8 @@ pub struct Problem {
     pub message: String,
     /// What to do.
     pub cure: String,
+    /// In the [health of all pools](Cluster::health_of_all_pools): the pool that has the problem, unless that is the first.
+    pub pool: Option<String>,
 }
 
 impl fmt::Display for Problem {
@@ -100,6 +103,8 @@ pub struct Health {
     pub backups: Vec<LastBackup>,
     /// The last verification of each repository that a schedule uses.
     pub verifications: Vec<LastVerification>,
+    /// See [`Status::survivable_losses`](crate::Status::survivable_losses). Of several pools, the least.
+    pub survivable_losses: usize,
 }
 
 impl Health {
@@ -146,7 +151,7 @@ const CHECKS: [(&str, Check); 21] = [
 ];
 
 impl Cluster {
-    /// Checks the cluster, and this host's exporters and certificates. Waits up to 3 s for a failover to finish. A cluster that cannot
+    /// Checks the cluster with this handle's pool, and this host's exporters and certificates. Waits up to 3 s for a failover to finish. A cluster that cannot
     /// be reached is [`Severity::Down`].
     ///
     /// ```
@@ -164,7 +169,14 @@ impl Cluster {
             Err(error) => {
                 let (message, cure) = (one_line(&error), "start the agent".to_owned());
                 return Health {
-                    problems: vec![Problem { check: "server", severity: Severity::Down, message, cure }],
+                    problems: vec![Problem {
+                        check: "server",
+                        severity: Severity::Down,
+                        message,
+                        cure,
+                        pool: None,
+                    }],
+                    survivable_losses: 0,
                     backups: Vec::new(),
                     verifications: Vec::new(),
                 };
@@ -197,12 +209,14 @@ impl Observation {
                 severity,
                 message,
                 cure,
+                pool: None,
             })
         });
         let mut problems: Vec<Problem> = found.collect();
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
         Health {
             problems,
+            survivable_losses: self.status.survivable_losses(),
             backups: self.status.volumes.iter().flatten().flat_map(Volume::last_backups).collect(),
             verifications: repo::health::verifications(
                 &self.schedules,
@@ -253,7 +267,11 @@ fn standby(seen: &Observation) -> Vec<Finding> {
 
 fn quorum(seen: &Observation) -> Vec<Finding> {
     let lost = "lockd has no quorum, so no server can take over";
-    let restore = "start a majority of the lockds, or all of them in a new cluster; see csnap lockd show";
+    let restore = if seen.status.daemons.hosts.authority.is_some() {
+        "start a majority of the lockds, or all of them in a new cluster; if their hosts are lost for good, run csnap cluster recover"
+    } else {
+        "start a majority of the lockds, or all of them in a new cluster; see csnap lockd show"
+    };
     Vec::from_iter(match &seen.status.daemons.lockds {
         Some(lockds) if lockds.leader().is_none() || 2 * lockds.voters().0 <= lockds.voters().1 => {
             Some(warning(format!("{lost}: {}", lockds.summary()), restore))
@@ -273,16 +291,31 @@ fn quorum(seen: &Observation) -> Vec<Finding> {
 
 fn replicas(seen: &Observation) -> Vec<Finding> {
     let Some(survey) = &seen.status.daemons.stores else { return Vec::new() };
-    let outage =
-        survey.outage().map(|why| (Severity::Down, format!("{why}; guests wait"), survey.outage_cure()));
+    let recover =
+        if seen.status.daemons.hosts.authority.is_some() { "cluster recover" } else { "store recover" };
+    let outage = survey
+        .outage()
+        .map(|why| (Severity::Down, format!("{why}; guests wait"), survey.outage_cure(recover)));
     let mut found = Vec::from_iter(outage);
     if (1..3).contains(&survey.members().len()) && seen.status.nodes.len() >= 3 {
         found.push(warning(
-            "with fewer than 3 replicas, the loss of one stops all guests",
+            "with fewer than 3 replicas, the loss of one can stop all guests",
             if seen.status.daemons.hosts.authority.is_some() {
-                "run csnap cluster replace with the removed host and another"
+                "mount a disk on further hosts, and run csnap cluster set-replicas 3"
             } else {
                 "add one with csnap store add"
+            },
+        ));
+    }
+    let (replicas, lockds) =
+        (survey.members().len(), seen.status.daemons.lockds.as_ref().map(|it| it.voters().1));
+    if let Some(lockds) = lockds.filter(|lockds| replicas >= 5 && (1..5).contains(lockds)) {
+        found.push(warning(
+            format!("{replicas} replicas survive the loss of two hosts, but {lockds} lockds do not"),
+            if seen.status.daemons.hosts.authority.is_some() {
+                "run csnap cluster set-replicas 5"
+            } else {
+                "add more with csnap lockd add"
             },
         ));
     }

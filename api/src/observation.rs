@@ -21,8 +21,10 @@ use tokio::time::timeout;
 
 use crate::error::unless_missing;
 use crate::internal::agents::{self, AgentSocket};
+use crate::internal::hosts::Hosts;
+use crate::internal::installed::Installed;
 use crate::internal::stores::Stores;
-use crate::internal::{devices, group, lockds};
+use crate::internal::{PoolName, devices, group, lockds};
 use crate::schedule::{self, Schedule};
 use crate::session::{Session, live};
 use crate::status::{ServerState, Status};
@@ -110,6 +112,17 @@ impl Site {
             certificates,
             is_on_ceph: rados::Address::of(&config.pool).is_some(),
         })
+    }
+
+    /// The further pools of the installed host that `dir` belongs to, each as its agent sees it.
+    pub fn of_further_pools(dir: &Path) -> Vec<(PoolName, Self)> {
+        let site = |pool: Installed| {
+            let file = pool.config.join("agent.toml");
+            let text = Hosts::default().resolve_in(&lockds::read(&file)?, &file).ok()?;
+            Some((pool.pool, Self::of_node(&NodeConfig::parse(&text, &file).ok()?, &file).ok()?))
+        };
+        let first = Installed::running_in(dir).filter(|node| node.pool.is_first());
+        first.iter().flat_map(Installed::pools).skip(1).filter_map(site).collect()
     }
 
     pub async fn observe(&self) -> Observation {

@@ -168,6 +168,13 @@ impl SnapshotRange {
         Ok(Self { volume: snapshot.volume.clone(), readings })
     }
 
+    /// The changes from one snapshot of a volume to another, or else all of `newer`.
+    pub(crate) fn since(older: Option<&Target>, newer: &Target) -> Self {
+        let called = |target: &Target| target.snapshot.clone().map(Which::Called);
+        let readings = Vec::from_iter(called(newer).map(|newer| (older.and_then(called), newer)));
+        Self { volume: newer.volume.clone(), readings }
+    }
+
     /// The older snapshot, if this is a range, and the newer one.
     pub(crate) async fn resolve(&self, session: &mut Session) -> anyhow::Result<(Option<Target>, Target)> {
         let volume = &self.volume;

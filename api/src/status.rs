@@ -9,6 +9,7 @@ use csnap_proto::Name;
 use csnap_proto::message::local::{self, AgentStatus, ClientReport, LockdInfo, NodeInfo, ServerAddress};
 use csnap_proto::message::operate::CreateTimes;
 use csnap_storage::FREE_BYTES_UNKNOWN;
+use csnap_store::message::Role;
 use futures_util::future::join_all;
 
 use crate::cluster::Cluster;
@@ -195,6 +196,23 @@ impl Status {
             .filter(is_ready)
             .map(|node| &node.name)
             .filter(|name| Some(*name) != self.server.node.as_ref())
+    }
+
+    /// How many more hosts can fail, whichever they are, before the guests of the others stop or no server can take over.
+    #[must_use]
+    pub fn survivable_losses(&self) -> usize {
+        let of_lockds = self.daemons.lockds.as_ref().map(|lockds| {
+            let (up, all) = lockds.voters();
+            up.saturating_sub(all / 2 + 1)
+        });
+        let of_stores = self.daemons.stores.as_ref().map(|stores| {
+            let current =
+                stores.members().iter().filter(|it| matches!(it.role, Role::Leader | Role::Follower));
+            // Of two replicas, one has the only vote.
+            let needed = stores.0.as_ref().map_or(usize::MAX, |view| view.quorum.max(2));
+            current.count().saturating_sub(needed)
+        });
+        of_lockds.into_iter().chain(of_stores).fold(self.standbys().count(), usize::min)
     }
 
     /// Asks the agents, all at once.

@@ -13,6 +13,7 @@ pub(crate) mod lock;
 mod lockd;
 pub(crate) mod lockspace;
 mod node;
+mod pool;
 pub(crate) mod repo;
 mod schedule;
 mod snapshot;
@@ -39,6 +40,7 @@ pub(crate) use self::cluster::{Cluster, Config};
 pub(crate) use self::daemon::Daemon;
 pub(crate) use self::lockd::{Lockd, LockdAction, LockdUse, Whom};
 pub(crate) use self::node::Node;
+pub(crate) use self::pool::Pool;
 pub(crate) use self::schedule::Schedule;
 pub(crate) use self::snapshot::Snapshot;
 pub(crate) use self::store::{Store, StoreAction};
@@ -62,6 +64,9 @@ pub(crate) struct Cli {
     /// does not exist.
     #[arg(long, global = true, env = "CSNAP_DIR")]
     dir: Option<PathBuf>,
+    /// The pool to work on, as `csnap pool list` names it. The default is the cluster's first pool, `default`.
+    #[arg(long, global = true, env = "CSNAP_POOL_NAME", value_name = "NAME")]
+    pool_name: Option<String>,
     /// Print results and errors as JSON.
     #[arg(long, global = true)]
     pub(crate) json: bool,
@@ -70,7 +75,32 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    pub(crate) fn dir(&self) -> PathBuf {
+    /// The directory with the sockets of the chosen pool.
+    pub(crate) fn pool_dir(&self) -> csnap::Result<PathBuf> {
+        let is_for_one_pool = match &self.command {
+            Command::Cluster(command) => matches!(command, Cluster::SetReplicas { .. }),
+            Command::Up(_)
+            | Command::Pool(_)
+            | Command::Cert(_)
+            | Command::Config(_)
+            | Command::Health
+            | Command::Metrics => false,
+            Command::Lock(_) | Command::Kv(_) | Command::Lockd(_) | Command::Lockspace(_) => false,
+            Command::Completions { .. } | Command::Manpages { .. } => false,
+            command => !command.is_daemon(),
+        };
+        match self.pool_name().filter(|_| is_for_one_pool) {
+            Some(name) => Ok(csnap::Cluster::new(self.dir()).pool(name)?.dir().to_owned()),
+            None => Ok(self.dir()),
+        }
+    }
+
+    /// An empty variable counts as none.
+    fn pool_name(&self) -> Option<&str> {
+        self.pool_name.as_deref().filter(|name| !name.is_empty())
+    }
+
+    fn dir(&self) -> PathBuf {
         match (&self.dir, &self.command) {
             (Some(dir), _) => dir.clone(),
             (None, Command::Up(_) | Command::Cert(_)) => installed::LOCAL_DIR.into(),
@@ -85,7 +115,7 @@ pub(crate) enum Command {
     ///
     /// Creates the directory given by --dir if needed, with a pool and a 1 GiB volume named `demo`.
     Up(Up),
-    /// Set up a cluster, and add, replace, remove and upgrade its hosts.
+    /// Set up a cluster; add, replace, remove and upgrade its hosts; recover it.
     #[command(subcommand)]
     Cluster(Cluster),
     /// Check configuration files.
@@ -113,7 +143,7 @@ pub(crate) enum Command {
     Server(Server),
     /// Run a node's NBD exporter (normally started by the agent).
     Export(Daemon),
-    /// Create, list, resize, rename, flatten and delete volumes.
+    /// Create, list, resize, rename, move, flatten and delete volumes.
     #[command(subcommand)]
     Volume(Volume),
     /// Create, list, verify, roll back and delete snapshots.
@@ -248,7 +278,7 @@ pub(crate) enum Command {
     Node(Node),
     /// List and create lockspaces, and migrate them between lockd groups.
     Lockspace(lockspace::Lockspaces),
-    /// Manage pools, which hold volumes and snapshots.
+    /// Add, list and remove pools, which hold volumes and snapshots.
     #[command(subcommand)]
     Pool(Pool),
     /// Create a certificate authority, and create and revoke TLS certificates.
@@ -269,7 +299,7 @@ pub(crate) enum Command {
     },
     /// Report each problem of the cluster on one line, with its cure.
     ///
-    /// Exits with status 0 when all is well, 1 on a warning, and 2 when service is down.
+    /// Covers all pools. Exits with status 0 when all is well, 1 on a warning, and 2 when service is down.
     Health,
     /// Print the metrics of the cluster and of this host, in Prometheus's text format.
     Metrics,
@@ -340,36 +370,6 @@ pub(crate) struct NbdTcp(pub(crate) Option<SocketAddr>);
 
 fn parse_nbd(text: &str) -> Result<NbdTcp, String> {
     (text != "none").then(|| hosts::socket_address(text)).transpose().map(NbdTcp)
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Pool {
-    /// Create a pool in an empty directory, in Ceph, or on new stores.
-    ///
-    /// `csnap up` creates its own pool.
-    Create {
-        /// The directory, which every node that uses the pool must mount; `rados://[USER@]CEPH_POOL/NAME`; or `replicated://HOST:PORT,…`.
-        path: PathBuf,
-        /// Allow several hosts to use the pool. All I/O then bypasses the page cache. RADOS and replicated pools are always shared.
-        #[arg(long)]
-        shared: bool,
-        /// Succeed without a change if the directory holds a pool.
-        #[arg(long)]
-        if_not_exists: bool,
-    },
-    /// Test whether a directory's file system can hold a pool.
-    ///
-    /// Prints one row for each property that csnap uses: works; missing, and what csnap does instead; or fatal, and the cure.
-    /// Exits with status 1 if a row is fatal. The tests use temporary files, and may run on a pool that is in use.
-    Probe {
-        /// An existing directory, a pool, or a rados:// or replicated:// address.
-        path: PathBuf,
-    },
-    /// Enable the features of this release in the running pool.
-    ///
-    /// Refused while an agent or exporter of an older release runs. Older releases cannot use the pool afterwards.
-    /// Guests are not interrupted.
-    Upgrade,
 }
 
 /// Two things under one name: a daemon with `--config`, an operator's command without.

@@ -58,10 +58,15 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
         server: program("server", &daemon.config, Some(std::process::id()), &hosts)?,
         exporter: program("export", &daemon.config, daemon.supervisor_pid, &hosts)?,
     };
+    let dir = config.agent_sock.parent().context("agent_sock is no file")?.to_owned();
     if let Some(address) = config.metrics_listen {
-        endpoint::start(address, Site::of_node(&config, &daemon.config)?)?;
+        endpoint::start(address, Site::of_node(&config, &daemon.config)?, dir.clone())?;
     }
-    let hook = std::path::absolute(daemon.config.with_file_name("freeze-hook"))?;
+    let file = std::path::absolute(&daemon.config)?;
+    let further = Installed::configured_by(&file).filter(|node| !node.pool.is_first());
+    let lockspace = further.as_ref().map(lockspace_of).transpose()?;
+    let hook =
+        further.map_or(file, |node| node.host().config.join("agent.toml")).with_file_name("freeze-hook");
     let freezes = csnap::freeze::serve(hook, config.agent_sock.clone(), config.node.clone());
     // On a thread of its own, so that no slow disk delays the agent's lease.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -70,9 +75,15 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
         .name("csnap-freeze".into())
         .spawn(move || runtime.block_on(Box::pin(freezes)))?;
     let runner = program("backup-runner", &daemon.config, Some(std::process::id()), &hosts)?;
-    let dir = config.agent_sock.parent().context("agent_sock is no file")?.to_owned();
     std::thread::Builder::new().name("csnap-backups".into()).spawn(move || keep_running(&runner, &dir))?;
-    block_on(async { csnap_agent::shell::run(config, programs, ready_until(shutdown()?)).await })
+    block_on(async {
+        csnap_agent::shell::run_in(lockspace, config, programs, ready_until(shutdown()?)).await
+    })
+}
+
+fn lockspace_of(pool: &Installed) -> anyhow::Result<csnap::Name> {
+    let file = pool.lockspace_file();
+    csnap_host::machine::config::read(&file)?.trim().parse().with_context(|| file.display().to_string())
 }
 
 /// Backups have a process of their own, so that neither their load nor a fence of their reads affects the agent.

@@ -35,10 +35,15 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<Ex
     daemon::raise_descriptors();
     let cluster = &Cluster::new(dir).on_event(output::event);
     match command {
-        Command::Health => return health::show(json, &block_on(async { Ok(cluster.health().await) })?),
-        Command::Top | Command::Status { .. } | Command::Store(_) | Command::Repo(_) => {
-            block_on(dispatch(cluster, json, command))?
+        Command::Health => {
+            return health::show(json, &block_on(async { Ok(cluster.health_of_all_pools().await) })?);
         }
+        Command::Cluster(args::Cluster::Recover { .. })
+        | Command::Pool(args::Pool::List)
+        | Command::Top
+        | Command::Status { .. }
+        | Command::Store(_)
+        | Command::Repo(_) => block_on(dispatch(cluster, json, command))?,
         _ => block_on(explained(dir, dispatch(cluster, json, command)))?,
     }
     Ok(ExitCode::SUCCESS)
@@ -140,7 +145,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         }
 
         Command::Status { watch } => status::run(cluster, json, watch).await,
-        Command::Metrics => output::print(&metrics::text(&Site::under(dir)?.observe().await)?),
+        Command::Metrics => output::print(&metrics::text(&Site::under(dir)?, dir).await?),
         Command::Top => top::run(dir, json).await,
         Command::Node(command) => node::run(cluster, json, command).await,
         Command::Server(server) => match server.usage() {

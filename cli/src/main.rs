@@ -15,10 +15,9 @@ mod stores;
 mod supervisor;
 mod up;
 
-use std::path::Path;
 use std::process::ExitCode;
 
-use args::{AttachUse, Cluster, Command, LockdUse, ServerUse};
+use args::{AttachUse, Cli, Cluster, Command, LockdUse, ServerUse};
 
 fn main() -> ExitCode {
     // The test build unwinds, and would go on without a task that panicked. It must end as the release build does.
@@ -35,18 +34,19 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
-    let dir = cli.dir();
-    if !cli.command.is_daemon() {
-        csnap::internal::lockds::trust_owners(&dir);
-        csnap::internal::installed::use_relays_under(&dir);
-    }
-    run(&dir, cli.json, cli.command).unwrap_or_else(|error| {
-        output::error(cli.json, &error);
+    let json = cli.json;
+    run(cli).unwrap_or_else(|error| {
+        output::error(json, &error);
         ExitCode::from(1)
     })
 }
 
-fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<ExitCode> {
+fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+    let (dir, Cli { json, command, .. }) = (&cli.pool_dir()?, cli);
+    if !command.is_daemon() {
+        csnap::internal::lockds::trust_owners(dir);
+        csnap::internal::installed::use_relays_under(dir);
+    }
     let tell_up = |prefix| move |error: &anyhow::Error| daemon::tell_up(prefix, error);
     match command {
         Command::Store(store) if store.action.is_none() => daemon::store(&store).inspect_err(tell_up(""))?,

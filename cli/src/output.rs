@@ -4,9 +4,9 @@ use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-use csnap::Event;
 pub(crate) use csnap::internal::text::quoted;
-use csnap::internal::{code_of, one_line};
+use csnap::internal::{code_of, fail, one_line};
+use csnap::{Event, Name};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// One line: what, and the causes that led to it.
@@ -32,6 +32,24 @@ pub(crate) fn event(event: Event<'_>) {
         Event::Notice(text) => note(text),
         _ => {}
     }
+}
+
+/// Has the user type the name of the node that survives.
+pub(crate) fn confirm_recovery(node: &Name) -> anyhow::Result<()> {
+    if !std::io::stdin().is_terminal() {
+        fail!(Invalid, "nothing was recovered; to go ahead, add --yes");
+    }
+    eprint!("To go ahead, type {node}: ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    if answer.trim() != node.as_str() {
+        fail!(Invalid, "nothing was recovered");
+    }
+    Ok(())
+}
+
+pub(crate) fn list(names: &[Name]) -> String {
+    Vec::from_iter(names.iter().map(Name::as_str)).join(", ")
 }
 
 /// A bar of bytes, on a terminal only.

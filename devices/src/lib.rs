@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use csnap::internal::devices::{self, Request};
 use csnap::internal::fail;
+use csnap::internal::installed::POOLS;
 use csnap::{Cluster, Sharing, Target};
 use tokio::task::spawn_blocking;
 
@@ -94,7 +95,8 @@ pub async fn detach(dir: &Path, what: &Path) -> anyhow::Result<PathBuf> {
 /// Among the devices of the nodes under `dir`.
 fn device_of(dir: &Path, target: &Target) -> anyhow::Result<Device> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let is_here = |other: &Path| real(other).starts_with(real(dir));
+    let is_here =
+        |other: &Path| real(other).strip_prefix(real(dir)).is_ok_and(|rest| !rest.starts_with(POOLS));
     let mut devices = Device::all()?;
     devices.retain(|(_, kept)| match kept {
         Kept::ByService(record) => record.target == *target && is_here(&record.dir),

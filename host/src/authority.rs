@@ -4,6 +4,7 @@
 //! directory's certificates and bundles stay current. So any copy of the directory, however old, can take over.
 
 use std::fs::File;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,11 +15,11 @@ use csnap_proto::{Caller, Name, Principal, Role};
 use csnap_transport::certificate::{Certificate, Roots, new_key, public_key};
 use csnap_transport::issue::{Authority, Validity};
 
-use crate::bundle::Shared;
+use crate::bundle::{FORMAT, Shared};
 use crate::ca;
 use crate::core::changes;
 use crate::core::host::Host;
-use crate::core::record::{Duty, Member, ROLES, Record, Service, Version, newest};
+use crate::core::record::{Duty, Member, ROLES, Record, Version, newest};
 use crate::machine::config;
 use crate::machine::files::{self, ADMINISTRATOR, PUBLIC};
 use crate::plan::{self, Plan};
@@ -51,12 +52,13 @@ impl Directory {
         let (Plan { hosts, certificate_seconds, cluster, .. }, ours) =
             (Plan::read(&self.path)?, files::text(&layout.config.join("ca.pem")));
         let key = new_key().and_then(|key| public_key(&key)).map_err(anyhow::Error::msg)?;
-        if !roots(&ours)?.accept(&self.sign(node, Role::Client, &[], 1, &key)?) {
+        let (trusted, own) = (roots(&ours)?, roots(&self.ca)?);
+        let includes_ours = trusted.authorities().iter().all(|root| own.authorities().contains(root));
+        if !includes_ours && !trusted.accept(&self.sign(node, Role::Client, &[], 1, &key)?) {
             fail!(Invalid, "{} has the CA of another cluster", self.path.display());
         }
         let member = |host: Host| {
-            let services = Service::ALL.into_iter().filter(|service| cluster.addresses(&host).runs(*service));
-            let duties = services.map(|service| (service, Duty::Active)).collect();
+            let duties = cluster.addresses(&host).services().map(|service| (service, Duty::Active)).collect();
             (host.name, Member { duties, ..Member::at(host.address) })
         };
         Ok(Record {
@@ -72,6 +74,11 @@ impl Directory {
             settings: cluster.settings,
             tokens: [].into(),
             removed: [].into(),
+            replicas: None,
+            pools: [].into(),
+            recovery: None,
+            unfenced: [].into(),
+            stand_in_ca: None,
         })
     }
 
@@ -125,6 +132,7 @@ impl Directory {
     /// Renews each certificate in the last third of its life, and one that lacks its host's address or is from a former CA.
     pub(crate) fn renew(&self, record: &mut Record, all_trust_ca: bool) -> anyhow::Result<()> {
         let (roots, signing, now) = (roots(&record.ca)?, self.signing_root()?, ca::seconds());
+        let replaces_ca = all_trust_ca && record.stand_in_ca != Some(self.fingerprint()?);
         for (name, member) in record.members.clone() {
             for old in ROLES.into_iter().filter_map(|role| newest(&member.certificates, role, now)) {
                 let is_ending = old.validity.end - now <= record.certificate_seconds / 3
@@ -132,13 +140,30 @@ impl Directory {
                 let is_due = is_ending
                     || old.validity.start > now
                     || !old.hosts.contains(&member.address)
-                    || all_trust_ca && !signing.accept(old);
+                    || replaces_ca && !signing.accept(old);
                 if is_due && !roots.has_revoked(old) {
                     self.certify(record, &name, old.principal.caller.role, &old.public_key)?;
                 }
             }
         }
         Ok(())
+    }
+
+    /// Makes it the record's authority, on the host `node`, in a new epoch.
+    pub(crate) fn take_over(&self, record: &mut Record, node: &Name) -> anyhow::Result<()> {
+        if !roots(&record.ca)?.authorities().contains(&self.signing_root()?.authorities()[0]) {
+            record.stand_in_ca = Some(self.fingerprint()?);
+        }
+        self.import(record)?;
+        (record.authority, record.authority_dir) = (node.clone(), self.path.clone());
+        record.tokens.clear();
+        let (epoch, format) = (record.version.epoch + 1, record.needed_format());
+        record.version = Version { epoch, number: 0, nonce: getrandom::u32()?, format };
+        Ok(())
+    }
+
+    fn fingerprint(&self) -> anyhow::Result<String> {
+        Ok(blake3::hash(&self.signing_root()?.authorities()[0]).to_string())
     }
 
     /// The first CA in `ca.pem`.
@@ -276,6 +301,47 @@ pub(crate) fn take_in(
 
 pub(crate) fn roots(ca: &str) -> anyhow::Result<Roots> {
     Roots::parse(ca).map_err(anyhow::Error::msg).context("ca.pem")
+}
+
+/// Prepares a directory on this host that can take the authority without the former one, and returns its path.
+///
+/// It has a CA of its own, which the hosts will trust beside the former ones. They take that from this host because its operator's
+/// certificate already lets it change their record.
+pub(crate) fn stand_in(layout: &Installed, node: &Name, record: &Record) -> anyhow::Result<PathBuf> {
+    const END: &str = "-----END CERTIFICATE-----\n";
+    let dir = layout.config.join("authority");
+    if !dir.exists() {
+        let own = newest(&record.member(node)?.certificates, Role::Node, ca::seconds());
+        let cluster = &own.context("the member record has no certificate of this host")?.principal.cluster;
+        let draft = tempfile::Builder::new()
+            .permissions(PermissionsExt::from_mode(0o700))
+            .tempdir_in(&layout.config)?;
+        ca::create_authority(draft.path(), cluster, ca::AUTHORITY_DAYS)?;
+        std::fs::rename(draft.keep(), &dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    }
+    let _lock = ca::lock(&dir);
+    let before = config::read(&dir.join("ca.pem"))?;
+    let own = before.split_inclusive(END).next().unwrap_or_default();
+    let text = format!("{own}{}", record.ca.replace(own, ""));
+    files::write(&dir.join("ca.pem"), &text, PUBLIC, None)?;
+    let (hosts, cluster) = (record.hosts(|_| true), Shared::of(record));
+    Plan {
+        format: FORMAT,
+        hosts,
+        authority: Some(node.clone()),
+        certificate_seconds: record.certificate_seconds,
+        cluster,
+    }
+    .write(&dir)?;
+    // Without this, the host could not accept the certificates that replace its expired ones.
+    let file = |role| files::text(&files::credential(&layout.config, role, node, "pem"));
+    if ROLES
+        .into_iter()
+        .any(|role| Certificate::try_from(file(role)).is_ok_and(|it| it.validity.end < ca::seconds()))
+    {
+        files::write(&layout.config.join("ca.pem"), &text, PUBLIC, None)?;
+    }
+    Ok(dir)
 }
 
 /// Renews a host's expired certificates in place, without which no command could reach its daemon.

@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use csnap::internal::fail;
+use csnap::internal::{PoolName, fail};
 use csnap_proto::Role;
 use csnap_transport::certificate::{Certificate, Roots, public_key};
 use serde::{Deserialize, Serialize};
 
 use crate::core::host::Host;
-use crate::core::record::{Record, Service, Settings};
+use crate::core::record::{Record, Settings};
+use crate::core::service::Service;
 use crate::machine::config;
 use crate::machine::files::{self, Addresses};
 
@@ -34,9 +35,14 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn of(record: &Record) -> Self {
-        let [lockds, replicas] = Service::ALL.map(|service| record.hosts(|member| member.runs(service)));
+        let [lockds, replicas] =
+            [Service::Lockd, Service::STORE].map(|service| record.hosts(|member| member.runs(service)));
         Self {
-            pool: if replicas.is_empty() { record.pool.clone() } else { files::replicated_pool(&replicas) },
+            pool: if replicas.is_empty() {
+                record.pool.clone()
+            } else {
+                files::replicated_pool(&replicas, 0)
+            },
             pool_id: record.pool_id.clone(),
             replica_dir: record.replica_dir.clone(),
             replicas: Some(replicas).filter(|replicas| !replicas.is_empty() && *replicas != lockds),
@@ -52,7 +58,7 @@ impl Shared {
                 hosts.sort_by(|a, b| a.name.cmp(&b.name));
                 hosts
             });
-        Addresses { own: own.clone(), lockds, replicas }
+        Addresses { own: own.clone(), lockds, replicas, pool: PoolName::FIRST, slot: 0 }
     }
 }
 

@@ -3,20 +3,22 @@
 use std::net::SocketAddr;
 
 use anyhow::Context;
-use csnap::internal::stores::{Stores, Survey};
-use csnap::internal::{group, store_orders};
+use csnap::internal::stores::{self, Line, Stores, Survey};
+use csnap::internal::{PoolName, group, store_orders};
 use csnap_lockd::client::Lockds;
 use csnap_proto::Name;
-use csnap_proto::message::lock::{GroupRequest, ReplicaView};
-use csnap_store::message::{MemberView, Order, Role};
+use csnap_proto::message::lock::{GroupRequest, ReplicaView, SpaceReply, SpaceRequest};
+use csnap_store::message::{Condition as Completeness, EntryState, MemberView, Order, Response, Role};
 use csnap_transport::Tls;
 use futures_util::future::join_all;
 
 use crate::core::host::Host;
-use crate::core::record::{Record, Service};
+use crate::core::record::Record;
+use crate::core::recovery::Survivors;
+use crate::core::service::Service;
 use crate::core::steps::{Condition, Group, Groups, Seat};
 use crate::machine::address::resolve;
-use crate::machine::files::{LOCKD_PORT, STORE_PORT};
+use crate::machine::files::{LOCKD_PORT, STORE_PORT, port_in};
 use crate::wire::CONNECT_WITHIN;
 
 /// A host whose name does not resolve is left out.
@@ -29,24 +31,85 @@ async fn addresses(record: &Record, service: Service, port: u16) -> impl Iterato
         .flatten()
 }
 
-async fn lockds(tls: &Tls, record: &Record) -> Lockds {
+pub(crate) async fn lockds(tls: &Tls, record: &Record) -> Lockds {
     Lockds::new(
         addresses(record, Service::Lockd, LOCKD_PORT).await.map(Into::into).collect(),
         Some(tls.clone()),
     )
 }
 
-pub(crate) async fn stores(record: &Record) -> Stores {
-    Stores(addresses(record, Service::Store, STORE_PORT).await.collect())
+fn store_port(record: &Record, pool: PoolName) -> u16 {
+    port_in(record.pools.get(&pool).map_or(0, |pool| pool.slot), STORE_PORT)
+}
+
+pub(crate) async fn stores(record: &Record, pool: PoolName) -> Stores {
+    Stores(addresses(record, Service::Store(pool), store_port(record, pool)).await.collect())
 }
 
 pub(crate) async fn look(tls: &Tls, record: &Record) -> Groups {
-    let (lockds, stores) =
-        tokio::join!(Box::pin(look_at_lockds(tls, record)), Box::pin(look_at_stores(record)));
-    [(Service::Lockd, lockds), (Service::Store, stores)]
-        .into_iter()
-        .filter_map(|(service, group)| Some((service, group?)))
-        .collect()
+    let look = async |service| Some((service, look_at(tls, record, service).await?));
+    join_all(record.services().into_iter().map(look)).await.into_iter().flatten().collect()
+}
+
+/// `None` without a leader.
+pub(crate) async fn look_at(tls: &Tls, record: &Record, service: Service) -> Option<Group> {
+    match service {
+        Service::Lockd => Box::pin(look_at_lockds(tls, record)).await,
+        Service::Store(pool) => of_stores(&Box::pin(stores(record, pool).await.survey()).await),
+    }
+}
+
+pub(crate) async fn survivors(tls: &Tls, record: &Record) -> Survivors {
+    let of_host = async |service, host: Host| {
+        let last = match service {
+            Service::Lockd => {
+                let (lockds, address) =
+                    (Lockds::new(Vec::new(), Some(tls.clone())), resolve(&host, LOCKD_PORT).await.ok()?);
+                group::show(&lockds, &address.into()).await.ok()?.has_group.then_some((0, 0))?
+            }
+            Service::Store(pool) => last_entry(resolve(&host, store_port(record, pool)).await.ok()?).await?,
+        };
+        Some((host.name, last))
+    };
+    let of_service = async |service| {
+        let asked =
+            record.hosts(|member| member.runs(service)).into_iter().map(|host| of_host(service, host));
+        let answers = join_all(asked.map(|answer| tokio::time::timeout(CONNECT_WITHIN, answer))).await;
+        (service, answers.into_iter().flatten().flatten().collect())
+    };
+    join_all(record.services().into_iter().map(of_service)).await.into_iter().collect()
+}
+
+/// The term and the index. `None` unless the store runs, and has a complete copy.
+async fn last_entry(store: SocketAddr) -> Option<(u64, u64)> {
+    let (view, mut line) = (stores::show(store).await.ok()?, Line::to(store).await.ok()?);
+    let own = view.members.iter().find(|member| member.node == view.seen_by)?.replica.as_ref()?;
+    let answers =
+        (line.ask(&Order::Condition).await.ok()?, line.ask(&Order::Journal { count: 1 }).await.ok()?);
+    let (Response::Condition(Completeness::Complete, Some(_)), Response::Journal(rows)) = answers else {
+        return None;
+    };
+    let last = rows.iter().rfind(|row| row.state != EntryState::Invalid);
+    let is_whole = own.failure.is_none() && own.resync.is_none();
+    is_whole.then(|| last.map_or((view.term, own.agreed), |row| (row.term, row.index)))
+}
+
+/// Creates the lockspaces that the further pools lack, as they do at first and after lockd has begun again.
+pub(crate) async fn create_lockspaces(tls: &Tls, record: &Record) -> anyhow::Result<()> {
+    let mut wanted = record.live_pools();
+    wanted.remove(&PoolName::FIRST);
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let lockds = lockds(tls, record).await;
+    if let SpaceReply::Spaces(present) = group::request_space(&lockds, SpaceRequest::List).await? {
+        wanted.retain(|_, pool| present.iter().all(|space| space.name != pool.lockspace()));
+    }
+    for (name, pool) in wanted {
+        let created = group::request_space(&lockds, SpaceRequest::Create { name: pool.lockspace() }).await;
+        created.with_context(|| format!("cannot create a lockspace for the pool {name}"))?;
+    }
+    Ok(())
 }
 
 /// A founder that died at once is known to its group only by its address.
@@ -57,7 +120,7 @@ fn node_of(record: &Record, lockd: &ReplicaView) -> Option<Name> {
 
 async fn look_at_lockds(tls: &Tls, record: &Record) -> Option<Group> {
     let gathered = group::gather(&lockds(tls, record).await).await;
-    gathered.leader()?;
+    let leader = node_of(record, &gathered.leader()?)?;
     let seat = |lockd: &ReplicaView| {
         let condition = match (lockd.reached, lockd.voter) {
             (false, _) => Condition::Away,
@@ -72,15 +135,11 @@ async fn look_at_lockds(tls: &Tls, record: &Record) -> Option<Group> {
         .filter(|lockd| gathered.is_member(lockd.replica))
         .map(seat)
         .collect::<Option<_>>()?;
-    Some(Group { seats, quorum: gathered.voters().1 / 2 + 1 })
-}
-
-async fn look_at_stores(record: &Record) -> Option<Group> {
-    of_stores(&stores(record).await.survey().await)
+    Some(Group { seats, leader, quorum: gathered.voters().1 / 2 + 1 })
 }
 
 pub(crate) fn of_stores(survey: &Survey) -> Option<Group> {
-    survey.leader()?;
+    let leader = survey.leader()?.node.clone();
     let seat = |member: &MemberView| {
         let condition = match member.role {
             Role::Leader | Role::Follower => Condition::Ready,
@@ -91,7 +150,11 @@ pub(crate) fn of_stores(survey: &Survey) -> Option<Group> {
         };
         (member.node.clone(), Seat { address: member.address.ip().to_string(), condition })
     };
-    Some(Group { seats: survey.members().iter().map(seat).collect(), quorum: survey.0.as_ref().ok()?.quorum })
+    Some(Group {
+        seats: survey.members().iter().map(seat).collect(),
+        leader,
+        quorum: survey.0.as_ref().ok()?.quorum,
+    })
 }
 
 pub(crate) async fn add(tls: &Tls, record: &Record, service: Service, new: &Host) -> anyhow::Result<()> {
@@ -100,10 +163,15 @@ pub(crate) async fn add(tls: &Tls, record: &Record, service: Service, new: &Host
             let address = resolve(new, LOCKD_PORT).await?.into();
             group::add(&lockds(tls, record).await, &address, &address).await.map(drop)
         }
-        Service::Store => {
-            let stores = stores(record).await;
-            store_orders::add(&stores, &stores.survey().await, &new.name, resolve(new, STORE_PORT).await?)
-                .await
+        Service::Store(pool) => {
+            let stores = stores(record, pool).await;
+            store_orders::add(
+                &stores,
+                &stores.survey().await,
+                &new.name,
+                resolve(new, store_port(record, pool)).await?,
+            )
+            .await
         }
     }
 }
@@ -127,10 +195,12 @@ pub(crate) async fn remove_displaced_lockd(tls: &Tls, record: &Record) -> anyhow
 
 /// A lockd that leads only hands the lead over; the next call removes it.
 pub(crate) async fn remove(tls: &Tls, record: &Record, service: Service, old: &Name) -> anyhow::Result<()> {
-    if service == Service::Store {
-        return store_orders::order(&stores(record).await, Order::Remove { node: old.clone() }, |survey| {
-            survey.member(old).is_none()
-        })
+    if let Service::Store(pool) = service {
+        return store_orders::order(
+            &stores(record, pool).await,
+            Order::Remove { node: old.clone() },
+            |survey| survey.member(old).is_none(),
+        )
         .await;
     }
     let lockds = lockds(tls, record).await;
@@ -153,4 +223,18 @@ pub(crate) async fn remove(tls: &Tls, record: &Record, service: Service, old: &N
         GroupRequest::Remove { replica: lockd.replica }
     };
     group::request(&lockds, request).await.map(drop)
+}
+
+pub(crate) async fn move_lead(tls: &Tls, record: &Record, service: Service, to: &Name) -> anyhow::Result<()> {
+    if let Service::Store(pool) = service {
+        let leads = |survey: &Survey| survey.leader().is_some_and(|leader| leader.node == *to);
+        return store_orders::order(&stores(record, pool).await, Order::Move { node: to.clone() }, leads)
+            .await;
+    }
+    let lockds = lockds(tls, record).await;
+    let mut replicas = group::gather(&lockds).await.replicas().into_iter();
+    let lockd = replicas.find(|lockd| lockd.reached && lockd.voter && lockd.node.as_ref() == Some(to));
+    group::request(&lockds, GroupRequest::Move { to: lockd.context("it does not answer")?.replica })
+        .await
+        .map(drop)
 }

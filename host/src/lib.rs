@@ -26,3 +26,4 @@ mod token;
 mod wire;
 
 pub use self::core::host::Host;
+pub use self::wire::fuzz_request;

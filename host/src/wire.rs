@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap::Code;
-use csnap::internal::{code_of, one_line};
+use csnap::internal::{PoolName, code_of, one_line};
 use csnap_proto::{Name, Role};
 use csnap_transport::Unreached;
 use csnap_transport::certificate::{Certificate, Roots};
@@ -20,7 +20,8 @@ use tokio::time::timeout;
 
 use crate::core::changes::Change;
 use crate::core::host::Host;
-use crate::core::record::{Record, Service, Settings, Version};
+use crate::core::record::{Pool, Record, Recovery, Settings, Version};
+use crate::core::service::Service;
 use crate::machine::address::resolve;
 use crate::machine::files::HOST_PORT;
 use crate::token::Secret;
@@ -45,10 +46,18 @@ pub(crate) enum Request {
     CheckAddress(Host),
     /// Checks that the host can take on a service. → The public key of its lockd, for that service.
     Prepare(Service),
+    /// Checks that the host can use a new pool, and keep a replica of it if it is to.
+    CheckPool { name: PoolName, pool: Pool, has_replica: bool },
+    /// → Whether the host can connect to this port without a relay.
+    Probe(Host, u16),
     /// → Whether this process runs the installed binary.
     IsCurrent { pid: u32 },
     /// Restarts the daemon of a service, or else the agent.
     Restart(Option<Service>),
+    /// Restarts the agent of a further pool.
+    RestartAgent(PoolName),
+    /// → The [`Recovery`] that the host would begin. It begins that if it equals `confirmed`, as the authority in `dir`.
+    Recover { confirmed: Option<Recovery>, dir: PathBuf },
     /// Makes the host the authority. With `is_install`, only if the cluster has no record yet.
     TakeAuthority { dir: PathBuf, is_install: bool },
     /// For the authority.
@@ -56,11 +65,20 @@ pub(crate) enum Request {
     /// For the authority. Fails if it would refuse the change.
     Check(Change),
     /// For the authority, and without a certificate. → [`Record`], with the host's certificates unless it is a trial.
-    Join { secret: Secret, node_key: Vec<u8>, operator_key: Vec<u8>, is_trial: bool },
+    Join {
+        secret: Secret,
+        node_key: Vec<u8>,
+        operator_key: Vec<u8>,
+        #[serde(default)]
+        lockd_key: Option<Vec<u8>>,
+        is_trial: bool,
+    },
     /// Without a certificate, for a host whose own have expired. → Its [`Certificate`]s.
     Certificates(Name),
     /// Without a certificate, for an authority that is refused. → The [`Version`] of the host's record.
     Version,
+    /// Without a certificate, for a host that is refused. → Whether the cluster has revoked this one.
+    IsRevoked(Box<Certificate>),
     /// Also with a node's or a lockd's certificate. Turns the connection into a tunnel to this address; see [`relay`].
     Relay(SocketAddr),
     /// → Whether the host reaches this address without a relay.
@@ -72,12 +90,14 @@ pub(crate) enum Request {
 impl Request {
     fn answered_within(&self) -> Duration {
         match self {
-            Self::Restart(_) => Duration::from_secs(200),
+            Self::Restart(_) | Self::RestartAgent(_) => Duration::from_secs(200),
             Self::TakeAuthority { .. }
             | Self::Change(_)
             | Self::Check(_)
             | Self::Prepare(_)
+            | Self::Recover { .. }
             | Self::Join { .. } => Duration::from_secs(40),
+            Self::CheckPool { .. } => Duration::from_secs(20),
             _ => CONNECT_WITHIN,
         }
     }
@@ -92,6 +112,8 @@ pub(crate) struct Report {
     pub(crate) applied: Version,
     /// As `csnap --version` prints it. `None` while the daemon has yet to restart with a new binary.
     pub(crate) release: Option<String>,
+    /// The newest format of the record that it keeps whole.
+    pub(crate) format_max: u32,
     pub(crate) seconds: i64,
     pub(crate) certificates: Vec<Certificate>,
     pub(crate) settings: Settings,
@@ -220,5 +242,17 @@ pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> anyhow:
     let read = BufReader::new(stream.take(MESSAGE_BYTES_MAX)).read_until(b'\n', &mut line).await;
     read.map_err(Unreached::from)?;
     anyhow::ensure!(line.ends_with(b"\n"), "the connection was closed");
-    serde_json::from_slice(&line).context("the peer is of another version")
+    decode(&line)
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(line: &[u8]) -> anyhow::Result<T> {
+    serde_json::from_slice(line).context("the peer is of another version")
+}
+
+/// Does with any bytes what the daemon does before it knows that the peer may ask, and checks that a request survives being sent on.
+pub fn fuzz_request(line: &[u8]) {
+    let Ok(request) = decode::<Request>(line) else { return };
+    let encoded = serde_json::to_vec(&request).expect("a request can be encoded");
+    let again: Request = decode(&encoded).expect("an encoded request can be decoded");
+    assert_eq!(serde_json::to_vec(&again).ok(), Some(encoded));
 }

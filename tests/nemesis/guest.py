@@ -4,6 +4,7 @@ Its exporter never crashes, so a read must return the last acknowledged write, f
 in a failure which of the two was lost.
 """
 
+import copy
 import random
 import struct
 import threading
@@ -185,18 +186,26 @@ class Guest(threading.Thread):
             image.check_all()
 
     def finish(self) -> None:
+        self.flush()
         self.check_all()
         for image in [self.volume, *self.snapshots]:
             image.disk.shutdown()
         self.is_done = True
 
+    def successor(self, node: str) -> "Guest":
+        guest = copy.copy(self)
+        threading.Thread.__init__(guest, daemon=True)
+        guest.socket, guest.is_done = self.cluster.dir / node / "nbd.sock", False
+        guest.volume, *guest.snapshots = (guest.open(image.name, image.writes) for image in [self.volume, *self.snapshots])
+        return guest
+
 
 class Guests:
     """A guest with an in-place volume on the first node, and one with a thin volume on the second."""
 
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    def __init__(self, cluster: Cluster, seed: int, nodes: tuple[str, str] = ("n1", "n2")) -> None:
         self.harness = cluster.harness
-        self.all = [Guest(cluster, "n1", "in-place", seed), Guest(cluster, "n2", "thin", seed)]
+        self.all = [Guest(cluster, nodes[0], "in-place", seed), Guest(cluster, nodes[1], "thin", seed)]
         for guest in self.all:
             guest.start()
         self.expect_service()
@@ -215,6 +224,13 @@ class Guests:
 
     def check_all(self) -> None:
         self.harness.wait_until("the guests have read all their data", self.submit(Guest.check_all))
+
+    def resume(self, node: str) -> None:
+        """After `finish`, new guests on another node take the volumes and the snapshots over, and check them."""
+        self.all = [guest.successor(node) for guest in self.all]
+        for guest in self.all:
+            guest.start()
+        self.check_all()
 
     def finish(self) -> None:
         self.harness.wait_until("the guests have read all their data", self.submit(Guest.finish))

@@ -2,18 +2,28 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from harness import Failure, Harness, log
+from harness import TIMEOUT_SECONDS, Failure, Harness, log
 from launcher import Cluster
 
 
 def sh(script: str) -> None:
     subprocess.run(["sh", "-ec", script], check=True)
+
+
+def kill(command: subprocess.Popen[bytes]) -> None:
+    """Also reaps the child of nsenter, without which its machine could not end."""
+    os.killpg(command.pid, signal.SIGKILL)
+    command.wait()
+    with suppress(ChildProcessError):
+        os.waitpid(-command.pid, 0)
 
 
 class Machine(Cluster):
@@ -73,6 +83,10 @@ class Machine(Cluster):
         if result.returncode == 0 or why not in result.stderr:
             raise Failure(f"{self.name}: csnap {' '.join(words)[:60]} should fail with '{why}': {result.stdout}{result.stderr}")
 
+    def expect_health(self) -> None:
+        if not self.harness.holds_within(TIMEOUT_SECONDS, lambda: self.run("health").returncode == 0):
+            raise Failure(f"{self.name} is not healthy: {self.run('health').stdout}")
+
     def members(self) -> Any:
         return {member["node"]: member for member in json.loads(self.must("cluster", "show", "--json"))["members"]}
 
@@ -80,11 +94,27 @@ class Machine(Cluster):
         """Differs after each step that a change of the members takes here, but not after the renewal of a certificate."""
         config, found = self.path("etc/csnap"), []
         with suppress(OSError):
-            found += sorted(path.name for path in config.iterdir() if not path.name.startswith("."))
-            members = json.loads((config / "members.json").read_text())["members"]
-            found += [f"{name} {member['address']} {member['state']} {member['duties']}" for name, member in members.items()]
+            found += sorted(str(path) for path in [*config.iterdir(), *config.glob("pools/*/*")] if not path.name.startswith("."))
+            record = json.loads((config / "members.json").read_text())
+            found += [f"{name} {member['address']} {member['state']} {member['duties']}" for name, member in record["members"].items()]
+            found += [str(record.get(key)) for key in ["authority", "pools", "recovery", "unfenced"]]
             found += [(config / "applied.json").read_text()]
         return "\n".join(found)
+
+
+class Pool(Cluster):
+    """A further pool, with the commands of one machine."""
+
+    def __init__(self, machine: Machine, name: str) -> None:
+        super().__init__(machine.harness, "csnap")
+        self.machine, self.name, self.dir = machine, name, machine.harness.root / f"pool-{name}"
+        self.dir.mkdir(exist_ok=True)
+        for host in machine.site.running():
+            (self.dir / host.name).unlink(missing_ok=True)
+            (self.dir / host.name).symlink_to(host.path(f"run/csnap/pools/{name}"))
+
+    def command(self, *words: str | Path) -> list[str]:
+        return self.machine.command("--pool-name", self.name, *words)
 
 
 class Site:
@@ -99,6 +129,37 @@ class Site:
         self.shared.mkdir()
         (harness.root / "cluster").mkdir()
         sh("ip link add bridge0 up type bridge")
+
+    def share_packages(self, csnap: Path, old: Path | None) -> None:
+        """They are called new.deb and old.deb."""
+        build: list[str | Path] = [Path(__file__).resolve().parents[2] / "packaging/deb", self.shared]
+        package = subprocess.check_output(build, env={**os.environ, "DPKG_DEB_COMPRESSOR_LEVEL": "1", "CSNAP_BIN": str(csnap.resolve())}, text=True)
+        Path(package.strip()).rename(self.shared / "new.deb")
+        if old:
+            shutil.copy(old, self.shared / "old.deb")
+
+    def interrupt(self, host: Machine, *words: str) -> None:
+        """Runs a command until it ends without having been killed. After each step, it is killed with the host daemon that took the step."""
+        seen, kills = {(machine, machine.progress()) for machine in self.running()}, 0
+        output = self.harness.root / "command.out"
+        while True:
+            with output.open("w") as file:
+                command = subprocess.Popen(host.command(*words), stdout=file, stderr=file, start_new_session=True)
+            stepped: set[tuple[Machine, str]] = set()
+            while command.poll() is None and not stepped and "restarted the" not in output.read_text():
+                self.harness.check()
+                time.sleep(0.01)
+                stepped = {(machine, machine.progress()) for machine in self.running()} - seen
+            if command.returncode is not None:
+                break
+            kill(command)
+            for machine, _ in stepped:
+                machine.sh("systemctl kill --signal KILL csnap-host || true")
+            seen, kills = seen | stepped, kills + 1
+        said = f"{host.name}: csnap {' '.join(words)[:48]}, killed {kills} times: {output.read_text().strip()}"
+        if command.returncode != 0:
+            raise Failure(said)
+        log(said)
 
     def add(self, name: str, package: str, address: str | None = None) -> Machine:
         machine = Machine(self, name, address or next(self.addresses))

@@ -102,8 +102,8 @@ impl Survey {
         self.0.as_ref().is_ok_and(|view| view.term == 0 && !view.members.iter().any(is_in_doubt))
     }
 
-    /// What ends an outage.
-    pub(crate) fn outage_cure(&self) -> String {
+    /// What ends an outage. `recover` is the command of last resort.
+    pub(crate) fn outage_cure(&self, recover: &str) -> String {
         let down = self.names_where(|member| matches!(self.contact(member), Contact::Down));
         let is_lacking = |member| {
             self.is_incomplete(member) || self.condition(member).is_some_and(|own| own.reason().is_some())
@@ -123,14 +123,18 @@ impl Survey {
             }
             (true, false) if may_need_recovery => {
                 format!(
-                    "start the store on {down}; if those replicas are lost for good, see csnap store recover --help"
+                    "start the store on {down}; if those replicas are lost for good, see csnap {recover} --help"
                 )
             }
             (true, false) => format!("start the store on {down}; see csnap store show"),
             (true, true) if may_need_recovery && self.members().iter().any(is_lacking) => {
-                "see csnap store show; if no majority can be complete again, see csnap store recover --help"
-                    .to_owned()
+                format!(
+                    "see csnap store show; if no majority can be complete again, see csnap {recover} --help"
+                )
             }
+            (true, true) if may_need_recovery => format!(
+                "check the stores' hosts and the network between them; see csnap store show, and if they are lost for good, csnap {recover} --help"
+            ),
             (true, true) => {
                 "check the stores' hosts and the network between them; see csnap store show".to_owned()
             }

@@ -8,14 +8,21 @@ use std::time::Duration;
 use csnap_proto::Name;
 use serde::{Deserialize, Serialize};
 
+use super::PoolName;
+
 /// The directory of `csnap up` and `csnap cert`, unless another is given.
 pub const LOCAL_DIR: &str = "./csnap-data";
 
 const SUMMARY_FILE: &str = "hosts.json";
 
-/// The directories of an installed node, under `/` or another root.
+/// In each directory of the first pool, this one has those of the further pools.
+pub const POOLS: &str = "pools";
+
+/// The directories of an installed node for one pool, under `/` or another root. The first pool's also have the host's own files.
 #[derive(Clone, Debug)]
 pub struct Installed {
+    root: PathBuf,
+    pub pool: PoolName,
     pub config: PathBuf,
     pub run: PathBuf,
     pub state: PathBuf,
@@ -24,30 +31,68 @@ pub struct Installed {
 
 impl Installed {
     pub fn under(root: &Path) -> Self {
-        let [config, run, state, logs] =
-            ["etc", "run", "var/lib", "var/log"].map(|dir| root.join(dir).join("csnap"));
-        Self { config, run, state, logs }
+        Self::new(root, PoolName::FIRST)
+    }
+
+    fn new(root: &Path, pool: PoolName) -> Self {
+        let [config, run, state, logs] = ["etc", "run", "var/lib", "var/log"].map(|dir| {
+            let dir = root.join(dir).join("csnap");
+            if pool.is_first() { dir } else { dir.join(POOLS).join(pool.as_str()) }
+        });
+        Self { root: root.to_owned(), pool, config, run, state, logs }
+    }
+
+    pub fn of_pool(&self, pool: PoolName) -> Self {
+        Self::new(&self.root, pool)
+    }
+
+    pub fn host(&self) -> Self {
+        self.of_pool(PoolName::FIRST)
+    }
+
+    /// The pools that this host is configured for, in order. The first is always among them.
+    pub fn pools(&self) -> Vec<Self> {
+        let entries = std::fs::read_dir(self.host().config.join(POOLS)).into_iter().flatten().flatten();
+        let configured = entries.filter(|entry| entry.path().join("agent.toml").exists());
+        let names = configured.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        BTreeSet::from_iter(names.chain([PoolName::FIRST]))
+            .into_iter()
+            .map(|pool| self.of_pool(pool))
+            .collect()
     }
 
     /// The node whose sockets are in `dir`, if that is an installed one's.
     pub fn running_in(dir: &Path) -> Option<Self> {
-        dir.ancestors().nth(2).filter(|_| dir.ends_with("run/csnap")).map(Self::under)
+        Self::with_dir(dir, "run/csnap")
     }
 
     /// The node that a configuration file belongs to, if that is an installed one's.
     pub fn configured_by(file: &Path) -> Option<Self> {
-        let dir = file.parent().filter(|dir| dir.ends_with("etc/csnap"))?;
-        dir.ancestors().nth(2).map(Self::under)
+        Self::with_dir(file.parent()?, "etc/csnap")
+    }
+
+    fn with_dir(dir: &Path, ending: &str) -> Option<Self> {
+        if dir.ends_with(ending) {
+            return dir.ancestors().nth(2).map(Self::under);
+        }
+        let pool = dir.file_name()?.to_str()?.parse().ok()?;
+        let pools = dir.parent().filter(|parent| parent.ends_with(Path::new(ending).join(POOLS)))?;
+        Some(Self::new(pools.ancestors().nth(3)?, pool))
     }
 
     /// This host's copy of the cluster's member record.
     pub fn record_file(&self) -> PathBuf {
-        self.config.join("members.json")
+        self.host().config.join("members.json")
     }
 
     /// Where the host daemon publishes its [`HostSummary`].
     pub fn summary_file(&self) -> PathBuf {
-        self.run.join(SUMMARY_FILE)
+        self.host().run.join(SUMMARY_FILE)
+    }
+
+    /// Names the lockspace in which a further pool elects its server.
+    pub fn lockspace_file(&self) -> PathBuf {
+        self.config.join("lockspace")
     }
 }
 
@@ -99,7 +144,7 @@ impl HostSummary {
 
 /// Lets this process use the relays of the installed node whose sockets are in `dir`. Only the first call counts.
 pub fn use_relays_under(dir: &Path) {
-    let file = dir.join(SUMMARY_FILE);
+    let file = Installed::running_in(dir).map_or_else(|| dir.join(SUMMARY_FILE), |node| node.summary_file());
     csnap_transport::relay::use_relays(move || HostSummary::load(&file).relays);
 }
 

@@ -70,9 +70,8 @@ pub(crate) fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
         Some(path) => {
             load_tls(&path).map(Some).with_context(|| format!("{} ({TLS_VARIABLE})", path.display()))
         }
-        None => {
-            Ok(Installed::running_in(dir).and_then(|node| load_tls(&node.config.join("operator.toml")).ok()))
-        }
+        None => Ok(Installed::running_in(dir)
+            .and_then(|node| load_tls(&node.host().config.join("operator.toml")).ok())),
     }
 }
 

@@ -12,6 +12,7 @@ pub mod hosts;
 pub mod installed;
 pub mod lockds;
 pub mod pool;
+mod pool_name;
 pub mod process;
 pub mod random;
 pub mod reservation;
@@ -22,4 +23,5 @@ pub mod text;
 
 pub use csnap_storage::posix::mounts;
 
+pub use self::pool_name::PoolName;
 pub use crate::error::{code_of, fail, one_line};

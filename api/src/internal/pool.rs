@@ -187,7 +187,7 @@ pub async fn probe(path: &Path, shared: bool) -> anyhow::Result<Report> {
 }
 
 /// The location of the pool of this agent's node.
-pub(crate) async fn path_of(agent: &Path) -> anyhow::Result<PathBuf> {
+pub async fn path_of(agent: &Path) -> anyhow::Result<PathBuf> {
     match agents::ask(agent, ToAgent::Pool, agents::LAST_RESORT_WITHIN).await? {
         FromAgent::Pool { path } => Ok(path.into()),
         FromAgent::Failed { reason } => bail!("{reason}"),

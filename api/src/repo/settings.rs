@@ -223,7 +223,7 @@ impl Cluster {
 /// Of the node whose sockets are in `dir`. The nodes of one `csnap up` share it.
 fn settings_dir(dir: &Path) -> PathBuf {
     match Installed::running_in(dir) {
-        Some(node) => node.config.join("repos"),
+        Some(node) => node.host().config.join("repos"),
         None if dir.join("agent.toml").exists() && dir.join("../up.toml").exists() => dir.join("../repos"),
         None => dir.join("repos"),
     }

@@ -30,10 +30,10 @@ pub(crate) enum Cluster {
         /// The pool's directory, the same on every host; or `rados://[USER@]CEPH_POOL/NAME`. It is created unless it is a shared pool already.
         #[arg(long, value_name = "PATH", required_unless_present = "replicated")]
         pool: Option<PathBuf>,
-        /// Use no shared storage: the first three hosts each keep a replica of the pool in this directory, on a local disk.
+        /// Use no shared storage: up to three hosts each keep a replica of the pool in this directory, on a local disk. One host is enough to begin.
         #[arg(long, value_name = "DIR", conflicts_with = "pool")]
         replicated: Option<PathBuf>,
-        /// Directory for the authority and the bundles. Keep it private, leave it in place, and back it up.
+        /// Directory for the authority and the bundles. Keep it private, and leave it in place.
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         /// How long the hosts' certificates last, from 1m to 3650d. They are renewed in the last third of that time.
@@ -69,6 +69,7 @@ pub(crate) enum Cluster {
     /// Print a token with which one more host can join.
     ///
     /// The token works once, and replaces an earlier one for the same name. Until it is used, it gives full access to the cluster.
+    /// With the name of a member that is down, it lets a reinstalled host take that member's place.
     Token {
         /// The new host's node name, and its IP address or host name.
         #[arg(value_name = "NAME=ADDRESS")]
@@ -79,7 +80,7 @@ pub(crate) enum Cluster {
     },
     /// Make this host a member of a cluster, and start its services.
     ///
-    /// The host gets a lockd and a replica only if the cluster has fewer than three. After an interruption, repeat the command with the same token.
+    /// The host gets a lockd and replicas only where the cluster has too few. After an interruption, repeat the command with the same token.
     Join {
         /// The output of `csnap cluster token`, or - to read it from standard input.
         token: String,
@@ -98,6 +99,32 @@ pub(crate) enum Cluster {
         /// The host that takes them over.
         #[arg(long, value_name = "NEW")]
         with: Name,
+    },
+    /// Set the number of a pool's replicas, and of the lockds with it.
+    ///
+    /// Three survive the loss of one host, and five the loss of two. If there are too few hosts, those that join later get the rest.
+    SetReplicas {
+        /// 3 or 5.
+        count: usize,
+        /// The hosts that gain or lose a replica, separated by commas. By default, csnap chooses.
+        #[arg(long, value_name = "NODES", value_delimiter = ',')]
+        hosts: Vec<Name>,
+    },
+    /// Tell whether a host can be rebooted, and move the servers and leaders off it.
+    ///
+    /// Exits with status 1 if the reboot would stop the guests of other hosts, or if the host has guests of its own.
+    PrepareReboot {
+        /// The host's node name. The default is this host.
+        host: Option<Name>,
+    },
+    /// Go on with the hosts that are left, after a majority is lost for good.
+    ///
+    /// Run it on one survivor, while the lost hosts are powered off. It says what may be lost, and asks for a confirmation. It then removes the
+    /// lost hosts, and brings lockd and the pools back. Refused while a majority answers. After an interruption, repeat the command.
+    Recover {
+        /// Do not ask for a confirmation.
+        #[arg(long)]
+        yes: bool,
     },
     /// Take a host out of the cluster, and revoke its certificates.
     ///
@@ -118,8 +145,9 @@ pub(crate) enum Cluster {
     /// Use it before you remove the host that has the authority, or after that host is lost. It also creates the member record of a cluster
     /// that has none.
     SetAuthority {
-        /// The directory that `cluster init` wrote, or a copy of any age. It must stay in place.
-        directory: PathBuf,
+        /// The directory that `cluster init` wrote, or a copy of any age. It must stay in place. Without it, the host gets a new CA in
+        /// /etc/csnap/authority, which the hosts trust beside the former one.
+        directory: Option<PathBuf>,
     },
     /// Restart the daemons of all hosts with the installed version, under running guests.
     ///

@@ -96,7 +96,7 @@ pub(crate) enum StoreAction {
     },
     /// Bring the pool back from one replica, after a majority is lost for good.
     ///
-    /// Run it on that replica's host, with its store stopped. It says what may be lost, and asks for a confirmation. The replica
+    /// On an installed cluster, `csnap cluster recover` does this and all the rest. Run it on that replica's host, with its store stopped. It says what may be lost, and asks for a confirmation. The replica
     /// keeps every entry of its journal, and becomes the only member of a new group. Writes that it did not get are lost. The other
     /// replicas can rejoin only when empty, and all guests must be restarted.
     Recover {

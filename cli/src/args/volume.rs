@@ -58,6 +58,17 @@ pub(crate) enum Volume {
         /// New name.
         to: Name,
     },
+    /// Move a detached volume to another pool, with its snapshots, labels, limits and schedule.
+    ///
+    /// The volume is deleted from its pool only when the copy is complete. After an interruption, repeat the command. A clone arrives as an
+    /// independent volume.
+    Move {
+        /// Volume to move.
+        name: Name,
+        /// The pool that gets it.
+        #[arg(long, value_name = "POOL")]
+        to: String,
+    },
     /// Delete a detached volume.
     ///
     /// The name is free at once. The volume goes to the trash, if that is on. Data that clones depend on stays until the last of them is

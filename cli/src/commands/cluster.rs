@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use csnap::internal::fail;
 use csnap::internal::text::{quoted, utc};
 use csnap_host::commands::init::{self, Bundles};
 use csnap_host::commands::install::{self, Started};
 use csnap_host::commands::show::{self, Members, Row};
-use csnap_host::commands::{join, members, online, upgrade};
+use csnap_host::commands::{join, members, online, reboot, recover, upgrade};
+use csnap_proto::Name;
 use serde_json::{Value, json};
 
 use crate::args::Cluster;
@@ -56,8 +58,30 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
             )
         }
         Cluster::SetAuthority { directory } => {
-            let node = members::set_authority(dir, &directory).await?;
+            let node = members::set_authority(dir, directory.as_deref()).await?;
             (json!({ "authority": node }), format!("{node} has the authority"))
+        }
+        Cluster::SetReplicas { count, hosts } => {
+            let [replicas, lockds] = members::set_replicas(dir, count, hosts).await?;
+            if replicas.len() < count && !replicas.is_empty() || lockds.len() < count {
+                output::note(format_args!("too few hosts answer for {count}; those that join get the rest"));
+            }
+            let of_replicas =
+                (!replicas.is_empty()).then(|| format!("replicas: {}\n", output::list(&replicas)));
+            (
+                json!({ "replicas": replicas, "lockds": lockds }),
+                format!("{}lockds: {}", of_replicas.unwrap_or_default(), output::list(&lockds)),
+            )
+        }
+        Cluster::PrepareReboot { host } => return readiness(json, &reboot::prepare(dir, host).await?),
+        Cluster::Recover { yes } => {
+            let confirm = |node: &Name, consequences: &[String]| {
+                consequences.iter().for_each(|line| eprintln!("{line}"));
+                if yes { Ok(()) } else { output::confirm_recovery(node) }
+            };
+            let recovered = recover::run(dir, confirm).await?;
+            let next = "let further hosts join with csnap cluster token, or use those that are left with csnap cluster set-replicas 3";
+            (json!(recovered), format!("the cluster is recovered; {next}"))
         }
         Cluster::Upgrade => upgrade(dir, json).await?,
         Cluster::WaitOnline => return online::wait(dir).await,
@@ -65,6 +89,29 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
         Cluster::Supervise { .. } => anyhow::bail!("a daemon is not a command"),
     };
     if json { output::json(&object) } else { output::print(&(text + "\n")) }
+}
+
+fn readiness(
+    json: bool,
+    readiness @ reboot::Readiness { node, hazards, guests, moved }: &reboot::Readiness,
+) -> anyhow::Result<()> {
+    let is_safe = hazards.is_empty() && guests.is_empty();
+    if json {
+        let mut object = json!(readiness);
+        object["safe"] = is_safe.into();
+        output::json(&object)?;
+    } else {
+        let guests = guests.iter().map(|volume| format!("{volume} is attached on {node}"));
+        let lines =
+            moved.iter().cloned().chain(guests).chain(is_safe.then(|| format!("{node} can be rebooted")));
+        output::print(&lines.map(|line| line + "\n").collect::<String>())?;
+    }
+    if !hazards.is_empty() {
+        fail!(Busy, "a reboot of {node} would stop the guests of other hosts: {}", hazards.join("; "));
+    } else if !guests.is_empty() {
+        fail!(Busy, "{node} can be rebooted once its guests are stopped or migrated");
+    }
+    Ok(())
 }
 
 fn bundles(bundles: &Bundles) -> (Value, String) {
@@ -82,14 +129,18 @@ fn bundles(bundles: &Bundles) -> (Value, String) {
     (json!({ "bundles": objects }), lines.join("\n"))
 }
 
-fn installed(Started { node, layout, daemons, how }: &Started, has_root: bool) -> (Value, String) {
+fn installed(
+    Started { node, layout, daemons, how, is_serving }: &Started,
+    has_root: bool,
+) -> (Value, String) {
     let [config, run] = [&layout.config, &layout.run].map(|dir| dir.to_string_lossy());
     let dir = if has_root { format!(" --dir {}", quoted(&run)) } else { String::new() };
+    let state = if *is_serving { "the cluster serves; " } else { "" };
     let started = daemons.join(" and ").replacen(" and ", ", ", daemons.len().saturating_sub(2));
     (
-        json!({ "node": node, "config": config, "dir": run, "started": daemons }),
+        json!({ "node": node, "config": config, "dir": run, "started": daemons, "serving": is_serving }),
         format!(
-            "installed {node} in {config}, and started {started} {how}\nonce every host is installed, run: csnap{dir} health"
+            "installed {node} in {config}, and started {started} {how}\n{state}once every host is installed, run: csnap{dir} health"
         ),
     )
 }
@@ -99,8 +150,16 @@ fn table(Members { authority, authority_dir, members, progress }: &Members) -> S
         let expiry =
             row.certificate_expires_ms.map(|ms| utc(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)));
         let known = [row.node.as_str(), &row.address, row.state].map(Some);
-        let cells =
-            known.into_iter().chain([row.lockd, row.replica, row.version.as_deref(), expiry.as_deref()]);
+        let further = row.pools.iter().map(|(pool, duty)| format!("{pool}:{duty}"));
+        let replicas =
+            Some(Vec::from_iter(row.replica.map(str::to_owned).into_iter().chain(further)).join(","))
+                .filter(|all| !all.is_empty());
+        let cells = known.into_iter().chain([
+            row.lockd,
+            replicas.as_deref(),
+            row.version.as_deref(),
+            expiry.as_deref(),
+        ]);
         cells.map(|cell| cell.unwrap_or("-").to_owned()).collect()
     };
     let table = output::table(

@@ -4,16 +4,17 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use csnap::internal::text::age;
-use csnap::{Health, LastBackup, LastVerification, Problem};
+use csnap::{Health, LastBackup, LastVerification, Problem, Severity};
 use serde_json::{Value, json};
 
 use crate::output;
 
 pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
     if json {
-        let problem = |Problem { check, severity, message, cure, .. }: &Problem| json!({ "check": check, "severity": severity.as_str(), "message": message, "cure": cure });
+        let problem = |Problem { check, severity, message, cure, pool, .. }: &Problem| json!({ "check": check, "pool": pool.as_deref().unwrap_or("default"), "severity": severity.as_str(), "message": message, "cure": cure });
         let problems: Value = health.problems.iter().map(problem).collect();
         let mut shown = json!({ "status": health.severity().as_str(), "problems": problems });
+        shown["survivable_host_losses"] = health.survivable_losses.into();
         shown["backups"] = health.backups.iter().map(backup_json).collect();
         shown["verifications"] = health.verifications.iter().map(verification_json).collect();
         output::json(&shown)?;
@@ -29,6 +30,9 @@ pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
         )?;
     }
     // On standard error, because scripts compare the output with "ok".
+    if !json && std::io::stderr().is_terminal() && health.severity() != Severity::Down {
+        output::note(format_args!("the cluster {}", losses(health.survivable_losses)));
+    }
     if let Some(LastBackup { volume, repository, taken, .. }) =
         health.backups.iter().min_by_key(|last| last.taken)
         && !json
@@ -48,6 +52,14 @@ pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::from(health.severity() as u8))
+}
+
+fn losses(count: usize) -> String {
+    match count {
+        0 => "survives 0 losses: the failure of one host can stop it".to_owned(),
+        1 => "survives the loss of any one host".to_owned(),
+        _ => format!("survives the loss of any {count} hosts"),
+    }
 }
 
 fn verification_json(last: &LastVerification) -> Value {

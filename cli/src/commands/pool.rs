@@ -1,10 +1,12 @@
-//! `csnap pool create`, `probe` and `upgrade`.
+//! `csnap pool`
 
 use std::path::Path;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use csnap::internal::pool;
+use csnap::internal::text::size;
 use csnap::{Cluster, PoolUpgrade};
+use csnap_host::commands::pools;
 use csnap_storage::posix::probe::{Mount, Report, Row, Verdict};
 use serde_json::json;
 
@@ -13,6 +15,22 @@ use crate::output;
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: Pool) -> anyhow::Result<()> {
     match command {
+        Pool::Add { name, pool, replicated, hosts } => {
+            let (is_replicated, place) = (replicated.is_some(), pool.or(replicated).unwrap_or_default());
+            let replicas = pools::add(cluster.dir(), name, &place, is_replicated, hosts).await?;
+            if json {
+                return output::json(&json!({ "added": name, "replicas": replicas }));
+            }
+            output::print(&format!(
+                "the pool {name} serves; use it with csnap{}, or CSNAP_POOL_NAME={name}\n",
+                name.option()
+            ))
+        }
+        Pool::List => list(&pools::list(cluster.dir()).await, json),
+        Pool::Remove { name, force } => {
+            pools::remove(cluster.dir(), name, force).await?;
+            output::done(json, &json!({ "removed": name }))
+        }
         Pool::Create { path, shared, if_not_exists } => {
             let present = if if_not_exists { pool::open(&path).await.ok() } else { None };
             let (id, shared) = match &present {
@@ -29,13 +47,43 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Pool) -> anyhow:
     }
 }
 
-async fn upgrade(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
-    let PoolUpgrade { enabled, features, .. } = cluster.upgrade_pool().await?;
-    match &enabled[..] {
-        _ if json => output::json(&json!({ "enabled": enabled, "features": features })),
-        [] => output::print("the pool has all features already\n"),
-        _ => output::print(&format!("enabled: {}\n", enabled.join(", "))),
+fn list(rows: &[pools::Row], json: bool) -> anyhow::Result<()> {
+    if json {
+        return output::json(&json!(rows));
     }
+    let cells = |row: &pools::Row| {
+        let cells = [
+            Some(row.name.to_string()),
+            Some(row.state.to_owned()),
+            row.volumes.map(|count| count.to_string()),
+            row.used_bytes.map(size),
+            row.free_bytes.map(size),
+            row.survivable_losses.map(|count| count.to_string()),
+            Some(output::list(&row.replicas).replace(' ', "")).filter(|list| !list.is_empty()),
+            row.location.clone(),
+        ];
+        cells.map(|cell| cell.unwrap_or("-".to_owned())).to_vec()
+    };
+    let headings = ["NAME", "STATE", "VOLUMES", "USED", "FREE", "SURVIVES", "REPLICAS", "LOCATION"];
+    output::print(&output::table(&headings, &Vec::from_iter(rows.iter().map(cells))))
+}
+
+/// The JSON has the first pool's result at the top.
+async fn upgrade(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+    let mut object = json!({});
+    for pool in cluster.pools() {
+        let (name, upgraded) = (pool.own_pool(), pool.upgrade_pool().await.map_err(anyhow::Error::from));
+        let PoolUpgrade { enabled, features, .. } =
+            if name.is_first() { upgraded? } else { upgraded.with_context(|| format!("pool {name}"))? };
+        let prefix = if name.is_first() { String::new() } else { format!("{name}: ") };
+        match &enabled[..] {
+            _ if json && name.is_first() => object = json!({ "enabled": enabled, "features": features }),
+            _ if json => object["pools"][name.as_str()] = json!({ "enabled": enabled, "features": features }),
+            [] => output::print(&format!("{prefix}the pool has all features already\n"))?,
+            _ => output::print(&format!("{prefix}enabled: {}\n", enabled.join(", ")))?,
+        }
+    }
+    if json { output::json(&object) } else { Ok(()) }
 }
 
 async fn probe(path: &Path, json: bool) -> anyhow::Result<()> {

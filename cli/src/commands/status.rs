@@ -66,6 +66,7 @@ fn as_json(status: &Status) -> Value {
         "nodes": nodes_json(status),
         "server": server,
         "pool": pool,
+        "survivable_host_losses": status.survivable_losses(),
         "volumes": status.volumes.as_ref().map(|volumes| volumes.iter().map(volume::as_json).collect::<Value>()),
         "clients": daemons.clients.iter().map(client_json).collect::<Value>(),
     })

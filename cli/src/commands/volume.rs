@@ -36,6 +36,10 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
             cluster.rename_volume(&from, &to).await?;
             output::done(json, &json!({ "renamed": from, "to": to }))
         }
+        args::Volume::Move { name, to } => {
+            cluster.move_volume(&name, &cluster.pool(&to)?).await?;
+            output::done(json, &json!({ "moved": name, "to": to }))
+        }
         args::Volume::Delete { name, if_exists, recursive, now, keep_snapshots } => {
             let options = DeleteOptions::new()
                 .if_exists(if_exists)

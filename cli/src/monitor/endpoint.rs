@@ -3,6 +3,7 @@
 //! Anyone may connect, so connections, their time and their requests are bounded, and the cluster is asked once at a time.
 
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -21,8 +22,8 @@ const HEADERS_MAX: usize = 64;
 const REQUEST_WITHIN: Duration = Duration::from_secs(3);
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// Serves until the process ends.
-pub(crate) fn start(address: SocketAddr, site: Site) -> anyhow::Result<()> {
+/// Serves until the process ends. `dir` has the agent's socket.
+pub(crate) fn start(address: SocketAddr, site: Site, dir: PathBuf) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let listener = runtime.block_on(TcpListener::bind(address));
     let listener = listener.with_context(|| {
@@ -33,35 +34,33 @@ pub(crate) fn start(address: SocketAddr, site: Site) -> anyhow::Result<()> {
     tracing::info!("serving metrics at http://{}/metrics", listener.local_addr()?);
     std::thread::Builder::new()
         .name("csnap-metrics".into())
-        .spawn(move || runtime.block_on(serve(listener, site)))?;
+        .spawn(move || runtime.block_on(serve(listener, site, &dir)))?;
     Ok(())
 }
 
-async fn serve(listener: TcpListener, site: Site) {
+async fn serve(listener: TcpListener, site: Site, dir: &Path) {
     let site = Mutex::new(site);
     let accepted = stream::unfold((), |()| async { Some((listener.accept().await, ())) });
     let serve_one = |accepted: std::io::Result<(TcpStream, SocketAddr)>| async {
         match accepted {
-            Ok((stream, _)) => drop(timeout(ANSWER_WITHIN, answer(stream, &site)).await),
+            Ok((stream, _)) => drop(timeout(ANSWER_WITHIN, answer(stream, &site, dir)).await),
             Err(_) => tokio::time::sleep(REQUEST_WITHIN).await,
         }
     };
     accepted.for_each_concurrent(CONNECTIONS_MAX, serve_one).await;
 }
 
-async fn answer(mut stream: TcpStream, site: &Mutex<Site>) -> anyhow::Result<()> {
+async fn answer(mut stream: TcpStream, site: &Mutex<Site>, dir: &Path) -> anyhow::Result<()> {
     let request = timeout(REQUEST_WITHIN, read_request(&mut stream)).await?;
-    let (status, body) = match request
-        .as_ref()
-        .map(|(method, path)| (method.as_str(), path.split('?').next()))
-    {
-        Some(("GET" | "HEAD", Some("/metrics"))) => match metrics::text(&site.lock().await.observe().await) {
-            Ok(text) => ("200 OK", text),
-            Err(error) => ("500 Internal Server Error", csnap::internal::one_line(&error)),
-        },
-        Some(_) => ("404 Not Found", "use GET /metrics\n".to_owned()),
-        None => ("400 Bad Request", String::new()),
-    };
+    let (status, body) =
+        match request.as_ref().map(|(method, path)| (method.as_str(), path.split('?').next())) {
+            Some(("GET" | "HEAD", Some("/metrics"))) => match metrics::text(&*site.lock().await, dir).await {
+                Ok(text) => ("200 OK", text),
+                Err(error) => ("500 Internal Server Error", csnap::internal::one_line(&error)),
+            },
+            Some(_) => ("404 Not Found", "use GET /metrics\n".to_owned()),
+            None => ("400 Bad Request", String::new()),
+        };
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: {}; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
         prometheus::TEXT_FORMAT,

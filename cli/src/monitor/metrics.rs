@@ -1,25 +1,38 @@
 //! An observation in Prometheus's text format. `docs/monitoring.md` lists the metrics.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
+use csnap::internal::PoolName;
 use csnap::internal::stores::{Survey, word_for};
-use csnap::observation::{LocalNode, Observation};
+use csnap::observation::{LocalNode, Observation, Site};
 use csnap::{Health, Node};
 use csnap_nbd_export::meter::Counts;
 use csnap_proto::Name;
 use csnap_store::message::Role;
+use futures_util::future::join_all;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 
 use crate::output;
 
-pub(crate) fn text(seen: &Observation) -> anyhow::Result<String> {
+/// That of one pool, and with the first pool those of the further ones, which get the label `pool`. `dir` has the pool's sockets.
+pub(crate) async fn text(site: &Site, dir: &Path) -> anyhow::Result<String> {
+    let further = Site::of_further_pools(dir);
+    let sites = [(PoolName::FIRST, site)].into_iter().chain(further.iter().map(|(pool, site)| (*pool, site)));
+    let observe = async |(pool, site): (PoolName, &Site)| (pool, Box::pin(site.observe()).await);
     let mut all = Families::default();
-    all.add_cluster(seen);
-    all.add_pool(seen);
-    seen.status.daemons.stores.iter().for_each(|stores| all.add_stores(stores));
-    all.add_health(seen);
-    seen.local.iter().for_each(|node| all.add_node(node));
+    for (pool, seen) in join_all(sites.map(observe)).await {
+        all.pool = pool;
+        if pool.is_first() {
+            all.add_host(&seen);
+        }
+        all.add_cluster(&seen);
+        all.add_pool(&seen);
+        seen.status.daemons.stores.iter().for_each(|stores| all.add_stores(stores));
+        all.add_health(&seen);
+        seen.local.iter().for_each(|node| all.add_node(node));
+    }
     let family = |(name, (help, kind, metrics)): (&str, (&str, _, _))| {
         let mut family = MetricFamily::default();
         family.set_name(format!("csnap_{name}"));
@@ -28,14 +41,18 @@ pub(crate) fn text(seen: &Observation) -> anyhow::Result<String> {
         family.set_metric(metrics);
         family
     };
-    Ok(TextEncoder::new().encode_to_string(&all.0.into_iter().map(family).collect::<Vec<_>>())?)
+    Ok(TextEncoder::new().encode_to_string(&all.by_name.into_iter().map(family).collect::<Vec<_>>())?)
 }
 
 type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// By name, without the prefix.
 #[derive(Default)]
-struct Families(BTreeMap<&'static str, (&'static str, MetricType, Vec<Metric>)>);
+struct Families {
+    /// The names lack their prefix.
+    by_name: BTreeMap<&'static str, (&'static str, MetricType, Vec<Metric>)>,
+    /// The pool that is being added.
+    pool: PoolName,
+}
 
 impl Families {
     fn add_cluster(&mut self, seen: &Observation) {
@@ -62,6 +79,29 @@ impl Families {
                     agent.priority.into(),
                 );
             }
+        }
+        self.gauge(
+            "survivable_host_losses",
+            "How many more hosts can fail before guests stop.",
+            &[],
+            status.survivable_losses() as f64,
+        );
+    }
+
+    /// What all pools share.
+    fn add_host(&mut self, seen: &Observation) {
+        let status = &seen.status;
+        for (file, expiry) in seen
+            .certificates
+            .iter()
+            .filter_map(|(file, expiry)| Some((file.to_string_lossy(), expiry.as_ref().ok()?)))
+        {
+            self.gauge(
+                "certificate_expiry_timestamp_seconds",
+                "When a certificate of this host expires.",
+                &[("file", &file)],
+                *expiry as f64,
+            );
         }
         let has_leader = status
             .daemons
@@ -223,18 +263,6 @@ impl Families {
                 worst.into(),
             );
         }
-        for (file, expiry) in seen
-            .certificates
-            .iter()
-            .filter_map(|(file, expiry)| Some((file.to_string_lossy(), expiry.as_ref().ok()?)))
-        {
-            self.gauge(
-                "certificate_expiry_timestamp_seconds",
-                "When a certificate of this host expires.",
-                &[("file", &file)],
-                *expiry as f64,
-            );
-        }
     }
 
     fn add_node(&mut self, LocalNode { name, details, exporter, .. }: &LocalNode) {
@@ -323,9 +351,10 @@ impl Families {
             pair.set_value((*value).to_owned());
             pair
         };
-        let (_, _, metrics) = self.0.entry(name).or_insert((help, kind, Vec::new()));
+        let (_, _, metrics) = self.by_name.entry(name).or_insert((help, kind, Vec::new()));
+        let pool = ("pool", if self.pool.is_first() { "" } else { self.pool.as_str() });
         metrics.push(Metric::from_label(
-            labels.iter().filter(|(_, value)| !value.is_empty()).map(pair).collect(),
+            labels.iter().chain([&pool]).filter(|(_, value)| !value.is_empty()).map(pair).collect(),
         ));
         metrics.last_mut().expect("just pushed")
     }

@@ -1,6 +1,5 @@
 //! `csnap store recover`: brings a pool back in place from one replica.
 
-use std::io::IsTerminal;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -37,7 +36,7 @@ pub(super) async fn run(
     let survey = expect_no_leader(&stores).await?;
     consequences(node, &remains, &survey).iter().for_each(|line| eprintln!("{line}"));
     if !is_confirmed {
-        confirm(node)?;
+        output::confirm_recovery(node)?;
         // The others may have returned while the prompt waited.
         expect_no_leader(&stores).await?;
     }
@@ -138,17 +137,4 @@ fn consequences(node: &Name, remains: &Remains, survey: &Survey) -> Vec<String> 
         "Every exporter and server that used the pool is fenced, so all guests must be restarted.".to_owned(),
     );
     lines
-}
-
-fn confirm(node: &Name) -> anyhow::Result<()> {
-    if !std::io::stdin().is_terminal() {
-        fail!(Invalid, "nothing was recovered; to go ahead, add --yes");
-    }
-    eprint!("To go ahead, type {node}: ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    if answer.trim() != node.as_str() {
-        fail!(Invalid, "nothing was recovered");
-    }
-    Ok(())
 }

@@ -15,21 +15,20 @@ use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
 use csnap_proto::message::lock::ReplicaView;
 use csnap_proto::{Name, Role};
-use csnap_server::term::names;
-use csnap_storage::Storage;
 use csnap_storage::pool::is_directory;
-use csnap_storage::posix::directory;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::local::Local;
+use super::reach;
 use crate::bundle::{Bundle, Shared};
 use crate::core::host::Host;
-use crate::core::record::{Member, Record, Service};
+use crate::core::record::{Member, Record};
+use crate::core::service::Service;
 use crate::machine::applied::Applied;
 use crate::machine::files::{self, ADMINISTRATOR, DAEMONS, PUBLIC, Template, write_unless_present};
 use crate::machine::services::Manager;
-use crate::machine::{address, config, replica_dir};
+use crate::machine::{address, config, replica_dir, shared_pool};
 use crate::wire::Request;
 
 const STORES_ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -38,9 +37,11 @@ const STORES_ANSWER_WITHIN: Duration = Duration::from_secs(30);
 pub struct Started {
     pub node: Name,
     pub layout: Installed,
-    pub daemons: Vec<&'static str>,
+    pub daemons: Vec<String>,
     /// What keeps the daemons running, in words.
     pub how: String,
+    /// Whether the cluster serves. A new one does once its first hosts are all installed.
+    pub is_serving: bool,
 }
 
 pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> {
@@ -49,10 +50,9 @@ pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> 
     address::check(&bundle.host, &bundle.cluster.lockds)
         .with_context(|| format!("this bundle is for {}", bundle.host))?;
     check_not_another_node(&bundle, &layout)?;
-    let services: Vec<_> =
-        [Service::Store, Service::Lockd].into_iter().filter(|service| addresses.runs(*service)).collect();
-    if services.contains(&Service::Store) {
-        replica_dir::check_is_own(&manager.dir_of(Service::Store, bundle.cluster.replica_dir.as_deref()))?;
+    let services = Vec::from_iter(addresses.services());
+    if services.contains(&Service::STORE) {
+        replica_dir::check_is_own(&manager.dir_of(Service::STORE, bundle.cluster.replica_dir.as_deref()))?;
     }
     prepare_host(&bundle.host, &bundle.cluster, &manager).await?;
     if !files::config(&layout, "agent").exists() {
@@ -65,7 +65,7 @@ pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> 
     {
         Local::new(&layout.run)?.ask_own::<()>(&Request::TakeAuthority { dir, is_install: true }).await?;
     }
-    if services.contains(&Service::Store) {
+    if services.contains(&Service::STORE) {
         found_pool(&layout).await?;
     }
     if services.contains(&Service::Lockd)
@@ -73,8 +73,10 @@ pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> 
     {
         notice(format_args!("this host's lockd is not in the group: {error:#}; repeat this command"));
     }
-    let daemons: Vec<_> = services.iter().map(|service| service.daemon()).chain(["agent"]).collect();
-    Ok(Started { node: bundle.host.name, layout, daemons, how })
+    let founders = bundle.cluster.addresses(&bundle.host);
+    let is_serving = reach::wait_for_cluster(&Local::new(&layout.run)?, &founders).await;
+    let daemons = services.iter().map(|service| service.daemon()).chain(["agent".to_owned()]).collect();
+    Ok(Started { node: bundle.host.name, layout, daemons, how, is_serving })
 }
 
 /// Checks that an agent could run here. Then creates the daemons' user and the directory for their configuration.
@@ -83,9 +85,9 @@ pub(crate) async fn prepare_host(host: &Host, cluster: &Shared, manager: &Manage
     let template = Template { layout, addresses: &cluster.addresses(host), settings: &cluster.settings };
     let file = files::config(layout, "agent");
     NodeConfig::parse(&Hosts::default().resolve_in(&template.agent(&cluster.pool, false), &file)?, &file)?;
-    let is_unused = cluster.replica_dir.is_none() && check_pool(pool, &cluster.pool_id).await?;
+    let is_unused = cluster.replica_dir.is_none() && shared_pool::check(pool, &cluster.pool_id).await?;
     if let Some((uid, gid)) = manager.create_account().await?.filter(|_| is_directory(pool)) {
-        give_pool(pool, is_unused, uid, gid)?;
+        shared_pool::give(pool, is_unused, uid, gid)?;
     }
     std::fs::create_dir_all(&layout.config)
         .with_context(|| format!("cannot create {}", layout.config.display()))?;
@@ -111,9 +113,9 @@ pub(crate) async fn unpack(
         Template { layout, addresses: &cluster.addresses(&bundle.host), settings: &cluster.settings };
     // An old bundle must not bring back a daemon that has moved to another host.
     let is_retired = |file: &Path| !file.exists() && file.with_added_extension("retired").exists();
-    for &service in services.iter().filter(|service| !is_retired(&files::config(layout, service.daemon()))) {
+    for &service in services.iter().filter(|service| !is_retired(&files::config(layout, &service.daemon()))) {
         manager.set_up(service, &manager.dir_of(service, cluster.replica_dir.as_deref()), &template).await?;
-        config::check(&files::config(layout, service.daemon()))?;
+        config::check(&files::config(layout, &service.daemon()))?;
     }
     if is_directory(Path::new(&cluster.pool)) {
         manager.wait_for_mount("agent", Path::new(&cluster.pool)).await?;
@@ -194,35 +196,4 @@ fn check_not_another_node(bundle: &Bundle, layout: &Installed) -> anyhow::Result
         );
     }
     Ok(())
-}
-
-/// Returns whether no server has ever run on the pool, which then has only the term that created it.
-async fn check_pool(path: &Path, id: &str) -> anyhow::Result<bool> {
-    let cure = if is_directory(path) {
-        "mount the shared file system at the same path as on the other hosts"
-    } else {
-        "use the same Ceph cluster as the other hosts"
-    };
-    let pool = pool::open(path).await.with_context(|| format!("cannot find the cluster's pool ({cure})"))?;
-    if pool.id().to_string() != id {
-        fail!(Invalid, "{} holds another pool than the cluster's; {cure}", path.display());
-    }
-    if let Some(why) = pool::probe(path, true).await?.refusal() {
-        fail!(Invalid, "this host cannot use the pool {}: {why}", path.display());
-    }
-    Ok(tokio::task::LocalSet::new().run_until(pool.storage.list(names::TERMS)).await?.len() <= 1)
-}
-
-/// The first host gives the new pool to the service user. The others must have the same id for that user.
-fn give_pool(pool: &Path, is_unused: bool, uid: u32, gid: u32) -> anyhow::Result<()> {
-    match directory::owner(pool)? {
-        owner if owner == uid => Ok(()),
-        0 if is_unused => directory::give(pool, uid, gid)
-            .with_context(|| format!("cannot give {} to the user csnap", pool.display())),
-        owner => fail!(
-            Denied,
-            "{} belongs to user id {owner}, but the services run as csnap, id {uid}; give that user the same id on every host, and make it the pool's owner",
-            pool.display()
-        ),
-    }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
+use csnap::Cluster;
 use csnap::internal::installed::Installed;
 use csnap::internal::process::notice;
 use csnap::internal::{agents, fail, one_line};
@@ -11,15 +12,16 @@ use csnap_transport::certificate::{Roots, new_key, public_key};
 use serde::{Deserialize, Serialize};
 
 use super::local::{Local, patiently};
-use super::{install, members};
+use super::{install, members, reach};
 use crate::bundle::{Bundle, Credentials, FORMAT, Shared};
 use crate::ca;
 use crate::core::changes::Change;
-use crate::core::record::{ROLES, Record, Service, newest};
+use crate::core::record::{ROLES, Record, newest};
+use crate::core::service::Service;
 use crate::machine::applied::Applied;
 use crate::machine::files::{self, ADMINISTRATOR, PUBLIC};
 use crate::machine::services::Manager;
-use crate::machine::{address, config};
+use crate::machine::{address, config, replica_dir};
 use crate::token::{self, Token};
 use crate::wire::{Client, Request};
 
@@ -29,6 +31,8 @@ struct Keys {
     token: String,
     node: String,
     operator: String,
+    /// For a host that takes the place of a member with a lockd. An earlier release saved none.
+    lockd: Option<String>,
 }
 
 /// Returns the host's name, its directories, and what it runs, in words.
@@ -47,17 +51,27 @@ pub async fn run(token: &str, root: Option<&Path>) -> anyhow::Result<(Name, Inst
     let saved = files::read_json(&keys_file).filter(|keys: &Keys| keys.token == hash);
     let is_repeated = saved.is_some();
     let keys = saved
-        .map_or_else(|| Ok(Keys { token: hash, node: new_key()?, operator: new_key()? }), Ok)
+        .map_or_else(
+            || Ok(Keys { token: hash, node: new_key()?, operator: new_key()?, lockd: Some(new_key()?) }),
+            Ok,
+        )
         .map_err(|why: String| anyhow::anyhow!(why))?;
     let record = redeem(&token, &keys, true).await?;
     let former = if is_repeated { None } else { former_node(&manager, &token, &record).await? };
+    let inherited = Vec::from_iter(record.member(&host.name)?.services());
+    for &service in inherited.iter().filter(|service| **service != Service::Lockd) {
+        let dir = manager.dir_in(&record, service)?;
+        let checked = replica_dir::check_is_own(&dir)
+            .and(replica_dir::check_prepared(&files::config(&layout, &service.daemon()), &dir));
+        checked.with_context(|| format!("{} has a {service}", host.name))?;
+    }
     install::prepare_host(host, &Shared::of(&record), &manager).await?;
     if let Some(former) = former {
-        forget_former_node(&manager, &former).await?;
+        forget_former_node(&manager, &former, &inherited).await?;
     }
     files::write(&keys_file, &serde_json::to_string(&keys)?, ADMINISTRATOR, None)?;
 
-    let record = redeem(&token, &keys, false).await?;
+    let mut record = redeem(&token, &keys, false).await?;
     files::write(&layout.config.join("ca.pem"), &record.ca, PUBLIC, None)?;
     files::write_unless_present(
         &layout.record_file(),
@@ -67,16 +81,24 @@ pub async fn run(token: &str, root: Option<&Path>) -> anyhow::Result<(Name, Inst
     )?;
     install::unpack(&bundle(&record, &host.name, keys)?, &[], &manager).await?;
 
-    let (local, fill) = (Local::new(&layout.run)?, Change::Fill(host.name.clone()));
-    local.wait_until_settled(&fill).await?;
-    if let Err(error) = local.ask_authority::<()>(&Request::Change(fill.clone())).await {
-        notice(format_args!(
-            "the cluster is short of lockds or replicas, but gets none: {}; then repeat this command",
-            one_line(&error)
-        ));
+    let local = Local::new(&layout.run)?;
+    reach::tell_blocked_ports_of_members(&local).await;
+    local.wait_until_settled(&Change::Fill(host.name.clone())).await?;
+    let further = record.services().into_iter().map(Service::pool).filter(|pool| !pool.is_first());
+    for fill in [Change::Fill(host.name.clone())]
+        .into_iter()
+        .chain(further.map(|pool| Change::FillPool(pool, host.name.clone())))
+    {
+        if let Err(error) = local.ask_authority::<()>(&Request::Change(fill.clone())).await {
+            notice(format_args!(
+                "the cluster is short of lockds or replicas, but gets none: {}; then repeat this command",
+                one_line(&error)
+            ));
+        }
+        record = local.wait_and_name_blocked_ports(&fill).await?;
     }
-    let record = local.wait_until_settled(&fill).await?;
-    Ok((host.name.clone(), layout, members::duties(record.member(&host.name)?).to_owned()))
+    reach::wait_until_serving(&Cluster::new(&layout.run)).await;
+    Ok((host.name.clone(), layout, members::duties(record.member(&host.name)?)))
 }
 
 async fn redeem(token: &Token, keys: &Keys, is_trial: bool) -> anyhow::Result<Record> {
@@ -85,6 +107,7 @@ async fn redeem(token: &Token, keys: &Keys, is_trial: bool) -> anyhow::Result<Re
         secret: token.secret,
         node_key: public(&keys.node)?,
         operator_key: public(&keys.operator)?,
+        lockd_key: keys.lockd.as_deref().map(public).transpose()?,
         is_trial,
     };
     let client = Client::Anonymous(Roots::of(&token.roots).map_err(anyhow::Error::msg)?);
@@ -106,7 +129,7 @@ fn bundle(record: &Record, node: &Name, keys: Keys) -> anyhow::Result<Bundle> {
         ca: record.ca.clone(),
         node: credentials(Role::Node, keys.node)?,
         operator: credentials(Role::Operator, keys.operator)?,
-        lockd: None,
+        lockd: keys.lockd.and_then(|key| credentials(Role::Lockd, key).ok()),
     })
 }
 
@@ -139,14 +162,18 @@ async fn former_node(manager: &Manager, token: &Token, record: &Record) -> anyho
     {
         fail!(Exists, "this host is the member {node}; remove that first, or use csnap cluster set-address");
     }
-    if let Some(client) =
-        agents::status(&layout.run.join("agent.sock")).await.ok().and_then(|mut status| status.clients.pop())
-    {
-        fail!(
-            Busy,
-            "{} is still attached here from before this host was removed; stop its guest first",
-            client.target
-        );
+    for pool in layout.pools() {
+        if let Some(client) = agents::status(&pool.run.join("agent.sock"))
+            .await
+            .ok()
+            .and_then(|mut status| status.clients.pop())
+        {
+            fail!(
+                Busy,
+                "{} is still attached here from before this host was removed; stop its guest first",
+                client.target
+            );
+        }
     }
     Ok(Some(node))
 }
@@ -160,17 +187,16 @@ fn is_revoked(dir: &Path, node: &Name, record: &Record) -> bool {
 }
 
 /// The agent's state stays, because with it the agent releases the volumes that the host had when it was lost.
-async fn forget_former_node(manager: &Manager, node: &Name) -> anyhow::Result<()> {
+async fn forget_former_node(manager: &Manager, node: &Name, inherited: &[Service]) -> anyhow::Result<()> {
     let layout = manager.layout();
     manager.retire("host").await?;
-    let mut applied = Applied::read(&layout);
-    applied
-        .obsolete
-        .extend(Service::ALL.into_iter().filter(|service| files::config(&layout, service.daemon()).exists()));
-    Applied { obsolete: applied.obsolete, ..Applied::default() }.write(&layout)?;
-    for daemon in ["agent", "lockd", "store"] {
-        manager.retire(daemon).await?;
-    }
+    let mut obsolete = Applied::read(&layout).obsolete;
+    obsolete.extend(files::services(&layout));
+    obsolete.retain(|service| !inherited.contains(service));
+    Applied { obsolete, ..Applied::default() }.write(&layout)?;
+    manager.retire_node().await?;
+    // lockd may have begun again since.
+    files::set_aside(&layout.state.join("agent/cluster"), "former")?;
     let credentials = ROLES.into_iter().flat_map(|role| {
         ["key", "pem"].map(|extension| files::credential(&layout.config, role, node, extension))
     });

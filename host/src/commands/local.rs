@@ -9,12 +9,14 @@ use csnap::internal::process::notice;
 use csnap::internal::{fail, lockds};
 use csnap::{Cluster, ServerState};
 use csnap_proto::Name;
+use csnap_transport::Tls;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
+use super::reach;
 use crate::core::changes::Change;
 use crate::core::host::Host;
-use crate::core::record::{Member, Record, Version};
+use crate::core::record::{Record, State, Version};
 use crate::machine::files;
 use crate::wire::{Client, Overview, Report, Request, Silence, Unanswered};
 
@@ -32,12 +34,15 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
 pub(super) struct Local {
     pub(super) layout: Installed,
     pub(super) node: Name,
+    pub(super) tls: Tls,
     pub(super) client: Client,
 }
 
 impl Local {
     pub(super) fn new(dir: &Path) -> anyhow::Result<Self> {
-        let Some(layout) = Installed::running_in(dir).filter(|layout| files::config(layout, "host").exists())
+        let Some(layout) = Installed::running_in(dir)
+            .map(|pool| pool.host())
+            .filter(|layout| files::config(layout, "host").exists())
         else {
             fail!(
                 NotFound,
@@ -47,7 +52,7 @@ impl Local {
         };
         let tls = lockds::load_tls(&files::config(&layout, "host"))
             .context("cannot use the operator's certificate, which needs root")?;
-        Ok(Self { layout, node: tls.own().caller.name, client: Client::Operator(tls) })
+        Ok(Self { layout, node: tls.own().caller.name, client: Client::Operator(tls.clone()), tls })
     }
 
     pub(super) fn record(&self) -> anyhow::Result<Record> {
@@ -80,11 +85,20 @@ impl Local {
             Err(error) if Silence::of(&error).is_some_and(|why| why != Silence::Refused) => {
                 fail!(
                     Unavailable,
-                    "{error:#}; that host has the authority, so start it, run csnap cluster set-address there if it has a new one, or see csnap help cluster set-authority"
+                    "{error:#}; that host has the authority, so start it, run csnap cluster set-address there if it has a new one, or run csnap cluster set-authority here"
                 )
             }
             answer => answer,
         }
+    }
+
+    /// Whether the host that has the authority is another one, and is down.
+    pub(super) async fn has_lost_authority(&self, record: &Record) -> anyhow::Result<bool> {
+        let authority = record.host(&record.authority)?;
+        Ok(authority.name != self.node
+            && patiently(async || self.client.ask::<Version>(&authority, &Request::Version).await)
+                .await
+                .is_err())
     }
 
     /// Asks for a change, and waits for it.
@@ -95,11 +109,42 @@ impl Local {
 
     /// Waits until a change is complete, and all hosts that answer have applied it and are back.
     pub(super) async fn wait_until_settled(&self, change: &Change) -> anyhow::Result<Record> {
+        self.wait_while(|record| change.is_pending(record), change.needs_answer_of()).await
+    }
+
+    /// The same for a change that starts daemons, whose ports may be blocked.
+    pub(super) async fn wait_and_name_blocked_ports(&self, change: &Change) -> anyhow::Result<Record> {
+        let tell = async {
+            sleep(BACK_WITHIN).await;
+            reach::tell_blocked_ports_of_members(self).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            settled = self.wait_until_settled(change) => settled,
+            never = Box::pin(tell) => never,
+        }
+    }
+
+    pub(super) async fn all_answer(&self) -> anyhow::Result<bool> {
+        let Overview { record, reports, .. } = self.ask_authority(&Request::Overview).await?;
+        Ok(record
+            .hosts(|member| member.state == State::Joined)
+            .iter()
+            .all(|host| matches!(reports.get(&host.name), Some(Ok(_)))))
+    }
+
+    /// The same for any condition. The host that `must_answer` is waited for even if it is down.
+    pub(super) async fn wait_while(
+        &self,
+        is_pending: impl Fn(&Record) -> bool,
+        must_answer: Option<&Name>,
+    ) -> anyhow::Result<Record> {
         let (mut last, mut last_changed, mut last_told) = (String::new(), Instant::now(), Instant::now());
         let mut complete_at = None;
         loop {
             let overview: Overview = self.ask_authority(&Request::Overview).await?;
-            let Some(what) = awaited(&overview, change, &mut complete_at) else {
+            let Some(what) = awaited(&overview, is_pending(&overview.record), must_answer, &mut complete_at)
+            else {
                 self.wait_for_agents(&overview).await;
                 return Ok(overview.record);
             };
@@ -150,10 +195,11 @@ pub(super) async fn patiently<T>(ask: impl AsyncFn() -> anyhow::Result<T>) -> an
 /// What a change still waits for. `complete_at` keeps the first version in which it was seen to be complete.
 fn awaited(
     Overview { record, reports, progress }: &Overview,
-    change: &Change,
+    is_pending: bool,
+    must_answer: Option<&Name>,
     complete_at: &mut Option<Version>,
 ) -> Option<String> {
-    if change.hosts().into_iter().any(|name| record.members.get(name).is_some_and(Member::is_changing)) {
+    if is_pending {
         return Some(if progress.is_empty() {
             "waiting for the authority".to_owned()
         } else {
@@ -161,12 +207,10 @@ fn awaited(
         });
     }
     let version = *complete_at.get_or_insert(record.version);
-    let must_answer =
-        |name| matches!(change, Change::Fill(_) | Change::SetAddress(..)) && change.hosts().contains(&name);
     record.members.keys().find_map(|name| match reports.get(name) {
         Some(Ok(report)) if report.applied >= version => None,
         Some(Ok(Report { troubles, .. })) if !troubles.is_empty() => Some(troubles.join("; ")),
-        Some(Err(why)) => must_answer(name)
+        Some(Err(why)) => (must_answer == Some(name))
             .then(|| format!("the authority cannot reach {name} on port {}: {why}", files::HOST_PORT)),
         _ => Some(format!("waiting for {name} to apply the change")),
     })

@@ -1,19 +1,22 @@
 //! The commands that change the members.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap::Cluster;
 use csnap::internal::process::notice;
 use csnap::internal::random::draw;
-use csnap::internal::{fail, scrub};
+use csnap::internal::{PoolName, fail, scrub};
 use csnap_proto::Name;
 use csnap_transport::certificate::Roots;
 
 use super::local::Local;
+use crate::authority::Directory;
 use crate::core::changes::Change;
 use crate::core::host::Host;
-use crate::core::record::{Duty, Member, Record, Service, VOTERS};
+use crate::core::record::{Duty, Member, Record, VOTERS};
+use crate::core::service::Service;
 use crate::machine::address;
 use crate::token::{self, Token};
 use crate::wire::Request;
@@ -21,7 +24,7 @@ use crate::{authority, ca, groups, plan};
 
 /// Returns the token, and its expiry in seconds since 1970.
 pub async fn token(dir: &Path, host: Host, seconds: i64) -> anyhow::Result<(String, i64)> {
-    let (local, secret) = (Local::new(dir)?, draw()?);
+    let (local, secret) = (without(dir, &host.name).await?, draw()?);
     local
         .ask_authority::<()>(&Request::Change(Change::Invite {
             host: host.clone(),
@@ -37,21 +40,26 @@ pub async fn token(dir: &Path, host: Host, seconds: i64) -> anyhow::Result<(Stri
 
 /// Returns what `new` then has, in words, and whether `old` is still a member.
 pub async fn replace(dir: &Path, old: &Name, new: &Name) -> anyhow::Result<(String, bool)> {
-    let record = Local::new(dir)?.change(&Change::Replace { old: old.clone(), new: new.clone() }).await?;
+    let record =
+        without(dir, old).await?.change(&Change::Replace { old: old.clone(), new: new.clone() }).await?;
     let has = duties(record.member(new).context("the replacement was given up")?);
-    Ok((has.to_owned(), record.members.contains_key(old)))
+    Ok((has, record.members.contains_key(old)))
 }
 
 pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
-    let (local, change) = (Local::new(dir)?, Change::Remove(name.clone()));
+    let (local, change) = (without(dir, name).await?, Change::Remove(name.clone()));
     if *name == local.node {
         fail!(Invalid, "{name} cannot remove itself; run the command on a host that stays");
     }
     let before = local.record()?;
-    if before.members.get(name).is_some_and(|member| member.duty(Service::Store) == Some(Duty::Active)) {
+    let is_active = |service: &Service| {
+        before.members.get(name).is_some_and(|it| it.duty(*service) == Some(Duty::Active))
+    };
+    for store in before.services().into_iter().filter(|service| *service != Service::Lockd).filter(is_active)
+    {
         // A scrub takes long, so the other reasons to refuse come first.
         local.ask_authority::<()>(&Request::Check(change.clone())).await?;
-        scrub_before_removal(&before, name).await?;
+        scrub_before_removal(&before, store.pool(), name).await?;
     }
     let record = local.change(&change).await?;
     if record.members.contains_key(name) {
@@ -59,11 +67,11 @@ pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
     }
     // The hosts have the revocation list, and each daemon looks at that file once a second.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    for &service in record.services() {
-        let [had, left] = [&before, &record].map(|record| record.hosts(|member| member.keeps(service)).len());
+    for service in record.services() {
+        let [had, left] = [&before, &record].map(|record| record.keepers(service).len());
         if left < had.min(VOTERS) {
             notice(format_args!(
-                "with {left} of {VOTERS} {service}s left, no further one may fail; let a host join, or run csnap cluster replace {name} --with OTHER"
+                "with {left} of {VOTERS} {service}s left, the loss of a host can stop all guests; let a host join, or run csnap cluster replace {name} --with OTHER"
             ));
         }
     }
@@ -75,38 +83,66 @@ pub async fn set_address(dir: &Path, host: &Host) -> anyhow::Result<()> {
     Local::new(dir)?.change(&Change::SetAddress(host.clone(), resolved)).await.map(drop)
 }
 
-async fn scrub_before_removal(record: &Record, name: &Name) -> anyhow::Result<()> {
-    let survey = groups::stores(record).await.survey().await;
+/// Returns the hosts that then have a replica, and those that run lockd.
+pub async fn set_replicas(dir: &Path, count: usize, hosts: Vec<Name>) -> anyhow::Result<[Vec<Name>; 2]> {
+    let (local, pool) = (Local::new(dir)?, Cluster::new(dir).own_pool());
+    let record = local.change(&Change::SetReplicas { pool, count, hosts }).await?;
+    Ok([Service::Store(pool), Service::Lockd].map(|service| record.keepers(service)))
+}
+
+async fn scrub_before_removal(record: &Record, pool: PoolName, name: &Name) -> anyhow::Result<()> {
+    let (survey, option) = (groups::stores(record, pool).await.survey().await, pool.option());
     if survey.leader().is_some() && survey.member(name).is_none() {
         return Ok(());
     }
-    notice(format_args!("verifying the replicas first; csnap store remove {name} would skip that"));
+    notice(format_args!("verifying the replicas first; csnap{option} store remove {name} would skip that"));
     let otherwise = format!(
-        "copy its replica's directory, and run csnap store scrub while it is up, or accept the loss with csnap store remove {name}"
+        "copy its replica's directory, and run csnap{option} store scrub while it is up, or accept the loss with csnap{option} store remove {name}"
     );
     scrub::check_is_dispensable(&survey, name, &otherwise).await
 }
 
-pub(super) fn duties(member: &Member) -> &'static str {
-    match Service::ALL.map(|service| member.runs(service)) {
-        [true, true] => "a lockd and a replica",
-        [true, false] => "a lockd",
-        [false, true] => "a replica",
-        [false, false] => "an agent only",
+pub(super) fn duties(member: &Member) -> String {
+    let each = Vec::from_iter(member.services().map(|service| format!("a {service}")));
+    match &each[..] {
+        [] => "an agent only".to_owned(),
+        [only] => only.clone(),
+        [first @ .., last] => format!("{} and {last}", first.join(", ")),
     }
 }
 
-/// Returns this host's name.
-pub async fn set_authority(dir: &Path, directory: &Path) -> anyhow::Result<Name> {
-    let Local { layout, node, .. } = Local::new(dir)?;
-    authority::renew_expired(&layout, &node, directory)?;
-    take_authority(&Local::new(dir)?, directory).await.map(|()| node)
+/// This host, after it has taken the authority if the host `lost` has that, and is down.
+async fn without(dir: &Path, lost: &Name) -> anyhow::Result<Local> {
+    let local = Local::new(dir)?;
+    let record = local.record()?;
+    if record.authority == *lost && local.has_lost_authority(&record).await? {
+        notice(format_args!("{lost} has the authority, and does not answer; {} takes it", local.node));
+        set_authority(dir, None).await?;
+    }
+    Ok(local)
+}
+
+/// Without a directory, the host gets a CA of its own. Returns the host's name.
+pub async fn set_authority(dir: &Path, directory: Option<&Path>) -> anyhow::Result<Name> {
+    let local = Local::new(dir)?;
+    let directory = directory.map_or_else(|| own_authority_dir(&local), |named| Ok(named.to_owned()))?;
+    authority::renew_expired(&local.layout, &local.node, &directory)?;
+    take_authority(&Local::new(dir)?, &directory).await.map(|()| local.node)
+}
+
+/// A directory on this host that can sign for the cluster. It is created if there is none.
+pub(super) fn own_authority_dir(local: &Local) -> anyhow::Result<PathBuf> {
+    let record = local.record()?;
+    if record.authority == local.node && Directory::open(&record.authority_dir).is_ok() {
+        return Ok(record.authority_dir);
+    }
+    authority::stand_in(&local.layout, &local.node, &record)
 }
 
 async fn take_authority(local: &Local, dir: &Path) -> anyhow::Result<()> {
     let dir = dir.canonicalize().with_context(|| format!("cannot read {}", dir.display()))?;
     local.ask_own::<()>(&Request::TakeAuthority { dir, is_install: false }).await?;
-    local.wait_until_settled(&Change::Fill(local.node.clone())).await.map(drop)
+    local.wait_while(|_| false, None).await.map(drop)
 }
 
 /// Gives a cluster from an earlier release its record, if the authority's directory is in the current one. Does nothing elsewhere than

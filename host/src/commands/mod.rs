@@ -1,4 +1,4 @@
-//! The work of `csnap cluster`. Each function returns its result, and reports what it waits for as a notice.
+//! The work of `csnap cluster`, and of adding and removing pools. Each function returns its result, and reports what it waits for as a notice.
 
 pub mod init;
 pub mod install;
@@ -6,5 +6,9 @@ pub mod join;
 mod local;
 pub mod members;
 pub mod online;
+pub mod pools;
+mod reach;
+pub mod reboot;
+pub mod recover;
 pub mod show;
 pub mod upgrade;

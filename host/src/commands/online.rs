@@ -9,6 +9,7 @@ use csnap::internal::installed::Installed;
 use csnap::internal::process::notice;
 use csnap::internal::{agents, one_line};
 use csnap_proto::message::local::ToAgent;
+use futures_util::future::join_all;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,25 +23,32 @@ const SERVER_WITHIN: Duration = Duration::from_secs(10);
 /// The pool may itself depend on a guest or a pod of this host, so the wait must end.
 const POOL_WITHIN: Duration = Duration::from_secs(600);
 
+/// Once one pool serves, a sick one keeps its guests waiting for at most this long.
+const OTHER_POOLS_WITHIN: Duration = Duration::from_secs(60);
+
 /// How long other units get to stop. By default, systemd gives each 90 s.
 const OTHER_UNITS_WITHIN: Duration = Duration::from_secs(300);
 
 /// How long the exporter gets to flush and release its volumes.
 const EXPORTER_WITHIN: Duration = Duration::from_secs(30);
 
-/// At boot, waits until a guest could open a volume on this host, or the host has left its cluster.
+/// At boot, waits until a guest could open a volume of every pool on this host, or the host has left its cluster.
 pub async fn wait(dir: &Path) -> anyhow::Result<()> {
     let layout = Installed::running_in(dir).context("--dir must be the run/csnap of an installed host")?;
-    let (began, mut last) = (Instant::now(), String::new());
-    while files::config(&layout, "agent").exists()
-        && let Err(error) = check_serves(dir).await
-    {
+    let (mut until, mut last) = (Instant::now() + POOL_WITHIN, String::new());
+    while files::config(&layout, "agent").exists() {
+        let pools = layout.pools();
+        let results = join_all(pools.iter().map(check_serves)).await;
+        if results.iter().any(Result::is_ok) {
+            until = until.min(Instant::now() + OTHER_POOLS_WITHIN);
+        }
+        let Some(error) = results.into_iter().find_map(Result::err) else { break };
         let why = one_line(&error);
         let has_booted = systemctl(&["is-system-running"])
             .await
             .is_ok_and(|state| matches!(state.trim(), "running" | "degraded"));
         // A failure would leave the unit inactive, and it has work to do at shutdown.
-        if has_booted || began.elapsed() > POOL_WITHIN {
+        if has_booted || Instant::now() > until {
             notice(format!("guests do not wait for the pool any longer: {why}"));
             break;
         }
@@ -53,7 +61,12 @@ pub async fn wait(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn check_serves(dir: &Path) -> anyhow::Result<()> {
+async fn check_serves(Installed { pool, run, .. }: &Installed) -> anyhow::Result<()> {
+    let checked = check_serves_in(run).await;
+    if pool.is_first() { checked } else { checked.with_context(|| pool.to_string()) }
+}
+
+async fn check_serves_in(dir: &Path) -> anyhow::Result<()> {
     let status = agents::status(&dir.join("agent.sock")).await?;
     if let Some(why) = status.vacancy {
         anyhow::bail!(why);
@@ -83,12 +96,15 @@ pub async fn go_offline(
         }
     };
     let _ = timeout(OTHER_UNITS_WITHIN, others_have_stopped).await;
-    let released = release_devices(dir).await;
-    // The exporter would outlive the agent, and could then release no volume.
-    agents::request_within(&dir.join("agent.sock"), ToAgent::StopExporter, EXPORTER_WITHIN)
-        .await
-        .context("cannot stop the exporter")?;
-    released
+    let release = async |pool: &Cluster| {
+        let released = release_devices(pool.dir()).await;
+        // The exporter would outlive the agent, and could then release no volume.
+        let stopped =
+            agents::request_within(&pool.dir().join("agent.sock"), ToAgent::StopExporter, EXPORTER_WITHIN)
+                .await;
+        stopped.context("cannot stop the exporter").and(released)
+    };
+    join_all(Cluster::new(dir).pools().iter().map(release)).await.into_iter().collect()
 }
 
 /// Whether a line of `systemctl list-jobs` is another unit whose processes are being stopped. A job that waits for this unit is not running.

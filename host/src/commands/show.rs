@@ -1,13 +1,16 @@
 //! `csnap cluster show`
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use csnap::internal::PoolName;
 use csnap_proto::{Name, Role};
 use serde::Serialize;
 
 use super::local::Local;
 use crate::ca;
-use crate::core::record::{Duty, Member, Service, State, newest};
+use crate::core::record::{Duty, Member, State, newest};
+use crate::core::service::Service;
 use crate::wire::{Overview, Report, Request};
 
 /// The fields are the keys of the command's JSON.
@@ -27,6 +30,8 @@ pub struct Row {
     pub state: &'static str,
     pub lockd: Option<&'static str>,
     pub replica: Option<&'static str>,
+    /// Its replicas of the further pools.
+    pub pools: BTreeMap<PoolName, &'static str>,
     pub version: Option<String>,
     pub certificate_expires_ms: Option<u64>,
     pub troubles: Vec<String>,
@@ -63,7 +68,12 @@ fn row(name: &Name, member: &Member, report: Option<&Report>) -> Row {
             (State::Absent, None) => "absent",
         },
         lockd: duty(Service::Lockd),
-        replica: duty(Service::Store),
+        replica: duty(Service::STORE),
+        pools: member
+            .services()
+            .filter(|it| !it.pool().is_first())
+            .filter_map(|it| Some((it.pool(), duty(it)?)))
+            .collect(),
         version: report.and_then(|report| report.release.clone()),
         certificate_expires_ms: newest(certificates, Role::Node, ca::seconds())
             .map(|certificate| certificate.validity.end.unsigned_abs() * 1000),

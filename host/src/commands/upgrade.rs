@@ -7,16 +7,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csnap::internal::{fail, group, lockds};
+use csnap::internal::{PoolName, fail};
 use csnap::{Cluster, Status};
 use csnap_proto::Name;
-use csnap_proto::message::lock::GroupRequest;
 use csnap_store::message::Role;
 use tokio::time::{Instant, sleep};
 
 use super::local::{LOOK_EVERY, Local, patiently};
 use super::members;
-use crate::core::record::{Member, Record, Service, State};
+use crate::core::record::{Member, Record, State};
+use crate::core::service::{Service, daemon_of};
+use crate::groups;
 use crate::wire::{Report, Request};
 
 /// How long the cluster may take to be whole: at the start, and after a restart.
@@ -26,8 +27,8 @@ const WHOLE_AGAIN: Duration = Duration::from_secs(120);
 /// In the order of their restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    Agent,
-    Exporter,
+    Agent(PoolName),
+    Exporter(PoolName),
     Of(Service),
 }
 
@@ -41,14 +42,16 @@ struct Process {
 }
 
 impl Process {
-    fn daemon(&self) -> &'static str {
+    fn daemon(&self) -> String {
         match self.kind {
-            Kind::Agent => "agent",
-            Kind::Exporter => "exporter",
+            Kind::Agent(pool) => daemon_of("agent", pool),
+            Kind::Exporter(pool) => daemon_of("exporter", pool),
             Kind::Of(service) => service.daemon(),
         }
     }
 }
+
+type Statuses = BTreeMap<PoolName, Status>;
 
 /// Calls `on_restart` with each node and daemon. Returns the release that all then run.
 pub async fn run(
@@ -56,14 +59,21 @@ pub async fn run(
     mut on_restart: impl FnMut(&Name, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<String> {
     members::create_record_if_missing(dir).await?;
-    let (local, cluster, mut restarted) = (Local::new(dir)?, Cluster::new(dir), Vec::<Process>::new());
+    let (local, mut restarted) = (Local::new(dir)?, Vec::<Process>::new());
     // Retried as one, because an interrupted run may have begun a restart that ends a process in between.
     let look = async |restarted: Option<&Process>| {
-        let status = whole(&cluster, &local.record()?, restarted).await?;
-        let release = common_release(&local, &status).await?;
-        anyhow::Ok((release, first_outdated(&local, &status).await?, status))
+        let mut statuses = Statuses::new();
+        for pool in Cluster::new(dir).pools() {
+            let (name, status) = (pool.own_pool(), whole(&pool, &local.record()?, restarted).await);
+            statuses.insert(
+                name,
+                if name.is_first() { status? } else { status.with_context(|| format!("pool {name}"))? },
+            );
+        }
+        let release = common_release(&local, &statuses[&PoolName::FIRST]).await?;
+        anyhow::Ok((release, first_outdated(&local, &statuses).await?, statuses))
     };
-    let (release, mut outdated, mut status) =
+    let (release, mut outdated, mut statuses) =
         within(WHOLE_AT_FIRST, async || look(None).await).await.context("nothing was restarted")?;
     while let Some(process) = outdated {
         let name = format!("the {} of {}", process.daemon(), process.node);
@@ -71,10 +81,10 @@ pub async fn run(
             !restarted.iter().any(|done| (done.kind, &done.node) == (process.kind, &process.node)),
             "{name} runs another binary than the host daemon, even after a restart; check its unit"
         );
-        restart(&local, &cluster, &status, &process).await.with_context(|| format!("stopped at {name}"))?;
+        restart(&local, &statuses, &process).await.with_context(|| format!("stopped at {name}"))?;
         let next = within(WHOLE_AGAIN, async || look(Some(&process)).await);
-        (_, outdated, status) = next.await.with_context(|| format!("stopped after {name}"))?;
-        on_restart(&process.node, process.daemon())?;
+        (_, outdated, statuses) = next.await.with_context(|| format!("stopped after {name}"))?;
+        on_restart(&process.node, &process.daemon())?;
         restarted.push(process);
     }
     Ok(release)
@@ -114,7 +124,9 @@ async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) 
         })
     };
     let is_old = |old: &&Process| {
-        processes(&status).iter().any(|one| (one.kind, &one.node, one.pid) == (old.kind, &old.node, old.pid))
+        processes(cluster.own_pool(), &status)
+            .iter()
+            .any(|one| (one.kind, &one.node, one.pid) == (old.kind, &old.node, old.pid))
     };
     let (lockds, stores) = (&status.daemons.lockds, &status.daemons.stores);
     let problem = if let Some(host) = record.hosts(Member::is_changing).pop() {
@@ -143,16 +155,16 @@ async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) 
     fail!(Unavailable, "{problem}; see csnap health, and repeat the command")
 }
 
-fn processes(status: &Status) -> Vec<Process> {
+fn processes(pool: PoolName, status: &Status) -> Vec<Process> {
     let mut all = Vec::new();
     let mut add = |kind, leads, node: &Name, pid: Option<u32>| {
         all.extend(pid.map(|pid| Process { kind, leads, node: node.clone(), pid }))
     };
     for (node, agent) in status.nodes.iter().filter_map(|node| Some((&node.name, node.agent.as_ref()?))) {
-        add(Kind::Agent, status.server.node.as_ref() == Some(node), node, Some(agent.pid));
-        add(Kind::Exporter, false, node, agent.exporter_pid);
+        add(Kind::Agent(pool), status.server.node.as_ref() == Some(node), node, Some(agent.pid));
+        add(Kind::Exporter(pool), false, node, agent.exporter_pid);
     }
-    if let Some(lockds) = &status.daemons.lockds {
+    if let Some(lockds) = status.daemons.lockds.as_ref().filter(|_| pool.is_first()) {
         for lockd in lockds.replicas() {
             lockd.node.iter().for_each(|node| {
                 add(Kind::Of(Service::Lockd), lockds.state(&lockd) == "leads", node, lockd.pid)
@@ -161,23 +173,21 @@ fn processes(status: &Status) -> Vec<Process> {
     }
     for store in status.daemons.stores.iter().flat_map(|stores| stores.members()) {
         add(
-            Kind::Of(Service::Store),
+            Kind::Of(Service::Store(pool)),
             store.role == Role::Leader,
             &store.node,
             store.replica.as_ref().map(|replica| replica.pid),
         );
     }
-    all.sort();
     all
 }
 
-async fn first_outdated(local: &Local, status: &Status) -> anyhow::Result<Option<Process>> {
-    let record = local.record()?;
+async fn first_outdated(local: &Local, statuses: &Statuses) -> anyhow::Result<Option<Process>> {
+    let (record, nodes) = (local.record()?, &statuses[&PoolName::FIRST].nodes);
+    let mut all = Vec::from_iter(statuses.iter().flat_map(|(pool, status)| processes(*pool, status)));
+    all.sort();
     // A lockd that was set up by hand, on a machine without an agent, is the operator's to restart.
-    for process in processes(status)
-        .into_iter()
-        .filter(|process| status.nodes.iter().any(|node| node.name == process.node))
-    {
+    for process in all.into_iter().filter(|process| nodes.iter().any(|node| node.name == process.node)) {
         let (host, request) = (record.host(&process.node)?, Request::IsCurrent { pid: process.pid });
         if !patiently(async || local.client.ask::<bool>(&host, &request).await).await? {
             return Ok(Some(process));
@@ -187,29 +197,23 @@ async fn first_outdated(local: &Local, status: &Status) -> anyhow::Result<Option
 }
 
 /// A move beforehand only shortens the pause, so it may fail. A store hands its lead over by itself.
-async fn restart(local: &Local, cluster: &Cluster, status: &Status, process: &Process) -> anyhow::Result<()> {
-    let service = match process.kind {
-        Kind::Exporter => return Ok(cluster.restart_exporter(&process.node).await?),
-        Kind::Agent => {
-            if let Some(standby) = status.standbys().next().filter(|_| process.leads) {
-                let _ = cluster.move_server(standby).await;
+async fn restart(local: &Local, statuses: &Statuses, process: &Process) -> anyhow::Result<()> {
+    let (record, cluster) = (local.record()?, |pool| Cluster::new(local.layout.of_pool(pool).run));
+    let request = match process.kind {
+        Kind::Exporter(pool) => return Ok(cluster(pool).restart_exporter(&process.node).await?),
+        Kind::Agent(pool) => {
+            if let Some(standby) = statuses[&pool].standbys().next().filter(|_| process.leads) {
+                let _ = cluster(pool).move_server(standby).await;
             }
-            None
+            if pool.is_first() { Request::Restart(None) } else { Request::RestartAgent(pool) }
         }
         Kind::Of(Service::Lockd) if process.leads => {
-            let mut others = status.daemons.lockds.iter().flat_map(|lockds| lockds.replicas());
-            if let Some(other) =
-                others.find(|other| other.voter && other.node.as_ref() != Some(&process.node))
-            {
-                let _ = group::request(
-                    &lockds::find(cluster.dir(), &[])?,
-                    GroupRequest::Move { to: other.replica },
-                )
-                .await;
+            if let Some(other) = record.keepers(Service::Lockd).iter().find(|other| **other != process.node) {
+                let _ = groups::move_lead(&local.tls, &record, Service::Lockd, other).await;
             }
-            Some(Service::Lockd)
+            Request::Restart(Some(Service::Lockd))
         }
-        Kind::Of(service) => Some(service),
+        Kind::Of(service) => Request::Restart(Some(service)),
     };
-    local.client.ask(&local.record()?.host(&process.node)?, &Request::Restart(service)).await
+    local.client.ask(&record.host(&process.node)?, &request).await
 }

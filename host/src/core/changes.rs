@@ -2,13 +2,16 @@
 
 use std::net::IpAddr;
 
-use csnap::internal::fail;
+use csnap::internal::{PoolName, fail};
 use csnap_proto::Name;
+use csnap_transport::certificate::Certificate;
 use serde::{Deserialize, Serialize};
 
 use super::host::Host;
-use super::record::{Duty, Member, Record, Service, State, VOTERS};
-use super::steps::{Group, Groups};
+use super::record::{Duty, Member, Phase, Pool, Record, State};
+use super::service::Service;
+use super::steps::Seen;
+use super::{pools, sizing};
 
 const TOKENS_MAX: usize = 256;
 const HOST_NAME_BYTES_MAX: usize = 253;
@@ -30,13 +33,40 @@ pub(crate) enum Change {
     Remove(Name),
     /// For a host name, with what it now resolves to.
     SetAddress(Host, Option<IpAddr>),
+    /// Give the host a replica of this pool, if that has too few.
+    FillPool(PoolName, Name),
+    SetReplicas {
+        pool: PoolName,
+        count: usize,
+        hosts: Vec<Name>,
+    },
+    AddPool {
+        name: PoolName,
+        pool: Pool,
+        hosts: Vec<Name>,
+    },
+    /// With `is_forced`, also if the pool cannot say whether it has volumes.
+    RemovePool {
+        name: PoolName,
+        is_forced: bool,
+    },
 }
 
 impl Change {
-    pub(crate) fn apply(&self, record: &mut Record, groups: &Groups, now: i64) -> anyhow::Result<()> {
+    pub(crate) fn apply(&self, record: &mut Record, seen: &Seen, now: i64) -> anyhow::Result<()> {
+        if !matches!(self, Self::RemovePool { .. }) {
+            if record.recovery_in_progress().is_some() {
+                fail!(Busy, "a recovery is in progress; watch it with csnap cluster recover");
+            }
+            record.recovery = None;
+        }
         match self {
             Self::Invite { host, hash, seconds } => {
-                check_new(&record.hosts(|_| true), host)?;
+                check_may_join(record, host, seen.up.contains(&host.name))?;
+                if record.members.get(&host.name).is_some_and(|old| old.keeps(Service::Lockd)) {
+                    let cure = "if a majority of them is lost, run csnap cluster recover first";
+                    seen.group(Service::Lockd).map_err(|error| error.context(cure))?;
+                }
                 record.tokens.retain(|_, (other, expiry)| *expiry > now && other.name != host.name);
                 if record.tokens.len() >= TOKENS_MAX {
                     fail!(Busy, "{TOKENS_MAX} tokens are unused; wait until some have expired");
@@ -47,26 +77,65 @@ impl Change {
             Self::Replace { old, new }
                 if !record.members.contains_key(old) && record.removed.contains(old) =>
             {
-                fill(record, new)
+                fill(record, seen, new)
             }
-            Self::Replace { old, new } => replace(record, groups, old, new),
-            Self::Fill(new) => fill(record, new),
+            Self::Replace { old, new } => replace(record, seen, old, new),
+            Self::Fill(new) => fill(record, seen, new),
             Self::Remove(name) if !record.members.contains_key(name) && record.removed.contains(name) => {
                 Ok(())
             }
-            Self::Remove(name) => remove(record, groups, name),
-            Self::SetAddress(host, resolved) => set_address(record, groups, host, *resolved),
+            Self::Remove(name) => remove(record, seen, name),
+            Self::SetAddress(host, resolved) => set_address(record, seen, host, *resolved),
+            Self::FillPool(pool, new) => {
+                check_stays(record, new)?;
+                sizing::fill(record, seen, Service::Store(*pool), new)
+            }
+            Self::SetReplicas { pool, count, hosts } => {
+                sizing::set_replicas(record, seen, *pool, *count, hosts)
+            }
+            Self::AddPool { name, pool, hosts } => pools::add(record, seen, *name, pool, hosts),
+            Self::RemovePool { name, .. } => pools::remove(record, *name),
         }
     }
 
-    /// The hosts that it is about.
-    pub(crate) fn hosts(&self) -> Vec<&Name> {
+    /// Whether the authority has yet to take a step for it.
+    pub(crate) fn is_pending(&self, record: &Record) -> bool {
+        let is_changing = |name: &Name| record.members.get(name).is_some_and(Member::is_changing);
+        let has_changing = |service: Service| {
+            record.members.values().any(|it| matches!(it.duty(service), Some(Duty::Adding | Duty::Removing)))
+        };
         match self {
-            Self::Invite { .. } => Vec::new(),
-            Self::Replace { old, new } => vec![old, new],
-            Self::Fill(name) | Self::Remove(name) | Self::SetAddress(Host { name, .. }, _) => vec![name],
+            Self::Invite { .. } | Self::RemovePool { .. } => false,
+            Self::Replace { old, new } => is_changing(old) || is_changing(new),
+            Self::Fill(name) | Self::Remove(name) => is_changing(name) || has_changing(Service::Lockd),
+            Self::FillPool(_, name) | Self::SetAddress(Host { name, .. }, _) => is_changing(name),
+            Self::SetReplicas { pool, .. } | Self::AddPool { name: pool, .. } => {
+                has_changing(Service::Lockd)
+                    || has_changing(Service::Store(*pool))
+                    || record.pools.get(pool).is_some_and(|pool| pool.phase == Phase::Adding)
+            }
         }
     }
+
+    /// The host without whose answer the change is not complete.
+    pub(crate) fn needs_answer_of(&self) -> Option<&Name> {
+        match self {
+            Self::Fill(name) | Self::SetAddress(Host { name, .. }, _) => Some(name),
+            _ => None,
+        }
+    }
+}
+
+/// A host may take the name of a member that does not answer, as it does after it was reinstalled.
+fn check_may_join(record: &Record, host: &Host, answers: bool) -> anyhow::Result<()> {
+    let name = &host.name;
+    if record.members.contains_key(name) {
+        check_stays(record, name)?;
+        if answers {
+            fail!(Exists, "{name} is a member, and is running; a new host needs a name of its own");
+        }
+    }
+    check_new(&Vec::from_iter(record.hosts(|_| true).into_iter().filter(|other| other.name != *name)), host)
 }
 
 pub(crate) fn check_new(known: &[Host], new: &Host) -> anyhow::Result<()> {
@@ -85,15 +154,23 @@ pub(crate) fn check_new(known: &[Host], new: &Host) -> anyhow::Result<()> {
     }
 }
 
-/// Uses a token up, and returns its host. The host that has used it may ask again, with the same key.
-pub(crate) fn redeem(record: &mut Record, hash: &str, public_key: &[u8], now: i64) -> anyhow::Result<Host> {
+/// Uses a token up. The host that has used it may ask again, with the same key.
+///
+/// Returns the host, and the certificates to revoke if it takes the place of a member. It then takes that member's duties on again.
+pub(crate) fn redeem(
+    record: &mut Record,
+    hash: &str,
+    public_key: &[u8],
+    answers: impl Fn(&Name) -> bool,
+    now: i64,
+) -> anyhow::Result<(Host, Vec<Certificate>)> {
     let is_repeated = |member: &Member| {
         member.token.as_deref() == Some(hash)
             && member.state != State::Leaving
             && member.certificates.iter().any(|certificate| certificate.public_key == public_key)
     };
     if let Some(host) = record.hosts(is_repeated).pop() {
-        return Ok(host);
+        return Ok((host, Vec::new()));
     }
     let Some((host, _)) = record.tokens.remove(hash).filter(|(_, expiry)| *expiry > now) else {
         fail!(
@@ -101,22 +178,16 @@ pub(crate) fn redeem(record: &mut Record, hash: &str, public_key: &[u8], now: i6
             "the token was used, has expired, or was replaced by a newer one; get another with csnap cluster token"
         );
     };
-    check_new(&record.hosts(|_| true), &host)?;
-    record.members.insert(
-        host.name.clone(),
-        Member { token: Some(hash.to_owned()), ..Member::at(host.address.clone()) },
-    );
-    Ok(host)
-}
-
-fn group(groups: &Groups, service: Service) -> anyhow::Result<&Group> {
-    match groups.get(&service) {
-        Some(group) => Ok(group),
-        None => fail!(
-            Unavailable,
-            "the {service}s have no leader, so their members cannot change; see csnap health"
-        ),
-    }
+    check_may_join(record, &host, answers(&host.name))?;
+    let Member { mut duties, successor, certificates, .. } =
+        record.members.remove(&host.name).unwrap_or_default();
+    duties.retain(|_, duty| *duty != Duty::Retired);
+    duties.values_mut().filter(|duty| **duty == Duty::Active).for_each(|duty| *duty = Duty::Adding);
+    let member =
+        Member { token: Some(hash.to_owned()), duties, successor, ..Member::at(host.address.clone()) };
+    record.members.insert(host.name.clone(), member);
+    record.unfenced.retain(|(_, lost)| *lost != host.name);
+    Ok((host, certificates))
 }
 
 fn check_stays(record: &Record, name: &Name) -> anyhow::Result<()> {
@@ -126,29 +197,31 @@ fn check_stays(record: &Record, name: &Name) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn replace(record: &mut Record, groups: &Groups, old: &Name, new: &Name) -> anyhow::Result<()> {
+fn replace(record: &mut Record, seen: &Seen, old: &Name, new: &Name) -> anyhow::Result<()> {
     check_stays(record, new)?;
     let (leaver, heir) = (record.member(old)?.clone(), record.member(new)?.clone());
-    let services: Vec<_> = Service::ALL.into_iter().filter(|service| leaver.runs(*service)).collect();
+    let (shared, services): (Vec<_>, Vec<_>) = leaver.services().partition(|service| heir.runs(*service));
     match &leaver.successor {
-        _ if old == new => fail!(
-            Invalid,
-            "a host cannot replace itself; to reinstall {old}, remove it and let it join again"
-        ),
+        _ if old == new => {
+            fail!(
+                Invalid,
+                "a host cannot replace itself; after a reinstallation, {old} only needs a new token"
+            )
+        }
         Some(successor) if successor == new && !services.iter().any(|service| leaver.keeps(*service)) => {
             return Ok(());
         }
         Some(other) if leaver.is_changing() => {
             fail!(Busy, "{other} is replacing {old}; to give that up, run csnap cluster remove {other}")
         }
-        _ if services.is_empty() => return fill_or_explain(record, old, new),
-        _ => {}
+        _ if !services.is_empty() => {}
+        _ => match shared.first() {
+            Some(service) => fail!(Exists, "{new} has a {service} already; choose a host without one"),
+            None => return fill_or_explain(record, seen, old, new),
+        },
     }
     for service in services {
-        group(groups, service)?;
-        if heir.runs(service) {
-            fail!(Exists, "{new} has a {service} already; choose a host without one");
-        }
+        seen.group(service)?;
         if leaver.duty(service) == Some(Duty::Adding) {
             fail!(
                 Busy,
@@ -160,12 +233,12 @@ fn replace(record: &mut Record, groups: &Groups, old: &Name, new: &Name) -> anyh
     }
     record.member_mut(old)?.successor = Some(new.clone());
     record.member_mut(new)?.successor = None;
-    fill(record, new)
+    fill(record, seen, new)
 }
 
 /// A replacement that was given up halfway may have left `old` without its duties, and the cluster short of them.
-fn fill_or_explain(record: &mut Record, old: &Name, new: &Name) -> anyhow::Result<()> {
-    fill(record, new)?;
+fn fill_or_explain(record: &mut Record, seen: &Seen, old: &Name, new: &Name) -> anyhow::Result<()> {
+    fill(record, seen, new)?;
     if !record.member(new)?.is_changing() {
         fail!(
             Invalid,
@@ -176,35 +249,16 @@ fn fill_or_explain(record: &mut Record, old: &Name, new: &Name) -> anyhow::Resul
     Ok(())
 }
 
-fn fill(record: &mut Record, new: &Name) -> anyhow::Result<()> {
+fn fill(record: &mut Record, seen: &Seen, new: &Name) -> anyhow::Result<()> {
     check_stays(record, new)?;
-    for &service in record.services() {
-        let spare = record.hosts(|member| member.state == State::Joined && !member.runs(service));
-        let chosen =
-            match (VOTERS.saturating_sub(record.hosts(|member| member.keeps(service)).len()), service) {
-                _ if record.member(new)?.runs(service) => Vec::new(),
-                (0, _) => Vec::new(),
-                (1, _) | (_, Service::Store) => vec![new.clone()],
-                // Two lockds are worse than one, so the second comes with the third.
-                _ => spare
-                    .into_iter()
-                    .find(|other| other.name != *new)
-                    .map_or_else(Vec::new, |other| vec![new.clone(), other.name]),
-            };
-        for name in chosen {
-            record.member_mut(&name)?.duties.insert(service, Duty::Adding);
-        }
-    }
-    Ok(())
+    [Service::STORE, Service::Lockd]
+        .into_iter()
+        .try_for_each(|service| sizing::fill(record, seen, service, new))
 }
 
-fn remove(record: &mut Record, groups: &Groups, name: &Name) -> anyhow::Result<()> {
+fn remove(record: &mut Record, seen: &Seen, name: &Name) -> anyhow::Result<()> {
     if record.authority == *name {
-        fail!(
-            Busy,
-            "{name} has the authority; copy {} to another host, and run csnap cluster set-authority there",
-            record.authority_dir.display()
-        );
+        fail!(Busy, "{name} has the authority; run csnap cluster set-authority on a host that stays");
     }
     // A host that this one was to replace stays, even if it was to be removed afterwards.
     for other in record.members.values_mut().filter(|other| other.successor.as_ref() == Some(name)) {
@@ -214,8 +268,8 @@ fn remove(record: &mut Record, groups: &Groups, name: &Name) -> anyhow::Result<(
         }
     }
     let member = record.member(name)?.clone();
-    for service in Service::ALL.into_iter().filter(|service| member.keeps(*service)) {
-        let group = group(groups, service)?;
+    for service in member.services().filter(|service| member.keeps(*service)) {
+        let group = seen.group(service)?;
         let stays = |other: &&Name| {
             *other != name
                 && record
@@ -242,12 +296,12 @@ fn remove(record: &mut Record, groups: &Groups, name: &Name) -> anyhow::Result<(
         member.successor = None;
     }
     record.member_mut(name)?.state = State::Leaving;
-    Ok(())
+    sizing::keep_one_lockd_of_two(record)
 }
 
 fn set_address(
     record: &mut Record,
-    groups: &Groups,
+    seen: &Seen,
     host: &Host,
     resolved: Option<IpAddr>,
 ) -> anyhow::Result<()> {
@@ -260,7 +314,7 @@ fn set_address(
         &record.hosts(|_| true).into_iter().filter(|other| other.name != *name).collect::<Vec<_>>(),
         host,
     )?;
-    for (service, group) in groups.iter().filter(|(_, group)| group.is_ready(name)) {
+    for (service, group) in seen.groups.iter().filter(|(_, group)| group.is_ready(name)) {
         let (ready, all) = (group.ready().count(), group.seats.len());
         // A group that can spare no member even when it is whole has to pause.
         if ready < all && 2 * (ready - 1) <= all {

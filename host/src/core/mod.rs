@@ -6,7 +6,12 @@
 pub(crate) mod changes;
 pub(crate) mod detour;
 pub(crate) mod host;
+pub(crate) mod pools;
+pub(crate) mod reboot;
 pub(crate) mod record;
+pub(crate) mod recovery;
+pub(crate) mod service;
+pub(crate) mod sizing;
 pub(crate) mod steps;
 #[cfg(test)]
 mod tests;

@@ -3,19 +3,22 @@
 //! It holds no secret. It is stored and sent as JSON, so a new field needs a default.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use csnap::internal::fail;
+use csnap::internal::{PoolName, fail};
 use csnap_proto::{Name, Role};
 use csnap_transport::certificate::Certificate;
 use serde::{Deserialize, Serialize};
 
 use super::host::Host;
+use super::service::Service;
 
 /// Enough to survive the loss of one host. Two would survive none, and fail twice as often as one.
 pub(crate) const VOTERS: usize = 3;
+
+/// The newest [`Version::format`] that this release keeps whole.
+pub(crate) const FORMAT: u32 = 1;
 
 /// The roles that a host has certificates for.
 pub(crate) const ROLES: [Role; 3] = [Role::Node, Role::Lockd, Role::Operator];
@@ -28,6 +31,10 @@ pub(crate) struct Version {
     pub(crate) number: u64,
     /// Random. An authority that was restored from a backup may use a number twice.
     pub(crate) nonce: u32,
+    /// 1 once the record has further pools, a number of replicas, or a recovery. An older host daemon drops this field with those, so its
+    /// copy counts as older.
+    #[serde(default)]
+    pub(crate) format: u32,
 }
 
 /// Configuration keys that new hosts inherit: by daemon and key, the value in TOML.
@@ -42,7 +49,7 @@ pub(crate) struct Record {
     /// The text of `ca.pem`, with the revocation list.
     pub(crate) ca: String,
     pub(crate) certificate_seconds: i64,
-    /// The pool's location at `cluster init`, and its id unless it is replicated.
+    /// The first pool's location at `cluster init`, and its id unless it is replicated.
     pub(crate) pool: String,
     pub(crate) pool_id: String,
     /// Set for a replicated pool.
@@ -53,6 +60,71 @@ pub(crate) struct Record {
     pub(crate) tokens: BTreeMap<String, (Host, i64)>,
     /// Former members. A command that names one can be repeated.
     pub(crate) removed: BTreeSet<Name>,
+    /// The first pool's [`Pool::replicas`], if it was ever set.
+    #[serde(default)]
+    pub(crate) replicas: Option<usize>,
+    /// The further pools.
+    #[serde(default)]
+    pub(crate) pools: BTreeMap<PoolName, Pool>,
+    /// Stays until the next change, so that the command can be repeated.
+    #[serde(default)]
+    pub(crate) recovery: Option<Recovery>,
+    /// Lost hosts that may still hold volumes of a pool that cannot fence them.
+    #[serde(default)]
+    pub(crate) unfenced: BTreeSet<(PoolName, Name)>,
+    /// The hash of a CA that stands in for a lost one. It signs certificates only as they fall due, because a host that was down
+    /// meanwhile trusts only the former CA.
+    #[serde(default)]
+    pub(crate) stand_in_ca: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Pool {
+    /// Chooses its ports and its lockspace. The first pool has 0.
+    pub(crate) slot: u16,
+    /// Its location and its id, unless it is replicated.
+    pub(crate) location: String,
+    pub(crate) id: String,
+    pub(crate) replica_dir: Option<String>,
+    /// How many it should have. The lockds follow the highest number of any pool.
+    pub(crate) replicas: usize,
+    pub(crate) phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Phase {
+    /// Its stores have no content yet.
+    Adding,
+    #[default]
+    Active,
+    /// It keeps its name and its slot until every host has stopped its daemons.
+    Removing,
+}
+
+/// The order to go on without a majority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recovery {
+    /// The epoch that it began. A host does its part once for each.
+    pub(crate) id: u64,
+    pub(crate) lost: BTreeSet<Name>,
+    /// The host on which each of these services begins again.
+    pub(crate) from: BTreeMap<Service, Name>,
+    /// The replicated pools that have no running replica left.
+    pub(crate) abandoned: BTreeSet<PoolName>,
+    /// Every surviving host has done its part.
+    pub(crate) is_done: bool,
+}
+
+impl Pool {
+    pub(crate) fn lockspace(&self) -> Name {
+        Name::new(format!("csnap-pool-{}", self.slot)).expect("letters and digits")
+    }
+
+    /// Ceph and the stores refuse a lost host by themselves.
+    pub(crate) fn needs_fencing(&self) -> bool {
+        self.replica_dir.is_none() && self.location.starts_with('/')
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -80,34 +152,6 @@ pub(crate) enum State {
     Leaving,
 }
 
-/// A replicated service, of which some hosts run a part.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Service {
-    Lockd,
-    Store,
-}
-
-impl Service {
-    pub(crate) const ALL: [Self; 2] = [Self::Lockd, Self::Store];
-
-    pub(crate) fn daemon(self) -> &'static str {
-        match self {
-            Self::Lockd => "lockd",
-            Self::Store => "store",
-        }
-    }
-}
-
-impl fmt::Display for Service {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::Lockd => "lockd",
-            Self::Store => "replica",
-        })
-    }
-}
-
 /// A host's part in a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -132,6 +176,11 @@ impl Member {
         self.duty(service).is_some_and(|duty| duty != Duty::Retired)
     }
 
+    /// Those that it runs.
+    pub(crate) fn services(&self) -> impl Iterator<Item = Service> {
+        self.duties.keys().copied().filter(|service| self.runs(*service))
+    }
+
     /// Whether it has the duty once all changes are done.
     pub(crate) fn keeps(&self, service: Service) -> bool {
         matches!(self.duty(service), Some(Duty::Adding | Duty::Active))
@@ -144,7 +193,7 @@ impl Member {
 
     /// Whether it is time for it to stop all its daemons.
     pub(crate) fn is_dismissed(&self) -> bool {
-        self.state == State::Leaving && !Service::ALL.iter().any(|service| self.runs(*service))
+        self.state == State::Leaving && self.services().next().is_none()
     }
 }
 
@@ -176,8 +225,51 @@ impl Record {
         wanted.map(|(name, member)| Host { name: name.clone(), address: member.address.clone() }).collect()
     }
 
-    /// The services that this cluster has.
-    pub(crate) fn services(&self) -> &'static [Service] {
-        if self.replica_dir.is_some() { &Service::ALL } else { &[Service::Lockd] }
+    /// The hosts that have a duty once all changes are done.
+    pub(crate) fn keepers(&self, service: Service) -> Vec<Name> {
+        self.hosts(|member| member.keeps(service)).into_iter().map(|host| host.name).collect()
+    }
+
+    /// With the first, and without those that are being removed.
+    pub(crate) fn live_pools(&self) -> BTreeMap<PoolName, Pool> {
+        let first = Pool {
+            slot: 0,
+            location: self.pool.clone(),
+            id: self.pool_id.clone(),
+            replica_dir: self.replica_dir.clone(),
+            replicas: self.replicas.unwrap_or(VOTERS),
+            phase: Phase::Active,
+        };
+        let further = self.pools.clone().into_iter().filter(|(_, pool)| pool.phase != Phase::Removing);
+        further.chain([(PoolName::FIRST, first)]).collect()
+    }
+
+    pub(crate) fn live_pool(&self, name: PoolName) -> anyhow::Result<Pool> {
+        match self.live_pools().remove(&name) {
+            Some(pool) => Ok(pool),
+            None => fail!(NotFound, "the cluster has no pool named {name}; see csnap pool list"),
+        }
+    }
+
+    /// The services that this cluster has, lockd first.
+    pub(crate) fn services(&self) -> Vec<Service> {
+        let replicated = self.live_pools().into_iter().filter(|(_, pool)| pool.replica_dir.is_some());
+        [Service::Lockd].into_iter().chain(replicated.map(|(name, _)| Service::Store(name))).collect()
+    }
+
+    pub(crate) fn recovery_in_progress(&self) -> Option<&Recovery> {
+        self.recovery.as_ref().filter(|recovery| !recovery.is_done)
+    }
+
+    /// Whether the authority has steps to take that depend on no absent host.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.members.values().any(Member::is_changing)
+            || self.pools.values().any(|pool| pool.phase == Phase::Adding)
+            || self.recovery_in_progress().is_some()
+    }
+
+    pub(crate) fn needed_format(&self) -> u32 {
+        let has_new_fields = self.replicas.is_some() || !self.pools.is_empty() || self.recovery.is_some();
+        self.version.format.max(has_new_fields.into())
     }
 }

@@ -1,18 +1,29 @@
 //! Compares the record with the groups of lockd and of the stores, and finds the next steps. Every step can be repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use csnap::internal::{PoolName, fail};
 use csnap_proto::Name;
 
-use super::record::{Duty, Member, Record, Service, State};
+use super::record::{Duty, Member, Phase, Record, State};
+use super::service::Service;
 
 /// The groups that have a leader.
 pub(crate) type Groups = BTreeMap<Service, Group>;
+
+/// What a decision knows besides the record.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Seen {
+    pub(crate) groups: Groups,
+    /// The hosts whose daemon answers.
+    pub(crate) up: BTreeSet<Name>,
+}
 
 /// A group as its leader sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) seats: BTreeMap<Name, Seat>,
+    pub(crate) leader: Name,
     /// How many members a write needs.
     pub(crate) quorum: usize,
 }
@@ -32,6 +43,18 @@ pub(crate) enum Condition {
     Away,
 }
 
+impl Seen {
+    pub(crate) fn group(&self, service: Service) -> anyhow::Result<&Group> {
+        match self.groups.get(&service) {
+            Some(group) => Ok(group),
+            None => fail!(
+                Unavailable,
+                "the {service}s have no leader, so their members cannot change; see csnap health"
+            ),
+        }
+    }
+}
+
 impl Group {
     pub(crate) fn is_ready(&self, name: &Name) -> bool {
         self.seats.get(name).is_some_and(|seat| seat.condition == Condition::Ready)
@@ -48,13 +71,30 @@ pub(crate) enum Step {
     Remove(Service, Name),
     /// Revoke the host's certificates, and forget it.
     Revoke(Name),
+    /// Let this host's replica lead.
+    Lead(PoolName, Name),
+    /// Create a new pool's content on its stores.
+    Found(PoolName),
+    /// Drop a removed pool from the record, if every host has stopped its daemons.
+    Forget(PoolName),
+    /// Note that every surviving host has done its part, if it has.
+    EndRecovery,
+    /// Release the volumes of a lost host.
+    Fence(PoolName, Name),
 }
 
 /// Notes what has become of the groups, also by `csnap lockd` and `csnap store`.
 pub(crate) fn follow(record: &mut Record, groups: &Groups, answers: impl Fn(&Name) -> bool) {
-    for (&service, group) in groups {
+    let services = record.services();
+    for (&service, group) in groups.iter().filter(|(service, _)| services.contains(service)) {
         for (name, seat) in &group.seats {
-            record.members.entry(name.clone()).or_insert_with(|| Member::at(seat.address.clone()));
+            // A pool that a recovery had abandoned may come back with the seats of the lost hosts.
+            let is_lost = record.removed.contains(name) && seat.condition == Condition::Away;
+            let state = if is_lost { State::Leaving } else { State::Absent };
+            record
+                .members
+                .entry(name.clone())
+                .or_insert_with(|| Member { state, ..Member::at(seat.address.clone()) });
         }
         for (name, member) in &mut record.members {
             let next = match (member.duty(service), group.seats.contains_key(name)) {
@@ -84,7 +124,7 @@ pub(crate) fn due(record: &Record, groups: &Groups) -> Vec<Step> {
         for (&service, group) in groups {
             match member.duty(service) {
                 Some(Duty::Adding) => steps.push(Step::Add(service, name.clone())),
-                Some(Duty::Removing) if may_leave(name, member, group) => {
+                Some(Duty::Removing) if may_leave(name, successor_in(record, member, service), group) => {
                     steps.push(Step::Remove(service, name.clone()))
                 }
                 _ => {}
@@ -92,15 +132,39 @@ pub(crate) fn due(record: &Record, groups: &Groups) -> Vec<Step> {
         }
         steps.extend(member.is_dismissed().then(|| Step::Revoke(name.clone())));
     }
+    for (&name, pool) in &record.pools {
+        match pool.phase {
+            Phase::Adding if groups.contains_key(&Service::Store(name)) => steps.push(Step::Found(name)),
+            Phase::Removing => steps.push(Step::Forget(name)),
+            _ => {}
+        }
+    }
+    steps.extend(record.recovery_in_progress().map(|_| Step::EndRecovery));
+    steps.extend(groups.iter().filter_map(|(service, group)| lead_beside_lockd(record, *service, group)));
+    steps.extend(record.unfenced.iter().map(|(pool, name)| Step::Fence(*pool, name.clone())));
     steps.sort_by_key(|step| !matches!(step, Step::Remove(..)));
     steps
 }
 
+/// Of two replicas only the leader votes. If it runs beside the only lockd, the other host may fail.
+fn lead_beside_lockd(record: &Record, service: Service, group: &Group) -> Option<Step> {
+    let ([lockd], Service::Store(pool)) = (&record.keepers(Service::Lockd)[..], service) else { return None };
+    let is_pair = group.seats.len() == 2 && group.quorum == 1;
+    let is_due =
+        is_pair && group.leader != *lockd && group.is_ready(lockd) && record.members[lockd].keeps(service);
+    is_due.then(|| Step::Lead(pool, lockd.clone()))
+}
+
+/// A successor may take over only some of a host's duties.
+pub(crate) fn successor_in<'a>(record: &Record, member: &'a Member, service: Service) -> Option<&'a Name> {
+    member.successor.as_ref().filter(|name| record.members.get(*name).is_some_and(|heir| heir.keeps(service)))
+}
+
 /// A host leaves a group after its successor has caught up, unless guests wait for that very host, as they do under `quorum = "all"`.
-fn may_leave(name: &Name, member: &Member, group: &Group) -> bool {
+fn may_leave(name: &Name, successor: Option<&Name>, group: &Group) -> bool {
     let is_away = |seat: &Seat| seat.condition == Condition::Away;
     let is_in_the_way = group.seats.get(name).is_some_and(is_away)
         && 2 * group.quorum > group.seats.len() + 2
         && group.ready().count() < group.quorum;
-    is_in_the_way || member.successor.as_ref().is_none_or(|successor| group.is_ready(successor))
+    is_in_the_way || successor.is_none_or(|successor| group.is_ready(successor))
 }

@@ -12,7 +12,8 @@ use super::gossip;
 use super::state::{Daemon, TICK};
 use crate::authority::{Directory, roots, take_in};
 use crate::core::host::Host;
-use crate::core::record::{Member, Record, State, Version};
+use crate::core::record::{Member, Record, State};
+use crate::core::service::Service;
 use crate::core::{changes, steps};
 use crate::machine::{address, files};
 use crate::token::{self, Secret};
@@ -57,23 +58,28 @@ fn take_in_reports(host: &Daemon, record: &mut Record) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The node's key comes first.
 pub(super) fn join(
     host: &Daemon,
     secret: &Secret,
-    keys: [(Role, Vec<u8>); 2],
+    keys: &[(Role, Vec<u8>)],
     is_trial: bool,
 ) -> anyhow::Result<Record> {
-    let redeem =
-        |record: &mut Record| changes::redeem(record, &token::hash(secret), &keys[0].1, ca::seconds());
+    let redeem = |record: &mut Record| {
+        changes::redeem(record, &token::hash(secret), &keys[0].1, |name| host.answers(name), ca::seconds())
+    };
     let mut trial = Record::clone(&*host.own_record()?);
-    let name = redeem(&mut trial)?.name;
+    let name = redeem(&mut trial)?.0.name;
     if is_trial || !trial.member(&name)?.certificates.is_empty() {
         return Ok(trial);
     }
     let directory = Directory::open(&trial.authority_dir)?;
     host.change(|record| {
-        redeem(record)?;
-        keys.iter().try_for_each(|(role, key)| directory.certify(record, &name, *role, key))
+        let (_, former) = redeem(record)?;
+        record.ca = directory.ca_with(record, &former)?;
+        let runs_lockd = record.member(&name)?.runs(Service::Lockd);
+        let mut needed = keys.iter().filter(|(role, _)| *role != Role::Lockd || runs_lockd);
+        needed.try_for_each(|(role, key)| directory.certify(record, &name, *role, key))
     })?;
     tracing::info!("{name} has used its token");
     Ok(Record::clone(&*host.record()?))
@@ -96,10 +102,7 @@ pub(super) fn revoke(host: &Daemon, name: &Name) -> anyhow::Result<()> {
 pub(super) async fn take(host: &Daemon, dir: PathBuf, is_install: bool) -> anyhow::Result<()> {
     let planned = Directory::open(&dir)?.first_record(&host.layout, &host.node)?;
     let others = host.record().map_or_else(|_| planned.hosts(|_| true), |record| record.hosts(|_| true));
-    join_all(
-        others.iter().filter(|other| other.name != host.node).map(|other| gossip::exchange(host, other)),
-    )
-    .await;
+    gossip::exchange_with_all(host, &others).await;
     if !is_install {
         host.check_is_not_superseded()?;
     }
@@ -112,11 +115,9 @@ pub(super) async fn take(host: &Daemon, dir: PathBuf, is_install: bool) -> anyho
         Err(_) => with_present_groups(host, planned).await?,
     };
     check_has_newest(host, &record).await?;
-    Directory::open(&dir)?.import(&mut record)?;
+    record.version = record.version.max(host.version());
+    Directory::open(&dir)?.take_over(&mut record, &host.node)?;
     ensure!(record.member(&host.node)?.state != State::Leaving, "this host is being removed");
-    (record.authority, record.authority_dir) = (host.node.clone(), dir);
-    record.tokens.clear();
-    record.version = Version { epoch: host.version().epoch + 1, number: 0, nonce: getrandom::u32()? };
     host.adopt(record)?;
     keep_up(host)
 }
@@ -133,8 +134,11 @@ async fn check_has_newest(host: &Daemon, record: &Record) -> anyhow::Result<()> 
         fail!(Busy, "{name} has a newer member record than this host; run the command there");
     }
     let (answering, all) = (expected.len() - silent.len() + versions.len(), expected.len());
-    if 2 * answering < all && groups::look(&host.tls, record).await.len() < record.services().len() {
-        fail!(Unavailable, "only {answering} of {all} hosts answer; start at least half of them first");
+    if 2 * answering < all && groups::look_at(&host.tls, record, Service::Lockd).await.is_none() {
+        fail!(
+            Unavailable,
+            "only {answering} of {all} hosts answer; start at least half of them, or, if the others are lost for good, run csnap cluster recover"
+        );
     }
     Ok(())
 }
@@ -142,7 +146,7 @@ async fn check_has_newest(host: &Daemon, record: &Record) -> anyhow::Result<()> 
 /// Hosts may have been replaced or moved by hand since `cluster init`.
 async fn with_present_groups(host: &Daemon, mut record: Record) -> anyhow::Result<Record> {
     let groups = groups::look(&host.tls, &record).await;
-    if let Some(service) = record.services().iter().find(|service| !groups.contains_key(service)) {
+    if let Some(service) = record.services().into_iter().find(|service| !groups.contains_key(service)) {
         fail!(
             Unavailable,
             "the {service}s at the addresses in cluster.toml have no leader; see csnap health"

@@ -1,107 +1,29 @@
-//! The authority's part in a change of the members: it checks the hosts, admits the change, and takes one step at a time.
+//! The authority makes the cluster agree with the record, one step at a time.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use csnap::Cluster;
-use csnap::internal::{fail, one_line};
-use csnap_proto::{Name, Role};
+use csnap::internal::{PoolName, binary, one_line};
+use csnap::{Cluster, Code};
+use csnap_proto::Name;
+use tokio::process::Command;
+use tokio::time::timeout;
 
 use super::state::{Daemon, TICK};
-use super::{authority, gossip, last_copy};
-use crate::authority::Directory;
-use crate::core::changes::Change;
-use crate::core::record::{Duty, Member, Record, Service, State};
+use super::{admit, authority, last_copy};
+use crate::core::record::{Phase, Record, State};
+use crate::core::service::Service;
 use crate::core::steps::{self, Condition, Groups, Step};
-use crate::machine::files;
-use crate::wire::Request;
-use crate::{ca, groups};
+use crate::groups;
+use crate::machine::files::{self, Addresses};
+use crate::machine::units;
+
+/// A pool that hangs holds up the steps of the others for at most this long.
+const POOL_ANSWERS_WITHIN: Duration = Duration::from_secs(20);
 
 /// Between two looks at a change in progress.
 const LOOK_SOON: Duration = Duration::from_millis(300);
-
-pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> anyhow::Result<()> {
-    host.own_record()?;
-    host.has_asked_all().await;
-    if files::is_customised(&host.layout) {
-        fail!(
-            Invalid,
-            "this cluster has its own ports or uses etcd, so its members are changed with csnap lockd and csnap store"
-        );
-    }
-    authority::keep_up(host)?;
-    let before = host.own_record()?;
-    let groups = if matches!(change, Change::Invite { .. }) {
-        Groups::new()
-    } else {
-        groups::look(&host.tls, &before).await
-    };
-    let mut after = Record::clone(&before);
-    change.apply(&mut after, &groups, ca::seconds())?;
-    let lockd_keys = check_hosts(host, &before, &after).await?;
-    if is_trial {
-        return Ok(());
-    }
-    let directory = Directory::open(&before.authority_dir)?;
-    host.change(|record| {
-        let has_same_duties = |other: &Record| {
-            record
-                .members
-                .values()
-                .map(|member| &member.duties)
-                .eq(other.members.values().map(|member| &member.duties))
-        };
-        if after != *before && !has_same_duties(&before) && !has_same_duties(&after) {
-            fail!(Busy, "the members have just changed; try again");
-        }
-        change.apply(record, &groups, ca::seconds())?;
-        lockd_keys.iter().try_for_each(|(name, key)| directory.certify(record, name, Role::Lockd, key))
-    })
-}
-
-/// Asks the hosts that a change affects. Returns the public key of each new lockd.
-async fn check_hosts(host: &Daemon, before: &Record, after: &Record) -> anyhow::Result<Vec<(Name, Vec<u8>)>> {
-    let mut lockd_keys = Vec::new();
-    for (name, new) in &after.members {
-        let (old, at) = (before.member(name)?, after.host(name)?);
-        if (&new.address, new.resolved) != (&old.address, old.resolved) {
-            let checked = host.ask::<()>(&at, &Request::CheckAddress(at.clone())).await;
-            checked.with_context(|| format!("{name} must have its new address first"))?;
-        }
-        if new.state == State::Leaving && old.state != State::Leaving {
-            check_has_no_guests(host, name).await?;
-        }
-        for service in Service::ALL
-            .into_iter()
-            .filter(|service| new.duty(*service) == Some(Duty::Adding) && !old.runs(*service))
-        {
-            gossip::exchange(host, &at).await;
-            let key: Option<_> = host
-                .ask(&at, &Request::Prepare(service))
-                .await
-                .with_context(|| format!("{name} cannot take a {service}"))?;
-            lockd_keys.extend(key.map(|key| (name.clone(), key)));
-        }
-    }
-    Ok(lockd_keys)
-}
-
-/// Without a server nothing is known, and the host itself checks before it stops.
-async fn check_has_no_guests(host: &Daemon, name: &Name) -> anyhow::Result<()> {
-    let volumes = Box::pin(Cluster::new(&host.layout.run).status())
-        .await
-        .ok()
-        .and_then(|status| status.volumes)
-        .unwrap_or_default();
-    match volumes.iter().find(|volume| volume.attachments.iter().any(|by| by.node == *name && by.is_present))
-    {
-        Some(volume) => {
-            fail!(Busy, "{} is attached on {name}; stop or migrate the guests there first", volume.name)
-        }
-        None => Ok(()),
-    }
-}
 
 pub(super) async fn run(host: &Daemon) -> Infallible {
     host.has_asked_all().await;
@@ -112,7 +34,7 @@ pub(super) async fn run(host: &Daemon) -> Infallible {
             Vec::new()
         };
         host.progress.replace(progress);
-        let is_changing = host.record().is_ok_and(|record| record.members.values().any(Member::is_changing));
+        let is_changing = host.record().is_ok_and(|record| record.is_changing());
         host.pause(host.version(), if is_changing { LOOK_SOON } else { TICK }).await;
     }
 }
@@ -125,8 +47,11 @@ async fn advance(host: &Daemon) -> anyhow::Result<Vec<String>> {
         Ok(())
     })?;
     let record = host.own_record()?;
-    let leaderless = record.services().iter().filter(|service| !groups.contains_key(service));
+    let leaderless = record.services().into_iter().filter(|service| !groups.contains_key(service));
     let mut waits: Vec<_> = leaderless.map(|service| format!("the {service}s have no leader")).collect();
+    if groups.contains_key(&Service::Lockd) {
+        waits.extend(groups::create_lockspaces(&host.tls, &record).await.err().as_ref().map(one_line));
+    }
     for step in steps::due(&record, &groups) {
         // A step that failed may have taken long.
         if !steps::due(&*host.own_record()?, &groups).contains(&step) {
@@ -152,22 +77,30 @@ async fn take(host: &Daemon, record: &Record, groups: &Groups, step: &Step) -> a
         Step::Add(service, name) => {
             match (service, groups[service].seats.get(name).map(|seat| &seat.condition)) {
                 // The stores' leader makes it a voter by itself.
-                (Service::Store, Some(Condition::CatchingUp(progress))) => {
+                (Service::Store(_), Some(Condition::CatchingUp(progress))) => {
                     bail!("copying to {name}: {progress}")
                 }
-                (Service::Store, Some(_)) => bail!("the new replica of {name} is away; see csnap store show"),
+                (Service::Store(_), Some(_)) => bail!(
+                    "the new replica of {name} is away; see csnap{} store show",
+                    service.pool().option()
+                ),
                 _ => check_applied(host, record, name)?,
             }
             groups::add(&host.tls, record, *service, &record.host(name)?).await?;
             Ok(format!("added the {service} of {name}"))
         }
         Step::Remove(service, name) => {
-            // Without a successor, the command has checked this before it asked.
-            if *service == Service::Store && record.member(name)?.successor.is_some() {
+            // Before a host's removal, the command has checked this.
+            let member = record.member(name)?;
+            let is_surplus = member.state != State::Leaving && groups[service].is_ready(name);
+            if let Service::Store(pool) = *service
+                && (is_surplus || steps::successor_in(record, member, *service).is_some())
+            {
                 let otherwise = format!(
-                    "copy its replica's directory and start its store, or accept the loss with csnap store remove {name}"
+                    "copy its replica's directory and start its store, or accept the loss with csnap{} store remove {name}",
+                    pool.option()
                 );
-                last_copy::check(host, record, name, &otherwise).await?;
+                last_copy::check(host, record, pool, name, &otherwise).await?;
                 let groups = groups::look(&host.tls, record).await;
                 ensure!(
                     steps::due(&*host.own_record()?, &groups).contains(step),
@@ -184,12 +117,66 @@ async fn take(host: &Daemon, record: &Record, groups: &Groups, step: &Step) -> a
             if host.answers(name) {
                 check_applied(host, record, name)?;
             } else {
-                check_has_no_guests(host, name).await?;
+                admit::check_has_no_guests(host, name).await?;
             }
             authority::revoke(host, name)?;
             Ok(format!("revoked {name}"))
         }
+        Step::Lead(pool, name) => {
+            groups::move_lead(&host.tls, record, Service::Store(*pool), name).await?;
+            Ok(format!("the {} of {name} leads", Service::Store(*pool)))
+        }
+        Step::Found(pool) => {
+            found(host, record, *pool).await.with_context(|| format!("cannot create the pool {pool}"))?;
+            Ok(format!("created the pool {pool}"))
+        }
+        Step::Forget(pool) => {
+            check_all_applied(host, record).with_context(|| format!("the pool {pool} is being removed"))?;
+            host.change(|record| Ok(record.pools.remove(pool)))?;
+            Ok(format!("removed the pool {pool}"))
+        }
+        Step::EndRecovery => {
+            check_all_applied(host, record)?;
+            host.change(|record| Ok(record.recovery.as_mut().map(|recovery| recovery.is_done = true)))?;
+            Ok("every host has done its part in the recovery".to_owned())
+        }
+        Step::Fence(pool, name) => {
+            ensure!(record.recovery_in_progress().is_none(), "waiting for the recovery");
+            let cluster = Cluster::new(host.layout.of_pool(*pool).run);
+            match timeout(POOL_ANSWERS_WITHIN, Box::pin(cluster.confirm_node_fenced(name))).await? {
+                Err(error) if error.code() != Code::NotFound => {
+                    bail!("cannot release the volumes of {name}: {error}")
+                }
+                _ => host.change(|record| Ok(record.unfenced.remove(&(*pool, name.clone()))))?,
+            };
+            Ok(format!("released the volumes of {name} in the pool {pool}"))
+        }
     }
+}
+
+/// In a process of its own, because the stores fence a creator that is interrupted.
+async fn found(host: &Daemon, record: &Record, pool: PoolName) -> anyhow::Result<()> {
+    let Addresses { replicas, slot, .. } = Addresses::of(record, &host.node, pool)?;
+    let mut create = Command::new(binary::path()?);
+    create.arg("--dir").arg(&host.layout.run).args(["pool", "create", "--if-not-exists"]);
+    timeout(POOL_ANSWERS_WITHIN, units::must_run(create.arg(files::replicated_pool(&replicas, slot))))
+        .await??;
+    host.change(|record| {
+        record
+            .pools
+            .get_mut(&pool)
+            .into_iter()
+            .filter(|it| it.phase == Phase::Adding)
+            .for_each(|it| it.phase = Phase::Active);
+        Ok(())
+    })
+}
+
+fn check_all_applied(host: &Daemon, record: &Record) -> anyhow::Result<()> {
+    record
+        .hosts(|member| member.state == State::Joined)
+        .iter()
+        .try_for_each(|it| check_applied(host, record, &it.name))
 }
 
 fn check_applied(host: &Daemon, record: &Record, name: &Name) -> anyhow::Result<()> {

@@ -7,13 +7,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use csnap::internal::installed::HostSummary;
-use csnap_proto::Name;
+use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Certificate, Roots};
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
-use super::apply;
+use super::certificates;
 use super::state::{Daemon, TICK};
 use crate::ca;
 use crate::core::host::Host;
@@ -78,6 +79,10 @@ fn interval(host: &Daemon, other: &Name) -> Duration {
     }
 }
 
+pub(super) async fn exchange_with_all(host: &Daemon, hosts: &[Host]) {
+    join_all(hosts.iter().filter(|other| other.name != host.node).map(|other| exchange(host, other))).await;
+}
+
 /// Leaves both hosts with the newer record. Returns by how many seconds the other's clock is ahead at least.
 pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
     let before = ca::seconds();
@@ -114,16 +119,21 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
     ahead
 }
 
-/// Learns what a host that is refused must know: whether the authority has moved, and whether its certificates were renewed.
+/// Learns what a host that is refused must know: whether the authority has moved, and whether its certificates were renewed or revoked.
 pub(super) async fn ask_anonymously(host: &Daemon, other: &Host) -> anyhow::Result<Version> {
     let roots = Roots::parse(&files::text(&host.layout.config.join("ca.pem"))).map_err(anyhow::Error::msg)?;
     let client = Client::Anonymous(roots.ignoring_expiry());
     let version: Version = client.ask(other, &Request::Version).await?;
     host.epoch_elsewhere.update(|epoch| epoch.max(version.epoch));
-    if let Ok(offered) =
+    let own = host.certificates().into_iter().find(|own| own.principal.caller.role == Role::Node);
+    if let Some(own) = own.filter(|_| version > host.version())
+        && client.ask(other, &Request::IsRevoked(Box::new(own))).await.unwrap_or(false)
+    {
+        host.is_revoked.notify_one();
+    } else if let Ok(offered) =
         client.ask::<Vec<Certificate>>(other, &Request::Certificates(host.node.clone())).await
     {
-        apply::install_certificates(host, &offered)?;
+        certificates::install(host, &offered)?;
     }
     Ok(version)
 }
@@ -150,10 +160,11 @@ fn summary(
     for Host { name, .. } in record.hosts(Member::is_changing) {
         warnings.push(warning(format!("a change of {name} is in progress"), "see csnap cluster show"));
     }
-    for &service in record.services().iter().filter(|_| !record.removed.is_empty()) {
-        if record.hosts(|member| member.keeps(service)).len() == 2 {
+    let has_lost_a_host = !record.removed.is_empty() && record.members.len() > 2;
+    for service in record.services().into_iter().filter(|_| has_lost_a_host) {
+        if record.keepers(service).len() == 2 {
             warnings.push(warning(
-                format!("only two {service}s are left, so neither may fail"),
+                format!("only two {service}s are left, which cannot survive every loss of a host"),
                 "let a host join, or run csnap cluster replace REMOVED --with OTHER",
             ));
         }
@@ -168,7 +179,7 @@ fn summary(
     {
         warnings.push(warning(
             format!("the authority on {authority} is away, so no certificate is renewed"),
-            "start that host, or see csnap help cluster set-authority",
+            "start that host, or run csnap cluster set-authority on another",
         ));
     }
     let clocks = members.iter().filter_map(|name| Some((name.clone(), *clocks.get(name)?))).collect();

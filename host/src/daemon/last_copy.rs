@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use csnap::Code;
-use csnap::internal::{code_of, one_line, scrub};
+use csnap::internal::{PoolName, code_of, one_line, scrub};
 use csnap_proto::Name;
 use tokio::time::{Instant, sleep};
 
@@ -27,13 +27,17 @@ pub(super) struct Refusal {
 pub(super) async fn check(
     host: &Daemon,
     record: &Record,
+    pool: PoolName,
     node: &Name,
     otherwise: &str,
 ) -> anyhow::Result<()> {
-    let (began, survey) = (Instant::now(), groups::stores(record).await.survey().await);
+    let (began, survey) = (Instant::now(), groups::stores(record, pool).await.survey().await);
     let ready = Vec::from_iter(groups::of_stores(&survey).iter().flat_map(|group| group.ready().cloned()));
-    if let Some(last) =
-        host.last_copy.borrow().get(node).filter(|last| began < last.until && last.ready == ready)
+    if let Some(last) = host
+        .last_copy
+        .borrow()
+        .get(&(pool, node.clone()))
+        .filter(|last| began < last.until && last.ready == ready)
     {
         bail!("{}", last.reason);
     }
@@ -54,7 +58,9 @@ pub(super) async fn check(
         && code_of(error) == Code::Damaged
     {
         let until = Instant::now() + began.elapsed() * REST_FACTOR;
-        host.last_copy.borrow_mut().insert(node.clone(), Refusal { reason: one_line(error), until, ready });
+        host.last_copy
+            .borrow_mut()
+            .insert((pool, node.clone()), Refusal { reason: one_line(error), until, ready });
     }
     result
 }

@@ -2,27 +2,39 @@
 //! Guests depend on it only while it is the `relay` around a failed link.
 //!
 //! - `gossip` exchanges the record with the other hosts, and `serve` answers them and the commands;
-//! - `apply` makes this host's files and daemons agree with the record;
-//! - on one host, `authority` signs certificates, and `conduct` changes the groups of lockd and of the stores.
+//! - `certificates` and `apply` make this host's files and daemons agree with the record, through `duties`, `pools` and `leave`;
+//! - on one host, `authority` signs certificates, `admit` accepts changes, and `conduct` changes the groups of lockd and of the stores;
+//! - `recover` goes on without a majority.
 
+mod admit;
 mod apply;
 mod authority;
+mod certificates;
 mod conduct;
+mod duties;
 mod gossip;
 mod last_copy;
+mod leave;
+mod pools;
+mod recover;
 mod relay;
 mod serve;
 mod state;
 
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 use anyhow::Context;
 use csnap::internal::{binary, process};
 use tokio::task::LocalSet;
+use tokio::time::timeout;
 
 use self::state::Daemon;
 use crate::machine::services::Manager;
+
+/// A little longer than the attempt to reach a host that is off.
+const FIRST_ROUND_WITHIN: Duration = Duration::from_secs(4);
 
 /// `csnap host`
 pub fn run(config: &Path, release: &'static str, is_supervised: bool) -> anyhow::Result<()> {
@@ -34,14 +46,26 @@ pub fn run(config: &Path, release: &'static str, is_supervised: bool) -> anyhow:
     process::block_on(LocalSet::new().run_until(Box::pin(async {
         let host = Rc::new(Daemon::open(manager, release)?);
         let listener = serve::listen(&host.layout).await?;
+        let shutdown = process::shutdown()?;
+        // systemd starts the other daemons after this one, so a host that was removed in its absence starts none.
+        let ready_until_shutdown = async {
+            if host.record().is_ok() {
+                let _ = timeout(FIRST_ROUND_WITHIN, host.has_asked_all()).await;
+            }
+            process::ready_until(shutdown).await;
+        };
         tokio::select! {
-            () = process::ready_until(process::shutdown()?) => Ok(()),
-            () = binary::replaced() => Ok(()),
+            biased;
+            () = host.is_revoked.notified() => {}
+            () = ready_until_shutdown => return Ok(()),
+            () = binary::replaced() => return Ok(()),
             never = serve::run(&host, listener) => match never {},
             never = gossip::run(&host) => match never {},
+            never = certificates::run(&host) => match never {},
             never = apply::run(&host) => match never {},
             never = authority::run(&host) => match never {},
             never = conduct::run(&host) => match never {},
         }
+        leave::at_once(&host).await
     })))
 }

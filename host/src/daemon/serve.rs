@@ -13,9 +13,12 @@ use serde_json::{Value, to_value};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
+use super::admit::admit;
 use super::state::{Daemon, TICK};
-use super::{apply, authority, conduct, gossip, relay};
-use crate::core::record::{Record, Service};
+use super::{authority, duties, gossip, pools, recover, relay};
+use crate::authority::roots;
+use crate::core::record::Record;
+use crate::core::service::{Service, daemon_of};
 use crate::machine::address;
 use crate::machine::files::{self, HOST_PORT};
 use crate::wire::{self, CONNECT_WITHIN, Failure, Overview, Request};
@@ -81,16 +84,14 @@ async fn serve(host: &Rc<Daemon>, socket: TcpStream, mut place: Place) -> anyhow
 async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::Result<Value> {
     let done = |()| Value::Null;
     match request {
-        Request::Join { secret, node_key, operator_key, is_trial } => {
+        Request::Join { secret, node_key, operator_key, lockd_key, is_trial } => {
             host.own_record()?;
             host.has_asked_all().await;
-            Ok(to_value(authority::join(
-                host,
-                &secret,
-                [(Role::Node, node_key), (Role::Operator, operator_key)],
-                is_trial,
-            )?)?)
+            let keys = [(Role::Node, node_key), (Role::Operator, operator_key)].into_iter();
+            let keys = Vec::from_iter(keys.chain(lockd_key.map(|key| (Role::Lockd, key))));
+            Ok(to_value(authority::join(host, &secret, &keys, is_trial)?)?)
         }
+        Request::IsRevoked(certificate) => Ok(roots(&host.record()?.ca)?.has_revoked(&certificate).into()),
         Request::Certificates(name) => Ok(to_value(&host.record()?.member(&name)?.certificates)?),
         Request::Version => Ok(to_value(host.version())?),
         Request::Relay(_) => fail!(Denied, "this request needs a certificate"),
@@ -114,17 +115,25 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
             let others = host.record()?.hosts(|_| true);
             tokio::task::spawn_blocking(move || address::check(&own, &others)).await?.map(done)
         }
-        Request::Prepare(service) => Ok(to_value(apply::prepare(host, service)?)?),
+        Request::Prepare(service) => Ok(to_value(Box::pin(duties::prepare(host, service)).await?)?),
+        Request::CheckPool { name, pool, has_replica } => {
+            pools::check(host, name, pool, has_replica).await.map(done)
+        }
+        Request::Probe(target, port) => Ok(address::listens(&target, port).await.into()),
         Request::IsCurrent { pid } => Ok(binary::is_run_by(pid)
             .with_context(|| format!("process {pid} on {} has ended; repeat the command", host.node))?
             .into()),
         Request::Restart(service) => {
-            host.manager.restart(service.map_or("agent", Service::daemon)).await.map(done)
+            host.manager.restart(&service.map_or("agent".to_owned(), Service::daemon)).await.map(done)
+        }
+        Request::RestartAgent(pool) => host.manager.restart(&daemon_of("agent", pool)).await.map(done),
+        Request::Recover { confirmed, dir } => {
+            Ok(to_value(Box::pin(recover::plan_or_begin(host, confirmed, &dir)).await?)?)
         }
         Request::TakeAuthority { dir, is_install } => {
             Box::pin(authority::take(host, dir, is_install)).await.map(done)
         }
-        Request::Change(change) => Box::pin(conduct::admit(host, &change, false)).await.map(done),
-        Request::Check(change) => Box::pin(conduct::admit(host, &change, true)).await.map(done),
+        Request::Change(change) => Box::pin(admit(host, &change, false)).await.map(done),
+        Request::Check(change) => Box::pin(admit(host, &change, true)).await.map(done),
     }
 }

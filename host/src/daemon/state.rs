@@ -8,18 +8,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use csnap::internal::installed::Installed;
-use csnap::internal::{binary, fail, lockds, one_line};
+use csnap::internal::{PoolName, binary, fail, lockds, one_line};
 use csnap_proto::Name;
 use csnap_transport::Tls;
 use csnap_transport::certificate::Certificate;
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::last_copy;
 use super::relay::Relay;
 use crate::ca;
 use crate::core::host::Host;
-use crate::core::record::{ROLES, Record, Settings, Version};
+use crate::core::record::{FORMAT, ROLES, Record, Settings, Version};
+use crate::core::steps::{Groups, Seen};
 use crate::machine::files::{self, INHERITED, PUBLIC};
 use crate::machine::services::Manager;
 use crate::wire::{Client, Report, Request};
@@ -39,6 +40,8 @@ pub(super) struct Daemon {
     pub(super) applied: Cell<Version>,
     /// The highest epoch that a host which refuses this one has named.
     pub(super) epoch_elsewhere: Cell<u64>,
+    /// Another host has said that this one's certificate is revoked.
+    pub(super) is_revoked: Notify,
     /// The last answer of each other host, or why there was none.
     pub(super) reports: RefCell<BTreeMap<Name, Result<Report, String>>>,
     /// The resolved address of each other host.
@@ -49,7 +52,7 @@ pub(super) struct Daemon {
     /// What the changes in progress wait for.
     pub(super) progress: RefCell<Vec<String>>,
     /// The replicas that a scrub has found to be needed.
-    pub(super) last_copy: RefCell<BTreeMap<Name, last_copy::Refusal>>,
+    pub(super) last_copy: RefCell<BTreeMap<(PoolName, Name), last_copy::Refusal>>,
     /// The last failure of each task.
     troubles: RefCell<BTreeMap<&'static str, String>>,
 }
@@ -70,6 +73,7 @@ impl Daemon {
             tls,
             applied: Cell::default(),
             epoch_elsewhere: Cell::default(),
+            is_revoked: Notify::new(),
             reports: RefCell::default(),
             is_refused: RefCell::default(),
             addresses: RefCell::default(),
@@ -117,7 +121,7 @@ impl Daemon {
     pub(super) async fn has_asked_all(&self) {
         let is_asked = |name: &Name| *name == self.node || self.reports.borrow().contains_key(name);
         while !self.record().is_ok_and(|record| record.members.keys().all(is_asked)) {
-            tokio::time::sleep(TICK / 10).await;
+            tokio::time::sleep(TICK / 40).await;
         }
     }
 
@@ -157,8 +161,8 @@ impl Daemon {
         let mut record = Record::clone(&before);
         let result = change(&mut record)?;
         if record != *before {
-            record.version =
-                Version { number: before.version.number + 1, nonce: getrandom::u32()?, ..before.version };
+            let (number, format) = (before.version.number + 1, record.needed_format());
+            record.version = Version { number, nonce: getrandom::u32()?, format, ..before.version };
             self.adopt(record)?;
         }
         Ok(result)
@@ -196,6 +200,7 @@ impl Daemon {
             version: self.version(),
             applied: self.applied.get(),
             release: binary::is_run_by(std::process::id()).unwrap_or(false).then(|| self.release.to_owned()),
+            format_max: FORMAT,
             seconds: ca::seconds(),
             certificates: self.certificates(),
             settings: self.settings(),
@@ -211,6 +216,24 @@ impl Daemon {
 
     pub(super) fn answers(&self, name: &Name) -> bool {
         *name == self.node || self.reports.borrow().get(name).is_some_and(Result::is_ok)
+    }
+
+    pub(super) fn seen(&self, groups: Groups) -> Seen {
+        Seen { groups, up: self.all_reports().into_keys().filter(|name| self.answers(name)).collect() }
+    }
+
+    /// Refuses a format of the record that a host which answers would not keep whole.
+    pub(super) fn check_all_keep(&self, format: u32) -> anyhow::Result<()> {
+        match self
+            .all_reports()
+            .into_iter()
+            .find(|(_, report)| report.as_ref().is_ok_and(|it| it.format_max < format))
+        {
+            Some((name, _)) => {
+                fail!(Invalid, "{name} runs an older release; install this one on every host first")
+            }
+            None => Ok(()),
+        }
     }
 
     fn settings(&self) -> Settings {

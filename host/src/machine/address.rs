@@ -1,11 +1,17 @@
 //! The addresses of hosts, as this machine sees them.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use csnap::internal::process::notice;
 use csnap::internal::{fail, hosts};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::core::host::Host;
+
+/// Long enough for a lost SYN to be sent again.
+const ACCEPTS_WITHIN: Duration = Duration::from_millis(1500);
 
 pub(crate) async fn resolve(host: &Host, port: u16) -> anyhow::Result<SocketAddr> {
     let text = host.at(port);
@@ -33,4 +39,10 @@ pub(crate) fn check(host: &Host, others: &[Host]) -> anyhow::Result<()> {
         notice(why);
     }
     Ok(())
+}
+
+/// Whether something accepts a connection there, without a relay.
+pub(crate) async fn listens(host: &Host, port: u16) -> bool {
+    let connect = async { anyhow::Ok(TcpStream::connect(resolve(host, port).await?).await?) };
+    timeout(ACCEPTS_WITHIN, connect).await.is_ok_and(|connected| connected.is_ok())
 }

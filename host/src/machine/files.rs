@@ -6,20 +6,35 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use csnap::internal::installed::Installed;
+use csnap::internal::PoolName;
+use csnap::internal::installed::{Installed, POOLS};
 use csnap_proto::{Name, Role};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use toml_edit::{DocumentMut, Item, Value};
 
 use crate::core::host::Host;
-use crate::core::record::{Record, Service, Settings};
+use crate::core::record::{Record, Settings};
+use crate::core::service::{Service, daemon_of, split_daemon};
 
 pub(crate) const LOCKD_PORT: u16 = 7000;
 pub(crate) const SERVER_PORT: u16 = 7001;
 pub(crate) const PEER_PORT: u16 = 7002;
 pub(crate) const STORE_PORT: u16 = 7003;
 pub(crate) const HOST_PORT: u16 = 7004;
+pub(crate) const FIRST_PORTS: [u16; 5] = [LOCKD_PORT, SERVER_PORT, PEER_PORT, STORE_PORT, HOST_PORT];
+
+/// A further pool's server and stores listen ten ports higher for each slot.
+pub(crate) fn port_in(slot: u16, first: u16) -> u16 {
+    first + 10 * slot
+}
+
+/// The ports on which a host of this cluster may listen.
+pub(crate) fn ports_of(record: &Record) -> Vec<u16> {
+    let further =
+        record.pools.values().flat_map(|pool| [SERVER_PORT, STORE_PORT].map(|port| port_in(pool.slot, port)));
+    FIRST_PORTS.into_iter().chain(further).collect()
+}
 
 /// Modes of the files. They belong to the installing user, and to the group of the daemons.
 pub(crate) const PUBLIC: u32 = 0o644;
@@ -39,36 +54,49 @@ pub(crate) const INHERITED: [(&str, &[&str]); 3] = [
 /// The keys that may have the host's own address.
 const LISTENERS: [&str; 5] = ["listen", "metrics_listen", "nbd_tcp", "peer_listen", "server_listen"];
 
-/// The addresses in a host's configuration.
+/// The addresses in a host's configuration of one pool.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Addresses {
     pub(crate) own: Host,
     pub(crate) lockds: Vec<Host>,
     /// Empty unless the pool is replicated.
     pub(crate) replicas: Vec<Host>,
+    #[serde(default)]
+    pub(crate) pool: PoolName,
+    #[serde(default)]
+    pub(crate) slot: u16,
 }
 
 impl Addresses {
-    pub(crate) fn of(record: &Record, node: &Name) -> anyhow::Result<Self> {
-        let [lockds, replicas] = Service::ALL.map(|service| record.hosts(|member| member.runs(service)));
-        Ok(Self { own: record.host(node)?, lockds, replicas })
+    pub(crate) fn of(record: &Record, node: &Name, pool: PoolName) -> anyhow::Result<Self> {
+        let [lockds, replicas] =
+            [Service::Lockd, Service::Store(pool)].map(|service| record.hosts(|member| member.runs(service)));
+        Ok(Self { own: record.host(node)?, lockds, replicas, pool, slot: record.live_pool(pool)?.slot })
     }
 
     pub(crate) fn runs(&self, service: Service) -> bool {
         if service == Service::Lockd { &self.lockds } else { &self.replicas }.contains(&self.own)
     }
 
+    /// The services that this host runs, and whose files belong to this pool.
+    pub(crate) fn services(&self) -> impl Iterator<Item = Service> {
+        let all = [Service::Store(self.pool), Service::Lockd].into_iter();
+        all.filter(|service| service.pool() == self.pool && self.runs(*service))
+    }
+
     /// The keys of a daemon's file that list other hosts.
     fn lists(&self, daemon: &str) -> Vec<(&'static str, Value)> {
         let lockds = |port| self.lockds.iter().map(|host| host.at(port)).collect();
-        match daemon {
+        let stores =
+            self.replicas.iter().map(|host| (host.name.as_str(), host.at(port_in(self.slot, STORE_PORT))));
+        match split_daemon(daemon).0 {
             "lockd" => vec![("peers", lockds(PEER_PORT))],
-            "store" => vec![(
-                "replicas",
-                self.replicas.iter().map(|host| (host.name.as_str(), host.at(STORE_PORT))).collect(),
-            )],
+            "store" => vec![("replicas", stores.collect())],
             _ if self.replicas.is_empty() => vec![("lockd", lockds(LOCKD_PORT))],
-            _ => vec![("pool", replicated_pool(&self.replicas).into()), ("lockd", lockds(LOCKD_PORT))],
+            _ => vec![
+                ("pool", replicated_pool(&self.replicas, self.slot).into()),
+                ("lockd", lockds(LOCKD_PORT)),
+            ],
         }
     }
 
@@ -105,8 +133,10 @@ fn overwrite(old: &mut Value, mut new: Value) {
     *old = new;
 }
 
-pub(crate) fn replicated_pool(replicas: &[Host]) -> String {
-    csnap_storage::replicated::Address::location(replicas.iter().map(|host| host.at(STORE_PORT)))
+pub(crate) fn replicated_pool(replicas: &[Host], slot: u16) -> String {
+    csnap_storage::replicated::Address::location(
+        replicas.iter().map(|host| host.at(port_in(slot, STORE_PORT))),
+    )
 }
 
 /// What a host's configuration files are made of.
@@ -118,10 +148,10 @@ pub(crate) struct Template<'a> {
 
 impl Template<'_> {
     pub(crate) fn agent(&self, pool: &str, has_nbd_group: bool) -> String {
-        let Installed { state, run, .. } = self.layout;
+        let Installed { state, run, .. } = self.layout.of_pool(self.addresses.pool);
         let mut keys = Vec::from_iter(self.addresses.replicas.is_empty().then(|| ("pool", pool.into())));
         keys.extend([
-            ("server_listen", self.addresses.own.at(SERVER_PORT).into()),
+            ("server_listen", self.addresses.own.at(port_in(self.addresses.slot, SERVER_PORT)).into()),
             ("state", path(&state.join("agent"))),
             ("agent_sock", path(&run.join("agent.sock"))),
             ("nbd_unix", path(&run.join("nbd.sock"))),
@@ -142,7 +172,7 @@ impl Template<'_> {
                     ("peer_listen", own.at(PEER_PORT).into()),
                 ],
             ),
-            Service::Store => self.config("store", Role::Node, vec![dir]),
+            Service::Store(_) => self.config("store", Role::Node, vec![dir]),
         }
     }
 
@@ -178,7 +208,28 @@ fn path(path: &Path) -> Value {
 }
 
 pub(crate) fn config(layout: &Installed, daemon: &str) -> PathBuf {
-    layout.config.join(if daemon == "host" { "operator" } else { daemon }).with_extension("toml")
+    let (kind, pool) = split_daemon(daemon);
+    let name = match kind {
+        "host" => "operator",
+        "devices" => "agent",
+        kind => kind,
+    };
+    layout.of_pool(pool).config.join(name).with_extension("toml")
+}
+
+/// The further pools that have a directory for their configuration, if only an empty one.
+pub(crate) fn further_pools(layout: &Installed) -> Vec<PoolName> {
+    let entries = std::fs::read_dir(layout.config.join(POOLS)).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    names.filter(|name: &PoolName| !name.is_first()).collect()
+}
+
+/// The services that have their file on this host.
+pub(crate) fn services(layout: &Installed) -> Vec<Service> {
+    let all = [Service::Lockd, Service::STORE]
+        .into_iter()
+        .chain(further_pools(layout).into_iter().map(Service::Store));
+    all.filter(|service| config(layout, &service.daemon()).exists()).collect()
 }
 
 /// A certificate or its key, on a host or in the authority's directory.
@@ -193,15 +244,16 @@ pub(crate) fn keys(layout: &Installed, daemon: &str) -> toml::Table {
 
 /// The ports of csnap's daemons: the standard ones, and those in this host's files.
 pub(crate) fn ports(layout: &Installed) -> std::collections::BTreeSet<u16> {
-    let (agent, lockd) = (keys(layout, "agent"), keys(layout, "lockd"));
-    let values = [agent.get("pool"), agent.get("lockd"), agent.get("server_listen"), lockd.get("peers")];
-    let items = values
-        .into_iter()
+    let agents = layout.pools().into_iter().map(|it| keys(layout, &daemon_of("agent", it.pool)));
+    let files = Vec::from_iter(agents.chain([keys(layout, "lockd")]));
+    let items = files
+        .iter()
+        .flat_map(|file| ["pool", "lockd", "server_listen", "peers"].map(|key| file.get(key)))
         .flatten()
         .flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
     let addresses = items.filter_map(toml::Value::as_str).flat_map(|text| text.split([',', '/']));
     let configured = addresses.filter_map(|address| address.rsplit_once(':')?.1.trim().parse().ok());
-    configured.chain([LOCKD_PORT, SERVER_PORT, PEER_PORT, STORE_PORT, HOST_PORT]).collect()
+    configured.chain(FIRST_PORTS).collect()
 }
 
 /// The host's address if it is a loopback address, as when several installations share one machine.
@@ -275,7 +327,13 @@ mod tests {
     #[test]
     fn new_addresses_leave_the_operators_keys_and_comments() {
         let [former, own]: [Host; 2] = ["n1=10.0.0.1", "n1=fd00::1"].map(|host| host.parse().unwrap());
-        let addresses = Addresses { own: own.clone(), lockds: vec![own.clone()], replicas: vec![own] };
+        let addresses = Addresses {
+            own: own.clone(),
+            lockds: vec![own.clone()],
+            replicas: vec![own],
+            pool: PoolName::FIRST,
+            slot: 0,
+        };
         let agent = |at: &str| {
             format!(
                 "# mine\npool = \"replicated://{at}:7003\"\nlockd = [\"{at}:7000\"] # why\nmetrics_listen = \"{at}:9\"\nnbd_tcp = '10.0.0.11:1'\n"

@@ -8,5 +8,7 @@ pub(crate) mod files;
 mod log;
 pub mod replica_dir;
 pub(crate) mod services;
+pub(crate) mod shared_pool;
 pub mod supervise;
 pub mod tell;
+pub(crate) mod units;

@@ -7,30 +7,22 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use csnap::internal::installed::Installed;
-use csnap::internal::{agents, binary, fail};
+use csnap::internal::{PoolName, agents, binary, fail};
 use csnap_proto::message::local::ToAgent;
 use csnap_transport::Account;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::files::{self, PUBLIC, Template, write_unless_present};
+use super::units::{self, systemctl};
 use super::{child, replica_dir, supervise};
-use crate::core::record::Service;
+use crate::core::record::Record;
+use crate::core::service::{Service, daemon_of, split_daemon};
 
 /// As in `packaging/csnap.sysusers`.
 const USER: &str = "csnap";
 
-/// The package's own files, for a binary that was installed without the package.
 const SYSUSERS: &str = include_str!("../../../packaging/csnap.sysusers");
-const UNITS: [(&str, &str); 6] = [
-    ("csnap-store.service", include_str!("../../../packaging/csnap-store.service")),
-    ("csnap-lockd.service", include_str!("../../../packaging/csnap-lockd.service")),
-    ("csnap-agent.service", include_str!("../../../packaging/csnap-agent.service")),
-    ("csnap-devices.service", include_str!("../../../packaging/csnap-devices.service")),
-    ("csnap-host.service", include_str!("../../../packaging/csnap-host.service")),
-    ("csnap-online.service", include_str!("../../../packaging/csnap-online.service")),
-];
-const PACKAGED_BINARY: &str = "/usr/bin/csnap";
-const UNIT_DIR: &str = "/etc/systemd/system";
 
 pub(crate) enum Manager {
     Systemd,
@@ -75,10 +67,14 @@ impl Manager {
     pub(crate) fn dir_of(&self, service: Service, replica_dir: Option<&str>) -> PathBuf {
         match service {
             Service::Lockd => self.layout().state.join("lockd"),
-            Service::Store => self
+            Service::Store(_) => self
                 .root()
                 .join(replica_dir.expect("only a replicated pool has stores").trim_start_matches('/')),
         }
+    }
+
+    pub(crate) fn dir_in(&self, record: &Record, service: Service) -> anyhow::Result<PathBuf> {
+        Ok(self.dir_of(service, record.live_pool(service.pool())?.replica_dir.as_deref()))
     }
 
     /// The user and the group that the daemons run as. `None` if they run as the caller.
@@ -90,11 +86,8 @@ impl Manager {
 
     pub(crate) async fn create_account(&self) -> anyhow::Result<Option<(u32, u32)>> {
         if let Self::Systemd = self {
-            must_run(
-                "systemd-sysusers",
-                ["--inline"].into_iter().chain(SYSUSERS.lines().filter(|line| !line.starts_with('#'))),
-            )
-            .await?;
+            let users = SYSUSERS.lines().filter(|line| !line.starts_with('#'));
+            units::must_run(Command::new("systemd-sysusers").arg("--inline").args(users)).await?;
         }
         self.account()
     }
@@ -106,95 +99,115 @@ impl Manager {
         dir: &Path,
         template: &Template<'_>,
     ) -> anyhow::Result<()> {
-        let (file, account) = (files::config(template.layout, service.daemon()), self.account()?);
-        if service == Service::Store {
+        let (file, account) = (files::config(template.layout, &service.daemon()), self.account()?);
+        if service != Service::Lockd {
             replica_dir::create(&file, dir, account)?;
-            self.wait_for_mount("store", dir).await?;
+            self.wait_for_mount(&service.daemon(), dir).await?;
         }
         write_unless_present(&file, &template.service(service, dir), PUBLIC, account.map(|(_, gid)| gid))
     }
 
     /// Has a daemon wait at boot until a directory is mounted.
     pub(crate) async fn wait_for_mount(&self, daemon: &str, dir: &Path) -> anyhow::Result<()> {
-        let Self::Systemd = self else { return Ok(()) };
-        let drop_ins = Path::new(UNIT_DIR).join(format!("csnap-{daemon}.service.d"));
-        std::fs::create_dir_all(&drop_ins)?;
-        write_unless_present(
-            &drop_ins.join("pool.conf"),
-            &format!("[Unit]\nRequiresMountsFor={}\n", quoted(dir)),
-            PUBLIC,
-            None,
-        )?;
-        must_run("systemctl", ["daemon-reload"]).await
+        if let Self::Systemd = self { units::wait_for_mount(daemon, dir).await } else { Ok(()) }
     }
 
     /// Starts the daemons that do not run yet, and says how.
     pub(crate) async fn start(&self) -> anyhow::Result<String> {
         let Self::Systemd = self else { return supervise::start(self.root()).await };
-        for (name, text) in
-            UNITS.iter().filter(|(name, _)| !Path::new("/lib/systemd/system").join(name).exists())
-        {
-            write_unless_present(
-                &Path::new(UNIT_DIR).join(name),
-                &text.replace(PACKAGED_BINARY, &quoted(binary::path()?)),
-                PUBLIC,
-                None,
-            )?;
-        }
-        let [daemons @ .., online] = UNITS.map(|(name, _)| name);
-        must_run("systemctl", ["enable", "--now"].into_iter().chain(daemons)).await?;
-        // It waits for the pool, which may need hosts that are not installed yet.
-        must_run("systemctl", ["enable", "--now", "--no-block", online]).await?;
-        Ok("with systemd".to_owned())
+        units::start_all().await.map(|()| "with systemd".to_owned())
+    }
+
+    /// Makes it possible to start the daemons of further pools. Returns whether those that exist must be started.
+    pub(crate) async fn prepare_for_pools(&self) -> anyhow::Result<bool> {
+        if let Self::Systemd = self { units::write_templates().await } else { Ok(false) }
     }
 
     pub(crate) async fn restart(&self, daemon: &str) -> anyhow::Result<()> {
         let Self::Systemd = self else { return supervise::restart(&self.layout(), daemon).await };
-        let unit = format!("csnap-{daemon}");
-        must_run("systemctl", ["enable", "--no-reload", &unit]).await?;
-        must_run("systemctl", ["restart", &unit]).await
+        let (unit, (kind, pool)) = (units::name(daemon), split_daemon(daemon));
+        systemctl(["enable", "--no-reload", &unit]).await?;
+        // The agent of a further pool may wait for a mount, which must not hold up the other pools.
+        let may_wait = !pool.is_first() && kind != "store";
+        systemctl(["restart", &unit].into_iter().chain(may_wait.then_some("--no-block"))).await
     }
 
-    /// Stops a daemon for good, and keeps its file under another name. The exporter goes with the agent.
+    /// Stops a daemon until its next restart.
+    pub(crate) async fn stop(&self, daemon: &str) -> anyhow::Result<()> {
+        match self {
+            Self::Systemd => systemctl(["stop", &units::name(daemon)]).await,
+            Self::Supervisor(_) => supervise::stop(&self.layout(), daemon).await,
+        }
+    }
+
+    /// Stops a pool's agent, and kills its exporter, which could finish no request any more.
+    pub(crate) async fn kill_node(&self, pool: PoolName) -> anyhow::Result<()> {
+        let daemon = daemon_of("agent", pool);
+        if let Self::Systemd = self {
+            self.stop(&daemon).await?;
+            // It fails if no process is left.
+            let _ = systemctl(["kill", "--signal=KILL", &units::name(&daemon)]).await;
+            return Ok(());
+        }
+        let status = agents::status(&self.layout().of_pool(pool).run.join("agent.sock")).await;
+        self.stop(&daemon).await?;
+        let own =
+            status.iter().flat_map(|status| status.nodes.iter().filter(|node| node.node == status.node));
+        for pid in own.filter_map(|node| Pid::from_raw(node.info.export_pid?.cast_signed())) {
+            // It may have exited.
+            let _ = kill_process(pid, Signal::KILL);
+        }
+        Ok(())
+    }
+
+    /// Stops a daemon for good, and keeps its file under another name. The exporter and the device service go with the agent.
     pub(crate) async fn retire(&self, daemon: &str) -> anyhow::Result<()> {
-        let layout = self.layout();
-        if daemon == "agent" {
+        let (layout, (kind, pool)) = (self.layout(), split_daemon(daemon));
+        if kind == "agent" {
             // It may be gone already.
-            let _ =
-                agents::ask(&layout.run.join("agent.sock"), ToAgent::StopExporter, child::EXPORTERS_WITHIN)
-                    .await;
+            let socket = layout.of_pool(pool).run.join("agent.sock");
+            let _ = agents::ask(&socket, ToAgent::StopExporter, child::EXPORTERS_WITHIN).await;
         }
         files::set_aside(&files::config(&layout, daemon), "retired")?;
-        if daemon == "agent" {
-            // It has the same file, and must not keep the node's name. A host of an earlier release may lack it.
-            let _ = self.stop("devices").await;
+        if kind != "agent" {
+            return self.stop(daemon).await;
         }
-        self.stop(daemon).await
+        // A host of an earlier release may lack the unit.
+        let _ = self.stop(&daemon_of("devices", pool)).await;
+        self.kill_node(pool).await
     }
 
-    async fn stop(&self, daemon: &str) -> anyhow::Result<()> {
-        let layout = self.layout();
-        match self {
-            Self::Systemd => must_run("systemctl", ["stop", &format!("csnap-{daemon}")]).await,
-            Self::Supervisor(_) if supervise::is_running(&layout) => {
-                supervise::restart(&layout, daemon).await
+    /// Stops all daemons but the host daemon for good.
+    pub(crate) async fn retire_node(&self) -> anyhow::Result<()> {
+        for pool in files::further_pools(&self.layout()) {
+            self.forget_pool(pool).await?;
+        }
+        for daemon in ["agent", "lockd", "store"] {
+            self.retire(daemon).await?;
+        }
+        Ok(())
+    }
+
+    /// Stops the daemons of a further pool, and removes its configuration and the agent's state. Its data stays.
+    pub(crate) async fn forget_pool(&self, pool: PoolName) -> anyhow::Result<()> {
+        assert!(!pool.is_first(), "its directories have the host's own files");
+        self.prepare_for_pools().await?;
+        self.retire(&daemon_of("agent", pool)).await?;
+        self.retire(&daemon_of("store", pool)).await?;
+        if let Self::Systemd = self {
+            for daemon in units::OF_A_POOL.map(|kind| daemon_of(kind, pool)) {
+                // Most have none.
+                let _ = std::fs::remove_file(units::mount_file(&daemon));
+                systemctl(["disable", &units::name(&daemon)]).await?;
             }
-            Self::Supervisor(_) => Ok(()),
         }
+        let Installed { run, state, config, .. } = self.layout().of_pool(pool);
+        // The daemons' user could have put a link in the place of their parent.
+        let is_plain =
+            |dir: &PathBuf| dir.exists() && dir.parent().is_some_and(|parent| !parent.is_symlink());
+        for dir in [run, state, config].into_iter().filter(is_plain) {
+            std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+        }
+        Ok(())
     }
-}
-
-/// For a unit file.
-fn quoted(path: &Path) -> String {
-    format!("\"{}\"", path.to_string_lossy().replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%"))
-}
-
-async fn must_run(program: &str, arguments: impl IntoIterator<Item = &str>) -> anyhow::Result<()> {
-    let output = Command::new(program)
-        .args(arguments)
-        .output()
-        .await
-        .with_context(|| format!("cannot run {program}"))?;
-    anyhow::ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
 }

@@ -1,5 +1,7 @@
-//! Keeps an installed host's daemons running where there is no systemd. A file `restart-DAEMON` beside the sockets asks for a restart.
+//! Keeps an installed host's daemons running where there is no systemd. A file `restart-DAEMON` beside the sockets asks for a restart,
+//! and the daemon stays down while there is a file `stopped-DAEMON`.
 
+use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
@@ -16,6 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::child::{self, Program, Supervised};
 use super::files;
+use super::units::OF_A_POOL;
+use crate::core::service::{daemon_of, split_daemon};
 
 const STARTS_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -24,11 +28,32 @@ fn restart_request(layout: &Installed, daemon: &str) -> PathBuf {
     layout.run.join(format!("restart-{daemon}"))
 }
 
-pub(crate) fn is_running(layout: &Installed) -> bool {
+fn stop_mark(layout: &Installed, daemon: &str) -> PathBuf {
+    layout.run.join(format!("stopped-{daemon}"))
+}
+
+fn is_running(layout: &Installed) -> bool {
     File::open(layout.run.join("supervisor.pid")).is_ok_and(|file| file.try_lock_shared().is_err())
 }
 
-pub(crate) async fn restart(layout: &Installed, daemon: &str) -> anyhow::Result<()> {
+pub(super) async fn stop(layout: &Installed, daemon: &str) -> anyhow::Result<()> {
+    if !is_running(layout) {
+        return Ok(());
+    }
+    // A daemon without its file stays down anyway, and starts when it gets one.
+    if files::config(layout, daemon).exists() {
+        std::fs::write(stop_mark(layout, daemon), "")?;
+    }
+    request_restart(layout, daemon).await
+}
+
+pub(super) async fn restart(layout: &Installed, daemon: &str) -> anyhow::Result<()> {
+    // Usually there is none.
+    let _ = std::fs::remove_file(stop_mark(layout, daemon));
+    request_restart(layout, daemon).await
+}
+
+async fn request_restart(layout: &Installed, daemon: &str) -> anyhow::Result<()> {
     let (request, until) = (restart_request(layout, daemon), Instant::now() + STARTS_WITHIN);
     std::fs::write(&request, "").with_context(|| format!("cannot write {}", request.display()))?;
     while request.exists() {
@@ -118,33 +143,44 @@ pub fn supervise(root: &Path) -> anyhow::Result<()> {
     pid_file.set_len(0)?;
     writeln!(pid_file, "{}", std::process::id())?;
     process::block_on(async {
-        let mut shutdown = std::pin::pin!(process::shutdown()?);
-        let mut daemons = ["store", "lockd", "agent", "devices", "host"].map(|daemon| (daemon, None));
+        let (mut shutdown, mut running) = (std::pin::pin!(process::shutdown()?), BTreeMap::new());
         loop {
-            for (daemon, running) in &mut daemons {
-                let request = restart_request(&layout, daemon);
-                if request.exists() {
-                    child::stop_all(Vec::from_iter(running.take())).await;
-                    let _ = std::fs::remove_file(request);
-                }
-                let (config, log) = (
-                    files::config(&layout, if *daemon == "devices" { "agent" } else { daemon }),
-                    layout.logs.join(format!("{daemon}.log")),
-                );
-                if running.is_none() && config.exists() {
-                    *running =
-                        Some(Supervised::start(Program { name: (*daemon).to_owned(), daemon, config, log }));
-                }
-            }
+            look_after_daemons(&layout, &mut running).await;
             if timeout(LOOK_EVERY, &mut shutdown).await.is_ok() {
                 break;
             }
         }
-        let [store, lockd, agent, devices, host] = daemons.map(|(_, running)| running);
-        let _ =
-            agents::ask(&layout.run.join("agent.sock"), ToAgent::StopExporter, child::EXPORTERS_WITHIN).await;
-        child::stop_all(host.into_iter().chain(devices).chain(agent).collect()).await;
-        child::stop_all(lockd.into_iter().chain(store).collect()).await;
+        for pool in layout.pools() {
+            let _ = agents::ask(&pool.run.join("agent.sock"), ToAgent::StopExporter, child::EXPORTERS_WITHIN)
+                .await;
+        }
+        let is_last = |daemon: &String| ["lockd", "store"].contains(&split_daemon(daemon).0);
+        let (last, first): (Vec<_>, Vec<_>) = running.into_iter().partition(|(daemon, _)| is_last(daemon));
+        for daemons in [first, last] {
+            child::stop_all(daemons.into_iter().map(|(_, child)| child).collect()).await;
+        }
         Ok(())
     })
+}
+
+/// Carries the requests out, and starts each daemon that has its file.
+async fn look_after_daemons(layout: &Installed, running: &mut BTreeMap<String, Supervised>) {
+    for request in std::fs::read_dir(&layout.run).into_iter().flatten().flatten() {
+        if let Some(daemon) = request.file_name().to_str().and_then(|name| name.strip_prefix("restart-")) {
+            child::stop_all(Vec::from_iter(running.remove(daemon))).await;
+            let _ = std::fs::remove_file(request.path());
+        }
+    }
+    for pool in layout.pools() {
+        let kinds = ["store", "lockd", "agent", "devices", "host"].into_iter();
+        for kind in kinds.filter(|kind| pool.pool.is_first() || OF_A_POOL.contains(kind)) {
+            let name = daemon_of(kind, pool.pool);
+            let (config, log) = (files::config(layout, &name), layout.logs.join(format!("{name}.log")));
+            if !running.contains_key(&name) && config.exists() && !stop_mark(layout, &name).exists() {
+                // The daemon reports a directory that is missing.
+                let _ = std::fs::create_dir_all(&pool.run);
+                running.insert(name.clone(), Supervised::start(Program { name, daemon: kind, config, log }));
+            }
+        }
+    }
 }

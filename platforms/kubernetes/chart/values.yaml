@@ -6,6 +6,8 @@ imagePullSecrets: []
 # The hosts' directory through which csnap reaches the pool: the pool's own on a shared file system, or /etc/ceph for a pool in Ceph.
 # A replicated pool needs none.
 poolDir: ""
+# The same for the further pools of the cluster.
+furtherPoolDirs: []
 
 # The kubelet's --root-dir.
 kubeletDir: /var/lib/kubelet
@@ -19,7 +21,7 @@ storageClass:
   default: false
   # ext4 or xfs.
   fsType: ext4
-  # Any of layout, chunk, iops and bandwidth.
+  # Any of pool, layout, chunk, iops and bandwidth.
   parameters: {}
 
 sidecars:

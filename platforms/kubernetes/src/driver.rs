@@ -24,6 +24,8 @@ pub(crate) mod label {
 #[derive(Clone)]
 pub(crate) struct Driver {
     pub(crate) cluster: Cluster,
+    /// What the ids of its pool begin with. `None` until a request has named a pool.
+    pub(crate) prefix: Option<String>,
     pub(crate) node_id: String,
     in_progress: Arc<Mutex<BTreeSet<Name>>>,
 }
@@ -34,7 +36,11 @@ pub(crate) struct Turn<'a>(&'a Driver, BTreeSet<Name>);
 
 impl Driver {
     pub(crate) fn new(cluster: Cluster, node_id: String) -> Self {
-        Self { cluster, node_id, in_progress: Arc::default() }
+        Self { cluster, prefix: None, node_id, in_progress: Arc::default() }
+    }
+
+    pub(crate) fn in_pool(&self, cluster: Cluster, prefix: String) -> Self {
+        Self { cluster, prefix: Some(prefix), ..self.clone() }
     }
 
     /// Refuses rather than waits, because a call that waited could run after its caller has changed its mind.

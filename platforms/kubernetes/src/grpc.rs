@@ -47,8 +47,12 @@ macro_rules! route {
         #[tonic::async_trait]
         impl $service for Services {
             $(async fn $call(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let driver = self.0.clone();
-                complete(stringify!($call), Box::pin(async move { driver.$call(request.into_inner()).await })).await
+                let (driver, mut request) = (self.0.clone(), request.into_inner());
+                let call = async move {
+                    let driver = driver.route(&mut request)?;
+                    Ok(driver.qualified(driver.$call(request).await?))
+                };
+                complete(stringify!($call), Box::pin(call)).await
             })*
             $($(async fn $absent(&self, _: Request<$asked>) -> Result<Response<$answer>, Status> {
                 Err(Status::unimplemented("csnap does not announce this capability"))

@@ -12,6 +12,7 @@ mod grpc;
 mod identity;
 mod mounts;
 mod node;
+mod pools;
 mod request;
 mod snapshots;
 mod volumes;

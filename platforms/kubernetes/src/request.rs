@@ -186,7 +186,7 @@ impl Class {
             "bandwidth" => self.bytes_per_second = Some(size(value.strip_suffix("/s").unwrap_or(value))?),
             _ => {
                 return Err(format!(
-                    "the parameters are layout, chunk, iops, bandwidth and {FROM_SIDECAR}fstype"
+                    "the parameters are pool, layout, chunk, iops, bandwidth and {FROM_SIDECAR}fstype"
                 ));
             }
         }

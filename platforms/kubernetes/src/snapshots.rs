@@ -87,12 +87,15 @@ impl Driver {
         &self,
         request: ListSnapshotsRequest,
     ) -> Result<ListSnapshotsResponse> {
-        let mut all = match request.snapshot_id.as_str() {
-            "" => self.cluster.snapshots(None).await?.into_iter().filter(is_ours).collect(),
-            id => Vec::from_iter(self.find_snapshot(id).await?),
-        };
-        all.retain(|snapshot| ["", source_of(snapshot)].contains(&request.source_volume_id.as_str()));
-        let all = all.iter().map(describe).collect();
+        let mut all = Vec::new();
+        for pool in self.for_lists() {
+            let mut found = match request.snapshot_id.as_str() {
+                "" => pool.cluster.snapshots(None).await?.into_iter().filter(is_ours).collect(),
+                id => Vec::from_iter(pool.find_snapshot(id).await?),
+            };
+            found.retain(|snapshot| ["", source_of(snapshot)].contains(&request.source_volume_id.as_str()));
+            all.extend(found.iter().map(|snapshot| pool.qualified(describe(snapshot))));
+        }
         let (page, next_token) = request::page(
             all,
             |one: &Snapshot| &one.snapshot_id,

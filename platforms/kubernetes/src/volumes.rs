@@ -161,20 +161,25 @@ impl Driver {
 
     pub(crate) async fn list_volumes(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse> {
         use list_volumes_response::{Entry, VolumeStatus};
-        let mut volumes = self.cluster.volumes().await?;
-        volumes.retain(|volume| volume.labels.contains_key(label::NAME));
+        let mut all = Vec::new();
+        for pool in self.for_lists() {
+            let ours = pool
+                .cluster
+                .volumes()
+                .await?
+                .into_iter()
+                .filter(|volume| volume.labels.contains_key(label::NAME));
+            all.extend(ours.map(|volume| (pool.qualified(describe(&volume)), volume.blocked)));
+        }
         let (volumes, next_token) = request::page(
-            volumes,
-            |volume| volume.name.as_str(),
+            all,
+            |(volume, _)| &volume.volume_id,
             &request.starting_token,
             request.max_entries,
         )?;
-        let entry = |volume: csnap::Volume| Entry {
-            volume: Some(describe(&volume)),
-            status: Some(VolumeStatus {
-                volume_condition: Some(condition(volume.blocked)),
-                ..Default::default()
-            }),
+        let entry = |(volume, blocked)| Entry {
+            volume: Some(volume),
+            status: Some(VolumeStatus { volume_condition: Some(condition(blocked)), ..Default::default() }),
         };
         Ok(ListVolumesResponse { entries: volumes.into_iter().map(entry).collect(), next_token })
     }

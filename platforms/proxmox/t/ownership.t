@@ -2,6 +2,7 @@
 # The plugin touches only its storage's volumes, and refuses names that csnap or QEMU would misread.
 use v5.36;
 
+use File::Path qw(make_path);
 use IO::File ();
 use Lab qw(allocate csnap listed pve refusal);
 use Test::More;
@@ -55,6 +56,21 @@ subtest 'the operator adopts a volume' => sub {
     csnap(qw(volume label lab.vm-103-disk-0 proxmox/owner=lab));
     is_deeply listed('one', 103), ['one:vm-103-disk-0'], 'the volume is listed';
     is scalar pve(volume_size_info => 'one:vm-103-disk-0'), 1 << 30, 'the volume is accepted';
+};
+
+subtest 'a storage names its pool' => sub {
+    my ($root, $address) = (Lab::work() . '/host', join '.', 127, 78, unpack 'CC', pack 'n', $$ & 0xffff);
+    my $in = sub (@words) { return Lab::run(qw(csnap --dir), "$root/run/csnap", @words) };
+    make_path("$root/etc/csnap");
+    Lab::spawn('host', qw(csnap cluster supervise), $root);
+    $in->(qw(cluster init --pool), "$root/first", '--out', "$root/ca", "n1=$address");
+    $in->(qw(cluster install), "$root/ca/n1.bundle", '--root', $root);
+    $in->(qw(pool add ssd --pool), "$root/ssd");
+    Lab::config()->{ids}{fast} = { Lab::config()->{ids}{one}->%*, 'csnap-dir' => "$root/run/csnap", 'csnap-pool' => 'ssd' };
+    my $disk = pve(vdisk_alloc => 'fast', 105, 'raw', undef, 4096);
+    ok Lab::fill($disk, 7) && Lab::holds($disk, 7), 'its disk works';
+    like $in->(qw(--pool-name ssd volume list)), qr/vm-105-disk-0/, 'in that pool';
+    unlike $in->(qw(volume list)), qr/vm-105-disk-0/, 'and in no other';
 };
 
 subtest 'bad names' => sub {

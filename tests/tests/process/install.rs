@@ -75,7 +75,7 @@ impl Hosts {
 impl Drop for Hosts {
     fn drop(&mut self) {
         for (host, _) in HOSTS.iter().filter(|_| std::thread::panicking()) {
-            for daemon in ["store", "lockd", "agent", "host"] {
+            for daemon in ["store", "lockd", "agent", "host", "store@ssd", "agent@ssd"] {
                 let log =
                     std::fs::read_to_string(self.root(host).join(format!("var/log/csnap/{daemon}.log")))
                         .unwrap_or_default();
@@ -170,7 +170,7 @@ fn bad_arguments_and_files_are_refused_and_leave_nothing() {
         ("cluster init --pool pool --out pool/ca n1=127.0.0.1", "outside the pool"),
         ("cluster init --pool unmounted/pool --out ca n1=127.0.0.1", "mount"),
         ("cluster init --pool pool --out . n1=127.0.0.1", "not empty"),
-        ("cluster init --replicated /srv/replica --out ca n1=127.0.0.1 n2=127.0.0.2", "at least 3 hosts"),
+        ("cluster init --replicated replica --out ca n1=127.0.0.1", "absolute path"),
         ("cluster add n4=127.0.0.4", "--out"),
         ("cluster install typo.toml --root root", "not a bundle"),
         ("cluster install /dev/zero --root root", "limit"),

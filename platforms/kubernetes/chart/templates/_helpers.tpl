@@ -31,6 +31,9 @@ volumeMounts:
   {{- with .Values.poolDir }}
   - {name: pool, mountPath: {{ quote . }}, mountPropagation: HostToContainer, readOnly: {{ eq (clean .) "/etc/ceph" }}}
   {{- end }}
+  {{- range $index, $dir := .Values.furtherPoolDirs }}
+  - {name: pool-{{ $index }}, mountPath: {{ quote $dir }}, mountPropagation: HostToContainer, readOnly: {{ eq (clean $dir) "/etc/ceph" }}}
+  {{- end }}
 {{- end }}
 
 {{- define "csnap.hostVolumes" -}}
@@ -38,6 +41,9 @@ volumeMounts:
 - {name: config, hostPath: {path: /etc/csnap, type: Directory}}
 {{- with .Values.poolDir }}
 - {name: pool, hostPath: {path: {{ quote . }}, type: Directory}}
+{{- end }}
+{{- range $index, $dir := .Values.furtherPoolDirs }}
+- {name: pool-{{ $index }}, hostPath: {path: {{ quote $dir }}, type: Directory}}
 {{- end }}
 {{- end }}
 

@@ -57,6 +57,21 @@ impl Lab {
         lab
     }
 
+    /// An installed host, on a loopback address of its own.
+    pub(crate) async fn with_pool(name: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, [.., high, low]) = (dir.path().display().to_string(), std::process::id().to_be_bytes());
+        std::fs::create_dir_all(dir.path().join("etc/csnap")).unwrap();
+        let mut lab =
+            Self { cluster: Cluster::new(dir.path().join("run/csnap")), driver: None, up: None, dir };
+        lab.up = Some(Process(lab.command(&format!("cluster supervise {root}")).spawn().unwrap()));
+        lab.csnap(&format!("cluster init --pool {root}/first --out {root}/ca n1=127.77.{high}.{low}"));
+        lab.csnap(&format!("cluster install {root}/ca/n1.bundle --root {root}"));
+        lab.csnap(&format!("pool add {name} --pool {root}/{name}"));
+        lab.restart_driver().await;
+        lab
+    }
+
     /// The driver finishes no call when it is stopped.
     pub(crate) async fn restart_driver(&mut self) {
         self.driver = None;

@@ -187,3 +187,23 @@ async fn concurrent_and_interrupted_clones_are_completed_by_repeating_them() {
     lab.delete("v").await.unwrap();
     lab.assert_nothing_is_orphaned().await;
 }
+
+#[tokio::test]
+async fn a_class_names_its_pool_and_the_ids_remember_it() {
+    let lab = Lab::with_pool("ssd").await;
+    let in_ssd =
+        |request| CreateVolumeRequest { parameters: [("pool".into(), "ssd".into())].into(), ..request };
+    assert_eq!(lab.create(blank("v", MIB)).await.unwrap().volume_id, "v");
+    assert_eq!(lab.create(in_ssd(blank("v", MIB))).await.unwrap().volume_id, "ssd/v");
+    assert_eq!(lab.create(of_class(&[("pool", "none")])).await, Err(Code::Unavailable));
+    let snapshot = lab.snapshot("ssd/v", "s").await.unwrap();
+    assert_eq!([&snapshot.snapshot_id, &snapshot.source_volume_id], ["ssd/v@s", "ssd/v"]);
+    assert_eq!(lab.create(clone("c", MIB, "ssd/v@s")).await, Err(Code::InvalidArgument));
+    lab.create(in_ssd(clone("c", MIB, "ssd/v@s"))).await.unwrap();
+    lab.delete("ssd/v").await.unwrap();
+    let listed = answer(lab.controller().list_volumes(ListVolumesRequest::default()).await).unwrap().entries;
+    assert_eq!(
+        Vec::from_iter(listed.into_iter().map(|entry| entry.volume.unwrap().volume_id)),
+        ["ssd/c", "v"]
+    );
+}

@@ -24,7 +24,7 @@ my $TAINT = substr $ENV{PATH}, 0, 0;
 # Only a hang takes so long.
 my $HANG_SECONDS = 180;
 
-my ($work, $config, $up, %children);
+my ($work, $config, $up, %children, %stops_in_order);
 
 sub work () { return $work }
 sub config () { return $config }
@@ -32,6 +32,7 @@ sub trusted ($text) { return ($text =~ /(.*)/s)[0] }
 
 sub spawn ($log, @words) {
     my $pid = fork // die "fork: $!\n";
+    $stops_in_order{$pid} = $words[0] eq 'csnap';
     return $children{$pid} = $pid if $pid;
     open STDOUT, '>>', "$work/$log.log" or POSIX::_exit(1);
     open STDERR, '>&', \*STDOUT or POSIX::_exit(1);
@@ -40,7 +41,7 @@ sub spawn ($log, @words) {
 }
 
 sub stop ($pid = $up) {
-    kill $pid == $up ? 'TERM' : 'KILL', $pid;
+    kill $stops_in_order{$pid} ? 'TERM' : 'KILL', $pid;
     return waitpid delete $children{$pid}, 0;
 }
 

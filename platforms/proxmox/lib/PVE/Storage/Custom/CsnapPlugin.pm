@@ -71,6 +71,11 @@ sub properties (@) {
             description => "Directory with the sockets of this node's agent and exporter.",
             default => '/run/csnap',
         },
+        'csnap-pool' => {
+            type => 'string',
+            description => 'The pool that has the volumes; see `csnap pool list`.',
+            default => 'default',
+        },
         'csnap-devices' => {
             type => 'boolean',
             description => 'Connect a kernel device to each active volume. Machine versions before '
@@ -82,7 +87,7 @@ sub properties (@) {
 
 sub options (@) {
     return {
-        (map { $_ => { optional => 1, fixed => 1 } } qw(csnap-owner csnap-dir)),
+        (map { $_ => { optional => 1, fixed => 1 } } qw(csnap-owner csnap-dir csnap-pool)),
         (map { $_ => { optional => 1 } } qw(csnap-devices bwlimit content disable nodes)),
     };
 }

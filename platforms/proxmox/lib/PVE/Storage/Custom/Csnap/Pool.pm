@@ -30,6 +30,7 @@ my %SYNTAX = (
     'csnap-owner' => qr/[[:alnum:]][\w-]{0,47}/ax,
     # The directory appears unescaped in URIs and in QEMU's options.
     'csnap-dir' => qr{/[\w./-]+}ax,
+    'csnap-pool' => qr/[[:alnum:]][\w-]{0,23}/ax,
     device => qr{/dev/nbd\d+}ax,
     size => qr/\d+/ax,
 );
@@ -41,10 +42,12 @@ sub checked ($kind, $text) {
 }
 
 sub new ($class, $storeid, $scfg) {
+    my $dir = checked('csnap-dir', $scfg->{'csnap-dir'} // '/run/csnap');
+    my $pool = checked('csnap-pool', $scfg->{'csnap-pool'} // 'default');
     return bless {
         storeid => checked('storage ID', $storeid),
         owner => checked('csnap-owner', $scfg->{'csnap-owner'}),
-        dir => checked('csnap-dir', $scfg->{'csnap-dir'} // '/run/csnap'),
+        dir => $pool eq 'default' ? $dir : "$dir/pools/$pool",
     }, $class;
 }
 

@@ -1,8 +1,17 @@
+use std::collections::BTreeSet;
+
+use csnap::internal::PoolName;
 use csnap_proto::Name;
 
 use super::changes::{Change, redeem};
-use super::record::{Duty, Member, Record, Service, State, Version};
-use super::steps::{self, Condition, Group, Groups, Seat, Step};
+use super::record::{Duty, Member, Phase, Pool, Record, Recovery, State, Version};
+use super::recovery::{self, Survivors};
+use super::service::Service;
+use super::steps::{self, Condition, Group, Groups, Seat, Seen, Step};
+
+mod pools;
+mod recover;
+mod sizes;
 
 fn n(number: u8) -> Name {
     format!("n{number}").parse().unwrap()
@@ -13,10 +22,15 @@ fn n(number: u8) -> Name {
 struct World {
     record: Record,
     groups: Groups,
+    down: BTreeSet<Name>,
 }
 
 impl World {
     fn new() -> Self {
+        Self::of(5, 3)
+    }
+
+    fn of(hosts: u8, voters: u8) -> Self {
         let member =
             |number| (n(number), Member { state: State::Joined, ..Member::at(format!("10.0.0.{number}")) });
         let record = Record {
@@ -29,16 +43,37 @@ impl World {
             pool_id: String::new(),
             replica_dir: Some("/replica".into()),
             settings: [].into(),
-            members: (1..=5).map(member).collect(),
+            members: (1..=hosts).map(member).collect(),
             tokens: [].into(),
             removed: [].into(),
+            replicas: None,
+            pools: [].into(),
+            recovery: None,
+            unfenced: [].into(),
+            stand_in_ca: None,
         };
+        let group = Group { seats: [].into(), leader: n(1), quorum: usize::from(voters / 2 + 1) };
         let mut world = Self {
             record,
-            groups: Service::ALL.map(|service| (service, Group { seats: [].into(), quorum: 2 })).into(),
+            groups: [Service::Lockd, Service::STORE].map(|it| (it, group.clone())).into(),
+            down: [].into(),
         };
-        (1..=3).for_each(|number| world.set(number, Condition::Ready));
+        (1..=voters).for_each(|number| world.set(number, Condition::Ready));
         world
+    }
+
+    fn seen(&self) -> Seen {
+        Seen {
+            groups: self.groups.clone(),
+            up: self.record.members.keys().filter(|name| !self.down.contains(*name)).cloned().collect(),
+        }
+    }
+
+    fn join(&mut self, number: u8) {
+        self.record
+            .members
+            .insert(n(number), Member { state: State::Joined, ..Member::at(format!("10.0.0.{number}")) });
+        self.ask(&Change::Fill(n(number))).unwrap();
     }
 
     fn set(&mut self, number: u8, condition: Condition) {
@@ -50,7 +85,7 @@ impl World {
 
     fn ask(&mut self, change: &Change) -> Result<(), String> {
         let mut record = self.record.clone();
-        change.apply(&mut record, &self.groups, 0).map_err(|error| error.to_string())?;
+        change.apply(&mut record, &self.seen(), 0).map_err(|error| error.to_string())?;
         self.record = record;
         Ok(())
     }
@@ -77,6 +112,11 @@ impl World {
                 self.record.members.remove(&name);
                 self.record.removed.insert(name);
             }
+            Some(Step::Lead(pool, name)) => self.groups.get_mut(&Service::Store(pool)).unwrap().leader = name,
+            Some(Step::Found(pool)) => self.record.pools.get_mut(&pool).unwrap().phase = Phase::Active,
+            Some(Step::Forget(pool)) => drop(self.record.pools.remove(&pool)),
+            Some(Step::EndRecovery) => self.record.recovery.as_mut().unwrap().is_done = true,
+            Some(Step::Fence(pool, name)) => drop(self.record.unfenced.remove(&(pool, name))),
         }
         steps::follow(&mut self.record, &self.groups, |_| true);
         true
@@ -95,8 +135,8 @@ fn a_replica_goes_only_when_its_successor_is_complete_unless_guests_wait_for_it(
     world.set(3, Condition::Away);
     world.ask(&Change::Replace { old: n(3), new: n(4) }).unwrap();
     let mut of_all = world.clone();
-    of_all.groups.get_mut(&Service::Store).unwrap().quorum = 3;
-    assert_eq!(of_all.due()[0], Step::Remove(Service::Store, n(3)));
+    of_all.groups.get_mut(&Service::STORE).unwrap().quorum = 3;
+    assert_eq!(of_all.due()[0], Step::Remove(Service::STORE, n(3)));
 
     world.set(4, Condition::CatchingUp(String::new()));
     assert!(world.due().iter().all(|step| matches!(step, Step::Add(..))));
@@ -105,7 +145,9 @@ fn a_replica_goes_only_when_its_successor_is_complete_unless_guests_wait_for_it(
 
 #[test]
 fn a_change_that_is_repeated_after_any_step_changes_nothing() {
-    for change in [Change::Replace { old: n(3), new: n(4) }, Change::Remove(n(3)), Change::Remove(n(5))] {
+    let five = Change::SetReplicas { pool: PoolName::FIRST, count: 5, hosts: Vec::new() };
+    for change in [Change::Replace { old: n(3), new: n(4) }, Change::Remove(n(3)), Change::Remove(n(5)), five]
+    {
         let mut world = World::new();
         world.ask(&change).unwrap();
         loop {
@@ -163,10 +205,10 @@ fn a_token_works_once_and_not_after_it_expires() {
     world
         .ask(&Change::Invite { host: "n6=10.0.0.6".parse().unwrap(), hash: "right".into(), seconds: 60 })
         .unwrap();
-    assert!(redeem(&mut world.record.clone(), "wrong", b"key", 0).is_err());
-    assert!(redeem(&mut world.record.clone(), "right", b"key", 60).is_err());
-    assert_eq!(redeem(&mut world.record, "right", b"key", 59).unwrap().name, n(6));
-    assert!(redeem(&mut world.record, "right", b"another key", 59).is_err());
+    assert!(redeem(&mut world.record.clone(), "wrong", b"key", |_| false, 0).is_err());
+    assert!(redeem(&mut world.record.clone(), "right", b"key", |_| false, 60).is_err());
+    assert_eq!(redeem(&mut world.record, "right", b"key", |_| false, 59).unwrap().0.name, n(6));
+    assert!(redeem(&mut world.record, "right", b"another key", |_| false, 59).is_err());
 }
 
 #[test]
@@ -187,4 +229,19 @@ fn a_host_name_with_a_new_ip_address_is_a_change() {
     world.set(3, Condition::Away);
     world.ask(&at(2)).unwrap();
     assert!(world.ask(&at(9)).unwrap_err().contains("must restart"));
+}
+
+#[test]
+fn a_reinstalled_host_takes_its_duties_on_again_unless_the_member_answers() {
+    let (mut world, invite) = (
+        World::new(),
+        Change::Invite { host: "n3=10.0.0.3".parse().unwrap(), hash: "h".into(), seconds: 60 },
+    );
+    assert!(world.ask(&invite).unwrap_err().contains("is running"));
+    world.down.insert(n(3));
+    world.set(3, Condition::Away);
+    world.ask(&invite).unwrap();
+    assert!(redeem(&mut world.record.clone(), "h", b"key", |_| true, 0).is_err(), "it came back meanwhile");
+    redeem(&mut world.record, "h", b"key", |_| false, 0).unwrap();
+    assert_eq!(world.due(), [Step::Add(Service::Lockd, n(3)), Step::Add(Service::STORE, n(3))]);
 }

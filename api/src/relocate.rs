@@ -1,0 +1,290 @@
+//! Moves a detached volume to another pool.
+//!
+//! The snapshots are streamed one by one into a volume with a *transit name*, and the live content follows as a *marker* snapshot.
+//! Meanwhile the source stays usable. It then gets the transit name too, so that nobody can attach it, and is compared with its copy.
+//!
+//! Invariant: the source is deleted only after a copy with all its snapshots and its last write has the volume's name. The names and the
+//! snapshots' tokens are the only state, so a second call goes on from any point.
+
+use anyhow::Context;
+use csnap_proto::message::label::{KEEP, PENDING, RECEIVED, REPOSITORY, RESERVED, RESTORED};
+use csnap_proto::{Name, RequestToken, Target};
+
+use crate::error::{Code, Reason, Result, fail};
+use crate::session::live;
+use crate::{
+    Cluster, DeleteOptions, Layout, ReceiveOptions, Scope, SendOptions, Snapshot, SnapshotRange, Volume,
+    diff, label,
+};
+
+const MARKER: &str = "csnap-move-";
+
+/// A schedule may take or prune a snapshot between the copy and the comparison.
+const PASSES_MAX: usize = 3;
+
+/// A snapshot, with the token that it has in every pool.
+struct Known(Snapshot, RequestToken);
+
+impl Known {
+    fn name(&self) -> &str {
+        self.0.target.snapshot.as_ref().map_or("", Name::as_str)
+    }
+
+    fn is_marker(&self) -> bool {
+        self.name().starts_with(MARKER)
+    }
+
+    fn find_in<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+        all.iter().find(|other| (other.name(), other.1) == (self.name(), self.1))
+    }
+}
+
+struct Move<'a> {
+    from: &'a Cluster,
+    to: &'a Cluster,
+    name: &'a Name,
+    transit: Name,
+}
+
+impl Cluster {
+    /// Moves a detached volume to [another pool](Self::pool), with its snapshots, labels, holds, limits and schedule. A clone arrives
+    /// as an independent volume, and the volume's own clones stay behind with the data that they need.
+    ///
+    /// The volume remains usable in this pool until the copy is complete. After an error or a cancellation, a second call goes on from
+    /// the last snapshot that has arrived.
+    pub async fn move_volume(&self, name: &Name, to: &Self) -> Result<Volume> {
+        if self.dir() == to.dir() {
+            fail!(Invalid, "{name} is in the pool {} already", to.pool_name());
+        }
+        let transit =
+            Name::new(format!("csnap-moving-{}", &blake3::hash(name.as_str().as_bytes()).to_hex()[..16]))?;
+        Box::pin(Move { from: self, to, name, transit }.run()).await?;
+        to.volume(name).await
+    }
+
+    async fn find_volume(&self, name: &Name) -> Result<Option<Volume>> {
+        match self.volume(name).await {
+            Err(error) if error.reason() == Some(Reason::Absent) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Oldest first; none if the volume does not exist.
+    async fn known_snapshots(&self, volume: &Name) -> Result<Vec<Known>> {
+        if self.find_volume(volume).await?.is_none() {
+            return Ok(Vec::new());
+        }
+        let (mut all, mut session) = (self.snapshots(Some(volume)).await?, self.session().await?);
+        all.retain(|snapshot| !snapshot.is_deleted);
+        all.sort_by_key(|snapshot| snapshot.epoch);
+        let known = async {
+            let mut known = Vec::new();
+            for snapshot in all {
+                let token = diff::token_of(&mut session, &snapshot.target).await?;
+                known.push(Known(snapshot, token));
+            }
+            Ok(known)
+        };
+        let known = known.await;
+        session.finish(known).await
+    }
+
+    async fn delete_known(&self, snapshots: impl IntoIterator<Item = Known>) -> Result<()> {
+        for Known(snapshot, _) in snapshots {
+            self.delete_snapshots(&[SnapshotRange::single(&snapshot.target)?], &DeleteOptions::new()).await?;
+        }
+        Ok(())
+    }
+
+    /// Whatever holds it.
+    async fn discard(&self, volume: &Name) -> Result<()> {
+        for (target, owners) in self.holds().await?.into_iter().filter(|(held, _)| held.volume == *volume) {
+            for owner in owners {
+                self.release_hold_as(std::slice::from_ref(&target), &owner).await?;
+            }
+        }
+        self.delete_volume(volume, &DeleteOptions::new().recursive(true).now(true).if_exists(true))
+            .await
+            .map(drop)
+    }
+}
+
+impl Move<'_> {
+    async fn run(&self) -> anyhow::Result<()> {
+        let Self { from, to, name, transit } = self;
+        if from.find_volume(transit).await?.is_some() {
+            let (left, arrived) = (from.known_snapshots(transit).await?, to.known_snapshots(name).await?);
+            if left.iter().rfind(|it| it.is_marker()).is_some_and(|marker| marker.find_in(&arrived).is_some())
+            {
+                return self.finish().await;
+            }
+            let back = from.rename_volume(transit, name).await;
+            back.with_context(|| format!("an interrupted move has left {name} as {transit}"))?;
+        }
+        match (from.find_volume(name).await?, to.find_volume(name).await?) {
+            (None, Some(_)) => return self.finish().await,
+            (Some(_), Some(_)) => {
+                fail!(Exists, "the pool {} has a volume {name} too; rename one of them", to.pool_name())
+            }
+            _ => self.check_is_unused(name).await?,
+        }
+        for _ in 0..PASSES_MAX {
+            let copied = self.copy().await;
+            copied.with_context(|| format!("{name} was not moved, and its incomplete copy is {transit}"))?;
+            from.rename_volume(name, transit).await?;
+            match self.prepare_switch().await {
+                Ok(true) => {
+                    to.rename_volume(transit, name).await.context("repeat the command")?;
+                    return self.finish().await;
+                }
+                Ok(false) => from.rename_volume(transit, name).await?,
+                Err(error) => {
+                    return Err(from.rename_volume(transit, name).await.map_or_else(Into::into, |()| error));
+                }
+            }
+        }
+        fail!(
+            Busy,
+            "{name} keeps changing; stop what writes it or takes its snapshots, and repeat the command"
+        )
+    }
+
+    async fn check_is_unused(&self, now_called: &Name) -> anyhow::Result<()> {
+        let (volume, name) = (self.from.volume(now_called).await?, self.name);
+        if let Some(why) = volume.blocked {
+            fail!(Busy, "{name} is blocked: {why}");
+        }
+        let mut nodes =
+            volume.attachments.iter().map(|by| &by.node).chain(volume.owners.iter().map(|by| by.node()));
+        if let Some(node) = nodes.next() {
+            fail!(
+                Busy,
+                "{name} or one of its snapshots is in use on node {node}; stop its guest, or detach it"
+            );
+        }
+        Ok(self.from.check_unreserved(now_called).await?)
+    }
+
+    /// Sends the snapshots that the copy lacks, and a new marker.
+    async fn copy(&self) -> anyhow::Result<()> {
+        let Self { from, to, name, transit } = self;
+        let volume = from.volume(name).await?;
+        from.create_snapshots(&[format!("{name}@{MARKER}{}", volume.epoch).parse()?]).await?;
+        let (all, copied) = (from.known_snapshots(name).await?, to.known_snapshots(transit).await?);
+        let mut count = all.iter().take_while(|it| it.find_in(&copied).is_some()).count();
+        // An increment needs the snapshot that the copy has received last.
+        let last = copied.iter().rfind(|it| it.0.labels.contains_key(RECEIVED) || it.find_in(&all).is_some());
+        if last.is_none_or(|last| last.find_in(&all[..count]).is_none()) {
+            to.discard(transit).await?;
+            count = 0;
+        }
+        let options = if volume.layout == Layout::Thin {
+            ReceiveOptions::new().layout(Layout::Thin)
+        } else {
+            ReceiveOptions::new()
+        };
+        for (nth, Known(snapshot, _)) in all.iter().enumerate().skip(count) {
+            let range =
+                SnapshotRange::since(all[..nth].last().map(|older| &older.0.target), &snapshot.target);
+            let ((reader, writer), plain) = (std::io::pipe()?, SendOptions::new());
+            match tokio::join!(
+                Box::pin(from.send(&range, writer, &plain)),
+                Box::pin(to.receive(transit, reader, &options))
+            ) {
+                // A sender that fails leaves a truncated stream, and a receiver that fails a broken pipe.
+                (Err(error), Err(effect)) if effect.code() == Code::Damaged => return Err(error.into()),
+                (sent, received) => received.map(drop).and(sent)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the copy the source's properties. Returns false if the source has changed since it was copied.
+    async fn prepare_switch(&self) -> anyhow::Result<bool> {
+        let Self { from, to, transit, .. } = self;
+        self.check_is_unused(transit).await?;
+        let (all, mut copied) = (from.known_snapshots(transit).await?, to.known_snapshots(transit).await?);
+        let Some(marker) = all.last().filter(|_| all.iter().all(|it| it.find_in(&copied).is_some())) else {
+            return Ok(false);
+        };
+        let since = from.diff(&marker.0.target, &live(transit)).await?;
+        if !marker.is_marker() || !since.ranges.is_empty() || since.size_bytes != marker.0.size_bytes {
+            return Ok(false);
+        }
+        // The source's schedule has pruned these, or one of the destination has taken them.
+        copied.retain(|it| it.find_in(&all).is_none());
+        to.delete_known(copied).await?;
+        for Known(snapshot, _) in all.iter().filter(|it| !it.is_marker()) {
+            let priority = from.snapshot_details(&snapshot.target).await?.priority;
+            to.set_snapshot_priority(&snapshot.target, priority).await?;
+            self.copy_labels(&snapshot.target, &snapshot.labels).await?;
+        }
+        self.copy_policies().await.map(|()| true)
+    }
+
+    async fn copy_policies(&self) -> anyhow::Result<()> {
+        let Self { from, to, name, transit } = self;
+        let volume = from.volume_with_usage(transit).await?;
+        self.copy_labels(&live(transit), &volume.labels).await?;
+        let (iops, bytes) =
+            volume.limits.map_or((None, None), |limits| (limits.iops, limits.bytes_per_second));
+        to.limit(transit, iops.or(Some(0)), bytes.or(Some(0))).await?;
+        for (target, owners) in from.holds().await?.into_iter().filter(|(held, _)| held.volume == *transit) {
+            for owner in owners {
+                to.hold_as(std::slice::from_ref(&target), &owner).await?;
+            }
+        }
+        if let Some(schedule) = from.schedules().await?.into_iter().find(|it| it.volumes.contains(transit)) {
+            to.set_schedule_with(&Scope::Volumes(vec![transit.clone()]), &schedule.rule, &schedule.options)
+                .await?;
+            if schedule.volumes.len() > 1 {
+                from.events.notice(&format!(
+                    "{name} keeps its schedule, but is no longer snapshotted at one instant with the others"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The state of backups stays behind, because a repository tells volumes apart by their pool.
+    async fn copy_labels(&self, target: &Target, labels: &label::Labels) -> anyhow::Result<()> {
+        let is_portable = |key: &str| match key.strip_prefix(KEEP) {
+            Some(owner) => owner != PENDING && !owner.starts_with(REPOSITORY),
+            None => key == RECEIVED || !key.starts_with(RESERVED),
+        };
+        let mut changes =
+            Vec::from_iter((!labels.contains_key(RECEIVED)).then(|| (RECEIVED.to_owned(), None)));
+        changes.extend(
+            labels
+                .iter()
+                .filter(|(key, _)| is_portable(key))
+                .map(|(key, value)| (key.clone(), Some(value.clone()))),
+        );
+        if target.snapshot.as_ref().is_some_and(|name| name.as_str().starts_with("auto-"))
+            && !labels.contains_key(RECEIVED)
+        {
+            changes.push((RESTORED.to_owned(), Some(String::new())));
+        }
+        let mut session = self.to.session().await?;
+        let set = async {
+            let of = match target.snapshot {
+                Some(_) => session.snapshot(target).await.map(|found| (found.volume, Some(found.epoch)))?,
+                None => (session.volume(&target.volume).await?.id, None),
+            };
+            for (key, value) in changes {
+                label::set(&mut session, of, key, value).await?;
+            }
+            Ok(())
+        };
+        let set = set.await;
+        Ok(session.finish(set).await?)
+    }
+
+    /// The copy's marker is the proof that the source may go, so it goes last.
+    async fn finish(&self) -> anyhow::Result<()> {
+        self.from.discard(&self.transit).await?;
+        let mut markers = self.to.known_snapshots(self.name).await?;
+        markers.retain(Known::is_marker);
+        Ok(self.to.delete_known(markers).await?)
+    }
+}

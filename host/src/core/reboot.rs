@@ -1,0 +1,28 @@
+//! Whether the other hosts go on serving while one is down.
+
+use csnap_proto::Name;
+
+use super::record::{Record, State};
+use super::steps::Groups;
+
+/// What would stop the guests of the other hosts.
+pub(crate) fn hazards(record: &Record, groups: &Groups, node: &Name) -> Vec<String> {
+    if record.hosts(|member| member.state == State::Joined).iter().all(|host| host.name == *node) {
+        return Vec::new();
+    }
+    let of_service = |service| match groups.get(&service) {
+        None => record.members.get(node)?.runs(service).then(|| format!("the {service}s have no leader")),
+        Some(group) => {
+            let left = group.ready().filter(|other| *other != node).count();
+            (group.is_ready(node) && left < group.quorum).then(|| {
+                format!(
+                    "{left} of {} {service}s would be up and complete, and {} must be",
+                    group.seats.len(),
+                    group.quorum
+                )
+            })
+        }
+    };
+    let change = record.is_changing().then(|| "a change of the members is in progress".to_owned());
+    record.services().into_iter().filter_map(of_service).chain(change).collect()
+}

@@ -1,0 +1,107 @@
+use super::*;
+
+impl World {
+    /// A group that loses its majority has no leader. The last entry of each replica is its host's number.
+    fn lose(&mut self, numbers: &[u8]) -> Survivors {
+        self.down.extend(numbers.iter().copied().map(n));
+        for (name, seat) in self.groups.values_mut().flat_map(|group| &mut group.seats) {
+            if self.down.contains(name) {
+                seat.condition = Condition::Away;
+            }
+        }
+        let last = |name: &Name| (name.clone(), (1, name.as_str()[1..].parse().unwrap()));
+        let survivors = self
+            .groups
+            .iter()
+            .map(|(service, group)| (*service, group.ready().map(last).collect()))
+            .collect();
+        self.groups.retain(|_, group| 2 * group.ready().count() > group.seats.len());
+        survivors
+    }
+
+    fn plan(&self, number: u8, survivors: &Survivors) -> Result<Recovery, String> {
+        recovery::plan(&self.record, &n(number), &self.seen(), survivors).map_err(|error| error.to_string())
+    }
+
+    fn recover(&mut self, plan: &Recovery) {
+        recovery::begin(&mut self.record, plan);
+        for (&service, host) in &plan.from {
+            let seat = |name: Name| {
+                let condition = if name == *host { Condition::Ready } else { Condition::Away };
+                (name, Seat { address: String::new(), condition })
+            };
+            let seats = self
+                .record
+                .hosts(|member| member.runs(service))
+                .into_iter()
+                .map(|it| seat(it.name))
+                .collect();
+            self.groups.insert(service, Group { seats, leader: host.clone(), quorum: 1 });
+        }
+    }
+}
+
+#[test]
+fn whichever_hosts_are_lost_only_a_group_without_a_majority_begins_again() {
+    for (voters, lost) in [1, 3, 5].into_iter().flat_map(|voters| (0..31).map(move |lost| (voters, lost))) {
+        let (lost, left): (Vec<u8>, Vec<u8>) = (1..=5).partition(|number| lost >> (number - 1) & 1 == 1);
+        let (mut world, running) =
+            (World::of(5, voters), Vec::from_iter(left.iter().copied().filter(|number| *number <= voters)));
+        let survivors = world.lose(&lost);
+        let plan = world.plan(left[0], &survivors);
+        if running.is_empty() || 2 * running.len() > voters.into() {
+            assert!(plan.is_err(), "{voters} voters without {lost:?}: {plan:?}");
+            world.groups.clear();
+            assert!(world.plan(left[0], &survivors).is_err(), "nor while they elect a leader");
+            continue;
+        }
+        let plan = plan.unwrap();
+        world.recover(&plan);
+        assert_eq!(world.plan(left[0], &survivors), Ok(plan.clone()), "the command can be repeated");
+        assert_eq!(
+            world.finish(),
+            [[n(left[0])], [n(*running.last().unwrap())]],
+            "the newest replica goes on"
+        );
+        assert_eq!(
+            Vec::from_iter(world.record.members.keys().cloned()),
+            Vec::from_iter(left.iter().copied().map(n))
+        );
+        assert_eq!(
+            world.plan(left[0], &survivors).map(|again| again.id),
+            Ok(plan.id),
+            "also when it is done"
+        );
+    }
+}
+
+#[test]
+fn a_pool_with_its_majority_is_left_alone_and_one_without_a_replica_is_abandoned() {
+    let mut world = World::new();
+    for (name, hosts) in [("whole", &[4][..]), ("gone", &[1, 2])] {
+        world.ask(&pools::add(name, &format!("/{name}"), hosts)).unwrap();
+        world.groups.insert(
+            Service::Store(name.parse().unwrap()),
+            Group { seats: [].into(), leader: n(hosts[0]), quorum: 1 },
+        );
+        world.finish();
+    }
+    let survivors = world.lose(&[1, 2]);
+    let plan = world.plan(5, &survivors).unwrap();
+    assert_eq!(plan.from, [(Service::Lockd, n(5)), (Service::STORE, n(3))].into());
+    assert_eq!(plan.abandoned, ["gone".parse().unwrap()].into());
+    world.recover(&plan);
+    assert!(world.ask(&Change::Remove(n(4))).unwrap_err().contains("recovery is in progress"));
+    assert_eq!(world.finish(), [[n(5)], [n(3)], [n(4)]]);
+}
+
+#[test]
+fn a_survivor_that_dies_during_a_recovery_is_replaced_by_the_next() {
+    let mut world = World::of(5, 5);
+    let survivors = world.lose(&[3, 4, 5]);
+    let first = world.plan(1, &survivors).unwrap();
+    recovery::begin(&mut world.record, &first);
+    world.down.insert(n(2));
+    world.recover(&world.plan(1, &survivors).unwrap());
+    assert_eq!(world.finish(), [[n(1)], [n(1)]]);
+}

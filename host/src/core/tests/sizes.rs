@@ -1,0 +1,50 @@
+use super::*;
+use crate::core::reboot::hazards;
+
+fn replicas(count: usize, hosts: &[u8]) -> Change {
+    Change::SetReplicas { pool: PoolName::FIRST, count, hosts: hosts.iter().copied().map(n).collect() }
+}
+
+#[test]
+fn one_host_gains_a_replica_with_each_host_and_lockds_in_pairs() {
+    let mut world = World::of(1, 1);
+    world.ask(&replicas(5, &[])).unwrap();
+    for (number, expected) in [(2, [1, 2]), (3, [3, 3]), (4, [3, 4]), (5, [5, 5]), (6, [5, 5])] {
+        world.join(number);
+        assert_eq!(Vec::from_iter(world.finish().iter().map(Vec::len)), expected, "with {number} hosts");
+    }
+}
+
+#[test]
+fn the_lockds_follow_the_replicas_and_those_that_are_away_go_first() {
+    let mut world = World::new();
+    assert!(world.ask(&replicas(4, &[])).unwrap_err().contains("3 or 5"));
+    world.ask(&replicas(5, &[])).unwrap();
+    assert_eq!(world.finish(), [[1, 2, 3, 4, 5].map(n), [1, 2, 3, 4, 5].map(n)]);
+    let mut named = world.clone();
+    named.ask(&replicas(3, &[2, 3])).unwrap();
+    assert_eq!(named.finish(), [[1, 4, 5].map(n), [1, 4, 5].map(n)]);
+    world.set(2, Condition::Away);
+    world.ask(&replicas(3, &[])).unwrap();
+    assert_eq!(world.finish(), [[1, 3, 4].map(n), [1, 3, 4].map(n)]);
+}
+
+#[test]
+fn two_hosts_depend_on_only_one_of_them() {
+    let mut world = World::of(3, 3);
+    world.ask(&Change::Remove(n(3))).unwrap();
+    assert_eq!(world.finish(), [vec![n(1)], vec![n(1), n(2)]]);
+    let stores = world.groups.get_mut(&Service::STORE).unwrap();
+    (stores.leader, stores.quorum) = (n(2), 1);
+    assert_eq!(world.due(), [Step::Lead(PoolName::FIRST, n(1))]);
+}
+
+#[test]
+fn a_reboot_is_a_hazard_only_if_a_quorum_needs_the_host() {
+    let (mut world, count) =
+        (World::new(), |world: &World, number| hazards(&world.record, &world.groups, &n(number)).len());
+    assert_eq!(count(&world, 2), 0);
+    world.set(3, Condition::CatchingUp(String::new()));
+    assert_eq!([2, 3, 4].map(|number| count(&world, number)), [2, 0, 0]);
+    assert_eq!(count(&World::of(1, 1), 1), 0, "there is no other host");
+}

@@ -1,0 +1,197 @@
+//! The authority checks a change with the hosts that it affects, and admits it into the record.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use csnap::internal::{PoolName, fail, one_line};
+use csnap::{Cluster, Owner, Volume};
+use csnap_proto::{Name, Role};
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::timeout;
+
+use super::state::Daemon;
+use super::{authority, gossip};
+use crate::authority::Directory;
+use crate::core::changes::Change;
+use crate::core::record::{Duty, Phase, Record, State};
+use crate::core::service::Service;
+use crate::core::steps::Groups;
+use crate::machine::files;
+use crate::wire::Request;
+use crate::{ca, groups};
+
+/// How long a pool's server gets to list its volumes.
+const LISTS_WITHIN: Duration = Duration::from_secs(10);
+
+pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> anyhow::Result<()> {
+    host.own_record()?;
+    host.has_asked_all().await;
+    if files::is_customised(&host.layout) {
+        fail!(
+            Invalid,
+            "this cluster has its own ports or uses etcd, so its members are changed with csnap lockd and csnap store"
+        );
+    }
+    let known = host.own_record()?;
+    let groups = match change {
+        Change::Invite { host: new, .. } if !known.members.contains_key(&new.name) => Groups::new(),
+        _ => {
+            tokio::join!(groups::look(&host.tls, &known), async {
+                gossip::exchange_with_all(host, &known.hosts(|it| it.state != State::Absent)).await
+            })
+            .0
+        }
+    };
+    authority::keep_up(host)?;
+    let (before, seen) = (host.own_record()?, host.seen(groups));
+    let mut after = Record::clone(&before);
+    change.apply(&mut after, &seen, ca::seconds())?;
+    if after.needed_format() > before.version.format {
+        host.check_all_keep(after.needed_format())?;
+    }
+    match change {
+        Change::Invite { host: new, .. } if before.members.contains_key(&new.name) => {
+            check_is_down(host, &before, &new.name).await?
+        }
+        Change::AddPool { name, .. } if !before.pools.contains_key(name) => {
+            check_new_pool(host, &after, *name).await?
+        }
+        Change::RemovePool { name, is_forced }
+            if before.pools.get(name).is_some_and(|it| it.phase == Phase::Active) =>
+        {
+            Box::pin(check_is_empty(host, *name, *is_forced)).await?;
+        }
+        _ => {}
+    }
+    let lockd_keys = check_hosts(host, &before, &after).await?;
+    if is_trial {
+        return Ok(());
+    }
+    let directory = Directory::open(&before.authority_dir)?;
+    host.change(|record| {
+        let is_like = |other: &Record| {
+            let duties = [&*record, other].map(|it| it.members.values().map(|member| &member.duties));
+            let [own, others] = duties;
+            own.eq(others) && record.pools == other.pools
+        };
+        if after != *before && !is_like(&before) && !is_like(&after) {
+            fail!(Busy, "the members have just changed; try again");
+        }
+        change.apply(record, &seen, ca::seconds())?;
+        lockd_keys.iter().try_for_each(|(name, key)| directory.certify(record, name, Role::Lockd, key))
+    })
+}
+
+/// Asks the hosts that a change affects. Returns the public key of each new lockd.
+async fn check_hosts(host: &Daemon, before: &Record, after: &Record) -> anyhow::Result<Vec<(Name, Vec<u8>)>> {
+    let mut lockd_keys = Vec::new();
+    for (name, new) in &after.members {
+        let (old, at) = (before.member(name)?, after.host(name)?);
+        if (&new.address, new.resolved) != (&old.address, old.resolved) {
+            let checked = host.ask::<()>(&at, &Request::CheckAddress(at.clone())).await;
+            checked.with_context(|| format!("{name} must have its new address first"))?;
+        }
+        if new.state == State::Leaving && old.state != State::Leaving {
+            check_has_no_guests(host, name).await?;
+        }
+        let is_new = |service: &Service| new.duty(*service) == Some(Duty::Adding) && !old.runs(*service);
+        for service in before.services().into_iter().filter(is_new) {
+            gossip::exchange(host, &at).await;
+            let key: Option<_> = host
+                .ask(&at, &Request::Prepare(service))
+                .await
+                .with_context(|| format!("{name} cannot take a {service}"))?;
+            lockd_keys.extend(key.map(|key| (name.clone(), key)));
+        }
+    }
+    Ok(lockd_keys)
+}
+
+/// Without a server nothing is known, and the host itself checks before it stops.
+pub(super) async fn check_has_no_guests(host: &Daemon, name: &Name) -> anyhow::Result<()> {
+    let pools = Cluster::new(&host.layout.run).pools();
+    let statuses = join_all(pools.iter().map(|pool| Box::pin(pool.status()))).await;
+    let mut volumes = statuses.into_iter().flatten().flat_map(|status| status.volumes).flatten();
+    match volumes.find(|volume| volume.attachments.iter().any(|by| by.node == *name && by.is_present)) {
+        Some(volume) => {
+            fail!(Busy, "{} is attached on {name}; stop or migrate the guests there first", volume.name)
+        }
+        None => Ok(()),
+    }
+}
+
+/// A member whose host daemon alone is down must not lose its certificates to another machine.
+async fn check_is_down(host: &Daemon, record: &Record, name: &Name) -> anyhow::Result<()> {
+    let status = Box::pin(Cluster::new(&host.layout.run).node_status()).await;
+    if status.is_ok_and(|status| status.nodes.iter().any(|node| node.name == *name && node.agent.is_some())) {
+        fail!(Exists, "{name} is a member, and its agent is running; a new host needs a name of its own");
+    }
+    // A reinstalled host could not release them, nor be fenced once it runs.
+    for pool in record.live_pools().into_iter().filter(|(_, pool)| pool.needs_fencing()).map(|(pool, _)| pool)
+    {
+        let volumes = Box::pin(Cluster::new(host.layout.of_pool(pool).run).status())
+            .await
+            .ok()
+            .and_then(|status| status.volumes);
+        let is_held = |volume: &&Volume| {
+            volume
+                .attachments
+                .iter()
+                .map(|by| &by.node)
+                .chain(volume.owners.iter().map(Owner::node))
+                .any(|node| node == name)
+        };
+        if let Some(volume) = volumes.iter().flatten().find(is_held) {
+            fail!(
+                Busy,
+                "{name} still holds {}; make sure that its former system is off, and run csnap{} node fence {name} --fenced",
+                volume.name,
+                pool.option()
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn check_new_pool(host: &Daemon, record: &Record, name: PoolName) -> anyhow::Result<()> {
+    let check = async |node: &Name| {
+        let has_replica = record.member(node)?.runs(Service::Store(name));
+        let request = Request::CheckPool { name, pool: record.live_pool(name)?, has_replica };
+        host.ask::<()>(&record.host(node)?, &request)
+            .await
+            .with_context(|| format!("{node} cannot use the pool"))
+    };
+    try_join_all(record.members.keys().filter(|node| host.answers(node)).map(check)).await.map(drop)
+}
+
+async fn check_is_empty(host: &Daemon, name: PoolName, is_forced: bool) -> anyhow::Result<()> {
+    let pool = Cluster::new(host.layout.of_pool(name).run);
+    let listed =
+        timeout(LISTS_WITHIN, async { anyhow::Ok((pool.volumes().await?, pool.trash().await?)) }).await;
+    match listed.context("its server does not answer").flatten() {
+        Ok((volumes, _)) if !volumes.is_empty() => {
+            let others =
+                if volumes.len() > 1 { format!(" and {} more", volumes.len() - 1) } else { String::new() };
+            fail!(
+                Busy,
+                "the pool {name} has the volume {}{others}; move or delete its volumes first",
+                volumes[0].name
+            )
+        }
+        Ok((_, trash)) if !trash.is_empty() => {
+            fail!(
+                Busy,
+                "the pool {name} has volumes in its trash; see csnap{} trash list, and empty it first",
+                name.option()
+            )
+        }
+        Err(error) if !is_forced => {
+            fail!(
+                Unavailable,
+                "cannot tell whether the pool {name} has volumes: {}; to give it up anyway, add --force",
+                one_line(&error)
+            )
+        }
+        _ => Ok(()),
+    }
+}

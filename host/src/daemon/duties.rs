@@ -1,0 +1,155 @@
+//! Sets this host's lockd and stores up, and retires them.
+//!
+//! Invariant: a lockd or a store is stopped only when its group's leader confirms that it is no member. Its data is deleted only to
+//! make room for a new one.
+
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use csnap::internal::{fail, pool};
+use csnap_proto::Role;
+use csnap_transport::certificate::{new_key, public_key};
+use tokio::time::timeout;
+
+use super::last_copy;
+use super::state::Daemon;
+use crate::core::record::{Duty, Record};
+use crate::core::service::Service;
+use crate::groups;
+use crate::machine::applied::Applied;
+use crate::machine::files::{self, Addresses, DAEMONS, Template};
+use crate::machine::replica_dir;
+use crate::wire::CONNECT_WITHIN;
+
+pub(super) async fn apply(
+    host: &Daemon,
+    record: &Record,
+    service: Service,
+    applied: &mut Applied,
+) -> anyhow::Result<()> {
+    let (layout, daemon) = (&host.layout, service.daemon());
+    let has_file = files::config(layout, &daemon).exists();
+    // Otherwise the operator has set it up again by hand.
+    let was_running = applied.addresses_of(service.pool()).is_none_or(|before| before.runs(service));
+    match record.member(&host.node)?.duty(service) {
+        Some(Duty::Adding) if !has_file => take_on(host, record, service, applied).await?,
+        Some(Duty::Retired) if has_file && was_running => {
+            check_is_no_member(host, record, service).await?;
+            applied.obsolete.insert(service);
+            applied.restarts.insert(daemon.clone());
+            applied.write(layout)?;
+            host.manager.retire(&daemon).await?;
+        }
+        Some(Duty::Active) if has_file => drop(applied.obsolete.remove(&service)),
+        _ => {}
+    }
+    Ok(())
+}
+
+pub(super) async fn check_is_no_member(
+    host: &Daemon,
+    record: &Record,
+    service: Service,
+) -> anyhow::Result<()> {
+    let group = groups::look_at(&host.tls, record, service).await;
+    ensure!(
+        group.is_some_and(|group| !group.seats.contains_key(&host.node)),
+        "no leader confirms that its old {service} is no longer needed"
+    );
+    Ok(())
+}
+
+/// Checks that this host can take on a service. For lockd, returns the public key that needs a certificate.
+pub(super) async fn prepare(host: &Daemon, service: Service) -> anyhow::Result<Option<Vec<u8>>> {
+    let (record, file) = (host.record()?, files::config(&host.layout, &service.daemon()));
+    ensure!(record.services().contains(&service), "the pool is not replicated");
+    ensure!(!files::is_customised(&host.layout), "its agent.toml has other ports than the standard ones");
+    if file.exists() {
+        fail!(Exists, "it has {}; stop that daemon, and remove the file", file.display());
+    }
+    let dir = host.manager.dir_in(&record, service)?;
+    if replica_dir::entries(&dir).next().is_some()
+        && !Applied::read(&host.layout).obsolete.contains(&service)
+        && !is_replica_from_before_removal(host, &record, service, &dir).await
+    {
+        fail!(Exists, "{} is not empty; remove everything in it, hidden files too", dir.display());
+    }
+    if service == Service::Lockd {
+        return lockd_key(host).map(Some);
+    }
+    replica_dir::check_is_own(&dir).and(replica_dir::check_prepared(&file, &dir)).map(|()| None)
+}
+
+/// The public key. The private one is made if need be.
+pub(super) fn lockd_key(host: &Daemon) -> anyhow::Result<Vec<u8>> {
+    let file = files::credential(&host.layout.config, Role::Lockd, &host.node, "key");
+    let (key, group) = (new_key().map_err(anyhow::Error::msg)?, host.manager.account()?.map(|(_, gid)| gid));
+    files::write_unless_present(&file, &key, DAEMONS, group)?;
+    public_key(&files::text(&file)).map_err(anyhow::Error::msg)
+}
+
+/// A host that was removed and then reinstalled still has its disk, but no note of what is on it.
+async fn is_replica_from_before_removal(
+    host: &Daemon,
+    record: &Record,
+    service: Service,
+    dir: &Path,
+) -> bool {
+    let is_of_this_pool = async {
+        let addresses = Addresses::of(record, &host.node, service.pool())?;
+        let location = files::replicated_pool(&addresses.replicas, addresses.slot);
+        let id = timeout(CONNECT_WITHIN, Box::pin(pool::open(Path::new(&location)))).await??.id().to_string();
+        ensure!(files::text(&dir.join("pool.toml")).contains(&id));
+        check_is_no_member(host, record, service).await
+    };
+    record.removed.contains(&host.node) && replica_dir::has_replica(dir) && is_of_this_pool.await.is_ok()
+}
+
+async fn take_on(
+    host: &Daemon,
+    record: &Record,
+    service: Service,
+    applied: &mut Applied,
+) -> anyhow::Result<()> {
+    let (layout, dir) = (&host.layout, host.manager.dir_in(record, service)?);
+    if is_replica_from_before_removal(host, record, service, &dir).await {
+        applied.obsolete.insert(service);
+        applied.write(layout)?;
+    }
+    if applied.obsolete.contains(&service) && replica_dir::entries(&dir).next().is_some() {
+        check_is_no_member(host, record, service).await?;
+        if replica_dir::has_replica(&dir) {
+            let otherwise = format!(
+                "move everything out of {} to keep it, or delete the damaged volume with --now",
+                dir.display()
+            );
+            last_copy::check(host, record, service.pool(), &host.node, &otherwise).await?;
+        }
+        let old = dir.clone();
+        tokio::task::spawn_blocking(move || empty(&old))
+            .await?
+            .with_context(|| format!("cannot empty {}", dir.display()))?;
+    }
+    applied.obsolete.remove(&service);
+    applied.restarts.insert(service.daemon());
+    // If the change is given up before this round ends, the next round must retire the daemon.
+    if let Some(before) = applied.addresses_of(service.pool()) {
+        let hosts = if service == Service::Lockd { &mut before.lockds } else { &mut before.replicas };
+        *hosts = vec![before.own.clone()];
+    }
+    applied.write(layout)?;
+    let addresses = &Addresses::of(record, &host.node, service.pool())?;
+    host.manager.set_up(service, &dir, &Template { layout, addresses, settings: &record.settings }).await
+}
+
+/// The daemons' user could have put a link in the directory's place.
+fn empty(dir: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !dir.is_symlink() || replica_dir::entries(dir).next().is_none(),
+        "it is a symbolic link; empty it by hand"
+    );
+    for entry in replica_dir::entries(dir) {
+        if entry.is_dir() { std::fs::remove_dir_all(entry) } else { std::fs::remove_file(entry) }?;
+    }
+    Ok(())
+}

@@ -1,0 +1,107 @@
+//! The systemd units of an installed host.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use csnap::internal::binary;
+use tokio::process::Command;
+
+use super::files::{self, PUBLIC, write_unless_present};
+
+/// The package's own files, for a binary that was installed without the package. `online` comes last.
+const UNITS: [(&str, &str); 6] = [
+    ("store", include_str!("../../../packaging/csnap-store.service")),
+    ("lockd", include_str!("../../../packaging/csnap-lockd.service")),
+    ("agent", include_str!("../../../packaging/csnap-agent.service")),
+    ("devices", include_str!("../../../packaging/csnap-devices.service")),
+    ("host", include_str!("../../../packaging/csnap-host.service")),
+    ("online", include_str!("../../../packaging/csnap-online.service")),
+];
+
+/// The daemons that each pool has, in the order of their start.
+pub(crate) const OF_A_POOL: [&str; 3] = ["store", "agent", "devices"];
+
+const PACKAGED_BINARY: &str = "/usr/bin/csnap";
+const UNIT_DIR: &str = "/etc/systemd/system";
+
+pub(super) fn name(daemon: &str) -> String {
+    format!("csnap-{daemon}.service")
+}
+
+fn with_own_binary(text: &str) -> anyhow::Result<String> {
+    Ok(text.replace(PACKAGED_BINARY, &quoted(binary::path()?)))
+}
+
+pub(super) async fn start_all() -> anyhow::Result<()> {
+    for (daemon, text) in
+        UNITS.iter().filter(|(daemon, _)| !Path::new("/lib/systemd/system").join(name(daemon)).exists())
+    {
+        write_unless_present(&Path::new(UNIT_DIR).join(name(daemon)), &with_own_binary(text)?, PUBLIC, None)?;
+    }
+    let [daemons @ .., online] = UNITS.map(|(daemon, _)| name(daemon));
+    systemctl(["enable", "--now"].into_iter().chain(daemons.iter().map(String::as_str))).await?;
+    // It waits for the pool, which may need hosts that are not installed yet.
+    systemctl(["enable", "--now", "--no-block", &online]).await
+}
+
+/// The template of the further pools, from the unit of the first.
+fn template(unit: &str) -> String {
+    let text = OF_A_POOL
+        .iter()
+        .fold(unit.to_owned(), |text, kind| text.replace(&name(kind), &name(&format!("{kind}@%i"))));
+    let text = text
+        .replace("/etc/csnap/", "/etc/csnap/pools/%i/")
+        .replace("\nDocumentation=", " (pool %i)\nBefore=csnap-online.service\nDocumentation=")
+        .replace("\nRuntimeDirectory=csnap\n", "\nRuntimeDirectory=csnap csnap/pools/%i\n");
+    format!("# csnap-host writes this file. Put changes into a drop-in.\n{text}")
+}
+
+/// Returns whether one was missing, as they are after the package was removed.
+pub(super) async fn write_templates() -> anyhow::Result<bool> {
+    let (mut was_missing, mut is_new) = (false, false);
+    for (kind, text) in UNITS.iter().filter(|(kind, _)| OF_A_POOL.contains(kind)) {
+        let file = Path::new(UNIT_DIR).join(name(&format!("{kind}@")));
+        was_missing |= !file.exists();
+        is_new |= files::write(&file, &with_own_binary(&template(text))?, PUBLIC, None)?;
+    }
+    if is_new {
+        systemctl(["daemon-reload"]).await?;
+    }
+    Ok(was_missing)
+}
+
+/// The drop-in that names the directory which a daemon needs.
+pub(super) fn mount_file(daemon: &str) -> PathBuf {
+    Path::new(UNIT_DIR).join(name(daemon) + ".d/pool.conf")
+}
+
+/// Has a daemon wait at boot until a directory is mounted.
+pub(super) async fn wait_for_mount(daemon: &str, dir: &Path) -> anyhow::Result<()> {
+    let file = mount_file(daemon);
+    std::fs::create_dir_all(file.parent().expect("it lies in a directory"))?;
+    write_unless_present(&file, &format!("[Unit]\nRequiresMountsFor={}\n", quoted(dir)), PUBLIC, None)?;
+    systemctl(["daemon-reload"]).await
+}
+
+/// For a unit file.
+fn quoted(path: &Path) -> String {
+    format!("\"{}\"", path.to_string_lossy().replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%"))
+}
+
+pub(super) async fn systemctl(arguments: impl IntoIterator<Item = &str>) -> anyhow::Result<()> {
+    must_run(Command::new("systemctl").args(arguments)).await
+}
+
+/// Ends the program if the future is dropped.
+pub(crate) async fn must_run(command: &mut Command) -> anyhow::Result<()> {
+    let program = command.as_std().get_program().display().to_string();
+    let output =
+        command.kill_on_drop(true).output().await.with_context(|| format!("cannot run {program}"))?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(
+        output.status.success(),
+        "{program} failed: {}",
+        said.rsplit("csnap: ").next().unwrap_or_default()
+    );
+    Ok(())
+}

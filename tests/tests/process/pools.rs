@@ -1,0 +1,91 @@
+//! Further pools, moving a volume, and a recovery, without systemd. `tests/nemesis/growth` does more under systemd.
+
+use serde_json::{Value, json};
+
+use super::clients::must;
+use super::install::Hosts;
+use super::writer::Writer;
+
+fn json_of(hosts: &Hosts, line: &str) -> Value {
+    serde_json::from_str(&hosts.csnap("n1", &format!("--json {line}")).expect(line)).expect("JSON")
+}
+
+fn qemu_io(hosts: &Hosts, host: &str, pool: &str, target: &str, command: &str) {
+    let uri = hosts.csnap(host, &format!("--pool-name {pool} attach {target}")).expect("it exists");
+    let access = if command.starts_with("read") { "-rf" } else { "-f" };
+    must("qemu-io", &[access, "raw", "-c", command, uri.trim()]);
+}
+
+#[test]
+fn a_volume_moves_to_another_pool_with_all_that_it_has() {
+    let hosts = Hosts::new("move");
+    let csnap = |line: &str| hosts.csnap("n1", line);
+    csnap("cluster init --pool pool --out ca n1=10.77.0.1").unwrap();
+    hosts.install("n1");
+    assert!(csnap("pool add ssd --replicated /ssd").unwrap_err().contains("mount the disk"));
+    assert!(csnap("pool add ssd --pool pool/inside").unwrap_err().contains("choose a place outside"));
+    std::fs::create_dir(hosts.root("n1").join("ssd")).unwrap();
+    csnap("pool add ssd --replicated /ssd").unwrap();
+    assert!(csnap("--pool-name sdd volume list").unwrap_err().contains("it has default, ssd"));
+
+    csnap("volume create v --size 4M --label tier=gold").unwrap();
+    for (byte, name) in [(1, "a"), (2, "b")] {
+        qemu_io(&hosts, "n1", "default", "v", &format!("write -P {byte} 0 64k"));
+        csnap(&format!("snapshot create v@{name}")).unwrap();
+    }
+    csnap("clone v@a child").unwrap();
+    csnap("schedule set v --every 30d --keep 3").unwrap();
+    qemu_io(&hosts, "n1", "default", "v", "write -P 3 0 64k");
+    let guest = Writer::start(&hosts.run_dir("n1").join("nbd.sock"), "child", 16);
+    assert!(csnap("volume move child --to ssd").unwrap_err().contains("in use"));
+    guest.stop_and_verify();
+    csnap("--pool-name ssd volume create v --size 1M").unwrap();
+    assert!(csnap("volume move v --to ssd").unwrap_err().contains("has a volume v too"));
+    csnap("--pool-name ssd volume delete v --now").unwrap();
+
+    for _ in 0..2 {
+        csnap("volume move v --to ssd").unwrap();
+    }
+    for (byte, target) in [(1, "v@a"), (2, "v@b"), (3, "v")] {
+        qemu_io(&hosts, "n1", "ssd", target, &format!("read -P {byte} 0 64k"));
+    }
+    assert_eq!(json_of(&hosts, "--pool-name ssd volume list")[0]["labels"], json!({ "tier": "gold" }));
+    assert!(csnap("--pool-name ssd schedule list").unwrap().contains("30d"));
+    assert!(!csnap("--pool-name ssd snapshot list v").unwrap().contains("csnap-move"));
+    qemu_io(&hosts, "n1", "default", "child", "read -P 0 1M 64k");
+    let pools = json_of(&hosts, "pool list");
+    assert_eq!(
+        [&pools[0]["volumes"], &pools[1]["volumes"], &pools[1]["replicas"]],
+        [&json!(1), &json!(1), &json!(["n1"])]
+    );
+    assert!(csnap("metrics").unwrap().contains(r#"csnap_volume_size_bytes{volume="v",pool="ssd"}"#));
+
+    assert!(csnap("pool remove ssd --force").unwrap_err().contains("has the volume v"));
+    csnap("--pool-name ssd volume delete v --recursive").unwrap();
+    assert!(csnap("pool remove ssd").unwrap_err().contains("trash"));
+    csnap("--pool-name ssd trash empty").unwrap();
+    csnap("pool remove ssd").unwrap();
+    assert_eq!(json_of(&hosts, "pool list").as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn the_second_of_two_hosts_recovers_without_the_authority_and_the_first_joins_again() {
+    let hosts = Hosts::new("recover");
+    hosts.csnap("n1", "cluster init --replicated /replica --out ca n1=10.77.0.1 n2=10.77.0.2").unwrap();
+    ["n1", "n2"].into_iter().for_each(|host| hosts.install(host));
+    hosts.csnap("n2", "volume create v --size 4M").unwrap();
+    assert!(hosts.csnap("n2", "cluster recover --yes").unwrap_err().contains("nothing needs a recovery"));
+    qemu_io(&hosts, "n2", "default", "v", "write -P 7 0 1M");
+    hosts.csnap("n2", "store scrub").unwrap();
+
+    hosts.stop(&["n1"]);
+    assert!(hosts.csnap("n2", "cluster recover").unwrap_err().contains("add --yes"));
+    hosts.csnap("n2", "cluster recover --yes").unwrap();
+    qemu_io(&hosts, "n2", "default", "v", "read -P 7 0 1M");
+    qemu_io(&hosts, "n2", "default", "v", "write -P 8 0 1M");
+
+    let token = hosts.csnap("n2", "cluster token n1=10.77.0.1").unwrap();
+    let joined = hosts.csnap("n1", &format!("cluster join {} --root n1", token.trim())).unwrap();
+    assert!(joined.contains("with a replica"), "{joined}");
+    qemu_io(&hosts, "n1", "default", "v", "read -P 8 0 1M");
+}
