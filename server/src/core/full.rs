@@ -65,7 +65,6 @@ impl ServerCore {
         let is_low = free_bytes < low_bytes;
         self.watch.spare_bytes = free_bytes.saturating_sub(low_bytes);
         self.watch.free_bytes = free_bytes;
-        self.summing.on_space_seen(free_bytes);
         // What comes and goes around the mark is one event.
         if is_low != was_low && (is_low || free_bytes >= low_bytes + low_bytes / 8) {
             self.watch.is_low = is_low;

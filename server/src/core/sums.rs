@@ -11,8 +11,8 @@ use super::{Out, Output, ServerCore};
 use crate::extents::Extents;
 use crate::state::Record;
 
-/// What could not be summed is tried again after this: there may be space by then, or another medium.
-const AGAIN: Duration = Duration::from_secs(600);
+/// A layer that failed is tried again after as long as the failures have lasted, but at least this often. The pool may have been full.
+const AGAIN_MAX: Duration = Duration::from_secs(600);
 
 /// The next layer after one that could not be summed, which may have the same trouble.
 const NEXT_AFTER_FAILURE: Duration = Duration::from_secs(10);
@@ -24,8 +24,8 @@ pub(super) struct Summing {
     /// The layer whose chunks are being listed, the next map page, and what was found so far.
     listing: Option<(Layer, u64, Extents)>,
     failed: BTreeSet<Layer>,
-    /// The least free space that was seen since just before the first of those failures.
-    free_bytes_min: u64,
+    /// The oldest failure that still matters.
+    first_failure: Option<(Layer, Time)>,
     again: Time,
     next: Time,
 }
@@ -33,15 +33,6 @@ pub(super) struct Summing {
 impl Summing {
     pub(super) fn has_failed(&self, layer: Layer) -> bool {
         self.failed.contains(&layer)
-    }
-
-    /// The failures may have been for lack of space, and a merge may be waiting for those checksums.
-    pub(super) fn on_space_seen(&mut self, free_bytes: u64) {
-        if free_bytes / 2 > self.free_bytes_min {
-            self.failed.clear();
-        }
-        self.free_bytes_min =
-            if self.failed.is_empty() { free_bytes } else { self.free_bytes_min.min(free_bytes) };
     }
 }
 
@@ -104,7 +95,10 @@ impl ServerCore {
             self.record(Record::LayerSummed { layer });
         } else if self.needs_checksums(layer) {
             self.summing.failed.insert(layer);
-            self.summing.again = self.now.after(AGAIN);
+            let first = self.summing.first_failure.filter(|(first, _)| self.needs_checksums(*first));
+            let (_, since) = *self.summing.first_failure.insert(first.unwrap_or((layer, self.now)));
+            self.summing.again =
+                self.now.after(self.now.since(since).clamp(2 * NEXT_AFTER_FAILURE, AGAIN_MAX));
             self.summing.next = self.now.after(NEXT_AFTER_FAILURE);
         }
     }
