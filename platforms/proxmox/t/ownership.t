@@ -12,7 +12,10 @@ my $PLUGIN = 'PVE::Storage::Custom::CsnapPlugin';
 Lab::start();
 
 subtest 'each storage gets its own owner' => sub {
-    my @added = ({}, {}, { 'csnap-owner' => 'chosen' });
+    my @added = ({}, {}, { 'csnap-owner' => 'chosen' }, { 'csnap-owner' => 'lab', 'csnap-pool' => 'ssd' });
+    no warnings 'redefine';    ## no critic (ProhibitNoWarnings)
+    local *PVE::Storage::config = sub { Lab::config() };
+    like eval { $PLUGIN->on_add_hook('twin', { 'csnap-owner' => 'lab' }); 1 } // $@, qr/'one' has this/, 'an owner in use is refused';
     $PLUGIN->on_add_hook('same.id', $_) for @added;
     isnt $added[0]{'csnap-owner'}, $added[1]{'csnap-owner'}, 'two clusters can use one storage ID';
     is $added[2]{'csnap-owner'}, 'chosen', 'a chosen owner stays';

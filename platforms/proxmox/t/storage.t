@@ -34,6 +34,8 @@ subtest 'allocate, list, grow and free' => sub {
 
     pve(volume_resize => $disks[0], 3 << 40, 0);
     is size($disks[0]), 3 << 40, 'a disk grows';
+    pve(volume_resize => $disks[1], 601 * 1024, 0);
+    is size($disks[1]), 604 * 1024, 'by whole blocks, which is possible under a guest';
     like refusal(volume_resize => $disks[0], $MIB, 0), qr/shrink/, 'a disk does not shrink';
 
     pve(volume_snapshot => $disks[0], 'left');
@@ -94,8 +96,26 @@ subtest 'templates, linked clones and renames' => sub {
     my $leaf = pve(vdisk_clone => $nested, 107);
     is $leaf, 'one:base-106-disk-0/vm-107-disk-0', 'a clone becomes a template';
     ok holds($leaf, 4), 'clones have the data';
+    csnap(qw(volume flatten lab.vm-107-disk-0));
+    is_deeply listed('one', 107), [$leaf], 'a clone keeps its ID when it is independent, as after a restore';
+    csnap(qw(snapshot delete lab.base-106-disk-0@proxmox.base));
+    ok holds(pve(vdisk_clone => $nested, 107), 4), 'a template that has lost its snapshot can be cloned';
+    pve(vdisk_free => "$nested/vm-107-disk-1" =~ s{base-104-disk-0/}{}r);
     pve(vdisk_free => $_) for $leaf, $nested, $base;
     is_deeply [grep {/base/} listed('one')->@*], [], 'templates are freed after their clones';
+};
+
+subtest 'a guest is destroyed while its snapshot is read' => sub {
+    my $disk = allocate(112);
+    pve(volume_snapshot => $disk, 'nightly');
+    my $uri = 'nbd+unix:///lab.vm-112-disk-0@nightly?socket=' . Lab::work() . '/cluster/n2/nbd.sock';
+    my $reader = Lab::spawn('reader', qw(qemu-io -r -f raw -c), 'sleep 600000', $uri);
+    Lab::wait_until('it reads', sub { csnap(qw(volume show lab.vm-112-disk-0))->{attached}->@* });
+    pve(vdisk_free => $disk);
+    is allocate(112), $disk, 'the next guest with that ID gets a new disk';
+    Lab::stop($reader);
+    Lab::wait_until('the trash has it', sub { pve('storage_info'); JSON::encode_json(csnap(qw(trash list))) =~ /freed/ });
+    is_deeply listed('one', 112), [$disk], 'which stays';
 };
 
 subtest 'copy, export and import' => sub {

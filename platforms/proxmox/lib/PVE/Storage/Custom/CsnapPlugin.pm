@@ -22,6 +22,12 @@ my $API_MAX = 15;
 # The snapshot that linked clones start from. Proxmox allows no dot in a user's snapshot name.
 my $BASE = 'proxmox.base';
 
+# A linked clone's template. Unlike its parent in csnap, the label survives a restore and a flatten.
+my $TEMPLATE_LABEL = 'proxmox/template';
+
+# A volume that is attached grows only by whole blocks.
+my $BLOCK_BYTES = 4096;
+
 # The transfer format that directories, LVM and RBD have in common.
 my $STREAM = 'raw+size';
 
@@ -43,7 +49,8 @@ sub _volname ($template, $image) { return $template ? "$template/$image" : $imag
 
 sub _template_of ($pool, $volume) {
     my ($parent) = ($volume->{clone_of} // '') =~ /\A(.+)\@\Q$BASE\E\z/x;
-    my ($template) = grep {/\Abase-/x} $pool->image($parent // '');
+    my ($labelled) = ($volume->{labels}{$TEMPLATE_LABEL} // '') =~ /\A(base-\d+-[\w.-]+)\z/ax;
+    my ($template) = grep {/\Abase-/x} $labelled // $pool->image($parent // '');
     return $template;
 }
 
@@ -95,7 +102,11 @@ sub options (@) {
 # Two Proxmox clusters on one pool may well use the same storage ID and the same guest IDs.
 sub on_add_hook ($class, $storeid, $scfg, @) {
     $scfg->{'csnap-owner'} //= sprintf '%.32s-%08x', $storeid =~ tr/./-/r, int rand 2**32;
-    _pool($storeid, $scfg);    # Refuses invalid options.
+    my ($pool, $all) = (_pool($storeid, $scfg), PVE::Storage::config()->{ids});
+    for my $other (grep { $_ ne $storeid && $all->{$_}{type} eq type() } sort keys %$all) {
+        die "the storage '$other' has this csnap-owner, and would share its disks; remove it first\n"
+            if $pool->has_same_volumes(_pool($other, $all->{$other}));
+    }
     return;
 }
 
@@ -103,8 +114,10 @@ sub activate_storage (@) { return 1 }
 sub deactivate_storage (@) { return 1 }
 
 sub status ($class, $storeid, $scfg, @) {
-    my $space = _pool($storeid, $scfg)->poll('status')->{pool}
-        // die "csnap storage '$storeid': no server answers; check `csnap health`\n";
+    my $pool = _pool($storeid, $scfg);
+    my $status = $pool->poll('status');
+    my $space = $status->{pool} // die "csnap storage '$storeid': no server answers; check `csnap health`\n";
+    $pool->delete_freed($status->{volumes} // []);
     my ($free, $used) = map { $_ // 0 } $space->@{qw(free_bytes used_bytes)};
     return ($free + $used, $free, $used, 1);
 }
@@ -176,7 +189,10 @@ sub free_image ($class, $storeid, $scfg, $volname, @) {
     my $name = $pool->name($image);
     PVE::Storage::Custom::Csnap::Devices::detach_with_snapshots($pool, $name);
     my $is_scratch = $image =~ /\Avm-\d+-(?:cloudinit\z|fleece-|state-)/x;
-    $pool->run(qw(volume delete --recursive), $is_scratch ? '--now' : (), $name);
+    return if eval { $pool->run(qw(volume delete --recursive), $is_scratch ? '--now' : (), $name) };
+    my $refusal = $@;
+    # Proxmox tries only once, and may give the guest's ID to another.
+    die $refusal if !$pool->free_later($image);    ## no critic (RequireCarping)
     return;
 }
 
@@ -186,7 +202,9 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap
     die "cannot resize the template $volname; resize its clones\n" if $is_template;
     my $pool = _pool($storeid, $scfg);
     my ($name, $bytes) = ($pool->name($image), checked(size => $size));
-    die "cannot shrink $volname\n" if $bytes < $pool->get($image)->{size_bytes};
+    my $before = checked(size => $pool->get($image)->{size_bytes});
+    $bytes = checked(size => $bytes + -$bytes % $BLOCK_BYTES) if $bytes != $before;
+    die "cannot shrink $volname\n" if $bytes < $before;
     $pool->run(qw(volume resize --size), $bytes, $name);
     if (PVE::Storage::Custom::Csnap::Devices::is_attached($pool, $name)) {
         PVE::Storage::Custom::Csnap::Devices::attach($pool, $name);    # Waits for the new size.
@@ -224,7 +242,10 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapshot = undef, @)
     my $pool = _pool($storeid, $scfg);
     my $source = $pool->owned($image, $snapshot || $BASE);
     my $clone = $class->find_free_diskname($storeid, $scfg, $vmid);
-    $pool->run(qw(clone --label), $pool->label, $source, $pool->name($clone));
+    # A restored template lacks that snapshot. A template never changes, so it can be taken again.
+    $pool->run(qw(snapshot create --if-not-exists), $source) if !$snapshot;
+    my @labels = ($pool->label, $snapshot ? () : "$TEMPLATE_LABEL=$image");
+    $pool->run('clone', (map { ('--label', $_) } @labels), $source, $pool->name($clone));
     return $snapshot ? $clone : _volname($image, $clone);
 }
 
@@ -279,8 +300,12 @@ sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, 
 
 # Proxmox does not say whether it will use `path` or `qemu_blockdev_options`, so both must work.
 sub activate_volume ($class, $storeid, $scfg, $volname, $snapshot = undef, @) {
-    my $pool = _pool($storeid, $scfg);
-    my $name = $pool->owned(_image($volname), $snapshot);
+    my ($pool, $image) = (_pool($storeid, $scfg), _image($volname));
+    my ($volume, $name) = ($pool->get($image), $pool->name($image, $snapshot));
+    # Earlier releases did not label their linked clones.
+    if (my $template = !$volume->{labels}{$TEMPLATE_LABEL} && _template_of($pool, $volume)) {
+        $pool->run(qw(volume label), $pool->name($image), "$TEMPLATE_LABEL=$template");
+    }
     PVE::Storage::Custom::Csnap::Devices::attach($pool, $name) if _uses_devices($scfg);
     return 1;
 }

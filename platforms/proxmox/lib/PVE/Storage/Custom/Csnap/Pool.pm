@@ -10,6 +10,7 @@ use v5.36;
 
 use Exporter qw(import);
 use JSON qw(decode_json);
+use List::Util qw(any);
 use PVE::Tools ();
 
 our @EXPORT_OK = qw(checked);
@@ -47,6 +48,7 @@ sub new ($class, $storeid, $scfg) {
     return bless {
         storeid => checked('storage ID', $storeid),
         owner => checked('csnap-owner', $scfg->{'csnap-owner'}),
+        pool => $pool,
         dir => $pool eq 'default' ? $dir : "$dir/pools/$pool",
     }, $class;
 }
@@ -54,6 +56,10 @@ sub new ($class, $storeid, $scfg) {
 sub storeid ($self) { return $self->{storeid} }
 sub label ($self) { return "$LABEL=$self->{owner}" }
 sub nbd_socket ($self) { return "$self->{dir}/nbd.sock" }
+
+sub has_same_volumes ($self, $other) {
+    return $self->{owner} eq $other->{owner} && $self->{pool} eq $other->{pool};
+}
 
 # Runs csnap, and returns its decoded output, or nothing if it fails with the code `tolerate`.
 # The other options are those of run_command.
@@ -121,6 +127,26 @@ sub find ($self, $image, %options) {
 sub get ($self, $image, %options) {
     return $self->find($image, %options)
         // die "csnap storage '$self->{storeid}': $image does not exist\n";
+}
+
+# Takes a volume that only a hold or a reader of a snapshot keeps out of Proxmox's sight. Returns whether it is such a volume.
+sub free_later ($self, $image) {
+    my $volume = $self->get($image);
+    return 0 if $volume->{owners}->@* || any { !defined $_->{snapshot} } $volume->{attached}->@*;
+    my $name = sprintf '%s.freed-%d.%.60s', $self->{owner}, time, checked('image name', $image);
+    $self->run(qw(volume rename), $self->name($image), $name);
+    warn "csnap: $image is still held or read; it is renamed to $name, and deleted once it is free\n";
+    return 1;
+}
+
+# Those that are still in use are tried again at the next call.
+sub delete_freed ($self, $volumes) {
+    my @own = grep { ($_->{labels}{$LABEL} // '') eq $self->{owner} && !$_->{attached}->@* } @$volumes;
+    for my $name (map { $_->{name} =~ /\A(\Q$self->{owner}\E[.]freed-\d+[.][\w.-]+)\z/ax } @own) {
+        my %options = (timeout => $POLL_SECONDS, tolerate => 'busy');
+        eval { $self->run_with(\%options, qw(volume delete --recursive --if-exists), $name); 1 } or last;
+    }
+    return;
 }
 
 # As `name`, but dies unless the volume exists and is this storage's.
