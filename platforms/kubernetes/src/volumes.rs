@@ -4,6 +4,7 @@ use bpfman_csi::v1::volume_content_source::{SnapshotSource, Type as Source, Volu
 use bpfman_csi::v1::*;
 use csnap::{DeleteOptions, Layout, Name, Target, VolumeOptions};
 use csnap_proto::limits::VOLUME_BYTES_MAX;
+use csnap_proto::message::label::RESERVED;
 
 use crate::driver::{Driver, label, live};
 use crate::error::{Result, fail, found};
@@ -78,24 +79,45 @@ impl Driver {
         cloned
     }
 
-    /// A snapshot that anyone asked for outlives the volume. Without such a snapshot, the volume goes to the trash.
+    /// The volume goes to the trash. A snapshot that anyone asked for must outlive it, so then a clone of its last state goes there instead.
     pub(crate) async fn delete_volume(&self, request: DeleteVolumeRequest) -> Result<DeleteVolumeResponse> {
-        let Ok(name) = required("the volume's id", &request.volume_id)?.parse() else {
+        let Ok(name) = required("the volume's id", &request.volume_id)?.parse::<Name>() else {
             return Ok(DeleteVolumeResponse {});
         };
         let _turn = self.begin([&name])?;
-        let Some(volume) = found(self.cluster.volume(&name).await)? else {
-            return Ok(DeleteVolumeResponse {});
-        };
-        self.check_deletable(&volume).await?;
-        let snapshots =
-            self.cluster.snapshots(Some(&name)).await?.into_iter().filter(|snapshot| !snapshot.is_deleted);
-        let (incidental, wanted): (Vec<_>, Vec<_>) = snapshots.partition(goes_with_its_volume);
-        // A recursive delete would also take a snapshot that has been created since the list.
-        self.delete_all(&incidental).await?;
-        let options = DeleteOptions::new().keep_snapshots(!wanted.is_empty());
-        found(self.cluster.delete_volume(&name, &options).await)?;
+        let hash = blake3::hash(name.as_str().as_bytes()).to_hex();
+        let stand_in = Name::new(format!("csi-deleting-{}", &hash[..32])).expect("digits and letters");
+        if let Some(volume) = found(self.cluster.volume(&name).await)? {
+            self.check_deletable(&volume).await?;
+            // An interrupted call has left it, and the volume may have been written since.
+            self.cluster.delete_volume(&stand_in, &DeleteOptions::new().now(true).if_exists(true)).await?;
+            self.delete_leaving(&volume, &stand_in).await?;
+        }
+        if found(self.cluster.rename_volume(&stand_in, &name).await)?.is_some() {
+            found(self.cluster.delete_volume(&name, &DeleteOptions::new().recursive(true)).await)?;
+        }
         Ok(DeleteVolumeResponse {})
+    }
+
+    async fn delete_leaving(&self, volume: &csnap::Volume, stand_in: &Name) -> Result<()> {
+        let (name, has_trash) = (&volume.name, !self.cluster.trash_period(None).await?.is_zero());
+        let snapshots =
+            self.cluster.snapshots(Some(name)).await?.into_iter().filter(|snapshot| !snapshot.is_deleted);
+        let (mut incidental, wanted): (Vec<_>, Vec<_>) = snapshots.partition(goes_with_its_volume);
+        let goes_whole = has_trash && wanted.is_empty();
+        incidental.retain(|snapshot| !goes_whole || snapshot.labels.contains_key(label::TEMPORARY));
+        self.delete_all(&incidental).await?;
+        if has_trash && !goes_whole {
+            let (last, mut labels) = (self.take_temporary(name, "last").await?.target, volume.labels.clone());
+            labels.retain(|key, _| !key.starts_with(RESERVED));
+            self.cluster.clone_snapshot_with(&last, stand_in, &VolumeOptions::new().labels(labels)).await?;
+            let limits = self.cluster.limit(name, None, None).await?;
+            self.cluster.limit(stand_in, limits.iops, limits.bytes_per_second).await?;
+            self.delete_temporary(&last).await?;
+        }
+        // Without the trash, a recursive delete would destroy a snapshot that has been created since the list.
+        let options = DeleteOptions::new().recursive(goes_whole).keep_snapshots(!wanted.is_empty());
+        found(self.cluster.delete_volume(name, &options).await).map(drop)
     }
 
     /// Before any snapshot is deleted.

@@ -207,3 +207,24 @@ async fn a_class_names_its_pool_and_the_ids_remember_it() {
         ["ssd/c", "v"]
     );
 }
+
+#[tokio::test]
+async fn a_deleted_claim_comes_back_from_the_trash_whether_or_not_it_had_snapshots() {
+    let lab = Lab::start().await;
+    lab.create(of_class(&[("iops", "500")])).await.unwrap();
+    lab.csnap("snapshot create v@auto-20300101-000000");
+    lab.delete("v").await.unwrap();
+    lab.csnap("volume undelete v");
+    assert_eq!(lab.snapshots().await, ["auto-20300101-000000"]);
+
+    lab.write("v", 1).await;
+    let snapshot = lab.snapshot("v", "s").await.unwrap();
+    lab.write("v", 2).await;
+    lab.delete("v").await.unwrap();
+    lab.delete(&snapshot.snapshot_id).await.unwrap();
+    lab.csnap("volume undelete v");
+    assert_eq!(lab.read("v").await, 2);
+    assert_eq!(lab.cluster.limit(&"v".parse().unwrap(), None, None).await.unwrap().iops, Some(500));
+    lab.delete("v").await.unwrap();
+    lab.assert_nothing_is_orphaned().await;
+}
