@@ -13,8 +13,8 @@ use csnap_proto::{Name, RequestToken, Target};
 use crate::error::{Code, Reason, Result, fail};
 use crate::session::live;
 use crate::{
-    Cluster, DeleteOptions, Layout, ReceiveOptions, Scope, SendOptions, Snapshot, SnapshotRange, Volume,
-    diff, label,
+    Cluster, DeleteOptions, Layout, ReceiveOptions, Schedule, Scope, SendOptions, Snapshot, SnapshotRange,
+    Volume, diff, label,
 };
 
 const MARKER: &str = "csnap-move-";
@@ -56,8 +56,9 @@ impl Cluster {
         if self.dir() == to.dir() {
             fail!(Invalid, "{name} is in the pool {} already", to.pool_name());
         }
-        let transit =
-            Name::new(format!("csnap-moving-{}", &blake3::hash(name.as_str().as_bytes()).to_hex()[..16]))?;
+        // With the pool in it, a move in the other direction cannot take the incomplete copy for the source.
+        let hash = blake3::hash(format!("{}/{name}", self.pool_name()).as_bytes()).to_hex();
+        let transit = Name::new(format!("csnap-moving-{}", &hash[..16]))?;
         Box::pin(Move { from: self, to, name, transit }.run()).await?;
         to.volume(name).await
     }
@@ -131,8 +132,10 @@ impl Move<'_> {
         for _ in 0..PASSES_MAX {
             let copied = self.copy().await;
             copied.with_context(|| format!("{name} was not moved, and its incomplete copy is {transit}"))?;
+            // One that comes from a pattern ends with the rename.
+            let schedule = from.schedules().await?.into_iter().find(|it| it.volumes.contains(name));
             from.rename_volume(name, transit).await?;
-            match self.prepare_switch().await {
+            match self.prepare_switch(schedule).await {
                 Ok(true) => {
                     to.rename_volume(transit, name).await.context("repeat the command")?;
                     return self.finish().await;
@@ -200,7 +203,7 @@ impl Move<'_> {
     }
 
     /// Gives the copy the source's properties. Returns false if the source has changed since it was copied.
-    async fn prepare_switch(&self) -> anyhow::Result<bool> {
+    async fn prepare_switch(&self, schedule: Option<Schedule>) -> anyhow::Result<bool> {
         let Self { from, to, transit, .. } = self;
         self.check_is_unused(transit).await?;
         let (all, mut copied) = (from.known_snapshots(transit).await?, to.known_snapshots(transit).await?);
@@ -219,10 +222,10 @@ impl Move<'_> {
             to.set_snapshot_priority(&snapshot.target, priority).await?;
             self.copy_labels(&snapshot.target, &snapshot.labels).await?;
         }
-        self.copy_policies().await.map(|()| true)
+        self.copy_policies(schedule).await.map(|()| true)
     }
 
-    async fn copy_policies(&self) -> anyhow::Result<()> {
+    async fn copy_policies(&self, schedule: Option<Schedule>) -> anyhow::Result<()> {
         let Self { from, to, name, transit } = self;
         let volume = from.volume_with_usage(transit).await?;
         self.copy_labels(&live(transit), &volume.labels).await?;
@@ -234,7 +237,7 @@ impl Move<'_> {
                 to.hold_as(std::slice::from_ref(&target), &owner).await?;
             }
         }
-        if let Some(schedule) = from.schedules().await?.into_iter().find(|it| it.volumes.contains(transit)) {
+        if let Some(schedule) = schedule {
             to.set_schedule_with(&Scope::Volumes(vec![transit.clone()]), &schedule.rule, &schedule.options)
                 .await?;
             if schedule.volumes.len() > 1 {

@@ -19,7 +19,7 @@ use crate::bundle::{FORMAT, Shared};
 use crate::ca;
 use crate::core::changes;
 use crate::core::host::Host;
-use crate::core::record::{Duty, Member, ROLES, Record, Version, newest};
+use crate::core::record::{Duty, Member, Phase, ROLES, Record, Version, newest};
 use crate::machine::config;
 use crate::machine::files::{self, ADMINISTRATOR, PUBLIC};
 use crate::plan::{self, Plan};
@@ -75,6 +75,7 @@ impl Directory {
             tokens: [].into(),
             removed: [].into(),
             replicas: None,
+            first_phase: Phase::Active,
             pools: [].into(),
             recovery: None,
             unfenced: [].into(),

@@ -1,30 +1,36 @@
 //! Looks at the groups of lockd and of the stores, and changes their members.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use csnap::internal::stores::{self, Line, Stores, Survey};
-use csnap::internal::{PoolName, group, store_orders};
+use csnap::internal::{PoolName, fail, group, store_orders};
 use csnap_lockd::client::Lockds;
 use csnap_proto::Name;
 use csnap_proto::message::lock::{GroupRequest, ReplicaView, SpaceReply, SpaceRequest};
 use csnap_store::message::{Condition as Completeness, EntryState, MemberView, Order, Response, Role};
 use csnap_transport::Tls;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::core::host::Host;
 use crate::core::record::Record;
-use crate::core::recovery::Survivors;
+use crate::core::recovery::{Survivor, Survivors};
 use crate::core::service::Service;
 use crate::core::steps::{Condition, Group, Groups, Seat};
-use crate::machine::address::resolve;
+use crate::machine::address::{listens, resolve};
 use crate::machine::files::{LOCKD_PORT, STORE_PORT, port_in};
 use crate::wire::CONNECT_WITHIN;
+
+const LEADER_WITHIN: Duration = Duration::from_secs(4);
+const DAEMON_WITHIN: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// A host whose name does not resolve is left out.
 async fn addresses(record: &Record, service: Service, port: u16) -> impl Iterator<Item = SocketAddr> {
     let hosts = record.hosts(|member| member.runs(service));
-    join_all(hosts.iter().map(|host| tokio::time::timeout(CONNECT_WITHIN, resolve(host, port))))
+    join_all(hosts.iter().map(|host| timeout(CONNECT_WITHIN, resolve(host, port))))
         .await
         .into_iter()
         .flatten()
@@ -46,9 +52,41 @@ pub(crate) async fn stores(record: &Record, pool: PoolName) -> Stores {
     Stores(addresses(record, Service::Store(pool), store_port(record, pool)).await.collect())
 }
 
+/// What the stores identify their pool by.
+pub(crate) async fn pool_of_stores(record: &Record, pool: PoolName) -> anyhow::Result<u64> {
+    let survey = stores(record, pool).await.survey().await;
+    let leader = survey.leader().context("the stores have no leader")?.address;
+    let ask = async { Line::to(leader).await?.ask(&Order::Condition).await };
+    match timeout(DAEMON_WITHIN, Box::pin(ask)).await?? {
+        Response::Condition(_, Some(pool)) => Ok(pool),
+        _ => bail!("the stores' leader does not name its pool"),
+    }
+}
+
 pub(crate) async fn look(tls: &Tls, record: &Record) -> Groups {
     let look = async |service| Some((service, look_at(tls, record, service).await?));
     join_all(record.services().into_iter().map(look)).await.into_iter().flatten().collect()
+}
+
+/// For a decision. A leader that is busy, or is being elected, gets some seconds.
+pub(crate) async fn look_patiently(tls: &Tls, record: &Record) -> Groups {
+    let look = async |service| Some((service, wait_for_leader(tls, record, service, LEADER_WITHIN).await?));
+    join_all(record.services().into_iter().map(look)).await.into_iter().flatten().collect()
+}
+
+pub(crate) async fn wait_for_leader(
+    tls: &Tls,
+    record: &Record,
+    service: Service,
+    time: Duration,
+) -> Option<Group> {
+    let until = Instant::now() + time;
+    loop {
+        match look_at(tls, record, service).await {
+            None if Instant::now() < until => sleep(LOOK_EVERY).await,
+            group => return group,
+        }
+    }
 }
 
 /// `None` without a leader.
@@ -59,39 +97,56 @@ pub(crate) async fn look_at(tls: &Tls, record: &Record, service: Service) -> Opt
     }
 }
 
-pub(crate) async fn survivors(tls: &Tls, record: &Record) -> Survivors {
+/// Of the services that have no leader. Fails if a daemon listens, but does not answer: it may only be slow.
+pub(crate) async fn survivors(tls: &Tls, record: &Record, groups: &Groups) -> anyhow::Result<Survivors> {
     let of_host = async |service, host: Host| {
-        let last = match service {
-            Service::Lockd => {
-                let (lockds, address) =
-                    (Lockds::new(Vec::new(), Some(tls.clone())), resolve(&host, LOCKD_PORT).await.ok()?);
-                group::show(&lockds, &address.into()).await.ok()?.has_group.then_some((0, 0))?
+        let port = if let Service::Store(pool) = service { store_port(record, pool) } else { LOCKD_PORT };
+        let until = Instant::now() + DAEMON_WITHIN;
+        while listens(&host, port).await {
+            let ask = async { Box::pin(ask_survivor(tls, service, resolve(&host, port).await?)).await };
+            match timeout(CONNECT_WITHIN, ask).await {
+                Ok(Ok(survivor)) => return anyhow::Ok(survivor.map(|survivor| (host.name, survivor))),
+                _ if Instant::now() < until => sleep(LOOK_EVERY).await,
+                _ => fail!(
+                    Busy,
+                    "the {service} of {} runs, but does not answer; repeat the command, or stop it if it hangs",
+                    host.name
+                ),
             }
-            Service::Store(pool) => last_entry(resolve(&host, store_port(record, pool)).await.ok()?).await?,
-        };
-        Some((host.name, last))
+        }
+        Ok(None)
     };
     let of_service = async |service| {
         let asked =
             record.hosts(|member| member.runs(service)).into_iter().map(|host| of_host(service, host));
-        let answers = join_all(asked.map(|answer| tokio::time::timeout(CONNECT_WITHIN, answer))).await;
-        (service, answers.into_iter().flatten().flatten().collect())
+        anyhow::Ok((service, try_join_all(asked).await?.into_iter().flatten().collect()))
     };
-    join_all(record.services().into_iter().map(of_service)).await.into_iter().collect()
+    let leaderless = record.services().into_iter().filter(|service| !groups.contains_key(service));
+    Ok(try_join_all(leaderless.map(of_service)).await?.into_iter().collect())
 }
 
-/// The term and the index. `None` unless the store runs, and has a complete copy.
-async fn last_entry(store: SocketAddr) -> Option<(u64, u64)> {
-    let (view, mut line) = (stores::show(store).await.ok()?, Line::to(store).await.ok()?);
-    let own = view.members.iter().find(|member| member.node == view.seen_by)?.replica.as_ref()?;
-    let answers =
-        (line.ask(&Order::Condition).await.ok()?, line.ask(&Order::Journal { count: 1 }).await.ok()?);
+/// `None` unless the daemon has a complete copy.
+async fn ask_survivor(tls: &Tls, service: Service, address: SocketAddr) -> anyhow::Result<Option<Survivor>> {
+    if service == Service::Lockd {
+        let view = group::show(&Lockds::new(Vec::new(), Some(tls.clone())), &address.into()).await?;
+        return Ok(view.has_group.then(Survivor::default));
+    }
+    let (view, mut line) = (stores::show(address).await?, Line::to(address).await?);
+    let own = view
+        .members
+        .iter()
+        .find(|member| member.node == view.seen_by)
+        .and_then(|member| member.replica.as_ref());
+    let Some(own) = own.filter(|own| own.failure.is_none() && own.resync.is_none()) else { return Ok(None) };
+    let answers = (line.ask(&Order::Condition).await?, line.ask(&Order::Journal { count: 1 }).await?);
     let (Response::Condition(Completeness::Complete, Some(_)), Response::Journal(rows)) = answers else {
-        return None;
+        return Ok(None);
     };
     let last = rows.iter().rfind(|row| row.state != EntryState::Invalid);
-    let is_whole = own.failure.is_none() && own.resync.is_none();
-    is_whole.then(|| last.map_or((view.term, own.agreed), |row| (row.term, row.index)))
+    Ok(Some(Survivor {
+        last: last.map_or((view.term, own.agreed), |row| (row.term, row.index)),
+        seats: view.members.len(),
+    }))
 }
 
 /// Creates the lockspaces that the further pools lack, as they do at first and after lockd has begun again.

@@ -50,6 +50,8 @@ pub(crate) enum Request {
     CheckPool { name: PoolName, pool: Pool, has_replica: bool },
     /// → Whether the host can connect to this port without a relay.
     Probe(Host, u16),
+    /// → What the host's exporter has counted for each volume of this pool.
+    Traffic(PoolName),
     /// → Whether this process runs the installed binary.
     IsCurrent { pid: u32 },
     /// Restarts the daemon of a service, or else the agent.

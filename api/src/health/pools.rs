@@ -6,8 +6,8 @@ use super::{Health, Problem};
 use crate::cluster::Cluster;
 use crate::internal::PoolName;
 
-/// These checks find the same in every pool, unless something is wrong with one pool alone.
-const OF_THE_HOSTS: [&str; 6] = ["certificates", "links", "quorum", "nodes", "members", "clocks"];
+/// These checks are about what all pools share.
+const OF_THE_HOSTS: [&str; 5] = ["certificates", "links", "quorum", "members", "clocks"];
 
 impl Cluster {
     /// As [`Self::health`], for all [pools](Self::pools) at once. A problem of a further pool names that pool.
@@ -26,7 +26,8 @@ impl Cluster {
 impl Health {
     fn add(&mut self, pool: PoolName, Self { problems, backups, verifications, survivable_losses }: Self) {
         for problem in problems {
-            if !(OF_THE_HOSTS.contains(&problem.check) && self.problems.contains(&problem)) {
+            let is_known = problem.check == "nodes" && self.problems.contains(&problem);
+            if !is_known && !OF_THE_HOSTS.contains(&problem.check) {
                 let option = if problem.cure.contains("csnap ") {
                     format!(", with{}", pool.option())
                 } else {

@@ -31,9 +31,9 @@ pub(crate) const WHO_MAY: &str = "run the command as root, or as the user of the
 /// A node's agent, up or not.
 #[derive(Clone, Debug)]
 pub(crate) struct AgentSocket {
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// Name of the node, if its directory says so.
-    pub(crate) node: Option<Name>,
+    pub node: Option<Name>,
 }
 
 /// Every agent's socket under `dir`, in node order, up or not. `dir` may also be one node's own directory.

@@ -61,6 +61,13 @@ impl Installed {
             .collect()
     }
 
+    /// Whether `dir` lies where the daemons create and remove files as they need.
+    pub fn has_daemons_files_in(&self, dir: &Path) -> bool {
+        let Self { config, run, state, .. } = self.host();
+        let of_state = [POOLS, "agent", "lockd"].map(|name| state.join(name));
+        dir == state || of_state.iter().chain([&config, &run]).any(|own| dir.starts_with(own))
+    }
+
     /// The node whose sockets are in `dir`, if that is an installed one's.
     pub fn running_in(dir: &Path) -> Option<Self> {
         Self::with_dir(dir, "run/csnap")
@@ -153,4 +160,13 @@ pub fn default_dir() -> PathBuf {
     let system = Installed::under(Path::new("/"));
     let is_installed = system.run.exists() || system.config.join("agent.toml").exists();
     if is_installed && !Path::new(LOCAL_DIR).exists() { system.run } else { LOCAL_DIR.into() }
+}
+
+/// The beginning of a command that finds the agents in `dir`, for a shell in any directory.
+pub fn command_for(dir: &Path) -> String {
+    if dir == Installed::under(Path::new("/")).run {
+        return "csnap".to_owned();
+    }
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    format!("csnap --dir {}", super::text::quoted(&dir.to_string_lossy()))
 }

@@ -64,7 +64,7 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
         Cluster::SetReplicas { count, hosts } => {
             let [replicas, lockds] = members::set_replicas(dir, count, hosts).await?;
             if replicas.len() < count && !replicas.is_empty() || lockds.len() < count {
-                output::note(format_args!("too few hosts answer for {count}; those that join get the rest"));
+                output::note(format_args!("there are too few hosts for {count}; those that join get the rest"));
             }
             let of_replicas =
                 (!replicas.is_empty()).then(|| format!("replicas: {}\n", output::list(&replicas)));
@@ -80,7 +80,7 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
                 if yes { Ok(()) } else { output::confirm_recovery(node) }
             };
             let recovered = recover::run(dir, confirm).await?;
-            let next = "let further hosts join with csnap cluster token, or use those that are left with csnap cluster set-replicas 3";
+            let next = "let further hosts join with csnap cluster token; if several have survived, run csnap cluster set-replicas 3";
             (json!(recovered), format!("the cluster is recovered; {next}"))
         }
         Cluster::Upgrade => upgrade(dir, json).await?,
@@ -107,7 +107,11 @@ fn readiness(
         output::print(&lines.map(|line| line + "\n").collect::<String>())?;
     }
     if !hazards.is_empty() {
-        fail!(Busy, "a reboot of {node} would stop the guests of other hosts: {}", hazards.join("; "));
+        fail!(
+            Busy,
+            "a reboot of {node} would stop the guests of other hosts: {}; start or add hosts, or let those guests wait",
+            hazards.join("; ")
+        );
     } else if !guests.is_empty() {
         fail!(Busy, "{node} can be rebooted once its guests are stopped or migrated");
     }

@@ -38,6 +38,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
         }
         args::Volume::Move { name, to } => {
             cluster.move_volume(&name, &cluster.pool(&to)?).await?;
+            output::note(format_args!("{name} is in the pool {to}; commands find it with --pool-name {to}"));
             output::done(json, &json!({ "moved": name, "to": to }))
         }
         args::Volume::Delete { name, if_exists, recursive, now, keep_snapshots } => {

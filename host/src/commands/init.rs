@@ -5,6 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use csnap::internal::installed::Installed;
 use csnap::internal::process::notice;
 use csnap::internal::{fail, pool};
 
@@ -86,6 +87,9 @@ pub async fn init(
 
 pub(super) fn location_text(pool: &Path) -> anyhow::Result<&str> {
     match pool.to_str().filter(|text| !text.contains(char::is_control)) {
+        Some(text) if Installed::under(Path::new("/")).has_daemons_files_in(pool) => {
+            fail!(Invalid, "csnap keeps its own files in {text}; choose another place, such as /srv/csnap")
+        }
         Some(text) => Ok(text),
         None => fail!(Invalid, "the pool's path must be UTF-8, without control characters"),
     }

@@ -91,7 +91,7 @@ pub async fn run(token: &str, root: Option<&Path>) -> anyhow::Result<(Name, Inst
     {
         if let Err(error) = local.ask_authority::<()>(&Request::Change(fill.clone())).await {
             notice(format_args!(
-                "the cluster is short of lockds or replicas, but gets none: {}; then repeat this command",
+                "warning: the cluster still has too few lockds or replicas: {}; then repeat this command",
                 one_line(&error)
             ));
         }

@@ -11,4 +11,5 @@ mod reach;
 pub mod reboot;
 pub mod recover;
 pub mod show;
+pub mod traffic;
 pub mod upgrade;

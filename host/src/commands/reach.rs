@@ -28,7 +28,14 @@ pub(super) async fn wait_for_cluster(local: &Local, founders: &Addresses) -> boo
     let silent = tell_blocked_ports(local, own, &others).await;
     let cluster = Cluster::new(&local.layout.run);
     if silent.is_empty() {
-        return wait_until_serving(&cluster).await;
+        let is_serving = wait_until_serving(&cluster).await;
+        if is_serving
+            && forget_early_failures(local, &cluster, &[&others[..], std::slice::from_ref(own)].concat())
+                .await
+        {
+            return wait_until_serving(&cluster).await;
+        }
+        return is_serving;
     }
     let is_serving =
         cluster.node_status().await.is_ok_and(|status| status.server.state == csnap::ServerState::Serving);
@@ -39,6 +46,24 @@ pub(super) async fn wait_for_cluster(local: &Local, founders: &Addresses) -> boo
         ));
     }
     is_serving
+}
+
+/// Servers that started early have failed for want of the pool, and health would say so for minutes. Returns whether agents restart.
+async fn forget_early_failures(local: &Local, cluster: &Cluster, hosts: &[Host]) -> bool {
+    let status = Box::pin(cluster.status()).await.ok();
+    let Some(status) = status.filter(|status| status.volumes.as_ref().is_some_and(Vec::is_empty)) else {
+        return false;
+    };
+    let has_failed = |host: &&Host| {
+        status.nodes.iter().any(|node| {
+            node.name == host.name && node.agent.as_ref().is_some_and(|agent| agent.trouble.is_some())
+        })
+    };
+    let restart = Request::Restart(None);
+    join_all(hosts.iter().filter(has_failed).map(|host| local.client.ask::<()>(host, &restart)))
+        .await
+        .iter()
+        .any(Result::is_ok)
 }
 
 /// Says why if it does not.

@@ -33,7 +33,8 @@ pub async fn prepare(dir: &Path, node: Option<Name>) -> anyhow::Result<Readiness
     let local = Local::new(dir)?;
     let (record, node) = (local.record()?, node.unwrap_or(local.node.clone()));
     record.member(&node)?;
-    let (groups, pools) = (groups::look(&local.tls, &record).await, Cluster::new(&local.layout.run).pools());
+    let (groups, pools) =
+        (groups::look_patiently(&local.tls, &record).await, Cluster::new(&local.layout.run).pools());
     let (mut hazards, mut guests, mut moved) =
         (reboot::hazards(&record, &groups, &node), Vec::new(), Vec::new());
     for (pool, status) in pools.iter().zip(join_all(pools.iter().map(|pool| Box::pin(pool.status()))).await) {

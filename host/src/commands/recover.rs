@@ -89,7 +89,7 @@ fn consequences(record: &Record, plan: &Recovery) -> Vec<String> {
         });
     }
     for pool in &plan.abandoned {
-        lines.push(format!("The pool {pool} has no running replica, and stays down. If one of its hosts is still to come back, wait for it."));
+        lines.push(format!("The pool {pool} has no running replica, and stays down, so stop its guests. If one of its hosts is still to come back, wait for it."));
     }
     for (name, _) in
         record.live_pools().iter().filter(|(_, pool)| pool.needs_fencing() && !plan.lost.is_empty())

@@ -60,6 +60,11 @@ impl Change {
             }
             record.recovery = None;
         }
+        self.put_into(record, seen, now)?;
+        pools::check_replicas_are_apart(record)
+    }
+
+    fn put_into(&self, record: &mut Record, seen: &Seen, now: i64) -> anyhow::Result<()> {
         match self {
             Self::Invite { host, hash, seconds } => {
                 check_may_join(record, host, seen.up.contains(&host.name))?;
@@ -112,7 +117,7 @@ impl Change {
             Self::SetReplicas { pool, .. } | Self::AddPool { name: pool, .. } => {
                 has_changing(Service::Lockd)
                     || has_changing(Service::Store(*pool))
-                    || record.pools.get(pool).is_some_and(|pool| pool.phase == Phase::Adding)
+                    || record.live_pool(*pool).is_ok_and(|pool| pool.phase == Phase::Adding)
             }
         }
     }

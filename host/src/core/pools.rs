@@ -26,11 +26,12 @@ pub(super) fn add(
         fail!(Busy, "an earlier pool named {name} is still being removed; see csnap cluster show");
     }
     if let Ok(old) = record.live_pool(name) {
-        let has_hosts = hosts.iter().all(|host| record.keepers(service).contains(host));
-        if name.is_first()
-            || (&old.location, &old.replica_dir) != (&new.location, &new.replica_dir)
-            || !has_hosts
-        {
+        let (keepers, is_there) = (record.keepers(service), old.replica_dir == new.replica_dir);
+        if name.is_first() && old.replica_dir.is_some() && keepers.is_empty() {
+            return begin_first_again(record, seen, &old, is_there, hosts);
+        }
+        let is_same = is_there && (old.replica_dir.is_some() || old.location == new.location);
+        if !is_same || !hosts.iter().all(|host| keepers.contains(host)) {
             fail!(Exists, "the cluster has another pool named {name}; see csnap pool list");
         }
         return Ok(());
@@ -50,6 +51,49 @@ pub(super) fn add(
         record.member_mut(host)?.duties.insert(service, Duty::Adding);
     }
     if replicas > VOTERS { sizing::resize(record, seen, Service::Lockd, &[]) } else { Ok(()) }
+}
+
+/// The first pool cannot be removed. So after a recovery has left it without any replica, it begins again empty.
+fn begin_first_again(
+    record: &mut Record,
+    seen: &Seen,
+    old: &Pool,
+    is_there: bool,
+    hosts: &[Name],
+) -> anyhow::Result<()> {
+    if !is_there {
+        fail!(Invalid, "the first pool must stay in {}", old.replica_dir.as_deref().unwrap_or_default());
+    }
+    sizing::check_are_members(record, hosts)?;
+    for host in replicas_for(record, seen, hosts)? {
+        record.member_mut(&host)?.duties.insert(Service::STORE, Duty::Adding);
+    }
+    record.first_phase = Phase::Adding;
+    Ok(())
+}
+
+/// The pool whose replica on a host lies where that of `service` would. Pools on different hosts may have the same directory.
+pub(super) fn in_the_way(record: &Record, host: &Name, service: Service) -> Option<PoolName> {
+    let dir_of = |service| {
+        if let Service::Store(pool) = service { record.live_pool(pool).ok()?.replica_dir } else { None }
+    };
+    let (own, mut others) = (dir_of(service)?, record.members.get(host)?.services());
+    others.find(|other| *other != service && dir_of(*other).as_ref() == Some(&own)).map(Service::pool)
+}
+
+pub(super) fn check_replicas_are_apart(record: &Record) -> anyhow::Result<()> {
+    for (name, member) in &record.members {
+        if let Some((service, pool)) =
+            member.services().find_map(|it| Some((it, in_the_way(record, name, it)?)))
+        {
+            fail!(
+                Exists,
+                "{name} cannot have replicas of both {} and {pool}, because they have the same directory",
+                service.pool()
+            );
+        }
+    }
+    Ok(())
 }
 
 fn replicas_for(record: &Record, seen: &Seen, named: &[Name]) -> anyhow::Result<Vec<Name>> {
@@ -88,7 +132,10 @@ fn check_is_apart(record: &Record, new: &Pool, hosts: &[Name]) -> anyhow::Result
 
 pub(super) fn remove(record: &mut Record, name: PoolName) -> anyhow::Result<()> {
     if name.is_first() {
-        fail!(Invalid, "the first pool cannot be removed");
+        fail!(
+            Invalid,
+            "the first pool cannot be removed; if all its replicas are lost, run csnap cluster recover, and then csnap pool add default"
+        );
     }
     let (service, Some(pool)) = (Service::Store(name), record.pools.get_mut(&name)) else { return Ok(()) };
     pool.phase = Phase::Removing;

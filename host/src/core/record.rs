@@ -63,6 +63,8 @@ pub(crate) struct Record {
     /// The first pool's [`Pool::replicas`], if it was ever set.
     #[serde(default)]
     pub(crate) replicas: Option<usize>,
+    #[serde(default)]
+    pub(crate) first_phase: Phase,
     /// The further pools.
     #[serde(default)]
     pub(crate) pools: BTreeMap<PoolName, Pool>,
@@ -238,7 +240,7 @@ impl Record {
             id: self.pool_id.clone(),
             replica_dir: self.replica_dir.clone(),
             replicas: self.replicas.unwrap_or(VOTERS),
-            phase: Phase::Active,
+            phase: self.first_phase,
         };
         let further = self.pools.clone().into_iter().filter(|(_, pool)| pool.phase != Phase::Removing);
         further.chain([(PoolName::FIRST, first)]).collect()
@@ -257,6 +259,16 @@ impl Record {
         [Service::Lockd].into_iter().chain(replicated.map(|(name, _)| Service::Store(name))).collect()
     }
 
+    /// Notes that a new pool has its content.
+    pub(crate) fn activate(&mut self, name: PoolName) {
+        let phase = if name.is_first() {
+            Some(&mut self.first_phase)
+        } else {
+            self.pools.get_mut(&name).map(|pool| &mut pool.phase)
+        };
+        phase.into_iter().filter(|phase| **phase == Phase::Adding).for_each(|phase| *phase = Phase::Active);
+    }
+
     pub(crate) fn recovery_in_progress(&self) -> Option<&Recovery> {
         self.recovery.as_ref().filter(|recovery| !recovery.is_done)
     }
@@ -264,7 +276,7 @@ impl Record {
     /// Whether the authority has steps to take that depend on no absent host.
     pub(crate) fn is_changing(&self) -> bool {
         self.members.values().any(Member::is_changing)
-            || self.pools.values().any(|pool| pool.phase == Phase::Adding)
+            || self.live_pools().values().any(|pool| pool.phase == Phase::Adding)
             || self.recovery_in_progress().is_some()
     }
 

@@ -4,15 +4,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use csnap::internal::fail;
+use csnap::internal::{PoolName, fail};
 use csnap_proto::Name;
 
 use super::record::{Duty, Member, Record, Recovery, State};
 use super::service::Service;
 use super::steps::Seen;
 
-/// The daemons of each service that run and are complete, with the term and the index of their last entry.
-pub(crate) type Survivors = BTreeMap<Service, BTreeMap<Name, (u64, u64)>>;
+/// The daemons of each service that run and are complete.
+pub(crate) type Survivors = BTreeMap<Service, BTreeMap<Name, Survivor>>;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Survivor {
+    /// The term and the index of its last entry.
+    pub(crate) last: (u64, u64),
+    /// The members that a store knows. The record lacks those that an earlier recovery has removed without the group.
+    pub(crate) seats: usize,
+}
 
 /// The recovery that the host `node` would begin. Without a need for a new one, it is the last one, if that is still on record.
 pub(crate) fn plan(
@@ -47,18 +55,23 @@ pub(crate) fn plan(
             }
         }
     }
+    // Unlike the others, the first pool cannot be removed with its lost replicas.
+    let keepers = record.keepers(Service::STORE);
+    let is_first_lost = plan.abandoned.contains(&PoolName::FIRST)
+        && !keepers.is_empty()
+        && keepers.iter().all(|host| plan.lost.contains(host));
     match (plan.abandoned.first(), &record.recovery) {
         (Some(_), _) if plan.abandoned.len() == record.live_pools().len() => fail!(
             Unavailable,
             "no host that answers has a replica that runs and is complete; start its store, or, if it is damaged, see csnap store recover --help"
         ),
-        _ if !plan.from.is_empty() => Ok(plan),
+        _ if !plan.from.is_empty() || is_first_lost => Ok(plan),
         (_, Some(last)) if plan.lost.is_subset(&last.lost) && plan.abandoned.is_subset(&last.abandoned) => {
             Ok(last.clone())
         }
         (Some(pool), _) => fail!(
             Unavailable,
-            "the pool {pool} has no replica that runs and is complete; start one, or give the pool up with csnap pool remove {pool} --force"
+            "the pool {pool} has no replica that runs and is complete; start one, or see csnap help pool remove"
         ),
         (None, _) => fail!(
             Busy,
@@ -72,20 +85,19 @@ fn choose(
     record: &Record,
     node: &Name,
     service: Service,
-    running: &BTreeMap<Name, (u64, u64)>,
+    running: &BTreeMap<Name, Survivor>,
     has_begun: bool,
 ) -> anyhow::Result<Option<Name>> {
     let voters = record.hosts(|member| matches!(member.duty(service), Some(Duty::Active | Duty::Removing)));
     let count = voters.iter().filter(|voter| running.contains_key(&voter.name)).count();
-    if 2 * count > voters.len() && !has_begun {
+    let seats = running.values().map(|survivor| survivor.seats).fold(voters.len(), usize::max);
+    if 2 * count > seats && !has_begun {
         fail!(
             Busy,
-            "{count} of {} {service}s answer, which is a majority; if they elect no leader, see csnap health",
-            voters.len()
+            "{count} of {seats} {service}s answer, which is a majority; if they elect no leader, see csnap health"
         );
     }
-    let best =
-        running.iter().max_by_key(|(name, last)| (**last, *name == node)).map(|(name, _)| name.clone());
+    let best = running.iter().max_by_key(|(name, it)| (it.last, *name == node)).map(|(name, _)| name.clone());
     Ok(if service == Service::Lockd { Some(node.clone()) } else { best })
 }
 

@@ -5,6 +5,7 @@
 use csnap::internal::{PoolName, fail};
 use csnap_proto::Name;
 
+use super::pools::in_the_way;
 use super::record::{Duty, Member, Record, State};
 use super::service::Service;
 use super::steps::Seen;
@@ -16,9 +17,9 @@ pub(crate) fn wanted(record: &Record, service: Service) -> usize {
 }
 
 /// The hosts that could take a service on. Those with a replica come first, so that few hosts have any duty.
-fn spares(record: &Record, seen: &Seen, service: Service) -> Vec<Name> {
+fn spares(record: &Record, service: Service) -> Vec<Name> {
     let is_spare = |(name, member): &(&Name, &Member)| {
-        member.state == State::Joined && !member.runs(service) && seen.up.contains(*name)
+        member.state == State::Joined && !member.runs(service) && in_the_way(record, name, service).is_none()
     };
     let mut spares = Vec::from_iter(record.members.iter().filter(is_spare));
     spares.sort_by_key(|(_, member)| (!member.keeps(Service::STORE), member.services().next().is_none()));
@@ -37,12 +38,17 @@ fn assign(record: &mut Record, service: Service, hosts: &[Name], duty: Duty) -> 
 /// Gives a host the service, if that has too few. A pool without any replica stays so, because a new one would be empty.
 pub(super) fn fill(record: &mut Record, seen: &Seen, service: Service, new: &Name) -> anyhow::Result<()> {
     let count = record.keepers(service).len();
-    if record.member(new)?.runs(service) || !(1..wanted(record, service)).contains(&count) {
+    if record.member(new)?.runs(service)
+        || in_the_way(record, new, service).is_some()
+        || !(1..wanted(record, service)).contains(&count)
+    {
         return Ok(());
     }
     let mut chosen = vec![new.clone()];
     if service == Service::Lockd && count % 2 == 1 {
-        let Some(other) = spares(record, seen, service).into_iter().find(|other| other != new) else {
+        let Some(other) =
+            spares(record, service).into_iter().find(|other| other != new && seen.up.contains(other))
+        else {
             return Ok(());
         };
         chosen.push(other);
@@ -70,7 +76,16 @@ pub(super) fn set_replicas(
     if is_replicated {
         resize(record, seen, Service::Store(pool), hosts)?;
     }
-    resize(record, seen, Service::Lockd, if is_replicated { &[] } else { hosts })
+    resize(record, seen, Service::Lockd, if is_replicated { &[] } else { hosts })?;
+    // Only a host that joins would make up for it, not one that comes back.
+    let service = if is_replicated { Service::Store(pool) } else { Service::Lockd };
+    let mut silent = spares(record, service).into_iter().filter(|name| !seen.up.contains(name));
+    match silent.next().filter(|_| hosts.is_empty() && record.keepers(service).len() < count) {
+        Some(name) => {
+            fail!(Unavailable, "{name} does not answer; start it, or name other hosts with --hosts")
+        }
+        None => Ok(()),
+    }
 }
 
 pub(super) fn check_are_members(record: &Record, hosts: &[Name]) -> anyhow::Result<()> {
@@ -92,8 +107,9 @@ pub(super) fn resize(
     named: &[Name],
 ) -> anyhow::Result<()> {
     let (mut keepers, wanted) = (record.keepers(service), wanted(record, service));
-    let mut spares = if named.is_empty() { spares(record, seen, service) } else { named.to_vec() };
-    spares.retain(|name| !record.members[name].runs(service));
+    let mut spares = if named.is_empty() { spares(record, service) } else { named.to_vec() };
+    spares
+        .retain(|name| !record.members[name].runs(service) && (!named.is_empty() || seen.up.contains(name)));
     let mut target = wanted.min(keepers.len() + spares.len());
     if service == Service::Lockd && target % 2 == 0 && target > keepers.len() {
         target -= 1;

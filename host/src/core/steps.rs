@@ -132,7 +132,7 @@ pub(crate) fn due(record: &Record, groups: &Groups) -> Vec<Step> {
         }
         steps.extend(member.is_dismissed().then(|| Step::Revoke(name.clone())));
     }
-    for (&name, pool) in &record.pools {
+    for (name, pool) in record.live_pools().into_iter().take(1).chain(record.pools.clone()) {
         match pool.phase {
             Phase::Adding if groups.contains_key(&Service::Store(name)) => steps.push(Step::Found(name)),
             Phase::Removing => steps.push(Step::Forget(name)),

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::{PoolName, fail, one_line};
+use csnap::internal::{PoolName, code_of, fail, one_line};
 use csnap::{Cluster, Owner, Volume};
 use csnap_proto::{Name, Role};
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::state::Daemon;
@@ -36,8 +36,8 @@ pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> any
     let groups = match change {
         Change::Invite { host: new, .. } if !known.members.contains_key(&new.name) => Groups::new(),
         _ => {
-            tokio::join!(groups::look(&host.tls, &known), async {
-                gossip::exchange_with_all(host, &known.hosts(|it| it.state != State::Absent)).await
+            tokio::join!(groups::look_patiently(&host.tls, &known), async {
+                gossip::exchange_patiently(host, &known.hosts(|it| it.state != State::Absent)).await
             })
             .0
         }
@@ -53,7 +53,7 @@ pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> any
         Change::Invite { host: new, .. } if before.members.contains_key(&new.name) => {
             check_is_down(host, &before, &new.name).await?
         }
-        Change::AddPool { name, .. } if !before.pools.contains_key(name) => {
+        Change::AddPool { name, .. } if before.live_pool(*name).is_err() => {
             check_new_pool(host, &after, *name).await?
         }
         Change::RemovePool { name, is_forced }
@@ -161,7 +161,15 @@ async fn check_new_pool(host: &Daemon, record: &Record, name: PoolName) -> anyho
             .await
             .with_context(|| format!("{node} cannot use the pool"))
     };
-    try_join_all(record.members.keys().filter(|node| host.answers(node)).map(check)).await.map(drop)
+    let results = join_all(record.members.keys().filter(|node| host.answers(node)).map(check)).await;
+    let refusals = Vec::from_iter(results.into_iter().filter_map(Result::err));
+    match refusals.first() {
+        Some(first) => {
+            Err(csnap::Error::new(code_of(first), Vec::from_iter(refusals.iter().map(one_line)).join("; "))
+                .into())
+        }
+        None => Ok(()),
+    }
 }
 
 async fn check_is_empty(host: &Daemon, name: PoolName, is_forced: bool) -> anyhow::Result<()> {

@@ -91,7 +91,7 @@ async fn apply_pool(
     match phase {
         Some(Phase::Removing) => return pools::forget(host, pool, applied).await,
         Some(_) => pools::create_directory(host, pool)?,
-        None => {}
+        None => pools::forget_lost_first(host, record, applied).await?,
     }
     for service in record.services().into_iter().filter(|service| service.pool() == pool) {
         duties::apply(host, record, service, applied).await?;
@@ -102,7 +102,7 @@ async fn apply_pool(
     if phase == Some(Phase::Active) && has_location {
         pools::set_up_agent(host, record, pool, applied).await?;
     }
-    if applied.addresses_of(pool).is_none_or(|before| *before != wanted) {
+    if !applied.has(&wanted) {
         write_addresses(&host.layout, wanted, applied)?;
     }
     Ok(())

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::state::{Daemon, TICK};
 use super::{admit, authority, last_copy};
-use crate::core::record::{Phase, Record, State};
+use crate::core::record::{Record, State};
 use crate::core::service::Service;
 use crate::core::steps::{self, Condition, Groups, Step};
 use crate::groups;
@@ -162,12 +162,7 @@ async fn found(host: &Daemon, record: &Record, pool: PoolName) -> anyhow::Result
     timeout(POOL_ANSWERS_WITHIN, units::must_run(create.arg(files::replicated_pool(&replicas, slot))))
         .await??;
     host.change(|record| {
-        record
-            .pools
-            .get_mut(&pool)
-            .into_iter()
-            .filter(|it| it.phase == Phase::Adding)
-            .for_each(|it| it.phase = Phase::Active);
+        record.activate(pool);
         Ok(())
     })
 }

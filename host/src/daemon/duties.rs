@@ -6,10 +6,9 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use csnap::internal::{fail, pool};
+use csnap::internal::fail;
 use csnap_proto::Role;
 use csnap_transport::certificate::{new_key, public_key};
-use tokio::time::timeout;
 
 use super::last_copy;
 use super::state::Daemon;
@@ -19,7 +18,6 @@ use crate::groups;
 use crate::machine::applied::Applied;
 use crate::machine::files::{self, Addresses, DAEMONS, Template};
 use crate::machine::replica_dir;
-use crate::wire::CONNECT_WITHIN;
 
 pub(super) async fn apply(
     host: &Daemon,
@@ -74,10 +72,11 @@ pub(super) async fn prepare(host: &Daemon, service: Service) -> anyhow::Result<O
     {
         fail!(Exists, "{} is not empty; remove everything in it, hidden files too", dir.display());
     }
+    check_has_no_other_pool(&record, service, &dir).await?;
     if service == Service::Lockd {
         return lockd_key(host).map(Some);
     }
-    replica_dir::check_is_own(&dir).and(replica_dir::check_prepared(&file, &dir)).map(|()| None)
+    replica_dir::check_prepared(&file, &dir).map(|()| None)
 }
 
 /// The public key. The private one is made if need be.
@@ -95,14 +94,27 @@ async fn is_replica_from_before_removal(
     service: Service,
     dir: &Path,
 ) -> bool {
-    let is_of_this_pool = async {
-        let addresses = Addresses::of(record, &host.node, service.pool())?;
-        let location = files::replicated_pool(&addresses.replicas, addresses.slot);
-        let id = timeout(CONNECT_WITHIN, Box::pin(pool::open(Path::new(&location)))).await??.id().to_string();
-        ensure!(files::text(&dir.join("pool.toml")).contains(&id));
-        check_is_no_member(host, record, service).await
-    };
-    record.removed.contains(&host.node) && replica_dir::has_replica(dir) && is_of_this_pool.await.is_ok()
+    record.removed.contains(&host.node)
+        && replica_dir::has_replica(dir)
+        && replica_dir::pool_in(dir).await.is_ok_and(|pool| pool.is_some())
+        && check_has_no_other_pool(record, service, dir).await.is_ok()
+        && check_is_no_member(host, record, service).await.is_ok()
+}
+
+/// Another pool may have used the directory since this one's replica was retired, or this pool may have begun again empty.
+async fn check_has_no_other_pool(record: &Record, service: Service, dir: &Path) -> anyhow::Result<()> {
+    let Service::Store(pool) = service else { return Ok(()) };
+    replica_dir::check_is_own(dir)?;
+    let whose = || format!("cannot tell whose replica is in {}", dir.display());
+    let Some(found) = replica_dir::pool_in(dir).await.with_context(whose)? else { return Ok(()) };
+    if found != groups::pool_of_stores(record, pool).await.with_context(whose)? {
+        fail!(
+            Exists,
+            "{} has a replica of another pool; move everything out of it, hidden files too",
+            dir.display()
+        );
+    }
+    Ok(())
 }
 
 async fn take_on(
@@ -118,6 +130,7 @@ async fn take_on(
     }
     if applied.obsolete.contains(&service) && replica_dir::entries(&dir).next().is_some() {
         check_is_no_member(host, record, service).await?;
+        check_has_no_other_pool(record, service, &dir).await?;
         if replica_dir::has_replica(&dir) {
             let otherwise = format!(
                 "move everything out of {} to keep it, or delete the damaged volume with --now",
@@ -126,12 +139,13 @@ async fn take_on(
             last_copy::check(host, record, service.pool(), &host.node, &otherwise).await?;
         }
         let old = dir.clone();
-        tokio::task::spawn_blocking(move || empty(&old))
+        tokio::task::spawn_blocking(move || replica_dir::empty(&old))
             .await?
             .with_context(|| format!("cannot empty {}", dir.display()))?;
     }
     applied.obsolete.remove(&service);
     applied.restarts.insert(service.daemon());
+    applied.outdated.insert(service.pool());
     // If the change is given up before this round ends, the next round must retire the daemon.
     if let Some(before) = applied.addresses_of(service.pool()) {
         let hosts = if service == Service::Lockd { &mut before.lockds } else { &mut before.replicas };
@@ -140,16 +154,4 @@ async fn take_on(
     applied.write(layout)?;
     let addresses = &Addresses::of(record, &host.node, service.pool())?;
     host.manager.set_up(service, &dir, &Template { layout, addresses, settings: &record.settings }).await
-}
-
-/// The daemons' user could have put a link in the directory's place.
-fn empty(dir: &Path) -> anyhow::Result<()> {
-    ensure!(
-        !dir.is_symlink() || replica_dir::entries(dir).next().is_none(),
-        "it is a symbolic link; empty it by hand"
-    );
-    for entry in replica_dir::entries(dir) {
-        if entry.is_dir() { std::fs::remove_dir_all(entry) } else { std::fs::remove_file(entry) }?;
-    }
-    Ok(())
 }

@@ -12,13 +12,14 @@ use csnap_transport::certificate::{Certificate, Roots};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::certificates;
 use super::state::{Daemon, TICK};
 use crate::ca;
 use crate::core::host::Host;
 use crate::core::record::{Member, Record, State, Version};
+use crate::core::service::Service;
 use crate::machine::address;
 use crate::machine::files::{self, HOST_PORT, PUBLIC};
 use crate::wire::{self, Client, Report, Request};
@@ -28,6 +29,8 @@ const ASK_EVERY: Duration = Duration::from_secs(10);
 
 /// While a host has yet to apply the record.
 const ASK_SOON: Duration = Duration::from_millis(250);
+
+const RESTARTS_WITHIN: Duration = Duration::from_secs(3);
 
 /// An authority that is away for longer is named as a problem of its own.
 const AUTHORITY_AWAY_SECONDS_MAX: u64 = 3600;
@@ -81,6 +84,16 @@ fn interval(host: &Daemon, other: &Name) -> Duration {
 
 pub(super) async fn exchange_with_all(host: &Daemon, hosts: &[Host]) {
     join_all(hosts.iter().filter(|other| other.name != host.node).map(|other| exchange(host, other))).await;
+}
+
+/// For a decision. A host daemon that is restarting must not count as down.
+pub(super) async fn exchange_patiently(host: &Daemon, hosts: &[Host]) {
+    let until = Instant::now() + RESTARTS_WITHIN;
+    exchange_with_all(host, hosts).await;
+    while Instant::now() < until && !hosts.iter().all(|other| host.answers(&other.name)) {
+        sleep(ASK_SOON).await;
+        exchange_with_all(host, hosts).await;
+    }
 }
 
 /// Leaves both hosts with the newer record. Returns by how many seconds the other's clock is ahead at least.
@@ -168,6 +181,10 @@ fn summary(
                 "let a host join, or run csnap cluster replace REMOVED --with OTHER",
             ));
         }
+    }
+    if members.len() == 2 && record.keepers(Service::STORE).len() == 1 && !record.is_changing() {
+        let cure = "mount a disk or create the replica's directory on the other, and run csnap cluster set-replicas 3";
+        warnings.push(warning("only one of the two hosts has a replica".to_owned(), cure));
     }
     // A peer that refuses a certificate, or is refused, looks like one that is down.
     for (name, why) in silent.iter().filter(|(name, _)| host.is_refused.borrow().get(name) == Some(&true)) {

@@ -94,12 +94,31 @@ pub(super) async fn set_up_agent(
     files::write(&file, &text, mode, group).map(drop)
 }
 
+/// When the first pool begins again, the agent and the exporter must know nothing of the former one. The guests' bindings stay, so that
+/// none goes on with a new volume of the same name.
+pub(super) async fn forget_lost_first(
+    host: &Daemon,
+    record: &Record,
+    applied: &mut Applied,
+) -> anyhow::Result<()> {
+    let had_no_replica = applied.addresses.as_ref().is_some_and(|before| before.replicas.is_empty());
+    if had_no_replica && !record.keepers(Service::STORE).is_empty() {
+        applied.restarts.insert("agent".to_owned());
+        applied.write(&host.layout)?;
+        host.manager.kill_node(PoolName::FIRST).await?;
+        let saved = host.layout.state.join("agent/agent.state");
+        files::set_aside(&saved, &format!("before-{}", crate::ca::seconds()))?;
+    }
+    Ok(())
+}
+
 pub(super) async fn forget(host: &Daemon, name: PoolName, applied: &mut Applied) -> anyhow::Result<()> {
     if host.layout.of_pool(name).config.exists() {
         leave::check_has_no_clients(&host.layout.of_pool(name).run).await?;
         host.manager.forget_pool(name).await?;
     }
     applied.pools.remove(&name);
+    applied.outdated.remove(&name);
     applied.obsolete.remove(&Service::Store(name));
     applied.restarts.retain(|daemon| split_daemon(daemon).1 != name);
     Ok(())

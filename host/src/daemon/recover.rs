@@ -8,9 +8,8 @@ use csnap::internal::{PoolName, binary, fail};
 use csnap_proto::Role;
 use futures_util::future::join_all;
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
 
-use super::state::{Daemon, TICK};
+use super::state::Daemon;
 use super::{authority, duties, gossip};
 use crate::authority::Directory;
 use crate::core::record::{FORMAT, Record, Recovery};
@@ -33,12 +32,12 @@ pub(super) async fn plan_or_begin(
     if files::is_customised(&host.layout) {
         fail!(Invalid, "this cluster has its own ports or uses etcd; see csnap store recover --help");
     }
-    gossip::exchange_with_all(host, &host.record()?.hosts(|_| true)).await;
+    gossip::exchange_patiently(host, &host.record()?.hosts(|_| true)).await;
     host.check_is_not_superseded()?;
     let before = host.record()?;
     ensure!(!before.member(&host.node)?.is_dismissed(), "this host was removed from the cluster");
-    let (groups, survivors) =
-        tokio::join!(groups::look(&host.tls, &before), groups::survivors(&host.tls, &before));
+    let groups = groups::look_patiently(&host.tls, &before).await;
+    let survivors = groups::survivors(&host.tls, &before, &groups).await?;
     let plan = recovery::plan(&before, &host.node, &host.seen(groups), &survivors)?;
     if before.recovery.as_ref() == Some(&plan) {
         return Ok(plan);
@@ -133,31 +132,42 @@ pub(super) async fn renew_agents(
     record: &Record,
     applied: &mut Applied,
 ) -> anyhow::Result<()> {
-    let Some(recovery) = record.recovery_in_progress().filter(|it| it.id != applied.followed_recovery) else {
-        return Ok(());
-    };
-    let until = Instant::now() + LEADS_WITHIN;
-    for (&service, name) in &recovery.from {
-        while groups::look_at(&host.tls, record, service).await.is_none() {
-            ensure!(Instant::now() < until, "the {service} of {name} does not lead yet");
-            sleep(TICK / 10).await;
-        }
-    }
+    let Some(recovery) = record.recovery_in_progress() else { return Ok(()) };
+    let mut result = Ok(());
     for pool in host.layout.pools().into_iter().map(|it| it.pool) {
-        let [has_new_lockd, has_new_store] =
-            [Service::Lockd, Service::Store(pool)].map(|it| recovery.from.contains_key(&it));
-        if has_new_lockd || has_new_store {
-            applied.restarts.insert(daemon_of("agent", pool));
-            applied.write(&host.layout)?;
-        }
-        if has_new_store {
-            host.manager.kill_node(pool).await?;
-        }
-        if has_new_lockd {
-            forget_lockd_group(host, pool).await?;
+        if applied.followed_recovery.get(&pool) != Some(&recovery.id) {
+            result = result.and(renew_agent(host, record, recovery, pool, applied).await);
         }
     }
-    applied.followed_recovery = recovery.id;
+    result
+}
+
+async fn renew_agent(
+    host: &Daemon,
+    record: &Record,
+    recovery: &Recovery,
+    pool: PoolName,
+    applied: &mut Applied,
+) -> anyhow::Result<()> {
+    // With the former addresses it could meet a lockd of the former group first, and keep to that.
+    let wanted = Addresses::of(record, &host.node, pool)?;
+    ensure!(applied.has(&wanted), "the agent of the pool {pool} does not have the new addresses yet");
+    let begun = Vec::from_iter(
+        recovery.from.iter().filter(|(it, _)| [Service::Lockd, Service::Store(pool)].contains(it)),
+    );
+    for (service, name) in &begun {
+        let leads = groups::wait_for_leader(&host.tls, record, **service, LEADS_WITHIN).await.is_some();
+        ensure!(leads, "the {service} of {name} does not lead yet");
+    }
+    for (service, _) in begun.into_iter().rev() {
+        applied.restarts.insert(daemon_of("agent", pool));
+        applied.write(&host.layout)?;
+        match service {
+            Service::Store(_) => host.manager.kill_node(pool).await?,
+            Service::Lockd => forget_lockd_group(host, pool).await?,
+        }
+    }
+    applied.followed_recovery.insert(pool, recovery.id);
     applied.write(&host.layout)
 }
 

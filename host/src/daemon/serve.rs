@@ -19,8 +19,8 @@ use super::{authority, duties, gossip, pools, recover, relay};
 use crate::authority::roots;
 use crate::core::record::Record;
 use crate::core::service::{Service, daemon_of};
-use crate::machine::address;
 use crate::machine::files::{self, HOST_PORT};
+use crate::machine::{address, traffic};
 use crate::wire::{self, CONNECT_WITHIN, Failure, Overview, Request};
 
 /// Listens on all addresses, so that a host can be told of a new one after it has lost the old one.
@@ -118,6 +118,10 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
         Request::Prepare(service) => Ok(to_value(Box::pin(duties::prepare(host, service)).await?)?),
         Request::CheckPool { name, pool, has_replica } => {
             pools::check(host, name, pool, has_replica).await.map(done)
+        }
+        Request::Traffic(pool) => {
+            let counts = traffic::of_exporter(&host.layout.of_pool(pool).run.join("agent.sock")).await;
+            Ok(to_value(counts.context("the exporter does not answer")?)?)
         }
         Request::Probe(target, port) => Ok(address::listens(&target, port).await.into()),
         Request::IsCurrent { pid } => Ok(binary::is_run_by(pid)

@@ -19,14 +19,16 @@ pub(crate) struct Applied {
     /// Of the first pool, and of the further ones.
     pub(crate) addresses: Option<Addresses>,
     pub(crate) pools: BTreeMap<PoolName, Addresses>,
+    /// Pools whose files may have other addresses than those above.
+    pub(crate) outdated: BTreeSet<PoolName>,
     pub(crate) resolved: BTreeMap<Name, IpAddr>,
     /// Daemons whose file may have changed since they started. Saved before the change.
     pub(crate) restarts: BTreeSet<String>,
     /// Services whose directory has data that their group no longer counts on.
     pub(crate) obsolete: BTreeSet<Service>,
-    /// The last recovery in which this host has begun each service again, and the last that its agents have followed.
+    /// The last recovery in which this host has begun each service again, and the last that each agent has followed.
     pub(crate) recovered: BTreeMap<Service, u64>,
-    pub(crate) followed_recovery: u64,
+    pub(crate) followed_recovery: BTreeMap<PoolName, u64>,
 }
 
 impl Applied {
@@ -38,7 +40,13 @@ impl Applied {
         if pool.is_first() { self.addresses.as_mut() } else { self.pools.get_mut(&pool) }
     }
 
+    /// Whether the pool's files have these addresses.
+    pub(crate) fn has(&mut self, wanted: &Addresses) -> bool {
+        !self.outdated.contains(&wanted.pool) && self.addresses_of(wanted.pool).is_some_and(|it| it == wanted)
+    }
+
     pub(crate) fn set_addresses(&mut self, new: Addresses) {
+        self.outdated.remove(&new.pool);
         if new.pool.is_first() { self.addresses = Some(new) } else { drop(self.pools.insert(new.pool, new)) }
     }
 

@@ -11,4 +11,5 @@ pub(crate) mod services;
 pub(crate) mod shared_pool;
 pub mod supervise;
 pub mod tell;
+pub mod traffic;
 pub(crate) mod units;

@@ -6,8 +6,9 @@
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use csnap::internal::fail;
+use csnap_storage::posix::{PosixOptions, PosixStorage};
 use csnap_store::state::PRIVATE;
 
 use super::files::{self, PUBLIC};
@@ -30,6 +31,14 @@ fn has_own_mount(config: &Path, dir: &Path) -> bool {
 
 pub(crate) fn has_replica(dir: &Path) -> bool {
     dir.join(PRIVATE).exists()
+}
+
+/// Identifies the pool of the replica, however its store has stopped. `None` if nothing could be recovered from the directory.
+pub(crate) async fn pool_in(dir: &Path) -> anyhow::Result<Option<u64>> {
+    if !has_replica(dir) {
+        return Ok(None);
+    }
+    Ok(csnap_store::disk::pool_of(&PosixStorage::open(dir, PosixOptions::default())?).await?)
 }
 
 pub(crate) fn remember_mount(config: &Path, dir: &Path) -> anyhow::Result<()> {
@@ -97,4 +106,16 @@ pub(crate) fn create(config: &Path, dir: &Path, account: Option<(u32, u32)>) -> 
     };
     create().with_context(|| format!("cannot create {}", dir.display()))?;
     remember_mount(config, dir)
+}
+
+/// After an interruption the directory is still known as a replica's.
+pub(crate) fn empty(dir: &Path) -> anyhow::Result<()> {
+    let mut entries = Vec::from_iter(entries(dir));
+    // The daemons' user could have put a link in the directory's place.
+    ensure!(!dir.is_symlink() || entries.is_empty(), "it is a symbolic link; empty it by hand");
+    entries.sort_by_key(|entry| entry.ends_with(PRIVATE));
+    for entry in entries {
+        if entry.is_dir() { std::fs::remove_dir_all(entry) } else { std::fs::remove_file(entry) }?;
+    }
+    Ok(())
 }

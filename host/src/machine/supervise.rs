@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap::internal::installed::Installed;
 use csnap::internal::text::quoted;
-use csnap::internal::{agents, binary, fail, lockds, process};
+use csnap::internal::{PoolName, agents, binary, fail, lockds, process};
 use csnap_proto::message::local::ToAgent;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -171,7 +171,9 @@ async fn look_after_daemons(layout: &Installed, running: &mut BTreeMap<String, S
             let _ = std::fs::remove_file(request.path());
         }
     }
-    for pool in layout.pools() {
+    for pool in
+        [PoolName::FIRST].into_iter().chain(files::further_pools(layout)).map(|pool| layout.of_pool(pool))
+    {
         let kinds = ["store", "lockd", "agent", "devices", "host"].into_iter();
         for kind in kinds.filter(|kind| pool.pool.is_first() || OF_A_POOL.contains(kind)) {
             let name = daemon_of(kind, pool.pool);

@@ -167,6 +167,17 @@ pub(super) async fn read(storage: &impl VolumeStorage) -> Result<Stored> {
     decode(&read_file(storage, FILE).await?, &read_file(storage, DELTAS).await?)
 }
 
+/// The [pool](State::pool) of the replica in a directory. `None` if it never had a copy, or its checkpoint is lost.
+///
+/// # Errors
+/// If the disk fails, or a newer release has written the replica.
+pub async fn pool_of(storage: &impl VolumeStorage) -> Result<Option<u64>> {
+    match read(storage).await {
+        Err(DiskError::Damaged(_)) => Ok(None),
+        stored => Ok(stored?.checkpoint.state.pool()),
+    }
+}
+
 /// Writes a delta, and syncs it.
 pub(super) async fn append(storage: &impl VolumeStorage, tail: Tail, body: &[u8]) -> Result<Tail> {
     let (next, len) = (tail.after(body), u32::try_from(body.len()).expect("the state is bounded"));

@@ -30,7 +30,7 @@ use csnap_proto::Name;
 use csnap_storage::replicated::protocol::{Answer, FileId};
 use csnap_storage::{Access, StorageError, VolumeStorage};
 
-pub use self::checkpoint::{Checkpoint, Head, Shape};
+pub use self::checkpoint::{Checkpoint, Head, Shape, pool_of};
 pub use self::checksums::sum_of;
 use self::journal::Scanned;
 pub use self::main::Blocks;

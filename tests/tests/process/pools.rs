@@ -24,6 +24,7 @@ fn a_volume_moves_to_another_pool_with_all_that_it_has() {
     hosts.install("n1");
     assert!(csnap("pool add ssd --replicated /ssd").unwrap_err().contains("mount the disk"));
     assert!(csnap("pool add ssd --pool pool/inside").unwrap_err().contains("choose a place outside"));
+    assert!(csnap("pool add ssd --replicated /var/lib/csnap/pools/ssd").unwrap_err().contains("own files"));
     std::fs::create_dir(hosts.root("n1").join("ssd")).unwrap();
     csnap("pool add ssd --replicated /ssd").unwrap();
     assert!(csnap("--pool-name sdd volume list").unwrap_err().contains("it has default, ssd"));
@@ -34,7 +35,7 @@ fn a_volume_moves_to_another_pool_with_all_that_it_has() {
         csnap(&format!("snapshot create v@{name}")).unwrap();
     }
     csnap("clone v@a child").unwrap();
-    csnap("schedule set v --every 30d --keep 3").unwrap();
+    csnap("schedule set v* --every 30d --keep 3").unwrap();
     qemu_io(&hosts, "n1", "default", "v", "write -P 3 0 64k");
     let guest = Writer::start(&hosts.run_dir("n1").join("nbd.sock"), "child", 16);
     assert!(csnap("volume move child --to ssd").unwrap_err().contains("in use"));
@@ -53,10 +54,11 @@ fn a_volume_moves_to_another_pool_with_all_that_it_has() {
     assert!(csnap("--pool-name ssd schedule list").unwrap().contains("30d"));
     assert!(!csnap("--pool-name ssd snapshot list v").unwrap().contains("csnap-move"));
     qemu_io(&hosts, "n1", "default", "child", "read -P 0 1M 64k");
+    // The first pool keeps the clone, and its deleted parent.
     let pools = json_of(&hosts, "pool list");
     assert_eq!(
         [&pools[0]["volumes"], &pools[1]["volumes"], &pools[1]["replicas"]],
-        [&json!(1), &json!(1), &json!(["n1"])]
+        [&json!(2), &json!(1), &json!(["n1"])]
     );
     assert!(csnap("metrics").unwrap().contains(r#"csnap_volume_size_bytes{volume="v",pool="ssd"}"#));
 
@@ -88,4 +90,34 @@ fn the_second_of_two_hosts_recovers_without_the_authority_and_the_first_joins_ag
     let joined = hosts.csnap("n1", &format!("cluster join {} --root n1", token.trim())).unwrap();
     assert!(joined.contains("with a replica"), "{joined}");
     qemu_io(&hosts, "n1", "default", "v", "read -P 8 0 1M");
+}
+
+#[test]
+fn a_first_pool_that_lost_its_only_replica_begins_again_and_the_former_replica_is_kept() {
+    let hosts = Hosts::new("again");
+    let join = |through: &str, name: &str| {
+        let token = hosts.csnap(through, &format!("cluster token {name}=10.77.0.{}", &name[1..])).unwrap();
+        hosts.csnap(name, &format!("cluster join {} --root {name}", token.trim()))
+    };
+    hosts.csnap("n1", "cluster init --replicated /replica --out ca n1=10.77.0.1").unwrap();
+    hosts.install("n1");
+    hosts.csnap("n1", "volume create former --size 4M").unwrap();
+    // Without the directory, they get a lockd but no replica.
+    ["n2", "n3"].into_iter().for_each(|host| _ = join("n1", host).unwrap());
+    std::fs::create_dir(hosts.root("n2").join("other")).unwrap();
+    hosts.csnap("n1", "pool add other --replicated /other --hosts n2").unwrap();
+
+    hosts.stop(&["n1"]);
+    // As after a crash, which leaves only the store's private files.
+    std::fs::remove_file(hosts.root("n1").join("replica/pool.toml")).ok();
+    hosts.csnap("n2", "cluster recover --yes").unwrap();
+    std::fs::create_dir(hosts.root("n2").join("replica")).unwrap();
+    hosts.csnap("n2", "pool add default --replicated /replica --hosts n2").unwrap();
+    hosts.csnap("n3", "volume create v --size 4M").unwrap();
+    qemu_io(&hosts, "n2", "default", "v", "write -P 7 0 1M");
+
+    let checkpoint = || std::fs::read(hosts.root("n1").join("replica/.replica/checkpoint")).unwrap();
+    let before = checkpoint();
+    assert!(!join("n2", "n1").unwrap().contains("with a replica"));
+    assert_eq!(checkpoint(), before);
 }

@@ -5,7 +5,7 @@ use csnap_proto::Name;
 
 use super::changes::{Change, redeem};
 use super::record::{Duty, Member, Phase, Pool, Record, Recovery, State, Version};
-use super::recovery::{self, Survivors};
+use super::recovery::{self, Survivor, Survivors};
 use super::service::Service;
 use super::steps::{self, Condition, Group, Groups, Seat, Seen, Step};
 
@@ -47,6 +47,7 @@ impl World {
             tokens: [].into(),
             removed: [].into(),
             replicas: None,
+            first_phase: Phase::Active,
             pools: [].into(),
             recovery: None,
             unfenced: [].into(),
@@ -113,7 +114,7 @@ impl World {
                 self.record.removed.insert(name);
             }
             Some(Step::Lead(pool, name)) => self.groups.get_mut(&Service::Store(pool)).unwrap().leader = name,
-            Some(Step::Found(pool)) => self.record.pools.get_mut(&pool).unwrap().phase = Phase::Active,
+            Some(Step::Found(pool)) => self.record.activate(pool),
             Some(Step::Forget(pool)) => drop(self.record.pools.remove(&pool)),
             Some(Step::EndRecovery) => self.record.recovery.as_mut().unwrap().is_done = true,
             Some(Step::Fence(pool, name)) => drop(self.record.unfenced.remove(&(pool, name))),

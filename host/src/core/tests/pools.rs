@@ -26,6 +26,18 @@ fn a_pool_that_could_destroy_another_is_refused() {
         assert!(error.contains(why), "{change:?}: {error}");
     }
     world.ask(&add("x", "/replica", &[4, 5])).unwrap();
+    let five = |hosts: &[u8]| Change::SetReplicas {
+        pool: PoolName::FIRST,
+        count: 5,
+        hosts: hosts.iter().copied().map(n).collect(),
+    };
+    for change in [five(&[4]), Change::Replace { old: n(3), new: n(5) }] {
+        assert!(world.ask(&change).unwrap_err().contains("the same directory"), "{change:?}");
+    }
+    for change in [five(&[]), Change::Fill(n(4))] {
+        world.ask(&change).unwrap();
+        assert_eq!(world.record.keepers(Service::STORE), [1, 2, 3].map(n));
+    }
 }
 
 #[test]

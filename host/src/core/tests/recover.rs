@@ -9,12 +9,14 @@ impl World {
                 seat.condition = Condition::Away;
             }
         }
-        let last = |name: &Name| (name.clone(), (1, name.as_str()[1..].parse().unwrap()));
-        let survivors = self
-            .groups
-            .iter()
-            .map(|(service, group)| (*service, group.ready().map(last).collect()))
-            .collect();
+        let of_group = |group: &Group| {
+            let survivor = |name: &Name| Survivor {
+                last: (1, name.as_str()[1..].parse().unwrap()),
+                seats: group.seats.len(),
+            };
+            group.ready().map(|name| (name.clone(), survivor(name))).collect()
+        };
+        let survivors = self.groups.iter().map(|(service, group)| (*service, of_group(group))).collect();
         self.groups.retain(|_, group| 2 * group.ready().count() > group.seats.len());
         survivors
     }
@@ -104,4 +106,34 @@ fn a_survivor_that_dies_during_a_recovery_is_replaced_by_the_next() {
     world.down.insert(n(2));
     world.recover(&world.plan(1, &survivors).unwrap());
     assert_eq!(world.finish(), [[n(1)], [n(1)]]);
+}
+
+#[test]
+fn a_store_that_was_down_during_a_recovery_gets_its_own_and_a_first_pool_without_any_begins_again() {
+    let mut world = World::new();
+    world.ask(&pools::add("other", "/other", &[4])).unwrap();
+    world.groups.insert(
+        Service::Store("other".parse().unwrap()),
+        Group { seats: [].into(), leader: n(4), quorum: 1 },
+    );
+    world.finish();
+    let (mut bare, mut survivors) = (world.clone(), world.lose(&[1, 2]));
+    let late = survivors.remove(&Service::STORE).unwrap();
+    world.recover(&world.plan(5, &survivors).unwrap());
+    world.finish();
+    assert_eq!(
+        world.plan(5, &[(Service::STORE, late)].into()).unwrap().from,
+        [(Service::STORE, n(3))].into()
+    );
+
+    let survivors = bare.lose(&[1, 2, 3]);
+    bare.recover(&bare.plan(5, &survivors).unwrap());
+    bare.finish();
+    assert!(
+        bare.ask(&pools::add("default", "/elsewhere", &[5])).unwrap_err().contains("must stay in /replica")
+    );
+    bare.ask(&pools::add("default", "/replica", &[5])).unwrap();
+    bare.groups.insert(Service::STORE, Group { seats: [].into(), leader: n(5), quorum: 1 });
+    assert!(bare.due().contains(&Step::Found(PoolName::FIRST)));
+    assert_eq!(bare.finish(), [[n(5)], [n(5)], [n(4)]]);
 }

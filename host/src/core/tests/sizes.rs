@@ -19,6 +19,9 @@ fn one_host_gains_a_replica_with_each_host_and_lockds_in_pairs() {
 fn the_lockds_follow_the_replicas_and_those_that_are_away_go_first() {
     let mut world = World::new();
     assert!(world.ask(&replicas(4, &[])).unwrap_err().contains("3 or 5"));
+    let mut without_n5 = world.clone();
+    without_n5.down.insert(n(5));
+    assert!(without_n5.ask(&replicas(5, &[])).unwrap_err().contains("n5 does not answer"));
     world.ask(&replicas(5, &[])).unwrap();
     assert_eq!(world.finish(), [[1, 2, 3, 4, 5].map(n), [1, 2, 3, 4, 5].map(n)]);
     let mut named = world.clone();
