@@ -86,7 +86,7 @@ impl Cli {
             | Command::Health
             | Command::Metrics => false,
             Command::Lock(_) | Command::Kv(_) | Command::Lockd(_) | Command::Lockspace(_) => false,
-            Command::Completions { .. } | Command::Manpages { .. } => false,
+            Command::Completions { .. } | Command::Manpages { .. } | Command::Web(_) => false,
             command => !command.is_daemon(),
         };
         match self.pool_name().filter(|_| is_for_one_pool) {
@@ -305,6 +305,10 @@ pub(crate) enum Command {
     Metrics,
     /// Show the live activity of the volumes that this host exports; q quits.
     Top,
+    /// Serve a read-only dashboard for a browser, until Ctrl-C.
+    ///
+    /// Prints the page's address, which has a secret token. Whoever knows it sees the names, labels and activity of all volumes.
+    Web(Web),
     /// Show who created, changed, deleted, rolled back or fenced what.
     ///
     /// The pool keeps the last 4096 entries of operators, and the last 1024 of schedules.
@@ -362,6 +366,22 @@ pub(crate) struct Up {
     /// remembered for later runs.
     #[arg(long, conflicts_with = "pool")]
     pub(crate) replicated: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Web {
+    /// The address to listen on, as HOST:PORT. One that other machines can reach needs --tls-cert. Port 0 picks a free port.
+    #[arg(long, default_value = "127.0.0.1:9810", value_name = "ADDRESS", value_parser = hosts::socket_address)]
+    pub(crate) listen: SocketAddr,
+    /// Keep the token in this file, so that the address outlasts a restart. The file is created if needed.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Serve HTTPS with this certificate chain, in PEM.
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    pub(crate) tls_cert: Option<PathBuf>,
+    /// The certificate's private key, in PEM.
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    pub(crate) tls_key: Option<PathBuf>,
 }
 
 /// Where `csnap up` listens for NBD over TCP, if anywhere.

@@ -16,7 +16,7 @@ use crate::args::repo::BackupUse;
 use crate::args::{self, Command, Config, LockdUse, ServerUse};
 use crate::commands::{
     attach, cert, check, cluster, config, du, guest, health, history, lockd, lockspace, manual, node, pool,
-    repo, salvage, schedule, snapshot, status, top, transfer, trash, volume,
+    repo, salvage, schedule, snapshot, status, top, transfer, trash, volume, web,
 };
 use crate::monitor::metrics;
 use crate::{daemon, output, stores};
@@ -38,6 +38,7 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<Ex
         Command::Health => {
             return health::show(json, &block_on(async { Ok(cluster.health_of_all_pools().await) })?);
         }
+        Command::Web(options) => csnap::internal::process::block_on(Box::pin(web::run(dir, json, options)))?,
         Command::Cluster(args::Cluster::Recover { .. })
         | Command::Pool(args::Pool::List)
         | Command::Top
@@ -180,6 +181,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::Lock(_)
         | Command::Kv(_)
         | Command::Health
+        | Command::Web(_)
         | Command::Up(_)
         | Command::Agent(_)
         | Command::Host(_)

@@ -30,7 +30,8 @@ pub(crate) enum Pool {
     List,
     /// Take an empty pool out of the cluster.
     ///
-    /// Refused while the pool has volumes, also in its trash. Its directories stay.
+    /// Refused while the pool has volumes, also in its trash. Its directories stay. The pool `default` cannot be removed; if it has lost all
+    /// its replicas, `csnap pool add default` begins it again.
     #[command(visible_alias = "rm")]
     Remove {
         /// The pool's name.

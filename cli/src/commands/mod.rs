@@ -27,3 +27,4 @@ pub(crate) mod top;
 pub(crate) mod transfer;
 pub(crate) mod trash;
 pub(crate) mod volume;
+pub(crate) mod web;

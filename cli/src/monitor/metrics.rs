@@ -1,4 +1,4 @@
-//! An observation in Prometheus's text format. `docs/monitoring.md` lists the metrics.
+//! An observation in Prometheus's text format. `docs/reference.md` lists the metrics.
 
 use std::collections::BTreeMap;
 use std::path::Path;

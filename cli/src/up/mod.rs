@@ -14,6 +14,7 @@ mod stores;
 use std::path::Path;
 
 use anyhow::Context;
+use csnap::internal::installed;
 use csnap::internal::{agents, pool};
 use csnap_host::machine::child::{EXPORTERS_WITHIN, Supervised, stop_all};
 use csnap_proto::message::local::ToAgent;
@@ -69,6 +70,7 @@ async fn serve(layout: &Layout, lockds: &[Supervised], agents: &[Supervised]) ->
     let has_first_volume = first::make_volume(layout).await?;
     first::wait_for_exporters(layout).await;
     layout.open_port().into_iter().for_each(output::note);
+    output::note(format_args!("for a dashboard, run: {} web", installed::command_for(&layout.dir)));
     // Standard output may be a file on a full disk, which is when csnap must run to free space.
     let _ = output::print(&layout.announcement(has_first_volume));
     std::future::pending().await

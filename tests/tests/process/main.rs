@@ -98,4 +98,5 @@ mod typed;
 mod user;
 mod vhost;
 mod volumes;
+mod web;
 mod writer;

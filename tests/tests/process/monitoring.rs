@@ -113,7 +113,7 @@ fn get(address: &str, request: &str) -> Option<String> {
 }
 
 /// Kills its process when the test ends.
-struct Running(Child);
+pub(crate) struct Running(pub(crate) Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -122,7 +122,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn prometheus_scrapes_a_cluster_and_accepts_the_alert_rules() {
+fn prometheus_scrapes_a_cluster_and_accepts_the_alert_rules_and_the_dashboard() {
     let (mut cluster, agent, web) = (Cluster::start(3), free_address(), free_address());
     cluster.down();
     let config = cluster.data().join("n1/agent.toml");
@@ -182,6 +182,25 @@ fn prometheus_scrapes_a_cluster_and_accepts_the_alert_rules() {
                 .and_then(|text| serde_json::from_str(&text).ok())
                 .unwrap_or_default();
             answer["data"]["result"][0]["value"][1].as_str() == Some(&expected.to_string())
+        });
+    }
+
+    let dashboard: Value =
+        serde_json::from_slice(&std::fs::read(packaging.join("grafana.json")).unwrap()).unwrap();
+    let manual = std::fs::read_to_string(packaging.join("../docs/reference.md")).unwrap();
+    for target in
+        dashboard["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array().unwrap())
+    {
+        let query =
+            target["expr"].as_str().unwrap().replace("$job", "csnap").replace("$__rate_interval", "1m");
+        // This cluster has no such series, and usually no failing check.
+        let absent =
+            ["backup_age_seconds", "store_resync_left_bytes"].into_iter().find(|name| query.contains(name));
+        assert!(absent.is_none_or(|name| manual.contains(&format!("`{name}`"))));
+        let query = query.replace("> 0", ">= 0");
+        wait_until(&format!("{query} has a result"), || {
+            let answer = must(path(&promtool), &["query", "instant", &format!("http://{web}"), &query]);
+            answer.contains("=>") || absent.is_some()
         });
     }
 }

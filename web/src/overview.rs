@@ -1,0 +1,93 @@
+//! The data of the first page. `page/types.d.ts` describes it.
+
+use csnap::internal::PoolName;
+use csnap::internal::stores::word_for;
+use csnap::{Node, Status};
+use serde_json::{Value, json};
+
+use crate::now_ms;
+use crate::watch::{Content, Known, Pool};
+
+pub(crate) fn of(known: &Known) -> Value {
+    json!({
+        "now_ms": now_ms(),
+        "pools": known.pools.iter().map(|(name, pool)| pool_json(*name, pool)).collect::<Value>(),
+        "history": known.rates.history,
+        "measured": known.rates.nodes(),
+    })
+}
+
+fn pool_json(name: PoolName, Pool { command, looked_ms, health, seen, content }: &Pool) -> Value {
+    let status = seen.as_ref().map(|seen| &seen.status);
+    let problem = |it: &csnap::Problem| json!({ "severity": it.severity.as_str(), "message": it.message, "cure": it.cure });
+    let hosts = status
+        .into_iter()
+        .flat_map(|status| status.nodes.iter().map(|node| host(status, node, content.as_ref())));
+    json!({
+        "name": name,
+        "command": command,
+        "looked_ms": looked_ms,
+        "severity": health.severity().as_str(),
+        "problems": health.problems.iter().map(problem).collect::<Value>(),
+        "survivable_losses": health.survivable_losses,
+        "hosts": hosts.collect::<Value>(),
+        "replicas": status.map(replicas).unwrap_or_default(),
+        "is_answering": status.is_some_and(|status| status.pool.is_some()),
+        "content": content.as_ref().map(content_json),
+    })
+}
+
+fn host(status: &Status, Node { name, agent, .. }: &Node, content: Option<&Content>) -> Value {
+    let server = match agent {
+        Some(_) if status.server.node.as_ref() == Some(name) => Some(status.server.state.as_str()),
+        Some(agent) if agent.is_standby_ready => Some("standby"),
+        _ => None,
+    };
+    let lockd = status.daemons.lockds.as_ref().and_then(|lockds| {
+        lockds
+            .replicas()
+            .iter()
+            .find(|lockd| lockd.node.as_ref() == Some(name))
+            .map(|lockd| lockds.state(lockd))
+    });
+    let volumes = content.into_iter().flat_map(|content| content.volumes.values());
+    json!({
+        "name": name,
+        "is_up": agent.is_some(),
+        "server": server,
+        "lockd": lockd,
+        "has_authority": status.daemons.hosts.authority.as_ref().is_some_and(|(host, _)| host == name),
+        "attached": volumes.filter(|volume| volume.writers().any(|writer| writer.node == *name)).count(),
+    })
+}
+
+fn replicas(status: &Status) -> Vec<Value> {
+    let Some(survey) = &status.daemons.stores else { return Vec::new() };
+    let members = survey.members().iter().map(|member| {
+        let resync = member.replica.as_ref().and_then(|replica| replica.resync);
+        json!({
+            "node": member.node,
+            "state": word_for(member.role),
+            "detail": survey.detail(member),
+            "refill": resync.map(|resync| json!({ "done_bytes": resync.done_bytes, "total_bytes": resync.total_bytes })),
+        })
+    });
+    members.collect()
+}
+
+fn content_json(Content { known_ms, space, volumes, unmerged_layers, .. }: &Content) -> Value {
+    let backups = volumes.values().filter_map(|volume| {
+        let running = volume.running_backup()?;
+        Some(json!({ "volume": volume.name, "done_bytes": running.done_bytes, "total_bytes": running.total_bytes }))
+    });
+    json!({
+        "known_ms": known_ms,
+        "used_bytes": space.used_bytes,
+        "free_bytes": space.free_bytes,
+        "volumes": volumes.len(),
+        "snapshots": volumes.values().map(|volume| volume.snapshots).sum::<u64>(),
+        "provisioned_bytes": volumes.values().map(|volume| volume.size_bytes).fold(0, u64::saturating_add),
+        "unmerged_layers": unmerged_layers,
+        "backups": backups.collect::<Value>(),
+    })
+}
