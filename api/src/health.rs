@@ -349,7 +349,7 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
             let detail = diagnosis.detail.map(|detail| format!(": {detail}")).unwrap_or_default();
             warning(
                 format!("the replica of {node} is {}{detail}", stores::word_for(member.role)),
-                diagnosis.cure,
+                cure_of_lost_host(seen, node).filter(|_| member.role == Role::Away).unwrap_or(diagnosis.cure),
             )
         }));
         if member.replica.as_ref().is_some_and(|replica| replica.lost_blocks > 0) {
@@ -362,13 +362,19 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
     found
 }
 
+/// `None` unless neither the agent nor the host daemon answers.
+fn cure_of_lost_host(seen: &Observation, name: &Name) -> Option<String> {
+    let is_lost = seen.status.daemons.hosts.silent.iter().any(|(silent, _)| silent == name)
+        && seen.status.nodes.iter().all(|node| node.name != *name || node.agent.is_none());
+    is_lost.then(|| format!("start the host, or run csnap cluster remove {name}"))
+}
+
 fn nodes(seen: &Observation) -> Vec<Finding> {
     let finding = |Node { name, agent }: &Node| match agent {
-        None if seen.status.daemons.hosts.silent.iter().any(|(silent, _)| silent == name) => Some(warning(
+        None => Some(warning(
             format!("node {name} is down"),
-            format!("start the host, or run csnap cluster remove {name}"),
+            cure_of_lost_host(seen, name).unwrap_or_else(|| "start its agent".to_owned()),
         )),
-        None => Some(warning(format!("node {name} is down"), "start its agent")),
         Some(agent) => {
             Some(warning(format!("node {name}: {}", agent.trouble.as_ref()?), "see its agent's log"))
         }

@@ -4,11 +4,12 @@
 //! - `gossip` exchanges the record with the other hosts, and `serve` answers them and the commands;
 //! - `certificates` and `apply` make this host's files and daemons agree with the record, through `duties`, `pools` and `leave`;
 //! - on one host, `authority` signs certificates, `admit` accepts changes, and `conduct` changes the groups of lockd and of the stores;
-//! - `recover` goes on without a majority.
+//! - `recover` goes on without a majority, and `boot` starts what a failed mount has kept down.
 
 mod admit;
 mod apply;
 mod authority;
+mod boot;
 mod certificates;
 mod conduct;
 mod duties;
@@ -60,6 +61,7 @@ pub fn run(config: &Path, release: &'static str, is_supervised: bool) -> anyhow:
             () = ready_until_shutdown => return Ok(()),
             () = binary::replaced() => return Ok(()),
             never = serve::run(&host, listener) => match never {},
+            never = boot::run(&host) => match never {},
             never = gossip::run(&host) => match never {},
             never = certificates::run(&host) => match never {},
             never = apply::run(&host) => match never {},

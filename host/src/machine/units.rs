@@ -83,6 +83,25 @@ pub(super) async fn wait_for_mount(daemon: &str, dir: &Path) -> anyhow::Result<(
     systemctl(["daemon-reload"]).await
 }
 
+/// Returns true if the daemon is disabled, or has run since the boot; so one that the operator has stopped stays stopped. Otherwise
+/// asks systemd to start it, unless that is under way.
+pub(crate) async fn ensure_started_once(daemon: &str) -> bool {
+    let unit = name(daemon);
+    let mut show = Command::new("systemctl");
+    show.args(["show", "--property=UnitFileState,InactiveExitTimestampMonotonic,Job", &unit]);
+    let Ok(shown) = show.kill_on_drop(true).output().await else { return false };
+    let has = |line| String::from_utf8_lossy(&shown.stdout).lines().any(|shown| shown == line);
+    if !has("UnitFileState=enabled") || !has("InactiveExitTimestampMonotonic=0") {
+        return shown.status.success();
+    }
+    if has("Job=") {
+        tracing::info!("starting the {daemon}, which has not run since the boot");
+        // It is refused while the host shuts down.
+        let _ = systemctl(["start", "--no-block", "--job-mode=fail", &unit]).await;
+    }
+    false
+}
+
 /// For a unit file.
 fn quoted(path: &Path) -> String {
     format!("\"{}\"", path.to_string_lossy().replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%"))
