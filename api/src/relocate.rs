@@ -6,18 +6,28 @@
 //! Invariant: the source is deleted only after a copy with all its snapshots and its last write has the volume's name. The names and the
 //! snapshots' tokens are the only state, so a second call goes on from any point.
 
+use std::collections::BTreeSet;
+
 use anyhow::Context;
 use csnap_proto::message::label::{KEEP, PENDING, RECEIVED, REPOSITORY, RESERVED, RESTORED};
 use csnap_proto::{Name, RequestToken, Target};
 
-use crate::error::{Code, Reason, Result, fail};
+use crate::error::{Code, Reason, Result, code_of, fail};
+use crate::internal::text;
 use crate::session::live;
 use crate::{
-    Cluster, DeleteOptions, Layout, ReceiveOptions, Schedule, Scope, SendOptions, Snapshot, SnapshotRange,
-    Volume, diff, label,
+    Cluster, DeleteOptions, Layout, ReceiveOptions, Rule, Schedule, Scope, SendOptions, Snapshot,
+    SnapshotRange, Volume, diff, label,
 };
 
 const MARKER: &str = "csnap-move-";
+const TRANSIT: &str = "csnap-moving-";
+
+/// After [`KEEP`]: the source's schedule must not prune the snapshot, because it is being sent or is the base of the next.
+const PIN: &str = "move";
+
+/// Before the id of a pool that the volume has left. The value is the volume's id there.
+const MOVED_FROM: &str = "csnap/moved-from/";
 
 /// A schedule may take or prune a snapshot between the copy and the comparison.
 const PASSES_MAX: usize = 3;
@@ -39,6 +49,10 @@ impl Known {
     }
 }
 
+pub(crate) fn is_in_transit(volume: &Name) -> bool {
+    volume.as_str().starts_with(TRANSIT)
+}
+
 struct Move<'a> {
     from: &'a Cluster,
     to: &'a Cluster,
@@ -58,9 +72,62 @@ impl Cluster {
         }
         // With the pool in it, a move in the other direction cannot take the incomplete copy for the source.
         let hash = blake3::hash(format!("{}/{name}", self.pool_name()).as_bytes()).to_hex();
-        let transit = Name::new(format!("csnap-moving-{}", &hash[..16]))?;
+        let transit = Name::new(format!("{TRANSIT}{}", &hash[..16]))?;
         Box::pin(Move { from: self, to, name, transit }.run()).await?;
         to.volume(name).await
+    }
+
+    /// The ids of the volumes that this pool, whose id is `pool`, has lost to the others.
+    pub(crate) async fn moved_away(&self, pool: &str) -> Result<BTreeSet<u64>> {
+        let (key, mut ids) = (format!("{MOVED_FROM}{pool}"), BTreeSet::new());
+        for other in self.pools().iter().filter(|other| other.dir() != self.dir()) {
+            ids.extend(
+                other.volumes().await?.iter().filter_map(|it| it.labels.get(&key)?.parse::<u64>().ok()),
+            );
+        }
+        Ok(ids)
+    }
+
+    /// Also csnap's own. A value of `None` removes the key.
+    async fn set_labels(&self, target: &Target, changes: Vec<(String, Option<String>)>) -> Result<()> {
+        let mut session = self.session().await?;
+        let set = async {
+            let of = match target.snapshot {
+                Some(_) => session.snapshot(target).await.map(|found| (found.volume, Some(found.epoch)))?,
+                None => (session.volume(&target.volume).await?.id, None),
+            };
+            for (key, value) in changes {
+                label::set(&mut session, of, key, value).await?;
+            }
+            Ok(())
+        };
+        let set = set.await;
+        session.finish(set).await
+    }
+
+    /// Returns whether the snapshot still exists.
+    async fn pin(&self, snapshot: &Target, is_pinned: bool) -> Result<bool> {
+        let pinned = async {
+            self.set_labels(snapshot, vec![(format!("{KEEP}{PIN}"), is_pinned.then(String::new))]).await?;
+            self.snapshot(snapshot).await
+        };
+        match pinned.await {
+            Err(error) if error.reason() == Some(Reason::Absent) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    /// The names of the snapshots that the volume's schedule would prune some day. In doubt, a snapshot is not among them.
+    async fn scheduled_snapshots(&self, schedule: &Schedule, volume: &Name) -> Result<BTreeSet<Name>> {
+        let only_newest = Rule::new(schedule.rule.every, 1);
+        let mut found = self.pruned_by(&Scope::Volumes(vec![volume.clone()]), &only_newest).await?;
+        let is_of_last_run = |it: &Snapshot| {
+            schedule.last_run.is_some_and(|began| it.created >= began)
+                && it.target.snapshot.as_ref().is_some_and(|name| name.as_str().starts_with("auto-"))
+        };
+        found
+            .extend(self.snapshots(Some(volume)).await?.into_iter().find(is_of_last_run).map(|it| it.target));
+        Ok(found.into_iter().filter_map(|target| target.snapshot).collect())
     }
 
     async fn find_volume(&self, name: &Name) -> Result<Option<Volume>> {
@@ -129,13 +196,24 @@ impl Move<'_> {
             }
             _ => self.check_is_unused(name).await?,
         }
+        Box::pin(self.check_fits()).await?;
         for _ in 0..PASSES_MAX {
-            let copied = self.copy().await;
-            copied.with_context(|| format!("{name} was not moved, and its incomplete copy is {transit}"))?;
+            match Box::pin(self.copy()).await {
+                // The copy must not keep the other pool full.
+                Err(error) if code_of(&error) == Code::NoSpace => {
+                    to.discard(transit).await?;
+                    fail!(NoSpace, "{name} was not moved, because the pool {} is full", to.pool_name());
+                }
+                copied => copied.with_context(|| format!("{name} was not moved; repeat the command"))?,
+            }
             // One that comes from a pattern ends with the rename.
             let schedule = from.schedules().await?.into_iter().find(|it| it.volumes.contains(name));
+            let scheduled = match &schedule {
+                Some(schedule) => from.scheduled_snapshots(schedule, name).await?,
+                None => BTreeSet::new(),
+            };
             from.rename_volume(name, transit).await?;
-            match self.prepare_switch(schedule).await {
+            match self.prepare_switch(schedule, &scheduled).await {
                 Ok(true) => {
                     to.rename_volume(transit, name).await.context("repeat the command")?;
                     return self.finish().await;
@@ -168,6 +246,25 @@ impl Move<'_> {
         Ok(self.from.check_unreserved(now_called).await?)
     }
 
+    /// A clone may still not fit, because it gets a copy of what it shares.
+    async fn check_fits(&self) -> anyhow::Result<()> {
+        let Self { from, to, name, transit } = self;
+        let mut needed = from.volume_with_usage(name).await?.used_bytes.unwrap_or(0);
+        if to.find_volume(transit).await?.is_some() {
+            needed = needed.saturating_sub(to.volume_with_usage(transit).await?.used_bytes.unwrap_or(0));
+        }
+        match to.status().await?.pool.and_then(|pool| pool.free_bytes) {
+            Some(free) if free < needed => fail!(
+                NoSpace,
+                "{name} needs {} in the pool {}, which has {} free",
+                text::size(needed),
+                to.pool_name(),
+                text::size(free)
+            ),
+            _ => Ok(()),
+        }
+    }
+
     /// Sends the snapshots that the copy lacks, and a new marker.
     async fn copy(&self) -> anyhow::Result<()> {
         let Self { from, to, name, transit } = self;
@@ -186,24 +283,36 @@ impl Move<'_> {
         } else {
             ReceiveOptions::new()
         };
-        for (nth, Known(snapshot, _)) in all.iter().enumerate().skip(count) {
-            let range =
-                SnapshotRange::since(all[..nth].last().map(|older| &older.0.target), &snapshot.target);
+        let mut base = all[..count].last().map(|known| &known.0.target);
+        for Known(snapshot, _) in &all[count..] {
+            if !from.pin(&snapshot.target, true).await? {
+                continue;
+            }
+            let range = SnapshotRange::since(base, &snapshot.target);
             let ((reader, writer), plain) = (std::io::pipe()?, SendOptions::new());
             match tokio::join!(
                 Box::pin(from.send(&range, writer, &plain)),
                 Box::pin(to.receive(transit, reader, &options))
             ) {
-                // A sender that fails leaves a truncated stream, and a receiver that fails a broken pipe.
-                (Err(error), Err(effect)) if effect.code() == Code::Damaged => return Err(error.into()),
+                // A sender that fails leaves an empty or truncated stream, and a receiver that fails a broken pipe.
+                (Err(error), Err(effect)) if matches!(effect.code(), Code::Damaged | Code::Invalid) => {
+                    return Err(error.into());
+                }
                 (sent, received) => received.map(drop).and(sent)?,
+            }
+            if let Some(older) = base.replace(&snapshot.target) {
+                from.pin(older, false).await?;
             }
         }
         Ok(())
     }
 
     /// Gives the copy the source's properties. Returns false if the source has changed since it was copied.
-    async fn prepare_switch(&self, schedule: Option<Schedule>) -> anyhow::Result<bool> {
+    async fn prepare_switch(
+        &self,
+        schedule: Option<Schedule>,
+        scheduled: &BTreeSet<Name>,
+    ) -> anyhow::Result<bool> {
         let Self { from, to, transit, .. } = self;
         self.check_is_unused(transit).await?;
         let (all, mut copied) = (from.known_snapshots(transit).await?, to.known_snapshots(transit).await?);
@@ -220,7 +329,10 @@ impl Move<'_> {
         for Known(snapshot, _) in all.iter().filter(|it| !it.is_marker()) {
             let priority = from.snapshot_details(&snapshot.target).await?.priority;
             to.set_snapshot_priority(&snapshot.target, priority).await?;
-            self.copy_labels(&snapshot.target, &snapshot.labels).await?;
+            let is_scheduled = snapshot.labels.contains_key(RESTORED)
+                || snapshot.target.snapshot.as_ref().is_some_and(|name| scheduled.contains(name));
+            let pruned = (RESTORED.to_owned(), is_scheduled.then(String::new));
+            self.copy_labels(&snapshot.target, &snapshot.labels, pruned).await?;
         }
         self.copy_policies(schedule).await.map(|()| true)
     }
@@ -228,7 +340,11 @@ impl Move<'_> {
     async fn copy_policies(&self, schedule: Option<Schedule>) -> anyhow::Result<()> {
         let Self { from, to, name, transit } = self;
         let volume = from.volume_with_usage(transit).await?;
-        self.copy_labels(&live(transit), &volume.labels).await?;
+        let mut session = from.session().await?;
+        let origin = async { Ok((session.pool_toml().await?.id, session.volume(transit).await?.id)) }.await;
+        let (pool, id) = session.finish(origin).await?;
+        let moved = (format!("{MOVED_FROM}{pool}"), Some(id.0.to_string()));
+        self.copy_labels(&live(transit), &volume.labels, moved).await?;
         let (iops, bytes) =
             volume.limits.map_or((None, None), |limits| (limits.iops, limits.bytes_per_second));
         to.limit(transit, iops.or(Some(0)), bytes.or(Some(0))).await?;
@@ -250,37 +366,21 @@ impl Move<'_> {
     }
 
     /// The state of backups stays behind, because a repository tells volumes apart by their pool.
-    async fn copy_labels(&self, target: &Target, labels: &label::Labels) -> anyhow::Result<()> {
+    async fn copy_labels(
+        &self,
+        target: &Target,
+        labels: &label::Labels,
+        also: (String, Option<String>),
+    ) -> Result<()> {
         let is_portable = |key: &str| match key.strip_prefix(KEEP) {
-            Some(owner) => owner != PENDING && !owner.starts_with(REPOSITORY),
-            None => key == RECEIVED || !key.starts_with(RESERVED),
+            Some(owner) => ![PENDING, PIN].contains(&owner) && !owner.starts_with(REPOSITORY),
+            None => key == RECEIVED || key.starts_with(MOVED_FROM) || !key.starts_with(RESERVED),
         };
-        let mut changes =
-            Vec::from_iter((!labels.contains_key(RECEIVED)).then(|| (RECEIVED.to_owned(), None)));
-        changes.extend(
-            labels
-                .iter()
-                .filter(|(key, _)| is_portable(key))
-                .map(|(key, value)| (key.clone(), Some(value.clone()))),
-        );
-        if target.snapshot.as_ref().is_some_and(|name| name.as_str().starts_with("auto-"))
-            && !labels.contains_key(RECEIVED)
-        {
-            changes.push((RESTORED.to_owned(), Some(String::new())));
-        }
-        let mut session = self.to.session().await?;
-        let set = async {
-            let of = match target.snapshot {
-                Some(_) => session.snapshot(target).await.map(|found| (found.volume, Some(found.epoch)))?,
-                None => (session.volume(&target.volume).await?.id, None),
-            };
-            for (key, value) in changes {
-                label::set(&mut session, of, key, value).await?;
-            }
-            Ok(())
-        };
-        let set = set.await;
-        Ok(session.finish(set).await?)
+        let portable = labels.iter().filter(|(key, _)| is_portable(key));
+        let mut changes = Vec::from_iter(portable.map(|(key, value)| (key.clone(), Some(value.clone()))));
+        changes.extend((!labels.contains_key(RECEIVED)).then(|| (RECEIVED.to_owned(), None)));
+        changes.push(also);
+        self.to.set_labels(target, changes).await
     }
 
     /// The copy's marker is the proof that the source may go, so it goes last.

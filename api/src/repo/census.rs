@@ -15,6 +15,7 @@ use super::properties::{StoredSchedule, is_deleted};
 use super::state::LAST;
 use crate::history::Actor;
 use crate::label::{self, Labels};
+use crate::relocate::is_in_transit;
 use crate::schedule::{self, Schedule};
 use crate::session::Session;
 use crate::trash;
@@ -41,13 +42,14 @@ impl View {
         self.volumes.binary_search_by_key(&name, |volume| &volume.name).ok().map(|nth| &self.volumes[nth])
     }
 
+    /// The volumes that have the name which their user gave them.
+    fn named(&self) -> impl Iterator<Item = &VolumeInfo> {
+        self.volumes.iter().filter(|volume| !is_deleted(volume) && !is_in_transit(&volume.name))
+    }
+
     /// For a [`History`](csnap_backup::core::history::History).
     pub(super) fn names(&self, pool: &str) -> BTreeMap<(String, u64, u64), Name> {
-        self.volumes
-            .iter()
-            .filter(|it| !is_deleted(it))
-            .map(|it| ((pool.to_owned(), it.id.0, it.created.0), it.name.clone()))
-            .collect()
+        self.named().map(|it| ((pool.to_owned(), it.id.0, it.created.0), it.name.clone())).collect()
     }
 
     pub(super) async fn census(&self, session: &mut Session, repository: &Name) -> anyhow::Result<Census> {
@@ -56,9 +58,7 @@ impl View {
             schedules.extend(schedule.volumes.iter().map(|name| (name, schedule)));
         }
         let (mut volumes, last) = (Vec::new(), format!("{LAST}{repository}"));
-        for volume in
-            self.volumes.iter().filter(|volume| !is_deleted(volume) && self.label(volume.id, DRAFT).is_none())
-        {
+        for volume in self.named().filter(|volume| self.label(volume.id, DRAFT).is_none()) {
             let (schedule, restored_from) =
                 (schedules.get(&volume.name).copied(), self.label(volume.id, RESTORED));
             let belongs = restored_from.or(self.label(volume.id, &last)).is_some()

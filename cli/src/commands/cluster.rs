@@ -64,7 +64,9 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
         Cluster::SetReplicas { count, hosts } => {
             let [replicas, lockds] = members::set_replicas(dir, count, hosts).await?;
             if replicas.len() < count && !replicas.is_empty() || lockds.len() < count {
-                output::note(format_args!("there are too few hosts for {count}; those that join get the rest"));
+                output::note(format_args!(
+                    "there are too few hosts for {count}; those that join get the rest"
+                ));
             }
             let of_replicas =
                 (!replicas.is_empty()).then(|| format!("replicas: {}\n", output::list(&replicas)));

@@ -2,14 +2,16 @@
 //!
 //! Invariant: nobody but its restore can write a draft, and it gets no other name until it is complete.
 
+use std::collections::BTreeMap;
+
 use csnap_proto::message::label::{
     DRAFT, DRAFT_OF, FOR_SCHEDULE, KEEP, Labels, PENDING, REPOSITORY, RESTORED,
 };
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::{Epoch, InstanceId, VolumeId};
 
-use super::ServerCore;
-use crate::state::{Clock, PolicyRecord, Record, Stamp};
+use super::{ServerCore, retention};
+use crate::state::{Clock, PolicyRecord, Record};
 
 impl ServerCore {
     /// `None` unless the volume is a draft.
@@ -51,17 +53,18 @@ impl ServerCore {
             Some(owner) if value == FOR_SCHEDULE => owner.strip_prefix(REPOSITORY) == repository,
             _ => key != RESTORED,
         };
-        let mut records = Vec::new();
+        let (mut records, mut adopted) = (Vec::new(), BTreeMap::new());
         for (&(_, epoch), labels) in
             policies.labels().range((volume, Some(Epoch::BEFORE_ALL))..=(volume, Some(Epoch(u64::MAX))))
         {
             let Some(epoch) = epoch.filter(|epoch| !self.state.is_doomed(volume, *epoch)) else { continue };
-            if labels.contains_key(RESTORED) {
-                records.push(PolicyRecord::Stamped(
-                    volume,
-                    epoch,
-                    Stamp { taken: now, is_first_of: [false; 3] },
-                ));
+            if let Some(snapshot) =
+                self.state.snapshot(volume, epoch).filter(|_| labels.contains_key(RESTORED))
+            {
+                // It counts as a daily, weekly or monthly one by its creation, and its age begins now.
+                let stamp = retention::stamp(Clock { wall: snapshot.created, ..now }, &adopted);
+                adopted.insert(epoch, stamp);
+                records.push(PolicyRecord::Stamped(volume, epoch, stamp));
             }
             if !labels.iter().all(|(key, value)| stays(key, value)) {
                 let mut labels = Labels::clone(labels);

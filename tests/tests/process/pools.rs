@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::clients::must;
+use super::cluster::wait_until;
 use super::install::Hosts;
 use super::writer::Writer;
 
@@ -120,4 +121,53 @@ fn a_first_pool_that_lost_its_only_replica_begins_again_and_the_former_replica_i
     let before = checkpoint();
     assert!(!join("n2", "n1").unwrap().contains("with a replica"));
     assert_eq!(checkpoint(), before);
+}
+
+#[test]
+fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
+    let hosts = Hosts::new("kept");
+    let csnap = |line: &str| hosts.csnap("n1", line).expect(line);
+    let snapshots = |pool: &str, volume: &str| {
+        let listed = csnap(&format!("--pool-name {pool} snapshot list {volume}"));
+        Vec::from_iter(listed.split_whitespace().filter(|word| word.contains("@auto-")).map(str::to_owned))
+    };
+    csnap("cluster init --pool pool --out ca n1=10.77.0.1");
+    hosts.install("n1");
+    csnap("pool add hdd --pool hdd");
+    std::fs::write(hosts.root("passphrase"), "secret").unwrap();
+    csnap("repo init r repo --passphrase-file passphrase");
+    csnap("repo set r --keep-deleted 1s");
+    for volume in ["busy", "retired", "deleted"] {
+        csnap(&format!("volume create {volume} --size 1M"));
+        csnap(&format!("schedule set {volume} --every 1s --keep 1000 --backup-to r"));
+        wait_until("it has a backup", || csnap("repo show r").contains(&format!("{volume}@auto-")));
+    }
+    csnap("schedule remove retired");
+    let (monthly, ordinary) = (snapshots("default", "busy").remove(0), snapshots("default", "retired"));
+    csnap("schedule set busy --every 5s --keep 1 --keep-monthly 12");
+    csnap("--pool-name hdd schedule set retire* --every 1s --keep 1");
+
+    for volume in ["busy", "retired"] {
+        csnap(&format!("volume move {volume} --to hdd"));
+    }
+    let arrived = snapshots("hdd", "busy");
+    let mut seen = std::collections::BTreeSet::new();
+    wait_until("the schedule has pruned one of its own in the new pool", || {
+        let now = snapshots("hdd", "busy");
+        seen.extend(now.iter().filter(|name| !arrived.contains(name)).cloned());
+        seen.iter().any(|name| !now.contains(name))
+    });
+    assert!(snapshots("hdd", "busy").contains(&monthly));
+    assert!(snapshots("hdd", "retired").starts_with(&ordinary));
+
+    // The retention runs after a backup.
+    csnap("volume create other --size 1M");
+    csnap("schedule set other --every 1s --keep 1 --backup-to r");
+    csnap("volume delete deleted --recursive --now");
+    wait_until("a deleted volume's backups are forgotten", || !csnap("repo show r").contains("deleted@"));
+    let kept = csnap("repo show r");
+    assert!(
+        kept.contains("busy@auto-") && kept.contains("retired@auto-") && !kept.contains("moving"),
+        "{kept}"
+    );
 }
