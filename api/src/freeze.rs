@@ -1,4 +1,4 @@
-//! Runs a node's freeze hook when the server asks for it.
+//! Syncs a node's mounted devices and runs its freeze hook when the server asks for it.
 //!
 //! Not part of the API: this is visible only because the `csnap` binary runs it beside the agent.
 
@@ -6,18 +6,19 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use csnap_nbd_export::exporter::opened_names;
-use csnap_proto::Name;
 use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::message::policy::{
     FREEZE_SECONDS_MAX, FROZEN_SECONDS_MAX, PolicyReply, PolicyRequest, TEXT_BYTES_MAX,
 };
+use csnap_proto::{Name, VolumeId};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 use crate::event::Events;
-use crate::internal::agents;
+use crate::internal::{agents, devices};
 use crate::session::{Session, unexpected};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -27,7 +28,7 @@ pub async fn serve(hook: PathBuf, agent_sock: PathBuf, node: Name) {
     let freezes = async {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            if hook.exists()
+            if can_freeze(&hook, &agent_sock)
                 && let Err(error) = follow_server(&hook, &agent_sock, &node).await
             {
                 tracing::debug!("cannot wait for freeze requests: {error:#}");
@@ -35,6 +36,10 @@ pub async fn serve(hook: PathBuf, agent_sock: PathBuf, node: Name) {
         }
     };
     tokio::join!(freezes, thaw_for_killed_guards(&hook, &agent_sock));
+}
+
+fn can_freeze(hook: &Path, agent_sock: &Path) -> bool {
+    hook.exists() || agent_sock.with_file_name(devices::SOCKET).exists()
 }
 
 async fn thaw_for_killed_guards(hook: &Path, agent_sock: &Path) {
@@ -53,7 +58,7 @@ async fn follow_server(hook: &Path, agent_sock: &Path, node: &Name) -> anyhow::R
     let connect =
         || Session::new(vec![agent_sock.to_owned()], agent_sock.to_owned(), node.clone(), Events::default());
     let (mut session, mut held, mut guard) = (connect()?, None, None);
-    while held.is_some() || hook.exists() {
+    while held.is_some() || can_freeze(hook, agent_sock) {
         let reply = tokio::select! {
             reply = session.policy(PolicyRequest::AwaitFreeze(held.clone())) => reply?,
             Some(()) = thaw_begins(&mut guard) => {
@@ -69,18 +74,49 @@ async fn follow_server(hook: &Path, agent_sock: &Path, node: &Name) -> anyhow::R
         }
         drop((held.take(), guard.take()));
         if let Some((id, volumes)) = job {
-            let frozen = match as_opened(&mut session, agent_sock, &volumes).await {
-                Ok(volumes) => session.during(freeze(hook, agent_sock, &volumes)).await,
-                Err(error) => Err(error),
-            };
+            let frozen = Box::pin(sync_and_freeze(&mut session, hook, agent_sock, &volumes)).await;
             let reason = |error: anyhow::Error| {
                 let why = crate::error::one_line(&error);
                 why[..why.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
             };
-            held = Some((id, frozen.map(|child| guard = Some(child)).map_err(reason)));
+            held = Some((id, frozen.map(|child| guard = child).map_err(reason)));
         }
     }
     Ok(())
+}
+
+/// A file system that is mounted on this host is only synced, so it needs no hook and no thaw.
+async fn sync_and_freeze(
+    session: &mut Session,
+    hook: &Path,
+    agent_sock: &Path,
+    volumes: &[Name],
+) -> anyhow::Result<Option<Child>> {
+    let mut unsynced = Ok(());
+    for name in volumes {
+        let id = session.volume(name).await?.id;
+        unsynced = unsynced.and(match session.during(sync(agent_sock, id)).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(anyhow!(
+                "{name} is not mounted there, and there is no file freeze-hook beside its agent.toml"
+            )),
+            Err(error) => Err(error.context(format!("cannot sync {name}"))),
+        });
+    }
+    if !hook.exists() {
+        return unsynced.map(|()| None);
+    }
+    let volumes = as_opened(session, agent_sock, volumes).await?;
+    session.during(freeze(hook, agent_sock, &volumes)).await.map(Some)
+}
+
+/// Returns whether the volume is mounted on this host. A device service that is down delays nothing.
+async fn sync(agent_sock: &Path, volume: VolumeId) -> anyhow::Result<bool> {
+    let Ok(stream) = UnixStream::connect(agent_sock.with_file_name(devices::SOCKET)).await else {
+        return Ok(false);
+    };
+    let (request, within) = (devices::Request::Sync { volume }, Duration::from_secs(FREEZE_SECONDS_MAX));
+    tokio::time::timeout(within, devices::ask_on(stream, &request)).await.context("timed out")?
 }
 
 /// The guard closes its output before it thaws, and when it is killed.

@@ -92,7 +92,8 @@ impl SnapshotOptions {
     }
 
     /// Freezes the guests meanwhile, by the freeze hook of each node that has one of the volumes attached. The create fails if such a node
-    /// has no hook, or its hook fails. The guests are thawed whatever becomes of this process.
+    /// has no hook, or its hook fails. The guests are thawed whatever becomes of this process. A file system that is mounted from the
+    /// volume's [device](crate::Device) is synced, which needs no hook.
     pub fn freeze(self, freeze: bool) -> Self {
         Self { freeze, ..self }
     }

@@ -8,12 +8,14 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::fs::Permissions;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use anyhow::Context;
-use csnap::internal::devices::{self, Reply, Request};
+use anyhow::{Context, ensure};
+use csnap::internal::devices::{self, NEEDS_ROOT, Reply, Request};
 use csnap::internal::reservation::Reservations;
 use csnap::internal::{binary, code_of, fail, one_line, process};
 use csnap::{Cluster, Name, Sharing, Target};
@@ -21,6 +23,7 @@ use csnap_proto::VolumeId;
 use csnap_proto::message::label::RESERVATION;
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::process::Command;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
@@ -32,6 +35,7 @@ use super::keeper::{self, GIVEN_UP, Keeper, Owner, Trouble};
 use super::kernel::{Device, Kept, Record};
 use super::remote::Remote;
 use super::shape::DeviceShape;
+use super::stack::Stack;
 
 /// A reboot or a crash leaves reservations without devices.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
@@ -79,6 +83,8 @@ async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
     let new = socket.with_extension("new");
     let _ = std::fs::remove_file(&new);
     let listener = UnixListener::bind(&new)?;
+    // For the agent. The service checks each peer's user.
+    std::fs::set_permissions(&new, Permissions::from_mode(0o666))?;
     std::fs::rename(new, socket)?;
     Ok(listener)
 }
@@ -128,10 +134,13 @@ impl Service {
     }
 
     async fn answer(self: &Arc<Self>, stream: &mut UnixStream) -> anyhow::Result<Value> {
-        if stream.peer_cred()?.uid() != 0 {
-            fail!(Denied, "kernel devices require root; use sudo");
+        let uid = stream.peer_cred()?.uid();
+        if uid != 0 && uid != self.cluster().dir().metadata()?.uid() {
+            fail!(Denied, "{NEEDS_ROOT}");
         }
         Ok(match devices::receive(stream).await.context("the request is invalid, or of a newer release")? {
+            Request::Sync { volume } => json!(self.sync(volume).await?),
+            _ if uid != 0 => fail!(Denied, "{NEEDS_ROOT}"),
             Request::Attach { target, sharing, path, block_bytes, connections } => {
                 let shape = DeviceShape { block_size: block_bytes, connections };
                 json!(self.describe(Box::pin(self.attach(target, sharing, path, shape)).await?))
@@ -139,6 +148,25 @@ impl Service {
             Request::Detach { path, target } => self.detach(&path, &target).await.map(|()| Value::Null)?,
             Request::List => self.devices()?.into_iter().map(|device| json!(self.describe(device))).collect(),
         })
+    }
+
+    /// In another process, because a thread that waits for a device would keep this one from exiting, and so from reconnecting it.
+    async fn sync(&self, volume: VolumeId) -> anyhow::Result<bool> {
+        let mut points = Vec::new();
+        for (device, record) in
+            self.devices()?.into_iter().filter(|(_, it)| it.export.volume() == Some(volume))
+        {
+            if let Some(trouble) = locked(&self.troubles).get(&record.nonce) {
+                fail!(Unavailable, "{}: {trouble}", device.path().display());
+            }
+            points.extend(spawn_blocking(move || Stack::on(device).file_systems()).await?);
+        }
+        if points.is_empty() {
+            return Ok(false);
+        }
+        let synced = Command::new("sync").args(["--file-system", "--"]).args(points).output().await?;
+        ensure!(synced.status.success(), "{}", String::from_utf8_lossy(&synced.stderr).trim());
+        Ok(true)
     }
 
     fn describe(&self, (device, record): (Device, Record)) -> csnap::Device {

@@ -63,6 +63,15 @@ impl Stack {
         own.map(|mount| mount.point).chain(of_files.map(|(_, point)| point)).collect()
     }
 
+    /// One mount point for each file system.
+    pub(crate) fn file_systems(&self) -> Vec<PathBuf> {
+        let own = mounts("/proc/self").into_iter().filter(|mount| self.numbers.contains(&mount.number));
+        let mut seen = BTreeSet::new();
+        own.filter(|mount| self.has(&mount.point) && seen.insert(mount.number.clone()))
+            .map(|mount| mount.point)
+            .collect()
+    }
+
     pub(crate) fn swap_areas(&self) -> Vec<PathBuf> {
         let table = line_of("/proc/swaps").unwrap_or_default();
         let areas = table.lines().skip(1).filter_map(|line| line.split_whitespace().next());

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap_proto::Target;
+use csnap_proto::{Target, VolumeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -19,6 +19,8 @@ use crate::error::{Code, Error, fail};
 use crate::node::Sharing;
 
 pub const SOCKET: &str = "devices.sock";
+
+pub const NEEDS_ROOT: &str = "kernel devices require root; use sudo";
 
 /// The list of some ten thousand devices.
 const LINE_BYTES_MAX: u64 = 16 << 20;
@@ -35,6 +37,8 @@ pub enum Request {
     Detach { path: PathBuf, target: Target },
     /// → all devices.
     List,
+    /// Syncs the file systems that are mounted from the volume's device. The agent's user may ask for this too. → whether there are any.
+    Sync { volume: VolumeId },
 }
 
 pub type Reply<T> = Result<T, (Code, String)>;
@@ -47,10 +51,17 @@ pub fn socket(dir: &Path) -> Option<PathBuf> {
 }
 
 pub async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> anyhow::Result<T> {
-    let mut stream = connect(&socket(dir).unwrap_or_else(|| dir.join(SOCKET))).await?;
+    ask_on(connect(&socket(dir).unwrap_or_else(|| dir.join(SOCKET))).await?, request).await
+}
+
+pub(crate) async fn ask_on<T: DeserializeOwned>(
+    mut stream: UnixStream,
+    request: &Request,
+) -> anyhow::Result<T> {
     let reply = async {
-        send(&mut stream, request).await?;
-        receive::<Reply<T>>(&mut stream).await
+        // A refusal may come before the request is read.
+        let sent = send(&mut stream, request).await;
+        receive::<Reply<T>>(&mut stream).await.or_else(|error| sent.and(Err(error)))
     };
     match reply.await {
         Ok(reply) => Ok(reply.map_err(|(code, message)| Error::new(code, message))?),
@@ -91,7 +102,7 @@ async fn connect(socket: &Path) -> anyhow::Result<UnixStream> {
         match UnixStream::connect(socket).await {
             Ok(stream) => return Ok(stream),
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-                fail!(Denied, "kernel devices require root; use sudo")
+                fail!(Denied, "{NEEDS_ROOT}")
             }
             Err(_) if began.elapsed() < RESTARTS_WITHIN => sleep(RETRY_PAUSE).await,
             Err(error) => fail!(
