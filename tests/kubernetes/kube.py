@@ -18,6 +18,7 @@ HERE = Path(__file__).resolve().parent
 MIB = 1 << 20
 # Only a hang takes so long, even on an emulated node of a busy machine.
 TIMEOUT_SECONDS = 900
+MODES = {"ReadWriteOnce": "SINGLE_NODE_WRITER", "ReadWriteMany": "MULTI_NODE_MULTI_WRITER", "ReadOnlyMany": "MULTI_NODE_READER_ONLY"}
 
 
 def run(*words: str | Path, text: str = "") -> str:
@@ -54,12 +55,12 @@ class Volume:
 
     name: str
     kind: str
-    is_multi_node: bool = False
+    mode: str = "ReadWriteOnce"
     handle: str = ""
 
     def capability(self) -> object:
         access: dict[str, object] = {"block": {}} if self.kind == "raw" else {"mount": {"fsType": self.kind}}
-        return access | {"accessMode": {"mode": "MULTI_NODE_MULTI_WRITER" if self.is_multi_node else "SINGLE_NODE_WRITER"}}
+        return access | {"accessMode": {"mode": MODES[self.mode]}}
 
     def used_bytes(self) -> int:
         return int(csnap("volume", "show", self.handle)["used_bytes"])
@@ -90,7 +91,8 @@ class Kubernetes:
             for container in (container for pod in pods for container in pod["status"].get("containerStatuses", [])):
                 if container["restartCount"]:
                     raise Failure(f"the container {container['name']} has crashed: {container['lastState']}")
-            return [pod["status"]["phase"] for pod in pods] == ["Running"] * (len(nodes) + 1) and all(node["spec"]["drivers"] for node in nodes)
+            ready = [{"type": "Ready", "status": "True"}.items() <= it.items() for pod in pods for it in pod["status"].get("conditions", [])]
+            return sum(ready) == len(nodes) + 2 and all(node["spec"]["drivers"] for node in nodes)
 
         self.wait_until("the driver runs, and is registered on every node", is_ready)
         self.wait_until("the controller listens", lambda: ":7100 " in run("on", self.driver_pods("controller")[0]["spec"]["nodeName"], "netstat -ltn"))
@@ -120,13 +122,15 @@ class Kubernetes:
                             parameters=metadata, volumeContentSource=source)["volume"]
         volume.handle = created["volumeId"]
         common = {
-            "accessModes": ["ReadWriteMany" if volume.is_multi_node else "ReadWriteOnce"],
+            "accessModes": [volume.mode],
             "volumeMode": "Block" if volume.kind == "raw" else "Filesystem",
             "storageClassName": "csnap",
         }
         csi = {"driver": "csnap", "volumeHandle": volume.handle, "volumeAttributes": created.get("volumeContext"),
                "fsType": "" if volume.kind == "raw" else volume.kind}
-        create("PersistentVolume", name, {**common, "capacity": {"storage": created["capacityBytes"]}, "csi": csi})
+        labels = [{"key": key, "operator": "In", "values": [value]} for key, value in created["accessibleTopology"][0]["segments"].items()]
+        affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": labels}]}}
+        create("PersistentVolume", name, {**common, "capacity": {"storage": created["capacityBytes"]}, "csi": csi, "nodeAffinity": affinity})
         create("PersistentVolumeClaim", name, {**common, "volumeName": name, "resources": {"requests": {"storage": size}}})
         self.wait_until(f"the claim {name} is bound", lambda: get(f"pvc/{name}")["status"]["phase"] == "Bound")
         return volume

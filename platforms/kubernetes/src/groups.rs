@@ -1,7 +1,6 @@
 //! Snapshots of several volumes at one instant. They all have the group's id as their name.
 
-use bpfman_csi::v1::*;
-
+use crate::csi::*;
 use crate::driver::{Driver, label};
 use crate::error::{Result, fail};
 use crate::{request, snapshots};
@@ -10,39 +9,34 @@ impl Driver {
     pub(crate) async fn create_volume_group_snapshot(
         &self,
         request: CreateVolumeGroupSnapshotRequest,
-    ) -> Result<CreateVolumeGroupSnapshotResponse> {
+    ) -> Result<GroupSnapshotResponse> {
         let name = request::new_name(&request.name)?;
         request::check_snapshot_class(request.parameters.keys())?;
         let volumes =
             request.source_volume_ids.iter().map(|id| request::volume_id(id)).collect::<Result<_>>()?;
         let mut labels = request::labels(&request.name, &request.parameters);
         labels.insert(label::GROUP.to_owned(), name.to_string());
-        Ok(CreateVolumeGroupSnapshotResponse {
-            group_snapshot: describe(&self.take_once(&name, volumes, labels).await?),
-        })
+        Ok(GroupSnapshotResponse { group_snapshot: describe(&self.take_once(&name, volumes, labels).await?) })
     }
 
     pub(crate) async fn get_volume_group_snapshot(
         &self,
-        request: GetVolumeGroupSnapshotRequest,
-    ) -> Result<GetVolumeGroupSnapshotResponse> {
+        request: GroupSnapshotRequest,
+    ) -> Result<GroupSnapshotResponse> {
         let (id, expected) = (&request.group_snapshot_id, &request.snapshot_ids);
         match self.members(id, expected).await? {
             members if members.is_empty() => fail!(NotFound, "group snapshot '{id}' does not exist"),
             members if members.len() < expected.len() => {
                 fail!(InvalidArgument, "group snapshot {id} has only {} snapshots", members.len())
             }
-            members => Ok(GetVolumeGroupSnapshotResponse { group_snapshot: describe(&members) }),
+            members => Ok(GroupSnapshotResponse { group_snapshot: describe(&members) }),
         }
     }
 
-    pub(crate) async fn delete_volume_group_snapshot(
-        &self,
-        request: DeleteVolumeGroupSnapshotRequest,
-    ) -> Result<DeleteVolumeGroupSnapshotResponse> {
+    pub(crate) async fn delete_volume_group_snapshot(&self, request: GroupSnapshotRequest) -> Result<Empty> {
         let _turn = self.begin(&request.group_snapshot_id.parse().ok())?;
         self.delete_all(&self.members(&request.group_snapshot_id, &request.snapshot_ids).await?).await?;
-        Ok(DeleteVolumeGroupSnapshotResponse {})
+        Ok(Empty {})
     }
 
     /// Refuses if the caller names members, but not all. It may name more, after an interrupted delete.

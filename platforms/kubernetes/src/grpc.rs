@@ -1,13 +1,16 @@
 //! Routes each gRPC call to the method of the same name.
 
-use bpfman_csi::v1::controller_server::{Controller, ControllerServer};
-use bpfman_csi::v1::group_controller_server::{GroupController, GroupControllerServer};
-use bpfman_csi::v1::identity_server::{Identity, IdentityServer};
-use bpfman_csi::v1::node_server::{Node, NodeServer};
-use bpfman_csi::v1::*;
+use std::path::Path;
+
 use tokio::net::UnixListener;
 use tonic::{Request, Response, Status};
 
+use crate::csi::controller_server::{Controller, ControllerServer};
+use crate::csi::group_controller_server::{GroupController, GroupControllerServer};
+use crate::csi::identity_client::IdentityClient;
+use crate::csi::identity_server::{Identity, IdentityServer};
+use crate::csi::node_server::{Node, NodeServer};
+use crate::csi::*;
 use crate::driver::Driver;
 use crate::error;
 
@@ -23,6 +26,12 @@ pub(crate) async fn serve(listener: UnixListener, driver: Driver) -> Result<(), 
         .add_service(NodeServer::new(Services(driver)))
         .serve_with_incoming(connections)
         .await
+}
+
+/// Fails unless a driver answers on the socket.
+pub(crate) async fn probe(socket: &Path) -> anyhow::Result<()> {
+    IdentityClient::connect(format!("unix://{}", socket.display())).await?.probe(Empty {}).await?;
+    Ok(())
 }
 
 /// Completes a call even if its caller gives up, so that no step of it can overtake a later call.
@@ -43,7 +52,7 @@ async fn complete<T: Send + 'static>(
 }
 
 macro_rules! route {
-    ($service:ident { $($call:ident($request:ty) -> $response:ty;)* } $(without { $($absent:ident($asked:ty) -> $answer:ty;)* })?) => {
+    ($service:ident { $($call:ident($request:ty) -> $response:ty;)* }) => {
         #[tonic::async_trait]
         impl $service for Services {
             $(async fn $call(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
@@ -54,51 +63,44 @@ macro_rules! route {
                 };
                 complete(stringify!($call), Box::pin(call)).await
             })*
-            $($(async fn $absent(&self, _: Request<$asked>) -> Result<Response<$answer>, Status> {
-                Err(Status::unimplemented("csnap does not announce this capability"))
-            })*)?
         }
     };
 }
 
 route!(Identity {
-    get_plugin_info(GetPluginInfoRequest) -> GetPluginInfoResponse;
-    get_plugin_capabilities(GetPluginCapabilitiesRequest) -> GetPluginCapabilitiesResponse;
-    probe(ProbeRequest) -> ProbeResponse;
+    get_plugin_info(Empty) -> GetPluginInfoResponse;
+    get_plugin_capabilities(Empty) -> GetPluginCapabilitiesResponse;
+    probe(Empty) -> ProbeResponse;
 });
 
 route!(Controller {
-    controller_get_capabilities(ControllerGetCapabilitiesRequest) -> ControllerGetCapabilitiesResponse;
+    controller_get_capabilities(Empty) -> Capabilities;
     create_volume(CreateVolumeRequest) -> CreateVolumeResponse;
-    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse;
+    delete_volume(DeleteVolumeRequest) -> Empty;
     controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse;
     controller_get_volume(ControllerGetVolumeRequest) -> ControllerGetVolumeResponse;
     validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse;
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     get_capacity(GetCapacityRequest) -> GetCapacityResponse;
     create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse;
-    delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse;
+    delete_snapshot(DeleteSnapshotRequest) -> Empty;
     list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse;
-} without {
-    controller_publish_volume(ControllerPublishVolumeRequest) -> ControllerPublishVolumeResponse;
-    controller_unpublish_volume(ControllerUnpublishVolumeRequest) -> ControllerUnpublishVolumeResponse;
-    controller_modify_volume(ControllerModifyVolumeRequest) -> ControllerModifyVolumeResponse;
 });
 
 route!(GroupController {
-    group_controller_get_capabilities(GroupControllerGetCapabilitiesRequest) -> GroupControllerGetCapabilitiesResponse;
-    create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest) -> CreateVolumeGroupSnapshotResponse;
-    delete_volume_group_snapshot(DeleteVolumeGroupSnapshotRequest) -> DeleteVolumeGroupSnapshotResponse;
-    get_volume_group_snapshot(GetVolumeGroupSnapshotRequest) -> GetVolumeGroupSnapshotResponse;
+    group_controller_get_capabilities(Empty) -> Capabilities;
+    create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest) -> GroupSnapshotResponse;
+    delete_volume_group_snapshot(GroupSnapshotRequest) -> Empty;
+    get_volume_group_snapshot(GroupSnapshotRequest) -> GroupSnapshotResponse;
 });
 
 route!(Node {
-    node_get_capabilities(NodeGetCapabilitiesRequest) -> NodeGetCapabilitiesResponse;
-    node_get_info(NodeGetInfoRequest) -> NodeGetInfoResponse;
-    node_stage_volume(NodeStageVolumeRequest) -> NodeStageVolumeResponse;
-    node_unstage_volume(NodeUnstageVolumeRequest) -> NodeUnstageVolumeResponse;
-    node_publish_volume(NodePublishVolumeRequest) -> NodePublishVolumeResponse;
-    node_unpublish_volume(NodeUnpublishVolumeRequest) -> NodeUnpublishVolumeResponse;
+    node_get_capabilities(Empty) -> Capabilities;
+    node_get_info(Empty) -> NodeGetInfoResponse;
+    node_stage_volume(NodeStageVolumeRequest) -> Empty;
+    node_unstage_volume(NodeUnstageVolumeRequest) -> Empty;
+    node_publish_volume(NodePublishVolumeRequest) -> Empty;
+    node_unpublish_volume(NodeUnpublishVolumeRequest) -> Empty;
     node_expand_volume(NodeExpandVolumeRequest) -> NodeExpandVolumeResponse;
     node_get_volume_stats(NodeGetVolumeStatsRequest) -> NodeGetVolumeStatsResponse;
 });

@@ -3,6 +3,7 @@
 //! It keeps no state. Labels say which volumes and snapshots belong to Kubernetes, the host's device service keeps the kernel devices,
 //! and the kernel knows the mounts. So every call can be repeated, and no I/O depends on this process.
 
+mod csi;
 mod driver;
 mod error;
 mod filesystem;
@@ -13,8 +14,10 @@ mod identity;
 mod mounts;
 mod node;
 mod pools;
+mod readers;
 mod request;
 mod snapshots;
+mod trash;
 mod volumes;
 
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -36,11 +39,14 @@ struct Args {
     #[arg(long, value_parser = parse_endpoint)]
     endpoint: PathBuf,
     /// The name of this node in Kubernetes.
-    #[arg(long)]
-    node_id: String,
+    #[arg(long, required_unless_present = "probe")]
+    node_id: Option<String>,
     /// The directory with the sockets of this host's csnap node.
     #[arg(long, default_value = "/run/csnap")]
     dir: PathBuf,
+    /// Do not serve, but fail unless a driver answers on the socket.
+    #[arg(long)]
+    probe: bool,
 }
 
 fn parse_endpoint(text: &str) -> Result<PathBuf, &'static str> {
@@ -57,14 +63,21 @@ async fn main() {
     std::process::exit(served.is_err().into());
 }
 
-async fn serve(Args { endpoint, node_id, dir }: Args) -> anyhow::Result<()> {
+async fn serve(Args { endpoint, node_id, dir, probe }: Args) -> anyhow::Result<()> {
+    let Some(node_id) = node_id.filter(|_| !probe) else {
+        return grpc::probe(&endpoint)
+            .await
+            .with_context(|| format!("no driver answers on {}", endpoint.display()));
+    };
     // The first process of a container ignores a signal that it has no handler for.
     let mut terminate = signal(SignalKind::terminate())?;
     let listener =
         listen(&endpoint).await.with_context(|| format!("cannot listen on {}", endpoint.display()))?;
     tracing::info!("listening on {}", endpoint.display());
+    let driver = Driver::new(Cluster::new(dir), node_id);
     tokio::select! {
-        served = grpc::serve(listener, Driver::new(Cluster::new(dir), node_id)) => Ok(served?),
+        served = grpc::serve(listener, driver.clone()) => Ok(served?),
+        never = driver.sweep() => match never {},
         _ = terminate.recv() => Ok(()),
     }
 }

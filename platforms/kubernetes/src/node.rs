@@ -4,12 +4,12 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use bpfman_csi::v1::volume_capability::access_mode::Mode;
-use bpfman_csi::v1::volume_usage::Unit;
-use bpfman_csi::v1::*;
-use csnap::{Device, Name};
+use csnap::{Device, Name, Sharing, Target};
 use tokio::time::{Instant, sleep};
 
+use crate::csi::volume_capability::access_mode::Mode;
+use crate::csi::volume_usage::Unit;
+use crate::csi::*;
 use crate::driver::{Driver, live};
 use crate::error::{Error, Result, fail, io};
 use crate::request::{self, Access, Sizes, required, signed};
@@ -21,23 +21,38 @@ const GROWN_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 impl Driver {
-    async fn device_of(&self, name: &Name) -> Result<Option<Device>> {
-        Ok(self.cluster.devices().await?.into_iter().find(|device| device.target == live(name)))
+    pub(crate) async fn device_of(&self, name: &Name) -> Result<Option<Device>> {
+        let targets = [live(name), self.view_of(name)];
+        Ok(self.cluster.devices().await?.into_iter().find(|device| targets.contains(&device.target)))
     }
 
-    pub(crate) async fn node_stage_volume(
-        &self,
-        request: NodeStageVolumeRequest,
-    ) -> Result<NodeStageVolumeResponse> {
+    pub(crate) async fn attach(&self, target: &Target, sharing: Sharing) -> Result<Device> {
+        self.cluster.attach_device(target, sharing).await.map_err(Error::relayed)
+    }
+
+    pub(crate) async fn node_stage_volume(&self, request: NodeStageVolumeRequest) -> Result<Empty> {
         let staging = mounts::point("the staging path", &request.staging_target_path)?;
         let (access, name) =
             (Access::parse(request.volume_capability.as_ref())?, request::volume_id(&request.volume_id)?);
         let _turn = self.begin([&name])?;
-        let device =
-            self.cluster.attach_device(&live(&name), access.sharing).await.map_err(Error::relayed)?;
-        match self.stage(&device, &access, &staging).await {
-            Ok(()) => Ok(NodeStageVolumeResponse {}),
-            Err(error) if error.code == tonic::Code::AlreadyExists || self.detach(&device).await.is_ok() => {
+        if access.is_many_readers() {
+            Box::pin(self.stage_view(&name, &access, &staging)).await?;
+        } else {
+            let device = self.attach(&live(&name), access.sharing).await?;
+            self.stage_or_detach(&device, &access, &staging).await?;
+        }
+        Ok(Empty {})
+    }
+
+    pub(crate) async fn stage_or_detach(
+        &self,
+        device: &Device,
+        access: &Access,
+        staging: &Path,
+    ) -> Result<()> {
+        match self.stage(device, access, staging).await {
+            Ok(()) => Ok(()),
+            Err(error) if error.code == tonic::Code::AlreadyExists || self.detach(device).await.is_ok() => {
                 Err(error)
             }
             // The kubelet unstages after a failure only if the code leaves the outcome open.
@@ -45,7 +60,7 @@ impl Driver {
         }
     }
 
-    async fn stage(&self, device: &Device, access: &Access, staging: &Path) -> Result<()> {
+    pub(crate) async fn stage(&self, device: &Device, access: &Access, staging: &Path) -> Result<()> {
         let (name, mounted) = (&device.target.volume, mounts::of(&device.path)?);
         let is_compatible = |mount: &mounts::Mount| match (&mount.file_system, &access.mount) {
             (Some(has), Some(wanted)) => wanted.file_system.is_none_or(|wanted| wanted.name() == has),
@@ -73,18 +88,19 @@ impl Driver {
         Ok(())
     }
 
-    pub(crate) async fn node_unstage_volume(
-        &self,
-        request: NodeUnstageVolumeRequest,
-    ) -> Result<NodeUnstageVolumeResponse> {
+    pub(crate) async fn node_unstage_volume(&self, request: NodeUnstageVolumeRequest) -> Result<Empty> {
         let staging = mounts::point("the staging path", &request.staging_target_path)?;
         let name = request::volume_id(&request.volume_id)?;
         let _turn = self.begin([&name])?;
         if let Some(device) = self.device_of(&name).await? {
-            mounts::unmount(Some(&device.path), &staging).await?;
-            self.detach(&device).await?;
+            self.unstage(&device, &staging).await?;
         }
-        Ok(NodeUnstageVolumeResponse {})
+        Ok(Empty {})
+    }
+
+    pub(crate) async fn unstage(&self, device: &Device, staging: &Path) -> Result<()> {
+        mounts::unmount(Some(&device.path), staging).await?;
+        self.detach(device).await
     }
 
     async fn detach(&self, device: &Device) -> Result<()> {
@@ -96,14 +112,20 @@ impl Driver {
         if self.device_of(&device.target.volume).await?.is_none() {
             return Ok(());
         }
-        mounts::protect(&device.path, false).await?;
-        Ok(self.cluster.detach_device(device).await?)
+        if device.target.snapshot.is_none() {
+            mounts::protect(&device.path, false).await?;
+        }
+        self.cluster.detach_device(device).await?;
+        // Otherwise the next mount on this node replaces the view, or it goes with its volume.
+        if device.target.snapshot.is_some()
+            && let Err(error) = self.delete_temporary(&device.target).await
+        {
+            tracing::warn!("cannot delete {}: {}", device.target, error.message);
+        }
+        Ok(())
     }
 
-    pub(crate) async fn node_publish_volume(
-        &self,
-        request: NodePublishVolumeRequest,
-    ) -> Result<NodePublishVolumeResponse> {
+    pub(crate) async fn node_publish_volume(&self, request: NodePublishVolumeRequest) -> Result<Empty> {
         let target = mounts::point("the target path", &request.target_path)?;
         let (access, name) =
             (Access::parse(request.volume_capability.as_ref())?, request::volume_id(&request.volume_id)?);
@@ -140,13 +162,10 @@ impl Driver {
         if is_read_only {
             mounts::make_read_only(&target).await?;
         }
-        Ok(NodePublishVolumeResponse {})
+        Ok(Empty {})
     }
 
-    pub(crate) async fn node_unpublish_volume(
-        &self,
-        request: NodeUnpublishVolumeRequest,
-    ) -> Result<NodeUnpublishVolumeResponse> {
+    pub(crate) async fn node_unpublish_volume(&self, request: NodeUnpublishVolumeRequest) -> Result<Empty> {
         let target = mounts::point("the target path", &request.target_path)?;
         let name = request::volume_id(&request.volume_id)?;
         let _turn = self.begin([&name])?;
@@ -161,7 +180,7 @@ impl Driver {
             mounts::protect(&device, false).await?;
         }
         remove_mount_point(&target).map_err(io("remove", &target))?;
-        Ok(NodeUnpublishVolumeResponse {})
+        Ok(Empty {})
     }
 
     pub(crate) async fn node_expand_volume(
@@ -179,6 +198,10 @@ impl Driver {
         let device = loop {
             match self.device_of(&name).await? {
                 None => fail!(NotFound, "{name} is not staged on this node"),
+                // Nobody could use the space in a view.
+                Some(device) if device.target.snapshot.is_some() => {
+                    return Ok(NodeExpandVolumeResponse { capacity_bytes: signed(size_bytes) });
+                }
                 Some(device) if device.size_bytes >= size_bytes / 512 * 512 => break device,
                 Some(_) if began.elapsed() < GROWN_WITHIN => sleep(LOOK_EVERY).await,
                 Some(_) => fail!(

@@ -3,9 +3,8 @@
 //! The id of a volume or snapshot in a further pool begins with `POOL/`. That prefix is taken off here, and put on the ids of the
 //! answer. So the other modules know only one pool.
 
-use bpfman_csi::v1::volume_content_source::Type as Source;
-use bpfman_csi::v1::*;
-
+use crate::csi::volume_content_source::Type as Source;
+use crate::csi::*;
 use crate::driver::Driver;
 use crate::error::{Result, fail};
 
@@ -132,33 +131,25 @@ ids! {
     Snapshot { snapshot_id, source_volume_id, group_snapshot_id }
     VolumeGroupSnapshot { group_snapshot_id, snapshots }
 
-    GetPluginInfoRequest {} GetPluginInfoResponse {}
-    GetPluginCapabilitiesRequest {} GetPluginCapabilitiesResponse {}
-    ProbeRequest {} ProbeResponse {}
+    Empty {} Capabilities {}
+    GetPluginInfoResponse {} GetPluginCapabilitiesResponse {} ProbeResponse {} NodeGetInfoResponse {}
 
-    ControllerGetCapabilitiesRequest {} ControllerGetCapabilitiesResponse {}
     CreateVolumeResponse { volume }
-    DeleteVolumeRequest { volume_id } DeleteVolumeResponse {}
+    DeleteVolumeRequest { volume_id }
     ControllerExpandVolumeRequest { volume_id } ControllerExpandVolumeResponse {}
     ControllerGetVolumeRequest { volume_id } ControllerGetVolumeResponse { volume }
     ValidateVolumeCapabilitiesRequest { volume_id } ValidateVolumeCapabilitiesResponse {}
     ListVolumesRequest {} ListVolumesResponse {}
     GetCapacityResponse {}
     CreateSnapshotRequest { source_volume_id } CreateSnapshotResponse { snapshot }
-    DeleteSnapshotRequest { snapshot_id } DeleteSnapshotResponse {}
+    DeleteSnapshotRequest { snapshot_id }
     ListSnapshotsRequest { snapshot_id, source_volume_id } ListSnapshotsResponse {}
 
-    GroupControllerGetCapabilitiesRequest {} GroupControllerGetCapabilitiesResponse {}
-    CreateVolumeGroupSnapshotRequest { source_volume_ids } CreateVolumeGroupSnapshotResponse { group_snapshot }
-    DeleteVolumeGroupSnapshotRequest { group_snapshot_id, snapshot_ids } DeleteVolumeGroupSnapshotResponse {}
-    GetVolumeGroupSnapshotRequest { group_snapshot_id, snapshot_ids } GetVolumeGroupSnapshotResponse { group_snapshot }
+    CreateVolumeGroupSnapshotRequest { source_volume_ids }
+    GroupSnapshotRequest { group_snapshot_id, snapshot_ids } GroupSnapshotResponse { group_snapshot }
 
-    NodeGetCapabilitiesRequest {} NodeGetCapabilitiesResponse {}
-    NodeGetInfoRequest {} NodeGetInfoResponse {}
-    NodeStageVolumeRequest { volume_id } NodeStageVolumeResponse {}
-    NodeUnstageVolumeRequest { volume_id } NodeUnstageVolumeResponse {}
-    NodePublishVolumeRequest { volume_id } NodePublishVolumeResponse {}
-    NodeUnpublishVolumeRequest { volume_id } NodeUnpublishVolumeResponse {}
+    NodeStageVolumeRequest { volume_id } NodeUnstageVolumeRequest { volume_id }
+    NodePublishVolumeRequest { volume_id } NodeUnpublishVolumeRequest { volume_id }
     NodeExpandVolumeRequest { volume_id } NodeExpandVolumeResponse {}
     NodeGetVolumeStatsRequest { volume_id } NodeGetVolumeStatsResponse {}
 }

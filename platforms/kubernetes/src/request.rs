@@ -1,12 +1,12 @@
 //! Checks the fields of requests, and translates them into csnap's terms. Does no I/O.
 
-use bpfman_csi::v1::volume_capability::AccessType;
-use bpfman_csi::v1::volume_capability::access_mode::Mode;
-use bpfman_csi::v1::{CapacityRange, VolumeCapability};
 use csnap::{Labels, Layout, Name, Sharing};
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::quantity;
 
+use crate::csi::volume_capability::AccessType;
+use crate::csi::volume_capability::access_mode::Mode;
+use crate::csi::{CapacityRange, VolumeCapability};
 use crate::driver::label;
 use crate::error::{Result, fail};
 use crate::filesystem::FileSystem;
@@ -87,10 +87,10 @@ impl Access {
             }
             _ => Sharing::Exclusive,
         };
-        if mount.is_some() && sharing != Sharing::Exclusive {
+        if mount.is_some() && sharing != Sharing::Exclusive && mode.mode() != Mode::MultiNodeReaderOnly {
             fail!(
                 InvalidArgument,
-                "a file system can be used on one node only; use ReadWriteOnce, or volumeMode: Block"
+                "a file system can be written on one node only; use ReadWriteOnce, ReadOnlyMany, or volumeMode: Block"
             );
         }
         Ok(Self { mode: mode.mode(), sharing, mount })
@@ -98,6 +98,11 @@ impl Access {
 
     pub(crate) fn parse_all(capabilities: &[VolumeCapability]) -> Result<Vec<Self>> {
         capabilities.iter().map(Some).map(Self::parse).collect()
+    }
+
+    /// Whether several nodes mount the file system.
+    pub(crate) fn is_many_readers(&self) -> bool {
+        self.mount.is_some() && self.mode == Mode::MultiNodeReaderOnly
     }
 
     pub(crate) fn is_read_only(&self) -> bool {

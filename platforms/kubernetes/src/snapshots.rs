@@ -2,9 +2,9 @@
 //!
 //! A snapshot's id is `VOL@SNAP`. It stays the same when the volume is deleted, although csnap then adds a suffix to `VOL`.
 
-use bpfman_csi::v1::*;
-use csnap::{DeleteOptions, Labels, Name, SnapshotOptions, SnapshotRange, Target};
+use csnap::{Code, DeleteOptions, Labels, Name, SnapshotOptions, SnapshotRange, Target};
 
+use crate::csi::*;
 use crate::driver::{Driver, label};
 use crate::error::{Result, fail, found};
 use crate::request::{self, required, signed};
@@ -41,11 +41,7 @@ impl Driver {
                 .iter()
                 .map(|volume| Target { volume: volume.clone(), snapshot: Some(name.clone()) })
                 .collect();
-            taken = self
-                .cluster
-                .create_snapshots_with(&targets, &SnapshotOptions::new().labels(labels.clone()))
-                .await?
-                .snapshots;
+            taken = self.take_synced(&targets, labels.clone()).await?;
         }
         taken.sort_by(|first, second| source_of(first).cmp(source_of(second)));
         let is_same = |one: &csnap::Snapshot| {
@@ -61,10 +57,20 @@ impl Driver {
         Ok(taken)
     }
 
-    pub(crate) async fn delete_snapshot(
-        &self,
-        request: DeleteSnapshotRequest,
-    ) -> Result<DeleteSnapshotResponse> {
+    /// The nodes sync the mounted file systems first. If they cannot, as with a raw device, the snapshots are crash-consistent.
+    async fn take_synced(&self, targets: &[Target], labels: Labels) -> Result<Vec<csnap::Snapshot>> {
+        let options = SnapshotOptions::new().labels(labels);
+        match self.cluster.create_snapshots_with(targets, &options.clone().freeze(true)).await {
+            // An older pool has no freezes.
+            Err(error) if matches!(error.code(), Code::Busy | Code::Invalid) => {
+                tracing::info!("taking crash-consistent snapshots instead: {error}");
+                Ok(self.cluster.create_snapshots_with(targets, &options).await?.snapshots)
+            }
+            created => Ok(created?.snapshots),
+        }
+    }
+
+    pub(crate) async fn delete_snapshot(&self, request: DeleteSnapshotRequest) -> Result<Empty> {
         let id = required("the snapshot's id", &request.snapshot_id)?;
         let name = id.parse().ok().and_then(|target: Target| target.snapshot);
         let _turn = self.begin(&name)?;
@@ -79,7 +85,7 @@ impl Driver {
             }
             Some(snapshot) => self.delete_all(&[snapshot]).await?,
         }
-        Ok(DeleteSnapshotResponse {})
+        Ok(Empty {})
     }
 
     /// By its id, any snapshot can be found, so that one of a schedule can be restored.
@@ -146,11 +152,26 @@ impl Driver {
 
     /// A snapshot of this moment, for the caller to delete. It replaces one that an interrupted call has left.
     pub(crate) async fn take_temporary(&self, volume: &Name, purpose: &str) -> Result<csnap::Snapshot> {
+        let (target, labels) = self.make_way_for(volume, purpose).await?;
+        let created =
+            self.cluster.create_snapshots_with(&[target], &SnapshotOptions::new().labels(labels)).await?;
+        Ok(only(created.snapshots))
+    }
+
+    /// The same, with what the volume's pod has not synced yet.
+    pub(crate) async fn take_temporary_synced(
+        &self,
+        volume: &Name,
+        purpose: &str,
+    ) -> Result<csnap::Snapshot> {
+        let (target, labels) = self.make_way_for(volume, purpose).await?;
+        self.take_synced(&[target], labels).await.map(only)
+    }
+
+    async fn make_way_for(&self, volume: &Name, purpose: &str) -> Result<(Target, Labels)> {
         let target: Target = format!("{volume}@csi-{purpose}").parse().map_err(csnap::Error::from)?;
         self.delete_temporary(&target).await?;
-        let options = SnapshotOptions::new().labels([(label::TEMPORARY.to_owned(), String::new())].into());
-        let mut created = self.cluster.create_snapshots_with(&[target], &options).await?;
-        Ok(created.snapshots.pop().expect("the server describes a single new snapshot in its reply"))
+        Ok((target, [(label::TEMPORARY.to_owned(), String::new())].into()))
     }
 
     /// Leaves any other kind of snapshot alone.
@@ -159,6 +180,10 @@ impl Driver {
         self.delete_all(snapshot.filter(|snapshot| snapshot.labels.contains_key(label::TEMPORARY)).as_slice())
             .await
     }
+}
+
+fn only(mut created: Vec<csnap::Snapshot>) -> csnap::Snapshot {
+    created.pop().expect("the server describes a single new snapshot in its reply")
 }
 
 fn is_ours(snapshot: &csnap::Snapshot) -> bool {

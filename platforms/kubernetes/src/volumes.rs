@@ -1,13 +1,13 @@
-//! The controller's calls for volumes.
+//! The controller's calls for volumes, but for deleting.
 
-use bpfman_csi::v1::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
-use bpfman_csi::v1::*;
-use csnap::{DeleteOptions, Layout, Name, Target, VolumeOptions};
+use csnap::{Layout, Name, VolumeOptions};
 use csnap_proto::limits::VOLUME_BYTES_MAX;
-use csnap_proto::message::label::RESERVED;
 
-use crate::driver::{Driver, label, live};
+use crate::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
+use crate::csi::*;
+use crate::driver::{Driver, label};
 use crate::error::{Result, fail, found};
+use crate::identity::topology;
 use crate::request::{self, Access, Class, Sizes, required, signed};
 
 impl Driver {
@@ -64,7 +64,7 @@ impl Driver {
         let parent = match source {
             Source::Snapshot(_) => self.find_snapshot(id).await?,
             Source::Volume(_) => {
-                Some(self.take_temporary(&request::volume_id(id)?, &format!("clone-{name}")).await?)
+                Some(self.take_temporary_synced(&request::volume_id(id)?, &format!("clone-{name}")).await?)
             }
         };
         let Some(parent) = parent else { fail!(NotFound, "snapshot '{id}' does not exist") };
@@ -77,64 +77,6 @@ impl Driver {
             self.delete_temporary(&parent.target).await?;
         }
         cloned
-    }
-
-    /// The volume goes to the trash. A snapshot that anyone asked for must outlive it, so then a clone of its last state goes there instead.
-    pub(crate) async fn delete_volume(&self, request: DeleteVolumeRequest) -> Result<DeleteVolumeResponse> {
-        let Ok(name) = required("the volume's id", &request.volume_id)?.parse::<Name>() else {
-            return Ok(DeleteVolumeResponse {});
-        };
-        let _turn = self.begin([&name])?;
-        let hash = blake3::hash(name.as_str().as_bytes()).to_hex();
-        let stand_in = Name::new(format!("csi-deleting-{}", &hash[..32])).expect("digits and letters");
-        if let Some(volume) = found(self.cluster.volume(&name).await)? {
-            self.check_deletable(&volume).await?;
-            // An interrupted call has left it, and the volume may have been written since.
-            self.cluster.delete_volume(&stand_in, &DeleteOptions::new().now(true).if_exists(true)).await?;
-            self.delete_leaving(&volume, &stand_in).await?;
-        }
-        if found(self.cluster.rename_volume(&stand_in, &name).await)?.is_some() {
-            found(self.cluster.delete_volume(&name, &DeleteOptions::new().recursive(true)).await)?;
-        }
-        Ok(DeleteVolumeResponse {})
-    }
-
-    async fn delete_leaving(&self, volume: &csnap::Volume, stand_in: &Name) -> Result<()> {
-        let (name, has_trash) = (&volume.name, !self.cluster.trash_period(None).await?.is_zero());
-        let snapshots =
-            self.cluster.snapshots(Some(name)).await?.into_iter().filter(|snapshot| !snapshot.is_deleted);
-        let (mut incidental, wanted): (Vec<_>, Vec<_>) = snapshots.partition(goes_with_its_volume);
-        let goes_whole = has_trash && wanted.is_empty();
-        incidental.retain(|snapshot| !goes_whole || snapshot.labels.contains_key(label::TEMPORARY));
-        self.delete_all(&incidental).await?;
-        if has_trash && !goes_whole {
-            let (last, mut labels) = (self.take_temporary(name, "last").await?.target, volume.labels.clone());
-            labels.retain(|key, _| !key.starts_with(RESERVED));
-            self.cluster.clone_snapshot_with(&last, stand_in, &VolumeOptions::new().labels(labels)).await?;
-            let limits = self.cluster.limit(name, None, None).await?;
-            self.cluster.limit(stand_in, limits.iops, limits.bytes_per_second).await?;
-            self.delete_temporary(&last).await?;
-        }
-        // Without the trash, a recursive delete would destroy a snapshot that has been created since the list.
-        let options = DeleteOptions::new().recursive(goes_whole).keep_snapshots(!wanted.is_empty());
-        found(self.cluster.delete_volume(name, &options).await).map(drop)
-    }
-
-    /// Before any snapshot is deleted.
-    async fn check_deletable(&self, volume: &csnap::Volume) -> Result<()> {
-        let name = &volume.name;
-        if !volume.labels.contains_key(label::NAME) {
-            fail!(FailedPrecondition, "Kubernetes did not create {name}; delete it with csnap volume delete");
-        }
-        // csnap itself fences a lost node, or says why it cannot.
-        if let Some(writer) = volume.writers().find(|writer| writer.is_present) {
-            fail!(FailedPrecondition, "{name} is attached on node {}", writer.node);
-        }
-        self.cluster.check_unreserved(name).await?;
-        if self.cluster.holds().await?.contains_key(&live(name)) {
-            fail!(FailedPrecondition, "{name} is held; see csnap volume show {name}");
-        }
-        Ok(())
     }
 
     pub(crate) async fn controller_expand_volume(
@@ -157,14 +99,13 @@ impl Driver {
         &self,
         request: ValidateVolumeCapabilitiesRequest,
     ) -> Result<ValidateVolumeCapabilitiesResponse> {
-        let ValidateVolumeCapabilitiesRequest { volume_id, volume_capabilities, .. } = request;
+        let ValidateVolumeCapabilitiesRequest { volume_id, volume_capabilities } = request;
         if volume_capabilities.is_empty() {
             fail!(InvalidArgument, "the volume's capabilities are missing");
         }
         self.cluster.volume(&request::volume_id(&volume_id)?).await?;
         let refusal = Access::parse_all(&volume_capabilities).err();
-        let confirmed =
-            validate_volume_capabilities_response::Confirmed { volume_capabilities, ..Default::default() };
+        let confirmed = validate_volume_capabilities_response::Confirmed { volume_capabilities };
         Ok(ValidateVolumeCapabilitiesResponse {
             confirmed: refusal.is_none().then_some(confirmed),
             message: refusal.map(|error| error.message).unwrap_or_default(),
@@ -176,13 +117,12 @@ impl Driver {
         request: ControllerGetVolumeRequest,
     ) -> Result<ControllerGetVolumeResponse> {
         let volume = self.cluster.volume(&request::volume_id(&request.volume_id)?).await?;
-        let volume_condition = Some(condition(volume.blocked.clone()));
-        let status = controller_get_volume_response::VolumeStatus { volume_condition, ..Default::default() };
+        let status = VolumeStatus { volume_condition: Some(condition(volume.blocked.clone())) };
         Ok(ControllerGetVolumeResponse { volume: Some(describe(&volume)), status: Some(status) })
     }
 
     pub(crate) async fn list_volumes(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse> {
-        use list_volumes_response::{Entry, VolumeStatus};
+        use list_volumes_response::Entry;
         let mut all = Vec::new();
         for pool in self.for_lists() {
             let ours = pool
@@ -201,7 +141,7 @@ impl Driver {
         )?;
         let entry = |(volume, blocked)| Entry {
             volume: Some(volume),
-            status: Some(VolumeStatus { volume_condition: Some(condition(blocked)), ..Default::default() }),
+            status: Some(VolumeStatus { volume_condition: Some(condition(blocked)) }),
         };
         Ok(ListVolumesResponse { entries: volumes.into_iter().map(entry).collect(), next_token })
     }
@@ -219,7 +159,6 @@ impl Driver {
         Ok(GetCapacityResponse {
             available_capacity: signed(pool.free_bytes.unwrap_or(VOLUME_BYTES_MAX)),
             maximum_volume_size: Some(signed(VOLUME_BYTES_MAX)),
-            minimum_volume_size: None,
         })
     }
 }
@@ -249,17 +188,6 @@ fn check_same(existing: &csnap::Volume, labels: &csnap::Labels, class: &Class, s
     }
 }
 
-/// Nothing else would ever delete the snapshots of a schedule, or those of an interrupted call.
-fn goes_with_its_volume(snapshot: &csnap::Snapshot) -> bool {
-    let Target { snapshot: name, .. } = &snapshot.target;
-    let time = name.as_ref().and_then(|name| name.as_str().strip_prefix("auto-"));
-    let is_scheduled = time.is_some_and(|time| time.bytes().take_while(u8::is_ascii_digit).count() == 8);
-    !snapshot.is_held
-        && (is_scheduled
-            && snapshot.labels.keys().all(|key| key.starts_with("csnap/keep/") || key == "csnap/restored")
-            || snapshot.labels.contains_key(label::TEMPORARY))
-}
-
 fn describe(volume: &csnap::Volume) -> Volume {
     let source = volume.labels.get(label::SOURCE).cloned().map(|id| {
         if id.contains('@') {
@@ -272,7 +200,7 @@ fn describe(volume: &csnap::Volume) -> Volume {
         volume_id: volume.name.to_string(),
         capacity_bytes: signed(volume.size_bytes),
         content_source: source.map(|source| VolumeContentSource { r#type: Some(source) }),
-        ..Default::default()
+        accessible_topology: vec![topology()],
     }
 }
 

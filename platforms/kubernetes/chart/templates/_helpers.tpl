@@ -22,12 +22,16 @@ image: {{ required "no image is set: build platforms/kubernetes/Containerfile, p
 args: [--endpoint, "unix:///csi/csi.sock", --node-id, $(NODE_NAME)]
 env:
   - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-resources: {requests: {cpu: 10m, memory: 32Mi}}
+resources: {{ toJson .Values.resources.driver }}
+{{- range list "livenessProbe" "readinessProbe" }}
+{{ . }}: {exec: {command: [csnap-csi, --probe, --endpoint, "unix:///csi/csi.sock"]}, periodSeconds: 30, timeoutSeconds: 30, failureThreshold: 4}
+{{- end }}
 terminationMessagePolicy: FallbackToLogsOnError
 volumeMounts:
   - {name: socket, mountPath: /csi}
   - {name: run, mountPath: /run/csnap}
   - {name: config, mountPath: /etc/csnap, readOnly: true}
+  - {name: empty, mountPath: /etc/csnap/repos, readOnly: true}
   {{- with .Values.poolDir }}
   - {name: pool, mountPath: {{ quote . }}, mountPropagation: HostToContainer, readOnly: {{ eq (clean .) "/etc/ceph" }}}
   {{- end }}
@@ -39,6 +43,8 @@ volumeMounts:
 {{- define "csnap.hostVolumes" -}}
 - {name: run, hostPath: {path: /run/csnap, type: Directory}}
 - {name: config, hostPath: {path: /etc/csnap, type: Directory}}
+# It covers the keys of the backup repositories. It lies below them so that the kubelet creates the mount point too.
+- {name: empty, hostPath: {path: /etc/csnap/repos/.empty, type: DirectoryOrCreate}}
 {{- with .Values.poolDir }}
 - {name: pool, hostPath: {path: {{ quote . }}, type: Directory}}
 {{- end }}
@@ -47,11 +53,11 @@ volumeMounts:
 {{- end }}
 {{- end }}
 
-{{/* A sidecar's container, given its image. It too ends with its mounts. */}}
+{{/* A sidecar's container, given the values and its name. It too ends with its mounts. */}}
 {{- define "csnap.sidecar" -}}
-image: {{ quote . }}
+image: {{ index .values.sidecars .name | quote }}
 securityContext: {runAsUser: 0, allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-resources: {requests: {cpu: 10m, memory: 32Mi}}
+resources: {{ toJson .values.resources.sidecars }}
 volumeMounts:
   - {name: socket, mountPath: /csi}
 {{- end }}

@@ -8,6 +8,7 @@ metadata:
   annotations:
     storageclass.kubernetes.io/is-default-class: {{ quote $class.default }}
 provisioner: csnap
+reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
 allowVolumeExpansion: true
 parameters:
   csi.storage.k8s.io/fstype: {{ quote $class.fsType }}

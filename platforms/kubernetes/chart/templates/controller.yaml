@@ -5,7 +5,8 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: &labels {app.kubernetes.io/name: csnap, app.kubernetes.io/component: controller}
 spec:
-  # The sidecars elect their leader by host name, which two pods on one host's network would share.
+  replicas: {{ .Values.controller.replicas }}
+  # A rolling update would wait for a free node.
   strategy: {type: Recreate}
   selector:
     matchLabels: *labels
@@ -16,10 +17,22 @@ spec:
       {{- include "csnap.pod" . | nindent 6 }}
       serviceAccountName: csnap-controller
       priorityClassName: system-cluster-critical
+      affinity:
+        # The kubelet sets this label once the driver runs on its node.
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms: [{matchExpressions: [{key: csnap/available, operator: Exists}]}]
+        # The sidecars elect their leader by host name, which two pods on one host's network would share.
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: *labels}}
       # Leaves a lost node sooner than the default of 5 minutes. Mounting needs no controller meanwhile.
       tolerations:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+        {{- range .Values.controller.tolerations }}
+        - {{ toJson . }}
+        {{- end }}
       containers:
         - name: driver
           securityContext:
@@ -32,13 +45,13 @@ spec:
           args:
             {{- include "csnap.controllerFlags" . | nindent 12 }}
             - --extra-create-metadata
-          {{- include "csnap.sidecar" .Values.sidecars.provisioner | nindent 10 }}
+          {{- include "csnap.sidecar" (dict "values" .Values "name" "provisioner") | nindent 10 }}
         - name: resizer
           args:
             {{- include "csnap.controllerFlags" . | nindent 12 }}
             # Volumes grow while in use, so the resizer need not watch every pod.
             - --handle-volume-inuse-error=false
-          {{- include "csnap.sidecar" .Values.sidecars.resizer | nindent 10 }}
+          {{- include "csnap.sidecar" (dict "values" .Values "name" "resizer") | nindent 10 }}
         {{- if include "csnap.snapshots" . }}
         - name: snapshotter
           args:
@@ -47,7 +60,7 @@ spec:
             {{- if include "csnap.groupSnapshots" . }}
             - --feature-gates=CSIVolumeGroupSnapshot=true
             {{- end }}
-          {{- include "csnap.sidecar" .Values.sidecars.snapshotter | nindent 10 }}
+          {{- include "csnap.sidecar" (dict "values" .Values "name" "snapshotter") | nindent 10 }}
         {{- end }}
       volumes:
         {{- include "csnap.hostVolumes" . | nindent 8 }}

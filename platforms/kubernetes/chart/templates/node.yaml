@@ -15,8 +15,7 @@ spec:
       {{- include "csnap.pod" . | nindent 6 }}
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
-      tolerations:
-        - operator: Exists
+      tolerations: {{ toJson .Values.node.tolerations }}
       containers:
         - name: driver
           securityContext: {privileged: true}
@@ -29,7 +28,7 @@ spec:
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $kubelet }}/plugins/csnap/csi.sock
-          {{- include "csnap.sidecar" .Values.sidecars.registrar | nindent 10 }}
+          {{- include "csnap.sidecar" (dict "values" .Values "name" "registrar") | nindent 10 }}
             - {name: registration, mountPath: /registration}
       volumes:
         {{- include "csnap.hostVolumes" . | nindent 8 }}

@@ -1,4 +1,4 @@
-# Only the controller's sidecars call the API server. The driver has no topology, attachments or secrets, so those rules are left out.
+# Only the controller's sidecars call the API server. The driver has no attachments or secrets, so those rules are left out.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -14,7 +14,8 @@ rules:
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
   - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
   - {apiGroups: [""], resources: [events], verbs: [create, update, patch]}
-  - {apiGroups: [storage.k8s.io], resources: [storageclasses, volumeattributesclasses], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+  - {apiGroups: [storage.k8s.io], resources: [csinodes, storageclasses, volumeattributesclasses], verbs: [get, list, watch]}
   {{- if include "csnap.snapshots" . }}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use bpfman_csi::v1::controller_client::ControllerClient;
-use bpfman_csi::v1::group_controller_client::GroupControllerClient;
-use bpfman_csi::v1::volume_capability::access_mode::Mode;
-use bpfman_csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
-use bpfman_csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
-use bpfman_csi::v1::*;
 use csnap::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::net::UnixStream;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
+
+use crate::csi::controller_client::ControllerClient;
+use crate::csi::group_controller_client::GroupControllerClient;
+use crate::csi::volume_capability::access_mode::Mode;
+use crate::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
+use crate::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
+use crate::csi::*;
 
 const DRIVER: &str = env!("CARGO_BIN_EXE_csnap-csi");
 
@@ -75,18 +75,26 @@ impl Lab {
     /// The driver finishes no call when it is stopped.
     pub(crate) async fn restart_driver(&mut self) {
         self.driver = None;
-        let (socket, mut command) = (self.dir.path().join("csi.sock"), Command::new(DRIVER));
-        command
-            .arg(format!("--endpoint=unix://{}", socket.display()))
-            .args(["--node-id", "n1", "--dir"])
-            .arg(self.cluster.dir());
+        assert!(!self.probe());
+        let mut command = Command::new(DRIVER);
+        command.args(["--endpoint", &self.endpoint(), "--node-id", "n1", "--dir"]).arg(self.cluster.dir());
         let process = Process(command.spawn().unwrap());
-        until("the driver listens", async || UnixStream::connect(&socket).await.is_ok()).await;
-        let connector = tower::service_fn(move |_| UnixStream::connect(socket.clone()));
-        self.driver = Some((
-            process,
-            Endpoint::from_static("http://localhost").connect_with_connector(connector).await.unwrap(),
-        ));
+        until("the driver listens", async || self.probe()).await;
+        self.driver =
+            Some((process, Endpoint::from_shared(self.endpoint()).unwrap().connect().await.unwrap()));
+    }
+
+    fn endpoint(&self) -> String {
+        format!("unix://{}/csi.sock", self.dir.path().display())
+    }
+
+    fn probe(&self) -> bool {
+        Command::new(DRIVER)
+            .args(["--probe", "--endpoint", &self.endpoint()])
+            .output()
+            .unwrap()
+            .status
+            .success()
     }
 
     pub(crate) fn stop_cluster(&mut self) {
@@ -120,15 +128,10 @@ impl Lab {
 
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Code> {
         if id.contains('@') {
-            let request = DeleteSnapshotRequest { snapshot_id: id.into(), ..Default::default() };
+            let request = DeleteSnapshotRequest { snapshot_id: id.into() };
             return answer(self.controller().delete_snapshot(request).await).map(drop);
         }
-        answer(
-            self.controller()
-                .delete_volume(DeleteVolumeRequest { volume_id: id.into(), ..Default::default() })
-                .await,
-        )
-        .map(drop)
+        answer(self.controller().delete_volume(DeleteVolumeRequest { volume_id: id.into() }).await).map(drop)
     }
 
     pub(crate) async fn snapshot(&self, volume: &str, name: &str) -> Result<Snapshot, Code> {
@@ -159,6 +162,17 @@ impl Lab {
         all.filter(|snapshot| !snapshot.is_deleted)
             .map(|snapshot| snapshot.target.snapshot.unwrap().to_string())
             .collect()
+    }
+
+    /// The driver sweeps when it starts.
+    pub(crate) async fn sweep_until(&mut self, left: &[&str]) {
+        let is_purged = async || {
+            let all = self.cluster.snapshots(None).await.unwrap();
+            !all.iter().any(|snapshot| snapshot.is_deleted)
+        };
+        until("the trash is purged", is_purged).await;
+        self.restart_driver().await;
+        until("the driver has swept", async || self.snapshots().await == left).await;
     }
 
     pub(crate) async fn assert_nothing_is_orphaned(&self) {

@@ -1,14 +1,17 @@
 //! The controller, over gRPC, on a real cluster. The node's calls need kernel devices, and `tests/kubernetes/kubelet` covers them.
 #![cfg(test)]
 
+#[allow(dead_code)]
+#[path = "../../src/csi.rs"]
+mod csi;
 mod lab;
 
 use std::time::Duration;
 
-use bpfman_csi::v1::volume_capability::access_mode::Mode;
-use bpfman_csi::v1::*;
 use tonic::Code;
 
+use self::csi::volume_capability::access_mode::Mode;
+use self::csi::*;
 use self::lab::{Lab, access, answer, blank, bytes, clone, until};
 
 const MIB: i64 = 1 << 20;
@@ -39,16 +42,18 @@ async fn a_volume_is_created_once_as_its_class_says_and_never_shrinks() {
         assert_eq!(lab.create(other).await, Err(Code::AlreadyExists));
     }
     for required in [5_000_000, MIB] {
-        let request = ControllerExpandVolumeRequest {
-            volume_id: "v".into(),
-            capacity_range: bytes(required, 0),
-            ..Default::default()
-        };
+        let request =
+            ControllerExpandVolumeRequest { volume_id: "v".into(), capacity_range: bytes(required, 0) };
         assert_eq!(
             answer(lab.controller().controller_expand_volume(request).await).unwrap().capacity_bytes,
             5_001_216
         );
     }
+    let readers = access(Some("ext4"), Mode::MultiNodeReaderOnly);
+    lab.create(CreateVolumeRequest { volume_capabilities: readers, ..clone("readers", MIB, "v") })
+        .await
+        .unwrap();
+    lab.delete("readers").await.unwrap();
     let small_xfs = CreateVolumeRequest {
         volume_capabilities: access(Some("xfs"), Mode::SingleNodeWriter),
         ..blank("../ü x", MIB)
@@ -134,7 +139,8 @@ async fn a_delete_spares_what_others_own_or_use() {
     assert!(lab.snapshots().await.len() > 1);
     disk.close().await.unwrap();
     until("it is deleted", async || lab.delete("v").await.is_ok()).await;
-    assert_eq!(lab.snapshots().await, ["mine"]);
+    lab.csnap("trash empty");
+    lab.sweep_until(&["mine"]).await;
     lab.stop_cluster();
     assert_eq!([lab.delete("v").await, lab.delete("v@s").await], [Err(Code::Unavailable); 2]);
 }
@@ -151,11 +157,7 @@ async fn a_group_snapshot_comes_and_goes_as_a_whole() {
     };
     let delete = async |ids: &[&str]| {
         let snapshot_ids = ids.iter().map(ToString::to_string).collect();
-        let request = DeleteVolumeGroupSnapshotRequest {
-            group_snapshot_id: "g".into(),
-            snapshot_ids,
-            ..Default::default()
-        };
+        let request = GroupSnapshotRequest { group_snapshot_id: "g".into(), snapshot_ids };
         answer(lab.groups().delete_volume_group_snapshot(request).await).map(drop)
     };
     lab.create(blank("a", MIB)).await.unwrap();
@@ -210,7 +212,7 @@ async fn a_class_names_its_pool_and_the_ids_remember_it() {
 
 #[tokio::test]
 async fn a_deleted_claim_comes_back_from_the_trash_whether_or_not_it_had_snapshots() {
-    let lab = Lab::start().await;
+    let mut lab = Lab::start().await;
     lab.create(of_class(&[("iops", "500")])).await.unwrap();
     lab.csnap("snapshot create v@auto-20300101-000000");
     lab.delete("v").await.unwrap();
@@ -220,11 +222,17 @@ async fn a_deleted_claim_comes_back_from_the_trash_whether_or_not_it_had_snapsho
     lab.write("v", 1).await;
     let snapshot = lab.snapshot("v", "s").await.unwrap();
     lab.write("v", 2).await;
+    lab.csnap("schedule set v --every 366d --keep 7");
     lab.delete("v").await.unwrap();
     lab.delete(&snapshot.snapshot_id).await.unwrap();
+    lab.restart_driver().await;
     lab.csnap("volume undelete v");
+    assert_eq!(lab.cluster.schedules().await.unwrap()[0].rule.keep, 7);
+    assert!(lab.snapshots().await.contains(&"auto-20300101-000000".to_owned()));
     assert_eq!(lab.read("v").await, 2);
     assert_eq!(lab.cluster.limit(&"v".parse().unwrap(), None, None).await.unwrap().iops, Some(500));
     lab.delete("v").await.unwrap();
+    lab.csnap("trash empty");
+    lab.sweep_until(&[]).await;
     lab.assert_nothing_is_orphaned().await;
 }
