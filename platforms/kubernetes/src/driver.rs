@@ -17,7 +17,7 @@ pub(crate) mod label {
     pub(crate) const GROUP: &str = "kubernetes/group";
     /// A snapshot that the driver took for itself. It goes with its volume at the latest.
     pub(crate) const TEMPORARY: &str = "kubernetes/temporary";
-    /// A deleted volume whose scheduled snapshots go once its stand-in has left the trash.
+    /// A scheduled snapshot of a deleted volume. It goes once the volume's stand-in has left the trash.
     pub(crate) const DELETED: &str = "kubernetes/deleted";
     /// A volume that was blank when `mkfs` started, and that no pod has had since.
     pub(crate) const FORMATTING: &str = "kubernetes/formatting";

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use csnap::{DeleteOptions, Name, Scope, Snapshot, Target, Volume, VolumeOptions};
-use csnap_proto::message::label::RESERVED;
+use csnap_proto::message::label::{KEEP, RESERVED, RESTORED};
 
 use crate::csi::{DeleteVolumeRequest, Empty};
 use crate::driver::{Driver, label, live};
@@ -64,11 +64,16 @@ impl Driver {
         let snapshots =
             self.cluster.snapshots(Some(name)).await?.into_iter().filter(|snapshot| !snapshot.is_deleted);
         let (mut incidental, wanted): (Vec<_>, Vec<_>) = snapshots.partition(goes_with_its_volume);
-        incidental.retain(|snapshot| !has_trash || snapshot.labels.contains_key(label::TEMPORARY));
+        let scheduled = Vec::from_iter(
+            incidental.extract_if(.., |it| has_trash && !it.labels.contains_key(label::TEMPORARY)),
+        );
         self.delete_all(&incidental).await?;
         let goes_whole = has_trash && wanted.is_empty();
         if has_trash && !goes_whole {
             self.create_stand_in(volume, stand_in).await?;
+            for snapshot in scheduled {
+                found(self.cluster.label(&snapshot.target, &[(label::DELETED, Some(""))]).await)?;
+            }
         }
         // Without the trash, a recursive delete would destroy a snapshot that has been created since the list.
         let options = DeleteOptions::new().recursive(goes_whole).keep_snapshots(!wanted.is_empty());
@@ -77,11 +82,10 @@ impl Driver {
 
     async fn create_stand_in(&self, volume: &Volume, stand_in: &Name) -> Result<()> {
         let (name, mut labels) = (&volume.name, volume.labels.clone());
-        labels.retain(|key, _| !key.starts_with(RESERVED) && key != label::DELETED);
+        labels.retain(|key, _| !key.starts_with(RESERVED));
         let last = self.take_temporary(name, LAST).await?.target;
         self.cluster.clone_snapshot_with(&last, stand_in, &VolumeOptions::new().labels(labels)).await?;
         self.delete_temporary(&last).await?;
-        self.cluster.label(&live(name), &[(label::DELETED, Some(""))]).await?;
         let limits = self.cluster.limit(name, None, None).await?;
         self.cluster.limit(stand_in, limits.iops, limits.bytes_per_second).await?;
         let mut schedules = self.cluster.schedules().await?.into_iter();
@@ -108,15 +112,18 @@ impl Driver {
     }
 
     async fn sweep_pool(&self) -> Result<()> {
-        let is_deleted =
-            |it: &Volume| it.labels.contains_key(label::DELETED) && it.name.as_str().contains(".deleted-");
+        let is_deleted = |it: &Volume| it.name.as_str().contains(".deleted-");
         let is_last = |it: &Snapshot| {
             it.target.snapshot.as_ref().is_some_and(|name| name.as_str().starts_with(&format!("csi-{LAST}")))
         };
         for volume in self.cluster.volumes().await?.into_iter().filter(is_deleted) {
             let mut snapshots = found(self.cluster.snapshots(Some(&volume.name)).await)?.unwrap_or_default();
             if !snapshots.iter().any(is_last) {
-                snapshots.retain(|it| !it.is_deleted && it.readers.is_empty() && goes_with_its_volume(it));
+                snapshots.retain(|it| {
+                    it.labels.contains_key(label::DELETED)
+                        && it.readers.is_empty()
+                        && goes_with_its_volume(it)
+                });
                 self.delete_all(&snapshots).await?;
             }
         }
@@ -131,6 +138,9 @@ fn goes_with_its_volume(snapshot: &Snapshot) -> bool {
     let is_scheduled = time.is_some_and(|time| time.bytes().take_while(u8::is_ascii_digit).count() == 8);
     !snapshot.is_held
         && (is_scheduled
-            && snapshot.labels.keys().all(|key| key.starts_with("csnap/keep/") || key == "csnap/restored")
+            && snapshot
+                .labels
+                .keys()
+                .all(|key| key.starts_with(KEEP) || [RESTORED, label::DELETED].contains(&key.as_str()))
             || snapshot.labels.contains_key(label::TEMPORARY))
 }
