@@ -129,17 +129,19 @@ fn a_layer_is_checksummed_only_where_the_map_has_chunks() {
 }
 
 #[test]
-fn checksums_that_failed_in_a_full_pool_are_made_when_space_returns() {
+fn checksums_that_failed_are_tried_again_soon_and_then_less_often() {
     let mut desk = thin(&[range(0, 1)]);
     desk.held.sums = true;
     desk.snapshot(9, "z");
-    let Some(Output::SumWithin { layer, .. }) = desk.waiting.pop() else { panic!("nothing is checksummed") };
-    desk.give(Input::Summed { layer, failed: Some("no space left".to_owned()) });
-    for (free_bytes, attempts) in [(2 << 20, 0), (1 << 30, 1)] {
-        desk.held.free_bytes = Some(free_bytes);
-        (0..20).for_each(|_| desk.pass(Duration::from_secs(1)));
-        assert_eq!(desk.waiting.len(), attempts);
+    let mut attempts = Vec::new();
+    for second in 0..200 {
+        if let Some(Output::SumWithin { layer, .. }) = desk.waiting.pop() {
+            attempts.push(second);
+            desk.give(Input::Summed { layer, failed: Some("no space left".to_owned()) });
+        }
+        desk.pass(Duration::from_secs(1));
     }
+    assert_eq!(attempts, [0, 20, 40, 80, 160]);
 }
 
 #[test]

@@ -214,10 +214,9 @@ fn a_token_works_once_and_not_after_it_expires() {
 
 #[test]
 fn an_address_that_no_certificate_can_name_is_refused() {
-    let host = || "n2=rack_2".parse().unwrap();
-    for change in
-        [Change::SetAddress(host(), None), Change::Invite { host: host(), hash: String::new(), seconds: 1 }]
-    {
+    let host = |name| format!("{name}=rack_2").parse().unwrap();
+    let invite = Change::Invite { host: host("n6"), hash: String::new(), seconds: 1 };
+    for change in [Change::SetAddress(host("n2"), None), invite] {
         assert!(World::new().ask(&change).unwrap_err().contains("cannot name rack_2"));
     }
 }

@@ -31,8 +31,9 @@ fn a_pool_that_could_destroy_another_is_refused() {
         count: 5,
         hosts: hosts.iter().copied().map(n).collect(),
     };
-    for change in [five(&[4]), Change::Replace { old: n(3), new: n(5) }] {
-        assert!(world.ask(&change).unwrap_err().contains("the same directory"), "{change:?}");
+    for change in [five(&[4]), Change::Replace { old: n(2), new: n(4) }] {
+        let error = world.ask(&change).unwrap_err();
+        assert!(error.contains("the same directory"), "{change:?}: {error}");
     }
     for change in [five(&[]), Change::Fill(n(4))] {
         world.ask(&change).unwrap();
