@@ -6,28 +6,26 @@
 //! Invariant: the source is deleted only after a copy with all its snapshots and its last write has the volume's name. The names and the
 //! snapshots' tokens are the only state, so a second call goes on from any point.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
+use csnap_backup::shell::millis;
 use csnap_proto::message::label::{KEEP, PENDING, RECEIVED, REPOSITORY, RESERVED, RESTORED};
 use csnap_proto::{Name, RequestToken, Target};
+use csnap_server::core::TRANSIT_PREFIX;
 
 use crate::error::{Code, Reason, Result, code_of, fail};
 use crate::internal::text;
 use crate::session::live;
 use crate::{
-    Cluster, DeleteOptions, Layout, ReceiveOptions, Rule, Schedule, Scope, SendOptions, Snapshot,
-    SnapshotRange, Volume, diff, label,
+    Cluster, DeleteOptions, HistoryEntry, Layout, ReceiveOptions, Rule, Schedule, Scope, SendOptions,
+    Snapshot, SnapshotRange, Volume, diff, label,
 };
 
 const MARKER: &str = "csnap-move-";
-const TRANSIT: &str = "csnap-moving-";
 
 /// After [`KEEP`]: the source's schedule must not prune the snapshot, because it is being sent or is the base of the next.
 const PIN: &str = "move";
-
-/// Before the id of a pool that the volume has left. The value is the volume's id there.
-const MOVED_FROM: &str = "csnap/moved-from/";
 
 /// A schedule may take or prune a snapshot between the copy and the comparison.
 const PASSES_MAX: usize = 3;
@@ -49,8 +47,30 @@ impl Known {
     }
 }
 
+/// A schedule may prune a snapshot at any time after it was listed.
+fn if_present<T>(found: Result<T>) -> Result<Option<T>> {
+    match found {
+        Err(error) if error.reason() == Some(Reason::Absent) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
 pub(crate) fn is_in_transit(volume: &Name) -> bool {
-    volume.as_str().starts_with(TRANSIT)
+    volume.as_str().starts_with(TRANSIT_PREFIX)
+}
+
+/// The names that volumes had on their way to a transit name, each with the last time at which one gave it up.
+pub(crate) fn departures(history: &[HistoryEntry]) -> BTreeMap<Name, u64> {
+    let mut found = BTreeMap::new();
+    for rename in history.iter().rev().filter(|entry| entry.action == "volume rename") {
+        let names = Vec::from_iter(rename.object.split(' ').flat_map(Name::new));
+        if let [from, to] = &names[..]
+            && (is_in_transit(to) || found.contains_key(to))
+        {
+            found.entry(from.clone()).or_insert(millis(rename.time));
+        }
+    }
+    found
 }
 
 struct Move<'a> {
@@ -72,20 +92,9 @@ impl Cluster {
         }
         // With the pool in it, a move in the other direction cannot take the incomplete copy for the source.
         let hash = blake3::hash(format!("{}/{name}", self.pool_name()).as_bytes()).to_hex();
-        let transit = Name::new(format!("{TRANSIT}{}", &hash[..16]))?;
+        let transit = Name::new(format!("{TRANSIT_PREFIX}{}", &hash[..16]))?;
         Box::pin(Move { from: self, to, name, transit }.run()).await?;
         to.volume(name).await
-    }
-
-    /// The ids of the volumes that this pool, whose id is `pool`, has lost to the others.
-    pub(crate) async fn moved_away(&self, pool: &str) -> Result<BTreeSet<u64>> {
-        let (key, mut ids) = (format!("{MOVED_FROM}{pool}"), BTreeSet::new());
-        for other in self.pools().iter().filter(|other| other.dir() != self.dir()) {
-            ids.extend(
-                other.volumes().await?.iter().filter_map(|it| it.labels.get(&key)?.parse::<u64>().ok()),
-            );
-        }
-        Ok(ids)
     }
 
     /// Also csnap's own. A value of `None` removes the key.
@@ -111,10 +120,7 @@ impl Cluster {
             self.set_labels(snapshot, vec![(format!("{KEEP}{PIN}"), is_pinned.then(String::new))]).await?;
             self.snapshot(snapshot).await
         };
-        match pinned.await {
-            Err(error) if error.reason() == Some(Reason::Absent) => Ok(false),
-            found => found.map(|_| true),
-        }
+        Ok(if_present(pinned.await)?.is_some())
     }
 
     /// The names of the snapshots that the volume's schedule would prune some day. In doubt, a snapshot is not among them.
@@ -131,10 +137,7 @@ impl Cluster {
     }
 
     async fn find_volume(&self, name: &Name) -> Result<Option<Volume>> {
-        match self.volume(name).await {
-            Err(error) if error.reason() == Some(Reason::Absent) => Ok(None),
-            found => found.map(Some),
-        }
+        if_present(self.volume(name).await)
     }
 
     /// Oldest first; none if the volume does not exist.
@@ -148,8 +151,8 @@ impl Cluster {
         let known = async {
             let mut known = Vec::new();
             for snapshot in all {
-                let token = diff::token_of(&mut session, &snapshot.target).await?;
-                known.push(Known(snapshot, token));
+                let token = diff::token_of(&mut session, &snapshot.target).await.map_err(Into::into);
+                known.extend(if_present(token)?.map(|token| Known(snapshot, token)));
             }
             Ok(known)
         };
@@ -159,9 +162,14 @@ impl Cluster {
 
     async fn delete_known(&self, snapshots: impl IntoIterator<Item = Known>) -> Result<()> {
         for Known(snapshot, _) in snapshots {
-            self.delete_snapshots(&[SnapshotRange::single(&snapshot.target)?], &DeleteOptions::new()).await?;
+            let range = SnapshotRange::single(&snapshot.target)?;
+            if_present(self.delete_snapshots(&[range], &DeleteOptions::new()).await)?;
         }
         Ok(())
+    }
+
+    async fn delete_markers(&self, volume: &Name) -> Result<()> {
+        self.delete_known(self.known_snapshots(volume).await?.into_iter().filter(Known::is_marker)).await
     }
 
     /// Whatever holds it.
@@ -202,6 +210,7 @@ impl Move<'_> {
                 // The copy must not keep the other pool full.
                 Err(error) if code_of(&error) == Code::NoSpace => {
                     to.discard(transit).await?;
+                    from.delete_markers(name).await?;
                     fail!(NoSpace, "{name} was not moved, because the pool {} is full", to.pool_name());
                 }
                 copied => copied.with_context(|| format!("{name} was not moved; repeat the command"))?,
@@ -327,12 +336,13 @@ impl Move<'_> {
         copied.retain(|it| it.find_in(&all).is_none());
         to.delete_known(copied).await?;
         for Known(snapshot, _) in all.iter().filter(|it| !it.is_marker()) {
-            let priority = from.snapshot_details(&snapshot.target).await?.priority;
-            to.set_snapshot_priority(&snapshot.target, priority).await?;
+            if let Some(details) = if_present(from.snapshot_details(&snapshot.target).await)? {
+                to.set_snapshot_priority(&snapshot.target, details.priority).await?;
+            }
             let is_scheduled = snapshot.labels.contains_key(RESTORED)
                 || snapshot.target.snapshot.as_ref().is_some_and(|name| scheduled.contains(name));
             let pruned = (RESTORED.to_owned(), is_scheduled.then(String::new));
-            self.copy_labels(&snapshot.target, &snapshot.labels, pruned).await?;
+            self.copy_labels(&snapshot.target, &snapshot.labels, Some(pruned)).await?;
         }
         self.copy_policies(schedule).await.map(|()| true)
     }
@@ -340,11 +350,7 @@ impl Move<'_> {
     async fn copy_policies(&self, schedule: Option<Schedule>) -> anyhow::Result<()> {
         let Self { from, to, name, transit } = self;
         let volume = from.volume_with_usage(transit).await?;
-        let mut session = from.session().await?;
-        let origin = async { Ok((session.pool_toml().await?.id, session.volume(transit).await?.id)) }.await;
-        let (pool, id) = session.finish(origin).await?;
-        let moved = (format!("{MOVED_FROM}{pool}"), Some(id.0.to_string()));
-        self.copy_labels(&live(transit), &volume.labels, moved).await?;
+        self.copy_labels(&live(transit), &volume.labels, None).await?;
         let (iops, bytes) =
             volume.limits.map_or((None, None), |limits| (limits.iops, limits.bytes_per_second));
         to.limit(transit, iops.or(Some(0)), bytes.or(Some(0))).await?;
@@ -370,24 +376,22 @@ impl Move<'_> {
         &self,
         target: &Target,
         labels: &label::Labels,
-        also: (String, Option<String>),
+        also: Option<(String, Option<String>)>,
     ) -> Result<()> {
         let is_portable = |key: &str| match key.strip_prefix(KEEP) {
             Some(owner) => ![PENDING, PIN].contains(&owner) && !owner.starts_with(REPOSITORY),
-            None => key == RECEIVED || key.starts_with(MOVED_FROM) || !key.starts_with(RESERVED),
+            None => key == RECEIVED || !key.starts_with(RESERVED),
         };
         let portable = labels.iter().filter(|(key, _)| is_portable(key));
         let mut changes = Vec::from_iter(portable.map(|(key, value)| (key.clone(), Some(value.clone()))));
         changes.extend((!labels.contains_key(RECEIVED)).then(|| (RECEIVED.to_owned(), None)));
-        changes.push(also);
+        changes.extend(also);
         self.to.set_labels(target, changes).await
     }
 
     /// The copy's marker is the proof that the source may go, so it goes last.
     async fn finish(&self) -> anyhow::Result<()> {
         self.from.discard(&self.transit).await?;
-        let mut markers = self.to.known_snapshots(self.name).await?;
-        markers.retain(Known::is_marker);
-        Ok(self.to.delete_known(markers).await?)
+        Ok(self.to.delete_markers(self.name).await?)
     }
 }

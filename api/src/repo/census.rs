@@ -15,7 +15,7 @@ use super::properties::{StoredSchedule, is_deleted};
 use super::state::LAST;
 use crate::history::Actor;
 use crate::label::{self, Labels};
-use crate::relocate::is_in_transit;
+use crate::relocate::{departures, is_in_transit};
 use crate::schedule::{self, Schedule};
 use crate::session::Session;
 use crate::trash;
@@ -73,8 +73,13 @@ impl View {
             };
             volumes.push((member, belongs));
         }
-        let mut census =
-            Census { volumes, trash: Vec::new(), patterns: Vec::new(), repository: repository.clone() };
+        let mut census = Census {
+            volumes,
+            trash: Vec::new(),
+            moved: BTreeMap::new(),
+            patterns: Vec::new(),
+            repository: repository.clone(),
+        };
         for (pattern, rule, options) in schedule::patterns(session).await? {
             census.patterns.push(to_value(StoredSchedule::new(pattern, rule, &options)?)?);
         }
@@ -91,12 +96,13 @@ impl Repository {
         &self,
         session: &mut Session,
     ) -> anyhow::Result<impl Fn(&mut Inventory) + Sync + use<>> {
-        let census = View::take(session).await?.census(session, &self.name).await?;
+        let mut census = View::take(session).await?.census(session, &self.name).await?;
         let history = if session.has_policies().await {
             self.cluster.clone().on_event(|_| {}).history().await?
         } else {
             Vec::new()
         };
+        census.moved = departures(&history);
         // Schedules have a short history of their own.
         let events = history.into_iter().filter(|event| !matches!(event.actor, Actor::Schedule));
         let (events, core) =

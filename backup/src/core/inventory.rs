@@ -4,6 +4,8 @@
 //! Invariant: a volume counts as deleted only if the pool's history is unbroken since the volume was seen. A pool that was put back from
 //! a copy also lacks volumes, and their backups are then all that is left of them.
 
+use std::collections::BTreeMap;
+
 use csnap_proto::Name;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -55,7 +57,7 @@ pub enum State {
         age_ms: u64,
         as_of_ms: u64,
     },
-    /// It is gone, and nothing shows that somebody deleted it.
+    /// It has moved to another pool, or it is gone and nothing shows that somebody deleted it.
     Lost,
 }
 
@@ -65,6 +67,8 @@ pub struct Census {
     /// Every volume, and whether it has anything to do with this repository.
     pub volumes: Vec<(Member, bool)>,
     pub trash: Vec<u64>,
+    /// The names of volumes that have left for another pool, and when.
+    pub moved: BTreeMap<Name, u64>,
     pub patterns: Vec<Value>,
     pub repository: Name,
 }
@@ -106,6 +110,7 @@ impl Inventory {
                 },
                 state if state == State::Lost || !is_unbroken => State::Lost,
                 _ if census.trash.contains(&old.id) => State::Trashed,
+                _ if census.moved.get(&old.name).is_some_and(|at_ms| *at_ms >= old.created_ms) => State::Lost,
                 _ => State::Deleted { age_ms: 0, as_of_ms: now_ms },
             };
             volumes.push(Member { state, ..old.clone() });

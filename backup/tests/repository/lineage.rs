@@ -166,8 +166,13 @@ impl World {
             &self.repository,
             self.pool.volumes.iter().map(|volume| (volume.member.clone(), true)).collect(),
         );
-        let census =
-            Census { volumes, trash: Vec::new(), patterns: Vec::new(), repository: Name::new("r").unwrap() };
+        let census = Census {
+            volumes,
+            trash: Vec::new(),
+            moved: BTreeMap::new(),
+            patterns: Vec::new(),
+            repository: Name::new("r").unwrap(),
+        };
         run(repository.update_inventory(POOL, |inventory| {
             repository.follow_census(inventory, &census, &self.pool.events)
         }))

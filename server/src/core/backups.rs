@@ -8,10 +8,10 @@ use csnap_proto::message::label::{
     DRAFT, DRAFT_OF, FOR_SCHEDULE, KEEP, Labels, PENDING, REPOSITORY, RESTORED,
 };
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::{Epoch, InstanceId, VolumeId};
+use csnap_proto::{Epoch, InstanceId, Name, VolumeId};
 
 use super::{ServerCore, retention};
-use crate::state::{Clock, PolicyRecord, Record};
+use crate::state::{Clock, PolicyRecord, Record, Stamp};
 
 impl ServerCore {
     /// `None` unless the volume is a draft.
@@ -42,37 +42,58 @@ impl ServerCore {
         }
     }
 
+    fn snapshot_labels(&self, volume: VolumeId) -> impl Iterator<Item = (Epoch, &Labels)> {
+        let snapshots = (volume, Some(Epoch::BEFORE_ALL))..=(volume, Some(Epoch(u64::MAX)));
+        let all = self.state.policies().labels().range(snapshots);
+        all.filter_map(|(&(_, epoch), labels)| Some((epoch?, &**labels)))
+            .filter(move |(epoch, _)| !self.state.is_doomed(volume, *epoch))
+    }
+
+    /// The restored or moved snapshots that the next run of a schedule takes over. Each counts as a daily, weekly or monthly one by its
+    /// creation, and its age begins `now`.
+    pub(super) fn stamps_to_adopt(&self, volume: VolumeId, now: Clock) -> BTreeMap<Epoch, Stamp> {
+        let mut stamps = BTreeMap::new();
+        for (epoch, _) in self.snapshot_labels(volume).filter(|(_, labels)| labels.contains_key(RESTORED)) {
+            if let Some(snapshot) = self.state.snapshot(volume, epoch) {
+                stamps.insert(epoch, retention::stamp(Clock { wall: snapshot.created, ..now }, &stamps));
+            }
+        }
+        stamps
+    }
+
+    fn retain_snapshot_labels(&mut self, volume: VolumeId, stays: impl Fn(&str, &str) -> bool) {
+        let change = |(epoch, old): (Epoch, &Labels)| {
+            let mut labels = old.clone();
+            labels.retain(|key, value| stays(key, value));
+            (labels != *old).then_some(PolicyRecord::Labelled((volume, Some(epoch)), labels))
+        };
+        for record in Vec::from_iter(self.snapshot_labels(volume).filter_map(change)) {
+            self.record(Record::Policy(record));
+        }
+    }
+
+    /// Its snapshots become ordinary ones, including those that the schedule has not taken over yet.
+    pub(super) fn unschedule(&mut self, volume: VolumeId) {
+        self.retain_snapshot_labels(volume, |key, _| key != RESTORED);
+        self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
+    }
+
     /// After a run of its schedule, which takes over the restored snapshots, and lets go of those that were kept for backups that it no
     /// longer makes.
     pub(super) fn review_kept(&mut self, volume: VolumeId, now: Clock) {
         let policies = self.state.policies();
         let Some(schedule) = policies.schedule_of(volume) else { return };
-        let repository = policies.options(schedule).backup.as_ref().map(|plan| plan.repository.as_str());
-        let stays = |key: &str, value: &str| match key.strip_prefix(KEEP) {
-            Some(PENDING) => repository.is_some(),
-            Some(owner) if value == FOR_SCHEDULE => owner.strip_prefix(REPOSITORY) == repository,
-            _ => key != RESTORED,
-        };
-        let (mut records, mut adopted) = (Vec::new(), BTreeMap::new());
-        for (&(_, epoch), labels) in
-            policies.labels().range((volume, Some(Epoch::BEFORE_ALL))..=(volume, Some(Epoch(u64::MAX))))
-        {
-            let Some(epoch) = epoch.filter(|epoch| !self.state.is_doomed(volume, *epoch)) else { continue };
-            if let Some(snapshot) =
-                self.state.snapshot(volume, epoch).filter(|_| labels.contains_key(RESTORED))
-            {
-                // It counts as a daily, weekly or monthly one by its creation, and its age begins now.
-                let stamp = retention::stamp(Clock { wall: snapshot.created, ..now }, &adopted);
-                adopted.insert(epoch, stamp);
-                records.push(PolicyRecord::Stamped(volume, epoch, stamp));
-            }
-            if !labels.iter().all(|(key, value)| stays(key, value)) {
-                let mut labels = Labels::clone(labels);
-                labels.retain(|key, value| stays(key, value));
-                records.push(PolicyRecord::Labelled((volume, Some(epoch)), labels));
-            }
+        let repository = policies.options(schedule).backup.as_ref().map(|plan| plan.repository.clone());
+        for (epoch, stamp) in self.stamps_to_adopt(volume, now) {
+            self.record(Record::Policy(PolicyRecord::Stamped(volume, epoch, stamp)));
         }
-        records.into_iter().for_each(|record| self.record(Record::Policy(record)));
+        self.retain_snapshot_labels(volume, |key, value| match key.strip_prefix(KEEP) {
+            Some(PENDING) => repository.is_some(),
+            Some(owner) if value == FOR_SCHEDULE => {
+                owner.strip_prefix(REPOSITORY) == repository.as_ref().map(Name::as_str)
+            }
+            _ => key != RESTORED,
+        });
     }
 }
 

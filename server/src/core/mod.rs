@@ -85,6 +85,7 @@ pub use self::io::{
     TaskId,
 };
 pub use self::operate::TASKS_AT_ONCE;
+pub use self::patterns::TRANSIT_PREFIX;
 pub(crate) use self::punch::GENTLE_PUNCH_BYTES;
 pub use self::throttle::Piece;
 

@@ -14,6 +14,9 @@ use crate::state::{PolicyRecord, Record, Volume};
 
 const PATTERNS_MAX: usize = 64;
 
+/// Begins the name of a volume that is being moved between pools. No pattern takes it on, because it may be an incomplete copy.
+pub const TRANSIT_PREFIX: &str = "csnap-moving-";
+
 /// Volumes whose schedule changes in one step. The others follow within seconds.
 const CHANGES_PER_STEP_MAX: usize = 256;
 
@@ -66,6 +69,7 @@ impl ServerCore {
                 && !volume.is_doomed()
                 && !self.is_trashed(volume.id)
                 && self.writer_of_draft(volume.id).is_none()
+                && !volume.name.as_str().starts_with(TRANSIT_PREFIX)
         };
         self.state.volumes().filter(is_settable).filter_map(|volume| match policies.schedule_of(volume.id) {
             Some(number) => Some((volume, Some(policies.pattern_of(number)?))),
@@ -104,7 +108,7 @@ impl ServerCore {
         for (volume, is_orphaned, best) in all {
             // As with any removed schedule, the snapshots become ordinary ones.
             if is_orphaned {
-                self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
+                self.unschedule(volume);
             }
             let is_changed = best.is_some_and(|pattern| {
                 let (rule, options) = patterns[pattern].clone();
@@ -126,7 +130,7 @@ impl ServerCore {
         let matcher = Matcher::new(policies.patterns().keys().map(String::as_str));
         let applies = self.state.volume(volume).and_then(|volume| matcher.best(volume)) == Some(old);
         if !applies || policies.patterns()[old].0 != policies.schedules()[&number].rule {
-            self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
+            self.unschedule(volume);
         }
     }
 }

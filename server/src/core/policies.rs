@@ -160,7 +160,7 @@ impl ServerCore {
             );
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
-        self.record(Record::Policy(PolicyRecord::Unscheduled(volume)));
+        self.unschedule(volume);
         Ok(())
     }
 

@@ -110,9 +110,9 @@ impl ServerCore {
             Scope::Pattern(pattern) => self.volumes_of_pattern(pattern),
         };
         let uncovered = |volume: VolumeId| {
-            let stamps = self.state.policies().scheduled(volume).into_iter();
-            let epochs: BTreeSet<Epoch> =
-                stamps.flat_map(|(_, stamps)| retention::expired(rule, stamps, u64::MAX)).collect();
+            let mut stamps = self.stamps_to_adopt(volume, self.clock());
+            stamps.extend(self.state.policies().scheduled(volume).into_iter().flat_map(|(_, own)| own));
+            let epochs: BTreeSet<Epoch> = retention::expired(rule, &stamps, u64::MAX).collect();
             epochs.into_iter().map(move |epoch| (volume, epoch))
         };
         let rest = volumes

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use csnap_proto::message::operate::{OperatorRequest, Source};
-use csnap_proto::message::policy::{PolicyRequest, Rule};
+use csnap_proto::message::policy::{PolicyRequest, Rule, ScheduleOptions, Scope};
 use csnap_proto::message::volume::{Attach, FromServer};
 use csnap_proto::{Features, PoolId, Term, WallMillis};
 use csnap_server::core::Config;
@@ -286,4 +286,16 @@ mod canaries {
     fn pruning_by_count_alone() {
         with_clock_jumps(Broken::rule(Canary::PruneByCountAlone), 30);
     }
+}
+
+#[test]
+fn no_pattern_takes_on_a_volume_in_transit() {
+    let mut year = Year::new(Broken::default());
+    for volume in ["csnap-moving-1", "x"] {
+        year.ask(volume_from(Source::Thin, volume, 1 << 20));
+    }
+    let (scope, options) = (Scope::Pattern("*".to_owned()), ScheduleOptions::default());
+    year.ask(OperatorRequest::Policy(PolicyRequest::ScheduleSetWith { scope, rule: RULE, options }));
+    (0..6).for_each(|_| year.step());
+    assert!(year.snapshots("csnap-moving-1").is_empty() && !year.snapshots("x").is_empty());
 }

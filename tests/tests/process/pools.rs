@@ -69,6 +69,10 @@ fn a_volume_moves_to_another_pool_with_all_that_it_has() {
     csnap("--pool-name ssd trash empty").unwrap();
     csnap("pool remove ssd").unwrap();
     assert_eq!(json_of(&hosts, "pool list").as_array().unwrap().len(), 1);
+    assert!(!hosts.health("n1").contains("pool ssd"));
+    // All that a host gets of a pool without any replica.
+    std::fs::create_dir(hosts.root("n1").join("etc/csnap/pools/lost")).unwrap();
+    assert!(hosts.health("n1").contains("pool lost: "));
 }
 
 #[test]
@@ -137,19 +141,30 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     std::fs::write(hosts.root("passphrase"), "secret").unwrap();
     csnap("repo init r repo --passphrase-file passphrase");
     csnap("repo set r --keep-deleted 1s");
-    for volume in ["busy", "retired", "deleted"] {
+    for volume in ["busy", "retired", "daily", "deleted"] {
         csnap(&format!("volume create {volume} --size 1M"));
         csnap(&format!("schedule set {volume} --every 1s --keep 1000 --backup-to r"));
         wait_until("it has a backup", || csnap("repo show r").contains(&format!("{volume}@auto-")));
     }
+    wait_until("there is one to prune", || snapshots("default", "daily").len() > 2);
     csnap("schedule remove retired");
     let (monthly, ordinary) = (snapshots("default", "busy").remove(0), snapshots("default", "retired"));
     csnap("schedule set busy --every 5s --keep 1 --keep-monthly 12");
     csnap("--pool-name hdd schedule set retire* --every 1s --keep 1");
+    csnap("--pool-name hdd schedule set csnap-* --every 1s --keep 1 --backup-to r");
 
-    for volume in ["busy", "retired"] {
+    csnap("schedule set daily --every 1d --keep 1000");
+    csnap("volume rename daily archive");
+
+    for volume in ["busy", "retired", "archive"] {
         csnap(&format!("volume move {volume} --to hdd"));
     }
+    // Its schedule has not run in the new pool.
+    let pruned = || csnap("--pool-name hdd schedule set archive --every 1s --keep 1 --dry-run");
+    assert!(pruned().contains("archive@auto-"), "{}", pruned());
+    csnap("--pool-name hdd schedule remove archive");
+    assert!(!pruned().contains("archive@auto-"), "{}", pruned());
+    csnap("--pool-name hdd volume move archive --to default");
     let arrived = snapshots("hdd", "busy");
     let mut seen = std::collections::BTreeSet::new();
     wait_until("the schedule has pruned one of its own in the new pool", || {
@@ -166,8 +181,6 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     csnap("volume delete deleted --recursive --now");
     wait_until("a deleted volume's backups are forgotten", || !csnap("repo show r").contains("deleted@"));
     let kept = csnap("repo show r");
-    assert!(
-        kept.contains("busy@auto-") && kept.contains("retired@auto-") && !kept.contains("moving"),
-        "{kept}"
-    );
+    assert!(["busy@auto-", "retired@auto-", "daily@auto-"].iter().all(|name| kept.contains(name)), "{kept}");
+    assert!(!kept.contains("moving"), "{kept}");
 }

@@ -13,6 +13,7 @@ use csnap_proto::{Epoch, Name, VolumeId};
 use tracing::info;
 
 use super::watch::Watch;
+use crate::relocate::is_in_transit;
 use crate::repo::census::View;
 use crate::repo::handle::Repository;
 use crate::repo::pace::Pace;
@@ -44,6 +45,7 @@ impl Task {
             let volumes: Vec<_> = schedule
                 .volumes
                 .iter()
+                .filter(|name| !is_in_transit(name))
                 .map(|name| Some((view.volume(name)?.id, name.clone())))
                 .collect::<Option<_>>()?;
             let period =

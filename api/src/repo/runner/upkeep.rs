@@ -1,18 +1,16 @@
 //! Applies the retention of the schedules, and verifies a share of their repository each night.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use anyhow::ensure;
 use csnap_backup::core::expiry::{Expiry, Rule};
 use csnap_backup::core::history::{Found, VolumeKey};
-use csnap_backup::core::inventory::{Inventory, Member};
+use csnap_backup::core::inventory::Inventory;
 use csnap_backup::core::{RepositoryPolicy, Share};
 use csnap_backup::shell::System;
 use csnap_backup::{ErrorKind, Host, unless_full};
 use csnap_proto::Name;
 use csnap_proto::message::label::{DRAFT, RESTORED};
-use tokio::time::timeout;
 
 use super::label_text;
 use super::task::Task;
@@ -23,7 +21,6 @@ use crate::repo::state::{Check, UPKEEP, set_on_scheduled};
 use crate::session::Session;
 
 const DAY_MS: u64 = 86_400_000;
-const POOLS_ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 pub(super) async fn apply_retention(
     session: &mut Session,
@@ -45,7 +42,8 @@ pub(super) async fn apply_retention(
     }
     let applied = async {
         if let Some(period_ms) = policy.keep_deleted_ms {
-            for member in long_deleted(session, repository, &pool, period_ms).await? {
+            let members = repository.inventory(session, &pool).await?.volumes;
+            for member in members.iter().filter(|member| member.is_deleted_for(period_ms)) {
                 rules.insert(member.key(&pool), Rule::ForgetAll);
             }
         }
@@ -57,34 +55,6 @@ pub(super) async fn apply_retention(
     let result = applied.await;
     let failure = result.as_ref().err().map(|error| label_text("the retention has failed", session, error));
     set_on_scheduled(session, &view, &repository.name, UPKEEP, failure).await.and(result)
-}
-
-/// A volume that was moved to another pool is not deleted. It leaves the inventory, so its backups stay until they are forgotten.
-async fn long_deleted(
-    session: &mut Session,
-    repository: &Repository,
-    pool: &str,
-    period_ms: u64,
-) -> anyhow::Result<Vec<Member>> {
-    let mut deleted = repository.inventory(session, pool).await?.volumes;
-    deleted.retain(|member| member.is_deleted_for(0));
-    if deleted.is_empty() {
-        return Ok(deleted);
-    }
-    let without_moved = async {
-        let Ok(Ok(moved)) = timeout(POOLS_ANSWER_WITHIN, Box::pin(repository.cluster.moved_away(pool))).await
-        else {
-            return Ok(Vec::new());
-        };
-        let is_moved = |member: &Member| member.is_deleted_for(0) && moved.contains(&member.id);
-        if deleted.iter().any(is_moved) {
-            let drop_moved = |inventory: &mut Inventory| inventory.volumes.retain(|member| !is_moved(member));
-            unless_full(repository.core.update_inventory(pool, drop_moved).await)?;
-        }
-        deleted.retain(|member| member.is_deleted_for(period_ms) && !is_moved(member));
-        Ok(deleted)
-    };
-    session.during(without_moved).await
 }
 
 async fn forget_and_prune(
