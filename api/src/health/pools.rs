@@ -2,9 +2,10 @@
 
 use futures_util::future::join_all;
 
-use super::{Health, Problem};
+use super::{Health, Problem, Severity};
 use crate::cluster::Cluster;
 use crate::internal::PoolName;
+use crate::internal::installed::Installed;
 
 /// These checks are about what all pools share.
 const OF_THE_HOSTS: [&str; 5] = ["certificates", "links", "quorum", "members", "clocks"];
@@ -17,6 +18,15 @@ impl Cluster {
         let (_, mut all) = each.next().expect("there is a first pool");
         for (pool, health) in each {
             all.add(pool.own_pool(), health);
+        }
+        if let Some(host) = Installed::running_in(self.dir()) {
+            all.problems.extend(host.further_pools(false).map(|pool| Problem {
+                check: "server",
+                severity: Severity::Warning,
+                message: format!("pool {pool}: it is still being added, or has lost all its replicas"),
+                cure: "see csnap pool list".to_owned(),
+                pool: Some(pool.to_string()),
+            }));
         }
         all.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
         all

@@ -52,13 +52,18 @@ impl Installed {
 
     /// The pools that this host is configured for, in order. The first is always among them.
     pub fn pools(&self) -> Vec<Self> {
-        let entries = std::fs::read_dir(self.host().config.join(POOLS)).into_iter().flatten().flatten();
-        let configured = entries.filter(|entry| entry.path().join("agent.toml").exists());
-        let names = configured.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        BTreeSet::from_iter(names.chain([PoolName::FIRST]))
+        BTreeSet::from_iter(self.further_pools(true).chain([PoolName::FIRST]))
             .into_iter()
             .map(|pool| self.of_pool(pool))
             .collect()
+    }
+
+    /// A pool gets no agent while it is being added, or while it has no replica left.
+    pub fn further_pools(&self, has_agent: bool) -> impl Iterator<Item = PoolName> {
+        let entries = std::fs::read_dir(self.host().config.join(POOLS)).into_iter().flatten().flatten();
+        entries
+            .filter(move |entry| entry.path().join("agent.toml").exists() == has_agent)
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
     }
 
     /// Whether `dir` lies where the daemons create and remove files as they need.

@@ -148,7 +148,7 @@ impl Local {
                 self.wait_for_agents(&overview).await;
                 return Ok(overview.record);
             };
-            if what != last {
+            if !is_same_step(&what, &last) {
                 (last, last_changed) = (what, Instant::now());
             }
             if last_changed.elapsed() > STUCK_AFTER {
@@ -179,6 +179,12 @@ impl Local {
             sleep(LOOK_EVERY).await;
         }
     }
+}
+
+/// An error may name a temporary file, which has another random number at each attempt.
+fn is_same_step(a: &str, b: &str) -> bool {
+    let is_fixed = |part: &&str| part.len() < 8 || !part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    a.split('.').filter(is_fixed).eq(b.split('.').filter(is_fixed))
 }
 
 /// Repeats a request while its daemon may be restarting.

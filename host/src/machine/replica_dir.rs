@@ -13,6 +13,9 @@ use csnap_store::state::PRIVATE;
 
 use super::files::{self, PUBLIC};
 
+/// For a store's ballast, the start of its journal, and the reserve that guests cannot use.
+const NEW_STORE_MIB: u64 = 768;
+
 /// The mount point of the file system that has the path, or would get it.
 fn mount_point(path: &Path) -> PathBuf {
     let existing = path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
@@ -77,6 +80,21 @@ pub(crate) fn check_prepared(config: &Path, dir: &Path) -> anyhow::Result<()> {
         );
     }
     check_mounted(config, dir)
+}
+
+/// Refuses a disk that a new store would fill, perhaps at the expense of another pool.
+pub(crate) fn check_has_room(dir: &Path) -> anyhow::Result<()> {
+    let space =
+        rustix::fs::statvfs(mount_point(dir)).with_context(|| format!("cannot measure {}", dir.display()))?;
+    let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
+    if free_mib < NEW_STORE_MIB {
+        fail!(
+            NoSpace,
+            "{} has {free_mib} MiB free, and a new replica needs {NEW_STORE_MIB} MiB",
+            dir.display()
+        );
+    }
+    Ok(())
 }
 
 /// What is in the directory, without what a new file system has.
