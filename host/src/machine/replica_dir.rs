@@ -13,8 +13,8 @@ use csnap_store::state::PRIVATE;
 
 use super::files::{self, PUBLIC};
 
-/// For a store's ballast, the start of its journal, and the reserve that guests cannot use.
-const NEW_STORE_MIB: u64 = 768;
+/// A store gives half of that to its journal, and keeps 384 MiB in reserve.
+const NEW_STORE_MIB: u64 = 1024;
 
 /// The mount point of the file system that has the path, or would get it.
 fn mount_point(path: &Path) -> PathBuf {

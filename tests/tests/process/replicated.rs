@@ -310,13 +310,15 @@ fn a_replica_whose_disk_fills_leaves_says_so_and_returns() {
         std::fs::create_dir_all(cluster.data().join("store3")).unwrap();
         small = Some(Disk::mount(
             &cluster.scratch().join("image"),
-            600 << 20,
+            800 << 20,
             &cluster.data().join("store3/data"),
         ));
     });
     let small = small.unwrap();
     csnap(&cluster, "store move n3");
     assert!(health(&cluster).contains("the disk of n3's replica is nearly full"));
+    small.take_all("filler");
+    wait_until("it gives up its ballast", || !cluster.data().join("store3/data/.replica/ballast").exists());
     small.take_all("filler");
     filled(&cluster, "v", 16);
     wait_until("it says so", || {
@@ -335,7 +337,7 @@ fn a_full_pool_refuses_writes_and_still_fails_over_and_deletes() {
     let mut cluster = Cluster::new(1, Vec::new());
     std::fs::create_dir_all(cluster.data().join("store1")).unwrap();
     let _small =
-        Disk::mount(&cluster.scratch().join("image"), 640 << 20, &cluster.data().join("store1/data"));
+        Disk::mount(&cluster.scratch().join("image"), 800 << 20, &cluster.data().join("store1/data"));
     cluster.up_with(&["--replicated"]);
     let mut disk = Nbd::must_open(&cluster.socket(1), "demo");
     let (full_at, error) = (0..)
