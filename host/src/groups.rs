@@ -23,6 +23,9 @@ use crate::machine::address::{listens, resolve};
 use crate::machine::files::{LOCKD_PORT, STORE_PORT, port_in};
 use crate::wire::CONNECT_WITHIN;
 
+/// What a store keeps from ordinary writes.
+const SERVES_FROM_FREE_BYTES: u64 = 256 << 20;
+
 const LEADER_WITHIN: Duration = Duration::from_secs(4);
 const DAEMON_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -146,6 +149,7 @@ async fn ask_survivor(tls: &Tls, service: Service, address: SocketAddr) -> anyho
     Ok(Some(Survivor {
         last: last.map_or((view.term, own.agreed), |row| (row.term, row.index)),
         seats: view.members.len(),
+        is_full: own.free_bytes < SERVES_FROM_FREE_BYTES,
     }))
 }
 

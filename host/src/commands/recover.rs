@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use csnap::Cluster;
-use csnap::internal::PoolName;
 use csnap::internal::process::notice;
+use csnap::internal::{PoolName, fail};
 use csnap_proto::Name;
 use serde::Serialize;
 
@@ -54,7 +54,13 @@ pub async fn run(
     for pool in
         Cluster::new(&local.layout.run).pools().iter().filter(|it| !plan.abandoned.contains(&it.own_pool()))
     {
-        reach::wait_until_serving(pool).await;
+        if !reach::wait_until_serving(pool).await {
+            fail!(
+                Unavailable,
+                "the hosts are recovered, but the pool {} does not serve; see csnap health",
+                pool.own_pool()
+            );
+        }
     }
     let stores = plan.from.iter().filter(|(service, _)| **service != Service::Lockd);
     let pools = Vec::from_iter(stores.map(|(service, host)| (service.pool(), host.clone())));

@@ -20,6 +20,8 @@ pub(crate) struct Survivor {
     pub(crate) last: (u64, u64),
     /// The members that a store knows. The record lacks those that an earlier recovery has removed without the group.
     pub(crate) seats: usize,
+    /// Its disk is too full for a server to start.
+    pub(crate) is_full: bool,
 }
 
 /// The recovery that the host `node` would begin. Without a need for a new one, it is the last one, if that is still on record.
@@ -97,7 +99,10 @@ fn choose(
             "{count} of {seats} {service}s answer, which is a majority; if they elect no leader, see csnap health"
         );
     }
-    let best = running.iter().max_by_key(|(name, it)| (it.last, *name == node)).map(|(name, _)| name.clone());
+    let best = running
+        .iter()
+        .max_by_key(|(name, it)| (it.last, !it.is_full, *name == node))
+        .map(|(name, _)| name.clone());
     Ok(if service == Service::Lockd { Some(node.clone()) } else { best })
 }
 

@@ -129,6 +129,15 @@ pub(super) fn resize(
         (group.is_ready(name), member.keeps(Service::STORE), *name == record.authority)
     });
     keepers.truncate(surplus);
+    let staying = Vec::from_iter(record.keepers(service).into_iter().filter(|name| !keepers.contains(name)));
+    let ready = staying.iter().filter(|name| group.is_ready(name)).count();
+    if !named.is_empty() && 2 * ready <= staying.len() {
+        fail!(
+            Busy,
+            "only {ready} of the {} {service}s that stay are up and complete, which is no majority; start the others, or name other hosts",
+            staying.len()
+        );
+    }
     assign(record, service, &keepers, Duty::Removing)
 }
 

@@ -4,6 +4,7 @@
 //! make room for a new one.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use csnap::internal::fail;
@@ -18,6 +19,8 @@ use crate::groups;
 use crate::machine::applied::Applied;
 use crate::machine::files::{self, Addresses, DAEMONS, Template};
 use crate::machine::replica_dir;
+
+const POOL_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn apply(
     host: &Daemon,
@@ -76,7 +79,19 @@ pub(super) async fn prepare(host: &Daemon, service: Service) -> anyhow::Result<O
     if service == Service::Lockd {
         return lockd_key(host).map(Some);
     }
-    replica_dir::check_prepared(&file, &dir).map(|()| None)
+    replica_dir::check_prepared(&file, &dir)?;
+    // An obsolete replica gives its space back first.
+    if !replica_dir::has_replica(&dir) {
+        replica_dir::check_has_room(&dir, data_bytes(host, service).await.unwrap_or(0))?;
+    }
+    Ok(None)
+}
+
+/// `None` if no server tells. The pool may be down for lack of this very replica.
+async fn data_bytes(host: &Daemon, service: Service) -> Option<u64> {
+    let pool = csnap::Cluster::new(host.layout.of_pool(service.pool()).run).on_event(|_| {});
+    let status = tokio::time::timeout(POOL_ANSWERS_WITHIN, Box::pin(pool.status())).await;
+    Some(status.ok()?.ok()?.pool?.used_bytes)
 }
 
 /// The public key. The private one is made if need be.

@@ -37,7 +37,7 @@ pub(super) async fn check(
             fail!(Exists, "{} is not empty; remove everything in it, hidden files too", dir.display());
         }
         replica_dir::check_prepared(&files::config(&host.layout, &daemon), &dir)?;
-        replica_dir::check_has_room(&dir)?;
+        replica_dir::check_has_room(&dir, 0)?;
     }
     // A shared pool is checked once before it is created.
     if pool.id.is_empty() {

@@ -83,16 +83,13 @@ pub(crate) fn check_prepared(config: &Path, dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Refuses a disk that a new store would fill, perhaps at the expense of another pool.
-pub(crate) fn check_has_room(dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn check_has_room(dir: &Path, data_bytes: u64) -> anyhow::Result<()> {
     let space =
         rustix::fs::statvfs(mount_point(dir)).with_context(|| format!("cannot measure {}", dir.display()))?;
     let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
-    if free_mib < NEW_STORE_MIB {
-        fail!(
-            NoSpace,
-            "{} has {free_mib} MiB free, and a new replica needs {NEW_STORE_MIB} MiB",
-            dir.display()
-        );
+    let needed_mib = NEW_STORE_MIB + (data_bytes >> 20);
+    if free_mib < needed_mib {
+        fail!(NoSpace, "{} has {free_mib} MiB free, and a new replica needs {needed_mib} MiB", dir.display());
     }
     Ok(())
 }

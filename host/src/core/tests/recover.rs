@@ -13,6 +13,7 @@ impl World {
             let survivor = |name: &Name| Survivor {
                 last: (1, name.as_str()[1..].parse().unwrap()),
                 seats: group.seats.len(),
+                is_full: false,
             };
             group.ready().map(|name| (name.clone(), survivor(name))).collect()
         };
@@ -136,4 +137,14 @@ fn a_store_that_was_down_during_a_recovery_gets_its_own_and_a_first_pool_without
     bare.groups.insert(Service::STORE, Group { seats: [].into(), leader: n(5), quorum: 1 });
     assert!(bare.due().contains(&Step::Found(PoolName::FIRST)));
     assert_eq!(bare.finish(), [[n(5)], [n(5)], [n(4)]]);
+}
+
+#[test]
+fn of_equally_new_replicas_one_with_room_is_kept() {
+    let mut world = World::of(5, 5);
+    let mut survivors = world.lose(&[1, 2, 3]);
+    for (name, survivor) in survivors.get_mut(&Service::STORE).unwrap() {
+        (survivor.last, survivor.is_full) = ((1, 1), *name == n(5));
+    }
+    assert_eq!(world.plan(5, &survivors).unwrap().from[&Service::STORE], n(4));
 }

@@ -28,6 +28,9 @@ fn the_lockds_follow_the_replicas_and_those_that_are_away_go_first() {
     named.ask(&replicas(3, &[2, 3])).unwrap();
     assert_eq!(named.finish(), [[1, 4, 5].map(n), [1, 4, 5].map(n)]);
     world.set(2, Condition::Away);
+    let mut without_two = world.clone();
+    without_two.set(3, Condition::Away);
+    assert!(without_two.ask(&replicas(3, &[4, 5])).unwrap_err().contains("no majority"));
     world.ask(&replicas(3, &[])).unwrap();
     assert_eq!(world.finish(), [[1, 3, 4].map(n), [1, 3, 4].map(n)]);
 }
