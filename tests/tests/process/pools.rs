@@ -149,7 +149,7 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     wait_until("there is one to prune", || snapshots("default", "daily").len() > 2);
     csnap("schedule remove retired");
     let (monthly, ordinary) = (snapshots("default", "busy").remove(0), snapshots("default", "retired"));
-    csnap("schedule set busy --every 5s --keep 1 --keep-monthly 12");
+    csnap("schedule set busy --every 20s --keep 1 --keep-monthly 12");
     csnap("--pool-name hdd schedule set retire* --every 1s --keep 1");
     csnap("--pool-name hdd schedule set csnap-* --every 1s --keep 1 --backup-to r");
 
@@ -157,8 +157,16 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     csnap("volume rename daily archive");
 
     for volume in ["busy", "retired", "archive"] {
-        csnap(&format!("volume move {volume} --to hdd"));
+        // On a slow machine, the schedule can run during every pass.
+        let line = format!("volume move {volume} --to hdd");
+        wait_until("it has moved", || {
+            hosts
+                .csnap("n1", &line)
+                .inspect_err(|why| assert!(why.contains("keeps changing"), "{why}"))
+                .is_ok()
+        });
     }
+    csnap("--pool-name hdd schedule set busy --every 2s --keep 1 --keep-monthly 12");
     // Its schedule has not run in the new pool.
     let pruned = || csnap("--pool-name hdd schedule set archive --every 1s --keep 1 --dry-run");
     assert!(pruned().contains("archive@auto-"), "{}", pruned());
