@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::cluster::{binary, is_alive, signal};
 use super::image::{Image, KIB, MIB};
-use super::pair::{Pair, mounts, must, wait_until};
+use super::pair::{Pair, mounts, must, must_on, wait_until};
 use super::writer::Writer;
 
 pub(crate) const LAYOUTS: [&str; 2] = ["in-place", "thin"];
@@ -36,8 +35,8 @@ pub(crate) fn data_bytes(uri: &str) -> u64 {
 #[test]
 fn the_probe_finds_what_the_file_system_lacks() {
     let [mount, _] = mounts("CSNAP_MOUNTS");
-    let place = if mount.is_dir() { mount } else { mount.join("probe") };
-    let report = must(Command::new(binary()).args(["--json", "pool", "probe"]).arg(place));
+    let place = if mount.is_absolute() { mount } else { mount.join("probe") };
+    let report = must_on(1, &format!("--json pool probe {}", place.display()));
     let report: Value = serde_json::from_str(&report).expect("JSON");
     let rows = report["properties"].as_array().expect("rows").iter();
     let missing = rows.filter(|row| row["result"] == "missing").filter_map(|row| row["property"].as_str());
@@ -149,7 +148,8 @@ fn guests_ride_through_a_killed_server_and_a_frozen_node() {
             writer.wait_for(16);
         }
     };
-    signal(pair.pid(pair.serving(), "server_pid"), "KILL");
+    let serving = pair.serving();
+    pair.signal(serving, pair.pid(serving, "server_pid"), "KILL");
     snapshot_and_write(2, "killed");
 
     // With its agent frozen too, nobody kills the server. It wakes up deposed, with requests in hand.
@@ -158,13 +158,13 @@ fn guests_ride_through_a_killed_server_and_a_frozen_node() {
     snapshot_and_write(1, "moved");
     pair.wait_until_ready();
     let (agent, server) = (pair.pid(1, "agent_pid"), pair.pid(1, "server_pid"));
-    [agent, server].into_iter().for_each(|pid| signal(pid, "STOP"));
+    [agent, server].into_iter().for_each(|pid| pair.signal(1, pid, "STOP"));
     wait_until("node 2 takes over", || pair.json(2, "server show")["node"] == "n2");
     snapshot_and_write(2, "frozen");
-    signal(server, "CONT");
+    pair.signal(1, server, "CONT");
     snapshot_and_write(2, "woken");
-    signal(agent, "CONT");
-    wait_until("the deposed server ends", || !is_alive(server));
+    pair.signal(1, agent, "CONT");
+    wait_until("the deposed server ends", || !pair.is_alive(1, server));
 
     for ((volume, writer), snapshot) in LAYOUTS.iter().zip(writers).zip(snapshots) {
         writer.stop_and_verify();
@@ -180,7 +180,7 @@ fn the_volumes_of_a_fenced_node_are_attached_while_its_locks_remain() {
     images.iter_mut().zip(&mut disks).for_each(|(image, disk)| image.write(disk, 0..64 * KIB, 2));
     // A stopped process keeps its file locks, as a lost NFS 3 client does.
     for process in ["agent_pid", "server_pid", "export_pid"].map(|key| pair.pid(2, key)) {
-        signal(process, "STOP");
+        pair.signal(2, process, "STOP");
     }
     pair.csnap_soon(1, "node fence n2 --fenced");
     for (volume, mut image) in LAYOUTS.into_iter().zip(images) {

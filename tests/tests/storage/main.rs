@@ -29,3 +29,5 @@ mod network;
 mod nfs;
 mod pair;
 mod rados;
+mod remote;
+mod san;

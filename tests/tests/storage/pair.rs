@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::cluster::{assert_sound, binary, is_alive, signal};
 use super::nbd::Nbd;
+use super::remote::Remote;
 
 /// Long enough for an emulated processor.
 const LEASES: &str =
@@ -48,8 +49,25 @@ pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 /// Runs a program that must succeed, and returns its output.
 pub(crate) fn must(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?} does not start: {error}"));
+    text_of(&format!("{command:?}"), &output)
+}
+
+/// Runs csnap on the machine of a node.
+fn run_on(node: usize, words: &str) -> Output {
+    match Remote::of(node) {
+        Some(remote) => remote.sh(&format!("set -f; csnap {words}")),
+        None => Command::new(binary()).args(words.split(' ')).output().expect("the binary starts"),
+    }
+}
+
+/// The same for a command that must succeed.
+pub(crate) fn must_on(node: usize, words: &str) -> String {
+    text_of(words, &run_on(node, words))
+}
+
+fn text_of(command: &str, output: &Output) -> String {
     let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{command:?}: {text}{errors}");
+    assert!(output.status.success(), "{command}: {text}{errors}");
     text.into_owned()
 }
 
@@ -79,7 +97,7 @@ impl Pair {
     pub(crate) fn spawn(mounts: &[PathBuf; 2], settings: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("csnap-").tempdir().expect("a temporary directory");
         let pools = mounts.clone().map(|mount| mount.join(dir.path().file_name().expect("a name")));
-        must(Command::new(binary()).args(["pool", "create", "--shared"]).arg(&pools[0]));
+        must_on(1, &format!("pool create --shared {}", pools[0].display()));
         let mut pair = Self { _watchdog: watchdog(dir.path().to_owned()), dir, pools, daemons: Vec::new() };
         let home = pair.dir.path().display().to_string();
         pair.start_daemon(
@@ -106,6 +124,9 @@ impl Pair {
     fn start_daemon(&mut self, kind: &str, name: &str, config: &str) {
         let home = self.dir.path().join(name);
         std::fs::create_dir(&home).expect("a directory");
+        if let Some(remote) = name.strip_prefix('n').and_then(|node| Remote::of(node.parse().ok()?)) {
+            return remote.start_agent(&home, config);
+        }
         std::fs::write(home.join("config.toml"), config).expect("a configuration");
         let log = File::create(home.join("log")).expect("a log");
         let mut command = Command::new(binary());
@@ -133,6 +154,10 @@ impl Pair {
 
     /// The files of volumes, as a node sees them.
     pub(crate) fn heads(&self, node: usize) -> Vec<String> {
+        if let Some(remote) = Remote::of(node) {
+            let listed = remote.sh(&format!("ls {}/head", self.pool(node).display()));
+            return text_of("ls", &listed).lines().map(str::to_owned).collect();
+        }
         let list = async { PoolStorage::open_briefly(self.pool(node), true).await?.list("head").await };
         tokio::runtime::Builder::new_current_thread()
             .build()
@@ -164,20 +189,14 @@ impl Pair {
         opened.expect("just opened")
     }
 
-    fn command(&self, node: usize, words: &str) -> Command {
-        let mut command = Command::new(binary());
-        command.arg("--dir").arg(self.scratch(&format!("n{node}"))).args(words.split(' '));
-        command
-    }
-
     /// Runs a command on a node.
     pub(crate) fn run(&self, node: usize, words: &str) -> Output {
-        self.command(node, words).output().expect("the binary starts")
+        run_on(node, &format!("--dir {} {words}", self.scratch(&format!("n{node}")).display()))
     }
 
     /// Runs a command that must succeed, and returns its output.
     pub(crate) fn csnap(&self, node: usize, words: &str) -> String {
-        must(&mut self.command(node, words))
+        text_of(words, &self.run(node, words))
     }
 
     /// The same for a command that is refused until a volume has been released.
@@ -217,6 +236,18 @@ impl Pair {
         self.status(node)["nodes"][node - 1][key].as_u64().expect("the process runs") as u32
     }
 
+    pub(crate) fn signal(&self, node: usize, pid: u32, name: &str) {
+        match Remote::of(node) {
+            Some(remote) => drop(remote.sh(&format!("kill -{name} {pid}"))),
+            None => signal(pid, name),
+        }
+    }
+
+    pub(crate) fn is_alive(&self, node: usize, pid: u32) -> bool {
+        Remote::of(node)
+            .map_or_else(|| is_alive(pid), |it| it.sh(&format!("test -e /proc/{pid}/exe")).status.success())
+    }
+
     /// The node that serves.
     pub(crate) fn serving(&self) -> usize {
         if self.status(1)["server"]["node"] == "n1" { 1 } else { 2 }
@@ -235,8 +266,11 @@ pub(crate) fn processes_of(path: &Path) -> Vec<u32> {
 }
 
 fn print_logs(home: &Path) {
-    for name in ["lockd", "n1", "n2"] {
-        let log = std::fs::read_to_string(home.join(name).join("log")).unwrap_or_default();
+    for (node, name) in ["lockd", "n1", "n2"].into_iter().enumerate() {
+        let log = match Remote::of(node).filter(Remote::is_on) {
+            Some(remote) => String::from_utf8_lossy(&remote.sh("cat /tmp/node/log").stdout).into_owned(),
+            None => std::fs::read_to_string(home.join(name).join("log")).unwrap_or_default(),
+        };
         let lines: Vec<_> = log.lines().collect();
         // Not captured by the test harness, which a hung test never returns to.
         let _ =
@@ -264,6 +298,15 @@ impl Drop for Pair {
         }
         for daemon in &mut self.daemons {
             let _ = daemon.kill().and_then(|()| daemon.wait());
+        }
+        if Remote::of(2).is_some() {
+            for remote in [1, 2].into_iter().filter_map(Remote::of).filter(Remote::is_on) {
+                remote.sh("while killall -KILL csnap; do sleep 1; done");
+            }
+            if !failed {
+                must_on(2, &format!("check --data --pool {}", self.pool(2).display()));
+            }
+            return;
         }
         let left = processes_of(self.dir.path());
         left.iter().for_each(|pid| signal(*pid, "KILL"));
