@@ -40,6 +40,8 @@ pub enum Flaw {
     ResumeOverOlderData,
     /// Go on from a delta of the checkpoint that may not be durable.
     TrustUnsyncedDelta,
+    /// Let the leader answer a query before it has every entry that was agreed when the query came.
+    ReadBehindFollowers,
 }
 
 #[cfg(feature = "canary")]

@@ -116,6 +116,11 @@ fn canary_local_read_before_its_index() {
 }
 
 #[test]
+fn canary_read_from_a_leader_behind_its_followers() {
+    is_caught_in(3291, Plan::of_stores, flawed(Flaw::ReadBehindFollowers));
+}
+
+#[test]
 fn canary_read_without_the_overlay() {
     is_caught(1, &[Move], breaking(Canary::SkipOverlay));
 }

@@ -7,10 +7,12 @@ use csnap_storage::replicated::protocol::{
     Answer, Call, Change, EXTENTS_MAX, Outcome, PIECE_BYTES, Position, Query, Refusal, Reply, Request,
     SessionId,
 };
+use raft::ReadState;
 
 use super::admission::{space_of, work_of};
 use super::log::cost;
 use super::{Canary, ConnId, Output, Store};
+use crate::canary::Flaw;
 use crate::state::{Command, Named, State};
 
 /// A client within the last so many ticks makes the store busy.
@@ -39,6 +41,8 @@ pub(super) struct Clients {
     unconfirmed: Vec<(Asker, Query)>,
     /// The queries of the round under way.
     confirming: Vec<(Asker, Query)>,
+    /// Each with the entry that the state must reach first.
+    confirmed: VecDeque<(u64, Asker, Query)>,
     round: u64,
     last_request: Option<u64>,
 }
@@ -209,12 +213,20 @@ impl Store {
         }
     }
 
-    /// The index that Raft names does not matter: whatever anybody was told, this leader has in its state.
-    pub(super) fn on_confirmed(&mut self, round: &[u8]) {
-        if round == self.clients.round.to_le_bytes() {
-            for (asker, query) in std::mem::take(&mut self.clients.confirming) {
-                self.on_query(asker, query);
-            }
+    pub(super) fn on_confirmed(&mut self, ReadState { index, request_ctx }: ReadState) {
+        let Clients { confirming, confirmed, round, .. } = &mut self.clients;
+        if request_ctx == round.to_le_bytes() {
+            confirmed.extend(confirming.drain(..).map(|(asker, query)| (index, asker, query)));
+        }
+    }
+
+    /// The followers alone can agree on an entry, and show it to a local read, before the leader's own journal and state have it.
+    pub(super) fn answer_queries(&mut self) {
+        let reached = if Flaw::ReadBehindFollowers.is_on() { u64::MAX } else { self.state.index };
+        while let Some((_, asker, query)) =
+            self.clients.confirmed.pop_front_if(|(index, ..)| *index <= reached)
+        {
+            self.on_query(asker, query);
         }
     }
 

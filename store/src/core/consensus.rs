@@ -325,7 +325,8 @@ impl Store {
                 self.raft.advance_apply_to(entry.index);
             }
         }
-        confirmed.iter().for_each(|state| self.on_confirmed(&state.request_ctx));
+        confirmed.into_iter().for_each(|round| self.on_confirmed(round));
+        self.answer_queries();
     }
 
     /// Tells Raft what has become durable, and sends what waited for that.

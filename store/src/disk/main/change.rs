@@ -117,7 +117,7 @@ impl<S: VolumeStorage> Main<S> {
             self.check_repair(&pair, runs).await?;
         }
         let is_due = self.inner.borrow().patched_bytes >= PATCHED_BYTES_MAX;
-        if is_due { self.sync_in_change(self.sync()).await } else { Ok(()) }
+        if is_due { self.sync().await } else { Ok(()) }
     }
 
     /// The holes of a piece. If they are many, one search leaves out those that the file has already.
@@ -181,7 +181,7 @@ impl<S: VolumeStorage> Main<S> {
     /// Writes the checksums and the data of different files, in the order that the module describes.
     async fn write_batches(&self, batches: &[Batch<'_, S::File>], is_replay: bool) -> Result<()> {
         let sync = async |files: Vec<_>| {
-            if files.is_empty() { Ok(()) } else { self.sync_in_change(self.sync_files(files)).await }
+            if files.is_empty() { Ok(()) } else { self.track(self.sync_files(files)).await }
         };
         let with_edges = || batches.iter().filter(|batch| !batch.edge_regions.is_empty());
         if is_replay && !Flaw::ReplayOverUnsynced.is_on() {

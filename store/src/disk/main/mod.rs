@@ -78,15 +78,15 @@ struct Inner<F> {
     syncs: Syncs,
 }
 
-/// The syncs that changes make by themselves. The kernel reports an error to only one of two syncs of a file, so a checkpoint
-/// depends on these too.
+/// The kernel reports an error to only one of two syncs of a file, so a checkpoint also depends on those that changes make by themselves.
 #[derive(Default)]
 struct Syncs {
     begun: u64,
-    ended: u64,
+    /// By their numbers.
+    running: BTreeSet<u64>,
     /// Of any sync.
     failure: Option<DiskError>,
-    checkpoint: Option<Waker>,
+    waiters: Vec<Waker>,
 }
 
 /// What a checkpoint stores of the main store, and the files that it no longer needs.
@@ -250,6 +250,8 @@ impl<S: VolumeStorage> Main<S> {
                 return Ok(());
             }
         }
+        // The old stamp can show before the sync reports its failure.
+        self.wait_for_syncs().await?;
         Err(DAMAGED)
     }
 
@@ -260,7 +262,7 @@ impl<S: VolumeStorage> Main<S> {
             .await?;
         self.note_change(pair, |written| written.files.or_default(pair.id).stamp = stamp);
         let is_due = self.inner.borrow().dirty.len() >= self.inner.borrow().open_max / 2;
-        if is_due { self.sync_in_change(self.sync()).await } else { Ok(()) }
+        if is_due { self.sync().await } else { Ok(()) }
     }
 
     /// Records what has been written. A dirty file stays open, so that its sync learns of every error.
@@ -290,6 +292,10 @@ impl<S: VolumeStorage> Main<S> {
 
     /// Makes every change durable that has ended.
     async fn sync(&self) -> Result<()> {
+        self.track(self.sync_dirty()).await
+    }
+
+    async fn sync_dirty(&self) -> Result<()> {
         let dirty: Vec<_> = {
             let inner = &mut *self.inner.borrow_mut();
             inner.patched_bytes = 0;
@@ -308,14 +314,33 @@ impl<S: VolumeStorage> Main<S> {
         Ok(())
     }
 
-    async fn sync_in_change(&self, sync: impl Future<Output = Result<()>>) -> Result<()> {
-        self.inner.borrow_mut().syncs.begun += 1;
+    async fn track(&self, sync: impl Future<Output = Result<()>>) -> Result<()> {
+        let number = {
+            let syncs = &mut self.inner.borrow_mut().syncs;
+            syncs.begun += 1;
+            syncs.running.insert(syncs.begun);
+            syncs.begun
+        };
         let synced = sync.await;
         let syncs = &mut self.inner.borrow_mut().syncs;
-        syncs.ended += 1;
+        syncs.running.remove(&number);
         syncs.failure = syncs.failure.take().or(synced.clone().err());
-        syncs.checkpoint.take().into_iter().for_each(Waker::wake);
+        syncs.waiters.drain(..).for_each(Waker::wake);
         synced
+    }
+
+    /// Waits for the syncs that have begun. Fails if any sync has failed.
+    async fn wait_for_syncs(&self) -> Result<()> {
+        let begun = self.inner.borrow().syncs.begun;
+        poll_fn(|context| {
+            let syncs = &mut self.inner.borrow_mut().syncs;
+            if syncs.running.first().is_some_and(|oldest| *oldest <= begun) {
+                syncs.waiters.push(context.waker().clone());
+                return Poll::Pending;
+            }
+            Poll::Ready(syncs.failure.clone().map_or(Ok(()), Err))
+        })
+        .await
     }
 
     /// Syncs everything, for a whole checkpoint or a delta.
@@ -327,16 +352,7 @@ impl<S: VolumeStorage> Main<S> {
             Synced { written, removed: removed.clone() }
         };
         self.sync().await?;
-        let begun = self.inner.borrow().syncs.begun;
-        poll_fn(|context| {
-            let syncs = &mut self.inner.borrow_mut().syncs;
-            if syncs.ended < begun {
-                syncs.checkpoint = Some(context.waker().clone());
-                return Poll::Pending;
-            }
-            Poll::Ready(syncs.failure.clone().map_or(Ok(()), Err))
-        })
-        .await?;
+        self.wait_for_syncs().await?;
         self.check_names(if is_whole { usize::MAX } else { NAME_CHECKS_MAX }).await?;
         Ok(synced)
     }
