@@ -87,6 +87,8 @@ pub(crate) enum Request {
     Reaches(SocketAddr),
     /// The report of the named host has changed.
     Refresh(Name),
+    /// Without a certificate, for a host whose own have expired and that cannot find the others. It installs those that fit.
+    Offer(Vec<Certificate>),
 }
 
 impl Request {

@@ -51,6 +51,14 @@ pub async fn run(
             || plan.from.keys().any(is_shrinking)
     };
     local.wait_while(is_pending, None).await?;
+    let stores = plan.from.iter().filter(|(service, _)| **service != Service::Lockd);
+    let pools = Vec::from_iter(stores.map(|(service, host)| (service.pool(), host.clone())));
+    for (pool, _) in &pools {
+        notice(format_args!(
+            "run csnap{} store scrub before a lost host joins again, which empties its replica",
+            pool.option()
+        ));
+    }
     for pool in
         Cluster::new(&local.layout.run).pools().iter().filter(|it| !plan.abandoned.contains(&it.own_pool()))
     {
@@ -61,14 +69,6 @@ pub async fn run(
                 pool.own_pool()
             );
         }
-    }
-    let stores = plan.from.iter().filter(|(service, _)| **service != Service::Lockd);
-    let pools = Vec::from_iter(stores.map(|(service, host)| (service.pool(), host.clone())));
-    for (pool, _) in &pools {
-        notice(format_args!(
-            "run csnap{} store scrub before a lost host joins again, which empties its replica",
-            pool.option()
-        ));
     }
     Ok(Recovered {
         node: local.node,

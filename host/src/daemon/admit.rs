@@ -7,21 +7,25 @@ use csnap::internal::{PoolName, code_of, fail, one_line};
 use csnap::{Cluster, Owner, Volume};
 use csnap_proto::{Name, Role};
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::state::Daemon;
 use super::{authority, gossip};
 use crate::authority::Directory;
 use crate::core::changes::Change;
+use crate::core::host::Host;
 use crate::core::record::{Duty, Phase, Record, State};
 use crate::core::service::Service;
 use crate::core::steps::Groups;
 use crate::machine::files;
-use crate::wire::Request;
+use crate::wire::{Request, Silence};
 use crate::{ca, groups};
 
 /// How long a pool's server gets to list its volumes.
 const LISTS_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long a daemon can take to notice a new certificate.
+const RELOADS_WITHIN: Duration = Duration::from_millis(1500);
 
 pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> anyhow::Result<()> {
     host.own_record()?;
@@ -88,8 +92,9 @@ async fn check_hosts(host: &Daemon, before: &Record, after: &Record) -> anyhow::
     for (name, new) in &after.members {
         let (old, at) = (before.member(name)?, after.host(name)?);
         if (&new.address, new.resolved) != (&old.address, old.resolved) {
-            let checked = host.ask::<()>(&at, &Request::CheckAddress(at.clone())).await;
-            checked.with_context(|| format!("{name} must have its new address first"))?;
+            check_address(host, &at)
+                .await
+                .with_context(|| format!("{name} must have its new address first"))?;
         }
         if new.state == State::Leaving && old.state != State::Leaving {
             check_has_no_guests(host, name).await?;
@@ -105,6 +110,18 @@ async fn check_hosts(host: &Daemon, before: &Record, after: &Record) -> anyhow::
         }
     }
     Ok(lockd_keys)
+}
+
+async fn check_address(host: &Daemon, at: &Host) -> anyhow::Result<()> {
+    let request = Request::CheckAddress(at.clone());
+    match host.ask(at, &request).await {
+        Err(error) if Silence::of(&error) == Some(Silence::Refused) => {
+            gossip::offer_certificates(host, at).await.map_err(|_| error)?;
+            sleep(RELOADS_WITHIN).await;
+            host.ask(at, &request).await
+        }
+        checked => checked,
+    }
 }
 
 /// Without a server nothing is known, and the host itself checks before it stops.

@@ -132,10 +132,20 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
     ahead
 }
 
+fn anonymous_client(host: &Daemon) -> anyhow::Result<Client> {
+    let roots = Roots::parse(&files::text(&host.layout.config.join("ca.pem"))).map_err(anyhow::Error::msg)?;
+    Ok(Client::Anonymous(roots.ignoring_expiry()))
+}
+
+/// For a host that cannot fetch its renewed certificates, because all addresses that it knows have changed.
+pub(super) async fn offer_certificates(host: &Daemon, other: &Host) -> anyhow::Result<()> {
+    let offer = Request::Offer(host.record()?.member(&other.name)?.certificates.clone());
+    anonymous_client(host)?.ask(other, &offer).await
+}
+
 /// Learns what a host that is refused must know: whether the authority has moved, and whether its certificates were renewed or revoked.
 pub(super) async fn ask_anonymously(host: &Daemon, other: &Host) -> anyhow::Result<Version> {
-    let roots = Roots::parse(&files::text(&host.layout.config.join("ca.pem"))).map_err(anyhow::Error::msg)?;
-    let client = Client::Anonymous(roots.ignoring_expiry());
+    let client = anonymous_client(host)?;
     let version: Version = client.ask(other, &Request::Version).await?;
     host.epoch_elsewhere.update(|epoch| epoch.max(version.epoch));
     let own = host.certificates().into_iter().find(|own| own.principal.caller.role == Role::Node);

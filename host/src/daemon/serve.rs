@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::admit::admit;
 use super::state::{Daemon, TICK};
-use super::{authority, duties, gossip, pools, recover, relay};
+use super::{authority, certificates, duties, gossip, pools, recover, relay};
 use crate::authority::roots;
 use crate::core::record::Record;
 use crate::core::service::{Service, daemon_of};
@@ -93,6 +93,7 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
         }
         Request::IsRevoked(certificate) => Ok(roots(&host.record()?.ca)?.has_revoked(&certificate).into()),
         Request::Certificates(name) => Ok(to_value(&host.record()?.member(&name)?.certificates)?),
+        Request::Offer(offered) => certificates::install(host, &offered).map(done),
         Request::Version => Ok(to_value(host.version())?),
         Request::Relay(_) => fail!(Denied, "this request needs a certificate"),
         _ if !is_operator => fail!(Denied, "this request needs an operator's certificate"),

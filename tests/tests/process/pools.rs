@@ -181,7 +181,12 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
         seen.iter().any(|name| !now.contains(name))
     });
     assert!(snapshots("hdd", "busy").contains(&monthly));
-    assert!(snapshots("hdd", "retired").starts_with(&ordinary));
+    let moved = snapshots("hdd", "retired");
+    assert!(
+        moved.starts_with(&ordinary),
+        "{ordinary:?} became {moved:?}\n{}",
+        csnap("--pool-name hdd history")
+    );
 
     // The retention runs after a backup.
     csnap("volume create other --size 1M");
