@@ -133,7 +133,8 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     let csnap = |line: &str| hosts.csnap("n1", line).expect(line);
     let snapshots = |pool: &str, volume: &str| {
         let listed = csnap(&format!("--pool-name {pool} snapshot list {volume}"));
-        Vec::from_iter(listed.split_whitespace().filter(|word| word.contains("@auto-")).map(str::to_owned))
+        let names = listed.lines().filter_map(|line| line.split_whitespace().next());
+        Vec::from_iter(names.filter(|name| name.contains("@auto-")).map(str::to_owned))
     };
     csnap("cluster init --pool pool --out ca n1=10.77.0.1");
     hosts.install("n1");
@@ -182,11 +183,7 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     });
     assert!(snapshots("hdd", "busy").contains(&monthly));
     let moved = snapshots("hdd", "retired");
-    assert!(
-        moved.starts_with(&ordinary),
-        "{ordinary:?} became {moved:?}\n{}",
-        csnap("--pool-name hdd history")
-    );
+    assert!(moved.starts_with(&ordinary), "{ordinary:?} became {moved:?}");
 
     // The retention runs after a backup.
     csnap("volume create other --size 1M");
