@@ -230,8 +230,7 @@ impl Store {
         let (file, own) = (mend.file, self.id());
         let untried = |id: &ReplicaId| *id != own && !mend.lacking.contains(id);
         let others: Vec<_> = self.state.members.ids().filter(|(id, _)| untried(id)).collect();
-        let standby = self.following_standby();
-        let untried_voters = others.iter().filter(|(id, is_voter)| *is_voter || standby == Some(*id)).count();
+        let untried_voters = self.state.members.voters().chain(self.standbys()).filter(untried).count();
         if 2 * untried_voters < self.state.members.voters().count() {
             self.mender.widespread_at = Some(self.ticks);
         }

@@ -92,6 +92,8 @@ impl Store {
         };
         match (self.role_of(member), member.id) {
             _ if !self.leads() => Response::Again,
+            // The former leader may be stopped next, so it must have lost its vote.
+            (Role::Leader, _) if self.is_pair() && self.quorum() > 1 => Response::Again,
             (Role::Leader, _) => Response::Done,
             (Role::Follower, _) if !member.is_voter => {
                 self.let_standby_vote();
@@ -135,7 +137,16 @@ impl Store {
     }
 
     pub(super) fn role_of(&self, member: &Member) -> Role {
-        let Some(id) = member.id.filter(|id| self.is_well(*id)) else { return Role::Away };
+        match member.id.filter(|id| self.is_well(*id)) {
+            None => Role::Away,
+            Some(id) if id == self.raft.raft.leader_id => Role::Leader,
+            Some(id) if member.is_voter && self.keeps_up(id) => Role::Follower,
+            id if id == self.following_standby() => Role::Follower,
+            Some(_) => Role::Resyncing,
+        }
+    }
+
+    pub(super) fn keeps_up(&self, id: ReplicaId) -> bool {
         let is_behind = if id == self.id() {
             self.resync.is_some()
         } else {
@@ -146,11 +157,7 @@ impl Store {
             && self.lag_of(id) > CLOSE_ENTRIES.min(self.state.index - self.raft.store().shape.dropped.0);
         // By its own word: the leader's figure would not show a replica that has lost what it acknowledged.
         let is_stuck = self.heard_of(id).is_some_and(|heard| heard.replica.agreed < self.group.long_agreed());
-        match id {
-            _ if id == self.raft.raft.leader_id => Role::Leader,
-            _ if is_behind || lags || is_stuck || !(member.is_voter || self.is_pair()) => Role::Resyncing,
-            _ => Role::Follower,
-        }
+        self.is_well(id) && !(is_behind || lags || is_stuck)
     }
 
     /// The group as this replica sees it. Before it has a copy, it knows only its configuration.

@@ -1,7 +1,7 @@
 //! A group of two replicas has one voter. With two, the loss of either would stop the pool, twice as often as with a single replica.
 //!
 //! The other replica is a *standby*. The leader waits for it while it keeps up, so a recovery from it normally loses nothing.
-//! It votes only for the moment that it takes to hand the lead to it, and once there is a third replica.
+//! It votes only for the moment that it takes to hand the lead to it, and once a third replica is complete.
 
 use super::{REPORT_TICKS, Store};
 use crate::ReplicaId;
@@ -17,15 +17,29 @@ impl Store {
         self.state.members.0.len() == 2 && self.settings.quorum == 1
     }
 
+    /// A sole voter stays one until two others can vote, because a first copy can take hours.
     pub(super) fn wants_one_voter(&self) -> bool {
-        self.is_pair() && self.ticks >= self.group.hands_over_until
+        let is_wanted = self.is_pair() || self.has_sole_voter() && self.ready_to_vote().count() < 2;
+        is_wanted && self.ticks >= self.group.hands_over_until
     }
 
-    /// The standby, if it keeps up.
+    fn has_sole_voter(&self) -> bool {
+        self.settings.quorum == 1 && self.state.members.voters().count() == 1
+    }
+
+    /// The replicas beside a sole voter, except those that are known to lack their first copy.
+    pub(super) fn standbys(&self) -> impl Iterator<Item = ReplicaId> {
+        let learners = self.state.members.ids().filter(|(_, is_voter)| !is_voter && self.has_sole_voter());
+        learners.map(|(id, _)| id).filter(|id| self.heard_of(*id).is_none_or(|heard| heard.group != 0))
+    }
+
+    fn ready_to_vote(&self) -> impl Iterator<Item = ReplicaId> {
+        self.standbys().filter(|id| self.keeps_up(*id))
+    }
+
+    /// The standby, if it keeps up. With a second one, both are about to vote.
     pub(super) fn following_standby(&self) -> Option<ReplicaId> {
-        let standby =
-            self.state.members.0.values().find(|member| !member.is_voter).filter(|_| self.is_pair())?;
-        standby.id.filter(|_| self.role_of(standby) == Role::Follower)
+        self.ready_to_vote().next()
     }
 
     /// Gives the standby a vote for a while, so that it can take the lead. Returns whether there is one that can.

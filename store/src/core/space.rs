@@ -47,7 +47,7 @@ impl Store {
 
     /// A replica that is being filled for the first time does not count: it may turn out to be too small.
     fn free_bytes_everywhere(&self) -> u64 {
-        let members = self.state.members.voters().chain(self.following_standby());
+        let members = self.state.members.voters().chain(self.standbys());
         let others = members.filter_map(|id| self.free_bytes_of(id));
         let own = Some(self.reported_free_bytes()).filter(|free| *free > 0);
         others.chain(own).fold(self.quorum_free_bytes(), u64::min)

@@ -12,7 +12,7 @@ use csnap_storage::replicated::protocol::{
 use csnap_storage::sim::{Rng, SimDisk, SimNode, SimStorage, executor};
 use csnap_store::core::{Input, Output, Settings, Store};
 use csnap_store::disk::{Disk, DiskError, Job, Sizes};
-use csnap_store::message::{Body, Replica};
+use csnap_store::message::{Body, Replica, Response};
 
 pub(crate) const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8 };
 
@@ -58,6 +58,7 @@ pub(crate) struct Group {
     /// Each with its receiver.
     pub(crate) said: Vec<(usize, Vec<u8>)>,
     pub(crate) outcomes: Vec<Outcome>,
+    pub(crate) responses: Vec<Response>,
     /// The seat whose disk never answers, and the jobs for which that holds.
     pub(crate) hung: Option<usize>,
     pub(crate) hangs: fn(&Job) -> bool,
@@ -89,6 +90,7 @@ impl Group {
             stores,
             said: Vec::new(),
             outcomes: Vec::new(),
+            responses: Vec::new(),
             hung: None,
             hangs: |_| true,
             also_hung: Vec::new(),
@@ -140,6 +142,7 @@ impl Group {
                         inputs.push_back((to.port().into(), Input::Peer(envelope)));
                     }
                     Output::Reply { reply: Reply::Outcome(_, outcome), .. } => self.outcomes.push(outcome),
+                    Output::Respond { response, .. } => self.responses.push(response),
                     _ => {}
                 }
             }

@@ -3,7 +3,7 @@
 use csnap_storage::replicated::protocol::{Answer, Call, Query};
 use csnap_storage::sim::SimDisk;
 use csnap_store::core::Input;
-use csnap_store::message::{Order, Role};
+use csnap_store::message::{Body, Order, Response, Role};
 
 use crate::group::{Group, QUORUM, address_of, name, open};
 
@@ -19,7 +19,9 @@ fn order(group: &mut Group, order: &Order) {
 }
 
 fn add(group: &mut Group, seat: u16) {
-    group.stores.push(open(&SimDisk::new(seat.into()), seat, seat + 1).expect("it is empty"));
+    let disk = SimDisk::new(seat.into());
+    group.stores.push(open(&disk, seat, seat + 1).expect("it is empty"));
+    group.disks.push(disk);
     order(group, &Order::Add { node: name(seat), address: address_of(seat) });
 }
 
@@ -28,7 +30,7 @@ fn voters(group: &Group) -> Vec<String> {
     members.0.iter().filter(|(_, member)| member.is_voter).map(|(node, _)| node.to_string()).collect()
 }
 
-fn pair() -> Group {
+pub(crate) fn pair() -> Group {
     QUORUM.set(1);
     let mut group = Group::new(1);
     group.write_a_file();
@@ -73,13 +75,53 @@ fn all_vote_while_there_are_three_and_no_copy_is_made_again() {
 }
 
 #[test]
-fn the_standby_repairs_the_leader() {
+fn a_read_of_a_damaged_block_waits_for_the_standby() {
     let mut group = pair();
     let Some(Ok(Answer::File(file))) = group.call(Call::Query(Query::Look { path: "f".to_owned() })) else {
         panic!("it is not there")
     };
     group.disks[0].poke(&format!(".replica/files/{file}"), 2 << 12, b"rot!").unwrap();
-    let at_once = group.read_first_write();
+    group.down = Some(1);
+    group.tick(100);
+    assert_eq!(group.read_first_write(), None);
+    group.tick(100);
+    group.down = None;
     group.tick(50);
-    assert_eq!(at_once.or(group.outcomes.pop()), Some(Ok(Answer::Data("data".into()))));
+    assert_eq!(group.outcomes.pop(), Some(Ok(Answer::Data("data".into()))));
+}
+
+#[test]
+fn the_standby_may_fail_while_a_third_replica_is_filled() {
+    let mut group = pair();
+    group.deaf = Some(2);
+    group.misses = |body| matches!(body, Body::Fetched { .. });
+    add(&mut group, 2);
+    group.down = Some(1);
+    assert_eq!(group.create(6, "a"), None, "the leader still waits for a second copy");
+    group.tick(200);
+    assert!(matches!(group.outcomes.pop(), Some(Ok(Answer::File(_)))));
+
+    group.deaf = None;
+    group.tick(400);
+    assert_eq!(group.stores[0].1.view().members[2].role, Role::Follower);
+    assert_eq!(voters(&group), ["n0"]);
+    group.down = None;
+    group.tick(200);
+    assert_eq!(voters(&group), ["n0", "n1", "n2"]);
+}
+
+#[test]
+fn the_former_leader_may_stop_as_soon_as_a_move_is_done() {
+    let mut group = pair();
+    // Back again, while the first replica still remembers its hand-over.
+    for seat in [1, 0] {
+        let is_done = (0..500).any(|_| {
+            group.tick(1);
+            let order = Order::Move { node: name(seat) };
+            group.give(group.leader().unwrap_or(0), Input::Order { conn: u64::MAX, order });
+            matches!(group.responses.pop(), Some(Response::Done))
+        });
+        assert!(is_done);
+        assert_eq!(voters(&group), [name(seat).as_str()]);
+    }
 }

@@ -64,3 +64,13 @@ fn a_store_that_starts_on_a_nearly_full_disk_gets_its_ballast() {
     group.leave_free(0);
     group.must(Change::Write { file, offset: 0, is_urgent: true, data: vec![1; 4096].into() });
 }
+
+#[test]
+fn a_standby_that_is_away_still_limits_the_free_space() {
+    let mut group = crate::pair::pair();
+    group.leave_free(1000 * SEGMENT);
+    group.leave_free_on([1], 132 * SEGMENT);
+    group.down = Some(1);
+    group.tick(100);
+    assert!((99..=100).contains(&free_segments(&mut group)));
+}
