@@ -59,16 +59,17 @@ pub async fn run(
             pool.option()
         ));
     }
+    let mut down = Vec::new();
     for pool in
         Cluster::new(&local.layout.run).pools().iter().filter(|it| !plan.abandoned.contains(&it.own_pool()))
     {
         if !reach::wait_until_serving(pool).await {
-            fail!(
-                Unavailable,
-                "the hosts are recovered, but the pool {} does not serve; see csnap health",
-                pool.own_pool()
-            );
+            down.push(pool.own_pool().to_string());
         }
+    }
+    if !down.is_empty() {
+        let down = down.join(", ");
+        fail!(Unavailable, "the hosts are recovered, but these pools do not serve: {down}; see csnap health");
     }
     Ok(Recovered {
         node: local.node,

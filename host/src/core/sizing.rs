@@ -77,13 +77,33 @@ pub(super) fn set_replicas(
         resize(record, seen, Service::Store(pool), hosts)?;
     }
     resize(record, seen, Service::Lockd, if is_replicated { &[] } else { hosts })?;
-    // Only a host that joins would make up for it, not one that comes back.
     let service = if is_replicated { Service::Store(pool) } else { Service::Lockd };
+    for service in [service, Service::Lockd] {
+        check_is_not_shrinking(record, service)?;
+    }
+    // Only a host that joins would make up for it, not one that comes back.
     let mut silent = spares(record, service).into_iter().filter(|name| !seen.up.contains(name));
     match silent.next().filter(|_| hosts.is_empty() && record.keepers(service).len() < count) {
         Some(name) => {
             fail!(Unavailable, "{name} does not answer; start it, or name other hosts with --hosts")
         }
+        None => Ok(()),
+    }
+}
+
+/// A removal cannot be called off, because the group may have it already.
+fn check_is_not_shrinking(record: &Record, service: Service) -> anyhow::Result<()> {
+    let gives_up = |member: &Member| {
+        member.state == State::Joined
+            && member.successor.is_none()
+            && member.duty(service) == Some(Duty::Removing)
+    };
+    match record.hosts(gives_up).first().filter(|_| record.keepers(service).len() < wanted(record, service)) {
+        Some(host) => fail!(
+            Busy,
+            "{} is still giving up its {service}; try again when csnap cluster show has no change in progress",
+            host.name
+        ),
         None => Ok(()),
     }
 }

@@ -54,3 +54,13 @@ fn a_reboot_is_a_hazard_only_if_a_quorum_needs_the_host() {
     assert_eq!([2, 3, 4].map(|number| count(&world, number)), [2, 0, 0]);
     assert_eq!(count(&World::of(1, 1), 1), 0, "there is no other host");
 }
+
+#[test]
+fn more_replicas_are_refused_until_fewer_are_reached() {
+    let mut world = World::of(5, 5);
+    world.ask(&replicas(3, &[])).unwrap();
+    assert!(world.clone().ask(&replicas(5, &[])).unwrap_err().contains("still giving up"));
+    world.finish();
+    world.ask(&replicas(5, &[])).unwrap();
+    assert_eq!(world.finish(), [[1, 2, 3, 4, 5].map(n), [1, 2, 3, 4, 5].map(n)]);
+}
