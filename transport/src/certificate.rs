@@ -161,6 +161,16 @@ impl Roots {
         self
     }
 
+    /// Lets [`Self::connect_anonymously`] recognise the holder of an [accepted](Self::accept) certificate by its key, after an unknown CA
+    /// has renewed that certificate. Tell it no secret.
+    #[must_use]
+    pub fn recognising(mut self, known: &Certificate) -> Self {
+        if self.accept(known) {
+            Arc::make_mut(&mut self.trust).server_keys.push(known.public_key.clone());
+        }
+        self
+    }
+
     /// Connects to [`Tls::accept_anyone`](crate::Tls::accept_anyone) without a certificate, and returns who the server is.
     ///
     /// # Errors

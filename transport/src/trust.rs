@@ -28,6 +28,8 @@ pub(crate) struct Trust {
     pub(crate) admits_anonymous: bool,
     /// A server's certificate may have expired.
     pub(crate) ignores_expiry: bool,
+    /// A server with one of these public keys needs no known CA.
+    pub(crate) server_keys: Vec<Vec<u8>>,
 }
 
 impl Trust {
@@ -55,6 +57,7 @@ impl Trust {
             revoked,
             admits_anonymous: false,
             ignores_expiry: false,
+            server_keys: Vec::new(),
         })
     }
 
@@ -112,6 +115,8 @@ impl ServerCertVerifier for Trust {
             {
                 verify(not_after)
             }
+            // The handshake proves that the server has the private key.
+            Err(_) if self.server_keys.contains(&parsed.subject_public_key_info().to_vec()) => Ok(()),
             verdict => verdict,
         }?;
         self.check_not_revoked(certificate).map(|()| ServerCertVerified::assertion())

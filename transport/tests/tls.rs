@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use csnap_proto::{Caller, Name, Principal, Role};
+use csnap_transport::certificate::{Certificate, Roots};
 use csnap_transport::handshake::{self, Admitted, Credentials};
 use csnap_transport::issue::{Authority, Issued, Validity, make_authority};
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached, is_tls};
@@ -276,4 +277,26 @@ async fn a_revoked_certificate_is_refused_at_either_end() {
     assert!(meet(&n1, &revoked).await.0.expect_err("refused").contains("revoked"));
     assert!(meet(&revoked, &n1).await.1.expect_err("refused").contains("revoked"));
     assert!(meet(&n1, &n2).await.0.is_ok());
+}
+
+#[tokio::test]
+async fn under_an_unknown_ca_only_a_known_key_is_recognised() {
+    let (former, unknown) = (Ca::new("lab"), Ca::new("lab"));
+    let text = |path: &Path| std::fs::read_to_string(path).unwrap();
+    let holder = former.issue("lab", Role::Operator, "n2", day());
+    let known = Certificate::try_from(text(&holder.cert)).unwrap();
+    let renewed = unknown.authority.certify(&known.principal, &[], day(), &known.public_key).unwrap();
+    put(&holder.cert, renewed.pem());
+    let other = unknown.issue("lab", Role::Operator, "n2", day());
+
+    let roots = Roots::parse(&text(&former.path("ca.pem"))).unwrap();
+    for (server, known, is_reached) in
+        [(&holder, &known, true), (&other, &known, false), (&holder, &renewed, false)]
+    {
+        let (server, roots) = (Tls::load(server).unwrap(), roots.clone().recognising(known));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let accepted = server.accept_anyone(listener.accept().await.unwrap().0);
+        assert_eq!(tokio::join!(roots.connect_anonymously(socket), accepted).0.is_ok(), is_reached);
+    }
 }

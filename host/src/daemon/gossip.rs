@@ -18,7 +18,7 @@ use super::certificates;
 use super::state::{Daemon, TICK};
 use crate::ca;
 use crate::core::host::Host;
-use crate::core::record::{Member, Record, State, Version};
+use crate::core::record::{Member, Record, State, Version, newest};
 use crate::core::service::Service;
 use crate::machine::address;
 use crate::machine::files::{self, HOST_PORT, PUBLIC};
@@ -132,20 +132,24 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
     ahead
 }
 
-fn anonymous_client(host: &Daemon) -> anyhow::Result<Client> {
+/// While this host was away, the other's certificate may have expired, or a new authority may have renewed it.
+fn anonymous_client(host: &Daemon, other: &Host) -> anyhow::Result<Client> {
     let roots = Roots::parse(&files::text(&host.layout.config.join("ca.pem"))).map_err(anyhow::Error::msg)?;
-    Ok(Client::Anonymous(roots.ignoring_expiry()))
+    let record = host.record().ok();
+    let member = record.as_ref().and_then(|record| record.members.get(&other.name));
+    let known = member.and_then(|member| newest(&member.certificates, Role::Operator, ca::seconds()));
+    Ok(Client::Anonymous(known.into_iter().fold(roots.ignoring_expiry(), Roots::recognising)))
 }
 
 /// For a host that cannot fetch its renewed certificates, because all addresses that it knows have changed.
 pub(super) async fn offer_certificates(host: &Daemon, other: &Host) -> anyhow::Result<()> {
     let offer = Request::Offer(host.record()?.member(&other.name)?.certificates.clone());
-    anonymous_client(host)?.ask(other, &offer).await
+    anonymous_client(host, other)?.ask(other, &offer).await
 }
 
 /// Learns what a host that is refused must know: whether the authority has moved, and whether its certificates were renewed or revoked.
 pub(super) async fn ask_anonymously(host: &Daemon, other: &Host) -> anyhow::Result<Version> {
-    let client = anonymous_client(host)?;
+    let client = anonymous_client(host, other)?;
     let version: Version = client.ask(other, &Request::Version).await?;
     host.epoch_elsewhere.update(|epoch| epoch.max(version.epoch));
     let own = host.certificates().into_iter().find(|own| own.principal.caller.role == Role::Node);
