@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use csnap::internal::PoolName;
 use csnap::{Cluster, Sharing, Target};
 use csnap_nbd_export::exporter::serial_number;
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
@@ -33,6 +34,7 @@ struct GuestDisk {
     sharing: Sharing,
     export: String,
     serial: String,
+    node_name: String,
 }
 
 impl GuestDisk {
@@ -54,7 +56,8 @@ impl GuestDisk {
         };
         let volume = VolumeId::from_file_name(&cluster.volume(&target.volume).await?.id)
             .context("the volume's id is invalid")?;
-        Ok(Self { target, sharing, export, serial: serial_number((volume, snapshot)) })
+        let node_name = node_name(cluster.own_pool(), &target);
+        Ok(Self { target, sharing, export, node_name, serial: serial_number((volume, snapshot)) })
     }
 }
 
@@ -66,7 +69,7 @@ pub(crate) async fn qemu(
 ) -> anyhow::Result<()> {
     let disk = &GuestDisk::resolve(cluster, args, true).await?;
     if args.vhost_user {
-        return vhost::qemu(json, &vhost::socket(cluster, disk).await?, &disk.target, *qemu_version);
+        return vhost::qemu(json, &vhost::socket(cluster, disk).await?, &disk.node_name, *qemu_version);
     }
     let socket = socket(cluster, &disk.target).await?;
     if *grown {
@@ -128,7 +131,7 @@ fn options(socket: &str, disk: &GuestDisk) -> (String, String) {
     let (target, export) = (&disk.target, &disk.export);
     // A comma ends a value unless it is doubled.
     let socket = socket.replace(',', ",,");
-    let name = node_name(target);
+    let name = &disk.node_name;
     let read_only = if target.snapshot.is_some() { ",read-only=on" } else { "" };
     let blockdev = format!(
         "driver=raw,node-name={name},file.driver=nbd,file.server.type=unix,file.server.path={socket},file.export={export},\
@@ -147,8 +150,8 @@ fn options(socket: &str, disk: &GuestDisk) -> (String, String) {
 /// QEMU asks for the size of an export only when it connects: so a new connection takes the place of the old one, below the raw
 /// node that [`options`] gave the disk.
 fn growth(socket: &str, disk: &GuestDisk, size_bytes: u64) -> [Value; 3] {
-    let name = node_name(&disk.target);
-    let unique = blake3::hash(format!("{} {size_bytes}", disk.target).as_bytes()).to_hex();
+    let name = &disk.node_name;
+    let unique = blake3::hash(format!("{name} {size_bytes}").as_bytes()).to_hex();
     let below = format!("csnap-nbd-{}", &unique[..12]);
     let nbd = json!({
         "driver": "nbd", "node-name": below, "server": { "type": "unix", "path": socket }, "export": disk.export,
@@ -163,15 +166,16 @@ fn growth(socket: &str, disk: &GuestDisk, size_bytes: u64) -> [Value; 3] {
 }
 
 /// Letters, digits, `-`, `.` and `_`, a letter first. A name that had to be changed or cut ends in a hash, so no two are equal.
-fn node_name(target: &Target) -> String {
+fn node_name(pool: PoolName, target: &Target) -> String {
     const HASH_DIGITS: usize = 10;
-    let mut name = format!("csnap-{target}");
-    if name.len() <= NODE_NAME_BYTES_MAX && target.snapshot.is_none() {
+    const SEPARATORS: [char; 2] = ['/', '@'];
+    let mut name = if pool.is_first() { format!("csnap-{target}") } else { format!("csnap-{pool}/{target}") };
+    if name.len() <= NODE_NAME_BYTES_MAX && !name.contains(SEPARATORS) {
         return name;
     }
     let hash = blake3::hash(name.as_bytes()).to_hex();
     name.truncate(NODE_NAME_BYTES_MAX - HASH_DIGITS - 1);
-    format!("{}-{}", name.replace('@', "_"), &hash[..HASH_DIGITS])
+    format!("{}-{}", name.replace(SEPARATORS, "_"), &hash[..HASH_DIGITS])
 }
 
 /// For the value of an XML attribute.
@@ -222,6 +226,7 @@ mod tests {
         let disk = |target: Target, sharing: Sharing| GuestDisk {
             export: sharing.export_name(&target),
             serial: String::new(),
+            node_name: node_name(PoolName::FIRST, &target),
             target,
             sharing,
         };
@@ -248,10 +253,11 @@ mod tests {
             "a_b@c".into(),
             "a@b_c".into(),
         ];
-        let names: std::collections::BTreeSet<_> =
-            targets.iter().map(|text| node_name(&text.parse().expect("a target"))).collect();
+        let pools = [PoolName::FIRST, "a".parse().expect("a name")];
+        let in_each = |text: &String| pools.map(|pool| node_name(pool, &text.parse().expect("a target")));
+        let names: std::collections::BTreeSet<_> = targets.iter().flat_map(in_each).collect();
         assert!(
-            names.len() == targets.len() && names.iter().all(|name| name.len() <= NODE_NAME_BYTES_MAX),
+            names.len() == 2 * targets.len() && names.iter().all(|name| name.len() <= NODE_NAME_BYTES_MAX),
             "{names:?}"
         );
         assert!(names.contains("csnap-a_b"), "running guests know their volumes by these names");

@@ -1,10 +1,10 @@
 //! `csnap qemu --vhost-user` and `csnap libvirt --vhost-user`.
 
 use anyhow::Context;
-use csnap::{Cluster, Target};
+use csnap::Cluster;
 use serde_json::json;
 
-use super::{GuestDisk, escaped, node_name};
+use super::{GuestDisk, escaped};
 use crate::args::guest::Version;
 use crate::output::{self, quoted};
 
@@ -16,18 +16,12 @@ pub(super) async fn socket(cluster: &Cluster, disk: &GuestDisk) -> anyhow::Resul
     Ok(socket.to_str().context("the socket's path is not UTF-8")?.to_owned())
 }
 
-pub(super) fn qemu(
-    json: bool,
-    socket: &str,
-    target: &Target,
-    version: Option<Version>,
-) -> anyhow::Result<()> {
+pub(super) fn qemu(json: bool, socket: &str, id: &str, version: Option<Version>) -> anyhow::Result<()> {
     let reconnect = if version.or_else(installed_qemu) >= Some(QEMU_RECONNECT_MS) {
         "reconnect-ms=200"
     } else {
         "reconnect=1"
     };
-    let id = node_name(target);
     let chardev = format!("socket,id={id},path={},{reconnect}", socket.replace(',', ",,"));
     let device = format!("vhost-user-blk-pci,chardev={id}");
     if json {
