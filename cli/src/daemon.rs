@@ -12,7 +12,7 @@ use csnap::internal::installed::{Installed, use_relays_under};
 use csnap::internal::process::{block_on, ready_until, shutdown};
 use csnap::internal::{agents, binary, exporters, pool};
 use csnap::observation::Site;
-use csnap_agent::shell::Programs;
+use csnap_agent::shell::{Installation, Programs};
 use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
 use csnap_host::machine::child::ERRORS_TO_STDOUT;
 use csnap_host::machine::config::local_access;
@@ -63,10 +63,10 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
         endpoint::start(address, Site::of_node(&config, &daemon.config)?, dir.clone())?;
     }
     let file = std::path::absolute(&daemon.config)?;
-    let further = Installed::configured_by(&file).filter(|node| !node.pool.is_first());
-    let lockspace = further.as_ref().map(lockspace_of).transpose()?;
+    let installed = Installed::configured_by(&file);
+    let installation = installed.as_ref().map(installation_of).transpose()?.unwrap_or_default();
     let hook =
-        further.map_or(file, |node| node.host().config.join("agent.toml")).with_file_name("freeze-hook");
+        installed.map_or(file, |node| node.host().config.join("agent.toml")).with_file_name("freeze-hook");
     let freezes = csnap::freeze::serve(hook, config.agent_sock.clone(), config.node.clone());
     // On a thread of its own, so that no slow disk delays the agent's lease.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -77,13 +77,20 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     let runner = program("backup-runner", &daemon.config, Some(std::process::id()), &hosts)?;
     std::thread::Builder::new().name("csnap-backups".into()).spawn(move || keep_running(&runner, &dir))?;
     block_on(async {
-        csnap_agent::shell::run_in(lockspace, config, programs, ready_until(shutdown()?)).await
+        csnap_agent::shell::run_as(installation, config, programs, ready_until(shutdown()?)).await
     })
 }
 
-fn lockspace_of(pool: &Installed) -> anyhow::Result<csnap::Name> {
-    let file = pool.lockspace_file();
-    csnap_host::machine::config::read(&file)?.trim().parse().with_context(|| file.display().to_string())
+fn installation_of(node: &Installed) -> anyhow::Result<Installation> {
+    let line = |file: &Path| anyhow::Ok(csnap_host::machine::config::read(file)?.trim().to_owned());
+    let (mut installation, lockspace, id) =
+        (Installation::default(), node.lockspace_file(), node.pool_id_file());
+    if !node.pool.is_first() {
+        installation.lockspace =
+            Some(line(&lockspace)?.parse().with_context(|| lockspace.display().to_string())?);
+    }
+    installation.pool_id = id.exists().then(|| line(&id)).transpose()?;
+    Ok(installation)
 }
 
 /// Backups have a process of their own, so that neither their load nor a fence of their reads affects the agent.
@@ -160,7 +167,7 @@ pub(crate) fn store(store: &crate::args::Store) -> anyhow::Result<()> {
     // As for the exporter: the kernel may need this process in order to free memory.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let config = StoreConfig::parse(&read(&daemon)?.0, &daemon.config)?;
-    csnap_host::machine::replica_dir::check_mounted(&daemon.config, &config.dir)?;
+    csnap_host::machine::replica_dir::claim(&daemon.config, &config.dir)?;
     block_on(async { csnap_store::shell::run_boxed(config, Box::pin(ready_until(shutdown()?))).await })
 }
 

@@ -104,18 +104,29 @@ pub async fn run(
     programs: Programs,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    run_in(None, config, programs, shutdown).await
+    run_as(Installation::default(), config, programs, shutdown).await
 }
 
-/// As [`run`], [in a lockspace](AgentCore::in_lockspace).
-pub async fn run_in(
-    lockspace: Option<Name>,
+/// What an installed host knows of a pool besides its configuration.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Installation {
+    /// The [lockspace](AgentCore::in_lockspace) of the server's election.
+    pub lockspace: Option<Name>,
+    /// The agent refuses a pool with another id.
+    pub pool_id: Option<String>,
+}
+
+/// As [`run`], on an installed host.
+pub async fn run_as(
+    Installation { lockspace, pool_id }: Installation,
     config: NodeConfig,
     programs: Programs,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let (events, mut inbox) = mpsc::channel(EVENTS_MAX);
-    let mut agent = Agent::start(&config, programs, events)?;
+    let mut agent = Agent::start(&config, programs, events.clone())?;
+    tokio::spawn(probe::run(config.pool.clone(), pool_id, agent.dialer.clone(), events));
     if let Some(space) = lockspace {
         agent.core = agent.core.in_lockspace(space);
     }
@@ -200,7 +211,6 @@ impl Agent {
         let core = AgentCore::new(now(), core, client, draw_identity()?, saved, is_alive);
         let instance = InstanceId(draw()?);
         tokio::spawn(tell_floor(config.pool.clone(), events.clone()));
-        tokio::spawn(probe::run(config.pool.clone(), dialer.clone(), events.clone()));
         let caller = |identity| server::Caller::new(dialer.clone(), config.node.clone(), instance, identity);
         Ok(Self {
             core,

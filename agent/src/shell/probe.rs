@@ -19,10 +19,10 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Wait before a file system that was refused is probed again: it may have been mounted anew.
 const PROBE_AGAIN: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(pool: PathBuf, dialer: Arc<Dialer>, events: Events) {
+pub(super) async fn run(pool: PathBuf, id: Option<String>, dialer: Arc<Dialer>, events: Events) {
     let mut last = PoolProbe::Begun;
     while !matches!(last, PoolProbe::Accepted { .. }) {
-        let Some(result) = probe_once(&pool, &dialer).await else {
+        let Some(result) = probe_once(&pool, id.as_deref(), &dialer).await else {
             tokio::time::sleep(LOOK_AGAIN).await;
             continue;
         };
@@ -37,8 +37,14 @@ pub(super) async fn run(pool: PathBuf, dialer: Arc<Dialer>, events: Events) {
     }
 }
 
-async fn probe_once(pool: &Path, dialer: &Dialer) -> Option<PoolProbe> {
+async fn probe_once(pool: &Path, id: Option<&str>, dialer: &Dialer) -> Option<PoolProbe> {
     let settings = super::pool::settings(pool).await?;
+    if id.is_some() && id != settings.get("id")?.as_str() {
+        return Some(PoolProbe::Refused(format!(
+            "{} holds another pool than the cluster's; mount the right file system, or, to use this pool, delete pool.id beside agent.toml and restart the agent",
+            pool.display()
+        )));
+    }
     dialer.is_pool_old.store(!settings.contains_key("features"), Ordering::Relaxed);
     let shared = settings.get("shared")?.as_bool()?;
     if !is_directory(pool) {

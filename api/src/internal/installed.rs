@@ -106,6 +106,11 @@ impl Installed {
     pub fn lockspace_file(&self) -> PathBuf {
         self.config.join("lockspace")
     }
+
+    /// Has the id of a shared pool.
+    pub fn pool_id_file(&self) -> PathBuf {
+        self.config.join("pool.id")
+    }
 }
 
 /// What the host daemon tells `status` and `health`. It rewrites the file every few seconds.

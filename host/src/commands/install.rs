@@ -120,6 +120,7 @@ pub(crate) async fn unpack(
     if is_directory(Path::new(&cluster.pool)) {
         manager.wait_for_mount("agent", Path::new(&cluster.pool)).await?;
     }
+    shared_pool::remember(layout, &cluster.pool_id)?;
     write(&files::config(layout, "agent"), &template.agent(&cluster.pool, account.is_some()), PUBLIC)?;
     config::check(&files::config(layout, "agent"))?;
     write(&files::config(layout, "host"), &template.tls(Role::Operator), PUBLIC)?;

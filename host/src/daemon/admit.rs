@@ -1,5 +1,6 @@
 //! The authority checks a change with the hosts that it affects, and admits it into the record.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -14,7 +15,7 @@ use super::{authority, gossip};
 use crate::authority::Directory;
 use crate::core::changes::Change;
 use crate::core::host::Host;
-use crate::core::record::{Duty, Phase, Record, State};
+use crate::core::record::{Duty, Phase, Pool, Record, State};
 use crate::core::service::Service;
 use crate::core::steps::Groups;
 use crate::machine::files;
@@ -55,7 +56,12 @@ pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> any
     }
     match change {
         Change::Invite { host: new, .. } if before.members.contains_key(&new.name) => {
-            check_is_down(host, &before, &new.name).await?
+            check_is_down(host, &new.name).await?;
+            check_holds_nothing(host, &new.name, before.live_pools()).await?
+        }
+        // A removed host keeps only the state of the first pool's agent.
+        Change::Invite { host: new, .. } if before.removed.contains(&new.name) => {
+            check_holds_nothing(host, &new.name, before.pools.clone()).await?
         }
         Change::AddPool { name, .. } if before.live_pool(*name).is_err() => {
             check_new_pool(host, &after, *name).await?
@@ -138,14 +144,21 @@ pub(super) async fn check_has_no_guests(host: &Daemon, name: &Name) -> anyhow::R
 }
 
 /// A member whose host daemon alone is down must not lose its certificates to another machine.
-async fn check_is_down(host: &Daemon, record: &Record, name: &Name) -> anyhow::Result<()> {
+async fn check_is_down(host: &Daemon, name: &Name) -> anyhow::Result<()> {
     let status = Box::pin(Cluster::new(&host.layout.run).node_status()).await;
     if status.is_ok_and(|status| status.nodes.iter().any(|node| node.name == *name && node.agent.is_some())) {
         fail!(Exists, "{name} is a member, and its agent is running; a new host needs a name of its own");
     }
-    // A reinstalled host could not release them, nor be fenced once it runs.
-    for pool in record.live_pools().into_iter().filter(|(_, pool)| pool.needs_fencing()).map(|(pool, _)| pool)
-    {
+    Ok(())
+}
+
+/// A host without its agent's state could not release its former volumes, nor be fenced once it runs.
+async fn check_holds_nothing(
+    host: &Daemon,
+    name: &Name,
+    pools: BTreeMap<PoolName, Pool>,
+) -> anyhow::Result<()> {
+    for (pool, _) in pools.into_iter().filter(|(_, pool)| pool.needs_fencing()) {
         let volumes = Box::pin(Cluster::new(host.layout.of_pool(pool).run).status())
             .await
             .ok()

@@ -82,6 +82,7 @@ pub(super) async fn set_up_agent(
     applied.restarts.extend([daemon.clone(), daemon_of("devices", name)]);
     applied.write(layout)?;
     files::write(&layout.of_pool(name).lockspace_file(), &format!("{}\n", pool.lockspace()), PUBLIC, None)?;
+    shared_pool::remember(&layout.of_pool(name), &pool.id)?;
     if pool.needs_fencing() {
         host.manager.wait_for_mount(&daemon, Path::new(&pool.location)).await?;
     }

@@ -8,13 +8,24 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use csnap::internal::fail;
+use csnap::internal::installed::Installed;
 use csnap_storage::posix::{PosixOptions, PosixStorage};
 use csnap_store::state::PRIVATE;
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use super::files::{self, PUBLIC};
 
-/// A store gives half of that to its journal, and keeps 384 MiB in reserve.
+/// The extended attribute of the directory that names the replica's pool.
+const POOL_LABEL: &str = "user.csnap.pool";
+
+/// An empty store needs room to work.
 const NEW_STORE_MIB: u64 = 1024;
+
+/// A store's ballast and reserve.
+const RESERVED_MIB: u64 = 384;
+
+/// A new store's journal takes so much, or half of the free space.
+const JOURNAL_MIB: u64 = 1024;
 
 /// The mount point of the file system that has the path, or would get it.
 fn mount_point(path: &Path) -> PathBuf {
@@ -56,8 +67,27 @@ pub(crate) fn remember_mount(config: &Path, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// For a store that starts. Refuses a missing disk, and that of another pool: device names can change at a boot.
+pub fn claim(config: &Path, dir: &Path) -> anyhow::Result<()> {
+    check_mounted(config, dir)?;
+    let Some(Installed { pool, .. }) = Installed::configured_by(&std::path::absolute(config)?) else {
+        return Ok(());
+    };
+    let mut label = [0; 256];
+    match getxattr(dir, POOL_LABEL, &mut label).map(|len| String::from_utf8_lossy(&label[..len])) {
+        Ok(other) if other != pool.as_str() && has_replica(dir) => fail!(
+            Invalid,
+            "{} has a replica of the pool {other}, not of {pool}; mount the right disk there",
+            dir.display()
+        ),
+        // A full disk must start, and so must a file system without extended attributes.
+        _ => _ = setxattr(dir, POOL_LABEL, pool.as_str().as_bytes(), XattrFlags::empty()),
+    }
+    Ok(())
+}
+
 /// Refuses to begin a new replica where a disk should be mounted.
-pub fn check_mounted(config: &Path, dir: &Path) -> anyhow::Result<()> {
+fn check_mounted(config: &Path, dir: &Path) -> anyhow::Result<()> {
     let file = config.with_extension("mount");
     match std::fs::read_to_string(&file) {
         Ok(mount) if !has_replica(dir) && !mount_point(dir).starts_with(mount.trim_end()) => fail!(
@@ -87,7 +117,8 @@ pub(crate) fn check_has_room(dir: &Path, data_bytes: u64) -> anyhow::Result<()> 
     let space =
         rustix::fs::statvfs(mount_point(dir)).with_context(|| format!("cannot measure {}", dir.display()))?;
     let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
-    let needed_mib = NEW_STORE_MIB + (data_bytes >> 20);
+    let beside_journal = RESERVED_MIB + (data_bytes >> 20);
+    let needed_mib = NEW_STORE_MIB.max(beside_journal + beside_journal.min(JOURNAL_MIB));
     if free_mib < needed_mib {
         fail!(NoSpace, "{} has {free_mib} MiB free, and a new replica needs {needed_mib} MiB", dir.display());
     }

@@ -3,11 +3,14 @@
 use std::path::Path;
 
 use anyhow::Context;
+use csnap::internal::installed::Installed;
 use csnap::internal::{fail, pool};
 use csnap_server::term::names;
 use csnap_storage::Storage;
 use csnap_storage::pool::is_directory;
 use csnap_storage::posix::directory;
+
+use super::files::{self, PUBLIC};
 
 /// The id of the shared pool at `path`, which is created if need be.
 pub(crate) async fn open_or_create(path: &Path) -> anyhow::Result<String> {
@@ -44,6 +47,14 @@ pub(crate) async fn check(path: &Path, id: &str) -> anyhow::Result<bool> {
         fail!(Invalid, "this host cannot use the pool {}: {why}", path.display());
     }
     Ok(tokio::task::LocalSet::new().run_until(pool.storage.list(names::TERMS)).await?.len() <= 1)
+}
+
+/// Makes the agent refuse any other pool at that path, such as one beneath the mount point. A replicated pool has no `id`.
+pub(crate) fn remember(layout: &Installed, id: &str) -> anyhow::Result<()> {
+    if !id.is_empty() {
+        files::write(&layout.pool_id_file(), &format!("{id}\n"), PUBLIC, None)?;
+    }
+    Ok(())
 }
 
 /// The first host gives the new pool to the service user. The others must have the same id for that user.

@@ -48,6 +48,22 @@ impl Hosts {
         outcome(command.current_dir(self.dir.path()).env("CSNAP_DIR", self.run_dir(host)).args(words(line)))
     }
 
+    pub(crate) fn must(&self, host: &str, line: &str) -> String {
+        self.csnap(host, line).expect(line)
+    }
+
+    pub(crate) fn boot(&self, host: &str) {
+        let mut command = self.network.command(host, &binary());
+        command.args(["cluster", "supervise"]).arg(self.root(host));
+        std::thread::spawn(move || command.output());
+        wait_until("the supervisor runs", || self.run_dir(host).join("supervisor.pid").exists());
+    }
+
+    pub(crate) fn log(&self, host: &str, daemon: &str) -> String {
+        std::fs::read_to_string(self.root(host).join(format!("var/log/csnap/{daemon}.log")))
+            .unwrap_or_default()
+    }
+
     pub(crate) fn health(&self, host: &str) -> String {
         let output =
             self.network.command(host, &binary()).env("CSNAP_DIR", self.run_dir(host)).arg("health").output();
@@ -76,9 +92,7 @@ impl Drop for Hosts {
     fn drop(&mut self) {
         for (host, _) in HOSTS.iter().filter(|_| std::thread::panicking()) {
             for daemon in ["store", "lockd", "agent", "host", "store@ssd", "agent@ssd"] {
-                let log =
-                    std::fs::read_to_string(self.root(host).join(format!("var/log/csnap/{daemon}.log")))
-                        .unwrap_or_default();
+                let log = self.log(host, daemon);
                 let lines: Vec<_> = log.lines().collect();
                 eprintln!("--- {host} {daemon}\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
             }

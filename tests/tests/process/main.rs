@@ -79,6 +79,7 @@ mod replicated;
 mod replicated_damage;
 mod replicated_hosts;
 mod repositories;
+mod returning_hosts;
 mod revocation;
 mod salvage;
 mod scripts;

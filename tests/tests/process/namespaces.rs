@@ -63,7 +63,12 @@ impl Network {
         format!("{}-{host}", self.prefix)
     }
 
-    fn inside(&self, host: &str, command: &[&str]) {
+    pub(crate) fn processes(&self, host: &str) -> Vec<u32> {
+        let listed = super::clients::must("ip", &["netns", "pids", &self.namespace(host)]);
+        listed.lines().map(|pid| pid.parse().expect("a number")).collect()
+    }
+
+    pub(crate) fn inside(&self, host: &str, command: &[&str]) {
         must("ip", &[&["netns", "exec", &self.namespace(host)], command].concat());
     }
 

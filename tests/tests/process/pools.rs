@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::clients::must;
 use super::cluster::wait_until;
+use super::disk::Disk;
 use super::install::Hosts;
 use super::writer::Writer;
 
@@ -11,7 +12,7 @@ fn json_of(hosts: &Hosts, line: &str) -> Value {
     serde_json::from_str(&hosts.csnap("n1", &format!("--json {line}")).expect(line)).expect("JSON")
 }
 
-fn qemu_io(hosts: &Hosts, host: &str, pool: &str, target: &str, command: &str) {
+pub(crate) fn qemu_io(hosts: &Hosts, host: &str, pool: &str, target: &str, command: &str) {
     let uri = hosts.csnap(host, &format!("--pool-name {pool} attach {target}")).expect("it exists");
     let access = if command.starts_with("read") { "-rf" } else { "-f" };
     must("qemu-io", &[access, "raw", "-c", command, uri.trim()]);
@@ -193,4 +194,23 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     let kept = csnap("repo show r");
     assert!(["busy@auto-", "retired@auto-", "daily@auto-"].iter().all(|name| kept.contains(name)), "{kept}");
     assert!(!kept.contains("moving"), "{kept}");
+}
+
+#[test]
+fn a_disk_without_room_for_the_data_gets_no_replica() {
+    let hosts = Hosts::new("room");
+    hosts.csnap("n1", "cluster init --replicated /replica --out ca n1=10.77.0.1").unwrap();
+    hosts.install("n1");
+    hosts.csnap("n1", "volume create v --size 1G").unwrap();
+    qemu_io(&hosts, "n1", "default", "v", "write -P 7 0 192M");
+
+    // It has room for an empty replica.
+    std::fs::create_dir(hosts.root("n2")).unwrap();
+    let _disk = Disk::mount(&hosts.root("n2.img"), 1150 << 20, &hosts.root("n2").join("replica"));
+    let token = hosts.csnap("n1", "cluster token n2=10.77.0.2").unwrap();
+    let joined = hosts.csnap("n2", &format!("cluster join {} --root n2", token.trim())).unwrap();
+    assert!(!joined.contains("with a replica"), "{joined}");
+    let refused = hosts.csnap("n1", "cluster set-replicas 3").unwrap_err();
+    assert!(refused.contains("a new replica needs"), "{refused}");
+    hosts.csnap("n1", "pool add empty --replicated /replica --hosts n2").unwrap();
 }

@@ -1,0 +1,114 @@
+//! Installed hosts that come back with other disks, or after the cluster has gone on without them.
+
+use std::path::Path;
+
+use super::cluster::{signal, wait_until};
+use super::install::Hosts;
+use super::namespaces::Cut;
+use super::nbd::Nbd;
+use super::pools::qemu_io;
+
+fn swap(one: &Path, other: &Path) {
+    let (here, flags) = (rustix::fs::CWD, rustix::fs::RenameFlags::EXCHANGE);
+    rustix::fs::renameat_with(here, one, here, other, flags).expect("both exist");
+}
+
+fn two_hosts(test: &str) -> Hosts {
+    let hosts = Hosts::new(test);
+    hosts.must("n1", "cluster init --replicated /replica --out ca n1=10.77.0.1 n2=10.77.0.2");
+    ["n1", "n2"].into_iter().for_each(|host| hosts.install(host));
+    hosts
+}
+
+#[test]
+fn swapped_disks_and_mounts_are_refused_until_they_are_put_right() {
+    for (kind, refuser, refusal) in [
+        ("--replicated /", "store", "has a replica of the pool"),
+        ("--pool n1/", "agent", "holds another pool"),
+    ] {
+        let hosts = Hosts::new("swap");
+        let [first, second] = ["first", "second"].map(|dir| hosts.root("n1").join(dir));
+        std::fs::create_dir_all(&second).unwrap();
+        hosts.must("n1", &format!("cluster init {kind}first --out ca n1=10.77.0.1"));
+        hosts.install("n1");
+        hosts.must("n1", &format!("pool add ssd {kind}second"));
+        hosts.must("n1", "volume create v --size 1M");
+        qemu_io(&hosts, "n1", "default", "v", "write -P 7 0 64k");
+
+        let reboot_and_swap = || {
+            hosts.stop(&["n1"]);
+            swap(&first, &second);
+            hosts.boot("n1");
+        };
+        reboot_and_swap();
+        for daemon in [refuser, &format!("{refuser}@ssd")] {
+            wait_until("it says why", || hosts.log("n1", daemon).contains(refusal));
+        }
+        assert!(!hosts.must("n1", "pool list").contains("serving"));
+        reboot_and_swap();
+        wait_until("both serve", || hosts.must("n1", "pool list").matches("serving").count() == 2);
+        hosts.wait_for_nodes("n1", 1);
+        qemu_io(&hosts, "n1", "default", "v", "read -P 7 0 64k");
+    }
+}
+
+#[test]
+fn a_lost_host_stops_although_it_does_not_know_the_survivors_ca() {
+    let hosts = two_hosts("newca");
+    hosts.stop(&["n1"]);
+    hosts.must("n2", "cluster recover --yes");
+    // A further address needs new certificates at once.
+    let certificate = || std::fs::read(hosts.root("n2").join("etc/csnap/operator-n2.pem")).unwrap();
+    let former = certificate();
+    hosts.network.inside("n2", &["ip", "address", "add", "10.77.0.12/24", "dev", "eth0"]);
+    hosts.must("n2", "cluster set-address n2=10.77.0.12");
+    wait_until("the new CA has signed", || {
+        certificate() != former && hosts.must("n2", "pool list").contains("serving")
+    });
+
+    hosts.boot("n1");
+    wait_until("n1 has stopped", || hosts.root("n1").join("etc/csnap/store.toml.retired").exists());
+}
+
+#[test]
+fn a_removed_host_gets_no_token_while_it_holds_a_volume_that_it_could_not_release() {
+    let hosts = two_hosts("held");
+    hosts.must("n1", "pool add nfs --pool nfs");
+    hosts.must("n1", "--pool-name nfs volume create v --size 1M");
+    wait_until("n2 exports it", || hosts.csnap("n2", "--pool-name nfs attach v").is_ok());
+    let _guest = Nbd::must_open(&hosts.run_dir("n2").join("pools/nfs/nbd.sock"), "v");
+    hosts.network.cut("n2", Cut::Both);
+    for pid in hosts.network.processes("n2") {
+        signal(pid, "KILL");
+    }
+    std::fs::remove_file(hosts.run_dir("n2").join("supervisor.pid")).unwrap();
+    wait_until("n2 is removed", || hosts.csnap("n1", "cluster remove n2").is_ok());
+
+    let refused = hosts.csnap("n1", "cluster token n2=10.77.0.2").unwrap_err();
+    assert!(refused.contains("n2 still holds v"), "{refused}");
+    hosts.must("n1", "--pool-name nfs node fence n2 --fenced");
+    hosts.must("n1", "cluster token n2=10.77.0.2");
+}
+
+#[test]
+fn the_disk_of_the_only_voter_is_replaced_while_the_pool_serves() {
+    let hosts = two_hosts("voter");
+    hosts.must("n2", "volume create v --size 1M");
+    hosts.must("n1", "store remove n1");
+    qemu_io(&hosts, "n2", "default", "v", "write -P 7 0 64k");
+
+    let (replica, stopped) = (hosts.root("n1").join("replica"), hosts.run_dir("n1").join("stopped-store"));
+    let request = hosts.run_dir("n1").join("restart-store");
+    [&stopped, &request].into_iter().for_each(|file| std::fs::write(file, "").unwrap());
+    wait_until("the supervisor has stopped the store", || !request.exists());
+    std::fs::remove_dir_all(&replica).unwrap();
+    std::fs::create_dir(&replica).unwrap();
+    qemu_io(&hosts, "n1", "default", "v", "read -P 7 0 64k");
+    std::fs::remove_file(stopped).unwrap();
+
+    wait_until("it is added", || hosts.csnap("n1", "store add n1=10.77.0.1:7003").is_ok());
+    wait_until("n1 leads again", || {
+        hosts.csnap("n1", "store show").is_ok_and(|shown| shown.contains("n1    leader"))
+    });
+    qemu_io(&hosts, "n1", "default", "v", "read -P 7 0 64k");
+}
