@@ -23,6 +23,9 @@ const FOLLOW_EVERY: Duration = Duration::from_millis(50);
 const REST_PER_LOOK: u32 = 10;
 const FOLLOW_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
 
+/// In an idle pool the standby rests for this fraction of the time since the last news, with the same limit.
+const QUIET_PER_REST: u32 = 10;
+
 /// Where the storage announces news, the standby still looks this often, because an announcement can be lost.
 const FOLLOW_UNTOLD_EVERY: Duration = Duration::from_secs(5);
 
@@ -45,11 +48,16 @@ pub(super) async fn stand_by<S: Storage>(
     }));
     let mut ready = false;
     let mut failures = 0;
-    let mut rest = FOLLOW_AT_LEAST_EVERY;
+    let mut rest_min = FOLLOW_AT_LEAST_EVERY;
+    let (mut followed, mut news_at) = (None, super::now());
     loop {
         let began = super::now();
         let looked = follower.advance().await;
-        rest = rest.min(super::now().since(began) * REST_PER_LOOK).max(FOLLOW_EVERY);
+        rest_min = rest_min.min(super::now().since(began) * REST_PER_LOOK).max(FOLLOW_EVERY);
+        if looked.is_err() || followed != follower.followed() {
+            (followed, news_at) = (follower.followed(), began);
+        }
+        let rest = (began.since(news_at) / QUIET_PER_REST).clamp(rest_min, FOLLOW_AT_LEAST_EVERY);
         match looked {
             Ok(_) => failures = 0,
             Err(TermError::Corrupt(corrupt)) => return Err(corrupt.into()),
