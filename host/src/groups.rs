@@ -149,6 +149,7 @@ async fn ask_survivor(tls: &Tls, service: Service, address: SocketAddr) -> anyho
     Ok(Some(Survivor {
         last: last.map_or((view.term, own.agreed), |row| (row.term, row.index)),
         seats: view.members.len(),
+        has_sole_voter: view.quorum == 1,
         is_full: own.free_bytes < SERVES_FROM_FREE_BYTES,
     }))
 }

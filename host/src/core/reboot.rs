@@ -12,6 +12,10 @@ pub(crate) fn hazards(record: &Record, groups: &Groups, node: &Name) -> Vec<Stri
     }
     let of_service = |service| match groups.get(&service) {
         None => record.members.get(node)?.runs(service).then(|| format!("the {service}s have no leader")),
+        // Handing the lead over would leave it with one of two votes.
+        Some(group) if group.leader == *node && group.quorum == 1 && group.seats.len() > 2 => {
+            Some(format!("its {service} has the only vote until three are complete, or only two are members"))
+        }
         Some(group) => {
             let left = group.ready().filter(|other| *other != node).count();
             (group.is_ready(node) && left < group.quorum).then(|| {

@@ -20,6 +20,8 @@ pub(crate) struct Survivor {
     pub(crate) last: (u64, u64),
     /// The members that a store knows. The record lacks those that an earlier recovery has removed without the group.
     pub(crate) seats: usize,
+    /// Only one of those votes.
+    pub(crate) has_sole_voter: bool,
     /// Its disk is too full for a server to start.
     pub(crate) is_full: bool,
 }
@@ -93,17 +95,16 @@ fn choose(
     let voters = record.hosts(|member| matches!(member.duty(service), Some(Duty::Active | Duty::Removing)));
     let count = voters.iter().filter(|voter| running.contains_key(&voter.name)).count();
     let seats = running.values().map(|survivor| survivor.seats).fold(voters.len(), usize::max);
-    if 2 * count > seats && !has_begun {
+    let best = running.iter().max_by_key(|(name, it)| (it.last, !it.is_full, *name == node));
+    // A sole voter that runs leads, so it must be among the missing.
+    let needed = if best.is_some_and(|(_, it)| it.has_sole_voter) { seats } else { seats / 2 + 1 };
+    if count >= needed && !has_begun {
         fail!(
             Busy,
             "{count} of {seats} {service}s answer, which is a majority; if they elect no leader, see csnap health"
         );
     }
-    let best = running
-        .iter()
-        .max_by_key(|(name, it)| (it.last, !it.is_full, *name == node))
-        .map(|(name, _)| name.clone());
-    Ok(if service == Service::Lockd { Some(node.clone()) } else { best })
+    Ok(if service == Service::Lockd { Some(node.clone()) } else { best.map(|(name, _)| name.clone()) })
 }
 
 /// Puts a plan into the record. The caller revokes the certificates of the lost hosts.

@@ -200,6 +200,10 @@ fn summary(
         let cure = "mount a disk or create the replica's directory on the other, and run csnap cluster set-replicas 3";
         warnings.push(warning("only one of the two hosts has a replica".to_owned(), cure));
     }
+    if members.len() > 2 && record.keepers(Service::Lockd).len() == 1 && !record.is_changing() {
+        let message = "only one host runs lockd, so its loss stops all pools";
+        warnings.push(warning(message.to_owned(), "start all hosts, and run csnap cluster set-replicas 3"));
+    }
     // A peer that refuses a certificate, or is refused, looks like one that is down.
     for (name, why) in silent.iter().filter(|(name, _)| host.is_refused.borrow().get(name) == Some(&true)) {
         let cure = "compare the clocks, and start the authority's host; a removed host must join again with csnap cluster token";

@@ -13,6 +13,7 @@ impl World {
             let survivor = |name: &Name| Survivor {
                 last: (1, name.as_str()[1..].parse().unwrap()),
                 seats: group.seats.len(),
+                has_sole_voter: group.quorum == 1,
                 is_full: false,
             };
             group.ready().map(|name| (name.clone(), survivor(name))).collect()
@@ -147,4 +148,13 @@ fn of_equally_new_replicas_one_with_room_is_kept() {
         (survivor.last, survivor.is_full) = ((1, 1), *name == n(5));
     }
     assert_eq!(world.plan(5, &survivors).unwrap().from[&Service::STORE], n(4));
+}
+
+#[test]
+fn replicas_without_a_vote_are_no_majority() {
+    let mut world = World::of(3, 3);
+    world.groups.get_mut(&Service::STORE).unwrap().quorum = 1;
+    let survivors = world.lose(&[1]);
+    world.groups.remove(&Service::STORE);
+    assert_eq!(world.plan(2, &survivors).unwrap().from, [(Service::STORE, n(3))].into());
 }

@@ -52,6 +52,9 @@ fn a_reboot_is_a_hazard_only_if_a_quorum_needs_the_host() {
     assert_eq!(count(&world, 2), 0);
     world.set(3, Condition::CatchingUp(String::new()));
     assert_eq!([2, 3, 4].map(|number| count(&world, number)), [2, 0, 0]);
+    world.groups.remove(&Service::Lockd);
+    world.groups.get_mut(&Service::STORE).unwrap().quorum = 1;
+    assert_eq!(count(&world, 1), count(&world, 2) + 1, "the sole voter of three is needed");
     assert_eq!(count(&World::of(1, 1), 1), 0, "there is no other host");
 }
 
