@@ -335,8 +335,10 @@ fn replicas(seen: &Observation) -> Vec<Finding> {
             "set the same value in every store.toml, and restart the stores one at a time",
         ));
     }
+    // A replica that is away limits the pool's free space too.
+    let known = survey.members().iter().filter_map(|member| member.replica.as_ref());
     for Replica { node, free_bytes, .. } in
-        running.iter().filter(|replica| replica.free_bytes < FREE_BYTES_MIN)
+        known.filter(|replica| replica.failure.is_none() && replica.free_bytes < FREE_BYTES_MIN)
     {
         found.push(warning(
             format!("the disk of {node}'s replica is nearly full: {} free", text::size(*free_bytes)),

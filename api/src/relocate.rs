@@ -205,6 +205,10 @@ impl Move<'_> {
             _ => self.check_is_unused(name).await?,
         }
         Box::pin(self.check_fits()).await?;
+        if let Some(backups) = self.schedule().await?.and_then(|schedule| schedule.options.backup) {
+            to.repository_location(&backups.repository)
+                .with_context(|| format!("cannot move the schedule of {name} on this host"))?;
+        }
         for _ in 0..PASSES_MAX {
             match Box::pin(self.copy()).await {
                 // The copy must not keep the other pool full.
@@ -216,7 +220,7 @@ impl Move<'_> {
                 copied => copied.with_context(|| format!("{name} was not moved; repeat the command"))?,
             }
             // One that comes from a pattern ends with the rename.
-            let schedule = from.schedules().await?.into_iter().find(|it| it.volumes.contains(name));
+            let schedule = self.schedule().await?;
             let scheduled = match &schedule {
                 Some(schedule) => from.scheduled_snapshots(schedule, name).await?,
                 None => BTreeSet::new(),
@@ -237,6 +241,10 @@ impl Move<'_> {
             Busy,
             "{name} keeps changing; stop what writes it or takes its snapshots, and repeat the command"
         )
+    }
+
+    async fn schedule(&self) -> Result<Option<Schedule>> {
+        Ok(self.from.schedules().await?.into_iter().find(|it| it.volumes.contains(self.name)))
     }
 
     async fn check_is_unused(&self, now_called: &Name) -> anyhow::Result<()> {
