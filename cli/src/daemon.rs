@@ -63,8 +63,7 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
         endpoint::start(address, Site::of_node(&config, &daemon.config)?, dir.clone())?;
     }
     let file = std::path::absolute(&daemon.config)?;
-    let installed = Installed::configured_by(&file);
-    let installation = installed.as_ref().map(installation_of).transpose()?.unwrap_or_default();
+    let (installed, installation) = (Installed::configured_by(&file), installation_of(daemon)?);
     let hook =
         installed.map_or(file, |node| node.host().config.join("agent.toml")).with_file_name("freeze-hook");
     let freezes = csnap::freeze::serve(hook, config.agent_sock.clone(), config.node.clone());
@@ -81,7 +80,10 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     })
 }
 
-fn installation_of(node: &Installed) -> anyhow::Result<Installation> {
+fn installation_of(daemon: &Daemon) -> anyhow::Result<Installation> {
+    let Some(node) = Installed::configured_by(&std::path::absolute(&daemon.config)?) else {
+        return Ok(Installation::default());
+    };
     let line = |file: &Path| anyhow::Ok(csnap_host::machine::config::read(file)?.trim().to_owned());
     let (mut installation, lockspace, id) =
         (Installation::default(), node.lockspace_file(), node.pool_id_file());
@@ -123,6 +125,7 @@ pub(crate) fn server(daemon: &Daemon) -> anyhow::Result<()> {
     let (config, _) = begin(daemon)?;
     let mut access = ServerAccess::default();
     (access.tls, access.origin_dirs) = (config.tls, config.origin_dirs);
+    access.pool_id = installation_of(daemon)?.pool_id;
     for (node, fence) in config.fence {
         let parameters =
             fence.parameters.into_iter().map(|(name, value)| (name, value.to_string())).collect();

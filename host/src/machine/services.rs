@@ -188,7 +188,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Stops the daemons of a further pool, and removes its configuration and the agent's state. Its data stays.
+    /// Stops the daemons of a further pool, and removes its configuration and the agent's state. Its data stays. So do the guests'
+    /// bindings: without them, a guest that still runs would count as new when the pool returns, and would get a changed disk.
     pub(crate) async fn forget_pool(&self, pool: PoolName) -> anyhow::Result<()> {
         assert!(!pool.is_first(), "its directories have the host's own files");
         self.prepare_for_pools().await?;
@@ -201,12 +202,13 @@ impl Manager {
                 systemctl(["disable", &units::name(&daemon)]).await?;
             }
         }
-        let Installed { run, state, config, .. } = self.layout().of_pool(pool);
-        // The daemons' user could have put a link in the place of their parent.
-        let is_plain =
-            |dir: &PathBuf| dir.exists() && dir.parent().is_some_and(|parent| !parent.is_symlink());
-        for dir in [run, state, config].into_iter().filter(is_plain) {
-            std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+        let Installed { state, config, .. } = self.layout().of_pool(pool);
+        for file in ["agent/agent.state", "agent/cluster"] {
+            files::set_aside(&state.join(file), "former")?;
+        }
+        if config.exists() {
+            std::fs::remove_dir_all(&config)
+                .with_context(|| format!("cannot remove {}", config.display()))?;
         }
         Ok(())
     }

@@ -25,6 +25,8 @@ pub struct ServerAccess {
     pub origin_dirs: Option<Vec<PathBuf>>,
     /// How to power lost nodes off, where the storage cannot fence them.
     pub fence_agents: BTreeMap<Name, FenceAgent>,
+    /// If set, a pool with another id is refused.
+    pub pool_id: Option<String>,
 }
 
 /// Loads the credentials while the server stands by. `None` if the pool has no secret yet.

@@ -113,6 +113,12 @@ async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Res
             listener.with_context(|| format!("cannot listen on {}; change server_listen", config.listen))?;
         let pool = open_when_created(config).await;
         let pool = pool.with_context(|| format!("cannot open the pool {}", config.pool.display()))?;
+        // A standby keeps this directory open, even if the right file system is mounted over it later.
+        anyhow::ensure!(
+            access.pool_id.as_ref().is_none_or(|id| *id == pool.id().to_string()),
+            "{} holds another pool than the cluster's; mount the right file system",
+            config.pool.display()
+        );
         let Err(error) = Box::pin(serve_pool(config, access, pool.clone(), listener, link, orders)).await
         else {
             return Ok(());

@@ -35,17 +35,14 @@ fn swapped_disks_and_mounts_are_refused_until_they_are_put_right() {
         hosts.must("n1", "volume create v --size 1M");
         qemu_io(&hosts, "n1", "default", "v", "write -P 7 0 64k");
 
-        let reboot_and_swap = || {
-            hosts.stop(&["n1"]);
-            swap(&first, &second);
-            hosts.boot("n1");
-        };
-        reboot_and_swap();
+        hosts.stop(&["n1"]);
+        swap(&first, &second);
+        hosts.boot("n1");
         for daemon in [refuser, &format!("{refuser}@ssd")] {
             wait_until("it says why", || hosts.log("n1", daemon).contains(refusal));
         }
         assert!(!hosts.must("n1", "pool list").contains("serving"));
-        reboot_and_swap();
+        swap(&first, &second);
         wait_until("both serve", || hosts.must("n1", "pool list").matches("serving").count() == 2);
         hosts.wait_for_nodes("n1", 1);
         qemu_io(&hosts, "n1", "default", "v", "read -P 7 0 64k");
@@ -71,12 +68,14 @@ fn a_lost_host_stops_although_it_does_not_know_the_survivors_ca() {
 }
 
 #[test]
-fn a_removed_host_gets_no_token_while_it_holds_a_volume_that_it_could_not_release() {
+fn a_removed_host_is_fenced_before_it_joins_again_and_its_former_guest_gets_no_changed_disk() {
     let hosts = two_hosts("held");
     hosts.must("n1", "pool add nfs --pool nfs");
     hosts.must("n1", "--pool-name nfs volume create v --size 1M");
     wait_until("n2 exports it", || hosts.csnap("n2", "--pool-name nfs attach v").is_ok());
-    let _guest = Nbd::must_open(&hosts.run_dir("n2").join("pools/nfs/nbd.sock"), "v");
+    let socket = hosts.run_dir("n2").join("pools/nfs/nbd.sock");
+    let mut guest = Nbd::must_open(&socket, "v+reconnect");
+    assert_eq!((guest.write(0, &[1; 4096]), guest.flush()), (0, 0));
     hosts.network.cut("n2", Cut::Both);
     for pid in hosts.network.processes("n2") {
         signal(pid, "KILL");
@@ -87,7 +86,14 @@ fn a_removed_host_gets_no_token_while_it_holds_a_volume_that_it_could_not_releas
     let refused = hosts.csnap("n1", "cluster token n2=10.77.0.2").unwrap_err();
     assert!(refused.contains("n2 still holds v"), "{refused}");
     hosts.must("n1", "--pool-name nfs node fence n2 --fenced");
-    hosts.must("n1", "cluster token n2=10.77.0.2");
+    qemu_io(&hosts, "n1", "nfs", "v", "write -P 2 0 4k");
+
+    hosts.network.heal("n2", Cut::Both);
+    let token = hosts.must("n1", "cluster token n2=10.77.0.2");
+    hosts.must("n2", &format!("cluster join {} --root n2", token.trim()));
+    wait_until("n2 exports it again", || Nbd::try_open(&socket, "none").is_ok());
+    assert!(Nbd::open(&socket, "v+reconnect").ok().is_none_or(|mut guest| guest.read(0, 4096).is_err()));
+    qemu_io(&hosts, "n2", "nfs", "v", "read -P 2 0 4k");
 }
 
 #[test]
