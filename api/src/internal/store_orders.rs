@@ -8,7 +8,7 @@ use csnap_proto::Name;
 use csnap_store::message::{Order, Response};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::stores::{Line, Stores, Survey, show};
+use super::stores::{Line, Stores, Survey, look_at};
 use crate::error::fail;
 
 /// An order outlasts an election.
@@ -27,11 +27,17 @@ async fn check_new(survey: &Survey, node: &Name, address: SocketAddr) -> anyhow:
     {
         fail!(Exists, "{} already has a replica, at {}", known.node, known.address);
     }
-    match show(address).await {
-        Ok(view) if view.seen_by != *node => {
+    let own_pool = async { look_at(survey.leader()?.address).await.ok()?.2 }.await;
+    match look_at(address).await {
+        Ok((view, ..)) if view.seen_by != *node => {
             fail!(Invalid, "the store at {address} is that of {}, not of {node}", view.seen_by)
         }
-        Ok(view) if view.term > 0 => fail!(
+        // It may have the only copy, so nobody must be told to empty it.
+        Ok((.., pool @ Some(_))) if pool != own_pool => fail!(
+            Invalid,
+            "the store at {address} has a replica that this pool's leader does not confirm as its own; check the port, which differs for each pool"
+        ),
+        Ok((view, ..)) if view.term > 0 => fail!(
             Invalid,
             "the store at {address} has held a replica before; stop it, remove everything in its directory, including .replica, and start it again"
         ),

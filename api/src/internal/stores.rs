@@ -230,7 +230,7 @@ pub async fn show(address: SocketAddr) -> Result<View, Unreached> {
 }
 
 /// With the store's pool, if it knows and says it.
-async fn look_at(address: SocketAddr) -> Result<(View, Condition, Option<u64>), Unreached> {
+pub(super) async fn look_at(address: SocketAddr) -> Result<(View, Condition, Option<u64>), Unreached> {
     let ask = async {
         let mut line = Line::to(address).await?;
         let view = line.ask(&Order::Show).await?;

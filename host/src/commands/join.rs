@@ -64,6 +64,21 @@ pub async fn run(token: &str, root: Option<&Path>) -> anyhow::Result<(Name, Inst
         let checked = replica_dir::check_is_own(&dir)
             .and(replica_dir::check_prepared(&files::config(&layout, &service.daemon()), &dir));
         checked.with_context(|| format!("{} has a {service}", host.name))?;
+        // An empty store would begin a new group.
+        let has_others = record.members.iter().any(|(name, other)| *name != host.name && other.runs(service));
+        if !has_others && !replica_dir::has_replica(&dir) {
+            let pool = service.pool();
+            let give_up = if pool.is_first() {
+                "cluster recover".to_owned()
+            } else {
+                format!("pool remove {pool} --force")
+            };
+            fail!(
+                NotFound,
+                "{} lacks the only replica of the pool {pool}; mount its disk, or give the pool up with csnap {give_up} on a member",
+                dir.display()
+            );
+        }
     }
     install::prepare_host(host, &Shared::of(&record), &manager).await?;
     if let Some(former) = former {

@@ -118,3 +118,23 @@ fn the_disk_of_the_only_voter_is_replaced_while_the_pool_serves() {
     });
     qemu_io(&hosts, "n1", "default", "v", "read -P 7 0 64k");
 }
+
+#[test]
+fn the_only_replica_of_a_pool_is_neither_offered_for_emptying_nor_replaced_by_an_empty_one() {
+    let hosts = two_hosts("only");
+    let dir = hosts.root("n2").join("ssd");
+    std::fs::create_dir(&dir).unwrap();
+    hosts.must("n1", "pool add ssd --replicated /ssd --hosts n2");
+    let refused = hosts.csnap("n1", "--pool-name ssd store add n1=10.77.0.1:7003").unwrap_err();
+    assert!(refused.contains("check the port"), "{refused}");
+
+    hosts.stop(&["n2"]);
+    std::fs::remove_dir_all(hosts.root("n2")).unwrap();
+    [dir, hosts.root("n2").join("replica")].iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
+    let token = hosts.must("n1", "cluster token n2=10.77.0.2");
+    let join = format!("cluster join {} --root n2", token.trim());
+    let refused = hosts.csnap("n2", &join).unwrap_err();
+    assert!(refused.contains("lacks the only replica of the pool ssd"), "{refused}");
+    hosts.must("n1", "pool remove ssd --force");
+    hosts.must("n2", &join);
+}
