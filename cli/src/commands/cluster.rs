@@ -83,7 +83,11 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
             };
             let recovered = recover::run(dir, confirm).await?;
             let next = "let further hosts join with csnap cluster token; if several have survived, run csnap cluster set-replicas 3";
-            (json!(recovered), format!("the cluster is recovered; {next}"))
+            let further = recovered.pools.iter().filter(|(pool, _)| !pool.is_first());
+            let also = String::from_iter(
+                further.map(|(pool, _)| format!(", and csnap{} cluster set-replicas 3", pool.option())),
+            );
+            (json!(recovered), format!("the cluster is recovered; {next}{also}"))
         }
         Cluster::Upgrade => upgrade(dir, json).await?,
         Cluster::WaitOnline => return online::wait(dir).await,

@@ -48,7 +48,7 @@ pub async fn run(
         record.recovery_in_progress().is_some()
             || !record.unfenced.is_empty()
             || plan.lost.iter().any(is_leaving)
-            || plan.from.keys().any(is_shrinking)
+            || plan.from.keys().chain([&Service::Lockd]).any(is_shrinking)
     };
     local.wait_while(is_pending, None).await?;
     let stores = plan.from.iter().filter(|(service, _)| **service != Service::Lockd);

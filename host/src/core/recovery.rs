@@ -9,6 +9,7 @@ use csnap_proto::Name;
 
 use super::record::{Duty, Member, Record, Recovery, State};
 use super::service::Service;
+use super::sizing;
 use super::steps::Seen;
 
 /// The daemons of each service that run and are complete.
@@ -148,4 +149,10 @@ pub(crate) fn begin(record: &mut Record, plan: &Recovery) {
         plan.from.iter().all(|(service, host)| record.keepers(*service) == [host.clone()]),
         "one host begins each"
     );
+}
+
+/// Notes that every survivor has done its part.
+pub(crate) fn end(record: &mut Record) -> anyhow::Result<()> {
+    record.recovery.iter_mut().for_each(|recovery| recovery.is_done = true);
+    sizing::keep_one_lockd_of_two(record)
 }

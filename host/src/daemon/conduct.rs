@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::state::{Daemon, TICK};
 use super::{admit, authority, last_copy};
 use crate::core::record::{Record, State};
+use crate::core::recovery;
 use crate::core::service::Service;
 use crate::core::steps::{self, Condition, Groups, Step};
 use crate::groups;
@@ -48,7 +49,7 @@ async fn advance(host: &Daemon) -> anyhow::Result<Vec<String>> {
     })?;
     let record = host.own_record()?;
     let leaderless = record.services().into_iter().filter(|service| !groups.contains_key(service));
-    let mut waits: Vec<_> = leaderless.map(|service| format!("the {service}s have no leader")).collect();
+    let mut waits: Vec<_> = leaderless.map(|service| format!("the {service}s have no leader (if their majority is lost for good, run csnap cluster recover)")).collect();
     if groups.contains_key(&Service::Lockd) {
         waits.extend(groups::create_lockspaces(&host.tls, &record).await.err().as_ref().map(one_line));
     }
@@ -137,7 +138,7 @@ async fn take(host: &Daemon, record: &Record, groups: &Groups, step: &Step) -> a
         }
         Step::EndRecovery => {
             check_all_applied(host, record)?;
-            host.change(|record| Ok(record.recovery.as_mut().map(|recovery| recovery.is_done = true)))?;
+            host.change(recovery::end)?;
             Ok("every host has done its part in the recovery".to_owned())
         }
         Step::Fence(pool, name) => {

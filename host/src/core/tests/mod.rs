@@ -116,7 +116,7 @@ impl World {
             Some(Step::Lead(pool, name)) => self.groups.get_mut(&Service::Store(pool)).unwrap().leader = name,
             Some(Step::Found(pool)) => self.record.activate(pool),
             Some(Step::Forget(pool)) => drop(self.record.pools.remove(&pool)),
-            Some(Step::EndRecovery) => self.record.recovery.as_mut().unwrap().is_done = true,
+            Some(Step::EndRecovery) => recovery::end(&mut self.record).unwrap(),
             Some(Step::Fence(pool, name)) => drop(self.record.unfenced.remove(&(pool, name))),
         }
         steps::follow(&mut self.record, &self.groups, |_| true);

@@ -156,5 +156,8 @@ fn replicas_without_a_vote_are_no_majority() {
     world.groups.get_mut(&Service::STORE).unwrap().quorum = 1;
     let survivors = world.lose(&[1]);
     world.groups.remove(&Service::STORE);
-    assert_eq!(world.plan(2, &survivors).unwrap().from, [(Service::STORE, n(3))].into());
+    let plan = world.plan(2, &survivors).unwrap();
+    assert_eq!(plan.from, [(Service::STORE, n(3))].into());
+    world.recover(&plan);
+    assert_eq!(world.finish(), [[n(3)], [n(3)]], "two hosts keep one lockd");
 }
