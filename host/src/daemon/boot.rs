@@ -1,6 +1,6 @@
-//! Starts the daemons whose start at boot was cancelled.
+//! Starts the daemons whose mounts come late, as they do when the file server boots after its clients.
 //!
-//! systemd gives a daemon up if a mount that it needs fails, as it does when the file server boots later than its clients.
+//! systemd gives such a daemon up if the mount fails. With the NFS option `bg` it waits for ever instead, and so does every guest.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,7 +20,8 @@ pub(super) async fn run(host: &Daemon) -> Infallible {
     while matches!(host.manager, Manager::Systemd) && !unstarted.is_empty() {
         sleep(RETRY_EVERY).await;
         for daemon in std::mem::take(&mut unstarted) {
-            if files::config(&host.layout, &daemon).exists() && !units::ensure_started_once(&daemon).await {
+            let is_configured = files::config(&host.layout, &daemon).exists();
+            if is_configured && !units::ensure_started_once(&daemon).await.unwrap_or(false) {
                 unstarted.push(daemon);
             }
         }

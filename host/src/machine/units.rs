@@ -84,22 +84,46 @@ pub(super) async fn wait_for_mount(daemon: &str, dir: &Path) -> anyhow::Result<(
 }
 
 /// Returns true if the daemon is disabled, or has run since the boot; so one that the operator has stopped stays stopped. Otherwise
-/// asks systemd to start it, unless that is under way.
-pub(crate) async fn ensure_started_once(daemon: &str) -> bool {
+/// asks systemd to start the daemon, or first the mounts that it requires.
+///
+/// A start job that waits for a mount is cancelled. That wait may never end, and the guests of all pools are ordered after the job.
+pub(crate) async fn ensure_started_once(daemon: &str) -> anyhow::Result<bool> {
     let unit = name(daemon);
-    let mut show = Command::new("systemctl");
-    show.args(["show", "--property=UnitFileState,InactiveExitTimestampMonotonic,Job", &unit]);
-    let Ok(shown) = show.kill_on_drop(true).output().await else { return false };
-    let has = |line| String::from_utf8_lossy(&shown.stdout).lines().any(|shown| shown == line);
-    if !has("UnitFileState=enabled") || !has("InactiveExitTimestampMonotonic=0") {
-        return shown.status.success();
+    let shown = show(&unit, "UnitFileState,InactiveExitTimestampMonotonic,Job,Requires").await?;
+    let value = |key| shown.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
+    if value("UnitFileState=") != "enabled" || value("InactiveExitTimestampMonotonic=") != "0" {
+        return Ok(true);
     }
-    if has("Job=") {
-        tracing::info!("starting the {daemon}, which has not run since the boot");
-        // It is refused while the host shuts down.
-        let _ = systemctl(["start", "--no-block", "--job-mode=fail", &unit]).await;
+    let mut missing = Vec::new();
+    for required in value("Requires=").split_whitespace().map(unquoted) {
+        if show(&required, "ActiveState").await?.trim() != "ActiveState=active" {
+            missing.push(required);
+        }
     }
-    false
+    // With this mode, a start is refused while the host shuts down.
+    let start = ["start", "--no-block", "--job-mode=fail", "--"].into_iter();
+    match (value("Job="), missing.is_empty()) {
+        ("", true) => {
+            tracing::info!("starting the {daemon}, which has not run since the boot");
+            systemctl(start.chain([unit.as_str()])).await?;
+        }
+        ("", false) => systemctl(start.chain(missing.iter().map(String::as_str))).await?,
+        (job, false) => {
+            tracing::warn!("the {daemon} waits for {}; the boot goes on without it", missing.join(", "));
+            systemctl(["cancel", job]).await?;
+        }
+        (_, true) => {}
+    }
+    Ok(false)
+}
+
+async fn show(unit: &str, properties: &str) -> anyhow::Result<String> {
+    output_of(Command::new("systemctl").args(["show", "--property", properties, "--", unit])).await
+}
+
+/// In a list, `systemctl show` quotes a name that has an escape, such as that of a mount with a hyphen in its path.
+fn unquoted(unit: &str) -> String {
+    unit.trim_matches('"').replace(r"\\", r"\")
 }
 
 /// For a unit file.
@@ -111,8 +135,12 @@ pub(super) async fn systemctl(arguments: impl IntoIterator<Item = &str>) -> anyh
     must_run(Command::new("systemctl").args(arguments)).await
 }
 
-/// Ends the program if the future is dropped.
 pub(crate) async fn must_run(command: &mut Command) -> anyhow::Result<()> {
+    output_of(command).await.map(drop)
+}
+
+/// Ends the program if the future is dropped.
+async fn output_of(command: &mut Command) -> anyhow::Result<String> {
     let program = command.as_std().get_program().display().to_string();
     let output =
         command.kill_on_drop(true).output().await.with_context(|| format!("cannot run {program}"))?;
@@ -122,5 +150,5 @@ pub(crate) async fn must_run(command: &mut Command) -> anyhow::Result<()> {
         "{program} failed: {}",
         said.rsplit("csnap: ").next().unwrap_or_default()
     );
-    Ok(())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
