@@ -57,9 +57,12 @@ pub async fn init(
     let (pool, pool_id, replica_dir) = if is_replicated {
         (files::replicated_pool(&replicas, 0), String::new(), Some(pool_text.to_owned()))
     } else {
-        let pool_id = shared_pool::open_or_create(&pool)
-            .await
-            .inspect_err(|_| drop(is_new.then(|| std::fs::remove_dir(out))))?;
+        let opened = async {
+            let id = shared_pool::open_or_create(&pool).await?;
+            shared_pool::check_is_unserved(&pool).await.map(|()| id)
+        };
+        let pool_id =
+            Box::pin(opened).await.inspect_err(|_| drop(is_new.then(|| std::fs::remove_dir(out))))?;
         (pool_text.to_owned(), pool_id, None)
     };
     let replicas = Some(replicas).filter(|replicas| is_replicated && *replicas != lockds);

@@ -15,7 +15,7 @@ use crate::core::changes::Change;
 use crate::core::record::{Phase, Pool, Record};
 use crate::core::service::Service;
 use crate::machine::{files, shared_pool};
-use crate::wire::Request;
+use crate::wire::{Overview, Request};
 
 /// The fields are the keys of the command's JSON. What only a server knows is `None` without one.
 #[derive(Serialize)]
@@ -54,7 +54,12 @@ pub async fn add(
     } else {
         let unborn = Pool { location: text, ..Pool::default() };
         local.ask_authority::<()>(&Request::Check(change(unborn.clone()))).await?;
-        Pool { id: shared_pool::open_or_create(&place).await?, ..unborn }
+        let id = shared_pool::open_or_create(&place).await?;
+        // When the command is repeated, the server is this cluster's own.
+        if local.ask_authority::<Overview>(&Request::Overview).await?.record.live_pool(name).is_err() {
+            shared_pool::check_is_unserved(&place).await?;
+        }
+        Pool { id, ..unborn }
     };
     let change = change(pool);
     local.ask_authority::<()>(&Request::Change(change.clone())).await?;

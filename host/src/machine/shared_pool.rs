@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use anyhow::Context;
+use csnap::Code;
 use csnap::internal::installed::Installed;
-use csnap::internal::{fail, pool};
+use csnap::internal::{code_of, fail, pool};
 use csnap_server::term::names;
 use csnap_storage::Storage;
 use csnap_storage::pool::is_directory;
@@ -29,6 +30,18 @@ pub(crate) async fn open_or_create(path: &Path) -> anyhow::Result<String> {
             path.display()
         ),
         Err(_) => Ok(pool::create_at(path, true).await?.0.to_string()),
+    }
+}
+
+/// Refuses a pool that another cluster serves. The two servers would depose each other, and give one volume to two guests.
+pub(crate) async fn check_is_unserved(path: &Path) -> anyhow::Result<()> {
+    match pool::expect_unserved(path).await {
+        Err(error) if code_of(&error) == Code::Busy => fail!(
+            Busy,
+            "another cluster serves the pool {}; choose another place, or stop that cluster's agents first",
+            path.display()
+        ),
+        checked => checked,
     }
 }
 
