@@ -12,6 +12,7 @@ use csnap_transport::frames;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
+use super::installed::Installed;
 use crate::error::{Code, Error, fail};
 
 /// An agent answers within 100 ms; one that takes this long is frozen.
@@ -39,11 +40,7 @@ pub(crate) struct AgentSocket {
 /// Every agent's socket under `dir`, in node order, up or not. `dir` may also be one node's own directory.
 pub(crate) fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
     let entries = std::fs::read_dir(dir).map_err(|error| {
-        let cure = if error.kind() == ErrorKind::PermissionDenied {
-            WHO_MAY
-        } else {
-            "run csnap up there, or pass --dir"
-        };
+        let cure = if error.kind() == ErrorKind::PermissionDenied { WHO_MAY } else { &cure_for_absence(dir) };
         Error::new(code_for(cure), format!("cannot read {}: {error}; {cure}", dir.display()))
     })?;
     let mut found = Vec::new();
@@ -66,7 +63,7 @@ pub(crate) fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
         }
     }
     if found.is_empty() {
-        fail!(Unavailable, "no agent found under {}: run csnap up there, or pass --dir", dir.display());
+        fail!(Unavailable, "no agent found under {}: {}", dir.display(), cure_for_absence(dir));
     }
     found.sort_by_key(|agent| {
         let name = agent.node.as_ref().map(Name::as_str).unwrap_or_default().to_owned();
@@ -133,6 +130,21 @@ pub(crate) async fn any(dir: &Path) -> anyhow::Result<(PathBuf, AgentStatus)> {
         code_for(cure),
         format!("no agent under {} is responding: {last:#}; {cure}", dir.display())
     ))
+}
+
+/// The cure for a directory in which no agent has run.
+fn cure_for_absence(dir: &Path) -> String {
+    let has = |node: &Installed, file| node.config.join(file).exists();
+    match Installed::running_in(dir) {
+        Some(node) if has(&node, "agent.toml") => {
+            let instance = if node.pool.is_first() { String::new() } else { format!("@{}", node.pool) };
+            format!("mount the pool if it is not mounted, and see systemctl status csnap-agent{instance}")
+        }
+        Some(node) if has(&node, "agent.toml.retired") => {
+            "this host was removed from its cluster; it can join again with a token".to_owned()
+        }
+        _ => "run csnap up there, or pass --dir".to_owned(),
+    }
 }
 
 fn code_for(cure: &str) -> Code {

@@ -62,11 +62,10 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
             (json!({ "authority": node }), format!("{node} has the authority"))
         }
         Cluster::SetReplicas { count, hosts } => {
+            let lack = if hosts.is_empty() { "there are" } else { "--hosts names" };
             let [replicas, lockds] = members::set_replicas(dir, count, hosts).await?;
             if replicas.len() < count && !replicas.is_empty() || lockds.len() < count {
-                output::note(format_args!(
-                    "there are too few hosts for {count}; those that join get the rest"
-                ));
+                output::note(format_args!("{lack} too few hosts for {count}; those that join get the rest"));
             }
             let of_replicas =
                 (!replicas.is_empty()).then(|| format!("replicas: {}\n", output::list(&replicas)));

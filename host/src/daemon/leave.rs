@@ -61,5 +61,5 @@ pub(super) async fn check_has_no_clients(run: &Path) -> anyhow::Result<()> {
 async fn give_up_keys(host: &Daemon) -> anyhow::Result<()> {
     let key = |role| files::credential(&host.layout.config, role, &host.node, "key");
     ROLES.into_iter().try_for_each(|role| files::set_aside(&key(role), "retired"))?;
-    host.manager.retire("host").await
+    host.manager.retire_own_daemon().await
 }

@@ -177,6 +177,13 @@ impl Manager {
         self.kill_node(pool).await
     }
 
+    /// For the host daemon itself. systemd would kill a `systemctl` that waits for the stop, and the unit would count as failed.
+    pub(crate) async fn retire_own_daemon(&self) -> anyhow::Result<()> {
+        let Self::Systemd = self else { return self.retire("host").await };
+        files::set_aside(&files::config(&self.layout(), "host"), "retired")?;
+        systemctl(["stop", "--no-block", &units::name("host")]).await
+    }
+
     /// Stops all daemons but the host daemon for good.
     pub(crate) async fn retire_node(&self) -> anyhow::Result<()> {
         for pool in files::further_pools(&self.layout()) {
