@@ -87,6 +87,9 @@ class Machine(Cluster):
         if not self.harness.holds_within(TIMEOUT_SECONDS, lambda: self.run("health").returncode == 0):
             raise Failure(f"{self.name} is not healthy: {self.run('health').stdout}")
 
+    def expect_unit(self, unit: str, state: str) -> None:
+        self.harness.wait_until(f"{unit} is {state} on {self.name}", lambda: self.sh(f"systemctl is-active '{unit}' || true").strip() == state)
+
     def members(self) -> Any:
         return {member["node"]: member for member in json.loads(self.must("cluster", "show", "--json"))["members"]}
 

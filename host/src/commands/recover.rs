@@ -45,8 +45,10 @@ pub async fn run(
             |name: &Name| record.members.get(name).is_some_and(|member| member.state == State::Leaving);
         let is_shrinking =
             |service: &Service| record.members.values().any(|it| it.runs(*service) && !it.keeps(*service));
+        // In the other pools, a guest's start fences the lost host by itself.
+        let is_locked = |pool: &PoolName| record.live_pool(*pool).is_ok_and(|pool| pool.needs_fencing());
         record.recovery_in_progress().is_some()
-            || !record.unfenced.is_empty()
+            || record.unfenced.iter().any(|(pool, _)| is_locked(pool))
             || plan.lost.iter().any(is_leaving)
             || plan.from.keys().chain([&Service::Lockd]).any(is_shrinking)
     };

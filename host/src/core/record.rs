@@ -71,7 +71,7 @@ pub(crate) struct Record {
     /// Stays until the next change, so that the command can be repeated.
     #[serde(default)]
     pub(crate) recovery: Option<Recovery>,
-    /// Lost hosts that may still hold volumes of a pool that cannot fence them.
+    /// Lost hosts whose exporter or server may still count as alive in a pool.
     #[serde(default)]
     pub(crate) unfenced: BTreeSet<(PoolName, Name)>,
     /// The hash of a CA that stands in for a lost one. It signs certificates only as they fall due, because a host that was down
@@ -251,6 +251,16 @@ impl Record {
             Some(pool) => Ok(pool),
             None => fail!(NotFound, "the cluster has no pool named {name}; see csnap pool list"),
         }
+    }
+
+    /// The pools in which a fence is safe whether or not the host is off. A pool without any replica has nothing to enforce one.
+    pub(crate) fn pools_that_enforce_fences(&self) -> Vec<PoolName> {
+        let mut pools = self.live_pools();
+        pools.retain(|name, pool| match pool.replica_dir {
+            Some(_) => !self.keepers(Service::Store(*name)).is_empty(),
+            None => !pool.needs_fencing(),
+        });
+        pools.into_keys().collect()
     }
 
     /// The services that this cluster has, lockd first.

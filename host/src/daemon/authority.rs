@@ -8,8 +8,8 @@ use csnap::internal::fail;
 use csnap_proto::{Name, Role};
 use futures_util::future::join_all;
 
-use super::gossip;
 use super::state::{Daemon, TICK};
+use super::{fence, gossip};
 use crate::authority::{Directory, roots, take_in};
 use crate::core::host::Host;
 use crate::core::record::{Member, Record, State};
@@ -59,7 +59,7 @@ fn take_in_reports(host: &Daemon, record: &mut Record) -> anyhow::Result<()> {
 }
 
 /// The node's key comes first.
-pub(super) fn join(
+pub(super) async fn join(
     host: &Daemon,
     secret: &Secret,
     keys: &[(Role, Vec<u8>)],
@@ -72,6 +72,10 @@ pub(super) fn join(
     let name = redeem(&mut trial)?.0.name;
     if is_trial || !trial.member(&name)?.certificates.is_empty() {
         return Ok(trial);
+    }
+    let known = host.own_record()?;
+    if known.members.contains_key(&name) || known.removed.contains(&name) {
+        fence::predecessor(host, &known, &name).await;
     }
     let directory = Directory::open(&trial.authority_dir)?;
     host.change(|record| {
@@ -93,6 +97,10 @@ pub(super) fn revoke(host: &Daemon, name: &Name) -> anyhow::Result<()> {
             record.members.remove(name).filter(Member::is_dismissed).context("the removal was given up")?;
         record.ca = directory.ca_with(record, &member.certificates)?;
         record.removed.insert(name.clone());
+        if !host.answers(name) {
+            let pools = record.pools_that_enforce_fences();
+            record.unfenced.extend(pools.into_iter().map(|pool| (pool, name.clone())));
+        }
         Ok(())
     })?;
     directory.export(&*host.record()?)

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use csnap::internal::{PoolName, binary, one_line};
-use csnap::{Cluster, Code};
 use csnap_proto::Name;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::state::{Daemon, TICK};
-use super::{admit, authority, last_copy};
+use super::{admit, authority, fence, last_copy};
 use crate::core::record::{Record, State};
 use crate::core::recovery;
 use crate::core::service::Service;
@@ -143,13 +142,8 @@ async fn take(host: &Daemon, record: &Record, groups: &Groups, step: &Step) -> a
         }
         Step::Fence(pool, name) => {
             ensure!(record.recovery_in_progress().is_none(), "waiting for the recovery");
-            let cluster = Cluster::new(host.layout.of_pool(*pool).run);
-            match timeout(POOL_ANSWERS_WITHIN, Box::pin(cluster.confirm_node_fenced(name))).await? {
-                Err(error) if error.code() != Code::NotFound => {
-                    bail!("cannot release the volumes of {name}: {error}")
-                }
-                _ => host.change(|record| Ok(record.unfenced.remove(&(*pool, name.clone()))))?,
-            };
+            fence::in_pool(host, *pool, name).await?;
+            host.change(|record| Ok(record.unfenced.remove(&(*pool, name.clone()))))?;
             Ok(format!("released the volumes of {name} in the pool {pool}"))
         }
     }

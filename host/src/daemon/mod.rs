@@ -4,7 +4,8 @@
 //! - `gossip` exchanges the record with the other hosts, and `serve` answers them and the commands;
 //! - `certificates` and `apply` make this host's files and daemons agree with the record, through `duties`, `pools` and `leave`;
 //! - on one host, `authority` signs certificates, `admit` accepts changes, and `conduct` changes the groups of lockd and of the stores;
-//! - `recover` goes on without a majority, and `boot` starts what a failed mount has kept down.
+//! - `recover` goes on without a majority, and `fence` releases what a former host has held;
+//! - `boot` starts the daemons whose mounts come late.
 
 mod admit;
 mod apply;
@@ -13,6 +14,7 @@ mod boot;
 mod certificates;
 mod conduct;
 mod duties;
+mod fence;
 mod gossip;
 mod last_copy;
 mod leave;

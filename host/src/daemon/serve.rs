@@ -89,7 +89,7 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
             host.has_asked_all().await;
             let keys = [(Role::Node, node_key), (Role::Operator, operator_key)].into_iter();
             let keys = Vec::from_iter(keys.chain(lockd_key.map(|key| (Role::Lockd, key))));
-            Ok(to_value(authority::join(host, &secret, &keys, is_trial)?)?)
+            Ok(to_value(authority::join(host, &secret, &keys, is_trial).await?)?)
         }
         Request::IsRevoked(certificate) => Ok(roots(&host.record()?.ca)?.has_revoked(&certificate).into()),
         Request::Certificates(name) => Ok(to_value(&host.record()?.member(&name)?.certificates)?),

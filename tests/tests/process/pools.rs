@@ -6,6 +6,7 @@ use super::clients::must;
 use super::cluster::wait_until;
 use super::disk::Disk;
 use super::install::Hosts;
+use super::namespaces::Cut;
 use super::writer::Writer;
 
 fn json_of(hosts: &Hosts, line: &str) -> Value {
@@ -74,6 +75,35 @@ fn a_volume_moves_to_another_pool_with_all_that_it_has() {
     // All that a host gets of a pool without any replica.
     std::fs::create_dir(hosts.root("n1").join("etc/csnap/pools/lost")).unwrap();
     assert!(hosts.health("n1").contains("pool lost: "));
+}
+
+#[test]
+fn a_pool_that_another_cluster_serves_is_refused() {
+    let hosts = Hosts::new("foreign");
+    hosts.must("n1", "cluster init --pool pool --out ca n1=10.77.0.1");
+    hosts.install("n1");
+    hosts.must("n2", "cluster init --pool own --out ca2 n2=10.77.0.2");
+    hosts.must("n2", "cluster install ca2/n2.bundle --root n2");
+    for line in ["pool add nfs --pool pool", "cluster init --pool pool --out ca3 n2=10.77.0.2"] {
+        assert!(hosts.csnap("n2", line).unwrap_err().contains("another cluster serves"), "{line}");
+    }
+    hosts.stop(&["n1"]);
+    for _ in 0..2 {
+        hosts.must("n2", "pool add nfs --pool pool");
+    }
+}
+
+#[test]
+fn the_server_of_a_removed_host_is_fenced_in_a_replicated_pool() {
+    let hosts = Hosts::new("fenced");
+    hosts.must("n1", "cluster init --replicated /replica --out ca n1=10.77.0.1 n2=10.77.0.2 n3=10.77.0.3");
+    ["n1", "n2", "n3"].into_iter().for_each(|host| hosts.install(host));
+    hosts.wait_for_nodes("n1", 3);
+    hosts.must("n1", "server move n3");
+    hosts.network.cut("n3", Cut::Both);
+    wait_until("n3 is removed", || hosts.csnap("n1", "cluster remove n3").is_ok());
+    wait_until("n3 is fenced", || hosts.csnap("n1", "history").is_ok_and(|it| it.contains("node fence")));
+    assert!(hosts.csnap("n1", "node fence n3 --fenced").unwrap_err().contains("nothing to fence"));
 }
 
 #[test]
