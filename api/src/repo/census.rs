@@ -86,6 +86,9 @@ impl View {
         if session.has_extended_policies().await? {
             census.trash = trash::list(session).await?.iter().map(|entry| entry.volume.0).collect();
         }
+        // A clone may have taken such a volume's place, as one does when a claim of Kubernetes comes back from the trash.
+        let lingering = self.volumes.iter().filter(|it| is_deleted(it) && !is_in_transit(&it.name));
+        census.trash.extend(lingering.map(|volume| volume.id.0));
         Ok(census)
     }
 }

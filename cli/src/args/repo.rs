@@ -40,7 +40,7 @@ pub(crate) enum Repo {
         /// Verify a share each night, so that all data is read in this many days; 0 turns that off.
         #[arg(long, value_name = "N", value_parser = count(0))]
         verify_days: Option<u32>,
-        /// Forget the scheduled backups of a volume this long after it has left the trash, such as 90d; or `forever`.
+        /// Forget the scheduled backups of a volume this long after it has left the trash, and its snapshots and clones are gone, such as 90d; or `forever`.
         #[arg(long, value_name = "DURATION", value_parser = period)]
         keep_deleted: Option<Duration>,
     },

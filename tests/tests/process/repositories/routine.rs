@@ -71,3 +71,23 @@ fn the_backups_of_a_deleted_volume_expire_but_not_those_that_a_copy_of_the_pool_
     csnap(&cluster, "repo forget r db --deleted");
     assert_eq!(count(&cluster, "db"), 0);
 }
+
+#[test]
+fn the_backups_of_a_deleted_volume_stay_while_a_clone_has_its_data() {
+    let cluster = Cluster::start(1);
+    let _dir = init(&cluster);
+    run_all(&cluster, &["repo set r --keep-deleted 1s", "volume create db --size 1M --layout thin"]);
+    run_all(&cluster, &["snapshot create db@last", "clone db@last heir"]);
+    csnap(&cluster, "schedule set d* --every 1s --keep 1 --backup-to r --backup-keep 1");
+    for name in ["db", "demo"] {
+        wait_until("it has a backup", || count(&cluster, name) > 0);
+    }
+    for name in ["db", "demo"] {
+        let delete = format!("volume delete {name} --recursive --now");
+        wait_until("it is deleted", || cluster.run(&words(&delete)).status.success());
+    }
+    wait_until("the backups of demo expire", || count(&cluster, "demo") == 0);
+    assert!(count(&cluster, "db") > 0);
+    csnap(&cluster, "volume delete heir --now");
+    wait_until("those of db expire", || count(&cluster, "db") == 0);
+}
