@@ -204,8 +204,14 @@ impl Cluster {
         options: &ScheduleOptions,
     ) -> Result<Vec<Schedule>> {
         let (scope, rule) = (scope.to_wire()?, rule.to_wire()?);
-        if let Some(plan) = &options.backup {
-            self.repository_location(&plan.repository)?;
+        if let Some(plan) = &options.backup
+            && let Err(unknown) = self.repository_location(&plan.repository)
+        {
+            // Other hosts may run the backups. A name that a schedule uses already is no typing error.
+            let schedules = self.schedules().await.unwrap_or_default();
+            if !schedules.iter().any(|schedule| schedule.backs_up_to(&plan.repository)) {
+                return Err(unknown);
+            }
         }
         let options = options.to_wire();
         let mut session = self.session().await?;

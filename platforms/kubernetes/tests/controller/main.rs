@@ -222,7 +222,11 @@ async fn a_deleted_claim_comes_back_from_the_trash_whether_or_not_it_had_snapsho
     lab.write("v", 1).await;
     let snapshot = lab.snapshot("v", "s").await.unwrap();
     lab.write("v", 2).await;
-    lab.csnap("schedule set v --every 366d --keep 7");
+    let repository = tempfile::tempdir().unwrap();
+    lab.csnap(&format!("repo init r {} --no-encryption", repository.path().display()));
+    lab.csnap("schedule set v --every 366d --keep 7 --backup-to r");
+    // The chart hides the repositories from the driver.
+    std::fs::remove_file(lab.cluster.dir().join("repos/r.toml")).unwrap();
     lab.delete("v").await.unwrap();
     lab.delete(&snapshot.snapshot_id).await.unwrap();
     lab.restart_driver().await;
