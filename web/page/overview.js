@@ -128,5 +128,6 @@ function work(pools) {
       ? [h("p.spread.task", {}, `Merging the layers of deleted snapshots in the pool ${name}`, faint(`${counted(content.unmerged_layers, "layer")} left`))]
       : []),
   ]);
-  return card("In the background", tasks.length > 0 ? tasks : faint("No refill, merge or backup is running."));
+  const isKnown = pools.length > 0 && pools.every((pool) => pool.is_answering);
+  return card("In the background", tasks.length > 0 ? tasks : faint(isKnown ? "No refill, merge or backup is running." : "Not known while a pool is down."));
 }
