@@ -2,6 +2,7 @@
 //! every snapshot is read from its first byte to its last, what is left is deleted and must leave nothing behind, the
 //! power is lost once more, and the medium itself must hold what was promised.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use csnap_proto::{Name, RequestToken, Term, Time};
@@ -20,6 +21,9 @@ use crate::sim::{POOL, ProcId};
 /// What waits when calm comes must be answered within this, microseconds: a lease of a client's session, a takeover, a
 /// session that somebody has to fence, and room.
 const PATIENCE: u64 = 60_000_000;
+
+/// Between two comparisons of the live state with its journal, microseconds.
+const REST_LOOK_EVERY: u64 = 50_000;
 
 impl World {
     pub(super) fn end_all(&mut self) {
@@ -161,7 +165,16 @@ impl World {
         if !self.expect("layers are merged", is_merged) {
             return;
         }
-        if !self.expect("the server comes to rest", |world| world.live_digest() == world.durable_digest()) {
+        // Replaying the journal after every event would take a fifth of a world's time.
+        let next_look = Cell::new(0);
+        let is_at_rest = |world: &Self| {
+            let is_due = world.sim.now() >= next_look.get();
+            if is_due {
+                next_look.set(world.sim.now() + REST_LOOK_EVERY);
+            }
+            is_due && world.live_digest() == world.durable_digest()
+        };
+        if !self.expect("the server comes to rest", is_at_rest) {
             return;
         }
         let until = self.sim.now() + 100_000;
