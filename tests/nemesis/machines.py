@@ -88,7 +88,9 @@ class Machine(Cluster):
             raise Failure(f"{self.name} is not healthy: {self.run('health').stdout}")
 
     def expect_unit(self, unit: str, state: str) -> None:
-        self.harness.wait_until(f"{unit} is {state} on {self.name}", lambda: self.sh(f"systemctl is-active '{unit}' || true").strip() == state)
+        """Also waits out the 90 s that a mount gets."""
+        if not self.harness.holds_within(90 + TIMEOUT_SECONDS, lambda: self.sh(f"systemctl is-active '{unit}' || true").strip() == state):
+            raise Failure(f"{unit} is not {state} on {self.name}")
 
     def members(self) -> Any:
         return {member["node"]: member for member in json.loads(self.must("cluster", "show", "--json"))["members"]}

@@ -33,8 +33,10 @@ pub async fn prepare(dir: &Path, node: Option<Name>) -> anyhow::Result<Readiness
     let local = Local::new(dir)?;
     let (record, node) = (local.record()?, node.unwrap_or(local.node.clone()));
     record.member(&node)?;
-    let (groups, pools) =
+    let (groups, mut pools) =
         (groups::look_patiently(&local.tls, &record).await, Cluster::new(&local.layout.run).pools());
+    // A pool that has waited for its mount since the boot has neither a server nor guests here.
+    pools.retain(|pool| node != local.node || pool.dir().join("agent.sock").exists());
     let (mut hazards, mut guests, mut moved) =
         (reboot::hazards(&record, &groups, &node), Vec::new(), Vec::new());
     for (pool, status) in pools.iter().zip(join_all(pools.iter().map(|pool| Box::pin(pool.status()))).await) {
@@ -90,7 +92,7 @@ async fn move_lead(
     Ok(Some(format!("the {service} of {to} leads")))
 }
 
-async fn move_server(pool: &Cluster, from: &Name) -> anyhow::Result<Option<String>> {
+pub(super) async fn move_server(pool: &Cluster, from: &Name) -> anyhow::Result<Option<String>> {
     let status = Box::pin(pool.status()).await?;
     let leader = status.daemons.stores.as_ref().and_then(|stores| stores.leader()).map(|leader| &leader.node);
     let best = status.standbys().max_by_key(|standby| Some(*standby) == leader);

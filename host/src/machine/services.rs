@@ -177,11 +177,12 @@ impl Manager {
         self.kill_node(pool).await
     }
 
-    /// For the host daemon itself. systemd would kill a `systemctl` that waits for the stop, and the unit would count as failed.
+    /// For the host daemon itself.
     pub(crate) async fn retire_own_daemon(&self) -> anyhow::Result<()> {
-        let Self::Systemd = self else { return self.retire("host").await };
         files::set_aside(&files::config(&self.layout(), "host"), "retired")?;
-        systemctl(["stop", "--no-block", &units::name("host")]).await
+        // The stop also kills this `systemctl`, which runs in the same unit.
+        let _ = self.stop("host").await;
+        Ok(())
     }
 
     /// Stops all daemons but the host daemon for good.

@@ -86,8 +86,8 @@ pub(super) async fn wait_for_mount(daemon: &str, dir: &Path) -> anyhow::Result<(
 /// Returns true if the daemon is disabled, or has run since the boot; so one that the operator has stopped stays stopped. Otherwise
 /// asks systemd to start the daemon, or first the mounts that it requires.
 ///
-/// A start job that waits for a mount is cancelled. That wait may never end, and the guests of all pools are ordered after the job.
-pub(crate) async fn ensure_started_once(daemon: &str) -> anyhow::Result<bool> {
+/// If a mount `is_overdue`, the start job that waits for it is cancelled, because the guests of all pools are ordered after that job.
+pub(crate) async fn ensure_started_once(daemon: &str, is_overdue: bool) -> anyhow::Result<bool> {
     let unit = name(daemon);
     let shown = show(&unit, "UnitFileState,InactiveExitTimestampMonotonic,Job,Requires").await?;
     let value = |key| shown.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
@@ -108,11 +108,11 @@ pub(crate) async fn ensure_started_once(daemon: &str) -> anyhow::Result<bool> {
             systemctl(start.chain([unit.as_str()])).await?;
         }
         ("", false) => systemctl(start.chain(missing.iter().map(String::as_str))).await?,
-        (job, false) => {
+        (job, false) if is_overdue => {
             tracing::warn!("the {daemon} waits for {}; the boot goes on without it", missing.join(", "));
             systemctl(["cancel", job]).await?;
         }
-        (_, true) => {}
+        _ => {}
     }
     Ok(false)
 }
