@@ -7,11 +7,12 @@ use anyhow::Context;
 use csnap::Cluster;
 use csnap::internal::process::notice;
 use csnap::internal::random::draw;
-use csnap::internal::{PoolName, fail, scrub};
+use csnap::internal::{PoolName, fail, one_line, scrub};
 use csnap_proto::Name;
 use csnap_transport::certificate::Roots;
 
 use super::local::Local;
+use super::reboot;
 use crate::authority::Directory;
 use crate::core::changes::Change;
 use crate::core::host::Host;
@@ -21,6 +22,9 @@ use crate::machine::address;
 use crate::token::{self, Token};
 use crate::wire::Request;
 use crate::{authority, ca, groups, plan};
+
+/// An agent reports its dead server to the next one at once, and again every 0.5 s.
+const REPORTS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Returns the token, and its expiry in seconds since 1970.
 pub async fn token(dir: &Path, host: Host, seconds: i64) -> anyhow::Result<(String, i64)> {
@@ -61,6 +65,7 @@ pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
         local.ask_authority::<()>(&Request::Check(change.clone())).await?;
         scrub_before_removal(&before, store.pool(), name).await?;
     }
+    move_servers_off(&local, name).await?;
     let record = local.change(&change).await?;
     if record.members.contains_key(name) {
         fail!(Busy, "{name} stays, because the host that was to replace it was removed");
@@ -73,6 +78,21 @@ pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
             notice(format_args!(
                 "with {left} of {VOTERS} {service}s left, the loss of a host can stop all guests; let a host join, or run csnap cluster replace {name} --with OTHER"
             ));
+        }
+    }
+    Ok(())
+}
+
+/// Only an agent that outlives its server can report that server dead. Without the report, a shared pool merges no layers.
+async fn move_servers_off(local: &Local, name: &Name) -> anyhow::Result<()> {
+    for pool in Cluster::new(&local.layout.run).pools() {
+        let status = Box::pin(pool.node_status()).await;
+        if status.is_ok_and(|status| status.server.node.as_ref() == Some(name)) {
+            local.ask_authority::<()>(&Request::Check(Change::Remove(name.clone()))).await?;
+            match reboot::move_server(&pool, name).await {
+                Ok(_) => tokio::time::sleep(REPORTS_WITHIN).await,
+                Err(error) => notice(format_args!("warning: {}", one_line(&error))),
+            }
         }
     }
     Ok(())

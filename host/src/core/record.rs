@@ -71,7 +71,7 @@ pub(crate) struct Record {
     /// Stays until the next change, so that the command can be repeated.
     #[serde(default)]
     pub(crate) recovery: Option<Recovery>,
-    /// Lost hosts whose exporter or server may still count as alive in a pool.
+    /// Lost or removed hosts whose exporter or server may still count as alive in a pool.
     #[serde(default)]
     pub(crate) unfenced: BTreeSet<(PoolName, Name)>,
     /// The hash of a CA that stands in for a lost one. It signs certificates only as they fall due, because a host that was down

@@ -97,10 +97,8 @@ pub(super) fn revoke(host: &Daemon, name: &Name) -> anyhow::Result<()> {
             record.members.remove(name).filter(Member::is_dismissed).context("the removal was given up")?;
         record.ca = directory.ca_with(record, &member.certificates)?;
         record.removed.insert(name.clone());
-        if !host.answers(name) {
-            let pools = record.pools_that_enforce_fences();
-            record.unfenced.extend(pools.into_iter().map(|pool| (pool, name.clone())));
-        }
+        let pools = record.pools_that_enforce_fences();
+        record.unfenced.extend(pools.into_iter().map(|pool| (pool, name.clone())));
         Ok(())
     })?;
     directory.export(&*host.record()?)

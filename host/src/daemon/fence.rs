@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::{PoolName, code_of, one_line};
+use csnap::internal::{PoolName, code_of, fail, one_line};
 use csnap::{Cluster, Code};
 use csnap_proto::Name;
 use futures_util::future::join_all;
@@ -40,10 +40,16 @@ pub(super) async fn predecessor(host: &Daemon, record: &Record, name: &Name) {
 
 async fn fence_by(until: Instant, host: &Daemon, pool: PoolName, name: &Name) -> anyhow::Result<()> {
     let cluster = Cluster::new(host.layout.of_pool(pool).run);
-    let fenced = match timeout_at(until, Box::pin(cluster.confirm_node_fenced(name))).await {
-        Ok(Err(error)) if error.code() != Code::NotFound => Err(error.into()),
-        Ok(_) => Ok(()),
-        Err(_) => Err(anyhow::anyhow!("its server does not answer")),
+    let fence = async {
+        // A fence ends only earlier servers.
+        if cluster.node_status().await?.server.node.as_ref() == Some(name) {
+            fail!(Busy, "{name} still runs the server");
+        }
+        match cluster.confirm_node_fenced(name).await {
+            Err(error) if error.code() != Code::NotFound => Err(error.into()),
+            _ => Ok(()),
+        }
     };
+    let fenced = timeout_at(until, Box::pin(fence)).await.context("its server does not answer").flatten();
     fenced.with_context(|| format!("cannot release the volumes of {name} in the pool {pool}"))
 }

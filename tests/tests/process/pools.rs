@@ -75,6 +75,8 @@ fn a_volume_moves_to_another_pool_with_all_that_it_has() {
     // All that a host gets of a pool without any replica.
     std::fs::create_dir(hosts.root("n1").join("etc/csnap/pools/lost")).unwrap();
     assert!(hosts.health("n1").contains("pool lost: "));
+    let readiness = csnap("cluster prepare-reboot").unwrap_or_else(|refusal| refusal);
+    assert!(!readiness.contains("pools/lost"), "{readiness}");
 }
 
 #[test]
@@ -104,6 +106,18 @@ fn the_server_of_a_removed_host_is_fenced_in_a_replicated_pool() {
     wait_until("n3 is removed", || hosts.csnap("n1", "cluster remove n3").is_ok());
     wait_until("n3 is fenced", || hosts.csnap("n1", "history").is_ok_and(|it| it.contains("node fence")));
     assert!(hosts.csnap("n1", "node fence n3 --fenced").unwrap_err().contains("nothing to fence"));
+}
+
+#[test]
+fn the_server_of_a_removed_host_needs_no_fence_in_a_shared_pool() {
+    let hosts = Hosts::new("moved");
+    hosts.must("n1", "cluster init --pool pool --out ca n1=10.77.0.1 n2=10.77.0.2");
+    ["n1", "n2"].into_iter().for_each(|host| hosts.install(host));
+    hosts.wait_for_nodes("n1", 2);
+    hosts.must("n1", "server move n2");
+    hosts.must("n1", "cluster remove n2");
+    let refusal = hosts.csnap("n1", "node fence n2 --fenced").unwrap_err();
+    assert!(refusal.contains("nothing to fence"), "{refusal}");
 }
 
 #[test]
