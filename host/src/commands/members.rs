@@ -37,6 +37,12 @@ pub async fn token(dir: &Path, host: Host, seconds: i64) -> anyhow::Result<(Stri
         }))
         .await?;
     let record = local.record()?;
+    if record.members.contains_key(&host.name) {
+        notice(format_args!(
+            "{} is a member, and the join fences it; use the token only if its former system is erased or powered off",
+            host.name
+        ));
+    }
     let roots = Roots::parse(&record.ca).map_err(anyhow::Error::msg)?.authorities().to_vec();
     let token = Token { host, authority: record.host(&record.authority)?, roots, secret }.encode();
     Ok((token, ca::seconds() + seconds))

@@ -35,7 +35,14 @@ pub(super) async fn predecessor(host: &Daemon, record: &Record, name: &Name) {
             sleep(RETRY_PAUSE).await;
         }
     };
-    join_all(record.pools_that_enforce_fences().into_iter().map(fence)).await;
+    let mut pools = record.pools_that_enforce_fences();
+    // A token for a member is the operator's word that its system is gone. It was refused while that member held a volume.
+    if record.members.contains_key(name) {
+        pools.extend(
+            record.live_pools().iter().filter(|(_, pool)| pool.needs_fencing()).map(|(pool, _)| pool),
+        );
+    }
+    join_all(pools.into_iter().map(fence)).await;
 }
 
 async fn fence_by(until: Instant, host: &Daemon, pool: PoolName, name: &Name) -> anyhow::Result<()> {
