@@ -168,7 +168,8 @@ pub fn use_relays_under(dir: &Path) {
 /// Where a command looks for agents: the local directory if there is one, or else this host's installed node.
 pub fn default_dir() -> PathBuf {
     let system = Installed::under(Path::new("/"));
-    let is_installed = system.run.exists() || system.config.join("agent.toml").exists();
+    let has = |file| system.config.join(file).exists();
+    let is_installed = system.run.exists() || has("agent.toml") || has("agent.toml.retired");
     if is_installed && !Path::new(LOCAL_DIR).exists() { system.run } else { LOCAL_DIR.into() }
 }
 

@@ -69,7 +69,7 @@ pub(crate) enum Cluster {
     /// Print a token with which one more host can join.
     ///
     /// The token works once, and replaces an earlier one for the same name. Until it is used, it gives full access to the cluster.
-    /// With the name of a member that is down, it lets a reinstalled host take that member's place.
+    /// With the name of a member whose system is erased or powered off, it lets a reinstalled host take that member's place.
     Token {
         /// The new host's node name, and its IP address or host name.
         #[arg(value_name = "NAME=ADDRESS")]

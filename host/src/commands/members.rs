@@ -95,9 +95,16 @@ async fn move_servers_off(local: &Local, name: &Name) -> anyhow::Result<()> {
         let status = Box::pin(pool.node_status()).await;
         if status.is_ok_and(|status| status.server.node.as_ref() == Some(name)) {
             local.ask_authority::<()>(&Request::Check(Change::Remove(name.clone()))).await?;
-            match reboot::move_server(&pool, name).await {
+            match reboot::move_server(&pool, name)
+                .await
+                .and_then(|moved| moved.context("no standby is ready"))
+            {
                 Ok(_) => tokio::time::sleep(REPORTS_WITHIN).await,
-                Err(error) => notice(format_args!("warning: {}", one_line(&error))),
+                Err(error) => notice(format_args!(
+                    "warning: {}; after the removal, run csnap{} node fence {name} --fenced",
+                    one_line(&error),
+                    pool.own_pool().option()
+                )),
             }
         }
     }

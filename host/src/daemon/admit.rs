@@ -1,21 +1,20 @@
 //! The authority checks a change with the hosts that it affects, and admits it into the record.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap::Cluster;
 use csnap::internal::{PoolName, code_of, fail, one_line};
-use csnap::{Cluster, Owner, Volume};
 use csnap_proto::{Name, Role};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::state::Daemon;
-use super::{authority, gossip};
+use super::{authority, fence, gossip};
 use crate::authority::Directory;
 use crate::core::changes::Change;
 use crate::core::host::Host;
-use crate::core::record::{Duty, Phase, Pool, Record, State};
+use crate::core::record::{Duty, Phase, Record, State};
 use crate::core::service::Service;
 use crate::core::steps::Groups;
 use crate::machine::files;
@@ -57,11 +56,11 @@ pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> any
     match change {
         Change::Invite { host: new, .. } if before.members.contains_key(&new.name) => {
             check_is_down(host, &new.name).await?;
-            check_holds_nothing(host, &new.name, before.live_pools()).await?
+            fence::check_holds_nothing(host, &new.name, before.live_pools()).await?
         }
         // A removed host keeps only the state of the first pool's agent.
         Change::Invite { host: new, .. } if before.removed.contains(&new.name) => {
-            check_holds_nothing(host, &new.name, before.pools.clone()).await?
+            fence::check_holds_nothing(host, &new.name, before.pools.clone()).await?
         }
         Change::AddPool { name, .. } if before.live_pool(*name).is_err() => {
             check_new_pool(host, &after, *name).await?
@@ -148,37 +147,6 @@ async fn check_is_down(host: &Daemon, name: &Name) -> anyhow::Result<()> {
     let status = Box::pin(Cluster::new(&host.layout.run).node_status()).await;
     if status.is_ok_and(|status| status.nodes.iter().any(|node| node.name == *name && node.agent.is_some())) {
         fail!(Exists, "{name} is a member, and its agent is running; a new host needs a name of its own");
-    }
-    Ok(())
-}
-
-/// A host without its agent's state could not release its former volumes, nor be fenced once it runs.
-async fn check_holds_nothing(
-    host: &Daemon,
-    name: &Name,
-    pools: BTreeMap<PoolName, Pool>,
-) -> anyhow::Result<()> {
-    for (pool, _) in pools.into_iter().filter(|(_, pool)| pool.needs_fencing()) {
-        let volumes = Box::pin(Cluster::new(host.layout.of_pool(pool).run).status())
-            .await
-            .ok()
-            .and_then(|status| status.volumes);
-        let is_held = |volume: &&Volume| {
-            volume
-                .attachments
-                .iter()
-                .map(|by| &by.node)
-                .chain(volume.owners.iter().map(Owner::node))
-                .any(|node| node == name)
-        };
-        if let Some(volume) = volumes.iter().flatten().find(is_held) {
-            fail!(
-                Busy,
-                "{name} still holds {}; make sure that its former system is off, and run csnap{} node fence {name} --fenced",
-                volume.name,
-                pool.option()
-            );
-        }
     }
     Ok(())
 }

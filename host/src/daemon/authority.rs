@@ -75,7 +75,7 @@ pub(super) async fn join(
     }
     let known = host.own_record()?;
     if known.members.contains_key(&name) || known.removed.contains(&name) {
-        fence::predecessor(host, &known, &name).await;
+        fence::predecessor(host, &known, &name).await?;
     }
     let directory = Directory::open(&trial.authority_dir)?;
     host.change(|record| {

@@ -121,6 +121,28 @@ fn the_server_of_a_removed_host_needs_no_fence_in_a_shared_pool() {
 }
 
 #[test]
+fn a_token_takes_no_volume_from_a_member_that_came_back_and_was_cut_off() {
+    let hosts = Hosts::new("stale");
+    hosts.must("n1", "cluster init --pool pool --out ca n1=10.77.0.1 n2=10.77.0.2");
+    ["n1", "n2"].into_iter().for_each(|host| hosts.install(host));
+    hosts.must("n1", "volume create v --size 4M");
+    hosts.stop(&["n2"]);
+    wait_until("n2 is down", || hosts.csnap("n1", "cluster token n2=10.77.0.3").is_ok());
+    let token = hosts.must("n1", "cluster token n2=10.77.0.3");
+    hosts.boot("n2");
+    hosts.wait_for_nodes("n1", 2);
+    let guest = Writer::start(&hosts.run_dir("n2").join("nbd.sock"), "v", 16);
+    wait_until("v is attached", || json_of(&hosts, "volume show v")["attached"][0].is_object());
+    hosts.network.cut("n2", Cut::Both);
+    wait_until("the join names the volume", || {
+        let refusal = hosts.csnap("n3", &format!("cluster join {} --root n3", token.trim())).unwrap_err();
+        refusal.contains("still holds v")
+    });
+    hosts.network.heal("n2", Cut::Both);
+    guest.stop_and_verify();
+}
+
+#[test]
 fn the_second_of_two_hosts_recovers_without_the_authority_and_the_first_joins_again() {
     let hosts = Hosts::new("recover");
     hosts.csnap("n1", "cluster init --replicated /replica --out ca n1=10.77.0.1 n2=10.77.0.2").unwrap();
