@@ -14,7 +14,11 @@ fn json_of(hosts: &Hosts, line: &str) -> Value {
 }
 
 pub(crate) fn qemu_io(hosts: &Hosts, host: &str, pool: &str, target: &str, command: &str) {
-    let uri = hosts.csnap(host, &format!("--pool-name {pool} attach {target}")).expect("it exists");
+    let mut uri = String::new();
+    // A change of the replicas restarts the agent.
+    wait_until(&format!("{host} names the export {target}"), || {
+        hosts.csnap(host, &format!("--pool-name {pool} attach {target}")).map(|said| uri = said).is_ok()
+    });
     let access = if command.starts_with("read") { "-rf" } else { "-f" };
     must("qemu-io", &[access, "raw", "-c", command, uri.trim()]);
 }
@@ -114,10 +118,13 @@ fn the_server_of_a_removed_host_needs_no_fence_in_a_shared_pool() {
     hosts.must("n1", "cluster init --pool pool --out ca n1=10.77.0.1 n2=10.77.0.2");
     ["n1", "n2"].into_iter().for_each(|host| hosts.install(host));
     hosts.wait_for_nodes("n1", 2);
+    hosts.must("n1", "volume create v --size 4M");
     hosts.must("n1", "server move n2");
     hosts.must("n1", "cluster remove n2");
-    let refusal = hosts.csnap("n1", "node fence n2 --fenced").unwrap_err();
-    assert!(refusal.contains("nothing to fence"), "{refusal}");
+    let files = || std::fs::read_dir(hosts.root("pool").join("head")).unwrap().count();
+    assert!(files() > 0);
+    hosts.must("n1", "volume delete v --now");
+    wait_until("no earlier server keeps the volume's file", || files() == 0);
 }
 
 #[test]
