@@ -83,6 +83,8 @@ pub(crate) enum Request {
     IsRevoked(Box<Certificate>),
     /// Also with a node's or a lockd's certificate. Turns the connection into a tunnel to this address; see [`relay`].
     Relay(SocketAddr),
+    /// With the same certificates. Turns the connection into the heartbeat of the tunnels.
+    Heartbeat,
     /// → Whether the host reaches this address without a relay.
     Reaches(SocketAddr),
     /// The report of the named host has changed.

@@ -5,6 +5,10 @@
 //! The client's TLS session with the target runs inside, so the relay can neither read nor forge it.
 //!
 //! No byte is lost at the switch, because in every csnap protocol the client speaks first, and it waits for the relay's answer.
+//!
+//! If a relay's process hangs, its kernel still acknowledges data and keepalives, so TCP's timeouts never end the tunnel. A client that
+//! expects answers notices that by itself. One that only sends must call [`until_hung`], which sends the line `"Heartbeat"` on a second
+//! connection, and then a byte four times a second. The thread that carries the tunnels echoes each.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,6 +38,11 @@ const OPEN_WITHIN: Duration = Duration::from_secs(1);
 /// The ends of a tunnel cannot see that its far half is dead, so the relay closes it after this much silence.
 const DEAD_AFTER: Duration = Duration::from_secs(3);
 
+const BEAT_EVERY: Duration = Duration::from_millis(250);
+
+/// A relay that echoes no heartbeat for this long has hung.
+const HUNG_AFTER: Duration = Duration::from_secs(2);
+
 /// Four TLS records in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -58,7 +67,13 @@ pub fn use_relays(list: impl Fn() -> Vec<SocketAddr> + Send + Sync + 'static) {
 pub async fn connect(target: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStream> {
     let mut direct = pin!(TcpStream::connect(target));
     let Some(tls) = tls.filter(|_| !Address::from(target).is_local()) else { return direct.await };
-    let mut relayed = pin!(through_any(target, tls));
+    let mut relayed = pin!(async {
+        let tunnel = through_any(target, tls).await?;
+        // The target may just have started. A needless tunnel would make two hosts depend on a third.
+        Some(
+            timeout(HEAD_START, TcpStream::connect(target)).await.ok().and_then(Result::ok).unwrap_or(tunnel),
+        )
+    });
     tokio::select! {
         biased;
         result = &mut direct => match result {
@@ -69,6 +84,21 @@ pub async fn connect(target: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStr
             Some(stream) => Ok(stream),
             None => direct.await,
         },
+    }
+}
+
+/// Ends when the relay of a connection to `target` has hung or gone. `peer` is the far address of its socket. Never ends if the
+/// connection is direct.
+pub async fn until_hung(peer: Option<SocketAddr>, target: SocketAddr, tls: Option<&Tls>) {
+    let (Some(relay), Some(tls)) = (peer.filter(|peer| peer.ip() != target.ip()), tls) else {
+        return std::future::pending().await;
+    };
+    let Ok(Some(mut socket)) = timeout(HUNG_AFTER, Box::pin(ask(relay, "\"Heartbeat\"", tls))).await else {
+        return;
+    };
+    while socket.write_u8(0).await.is_ok() && matches!(timeout(HUNG_AFTER, socket.read_u8()).await, Ok(Ok(_)))
+    {
+        sleep(BEAT_EVERY).await;
     }
 }
 
@@ -105,7 +135,7 @@ async fn through_any(target: SocketAddr, tls: &Tls) -> Option<TcpStream> {
         let tls = tls.clone();
         attempts.spawn(async move {
             sleep(HEAD_START * rank).await;
-            timeout(OPEN_WITHIN, through(relay, target, &tls)).await.ok()?
+            timeout(OPEN_WITHIN, ask(relay, &format!("{{\"Relay\":\"{target}\"}}"), &tls)).await.ok()?
         });
     }
     loop {
@@ -115,11 +145,12 @@ async fn through_any(target: SocketAddr, tls: &Tls) -> Option<TcpStream> {
     }
 }
 
-async fn through(relay: SocketAddr, target: SocketAddr, tls: &Tls) -> Option<TcpStream> {
+/// Returns the bare socket, once the relay has granted the request.
+async fn ask(relay: SocketAddr, request: &str, tls: &Tls) -> Option<TcpStream> {
     let socket = TcpStream::connect(relay).await.ok()?;
     socket.set_nodelay(true).ok()?;
     let (mut stream, _) = tls.connect(socket).await.ok().filter(|(_, peer)| peer.role == Role::Operator)?;
-    stream.write_all(format!("{{\"Relay\":\"{target}\"}}\n").as_bytes()).await.ok()?;
+    stream.write_all(format!("{request}\n").as_bytes()).await.ok()?;
     stream.flush().await.ok()?;
     stream.read_u8().await.ok().filter(|answer| *answer == OPENED)?;
     without_tls(stream).ok()
@@ -133,6 +164,21 @@ fn without_tls(stream: Stream) -> io::Result<TcpStream> {
     })
 }
 
+/// The relay's side of [`ask`]. The socket belongs to no runtime.
+async fn grant(mut client: Stream) -> io::Result<std::net::TcpStream> {
+    client.write_u8(OPENED).await?;
+    client.flush().await?;
+    tuned(without_tls(client)?)
+}
+
+fn tuned(stream: TcpStream) -> io::Result<std::net::TcpStream> {
+    let socket = SockRef::from(&stream);
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_user_timeout(Some(DEAD_AFTER))?;
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_AFTER / 3).with_interval(DEAD_AFTER / 3))?;
+    stream.into_std()
+}
+
 /// The relay's two sockets of one connection.
 #[derive(Debug)]
 pub struct Tunnel([std::net::TcpStream; 2]);
@@ -142,18 +188,9 @@ impl Tunnel {
     ///
     /// # Errors
     /// The target does not answer, or the client is gone.
-    pub async fn open(mut client: Stream, target: SocketAddr) -> io::Result<Self> {
+    pub async fn open(client: Stream, target: SocketAddr) -> io::Result<Self> {
         let far = timeout(OPEN_WITHIN, TcpStream::connect(target)).await??;
-        client.write_u8(OPENED).await?;
-        client.flush().await?;
-        let sockets = [without_tls(client)?.into_std()?, far.into_std()?];
-        let keepalive = TcpKeepalive::new().with_time(DEAD_AFTER / 3).with_interval(DEAD_AFTER / 3);
-        for socket in sockets.iter().map(SockRef::from) {
-            socket.set_tcp_nodelay(true)?;
-            socket.set_tcp_user_timeout(Some(DEAD_AFTER))?;
-            socket.set_tcp_keepalive(&keepalive)?;
-        }
-        Ok(Self(sockets))
+        Ok(Self([grant(client).await?, tuned(far)?]))
     }
 
     /// Copies bytes until both ends have closed. It may run on any runtime.
@@ -163,5 +200,28 @@ impl Tunnel {
     pub async fn carry(self) -> io::Result<()> {
         let [near, far] = self.0.map(TcpStream::from_std);
         copy_bidirectional_with_sizes(&mut near?, &mut far?, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
+    }
+}
+
+/// The relay's socket to a client of [`until_hung`].
+#[derive(Debug)]
+pub struct Heartbeat(std::net::TcpStream);
+
+impl Heartbeat {
+    /// Grants a request that the caller has read and permitted.
+    ///
+    /// # Errors
+    /// The client is gone.
+    pub async fn open(client: Stream) -> io::Result<Self> {
+        grant(client).await.map(Self)
+    }
+
+    /// Echoes until the client has closed. It must run on the runtime of the tunnels.
+    ///
+    /// # Errors
+    /// The socket has failed.
+    pub async fn echo(self) -> io::Result<()> {
+        let (mut beats, mut echoes) = TcpStream::from_std(self.0)?.into_split();
+        tokio::io::copy(&mut beats, &mut echoes).await.map(drop)
     }
 }

@@ -1,6 +1,7 @@
 //! One type for every stream, so that whoever speaks over it does not care which it is.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -47,6 +48,16 @@ impl Stream {
                 let (read, write) = stream.into_split();
                 (Box::new(read), Box::new(write))
             }
+        }
+    }
+
+    /// The far address of a TCP socket, which may be a [relay](crate::relay)'s.
+    #[must_use]
+    pub fn peer_address(&mut self) -> Option<SocketAddr> {
+        match self {
+            Self::Tcp(stream) => stream.peer_addr().ok(),
+            Self::Tls(stream) => stream.0.get_mut().0.socket().peer_addr().ok(),
+            Self::Unix(_) => None,
         }
     }
 

@@ -28,6 +28,9 @@ const SHOW_WITHIN: Duration = Duration::from_secs(1);
 /// Long enough for a lost SYN to be sent again.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 
+/// The kernel accepts connections for a store that is frozen.
+const GREETING_WITHIN: Duration = Duration::from_secs(10);
+
 /// Removed stores may still run, and name other members.
 const STORES_MAX: usize = 4 * REPLICAS_MAX;
 
@@ -282,8 +285,9 @@ pub struct Line(Reader, Writer);
 
 impl Line {
     pub async fn to(address: SocketAddr) -> Result<Self, Unreached> {
-        wire::connect(address, replicated::tls(), Party::Operator)
+        timeout(GREETING_WITHIN, wire::connect(address, replicated::tls(), Party::Operator))
             .await
+            .map_err(|_| Unreached::Away(format!("the store at {address} does not answer")))?
             .map(|(reader, writer)| Self(reader, writer))
     }
 

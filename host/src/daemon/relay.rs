@@ -10,7 +10,7 @@ use std::rc::Rc;
 use anyhow::Context;
 use csnap_proto::{Caller, Name};
 use csnap_transport::Stream;
-use csnap_transport::relay::Tunnel;
+use csnap_transport::relay::{Heartbeat, Tunnel};
 use tokio::runtime::{Builder, Handle};
 use tokio::task::{JoinSet, spawn_local};
 
@@ -90,6 +90,12 @@ pub(super) async fn open(
         Default::default()
     });
     tunnels.spawn_on(tunnel.carry(), &host.relay.runtime);
+    Ok(())
+}
+
+/// Answers [`Request::Heartbeat`].
+pub(super) async fn echo(host: &Daemon, client: Stream) -> anyhow::Result<()> {
+    host.relay.runtime.spawn(Heartbeat::open(client).await?.echo());
     Ok(())
 }
 

@@ -74,8 +74,10 @@ async fn serve(host: &Rc<Daemon>, socket: TcpStream, mut place: Place) -> anyhow
     };
     drop(place);
     let is_operator = caller.as_ref().is_some_and(|caller| caller.role == Role::Operator);
-    if let (Request::Relay(target), Some(caller)) = (&request, caller) {
-        return relay::open(host, stream, caller, *target).await;
+    match (&request, caller) {
+        (Request::Relay(target), Some(caller)) => return relay::open(host, stream, caller, *target).await,
+        (Request::Heartbeat, Some(_)) => return relay::echo(host, stream).await,
+        _ => {}
     }
     let answer = Box::pin(answer(host, is_operator, request)).await.map_err(Failure::from);
     timeout(CONNECT_WITHIN, wire::send(&mut stream, &answer)).await?
@@ -95,7 +97,7 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
         Request::Certificates(name) => Ok(to_value(&host.record()?.member(&name)?.certificates)?),
         Request::Offer(offered) => certificates::install(host, &offered).map(done),
         Request::Version => Ok(to_value(host.version())?),
-        Request::Relay(_) => fail!(Denied, "this request needs a certificate"),
+        Request::Relay(_) | Request::Heartbeat => fail!(Denied, "this request needs a certificate"),
         _ if !is_operator => fail!(Denied, "this request needs an operator's certificate"),
         Request::Report => Ok(to_value(host.report())?),
         Request::Reaches(target) => Ok(relay::reaches(host, target).await?.into()),

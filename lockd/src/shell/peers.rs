@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use bytes::{BufMut, BytesMut};
 use csnap_proto::Caller;
-use csnap_transport::{Stream, Tls};
+use csnap_transport::{Stream, Tls, relay};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -150,13 +150,17 @@ async fn stay_connected(
     let mut last_error = String::new();
     loop {
         let error = match reach(address, &own, tls.as_ref()).await {
-            Ok((stream, peer)) => {
+            Ok((mut stream, peer)) => {
                 outgoing.bytes.borrow_mut().clear();
                 info!("connected to the replica at {address}");
                 if events.send(Event::Peer(address, Some(peer))).await.is_err() {
                     return;
                 }
-                let ended = send_all(stream, &outgoing).await;
+                let relay_hangs = relay::until_hung(stream.peer_address(), address, tls.as_ref());
+                let ended = tokio::select! {
+                    ended = send_all(stream, &outgoing) => ended,
+                    () = relay_hangs => Err(io::Error::other("the host that relays to it does not answer")),
+                };
                 if events.send(Event::Peer(address, None)).await.is_err() {
                     return;
                 }

@@ -148,15 +148,23 @@ impl Writer {
 /// The receiving half of a connection.
 pub struct Reader {
     stream: ReadHalf,
+    peer: Option<SocketAddr>,
     decoder: Decoder,
 }
 
 impl Reader {
     /// With the sending half.
     #[must_use]
-    pub fn of(stream: Stream) -> (Self, WriteHalf) {
+    pub fn of(mut stream: Stream) -> (Self, WriteHalf) {
+        let peer = stream.peer_address();
         let (stream, writer) = stream.into_split();
-        (Self { stream, decoder: Decoder::default() }, writer)
+        (Self { stream, peer, decoder: Decoder::default() }, writer)
+    }
+
+    /// As [`Stream::peer_address`].
+    #[must_use]
+    pub fn peer_address(&self) -> Option<SocketAddr> {
+        self.peer
     }
 
     /// The next message of at most `bytes_max`, with its length. Dropping the future loses nothing.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use csnap_storage::replicated::frame::{Frames, VERSION_NEWEST};
 use csnap_storage::replicated::protocol::Party;
 use csnap_storage::replicated::wire;
-use csnap_transport::{Tls, Unreached};
+use csnap_transport::{Tls, Unreached, relay};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
@@ -117,8 +117,12 @@ async fn carry(
                     }
                     Some(())
                 };
+                let peer = reader.peer_address();
                 tokio::select! {
                     _ = write => {}
+                    () = relay::until_hung(peer, to, tls.as_ref()) => {
+                        warn!("the host that relays to the store at {to} does not answer");
+                    }
                     // It sends nothing here, so this is the connection's end.
                     _ = reader.next::<()>(0) => {}
                 }

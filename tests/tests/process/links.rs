@@ -1,16 +1,18 @@
 //! Three hosts, of which two cannot reach each other.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::cluster::wait_until;
+use super::clients::must;
+use super::cluster::{signal, wait_until};
 use super::install::Hosts;
 use super::nbd::Nbd;
 use super::writer::{Writer, ms};
 
 const HOSTS: [&str; 3] = ["n1", "n2", "n3"];
 
-/// n1 has every service that `roles` names, and loses its link to n3.
-fn guests_go_on(test: &str, pool: &str, roles: &[&str]) {
+/// n1 has every service that `roles` names.
+fn start(test: &str, pool: &str, roles: &[&str]) -> Hosts {
     let hosts = Hosts::new(test);
     hosts
         .csnap("n1", &format!("cluster init {pool} --out ca n1=10.77.0.1 n2=10.77.0.2 n3=10.77.0.3"))
@@ -23,6 +25,11 @@ fn guests_go_on(test: &str, pool: &str, roles: &[&str]) {
     for role in roles {
         wait_until("n1 leads", || hosts.csnap("n1", &format!("{role} move n1")).is_ok());
     }
+    hosts
+}
+
+/// n1 loses its link to n3.
+fn guests_go_on(hosts: &Hosts) {
     let socket = |host| hosts.run_dir(host).join("nbd.sock");
     let guests = HOSTS.map(|host| {
         hosts
@@ -67,10 +74,41 @@ fn guests_go_on(test: &str, pool: &str, roles: &[&str]) {
 
 #[test]
 fn guests_of_a_replicated_pool_go_on_with_one_link_down() {
-    guests_go_on("linkr", "--replicated /srv/replica", &["lockd", "store", "server"]);
+    guests_go_on(&start("linkr", "--replicated /srv/replica", &["lockd", "store", "server"]));
 }
 
 #[test]
 fn guests_of_a_shared_pool_go_on_with_one_link_down() {
-    guests_go_on("links", "--pool pool", &["lockd", "server"]);
+    guests_go_on(&start("links", "--pool pool", &["lockd", "server"]));
+}
+
+/// Only n1's own connections are relayed. So n1 goes on hearing n3, and its messages vanish without an error.
+#[test]
+fn the_other_two_hosts_go_on_when_their_relay_hangs() {
+    let hosts = start("linkh", "--replicated /srv/replica", &["lockd", "store", "server"]);
+    hosts.must("n1", "volume create guest --size 4M --layout thin");
+    let socket = hosts.run_dir("n1").join("nbd.sock");
+    let guest = Writer::start_paced(&socket, "guest", 1024, Duration::from_millis(10));
+
+    let chain = "add table inet cut; add chain inet cut lost { type filter hook output priority 0; }";
+    let rule = "add rule inet cut lost ip daddr 10.77.0.3 tcp dport 7000-7004 drop";
+    hosts.network.inside("n1", &["nft", &format!("{chain}; {rule}")]);
+    let n2 = hosts.network.namespace("n2");
+    let ports_to = |replica| -> BTreeSet<String> {
+        let sockets = must("ss", &["--net", &n2, "-Htn", "state", "established", "dst", replica]);
+        sockets.lines().filter_map(|line| Some(line.split_whitespace().nth(2)?.to_owned())).collect()
+    };
+    wait_until("n2 keeps a tunnel to each replica on n3, beside its own connection", || {
+        let before = ["10.77.0.3:7002", "10.77.0.3:7003"].map(|replica| (replica, ports_to(replica)));
+        std::thread::sleep(Duration::from_secs(3));
+        before.iter().all(|(replica, ports)| ports.intersection(&ports_to(replica)).count() > 1)
+    });
+
+    hosts.network.inside("n1", &["nft", "delete table inet cut"]);
+    let relay = hosts.network.processes("n2");
+    relay.iter().for_each(|pid| signal(*pid, "STOP"));
+    guest.wait_for(100);
+    wait_until("lockd takes a change", || hosts.csnap("n3", "kv put key value").is_ok());
+    relay.iter().for_each(|pid| signal(*pid, "CONT"));
+    guest.stop_and_verify();
 }
