@@ -53,7 +53,7 @@ fn a_fenced_process_that_goes_on_breaks_no_law() {
         assert!(report.failures.is_empty(), "{:?}", report.failures);
         report.tally.states.contains_key("a fenced process went on")
     };
-    let seed = std::iter::once(7).chain(1..300).find(goes_on).expect("a fenced process goes on");
+    let seed = std::iter::once(20).chain(1..300).find(goes_on).expect("a fenced process goes on");
     println!("reached by seed {seed}");
 }
 
@@ -101,7 +101,7 @@ fn flawed(flaw: Flaw) -> impl Fn(&mut Plan) + Sync {
 
 #[test]
 fn canary_answer_before_the_quorum() {
-    is_caught(1, &[Isolate], breaking(Canary::AnswerBeforeQuorum));
+    is_caught(2, &[Isolate], breaking(Canary::AnswerBeforeQuorum));
 }
 
 #[test]
@@ -111,8 +111,8 @@ fn canary_read_from_a_deposed_leader() {
 
 #[test]
 fn canary_local_read_before_its_index() {
-    is_caught_in(2, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
-    is_caught_in(3, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
+    is_caught_in(3, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
+    is_caught_in(22, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn canary_free_journal_space_before_the_main_store_is_synced() {
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
-    is_caught(34, &[Isolate, LoseDisk], |plan| {
+    is_caught(125, &[Isolate, LoseDisk], |plan| {
         breaking(Canary::VoteWhenIncomplete)(plan);
         flawed(Flaw::TrustRestored)(plan);
     });
@@ -146,7 +146,7 @@ fn canary_store_a_stale_commit_index() {
 
 #[test]
 fn canary_take_zeroed_checksums_for_holes() {
-    is_caught(41, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
+    is_caught(23, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn canary_trust_a_restored_replica() {
 
 #[test]
 fn canary_resync_waits_for_its_lost_source() {
-    is_caught(239, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
+    is_caught(521, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn canary_resync_a_block_that_could_be_repaired() {
         });
         report.tally.count("repairs of replicas that were not damaged") > 0
     };
-    let mut seeds = std::iter::once(87).chain(1..1000);
+    let mut seeds = std::iter::once(20).chain(1..1000);
     let seed = seeds.find(|seed| spreads(*seed, Some(Flaw::SpreadDamage))).expect("the canary is caught");
     println!("caught by seed {seed}");
     assert!(!spreads(seed, None), "damage spreads without the canary too");

@@ -97,6 +97,8 @@ impl Drop for Hosts {
                 eprintln!("--- {host} {daemon}\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
             }
         }
+        // A test may have failed while a host was frozen.
+        HOSTS.iter().flat_map(|(host, _)| self.network.processes(host)).for_each(|pid| signal(pid, "CONT"));
         self.stop(&HOSTS.map(|(host, _)| host));
     }
 }
