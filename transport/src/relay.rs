@@ -22,11 +22,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{Address, Stream, Tls};
 
-/// The delay before each further path is tried. The shortest connect timeout of a caller is 250 ms.
+/// The delay before each further path is tried. Callers allow 250 ms to connect, and an agent with the shortest lease 100 ms.
 const HEAD_START: Duration = Duration::from_millis(40);
 
 /// With one link down, any third host reaches the target. The others are spares.
@@ -68,11 +68,11 @@ pub async fn connect(target: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStr
     let mut direct = pin!(TcpStream::connect(target));
     let Some(tls) = tls.filter(|_| !Address::from(target).is_local()) else { return direct.await };
     let mut relayed = pin!(async {
-        let tunnel = through_any(target, tls).await?;
-        // The target may just have started. A needless tunnel would make two hosts depend on a third.
-        Some(
-            timeout(HEAD_START, TcpStream::connect(target)).await.ok().and_then(Result::ok).unwrap_or(tunnel),
-        )
+        let (tunnel, took) = through_any(target, tls).await?;
+        // The target may just have started, and a needless tunnel would make two hosts depend on a third. Opening the tunnel took
+        // four round trips, and this needs one.
+        let again = timeout(HEAD_START.min(took / 2), TcpStream::connect(target)).await;
+        Some(again.ok().and_then(Result::ok).unwrap_or(tunnel))
     });
     tokio::select! {
         biased;
@@ -90,7 +90,8 @@ pub async fn connect(target: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStr
 /// Ends when the relay of a connection to `target` has hung or gone. `peer` is the far address of its socket. Never ends if the
 /// connection is direct.
 pub async fn until_hung(peer: Option<SocketAddr>, target: SocketAddr, tls: Option<&Tls>) {
-    let (Some(relay), Some(tls)) = (peer.filter(|peer| peer.ip() != target.ip()), tls) else {
+    let is_relay = |peer: &SocketAddr| peer.ip() != target.ip() && RELAYS.get().is_some();
+    let (Some(relay), Some(tls)) = (peer.filter(is_relay), tls) else {
         return std::future::pending().await;
     };
     let Ok(Some(mut socket)) = timeout(HUNG_AFTER, Box::pin(ask(relay, "\"Heartbeat\"", tls))).await else {
@@ -120,7 +121,8 @@ async fn is_from_host(error: &io::Error, target: SocketAddr) -> bool {
     !matches!(timeout(HEAD_START, TcpStream::connect(daemon)).await, Ok(Err(_)))
 }
 
-async fn through_any(target: SocketAddr, tls: &Tls) -> Option<TcpStream> {
+/// Returns the first tunnel, and how long its relay took.
+async fn through_any(target: SocketAddr, tls: &Tls) -> Option<(TcpStream, Duration)> {
     let list = RELAYS.get()?;
     // No queue: its head would always be the caller that is about to time out.
     let _permit = loop {
@@ -135,12 +137,13 @@ async fn through_any(target: SocketAddr, tls: &Tls) -> Option<TcpStream> {
         let tls = tls.clone();
         attempts.spawn(async move {
             sleep(HEAD_START * rank).await;
-            timeout(OPEN_WITHIN, ask(relay, &format!("{{\"Relay\":\"{target}\"}}"), &tls)).await.ok()?
+            let (began, request) = (Instant::now(), format!("{{\"Relay\":\"{target}\"}}"));
+            Some((timeout(OPEN_WITHIN, ask(relay, &request, &tls)).await.ok()??, began.elapsed()))
         });
     }
     loop {
-        if let Ok(Some(stream)) = attempts.join_next().await? {
-            return Some(stream);
+        if let Ok(Some(opened)) = attempts.join_next().await? {
+            return Some(opened);
         }
     }
 }
