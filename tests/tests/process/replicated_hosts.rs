@@ -63,7 +63,7 @@ fn a_guest_survives_the_faults_of_any_one_host_and_the_loss_of_its_directory() {
     let stranger = hosts.csnap("n4", "--dir . store show --pool replicated://10.77.0.1:7003").unwrap_err();
     assert!(stranger.contains("needs a certificate"), "{stranger}");
     hosts.csnap("n4", "node priority n4 0").unwrap();
-    hosts.csnap("n2", "volume create guest --size 4M").unwrap();
+    hosts.csnap("n2", "volume create guest --size 4M --layout in-place").unwrap();
     let guest =
         Writer::start_paced(&hosts.run_dir("n4").join("nbd.sock"), "guest", 1024, Duration::from_millis(1));
 
