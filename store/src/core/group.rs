@@ -36,7 +36,8 @@ pub(super) struct Heard {
     pub(super) is_trusted: bool,
     /// How long its journal writes take. Stores of protocol version 1 do not say, and count as fast.
     pub(super) write_ticks: u64,
-    /// This replica's free space when the report came.
+    /// The least of this replica's last measurements when the report came. The report's own figure is up to one measurement old, so
+    /// space that has just been freed everywhere may still be missing from it.
     pub(super) own_free_bytes: u64,
     is_incomplete: bool,
     tick: u64,
@@ -46,6 +47,8 @@ pub(super) struct Group {
     /// The last report of each node.
     pub(super) heard: BTreeMap<Name, Heard>,
     pub(super) free_bytes: u64,
+    /// The two measurements before that.
+    free_bytes_before: [u64; 2],
     pub(super) has_ballast: bool,
     /// The space that the writes may take which it has admitted since that was measured.
     pub(super) admitted_bytes: u64,
@@ -64,6 +67,7 @@ impl Group {
         Self {
             heard: BTreeMap::new(),
             free_bytes,
+            free_bytes_before: [free_bytes; 2],
             has_ballast: true,
             admitted_bytes: 0,
             measuring_since: None,
@@ -75,6 +79,7 @@ impl Group {
     }
 
     pub(super) fn on_measured(&mut self, free_bytes: u64) {
+        self.free_bytes_before = [self.free_bytes_before[1], self.free_bytes];
         (self.free_bytes, self.admitted_bytes, self.measuring_since) = (free_bytes, 0, None);
     }
 
@@ -219,7 +224,7 @@ impl Store {
             agreed: evidence.filter(|_| is_ours).map(|evidence| evidence.agreed),
             is_trusted,
             write_ticks: evidence.map_or(0, |evidence| evidence.write_ticks),
-            own_free_bytes: self.group.free_bytes,
+            own_free_bytes: self.group.free_bytes_before.into_iter().fold(self.group.free_bytes, u64::min),
             is_incomplete: evidence.is_some_and(|evidence| evidence.is_incomplete),
             tick: self.ticks,
         };

@@ -2,6 +2,7 @@
 
 use csnap_storage::replicated::protocol::{Answer, Call, Change, Query, Refusal};
 use csnap_storage::sim::SimDisk;
+use csnap_store::core::Input;
 
 use crate::group::{Group, QUORUM, SIZES};
 
@@ -34,6 +35,24 @@ fn free_space_is_that_of_the_smallest_disk_whichever_store_is_away() {
     }
     group.leave_free_on([group.leader().unwrap()], 950 * SEGMENT);
     assert!((48..=50).contains(&free_segments(&mut group)), "what is written meanwhile must fit later");
+}
+
+#[test]
+fn space_that_was_freed_just_before_a_replica_was_lost_is_free() {
+    for ticks in 0..25 {
+        let (mut group, lost, _) = three();
+        group.leave_free(20 * SEGMENT);
+        // The replicas do not measure at the same moment.
+        for _ in 0..ticks % 10 {
+            group.give(lost, Input::Tick);
+        }
+        group.tick(50);
+        group.disks.iter().for_each(|disk| disk.set_capacity(None));
+        group.tick(ticks);
+        group.down = Some(lost);
+        group.tick(100);
+        assert!(free_segments(&mut group) > 900, "lost after {ticks} ticks");
+    }
 }
 
 #[test]
