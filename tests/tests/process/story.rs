@@ -47,14 +47,18 @@ impl Space {
     /// The snapshot was just deleted: its space comes back, in `status` and on disk.
     fn must_come_back(&self, cluster: &Cluster) {
         let deleted = Instant::now();
-        wait_until("the space is back", || used(cluster).abs_diff(self.used) * 100 <= self.used);
+        // A thin volume keeps a chunk's old content until its first write is flushed, and the guest may still make first writes.
+        let mut disk = Nbd::must_open(&cluster.socket(1), "demo");
+        wait_until("the space is back", || {
+            disk.flush() == 0 && used(cluster).abs_diff(self.used) * 100 <= self.used
+        });
         let after = used(cluster);
         // Sums of what is at rest stay with it.
         let sums_kib = self.store_kib / 1000 + 64;
         // So does ext4's index of a layer that was written at random: 12 bytes an extent, in blocks that may be half empty.
         let index_kib = if cluster.is_thin() { BLOCKS * 12 * 2 / 1024 } else { 0 };
         let usual = self.store_kib + sums_kib + index_kib;
-        wait_until("the file system has it back", || store_on_disk(cluster) <= usual);
+        wait_until("the file system has it back", || disk.flush() == 0 && store_on_disk(cluster) <= usual);
         let followed = deleted.elapsed();
         println!(
             "used bytes {} before, {} during, {after} after: {:.3} % off; du of the store {} KiB before, {} during, {} after, \
@@ -99,8 +103,6 @@ fn a_snapshot_never_changes_and_its_space_comes_back() {
     assert!(refused.contains("n1"), "names its reader: {refused}");
     drop(snapshot);
     wait_until("its reader is gone", || cluster.run(&["snapshot", "delete", "demo@a"]).status.success());
-    // What a thin volume has elsewhere by now its server hears with a flush, which this guest never asks for.
-    assert_eq!(Nbd::must_open(&socket, "demo").flush(), 0);
     space.must_come_back(&cluster);
     guest.stop_and_verify();
 }
