@@ -49,7 +49,8 @@ pub(super) async fn predecessor(host: &Daemon, record: &Record, name: &Name) -> 
         }
     };
     join_all(enforcing.into_iter().chain(shared.keys().copied()).map(fence)).await;
-    Ok(())
+    // A server that was failing over has not answered the first check.
+    check_holds_nothing(host, name, shared).await
 }
 
 /// A host without its agent's state could not release its former volumes, nor be fenced once it runs.
@@ -58,8 +59,11 @@ pub(super) async fn check_holds_nothing(
     name: &Name,
     pools: BTreeMap<PoolName, Pool>,
 ) -> anyhow::Result<()> {
-    for (pool, _) in pools.into_iter().filter(|(_, pool)| pool.needs_fencing()) {
-        if let Ok(Some(volume)) = held_volume(host, pool, name).await {
+    let shared = pools.into_iter().filter(|(_, pool)| pool.needs_fencing());
+    for (pool, held) in
+        join_all(shared.map(async |(pool, _)| (pool, held_volume(host, pool, name).await))).await
+    {
+        if let Ok(Some(volume)) = held {
             fail!(
                 Busy,
                 "{name} still holds {volume}; make sure that its former system is off, and run csnap{} node fence {name} --fenced",
