@@ -287,8 +287,7 @@ pub(crate) async fn remove(tls: &Tls, record: &Record, service: Service, old: &N
 
 pub(crate) async fn move_lead(tls: &Tls, record: &Record, service: Service, to: &Name) -> anyhow::Result<()> {
     if let Service::Store(pool) = service {
-        let leads = |survey: &Survey| survey.leader().is_some_and(|leader| leader.node == *to);
-        return store_orders::order(&stores(record, pool).await, Order::Move { node: to.clone() }, leads)
+        return store_orders::order(&stores(record, pool).await, Order::Move { node: to.clone() }, |_| false)
             .await;
     }
     let lockds = lockds(tls, record).await;

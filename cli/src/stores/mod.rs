@@ -47,8 +47,11 @@ pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::
                 .await?;
             output::done(json, &json!({ "removed": node }))
         }
-        StoreAction::Move { node, .. } => {
+        StoreAction::Move { node, at } => {
             member(&survey, &node)?;
+            if at.pool.is_none() {
+                csnap_host::commands::pools::check_move_of_lead(dir, &survey, &node)?;
+            }
             order(&stores, Order::Move { node: node.clone() }, |_| false).await?;
             output::done(json, &json!({ "leader": node }))
         }

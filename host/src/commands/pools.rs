@@ -1,8 +1,9 @@
-//! `csnap pool add`, `list` and `remove`.
+//! `csnap pool add`, `list` and `remove`, and the record's say in `csnap store move`.
 
 use std::path::Path;
 
 use csnap::internal::process::notice;
+use csnap::internal::stores::Survey;
 use csnap::internal::{PoolName, fail, pool};
 use csnap::{Cluster, Status};
 use csnap_proto::Name;
@@ -14,6 +15,8 @@ use super::{init, reach};
 use crate::core::changes::Change;
 use crate::core::record::{Phase, Pool, Record};
 use crate::core::service::Service;
+use crate::core::steps;
+use crate::groups;
 use crate::machine::{files, shared_pool};
 use crate::wire::{Overview, Request};
 
@@ -137,5 +140,20 @@ fn row(name: PoolName, status: Option<&Status>) -> Row {
         used_bytes: space.map(|space| space.used_bytes),
         free_bytes: space.and_then(|space| space.free_bytes),
         survivable_losses: status.filter(|_| space.is_some()).map(Status::survivable_losses),
+    }
+}
+
+/// Refuses a `csnap store move` that the authority would undo. The operator might stop the former leader next.
+pub fn check_move_of_lead(dir: &Path, survey: &Survey, to: &Name) -> anyhow::Result<()> {
+    let fixed = || {
+        let (record, pool) = (Local::new(dir).ok()?.record().ok()?, Cluster::new(dir).own_pool());
+        steps::fixed_leader(&record, Service::Store(pool), &groups::of_stores(survey)?)
+    };
+    match fixed().filter(|leader| leader != to) {
+        Some(leader) => fail!(
+            Invalid,
+            "{to} cannot lead: of two replicas, the one beside the only lockd leads, on {leader}; first let a third host join"
+        ),
+        None => Ok(()),
     }
 }

@@ -147,12 +147,16 @@ pub(crate) fn due(record: &Record, groups: &Groups) -> Vec<Step> {
 }
 
 /// Of two replicas only the leader votes. If it runs beside the only lockd, the other host may fail.
-fn lead_beside_lockd(record: &Record, service: Service, group: &Group) -> Option<Step> {
-    let ([lockd], Service::Store(pool)) = (&record.keepers(Service::Lockd)[..], service) else { return None };
+pub(crate) fn fixed_leader(record: &Record, service: Service, group: &Group) -> Option<Name> {
+    let [lockd] = &record.keepers(Service::Lockd)[..] else { return None };
     let is_pair = group.seats.len() == 2 && group.quorum == 1;
-    let is_due =
-        is_pair && group.leader != *lockd && group.is_ready(lockd) && record.members[lockd].keeps(service);
-    is_due.then(|| Step::Lead(pool, lockd.clone()))
+    (is_pair && group.is_ready(lockd) && record.members[lockd].keeps(service)).then(|| lockd.clone())
+}
+
+fn lead_beside_lockd(record: &Record, service: Service, group: &Group) -> Option<Step> {
+    let Service::Store(pool) = service else { return None };
+    let leader = fixed_leader(record, service, group).filter(|leader| *leader != group.leader)?;
+    Some(Step::Lead(pool, leader))
 }
 
 /// A successor may take over only some of a host's duties.

@@ -95,6 +95,10 @@ impl Store {
             // The former leader may be stopped next, so it must have lost its vote.
             (Role::Leader, _) if self.is_pair() && self.quorum() > 1 => Response::Again,
             (Role::Leader, _) => Response::Done,
+            // The pool would be left with two voters, and stop with either.
+            (Role::Follower, _) if self.has_sole_voter() && !self.is_pair() => Response::Refused(format!(
+                "{node} cannot lead until three replicas are complete; wait for that, or remove the one that is away"
+            )),
             (Role::Follower, _) if !member.is_voter => {
                 self.let_standby_vote();
                 Response::Again

@@ -23,7 +23,7 @@ impl Store {
         is_wanted && self.ticks >= self.group.hands_over_until
     }
 
-    fn has_sole_voter(&self) -> bool {
+    pub(super) fn has_sole_voter(&self) -> bool {
         self.settings.quorum == 1 && self.state.members.voters().count() == 1
     }
 

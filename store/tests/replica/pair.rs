@@ -96,6 +96,8 @@ fn the_standby_may_fail_while_a_third_replica_is_filled() {
     group.deaf = Some(2);
     group.misses = |body| matches!(body, Body::Fetched { .. });
     add(&mut group, 2);
+    order(&mut group, &Order::Move { node: name(1) });
+    assert!(matches!(group.responses.pop(), Some(Response::Refused(_))), "two of three would vote");
     group.down = Some(1);
     assert_eq!(group.create(6, "a"), None, "the leader still waits for a second copy");
     group.tick(200);
