@@ -70,6 +70,6 @@ impl Store {
 
     /// The space that further writes may take before the disk is measured again.
     pub(super) fn room_for_space(&self) -> u64 {
-        (self.usable_bytes() / SPACE_SHARES).max(self.segments(2)).saturating_sub(self.group.admitted_bytes)
+        (self.usable_bytes() / SPACE_SHARES).max(self.segments(2)).saturating_sub(self.gauge.admitted_bytes)
     }
 }

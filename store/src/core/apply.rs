@@ -241,7 +241,7 @@ impl Store {
     fn first_segment(&self, resume: u64) -> u64 {
         let (lagging, dropped) = (self.synced_everywhere(), self.raft.store().shape.dropped.0);
         let wanted = if lagging < dropped { 0 } else { self.segment_after(lagging) };
-        let may_grow = self.group.free_bytes >= self.segments(JOURNAL_GROWS_ABOVE_SEGMENTS);
+        let may_grow = self.gauge.free_bytes >= self.segments(JOURNAL_GROWS_ABOVE_SEGMENTS);
         let size = self.settings.sizes.segments.min(if may_grow { u64::MAX } else { WINDOW_SEGMENTS + 2 });
         let allowed = (self.writer.next.segment + WINDOW_SEGMENTS + 1).saturating_sub(size);
         wanted.max(allowed).min(resume).max(self.applier.head.first)

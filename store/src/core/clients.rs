@@ -163,7 +163,7 @@ impl Store {
                 room = room.saturating_sub(data.len() as u64);
                 if has_space[usize::from(*is_urgent)] {
                     space = space.saturating_sub(space_of(data));
-                    self.group.admitted_bytes += space_of(data);
+                    self.gauge.admitted_bytes += space_of(data);
                 } else {
                     *change = None;
                 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use csnap_proto::Name;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
 
+use super::gauge::Estimate;
 use super::resync::Source;
 use super::{ConnId, Life, Output, REPORT_TICKS, Store};
 use crate::ReplicaId;
@@ -36,23 +37,15 @@ pub(super) struct Heard {
     pub(super) is_trusted: bool,
     /// How long its journal writes take. Stores of protocol version 1 do not say, and count as fast.
     pub(super) write_ticks: u64,
-    /// The least of this replica's last measurements when the report came. The report's own figure is up to one measurement old, so
-    /// space that has just been freed everywhere may still be missing from it.
-    pub(super) own_free_bytes: u64,
+    pub(super) space: Estimate,
     is_incomplete: bool,
     tick: u64,
 }
 
+#[derive(Default)]
 pub(super) struct Group {
     /// The last report of each node.
     pub(super) heard: BTreeMap<Name, Heard>,
-    pub(super) free_bytes: u64,
-    /// The two measurements before that.
-    free_bytes_before: [u64; 2],
-    pub(super) has_ballast: bool,
-    /// The space that the writes may take which it has admitted since that was measured.
-    pub(super) admitted_bytes: u64,
-    pub(super) measuring_since: Option<u64>,
     /// The last agreed entry at each of the last reports, oldest first.
     agreed_before: VecDeque<u64>,
     pub(super) copied_bytes: u64,
@@ -63,26 +56,6 @@ pub(super) struct Group {
 }
 
 impl Group {
-    pub(super) fn new(free_bytes: u64) -> Self {
-        Self {
-            heard: BTreeMap::new(),
-            free_bytes,
-            free_bytes_before: [free_bytes; 2],
-            has_ballast: true,
-            admitted_bytes: 0,
-            measuring_since: None,
-            agreed_before: VecDeque::new(),
-            copied_bytes: 0,
-            hands_over_until: 0,
-            operator: None,
-        }
-    }
-
-    pub(super) fn on_measured(&mut self, free_bytes: u64) {
-        self.free_bytes_before = [self.free_bytes_before[1], self.free_bytes];
-        (self.free_bytes, self.admitted_bytes, self.measuring_since) = (free_bytes, 0, None);
-    }
-
     /// To be called every [`REPORT_TICKS`].
     pub(super) fn note_agreed(&mut self, index: u64) {
         self.agreed_before.push_back(index);
@@ -148,8 +121,8 @@ impl Store {
     }
 
     pub(super) fn report(&mut self) {
-        if self.failure.is_none() && self.life == Life::Running && self.group.measuring_since.is_none() {
-            self.group.measuring_since = Some(self.ticks);
+        if self.failure.is_none() && self.life == Life::Running && self.gauge.measuring_since.is_none() {
+            self.gauge.measuring_since = Some(self.ticks);
             self.out.push(Output::Start(Job::Measure));
         }
         // A node may have moved, so every address is tried that it is known by.
@@ -216,6 +189,7 @@ impl Store {
         let is_trusted = evidence.map_or(is_ours && group != 0, |evidence| {
             self.weigh((group, from), &node, leads.map(|(term, _)| term), evidence)
         });
+        let space = self.estimate_after(from, &replica);
         let heard = Heard {
             id: from,
             group,
@@ -224,7 +198,7 @@ impl Store {
             agreed: evidence.filter(|_| is_ours).map(|evidence| evidence.agreed),
             is_trusted,
             write_ticks: evidence.map_or(0, |evidence| evidence.write_ticks),
-            own_free_bytes: self.group.free_bytes_before.into_iter().fold(self.group.free_bytes, u64::min),
+            space,
             is_incomplete: evidence.is_some_and(|evidence| evidence.is_incomplete),
             tick: self.ticks,
         };

@@ -7,6 +7,7 @@
 //! - `clients`: changes and queries; `local_reads`: reads without the leader;
 //! - `overlay`, `reads`: what is agreed and not applied, and reads through it; `walk`: reads that skip holes; `scrub`: the monthly one;
 //! - `admission`: limits on unapplied entries; `apply`: the main store and checkpoints; `mend`, `resync`, `resume`: content from other replicas;
+//! - `gauge`: each disk's free space; `space`: the pool's;
 //! - `group`: reports, founding and membership; `doubt`: what excludes a replica; `orders`: the command line.
 
 mod admission;
@@ -15,6 +16,7 @@ mod canary;
 mod clients;
 mod consensus;
 mod doubt;
+mod gauge;
 mod group;
 mod local_reads;
 mod log;
@@ -171,6 +173,7 @@ pub struct Store {
     resync: Option<resync::Resync>,
     scrubber: scrub::Scrubber,
     group: group::Group,
+    gauge: gauge::Gauge,
 }
 
 impl Store {
@@ -201,7 +204,8 @@ impl Store {
             mender: mend::Mender::new(settings.seed),
             resync: None,
             scrubber: scrub::Scrubber::default(),
-            group: group::Group::new(free_bytes),
+            group: group::Group::default(),
+            gauge: gauge::Gauge::new(free_bytes, space::COUNTS_AGAIN_SEGMENTS * settings.sizes.segment_bytes),
             settings,
         };
         store.draw_election_timeout();
@@ -293,7 +297,7 @@ impl Store {
             self.writer.loading_since(),
             self.applier.busy_since(),
             self.reads.busy_since(),
-            self.group.measuring_since,
+            self.gauge.measuring_since,
         ];
         if jobs.into_iter().flatten().any(|since| self.ticks > since + HUNG_TICKS) {
             self.fail(format!(
@@ -341,7 +345,7 @@ impl Store {
             }
             Done::Checkpointed => self.on_checkpointed(),
             Done::Shown => self.out.push(Output::Stopped),
-            Done::Measured(free_bytes) => self.group.on_measured(free_bytes),
+            Done::Measured(free_bytes) => self.gauge.on_measured(free_bytes),
             Done::Failed(error) => {
                 // Opening the disk again finds the same damage.
                 if matches!(error, DiskError::Damaged(_)) {

@@ -264,7 +264,7 @@ impl Store {
         let weigh = |(file, bytes): &(FileId, Range<u64>)| weight(&state, *file, bytes);
         let left_bytes: u64 = first.iter().chain(&rest.left).map(weigh).sum();
         // A first copy has old data only if it was interrupted.
-        let spare_bytes = self.group.free_bytes.checked_sub(self.segments(RESERVE_SEGMENTS[0]));
+        let spare_bytes = self.gauge.free_bytes.checked_sub(self.segments(RESERVE_SEGMENTS[0]));
         let needed_bytes = if index == 0 && !is_renewal { 0 } else { ranges.iter().map(weigh).sum() };
         let (left, after_holes) =
             if Some(needed_bytes) <= spare_bytes { (first, None) } else { (ranges.into(), Some(first)) };

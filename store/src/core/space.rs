@@ -3,16 +3,25 @@
 //! A disk that another program has filled completely is the exception. It counts as a failed disk, as long as the others make a quorum.
 
 use super::Store;
-use super::group::Heard;
+use super::gauge::Estimate;
 use crate::ReplicaId;
+use crate::message::Replica;
 
 /// Writes are refused when less than so many segments are free: ordinary ones, and urgent ones. What is on its way still fits.
 pub(super) const RESERVE_SEGMENTS: [u64; 2] = [32, 8];
 
+/// An overfilled disk counts again once it has room above the reserve. Freeing a little space there must not make the pool full.
+pub(super) const COUNTS_AGAIN_SEGMENTS: u64 = RESERVE_SEGMENTS[0] + 8;
+
 impl Store {
     /// Tells it [whether its disk has the ballast](crate::disk::Disk::has_ballast). The pool's own writes stop before that is given up.
     pub fn set_has_ballast(&mut self, has_ballast: bool) {
-        self.group.has_ballast = has_ballast;
+        self.gauge.is_overfilled |= !has_ballast;
+    }
+
+    /// Tells it [what the pool's files take](crate::disk::Disk::used_bytes) on its disk.
+    pub fn set_used_bytes(&mut self, used_bytes: u64) {
+        self.gauge.used_bytes = used_bytes;
     }
 
     /// What ordinary writes may still use.
@@ -30,7 +39,7 @@ impl Store {
     pub(super) fn reported_free_bytes(&self) -> u64 {
         let has_room = |free: &u64| *free >= self.segments(RESERVE_SEGMENTS[0]);
         let is_dispensable = || self.free_bytes_of_other_voters().filter(has_room).count() >= self.quorum();
-        if !self.group.has_ballast && is_dispensable() { 0 } else { self.group.free_bytes }
+        if self.gauge.is_overfilled && is_dispensable() { 0 } else { self.gauge.free_bytes }
     }
 
     fn free_bytes_of_other_voters(&self) -> impl Iterator<Item = u64> {
@@ -40,7 +49,7 @@ impl Store {
 
     /// The space that a quorum of the running replicas has.
     fn quorum_free_bytes(&self) -> u64 {
-        let mut free = Vec::from_iter(self.free_bytes_of_other_voters().chain([self.group.free_bytes]));
+        let mut free = Vec::from_iter(self.free_bytes_of_other_voters().chain([self.gauge.free_bytes]));
         free.sort_unstable_by(|a, b| b.cmp(a));
         free[self.quorum().min(free.len()) - 1]
     }
@@ -53,17 +62,17 @@ impl Store {
         others.chain(own).fold(self.quorum_free_bytes(), u64::min)
     }
 
-    /// A replica that is away will have to take what this one has taken since, and will free what this one has freed.
     fn free_bytes_of(&self, id: ReplicaId) -> Option<u64> {
-        let heard @ Heard { replica, own_free_bytes, .. } = self.heard_of(id)?;
-        if replica.free_bytes == 0 || replica.failure.is_some() {
-            None
-        } else if self.is_well(heard.id) {
-            Some(replica.free_bytes)
-        } else {
-            let free =
-                replica.free_bytes.saturating_add(self.group.free_bytes).saturating_sub(*own_free_bytes);
-            self.group.has_ballast.then_some(free)
-        }
+        let heard = self.heard_of(id).filter(|heard| heard.replica.failure.is_none())?;
+        heard.space.free_bytes(self.is_well(id).then_some(heard.replica.free_bytes), &self.gauge)
+    }
+
+    /// To be called before the report replaces the last one.
+    pub(super) fn estimate_after(&self, id: ReplicaId, report: &Replica) -> Estimate {
+        let Some(last) = self.heard_of(id).filter(|last| last.group != 0) else {
+            return Estimate::new(report, &self.gauge);
+        };
+        let has_missed = !self.is_well(id) || last.replica.pid != report.pid || report.resync.is_some();
+        last.space.updated(report, has_missed.then_some(self.state.index), &self.gauge)
     }
 }

@@ -181,6 +181,11 @@ impl<S: VolumeStorage> Disk<S> {
         self.main.data_bytes()
     }
 
+    /// The space that the data files took when each was last synced.
+    pub fn used_bytes(&self) -> u64 {
+        self.main.used_bytes()
+    }
+
     /// Whether it has space to give up when the disk fills.
     pub fn has_ballast(&self) -> bool {
         self.has_ballast.get()

@@ -256,6 +256,7 @@ impl Daemon {
     fn settle(&mut self) -> bool {
         if let Some(disk) = &self.disk {
             self.store.set_has_ballast(disk.has_ballast());
+            self.store.set_used_bytes(disk.used_bytes());
         }
         for output in self.store.settle() {
             match output {

@@ -116,6 +116,7 @@ impl Group {
                 continue;
             }
             store.set_has_ballast(disk.has_ballast());
+            store.set_used_bytes(disk.used_bytes());
             store.take_in(input);
             for output in store.settle() {
                 match output {

@@ -1,6 +1,6 @@
 //! Disks of different sizes.
 
-use csnap_storage::replicated::protocol::{Answer, Call, Change, Query, Refusal};
+use csnap_storage::replicated::protocol::{Answer, Call, Change, FileId, Query, Refusal};
 use csnap_storage::sim::SimDisk;
 use csnap_store::core::Input;
 
@@ -13,6 +13,27 @@ fn free_segments(group: &mut Group) -> u64 {
         panic!("it does not say")
     };
     bytes / SEGMENT
+}
+
+fn assert_stays_free(group: &mut Group, segments: u64) {
+    for tick in 0..200 {
+        group.tick(1);
+        assert!(free_segments(group) >= segments, "after {tick} ticks");
+    }
+}
+
+fn write(group: &mut Group, file: FileId, segments: u64) {
+    for offset in (0..segments * SEGMENT).step_by(4096) {
+        group.write_block(file, offset, 1);
+        group.tick(2);
+    }
+    group.tick(100);
+}
+
+fn fill(group: &mut Group, segments: u64) -> FileId {
+    let file = group.new_file();
+    write(group, file, segments);
+    file
 }
 
 /// With the seats of the followers.
@@ -33,8 +54,42 @@ fn free_space_is_that_of_the_smallest_disk_whichever_store_is_away() {
         group.tick(100);
         assert!((99..=100).contains(&free_segments(&mut group)), "without {away:?}");
     }
-    group.leave_free_on([group.leader().unwrap()], 950 * SEGMENT);
-    assert!((48..=50).contains(&free_segments(&mut group)), "what is written meanwhile must fit later");
+    fill(&mut group, 50);
+    assert!((40..=50).contains(&free_segments(&mut group)), "what is written meanwhile must fit later");
+}
+
+#[test]
+fn other_files_on_the_leaders_disk_are_not_charged_to_an_absent_replica() {
+    let (mut group, small, _) = three();
+    let file = fill(&mut group, 10);
+    group.leave_free_on([small], 132 * SEGMENT);
+    group.down = Some(small);
+    group.tick(100);
+    for _ in 0..4 {
+        write(&mut group, file, 10);
+        let other = fill(&mut group, 10);
+        group.must(Change::SetLen { file: other, len: 0 });
+    }
+    group.leave_free_on(group.leader(), 500 * SEGMENT);
+    group.tick(100);
+    assert!((90..=100).contains(&free_segments(&mut group)));
+}
+
+#[test]
+fn a_replica_that_returns_does_not_fill_the_pool_with_what_was_deleted_meanwhile() {
+    let (mut group, lost, _) = three();
+    let file = fill(&mut group, 60);
+    group.leave_free(20 * SEGMENT);
+    group.tick(50);
+    group.down = Some(lost);
+    group.tick(100);
+    assert_eq!(free_segments(&mut group), 0);
+    group.must(Change::SetLen { file, len: 0 });
+    group.tick(100);
+    group.down = None;
+    assert_stays_free(&mut group, 40);
+    group.leave_free_on([lost], 20 * SEGMENT);
+    assert_eq!(free_segments(&mut group), 0, "its own figure counts again");
 }
 
 #[test]
@@ -72,6 +127,33 @@ fn one_disk_that_something_else_has_filled_does_not_fill_the_pool() {
         group.leave_free_on(if is_leader { group.leader() } else { Some(follower) }, 0);
         assert!(free_segments(&mut group) > 900);
     }
+}
+
+#[test]
+fn freeing_some_space_on_such_a_disk_does_not_fill_the_pool() {
+    let (mut group, full, _) = three();
+    group.leave_free_on([full], 0);
+    group.leave_free_on([full], 40 * SEGMENT);
+    assert!(group.stores[full].0.has_ballast());
+    assert_stays_free(&mut group, 900);
+    group.power_cycle(full, 1);
+    assert_stays_free(&mut group, 900);
+    group.leave_free_on([full], 132 * SEGMENT);
+    assert!((99..=100).contains(&free_segments(&mut group)), "it counts again");
+}
+
+#[test]
+fn restarting_the_store_of_such_a_disk_does_not_fill_the_pool() {
+    let (mut group, full, other) = three();
+    group.leave_free_on([full], 0);
+    group.down = Some(full);
+    group.tick(100);
+    group.power_cycle(full, 1);
+    (group.down, group.cut) = (None, [vec![full], vec![other]]);
+    group.tick(10);
+    assert!(free_segments(&mut group) > 900, "before it has heard both others");
+    group.cut = Default::default();
+    assert_stays_free(&mut group, 900);
 }
 
 #[test]

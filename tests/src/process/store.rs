@@ -106,6 +106,7 @@ impl StoreProc {
         };
         let Some((disk, store)) = &mut self.running else { return };
         store.set_has_ballast(disk.has_ballast());
+        store.set_used_bytes(disk.used_bytes());
         // For some stores a month passes in under three seconds, so that they scrub themselves.
         if self.id.0.is_multiple_of(4) {
             store.set_time(sim.now());

@@ -1,6 +1,6 @@
 //! The main store: each file's content, and beside it a checksum for each block.
 //!
-//! This file opens, syncs and removes files; `change` writes them, `read` reads them, and `sums` keeps their checksums.
+//! This file opens, syncs and removes files; `change` writes them, `read` reads them, `sums` keeps their checksums, and `usage` measures them.
 //!
 //! Invariants:
 //! - [`Written`] alone says where a file has data. A hole, a short file or a zeroed checksum inside a written region is damage;
@@ -10,6 +10,7 @@
 mod change;
 mod read;
 mod sums;
+mod usage;
 
 use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +46,7 @@ const NAME_CHECKS_MAX: usize = 64;
 /// A list holds at most one checksum for so many bytes of a segment, so that the small files of a simulation get pages too.
 const SEGMENT_BYTES_PER_LISTED: u64 = 16 << 10;
 
-/// So many files are checked at once at a start.
+/// So many files are checked or measured at once.
 const CHECKS_MAX: usize = 32;
 
 const DAMAGED: DiskError = DiskError::Damaged("a file of the main store");
@@ -76,6 +77,7 @@ struct Inner<F> {
     /// The files in which a read has met a bad sector since their last repair.
     unreadable: BTreeMap<FileId, StorageError>,
     syncs: Syncs,
+    usage: usage::Usage,
 }
 
 /// The kernel reports an error to only one of two syncs of a file, so a checkpoint also depends on those that changes make by themselves.
@@ -146,6 +148,7 @@ impl<S: VolumeStorage> Main<S> {
             patched_bytes: 0,
             unreadable: BTreeMap::new(),
             syncs: Syncs::default(),
+            usage: usage::Usage::default(),
         };
         let listed_max = len_of(0..sizes.segment_bytes / SEGMENT_BYTES_PER_LISTED).min(LISTED_MAX);
         Self { storage, id, listed_max, inner: RefCell::new(inner) }
@@ -167,11 +170,14 @@ impl<S: VolumeStorage> Main<S> {
         self.written().form(file, region).is_some()
     }
 
-    /// The files that are missing, or older than the checkpoint knows them.
+    /// The files that are missing, or older than the checkpoint knows them. It also measures every file.
     pub(super) async fn damaged_files(&self) -> Result<Vec<FileId>> {
         let (files, mut damaged) = (Vec::from_iter(self.written().files.keys().copied()), Vec::new());
         let check = async |file: &FileId| match self.pair(*file).await? {
-            Some(pair) => self.check_stamp(&pair).await,
+            Some(pair) => {
+                self.measure(&pair).await;
+                self.check_stamp(&pair).await
+            }
             None => Ok(()),
         };
         for files in files.chunks(CHECKS_MAX) {
@@ -305,6 +311,9 @@ impl<S: VolumeStorage> Main<S> {
         self.sync_files(files.cloned().collect()).await?;
         sync_dir(&self.storage, &private(FILES)).await?;
         sync_dir(&self.storage, &private(SUMS)).await?;
+        for files in dirty.chunks(CHECKS_MAX) {
+            join_all(files.iter().map(|(_, pair)| self.measure(pair))).await;
+        }
         let still = &mut self.inner.borrow_mut().dirty;
         for (clock, pair) in dirty {
             if still.get(&pair.id) == Some(&clock) {
@@ -397,6 +406,7 @@ impl<S: VolumeStorage> Main<S> {
             inner.pairs.remove(&file);
             inner.dirty.remove(&file);
             inner.unreadable.remove(&file);
+            inner.usage.remove(file);
             inner.removed.insert(file);
         }
         self.cut_short(&pair).await

@@ -174,12 +174,4 @@ impl<S: VolumeStorage> Main<S> {
         }
         Ok(found)
     }
-
-    /// The space that a file takes with its checksums. The block of the stamp is left out, so that an empty file takes none.
-    pub(in crate::disk) async fn allocated_bytes(&self, file: FileId) -> Result<u64> {
-        let Some(pair) = self.pair(file).await? else { return Ok(0) };
-        let (data, sums) =
-            (self.storage.stat_file(&pair.data).await?, self.storage.stat_file(&pair.sums).await?);
-        Ok(data.allocated_bytes + sums.allocated_bytes.saturating_sub(BLOCK))
-    }
 }

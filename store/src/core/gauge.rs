@@ -1,0 +1,99 @@
+//! What a replica knows of free space: its own by measurement, and that of the others by their reports.
+//!
+//! A report is *current* if its replica has applied what this one has. The figure of a replica that is away or catching up is not, so
+//! its last current report is carried forward by what has happened to this disk since.
+
+use crate::message::Replica;
+
+/// A report can lack what has happened during so many measurements before it.
+const REPORT_LAG: usize = 2;
+
+/// This replica's disk.
+pub(super) struct Gauge {
+    pub(super) free_bytes: u64,
+    free_bytes_before: [u64; REPORT_LAG],
+    /// What the pool's files take. Other files may share the disk.
+    pub(super) used_bytes: u64,
+    /// The space that the writes may take which the leader has admitted since the last measurement.
+    pub(super) admitted_bytes: u64,
+    pub(super) measuring_since: Option<u64>,
+    /// The disk has given up its ballast, and has not had `counts_again_bytes` free since.
+    pub(super) is_overfilled: bool,
+    counts_again_bytes: u64,
+}
+
+impl Gauge {
+    pub(super) fn new(free_bytes: u64, counts_again_bytes: u64) -> Self {
+        Self {
+            free_bytes,
+            free_bytes_before: [free_bytes; REPORT_LAG],
+            used_bytes: 0,
+            admitted_bytes: 0,
+            measuring_since: None,
+            is_overfilled: false,
+            counts_again_bytes,
+        }
+    }
+
+    pub(super) fn on_measured(&mut self, free_bytes: u64) {
+        self.free_bytes_before.rotate_right(1);
+        self.free_bytes_before[0] = self.free_bytes;
+        (self.free_bytes, self.admitted_bytes, self.measuring_since) = (free_bytes, 0, None);
+        self.is_overfilled &= free_bytes < self.counts_again_bytes;
+    }
+}
+
+/// Another replica's disk.
+#[derive(Clone, Copy)]
+pub(super) struct Estimate {
+    /// By the last current report.
+    free_bytes: u64,
+    /// This replica's figures at that report. The free space is the least of the last measurements, because the report may lack
+    /// space that has just been freed everywhere.
+    own_free_bytes: u64,
+    own_used_bytes: u64,
+    /// As [`Gauge::is_overfilled`], which the other replica forgets when it restarts.
+    is_overfilled: bool,
+    /// While the replica catches up: the entry that it must sync, and the reports that must follow.
+    awaited: Option<(u64, usize)>,
+}
+
+impl Estimate {
+    /// Takes a report for current.
+    pub(super) fn new(report: &Replica, own: &Gauge) -> Self {
+        Self {
+            free_bytes: report.free_bytes,
+            own_free_bytes: own.free_bytes_before.into_iter().fold(own.free_bytes, u64::min),
+            own_used_bytes: own.used_bytes,
+            is_overfilled: report.free_bytes == 0,
+            awaited: None,
+        }
+    }
+
+    /// Takes in a further report. A replica that has just returned or is resyncing may lack the entries up to `missed`.
+    pub(super) fn updated(self, report: &Replica, missed: Option<u64>, own: &Gauge) -> Self {
+        let awaited = match (missed, self.awaited) {
+            (Some(index), _) => Some((index, REPORT_LAG)),
+            (None, None | Some((_, 0))) => None,
+            (None, Some((index, reports))) => Some((index, reports - usize::from(report.synced >= index))),
+        };
+        let is_overfilled =
+            report.free_bytes == 0 || self.is_overfilled && report.free_bytes < own.counts_again_bytes;
+        let basis = if awaited.is_none() || self.is_overfilled { Self::new(report, own) } else { self };
+        Self { is_overfilled, awaited, ..basis }
+    }
+
+    /// What the disk has free once the replica has caught up, unless it is overfilled. `reported` is its own figure, unless it is away.
+    pub(super) fn free_bytes(&self, reported: Option<u64>, own: &Gauge) -> Option<u64> {
+        if self.is_overfilled {
+            return None;
+        }
+        if reported.is_some() && self.awaited.is_none() {
+            return reported;
+        }
+        // Each figure can be too low: by other files on this disk, until the next checkpoint, and by missed deletions.
+        let by_free = self.free_bytes.saturating_add(own.free_bytes).saturating_sub(self.own_free_bytes);
+        let by_used = self.free_bytes.saturating_add(self.own_used_bytes).saturating_sub(own.used_bytes);
+        Some(by_free.max(by_used)).max(reported)
+    }
+}
