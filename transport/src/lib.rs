@@ -59,6 +59,9 @@ mod strangers;
 #[cfg(feature = "shell")]
 mod stream;
 #[cfg(feature = "shell")]
+#[doc(hidden)]
+pub mod tcp;
+#[cfg(feature = "shell")]
 mod tls;
 #[cfg(feature = "shell")]
 mod trust;

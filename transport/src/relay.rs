@@ -17,14 +17,13 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use csnap_proto::Role;
-use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{Address, Stream, Tls};
+use crate::{Address, Stream, Tls, tcp};
 
 /// The delay before each further path is tried. Callers allow 250 ms to connect, and an agent with the shortest lease 100 ms.
 const HEAD_START: Duration = Duration::from_millis(40);
@@ -175,10 +174,7 @@ async fn grant(mut client: Stream) -> io::Result<std::net::TcpStream> {
 }
 
 fn tuned(stream: TcpStream) -> io::Result<std::net::TcpStream> {
-    let socket = SockRef::from(&stream);
-    socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_user_timeout(Some(DEAD_AFTER))?;
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_AFTER / 3).with_interval(DEAD_AFTER / 3))?;
+    tcp::tune(&stream, DEAD_AFTER)?;
     stream.into_std()
 }
 

@@ -12,7 +12,6 @@ use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{Frame, InstanceId, Name, RequestId, Sequence, Term};
 use csnap_transport::{Stream, Tls, frames, relay};
-use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
 use super::dialer::Dialer;
@@ -25,18 +24,10 @@ const PROBE_WITHIN: Duration = Duration::from_millis(250);
 /// Data that a peer leaves unacknowledged this long breaks the connection: its node is gone.
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A silent connection is checked after this long, and then as often.
-const KEEPALIVE: Duration = Duration::from_secs(2);
-
 /// Connects with the options that every stream of csnap has.
 pub(super) async fn connect(address: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStream> {
     let stream = relay::connect(address, tls).await?;
-    let socket = SockRef::from(&stream);
-    socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(
-        &TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE).with_retries(3),
-    )?;
-    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
+    csnap_transport::tcp::tune(&stream, USER_TIMEOUT)?;
     Ok(stream)
 }
 

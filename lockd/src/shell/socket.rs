@@ -7,14 +7,11 @@ use std::time::Duration;
 use csnap_proto::{Role, Time};
 use csnap_transport::listener::{self, Also};
 use csnap_transport::{Address, Stream, Tls, Unreached, relay};
-use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 
 /// Data that a peer leaves unacknowledged this long breaks the connection. Its session survives that.
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A silent connection is checked after this long, and then as often.
-const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// Connections that the kernel keeps for us while we are busy: every agent at once, twice.
 const BACKLOG: i32 = 512;
@@ -67,9 +64,5 @@ async fn connect(address: SocketAddr, tls: Option<&Tls>) -> io::Result<TcpStream
 
 /// Small messages leave at once, and a peer that is gone is noticed.
 pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
-    let socket = SockRef::from(stream);
-    socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-    socket
-        .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE).with_retries(3))
+    csnap_transport::tcp::tune(stream, USER_TIMEOUT)
 }

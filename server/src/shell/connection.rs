@@ -16,7 +16,7 @@ use csnap_proto::limits::{FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_transport::handshake::{self, Admitted, Credentials};
 use csnap_transport::{ReadHalf, Stream, Unreached, WriteHalf, frames};
-use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
@@ -73,7 +73,7 @@ impl Connection {
         closings: Rc<Closings>,
         open: Rc<()>,
     ) -> std::io::Result<Self> {
-        tune(&stream)?;
+        csnap_transport::tcp::tune(&stream, USER_TIMEOUT)?;
         let outgoing = Rc::new(Outgoing {
             bytes: RefCell::default(),
             changed: Notify::new(),
@@ -144,14 +144,6 @@ impl Drop for Connection {
         self.outgoing.ending.set(true);
         self.outgoing.changed.notify_one();
     }
-}
-
-fn tune(stream: &TcpStream) -> std::io::Result<()> {
-    let socket = socket2::SockRef::from(stream);
-    socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-    socket
-        .set_tcp_keepalive(&TcpKeepalive::new().with_time(USER_TIMEOUT).with_interval(Duration::from_secs(2)))
 }
 
 /// The socket comes when the handshake is over.

@@ -10,8 +10,7 @@ use csnap_storage::replicated::frame::Frames;
 use csnap_storage::replicated::protocol::{Call, Hello, PIECE_BYTES, Party, Reply, Request, VERSION};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_transport::users::LocalPeer;
-use csnap_transport::{Complaints, Hall, Stream, Tls};
-use rustix::net::sockopt;
+use csnap_transport::{Complaints, Hall, Stream, Tls, tcp};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::spawn_local;
@@ -23,7 +22,8 @@ use crate::message::{Envelope, Order, Response};
 
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 
-const KEEPALIVE: Duration = Duration::from_secs(10);
+/// The store never writes to another store's connection. Only keepalives show that its host is gone.
+const DEAD_AFTER: Duration = Duration::from_secs(90);
 
 /// A client that takes no reply for this long is dropped, so that its share of the memory returns.
 const WRITE_WITHIN: Duration = Duration::from_secs(2);
@@ -130,7 +130,7 @@ impl Door {
         &self,
         stream: TcpStream,
     ) -> Result<Option<(Party, Option<Caller>, Reader, Writer)>, String> {
-        if tune(&stream).is_err() || !matches!(stream.peek(&mut [0]).await, Ok(1)) {
+        if tcp::tune(&stream, DEAD_AFTER).is_err() || !matches!(stream.peek(&mut [0]).await, Ok(1)) {
             return Ok(None);
         }
         let (stream, caller, is_trusted) = match &self.tls {
@@ -242,14 +242,6 @@ impl Door {
             }
         }
     }
-}
-
-/// The store never writes to another store's connection. Only keepalives show that its host is gone.
-fn tune(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE)?;
-    Ok(sockopt::set_tcp_keepintvl(stream, KEEPALIVE)?)
 }
 
 async fn take(memory: &Arc<Semaphore>, bytes: usize) -> Memory {
