@@ -11,7 +11,7 @@
 //! - `Stream`, `Tls`, `unix` (feature `shell`): the streams; `free_port`: where a listener can come back to;
 //! - `handshake`: how a connection to a server is authenticated; `users`: who is at the other end of loopback TCP;
 //! - `listener`: a client's check of the user who listens on a loopback port;
-//! - `relay`: connections through a third host;
+//! - `relay`: connections through a third host; `rendezvous`: a unix socket in place of TCP within a host;
 //! - `frames`: messages on a stream;
 //! - `issue` (feature `issue`): makes certificates; `certificate`: reads them from text.
 //!
@@ -50,6 +50,9 @@ mod pem;
 mod port;
 #[cfg(feature = "shell")]
 pub mod relay;
+#[cfg(feature = "shell")]
+#[doc(hidden)]
+pub mod rendezvous;
 #[cfg(feature = "shell")]
 mod revocation;
 #[cfg(feature = "shell")]

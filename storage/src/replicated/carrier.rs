@@ -185,6 +185,11 @@ impl Carrier {
     }
 
     async fn dial(&self, address: SocketAddr) -> Option<(Reader, Writer)> {
+        if self.session.is_local()
+            && let Ok(halves) = wire::connect(address, tls(), Party::LocalClient(self.session.id())).await
+        {
+            return Some(halves);
+        }
         match wire::connect(address, tls(), Party::Client(self.session.id())).await {
             Ok((_, writer)) if writer.version() < 3 && self.session.is_local() => None,
             Ok(halves) => Some(halves),

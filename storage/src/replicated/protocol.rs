@@ -54,6 +54,8 @@ pub enum Party {
     Peer,
     /// The command line.
     Operator,
+    /// A client on the store's host. After the greetings, its [`Request`]s go over a unix socket. Older stores hang up.
+    LocalClient(SessionId),
 }
 
 /// The answer to a [`Hello`]. The error is one line for people.

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use csnap_proto::Role;
+use csnap_transport::rendezvous::{Rendezvous, Ticket};
 use csnap_transport::{ReadHalf, Stream, Tls, Unreached, WriteHalf, listener, relay};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::UnixStream;
 
 pub use super::frame::encode;
 use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, Frames, VERSION_NEWEST};
@@ -148,6 +150,8 @@ impl Writer {
 /// The receiving half of a connection.
 pub struct Reader {
     stream: ReadHalf,
+    /// See [`switch_to`].
+    first: Option<(ReadHalf, WriteHalf)>,
     peer: Option<SocketAddr>,
     decoder: Decoder,
 }
@@ -158,7 +162,7 @@ impl Reader {
     pub fn of(mut stream: Stream) -> (Self, WriteHalf) {
         let peer = stream.peer_address();
         let (stream, writer) = stream.into_split();
-        (Self { stream, peer, decoder: Decoder::default() }, writer)
+        (Self { stream, first: None, peer, decoder: Decoder::default() }, writer)
     }
 
     /// As [`Stream::peer_address`].
@@ -190,7 +194,11 @@ impl Reader {
             {
                 return Ok(found);
             }
-            if self.stream.read_buf(self.decoder.room()).await? == 0 {
+            let count = tokio::select! {
+                Some(_) = async { Some(self.first.as_mut()?.0.read_u8().await) } => 0,
+                count = self.stream.read_buf(self.decoder.room()) => count?,
+            };
+            if count == 0 {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection"));
             }
         }
@@ -209,7 +217,20 @@ pub async fn accept(
     let (hello, version): (Hello, _) = reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
     let welcome = judge(hello);
     let _ = write(&mut stream, &frame::greeting(&welcome, version)).await;
-    Ok(welcome.map(|()| (hello.party, reader, Writer::new(stream, version))))
+    let mut writer = Writer::new(stream, version);
+    if welcome.is_ok() && matches!(hello.party, Party::LocalClient(_)) {
+        let rendezvous = Rendezvous::new()?;
+        writer.send(&rendezvous.ticket).await?;
+        switch_to(rendezvous.accept().await?, &mut reader, &mut writer);
+    }
+    Ok(welcome.map(|()| (hello.party, reader, writer)))
+}
+
+/// Goes on over a unix socket. The first connection stays open and silent, so that revoking a certificate still ends both.
+fn switch_to(socket: UnixStream, reader: &mut Reader, writer: &mut Writer) {
+    let (read, write) = Stream::Unix(socket).into_split();
+    reader.first =
+        Some((std::mem::replace(&mut reader.stream, read), std::mem::replace(&mut writer.stream, write)));
 }
 
 /// Connects to a store, and says hello. The caller bounds the time.
@@ -264,5 +285,10 @@ async fn connect_in(
     let (welcome, version): (Welcome, _) =
         reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
     welcome.map_err(Unreached::Refused)?;
-    Ok((reader, Writer::new(stream, version)))
+    let mut writer = Writer::new(stream, version);
+    if matches!(party, Party::LocalClient(_)) {
+        let (ticket, _): (Ticket, _) = reader.next(GREETING_BYTES_MAX).await?;
+        switch_to(ticket.connect().await?, &mut reader, &mut writer);
+    }
+    Ok((reader, writer))
 }

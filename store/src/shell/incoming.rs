@@ -182,7 +182,7 @@ impl Door {
             .await;
         let read = async {
             match party {
-                Party::Client(session) => {
+                Party::Client(session) | Party::LocalClient(session) => {
                     self.tell(Input::Client { conn, session }, None).await;
                     self.read_client(conn, reader).await
                 }

@@ -561,6 +561,11 @@ fn a_guest_reads_without_the_other_hosts_and_without_its_own_replica() {
             is_answered
         })
     });
+    wait_until("local reads use a unix socket", || {
+        assert_eq!(guest.read(0, 4096), Ok(vec![byte; 4096]));
+        let sockets = super::clients::must("ss", &["-xp"]);
+        sockets.lines().any(|line| line.contains("@csnap-") && line.contains(&format!("pid={},", pids[0])))
+    });
     signal(pids[0], "STOP");
     assert_eq!(guest.write(0, &[!byte; 4096]), 0);
     assert_eq!(guest.read(0, 4096), Ok(vec![!byte; 4096]));
