@@ -51,6 +51,7 @@ mod writes;
 
 pub use api::*;
 pub use canary::{Canaries, Canary};
+pub use layers::ChunksAhead;
 pub use unique::UniqueCache;
 
 use ahead::Logs;

@@ -7,16 +7,19 @@ use bytes::Bytes;
 use csnap_proto::message::volume::{Base, Place};
 use csnap_proto::{ChunkRange, Layer};
 use csnap_storage::{AlignedBuffer, VolumeStorage};
-use futures_util::future::join;
+use futures_util::future::join_all;
 
 use super::cache::FileId;
 use super::layer::ActiveLayer;
 use super::merge::{self, Span};
 use super::{BlockRun, DataFile, Files, as_len, padded};
-use crate::core::{Carry, Content, IoFailure, IoOp};
+use crate::core::{Carry, ChunksAhead, Content, IoFailure, IoOp};
 
 /// Runs that are looked for in one place: as many as one NBD reply has.
 pub(crate) const RUNS_MAX: usize = 4096;
+
+/// The reads that one copy-up has in flight.
+const COPY_READS_MAX: usize = 16;
 
 /// What I/O needs besides the pool: a clone's in-place parent, which is read through the server, and this host's redo file.
 pub trait Host {
@@ -56,6 +59,8 @@ pub struct Job<S: VolumeStorage> {
     op: IoOp,
     /// The buffer of its request, if it writes one.
     data: Bytes,
+    /// What a copy-up copies after the places that `op` names.
+    ahead: Vec<Carry>,
     /// `None` if the head was not open yet.
     target: Option<Result<Target<S>, IoFailure>>,
     pub(super) span: Option<Arc<Span>>,
@@ -65,6 +70,15 @@ impl<S: VolumeStorage> Job<S> {
     /// What it does.
     pub fn op(&self) -> IoOp {
         self.op
+    }
+
+    /// Adds what [`ClientCore::take_chunks_ahead`](crate::core::ClientCore::take_chunks_ahead) has returned for this I/O.
+    #[must_use]
+    pub fn copying(mut self, ahead: ChunksAhead) -> Self {
+        if let IoOp::Raise { range, .. } = &mut self.op {
+            range.count += ahead.count;
+        }
+        Self { ahead: ahead.runs, ..self }
     }
 }
 
@@ -76,7 +90,7 @@ enum Target<S: VolumeStorage> {
 impl<S: VolumeStorage> Files<S> {
     /// Call this in the order of the core's outputs, so that a later [`Self::set_layer`] does not affect the I/O.
     pub fn job(&self, op: IoOp, data: Bytes) -> Job<S> {
-        Job { op, data, target: self.target(), span: None }
+        Job { op, data, ahead: Vec::new(), target: self.target(), span: None }
     }
 
     fn target(&self) -> Option<Result<Target<S>, IoFailure>> {
@@ -100,7 +114,7 @@ impl<S: VolumeStorage> Files<S> {
     /// # Errors
     /// The pool is full, the storage failed, or the data is damaged.
     pub async fn perform(&self, job: Job<S>, host: &impl Host) -> Result<Found, IoFailure> {
-        let Job { op, data, mut target, span } = job;
+        let Job { op, data, ahead, mut target, span } = job;
         let span = span.as_deref();
         if target.is_none() {
             self.is_settled.wait().await;
@@ -130,7 +144,7 @@ impl<S: VolumeStorage> Files<S> {
                 Found::Runs(Box::pin(self.runs(target, place, offset..offset + len, host)).await?)
             }
             _ => {
-                Box::pin(self.change(target, op, data, host)).await?;
+                Box::pin(self.change(target, op, data, ahead, host)).await?;
                 Found::Nothing
             }
         })
@@ -141,6 +155,7 @@ impl<S: VolumeStorage> Files<S> {
         target: &Target<S>,
         op: IoOp,
         data: Bytes,
+        ahead: Vec<Carry>,
         host: &impl Host,
     ) -> Result<(), IoFailure> {
         match op {
@@ -165,6 +180,7 @@ impl<S: VolumeStorage> Files<S> {
                     offset..offset + len,
                     (content, new),
                     [before, after],
+                    ahead,
                     host,
                 )
                 .await?;
@@ -185,52 +201,54 @@ impl<S: VolumeStorage> Files<S> {
         self.closed.get(id).await?.read(span, offset, as_len(len)).await
     }
 
-    /// Writes `bytes` of a thin volume, together with the rest of their first and last chunk.
+    /// Writes `bytes` of a thin volume, together with the rest of their first and last chunk, and with chunks ahead.
     async fn copy_up(
         &self,
         layer: &DataFile<S>,
         bytes: Range<u64>,
         (content, new): (Content, Bytes),
         [before, after]: [Carry; 2],
+        ahead: Vec<Carry>,
         host: &impl Host,
     ) -> Result<(), IoFailure> {
         let start = bytes.start - before.len;
-        let (head, tail) = match before.len + after.len {
-            0 => (Ok(Bytes::new()), Ok(Bytes::new())),
-            _ => {
-                Box::pin(join(self.read_rest(before, start, host), self.read_rest(after, bytes.end, host)))
-                    .await
+        let (mut rests, mut end) = (Vec::from_iter((before.len > 0).then_some((start, before))), bytes.end);
+        for rest in [after].into_iter().chain(ahead).filter(|rest| rest.len > 0) {
+            rests.push((end, rest));
+            end += rest.len;
+        }
+        let mut parts = Vec::new();
+        for rests in rests.chunks(COPY_READS_MAX) {
+            let read =
+                join_all(rests.iter().map(|(offset, rest)| self.read_rest(*rest, *offset, host))).await;
+            for ((offset, rest), part) in rests.iter().zip(read) {
+                parts.push((*offset, padded(part?, as_len(rest.len))));
             }
-        };
-        let (head, tail) = (head?, tail?);
+        }
         match content {
-            Content::Data if head.is_empty() && tail.is_empty() => layer.write(start, new).await,
+            Content::Data if parts.is_empty() => layer.write(start, new).await,
             Content::Data => {
-                let mut whole = AlignedBuffer::recycled(head.len() + new.len() + tail.len());
-                let mut rest = whole.as_mut_slice();
-                for part in [head, new, tail] {
-                    rest.split_off_mut(..part.len()).expect("it has room for all").copy_from_slice(&part);
+                let mut whole = AlignedBuffer::recycled(as_len(end - start));
+                for (offset, part) in parts.into_iter().chain([(bytes.start, new)]) {
+                    whole.as_mut_slice()[as_len(offset - start)..][..part.len()].copy_from_slice(&part);
                 }
                 layer.write(start, whole.freeze()).await
             }
             Content::Zeros { may_punch } => {
-                for (offset, rest) in [(start, head), (bytes.end, tail)] {
-                    if !rest.is_empty() {
-                        layer.write(offset, rest).await?;
-                    }
+                for (offset, part) in parts {
+                    layer.write(offset, part).await?;
                 }
                 Box::pin(layer.zero(bytes, may_punch)).await
             }
         }
     }
 
+    /// The caller pads the result with zeros.
     async fn read_rest(&self, rest: Carry, offset: u64, host: &impl Host) -> Result<Bytes, IoFailure> {
         match rest.place {
-            Place::Layer(layer) if rest.len > 0 => {
-                self.read_closed(FileId::Layer(layer), None, offset, rest.len).await
-            }
-            Place::Base(base) if rest.len > 0 => host.read_base(base, offset..offset + rest.len).await,
-            _ => Ok(padded(Bytes::new(), as_len(rest.len))),
+            Place::Layer(layer) => self.read_closed(FileId::Layer(layer), None, offset, rest.len).await,
+            Place::Base(base) => host.read_base(base, offset..offset + rest.len).await,
+            _ => Ok(Bytes::new()),
         }
     }
 

@@ -254,7 +254,8 @@ impl Shared {
             });
             return None;
         }
-        Some((id, self.files.job(op, waiter.map(|waiter| waiter.data.clone()).unwrap_or_default())))
+        let job = self.files.job(op, waiter.map(|waiter| waiter.data.clone()).unwrap_or_default());
+        Some((id, job.copying(state.core.take_chunks_ahead(id))))
     }
 
     fn set_size(&self, size_bytes: u64) {

@@ -453,3 +453,29 @@ fn a_log_after_a_snapshot_is_copied_ahead_by_at_most_a_mebibyte() {
     }
     check_pool(cluster);
 }
+
+#[test]
+fn a_log_is_copied_ahead_from_several_layers() {
+    let cluster = Cluster::start(1);
+    let image = filled(&cluster, "image", 4);
+    cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&image)]);
+    cluster.csnap(&["snapshot", "create", "v@1"]);
+    let (mut guest, mut expected) = (Nbd::must_open(&cluster.socket(1), "v"), std::fs::read(&image).unwrap());
+    for nth in [2, 3] {
+        for (block, at) in expected.chunks_mut(4096).zip((0..).step_by(4096)).step_by(nth) {
+            block.copy_from_slice(&super::writer::stamped(at, nth as u64));
+            assert_eq!(guest.write(at, block), 0);
+        }
+        cluster.csnap(&["snapshot", "create", &format!("v@{nth}")]);
+    }
+    for (commit, at) in expected.chunks_mut(8192).zip((0..).step_by(8192)).take(128) {
+        commit.fill(7);
+        assert_eq!((guest.write(at, commit), guest.flush()), (0, 0));
+    }
+    cluster.csnap(&["snapshot", "create", "v@4"]);
+    let [(0, len)] = diff(&cluster, "v@3", "v@4").0[..] else { panic!("it has gaps") };
+    assert!((MIB + MIB / 2..=2 * MIB).contains(&len), "{len}");
+    assert!(Nbd::must_open(&cluster.socket(1), "v@4").read(0, 4 << 20).unwrap() == expected);
+    drop(guest);
+    check_pool(cluster);
+}

@@ -8,6 +8,7 @@
 //! everything that was raised in it; it hears of no chunk while a read may still be at its old place, which may be punched
 //! from then on; no read is under way while the volume may be rolled back to a snapshot.
 
+mod ahead;
 mod claims;
 mod multi;
 mod places;
@@ -21,6 +22,7 @@ use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::{ClaimMode, Extent, Geometry, Place, ToServer};
 use csnap_proto::{Chunk, ChunkRange, ChunkSize, Epoch, Layer, RequestId, Time, VolumeId};
 
+pub use self::ahead::ChunksAhead;
 use self::claims::Claims;
 use self::places::{Places, page_range, pages_of};
 pub(super) use self::reads::Located;
@@ -78,6 +80,8 @@ struct Raising {
     fresh: Vec<ChunkRange>,
     /// It also copies chunks ahead of a log.
     copies_ahead: bool,
+    /// The last of its chunks, until the shell takes them.
+    reserved: ChunksAhead,
 }
 
 impl Layers {
@@ -195,17 +199,6 @@ impl Layers {
         }
     }
 
-    /// The first chunks of `wanted` that a write can copy up. It ends at byte `to`, and everything from there on must lie in one place.
-    fn copyable(&mut self, mut wanted: ChunkRange, (to, rest): (u64, Carry), own: Place) -> Option<Extent> {
-        // A write that is raising one of them would be overwritten with old data.
-        if let Some((first, _)) = self.raising.range(wanted.first..wanted.end()).next() {
-            wanted.count = Some(first.0 - wanted.first.0).filter(|count| *count > 0)?;
-        }
-        let run = self.places.first_run(wanted)?;
-        let gap = self.chunk.offset_of(wanted.first) - to;
-        (run.place != own && (gap == 0 || rest == Carry { place: run.place, len: gap })).then_some(run)
-    }
-
     /// The new content of a chunk takes along what lies before byte `from` in it, unless it is `own` already.
     fn before(&self, from: u64, places: &[(ChunkRange, Place)], own: Place) -> Carry {
         let start = self.chunk.offset_of(self.chunk.chunk_at(from));
@@ -309,22 +302,24 @@ impl ClientCore {
         if from >= to {
             return self.end_write(key, Ok(()), out);
         }
-        let mut range = chunk.covering(from, to - from);
+        let range = chunk.covering(from, to - from);
         let fresh = places.iter().filter(|(_, place)| *place != own);
-        let mut fresh = Vec::from_iter(fresh.filter_map(|(run, _)| run.meet(range)));
-        let ahead = self.ahead_of(key).and_then(|wanted| self.layers().copyable(wanted, (to, after), own));
-        if let Some(Extent { range: ahead, place }) = ahead {
-            self.logs.on_copied(ahead);
-            after = Carry { place, len: chunk.offset_of(ahead.end()).min(self.layers().size_bytes) - to };
-            range.count += ahead.count;
-            fresh.push(ahead);
+        let fresh = Vec::from_iter(fresh.filter_map(|(run, _)| run.meet(range)));
+        let mut reserved = ChunksAhead::default();
+        // One write stores everything, so it cannot skip the rest of a chunk that is already in the layer.
+        if let Some(wanted) =
+            self.ahead_of(key).filter(|wanted| chunk.offset_of(wanted.first) == to + after.len)
+        {
+            reserved = self.layers().copyable(wanted, own);
+            self.logs.on_copied(ChunkRange { count: reserved.count, ..wanted });
         }
         if skips_rest {
             (before, after) = (Carry::NOTHING, Carry::NOTHING);
+            reserved.runs.clear();
         }
-        let raising = Raising { count: range.count, fresh, copies_ahead: ahead.is_some() };
+        self.on_issued(key, reserved.runs.iter().chain([&before, &after]).map(|carry| carry.len).sum());
+        let raising = Raising { count: range.count + reserved.count, fresh, copies_ahead: false, reserved };
         self.layers().raising.insert(range.first, raising);
-        self.on_issued(key, before.len + after.len);
         let op = IoOp::Raise {
             request: key,
             layer,

@@ -24,15 +24,19 @@ fn flush(rig: &mut Rig) {
     }
 }
 
-fn raised(op: IoOp) -> Option<ChunkRange> {
-    if let IoOp::Raise { range, .. } = op { Some(range) } else { None }
+/// Starts the one I/O of a step, as a shell does. Returns it with the chunks that it copies up.
+fn start(rig: &mut Rig, out: &[Output]) -> (IoId, Option<ChunkRange>) {
+    let (io, op) = one_io(out);
+    let IoOp::Raise { range, .. } = op else { return (io, None) };
+    (io, Some(ChunkRange { count: range.count + rig.core.take_chunks_ahead(io).count, ..range }))
 }
 
 /// Returns the chunks that were copied up.
 fn write(rig: &mut Rig, first: u64, count: u64) -> Option<ChunkRange> {
-    let (io, op) = one_io(&rig.write(first, count));
+    let out = rig.write(first, count);
+    let (io, raised) = start(rig, &out);
     rig.done(io);
-    raised(op)
+    raised
 }
 
 fn commit(rig: &mut Rig, first: u64, count: u64) -> Option<ChunkRange> {
@@ -55,7 +59,7 @@ fn a_log_among_random_writes_copies_as_much_as_it_has_had_up_to_a_mebibyte() {
         copies.extend(commit(&mut rig, 2 * nth, 2).map(|copied| copied.count - 2));
         assert_eq!(write(&mut rig, 2047 - 2 * nth, 1), Some(range(2047 - 2 * nth, 1)));
     }
-    assert_eq!(copies, [0, 0, 6, 14, 30, 62, 126, 254, 2, 256, 252]);
+    assert_eq!(copies, [0, 0, 6, 14, 30, 62, 126, 254, 256, 256]);
 }
 
 #[test]
@@ -83,26 +87,32 @@ fn a_write_that_ends_within_a_written_chunk_copies_nothing_ahead() {
     write(&mut rig, 5, 1);
     let request =
         Request { key: RequestKey(99), op: Op::Write { fua: false }, offset: 4 * CHUNK, len: CHUNK + 512 };
-    let (_, op) = one_io(&rig.step(Input::Request(request)));
-    assert!(matches!(op, IoOp::Raise { after: Carry::NOTHING, .. }), "{op:?}");
+    let out = rig.step(Input::Request(request));
+    assert_eq!(start(&mut rig, &out).1, Some(range(4, 2)));
 }
 
 #[test]
-fn a_write_waits_for_the_copy_of_its_chunk() {
-    let mut rig = with_a_log();
-    let (copy, _) = one_io(&rig.write(4, 2));
-    assert_eq!(ios(&rig.write(8, 1)), []);
-    assert!(matches!(one_io(&rig.done(copy)).1, IoOp::HeadWrite { .. }));
+fn a_write_waits_for_the_copy_of_its_chunk_which_counts_only_if_the_shell_took_it() {
+    for is_taken in [false, true] {
+        let mut rig = with_a_log();
+        let (copy, _) = one_io(&rig.write(4, 2));
+        if is_taken {
+            assert_eq!(rig.core.take_chunks_ahead(copy).runs, [Carry { place: BELOW, len: 6 * CHUNK }]);
+        }
+        assert_eq!(ios(&rig.write(8, 1)), []);
+        assert_eq!(matches!(one_io(&rig.done(copy)).1, IoOp::HeadWrite { .. }), is_taken);
+    }
 }
 
 #[test]
 fn a_write_whose_copy_ahead_fails_is_repeated_without_it() {
     let mut rig = with_a_log();
-    let (io, op) = one_io(&rig.write(4, 2));
-    assert_eq!(raised(op), Some(range(4, 8)));
+    let out = rig.write(4, 2);
+    let (io, raised) = start(&mut rig, &out);
+    assert_eq!(raised, Some(range(4, 8)));
     let out = rig.step(Input::IoDone { io, result: Err(IoFailure::NoSpace) });
-    let (io, op) = one_io(&out);
-    assert_eq!((completed(&out), raised(op)), (vec![], Some(range(4, 2))));
+    let (io, raised) = start(&mut rig, &out);
+    assert_eq!((completed(&out), raised), (vec![], Some(range(4, 2))));
     let out = rig.step(Input::IoDone { io, result: Err(IoFailure::NoSpace) });
     assert_eq!(completed(&out), [(rig.keys, Err(RequestError::NoSpace))]);
 }

@@ -130,12 +130,14 @@ impl ExporterProc {
             }
             op => op,
         };
-        let mut host = IoHost::default();
-        if let Some(base) = op.base() {
+        let (mut host, ahead) = (IoHost::default(), attachment.core.take_chunks_ahead(io));
+        if let Some(base) = op.base().or(ahead.base()) {
             sim.tally.reached("a clone read its in-place parent");
             host.base = sim.model.bases[&base].clone();
         }
-        attachment.started.push((io, attachment.files.job(op, data), host));
+        let job = attachment.files.job(op, data).copying(ahead);
+        sim.tally.did("copies ahead of a log", (job.op() != op).into());
+        attachment.started.push((io, job, host));
     }
 
     /// Performs the I/Os that one step of the core has started.
@@ -179,9 +181,6 @@ impl ExporterProc {
             running.buffer[index(at)..][..data.len()].copy_from_slice(data);
         }
         let is_copy_up = matches!(op, IoOp::Raise { .. });
-        if let (IoOp::Raise { after, .. }, Some(geometry)) = (op, &attachment.geometry) {
-            sim.tally.did("copies ahead of a log", (after.len >= geometry.chunk.bytes()).into());
-        }
         // A copy-up by one of several writers counts when the server has recorded it.
         if let Some(request) = changing_request(op).filter(|_| !(is_copy_up && attachment.is_multi)) {
             // After the attachment has ended, a copy-up reaches the layer but is never reported to the server.
