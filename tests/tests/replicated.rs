@@ -101,39 +101,34 @@ fn flawed(flaw: Flaw) -> impl Fn(&mut Plan) + Sync {
 
 #[test]
 fn canary_answer_before_the_quorum() {
-    is_caught(2, &[Isolate], breaking(Canary::AnswerBeforeQuorum));
+    is_caught(4, &[Isolate], breaking(Canary::AnswerBeforeQuorum));
 }
 
 #[test]
 fn canary_read_from_a_deposed_leader() {
-    is_caught(65, &[Isolate], breaking(Canary::ReadWhenDeposed));
+    is_caught(36, &[Isolate], breaking(Canary::ReadWhenDeposed));
 }
 
 #[test]
 fn canary_local_read_before_its_index() {
-    is_caught_in(3, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
-    is_caught_in(22, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
-}
-
-#[test]
-fn canary_read_from_a_leader_behind_its_followers() {
-    is_caught_in(3291, Plan::of_stores, flawed(Flaw::ReadBehindFollowers));
+    is_caught_in(2, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
+    is_caught_in(2, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
 }
 
 #[test]
 fn canary_read_without_the_overlay() {
-    is_caught(1, &[Move], breaking(Canary::SkipOverlay));
+    is_caught(4, &[Move], breaking(Canary::SkipOverlay));
 }
 
 #[test]
 fn canary_free_journal_space_before_the_main_store_is_synced() {
-    is_caught(5, &[PowerLoss], breaking(Canary::FreeBeforeSync));
+    is_caught(3, &[PowerLoss], breaking(Canary::FreeBeforeSync));
 }
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
-    is_caught(125, &[Isolate, LoseDisk], |plan| {
+    is_caught(128, &[Isolate, LoseDisk], |plan| {
         breaking(Canary::VoteWhenIncomplete)(plan);
         flawed(Flaw::TrustRestored)(plan);
     });
@@ -146,27 +141,27 @@ fn canary_store_a_stale_commit_index() {
 
 #[test]
 fn canary_take_zeroed_checksums_for_holes() {
-    is_caught(23, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
+    is_caught(18, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
 }
 
 #[test]
 fn canary_ask_only_the_file_system_for_holes() {
-    is_caught(18, &[Rot, Scrub], flawed(Flaw::TrustHoles));
+    is_caught(80, &[Rot, Scrub], flawed(Flaw::TrustHoles));
 }
 
 #[test]
 fn canary_trust_a_restored_replica() {
-    is_caught(114, &[Restore, Isolate], flawed(Flaw::TrustRestored));
+    is_caught(49, &[Restore, Isolate], flawed(Flaw::TrustRestored));
 }
 
 #[test]
 fn canary_resync_waits_for_its_lost_source() {
-    is_caught(521, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
+    is_caught(987, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
 }
 
 #[test]
 fn canary_leave_a_pool_that_lacks_answered_writes() {
-    is_caught(50, &[Move], flawed(Flaw::ShowUndecided));
+    is_caught(477, &[Move], flawed(Flaw::ShowUndecided));
 }
 
 /// Data is lost only after further rare faults, so this looks for the first step. If the seed no longer shows it, searches for another.
@@ -179,7 +174,7 @@ fn canary_resync_a_block_that_could_be_repaired() {
         });
         report.tally.count("repairs of replicas that were not damaged") > 0
     };
-    let mut seeds = std::iter::once(20).chain(1..1000);
+    let mut seeds = std::iter::once(59).chain(1..1000);
     let seed = seeds.find(|seed| spreads(*seed, Some(Flaw::SpreadDamage))).expect("the canary is caught");
     println!("caught by seed {seed}");
     assert!(!spreads(seed, None), "damage spreads without the canary too");

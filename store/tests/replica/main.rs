@@ -7,6 +7,7 @@ mod checkpoints;
 mod damage;
 mod group;
 mod pair;
+mod reads;
 mod recovery;
 mod replay;
 mod resume;
