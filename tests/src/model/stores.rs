@@ -47,6 +47,8 @@ pub struct Stores {
     files: Rc<RefCell<BTreeMap<FileId, SimFile>>>,
     /// The seats whose disks were made to fail or fill.
     pub failing: BTreeSet<usize>,
+    /// Those of them that were made to fail a read.
+    pub failing_reads: BTreeSet<usize>,
     /// When the members last changed.
     pub changed_at: u64,
     /// A disk was lost, and the group has not let a new one vote since.

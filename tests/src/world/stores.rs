@@ -183,7 +183,12 @@ impl World {
                 let kind =
                     [OperationKind::Sync, OperationKind::Write, OperationKind::Read][self.sim.rng.index(3)];
                 self.sim.stores.failing.insert(seat);
-                self.sim.disks[disk].fail(DiskFault::once(kind, 1 + self.sim.rng.below(30), FaultError::Io));
+                let nth = 1 + self.sim.rng.below(30);
+                self.sim.note(|| format!("seat {seat}: {kind:?} number {nth} from now is to fail"));
+                // Two could strike a read and its repetition. That is a bad sector, and damage must keep to a minority.
+                if kind != OperationKind::Read || self.sim.stores.failing_reads.insert(seat) {
+                    self.sim.disks[disk].fail(DiskFault::once(kind, nth, FaultError::Io));
+                }
             }
             (StoreFault::Full, _) => {
                 self.sim.stores.failing.insert(seat);
