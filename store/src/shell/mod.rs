@@ -112,7 +112,11 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
         let storage = PosixStorage::open(&config.dir, PosixOptions::default())?;
         let (disk, recovered) =
             Disk::open(storage.clone(), &config.node, getrandom::u64()?.max(1), config.sizes()).await?;
-        ensure!(recovered.free_bytes >= free_bytes_min, "the disk is full");
+        ensure!(
+            recovered.free_bytes >= free_bytes_min,
+            "the disk is full; the replica returns once {} MiB are free",
+            free_bytes_min >> 20
+        );
         // The other half is left for connections.
         let descriptors = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
         disk.allow_descriptors(descriptors.unwrap_or(usize::MAX) / 2);
