@@ -44,33 +44,27 @@ impl Gauge {
 }
 
 /// Another replica's disk.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Estimate {
-    /// By the last current report.
-    free_bytes: u64,
-    /// This replica's figures at that report. The free space is the least of the last measurements, because the report may lack
-    /// space that has just been freed everywhere.
-    own_free_bytes: u64,
-    own_used_bytes: u64,
+    /// `None` until a report is current.
+    basis: Option<Basis>,
     /// As [`Gauge::is_overfilled`], which the other replica forgets when it restarts.
     is_overfilled: bool,
-    /// While the replica catches up: the entry that it must sync, and the reports that must follow.
+    /// While either replica catches up: the entry that the other must sync, and the reports that must follow.
     awaited: Option<(u64, usize)>,
 }
 
-impl Estimate {
-    /// Takes a report for current.
-    pub(super) fn new(report: &Replica, own: &Gauge) -> Self {
-        Self {
-            free_bytes: report.free_bytes,
-            own_free_bytes: own.free_bytes_before.into_iter().fold(own.free_bytes, u64::min),
-            own_used_bytes: own.used_bytes,
-            is_overfilled: report.free_bytes == 0,
-            awaited: None,
-        }
-    }
+/// The last current report, and this replica's figures at that time.
+#[derive(Clone, Copy)]
+struct Basis {
+    free_bytes: u64,
+    /// The least of the last measurements, because the report may lack space that has just been freed everywhere.
+    own_free_bytes: u64,
+    own_used_bytes: u64,
+}
 
-    /// Takes in a further report. A replica that has just returned or is resyncing may lack the entries up to `missed`.
+impl Estimate {
+    /// Takes in a report. If either replica has just returned or is resyncing, it may lack the entries up to `missed`.
     pub(super) fn updated(self, report: &Replica, missed: Option<u64>, own: &Gauge) -> Self {
         let awaited = match (missed, self.awaited) {
             (Some(index), _) => Some((index, REPORT_LAG)),
@@ -79,21 +73,23 @@ impl Estimate {
         };
         let is_overfilled =
             report.free_bytes == 0 || self.is_overfilled && report.free_bytes < own.counts_again_bytes;
-        let basis = if awaited.is_none() || self.is_overfilled { Self::new(report, own) } else { self };
-        Self { is_overfilled, awaited, ..basis }
+        let current = awaited.is_none().then(|| Basis {
+            free_bytes: report.free_bytes,
+            own_free_bytes: own.free_bytes_before.into_iter().fold(own.free_bytes, u64::min),
+            own_used_bytes: own.used_bytes,
+        });
+        Self { basis: current.or(self.basis).filter(|_| !is_overfilled), is_overfilled, awaited }
     }
 
-    /// What the disk has free once the replica has caught up, unless it is overfilled. `reported` is its own figure, unless it is away.
+    /// What the disk has free once the replica has caught up, if that is known and counts. `reported` is its own figure, unless it is away.
     pub(super) fn free_bytes(&self, reported: Option<u64>, own: &Gauge) -> Option<u64> {
-        if self.is_overfilled {
-            return None;
-        }
+        let basis = self.basis?;
         if reported.is_some() && self.awaited.is_none() {
             return reported;
         }
         // Each figure can be too low: by other files on this disk, until the next checkpoint, and by missed deletions.
-        let by_free = self.free_bytes.saturating_add(own.free_bytes).saturating_sub(self.own_free_bytes);
-        let by_used = self.free_bytes.saturating_add(self.own_used_bytes).saturating_sub(own.used_bytes);
+        let by_free = basis.free_bytes.saturating_add(own.free_bytes).saturating_sub(basis.own_free_bytes);
+        let by_used = basis.free_bytes.saturating_add(basis.own_used_bytes).saturating_sub(own.used_bytes);
         Some(by_free.max(by_used)).max(reported)
     }
 }

@@ -69,10 +69,12 @@ impl Store {
 
     /// To be called before the report replaces the last one.
     pub(super) fn estimate_after(&self, id: ReplicaId, report: &Replica) -> Estimate {
-        let Some(last) = self.heard_of(id).filter(|last| last.group != 0) else {
-            return Estimate::new(report, &self.gauge);
-        };
-        let has_missed = !self.is_well(id) || last.replica.pid != report.pid || report.resync.is_some();
-        last.space.updated(report, has_missed.then_some(self.state.index), &self.gauge)
+        let last = self.heard_of(id).filter(|last| last.group != 0);
+        let has_returned = last.map_or(report.agreed < self.group.long_agreed(), |last| {
+            !self.is_well(id) || last.replica.pid != report.pid
+        });
+        let is_behind = self.resync.is_some() || self.state.index < report.synced;
+        let missed = (has_returned || report.resync.is_some() || is_behind).then_some(self.state.index);
+        last.map(|last| last.space).unwrap_or_default().updated(report, missed, &self.gauge)
     }
 }

@@ -8,7 +8,7 @@ use csnap_store::message::{Body, Order, Response, Role};
 use crate::group::{Group, QUORUM, address_of, name, open};
 
 /// Repeats an order for a while, as the command line does.
-fn order(group: &mut Group, order: &Order) {
+pub(crate) fn order(group: &mut Group, order: &Order) {
     for _ in 0..30 {
         if let Some(leader) = group.leader() {
             group.give(leader, Input::Order { conn: u64::MAX, order: order.clone() });

@@ -3,8 +3,10 @@
 use csnap_storage::replicated::protocol::{Answer, Call, Change, FileId, Query, Refusal};
 use csnap_storage::sim::SimDisk;
 use csnap_store::core::Input;
+use csnap_store::message::{Body, Order};
 
-use crate::group::{Group, QUORUM, SIZES};
+use crate::group::{Group, QUORUM, SIZES, name};
+use crate::pair::order;
 
 const SEGMENT: u64 = SIZES.segment_bytes;
 
@@ -77,19 +79,40 @@ fn other_files_on_the_leaders_disk_are_not_charged_to_an_absent_replica() {
 
 #[test]
 fn a_replica_that_returns_does_not_fill_the_pool_with_what_was_deleted_meanwhile() {
-    let (mut group, lost, _) = three();
-    let file = fill(&mut group, 60);
-    group.leave_free(20 * SEGMENT);
-    group.tick(50);
-    group.down = Some(lost);
-    group.tick(100);
-    assert_eq!(free_segments(&mut group), 0);
-    group.must(Change::SetLen { file, len: 0 });
-    group.tick(100);
-    group.down = None;
-    assert_stays_free(&mut group, 40);
-    group.leave_free_on([lost], 20 * SEGMENT);
-    assert_eq!(free_segments(&mut group), 0, "its own figure counts again");
+    for others_restart in [false, true] {
+        let (mut group, lost, _) = three();
+        let file = fill(&mut group, 60);
+        group.leave_free(20 * SEGMENT);
+        group.tick(50);
+        group.down = Some(lost);
+        group.tick(100);
+        assert_eq!(free_segments(&mut group), 0);
+        group.must(Change::SetLen { file, len: 0 });
+        group.tick(100);
+        for seat in (0..3).filter(|seat| others_restart && *seat != lost) {
+            group.power_cycle(seat, 1);
+        }
+        group.tick(200);
+        group.down = None;
+        assert_stays_free(&mut group, 40);
+        group.leave_free_on([lost], 20 * SEGMENT);
+        assert_eq!(free_segments(&mut group), 0, "its own figure counts again");
+    }
+}
+
+#[test]
+fn what_a_replica_catches_up_is_not_charged_to_an_absent_one() {
+    let (mut group, small, behind) = three();
+    group.leave_free_on([small], 200 * SEGMENT);
+    group.deaf = Some(behind);
+    group.misses = |body| !matches!(body, Body::Status(..));
+    fill(&mut group, 60);
+    let free = free_segments(&mut group);
+    (group.down, group.deaf) = (Some(small), None);
+    group.tick(400);
+    order(&mut group, &Order::Move { node: name(behind.try_into().unwrap()) });
+    assert_eq!(group.leader(), Some(behind));
+    assert!((free - 10..=free + 10).contains(&free_segments(&mut group)));
 }
 
 #[test]
