@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use csnap_proto::Name;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
-use csnap_store::message::{Replica, Role};
+use csnap_store::message::{MemberView, Replica, Role};
 
 use self::exporters::{exporter, guests};
 use crate::cluster::Cluster;
@@ -460,13 +460,28 @@ fn space(seen: &Observation) -> Vec<Finding> {
         return Vec::from_iter(seen.is_on_ceph.then(|| warning(message, "run ceph status")));
     };
     if free < FULL_BELOW_BYTES && (seen.is_on_ceph || seen.status.daemons.stores.is_some()) {
-        let cure = "add space, or delete volumes or snapshots; see csnap du --why";
-        return vec![(Severity::Down, "the pool is full, and all writes fail".to_owned(), cure.to_owned())];
+        let cure = cure_of_absent_small_disk(seen)
+            .unwrap_or_else(|| "add space, or delete volumes or snapshots; see csnap du --why".to_owned());
+        return vec![(Severity::Down, "the pool is full, and all writes fail".to_owned(), cure)];
     }
     let is_low = free < FREE_BYTES_MIN.max(free.saturating_add(pool.used_bytes) / 100 * FREE_PERCENT_MIN);
     let message =
         format!("the pool is nearly full: {} free, {} used", text::size(free), text::size(pool.used_bytes));
     Vec::from_iter(is_low.then(|| warning(message, "add space, or delete snapshots; see csnap du --why")))
+}
+
+/// A pool that is full while every running replica has room is held to what an absent one can take.
+fn cure_of_absent_small_disk(seen: &Observation) -> Option<String> {
+    let members = seen.status.daemons.stores.as_ref()?.members();
+    let (away, running): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.role == Role::Away);
+    let has_room =
+        running.iter().filter_map(|it| it.replica.as_ref()).all(|it| it.free_bytes >= FREE_BYTES_MIN);
+    let last_free =
+        |member: &MemberView| Some(member.replica.as_ref().filter(|it| it.failure.is_none())?.free_bytes);
+    let (_, node) = away.into_iter().filter_map(|member| Some((last_free(member)?, &member.node))).min()?;
+    has_room.then(|| {
+        format!("only the replica of {node}, which is away, would have no room; remove or replace it, or delete volumes or snapshots")
+    })
 }
 
 fn damage(seen: &Observation) -> Vec<Finding> {

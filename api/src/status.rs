@@ -17,7 +17,7 @@ use crate::error::Result;
 use crate::event::Events;
 use crate::internal::agents::{self, AgentSocket};
 use crate::internal::installed::HostSummary;
-use crate::internal::stores::{Stores, Survey};
+use crate::internal::stores::{Stores, Survey, is_overfilled};
 use crate::internal::{group, lockds};
 use crate::session::Session;
 use crate::volume::Volume;
@@ -210,7 +210,7 @@ impl Status {
                 stores.members().iter().filter(|it| matches!(it.role, Role::Leader | Role::Follower));
             // Of two replicas, one has the only vote.
             let needed = stores.0.as_ref().map_or(usize::MAX, |view| view.quorum.max(2));
-            current.count().saturating_sub(needed)
+            current.filter(|it| !is_overfilled(it)).count().saturating_sub(needed)
         });
         of_lockds.into_iter().chain(of_stores).fold(self.standbys().count(), usize::min)
     }

@@ -325,6 +325,11 @@ impl Survey {
     }
 }
 
+/// Whether other files have filled a replica's disk. The pool goes on only while the other replicas make a quorum.
+pub fn is_overfilled(member: &MemberView) -> bool {
+    member.replica.as_ref().is_some_and(|replica| replica.free_bytes == 0)
+}
+
 pub fn word_for(role: Role) -> &'static str {
     match role {
         Role::Leader => "leader",

@@ -303,10 +303,9 @@ fn damage_is_repaired_by_reads_and_by_the_scrub_which_also_compares() {
     csnap(&cluster, "store scrub");
 }
 
-#[test]
-fn a_replica_whose_disk_fills_leaves_says_so_and_returns() {
+fn start_with_a_small_disk_on_n3() -> (Cluster, Disk) {
     let mut small = None;
-    let mut cluster = start_with(|cluster| {
+    let cluster = start_with(|cluster| {
         std::fs::create_dir_all(cluster.data().join("store3")).unwrap();
         small = Some(Disk::mount(
             &cluster.scratch().join("image"),
@@ -314,7 +313,27 @@ fn a_replica_whose_disk_fills_leaves_says_so_and_returns() {
             &cluster.data().join("store3/data"),
         ));
     });
-    let small = small.unwrap();
+    (cluster, small.unwrap())
+}
+
+#[test]
+fn health_names_the_absent_replica_that_makes_the_pool_full() {
+    let (mut cluster, _small) = start_with_a_small_disk_on_n3();
+    csnap(&cluster, "store move n1");
+    csnap(&cluster, "volume create v --size 1G");
+    let absent = pid(&member(&cluster, 3));
+    signal(absent, "STOP");
+    let mut disk = Nbd::must_open(&cluster.socket(1), "v");
+    assert!((0..1024).any(|at| disk.write((at * MIB) as u64, &[7; MIB]) == 28));
+    wait_until("health names it", || health(&cluster).contains("only the replica of n3, which is away"));
+    signal(absent, "CONT");
+    drop(disk);
+    cluster.down();
+}
+
+#[test]
+fn a_replica_whose_disk_fills_leaves_says_so_and_returns() {
+    let (mut cluster, small) = start_with_a_small_disk_on_n3();
     csnap(&cluster, "store move n3");
     assert!(health(&cluster).contains("the disk of n3's replica is nearly full"));
     small.take_all("filler");
