@@ -202,6 +202,7 @@ pub(crate) fn of_stores(survey: &Survey) -> Option<Group> {
     let leader = survey.leader()?.node.clone();
     let seat = |member: &MemberView| {
         let condition = match member.role {
+            Role::Leader | Role::Follower if stores::is_overfilled(member) => Condition::Overfilled,
             Role::Leader | Role::Follower => Condition::Ready,
             Role::Resyncing => {
                 Condition::CatchingUp(survey.detail(member).unwrap_or_else(|| "catching up".to_owned()))

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use csnap::internal::stores::{Survey, is_overfilled};
 use csnap::internal::{PoolName, fail};
 use csnap::{Cluster, Status};
 use csnap_proto::Name;
@@ -145,6 +146,8 @@ async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) 
             || stores.members().iter().any(|one| matches!(one.role, Role::Away | Role::Resyncing))
     }) {
         format!("a replica is down or behind: {}", csnap::internal::stores::summary(stores))
+    } else if let Some(full) = stores.iter().flat_map(Survey::members).find(|one| is_overfilled(one)) {
+        format!("the disk of {}'s replica is full, so no other replica can restart", full.node)
     } else if status.pool.is_none() {
         "no server answers".to_owned()
     } else if let Some(old) = restarted.filter(is_old) {

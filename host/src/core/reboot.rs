@@ -3,7 +3,7 @@
 use csnap_proto::Name;
 
 use super::record::{Record, State};
-use super::steps::Groups;
+use super::steps::{Condition, Groups};
 
 /// What would stop the guests of the other hosts.
 pub(crate) fn hazards(record: &Record, groups: &Groups, node: &Name) -> Vec<String> {
@@ -19,10 +19,14 @@ pub(crate) fn hazards(record: &Record, groups: &Groups, node: &Name) -> Vec<Stri
         Some(group) => {
             let left = group.ready().filter(|other| *other != node).count();
             (group.is_ready(node) && left < group.quorum).then(|| {
+                let full = group.seats.iter().filter(|(_, seat)| seat.condition == Condition::Overfilled);
                 format!(
-                    "{left} of {} {service}s would be up and complete, and {} must be",
+                    "{left} of {} {service}s would be up and complete, and {} must be{}",
                     group.seats.len(),
-                    group.quorum
+                    group.quorum,
+                    full.map(|(name, _)| format!("; the disk of {name} is full"))
+                        .collect::<Vec<_>>()
+                        .concat()
                 )
             })
         }

@@ -40,6 +40,8 @@ pub(crate) enum Condition {
     Ready,
     /// With its progress, for people.
     CatchingUp(String),
+    /// Other files have filled its disk. Writes would fail if a quorum needed it.
+    Overfilled,
     Away,
 }
 
@@ -58,6 +60,13 @@ impl Seen {
 impl Group {
     pub(crate) fn is_ready(&self, name: &Name) -> bool {
         self.seats.get(name).is_some_and(|seat| seat.condition == Condition::Ready)
+    }
+
+    /// Whether it has all the data, though perhaps no room for more.
+    pub(crate) fn is_complete(&self, name: &Name) -> bool {
+        self.seats
+            .get(name)
+            .is_some_and(|seat| matches!(seat.condition, Condition::Ready | Condition::Overfilled))
     }
 
     pub(crate) fn ready(&self) -> impl Iterator<Item = &Name> {

@@ -92,7 +92,7 @@ async fn take(host: &Daemon, record: &Record, groups: &Groups, step: &Step) -> a
         Step::Remove(service, name) => {
             // Before a host's removal, the command has checked this.
             let member = record.member(name)?;
-            let is_surplus = member.state != State::Leaving && groups[service].is_ready(name);
+            let is_surplus = member.state != State::Leaving && groups[service].is_complete(name);
             if let Service::Store(pool) = *service
                 && (is_surplus || steps::successor_in(record, member, *service).is_some())
             {

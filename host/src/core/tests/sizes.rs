@@ -59,6 +59,15 @@ fn a_reboot_is_a_hazard_only_if_a_quorum_needs_the_host() {
 }
 
 #[test]
+fn an_overfilled_disk_makes_the_reboot_of_another_host_a_hazard() {
+    let mut world = World::new();
+    let stores = world.groups.get_mut(&Service::STORE).unwrap();
+    stores.seats.get_mut(&n(3)).unwrap().condition = Condition::Overfilled;
+    assert!(hazards(&world.record, &world.groups, &n(2)).concat().ends_with("the disk of n3 is full"));
+    assert!(hazards(&world.record, &world.groups, &n(3)).is_empty());
+}
+
+#[test]
 fn more_replicas_are_refused_until_fewer_are_reached() {
     let mut world = World::of(5, 5);
     world.ask(&replicas(3, &[])).unwrap();
