@@ -288,7 +288,7 @@ fn remove(record: &mut Record, seen: &Seen, name: &Name) -> anyhow::Result<()> {
                 Busy,
                 "{name} has the last {service}; move it with csnap cluster replace {name} --with OTHER"
             ),
-            (ready, all) if 2 * ready <= all && group.is_ready(name) => {
+            (ready, all) if 2 * ready <= all && group.is_complete(name) => {
                 fail!(
                     Busy,
                     "without {name}, only {ready} of {all} {service}s would be up and complete, which is no majority; start or remove the others first"
@@ -319,10 +319,11 @@ fn set_address(
         &record.hosts(|_| true).into_iter().filter(|other| other.name != *name).collect::<Vec<_>>(),
         host,
     )?;
-    for (service, group) in seen.groups.iter().filter(|(_, group)| group.is_ready(name)) {
+    for (service, group) in seen.groups.iter().filter(|(_, group)| group.is_complete(name)) {
         let (ready, all) = (group.ready().count(), group.seats.len());
+        let left = group.ready().filter(|other| *other != name).count();
         // A group that can spare no member even when it is whole has to pause.
-        if ready < all && 2 * (ready - 1) <= all {
+        if ready < all && 2 * left <= all {
             fail!(
                 Busy,
                 "the {service} of {name} must restart, and only {ready} of {all} are up and complete; start or replace the others first"

@@ -107,7 +107,7 @@ pub(crate) fn follow(record: &mut Record, groups: &Groups, answers: impl Fn(&Nam
         }
         for (name, member) in &mut record.members {
             let next = match (member.duty(service), group.seats.contains_key(name)) {
-                (Some(Duty::Adding), true) if group.is_ready(name) => Duty::Active,
+                (Some(Duty::Adding), true) if group.is_complete(name) => Duty::Active,
                 (Some(Duty::Removing), false) => Duty::Retired,
                 (None | Some(Duty::Retired), true) if member.state == State::Leaving => Duty::Removing,
                 (None | Some(Duty::Retired), true) => Duty::Active,
@@ -179,5 +179,5 @@ fn may_leave(name: &Name, successor: Option<&Name>, group: &Group) -> bool {
     let is_in_the_way = group.seats.get(name).is_some_and(is_away)
         && 2 * group.quorum > group.seats.len() + 2
         && group.ready().count() < group.quorum;
-    is_in_the_way || successor.is_none_or(|successor| group.is_ready(successor))
+    is_in_the_way || successor.is_none_or(|successor| group.is_complete(successor))
 }

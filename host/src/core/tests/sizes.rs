@@ -65,6 +65,9 @@ fn an_overfilled_disk_makes_the_reboot_of_another_host_a_hazard() {
     stores.seats.get_mut(&n(3)).unwrap().condition = Condition::Overfilled;
     assert!(hazards(&world.record, &world.groups, &n(2)).concat().ends_with("the disk of n3 is full"));
     assert!(hazards(&world.record, &world.groups, &n(3)).is_empty());
+    let stores = world.groups.get_mut(&Service::STORE).unwrap();
+    stores.seats.get_mut(&n(2)).unwrap().condition = Condition::CatchingUp(String::new());
+    assert_eq!(hazards(&world.record, &world.groups, &n(3)).len(), 1, "its vote is needed");
 }
 
 #[test]
