@@ -17,8 +17,8 @@ pub(super) struct Gauge {
     /// The space that the writes may take which the leader has admitted since the last measurement.
     pub(super) admitted_bytes: u64,
     pub(super) measuring_since: Option<u64>,
-    /// The disk has given up its ballast, and has not had `counts_again_bytes` free since.
     pub(super) is_overfilled: bool,
+    /// The free space with which an overfilled disk counts again.
     counts_again_bytes: u64,
 }
 
@@ -39,7 +39,6 @@ impl Gauge {
         self.free_bytes_before.rotate_right(1);
         self.free_bytes_before[0] = self.free_bytes;
         (self.free_bytes, self.admitted_bytes, self.measuring_since) = (free_bytes, 0, None);
-        self.is_overfilled &= free_bytes < self.counts_again_bytes;
     }
 }
 
@@ -48,7 +47,7 @@ impl Gauge {
 pub(super) struct Estimate {
     /// `None` until a report is current.
     basis: Option<Basis>,
-    /// As [`Gauge::is_overfilled`], which the other replica forgets when it restarts.
+    /// A replica reports that only while it hears a quorum of others, so not just after its start.
     is_overfilled: bool,
     /// While either replica catches up: the entry that the other must sync, and the reports that must follow.
     awaited: Option<(u64, usize)>,

@@ -42,6 +42,7 @@ use raft::RawNode;
 
 pub use self::canary::Canary;
 use crate::canary::Flaw;
+use crate::disk::ballast::COUNTS_AGAIN_SEGMENTS;
 use crate::disk::{DiskError, Done, Job, Recovered, Sizes};
 use crate::message::{Body, Condition, Envelope, Order, Response};
 use crate::state::State;
@@ -205,7 +206,7 @@ impl Store {
             resync: None,
             scrubber: scrub::Scrubber::default(),
             group: group::Group::default(),
-            gauge: gauge::Gauge::new(free_bytes, space::COUNTS_AGAIN_SEGMENTS * settings.sizes.segment_bytes),
+            gauge: gauge::Gauge::new(free_bytes, COUNTS_AGAIN_SEGMENTS * settings.sizes.segment_bytes),
             settings,
         };
         store.draw_election_timeout();

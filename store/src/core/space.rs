@@ -5,18 +5,19 @@
 use super::Store;
 use super::gauge::Estimate;
 use crate::ReplicaId;
+use crate::disk::ballast::COUNTS_AGAIN_SEGMENTS;
 use crate::message::Replica;
 
 /// Writes are refused when less than so many segments are free: ordinary ones, and urgent ones. What is on its way still fits.
 pub(super) const RESERVE_SEGMENTS: [u64; 2] = [32, 8];
 
-/// An overfilled disk counts again once it has room above the reserve. Freeing a little space there must not make the pool full.
-pub(super) const COUNTS_AGAIN_SEGMENTS: u64 = RESERVE_SEGMENTS[0] + 8;
+// Freeing a little space on an overfilled disk must not make the pool full.
+const _: () = assert!(COUNTS_AGAIN_SEGMENTS > RESERVE_SEGMENTS[0]);
 
 impl Store {
-    /// Tells it [whether its disk has the ballast](crate::disk::Disk::has_ballast). The pool's own writes stop before that is given up.
-    pub fn set_has_ballast(&mut self, has_ballast: bool) {
-        self.gauge.is_overfilled |= !has_ballast;
+    /// Tells it [whether its disk is overfilled](crate::disk::Disk::is_overfilled).
+    pub fn set_overfilled(&mut self, is_overfilled: bool) {
+        self.gauge.is_overfilled = is_overfilled;
     }
 
     /// Tells it [what the pool's files take](crate::disk::Disk::used_bytes) on its disk.

@@ -9,6 +9,7 @@
 //! pool.toml, head/, …   after a clean stop only: links that make this an ordinary pool
 //! ```
 
+pub(crate) mod ballast;
 mod checkpoint;
 mod checksums;
 mod format1;
@@ -40,9 +41,6 @@ use self::progress::ProgressFile;
 pub use self::recover::{Remains, Survivor};
 use crate::message::{Entry, Piece};
 use crate::state::{Effect, Names, PRIVATE};
-
-/// The ballast has the size of so many segments: more than a replica can have left to apply.
-const BALLAST_SEGMENTS: u64 = 16;
 
 /// Why a replica cannot use its directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -146,7 +144,7 @@ pub struct Disk<S: VolumeStorage> {
     progress: ProgressFile<S>,
     /// `None` until a whole checkpoint was written.
     tail: Cell<Option<checkpoint::Tail>>,
-    has_ballast: Cell<bool>,
+    ballast_bytes: Cell<u64>,
     /// The directory still holds what a former replica has left.
     has_remains: Cell<bool>,
     _lock: S::File,
@@ -184,11 +182,6 @@ impl<S: VolumeStorage> Disk<S> {
     /// The space that the data files took when each was last synced.
     pub fn used_bytes(&self) -> u64 {
         self.main.used_bytes()
-    }
-
-    /// Whether it has space to give up when the disk fills.
-    pub fn has_ballast(&self) -> bool {
-        self.has_ballast.get()
     }
 
     /// Lets the replica keep about so many descriptors open. A changed file stays open until it is synced, so with too few, writes to
@@ -269,22 +262,5 @@ impl<S: VolumeStorage> Disk<S> {
         self.progress.rewrite(serial).await?;
         self.main.on_checkpointed(synced);
         if self.has_remains.take() { self.main.unlink_strays().await } else { Ok(()) }
-    }
-
-    async fn measure(&self) -> Result<u64> {
-        let (path, ballast) = (private("ballast"), BALLAST_SEGMENTS * self.sizes.segment_bytes);
-        let free_bytes = self.storage.free_bytes().await?;
-        if self.has_ballast.get() && free_bytes < ballast / 2 {
-            if_found(self.storage.unlink(&path).await)?;
-            sync_dir(&self.storage, PRIVATE).await?;
-        } else if !self.has_ballast.get() && free_bytes > 2 * ballast {
-            let file = open_or_create(&self.storage, &path).await?;
-            self.storage.set_len(&file, ballast).await?;
-            self.storage.reserve(&file, 0, ballast).await?;
-        } else {
-            return Ok(free_bytes);
-        }
-        self.has_ballast.set(!self.has_ballast.get());
-        Ok(self.storage.free_bytes().await?)
     }
 }

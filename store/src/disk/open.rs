@@ -100,7 +100,7 @@ impl<S: VolumeStorage> Disk<S> {
             slots: Slots::new(storage.clone(), sizes.segment_bytes),
             main: Main::new(storage.clone(), Written::default(), Progress::default(), sizes),
             progress: ProgressFile::new(storage.clone(), Progress::default()),
-            has_ballast: if_found(storage.stat(&private("ballast")).await)?.is_some().into(),
+            ballast_bytes: super::ballast::len(&storage).await?.into(),
             tail: None.into(),
             has_remains: false.into(),
             storage,

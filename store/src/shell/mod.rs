@@ -259,7 +259,7 @@ impl Daemon {
     /// Returns whether the store goes on.
     fn settle(&mut self) -> bool {
         if let Some(disk) = &self.disk {
-            self.store.set_has_ballast(disk.has_ballast());
+            self.store.set_overfilled(disk.is_overfilled());
             self.store.set_used_bytes(disk.used_bytes());
         }
         for output in self.store.settle() {

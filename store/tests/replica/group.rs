@@ -115,7 +115,7 @@ impl Group {
             if self.down == Some(seat) || self.deaf == Some(seat) && is_missed {
                 continue;
             }
-            store.set_has_ballast(disk.has_ballast());
+            store.set_overfilled(disk.is_overfilled());
             store.set_used_bytes(disk.used_bytes());
             store.take_in(input);
             for output in store.settle() {

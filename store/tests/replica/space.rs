@@ -157,12 +157,14 @@ fn freeing_some_space_on_such_a_disk_does_not_fill_the_pool() {
     let (mut group, full, _) = three();
     group.leave_free_on([full], 0);
     group.leave_free_on([full], 40 * SEGMENT);
-    assert!(group.stores[full].0.has_ballast());
     assert_stays_free(&mut group, 900);
     group.power_cycle(full, 1);
     assert_stays_free(&mut group, 900);
+    order(&mut group, &Order::Move { node: name(full.try_into().unwrap()) });
+    assert_eq!(group.leader(), Some(full));
+    assert_stays_free(&mut group, 900);
     group.leave_free_on([full], 132 * SEGMENT);
-    assert!((99..=100).contains(&free_segments(&mut group)), "it counts again");
+    assert!((98..=100).contains(&free_segments(&mut group)), "it counts again");
 }
 
 #[test]

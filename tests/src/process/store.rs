@@ -105,7 +105,7 @@ impl StoreProc {
             _ => return,
         };
         let Some((disk, store)) = &mut self.running else { return };
-        store.set_has_ballast(disk.has_ballast());
+        store.set_overfilled(disk.is_overfilled());
         store.set_used_bytes(disk.used_bytes());
         // For some stores a month passes in under three seconds, so that they scrub themselves.
         if self.id.0.is_multiple_of(4) {

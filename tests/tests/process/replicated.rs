@@ -306,14 +306,14 @@ fn damage_is_repaired_by_reads_and_by_the_scrub_which_also_compares() {
 fn start_with_a_small_disk_on_n3() -> (Cluster, Disk) {
     let mut small = None;
     let cluster = start_with(|cluster| {
-        std::fs::create_dir_all(cluster.data().join("store3")).unwrap();
+        std::fs::create_dir_all(cluster.data().join("store3")).expect("it is created");
         small = Some(Disk::mount(
             &cluster.scratch().join("image"),
             800 << 20,
             &cluster.data().join("store3/data"),
         ));
     });
-    (cluster, small.unwrap())
+    (cluster, small.expect("it is mounted"))
 }
 
 #[test]
