@@ -49,13 +49,16 @@ impl Writer {
         self.completed.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more writes were acknowledged.
+    /// Waits until so many more writes were acknowledged. Fails if they stop, but not if they are slow.
     pub(crate) fn wait_for(&self, writes: u64) {
-        let goal = self.completed.load(Ordering::Relaxed) + writes;
-        super::cluster::wait_until("the guest's writes go on", || {
-            assert!(!self.thread.is_finished(), "the guest's disk broke");
-            self.completed.load(Ordering::Relaxed) >= goal
-        });
+        let completed = || self.completed.load(Ordering::Relaxed);
+        let goal = completed() + writes;
+        while let Some(before) = Some(completed()).filter(|count| *count < goal) {
+            super::cluster::wait_until("the guest's writes go on", || {
+                assert!(!self.thread.is_finished(), "the guest's disk broke");
+                completed() > before
+            });
+        }
     }
 
     /// Stops, flushes, and checks that every block holds what was acknowledged last.
