@@ -17,7 +17,9 @@ pub(super) struct Gauge {
     /// The space that the writes may take which the leader has admitted since the last measurement.
     pub(super) admitted_bytes: u64,
     pub(super) measuring_since: Option<u64>,
+    /// The disk is overfilled, or was when `free_bytes` was measured. That figure must not count.
     pub(super) is_overfilled: bool,
+    is_overfilled_now: bool,
     /// The free space with which an overfilled disk counts again.
     counts_again_bytes: u64,
 }
@@ -31,11 +33,18 @@ impl Gauge {
             admitted_bytes: 0,
             measuring_since: None,
             is_overfilled: false,
+            is_overfilled_now: false,
             counts_again_bytes,
         }
     }
 
+    pub(super) fn set_overfilled(&mut self, is_overfilled: bool) {
+        self.is_overfilled_now = is_overfilled;
+        self.is_overfilled |= is_overfilled;
+    }
+
     pub(super) fn on_measured(&mut self, free_bytes: u64) {
+        self.is_overfilled = self.is_overfilled_now;
         self.free_bytes_before.rotate_right(1);
         self.free_bytes_before[0] = self.free_bytes;
         (self.free_bytes, self.admitted_bytes, self.measuring_since) = (free_bytes, 0, None);

@@ -15,9 +15,9 @@ pub(super) const RESERVE_SEGMENTS: [u64; 2] = [32, 8];
 const _: () = assert!(COUNTS_AGAIN_SEGMENTS > RESERVE_SEGMENTS[0]);
 
 impl Store {
-    /// Tells it [whether its disk is overfilled](crate::disk::Disk::is_overfilled).
+    /// Tells it [whether its disk is overfilled](crate::disk::Disk::is_overfilled): at the start, and before the result of each measurement.
     pub fn set_overfilled(&mut self, is_overfilled: bool) {
-        self.gauge.is_overfilled = is_overfilled;
+        self.gauge.set_overfilled(is_overfilled);
     }
 
     /// Tells it [what the pool's files take](crate::disk::Disk::used_bytes) on its disk.

@@ -144,9 +144,17 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             #[cfg(feature = "canary")]
             canary: None,
         };
-        Ok((Rc::new(disk), Store::new(settings, recovered)))
+        let mut store = Store::new(settings, recovered);
+        tell_space(&disk, &mut store);
+        Ok((Rc::new(disk), store))
     };
     Box::pin(opened).await.with_context(|| config.dir.display().to_string())
+}
+
+/// These figures change only while the disk opens or does a job.
+fn tell_space(disk: &Disk<PosixStorage>, store: &mut Store) {
+    store.set_overfilled(disk.is_overfilled());
+    store.set_used_bytes(disk.used_bytes());
 }
 
 struct Daemon {
@@ -185,7 +193,7 @@ impl Daemon {
                     self.store.set_time(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
                     self.store.take_in(Input::Tick);
                 }
-                Some(done) = self.jobs.next() => self.store.take_in(Input::Done(done)),
+                Some(done) = self.jobs.next() => self.on_done(done),
                 _ = queue.recv_many(&mut events, EVENTS_MAX) => {}
                 Some((disk, store)) = async { Some(reopening.as_mut()?.await) } => {
                     info!("the replica is open again");
@@ -195,7 +203,7 @@ impl Daemon {
             }
             // Everything that is ready goes into one batch.
             while let Some(Some(done)) = self.jobs.next().now_or_never() {
-                self.store.take_in(Input::Done(done));
+                self.on_done(done);
             }
             events.extend(std::iter::from_fn(|| queue.try_recv().ok()));
             events.drain(..).for_each(|event| self.take_in(event));
@@ -205,6 +213,13 @@ impl Daemon {
             // The connections are tasks of this thread.
             tokio::task::coop::consume_budget().await;
         }
+    }
+
+    fn on_done(&mut self, done: Done) {
+        if let Some(disk) = &self.disk {
+            tell_space(disk, &mut self.store);
+        }
+        self.store.take_in(Input::Done(done));
     }
 
     fn take_in(&mut self, event: Event) {
@@ -258,10 +273,6 @@ impl Daemon {
 
     /// Returns whether the store goes on.
     fn settle(&mut self) -> bool {
-        if let Some(disk) = &self.disk {
-            self.store.set_overfilled(disk.is_overfilled());
-            self.store.set_used_bytes(disk.used_bytes());
-        }
         for output in self.store.settle() {
             match output {
                 Output::Reply { conn, reply } => {

@@ -1,8 +1,9 @@
 //! Disks of different sizes.
 
 use csnap_storage::replicated::protocol::{Answer, Call, Change, FileId, Query, Refusal};
-use csnap_storage::sim::SimDisk;
+use csnap_storage::sim::{SimDisk, executor};
 use csnap_store::core::Input;
+use csnap_store::disk::Job;
 use csnap_store::message::{Body, Order};
 
 use crate::group::{Group, QUORUM, SIZES, name};
@@ -165,6 +166,21 @@ fn freeing_some_space_on_such_a_disk_does_not_fill_the_pool() {
     assert_stays_free(&mut group, 900);
     group.leave_free_on([full], 132 * SEGMENT);
     assert!((98..=100).contains(&free_segments(&mut group)), "it counts again");
+}
+
+#[test]
+fn such_a_disk_counts_again_only_with_its_new_free_space() {
+    let (mut group, ..) = three();
+    let (full, file) = (group.leader().unwrap(), group.new_file());
+    group.leave_free_on([full], 0);
+    group.hung = Some(full);
+    group.hangs = |job| matches!(job, Job::Measure);
+    group.leave_free_on([full], 500 * SEGMENT);
+    let measured = executor::run(group.stores[full].0.perform(group.hung_jobs.pop().unwrap().1));
+    assert!(!group.stores[full].0.is_overfilled());
+    group.write_block(file, 0, 1);
+    group.give(full, Input::Done(measured));
+    assert!((400..500).contains(&free_segments(&mut group)));
 }
 
 #[test]
