@@ -261,3 +261,20 @@ fn an_origin_is_a_file_or_a_block_device_and_nothing_that_waits_for_a_peer() {
         });
     }
 }
+
+#[test]
+fn a_pool_is_given_to_its_user_while_other_hosts_probe_it() {
+    use csnap_storage::posix::{directory::give, probe::probe};
+    use std::os::unix::fs::MetadataExt;
+
+    let directory = directory();
+    let (pool, owner) = (directory.path(), directory.path().metadata().unwrap());
+    std::thread::scope(|scope| {
+        let other_host = scope.spawn(|| (0..20).try_for_each(|_| probe(pool, false).map(drop)));
+        while !other_host.is_finished() {
+            give(pool, owner.uid(), owner.gid()).unwrap();
+        }
+        other_host.join().unwrap().unwrap();
+    });
+    assert!(give(&pool.join("nothing"), owner.uid(), owner.gid()).is_err());
+}

@@ -2,6 +2,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io;
+use std::io::ErrorKind::{NotFound, StaleNetworkFileHandle};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
 
@@ -43,10 +44,14 @@ pub fn owner(pool: &Path) -> io::Result<u32> {
 pub fn give(pool: &Path, uid: u32, gid: u32) -> io::Result<()> {
     for entry in fs::read_dir(pool)? {
         let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            give(&entry.path(), uid, gid)?;
-        } else {
-            lchown(entry.path(), Some(uid), Some(gid))?;
+        let given = entry.file_type().and_then(|kind| match entry.path() {
+            path if kind.is_dir() => give(&path, uid, gid),
+            path => lchown(path, Some(uid), Some(gid)),
+        });
+        match given {
+            // Other hosts probe the pool meanwhile, and remove their files again.
+            Err(error) if matches!(error.kind(), NotFound | StaleNetworkFileHandle) => {}
+            given => given?,
         }
     }
     std::os::unix::fs::chown(pool, Some(uid), Some(gid))
