@@ -78,6 +78,8 @@ fn the_backups_of_a_deleted_volume_stay_while_a_clone_has_its_data() {
     let _dir = init(&cluster);
     run_all(&cluster, &["repo set r --keep-deleted 1s", "volume create db --size 1M --layout thin"]);
     run_all(&cluster, &["snapshot create db@last", "clone db@last heir"]);
+    // The retention runs after a backup, and otherwise only once an hour.
+    csnap(&cluster, "volume create dummy --size 1M");
     csnap(&cluster, "schedule set d* --every 1s --keep 1 --backup-to r --backup-keep 1");
     for name in ["db", "demo"] {
         wait_until("it has a backup", || count(&cluster, name) > 0);
