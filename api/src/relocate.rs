@@ -6,7 +6,7 @@
 //! Invariant: the source is deleted only after a copy with all its snapshots and its last write has the volume's name. The names and the
 //! snapshots' tokens are the only state, so a second call goes on from any point.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::Context;
 use csnap_backup::shell::millis;
@@ -18,8 +18,8 @@ use crate::error::{Code, Reason, Result, code_of, fail};
 use crate::internal::text;
 use crate::session::live;
 use crate::{
-    Cluster, DeleteOptions, HistoryEntry, Layout, ReceiveOptions, Rule, Schedule, Scope, SendOptions,
-    Snapshot, SnapshotRange, Volume, diff, label,
+    Cluster, DeleteOptions, HistoryEntry, Layout, ReceiveOptions, Schedule, Scope, SendOptions, Snapshot,
+    SnapshotRange, Volume, diff, label, schedule,
 };
 
 const MARKER: &str = "csnap-move-";
@@ -123,17 +123,15 @@ impl Cluster {
         Ok(if_present(pinned.await)?.is_some())
     }
 
-    /// The names of the snapshots that the volume's schedule would prune some day. In doubt, a snapshot is not among them.
-    async fn scheduled_snapshots(&self, schedule: &Schedule, volume: &Name) -> Result<BTreeSet<Name>> {
-        let only_newest = Rule::new(schedule.rule.every, 1);
-        let mut found = self.pruned_by(&Scope::Volumes(vec![volume.clone()]), &only_newest).await?;
-        let is_of_last_run = |it: &Snapshot| {
-            schedule.last_run.is_some_and(|began| it.created >= began)
-                && it.target.snapshot.as_ref().is_some_and(|name| name.as_str().starts_with("auto-"))
-        };
-        found
-            .extend(self.snapshots(Some(volume)).await?.into_iter().find(is_of_last_run).map(|it| it.target));
-        Ok(found.into_iter().filter_map(|target| target.snapshot).collect())
+    async fn schedule_of(&self, volume: &Name) -> Result<Option<Schedule>> {
+        Ok(self.schedules().await?.into_iter().find(|it| it.volumes.contains(volume)))
+    }
+
+    /// The snapshots that a schedule of the volume prunes some day.
+    async fn scheduled_snapshots(&self, volume: &Name) -> Result<Vec<Target>> {
+        let mut session = self.session().await?;
+        let found = schedule::snapshots_of(&mut session, volume).await;
+        session.finish(found).await
     }
 
     async fn find_volume(&self, name: &Name) -> Result<Option<Volume>> {
@@ -205,7 +203,9 @@ impl Move<'_> {
             _ => self.check_is_unused(name).await?,
         }
         Box::pin(self.check_fits()).await?;
-        if let Some(backups) = self.schedule().await?.and_then(|schedule| schedule.options.backup) {
+        // A server of an older release refuses this, before anything is copied.
+        from.scheduled_snapshots(name).await?;
+        if let Some(backups) = from.schedule_of(name).await?.and_then(|schedule| schedule.options.backup) {
             to.repository_location(&backups.repository)
                 .with_context(|| format!("cannot move the schedule of {name} on this host"))?;
         }
@@ -219,14 +219,8 @@ impl Move<'_> {
                 }
                 copied => copied.with_context(|| format!("{name} was not moved; repeat the command"))?,
             }
-            // One that comes from a pattern ends with the rename.
-            let schedule = self.schedule().await?;
-            let scheduled = match &schedule {
-                Some(schedule) => from.scheduled_snapshots(schedule, name).await?,
-                None => BTreeSet::new(),
-            };
             from.rename_volume(name, transit).await?;
-            match self.prepare_switch(schedule, &scheduled).await {
+            match self.prepare_switch().await {
                 Ok(true) => {
                     to.rename_volume(transit, name).await.context("repeat the command")?;
                     return self.finish().await;
@@ -241,10 +235,6 @@ impl Move<'_> {
             Busy,
             "{name} keeps changing; stop what writes it or takes its snapshots, and repeat the command"
         )
-    }
-
-    async fn schedule(&self) -> Result<Option<Schedule>> {
-        Ok(self.from.schedules().await?.into_iter().find(|it| it.volumes.contains(self.name)))
     }
 
     async fn check_is_unused(&self, now_called: &Name) -> anyhow::Result<()> {
@@ -325,13 +315,11 @@ impl Move<'_> {
     }
 
     /// Gives the copy the source's properties. Returns false if the source has changed since it was copied.
-    async fn prepare_switch(
-        &self,
-        schedule: Option<Schedule>,
-        scheduled: &BTreeSet<Name>,
-    ) -> anyhow::Result<bool> {
+    async fn prepare_switch(&self) -> anyhow::Result<bool> {
         let Self { from, to, transit, .. } = self;
         self.check_is_unused(transit).await?;
+        // Before the list of all, or a snapshot that is pruned in between would arrive as an ordinary one.
+        let scheduled = from.scheduled_snapshots(transit).await?;
         let (all, mut copied) = (from.known_snapshots(transit).await?, to.known_snapshots(transit).await?);
         let Some(marker) = all.last().filter(|_| all.iter().all(|it| it.find_in(&copied).is_some())) else {
             return Ok(false);
@@ -347,15 +335,13 @@ impl Move<'_> {
             if let Some(details) = if_present(from.snapshot_details(&snapshot.target).await)? {
                 to.set_snapshot_priority(&snapshot.target, details.priority).await?;
             }
-            let is_scheduled = snapshot.labels.contains_key(RESTORED)
-                || snapshot.target.snapshot.as_ref().is_some_and(|name| scheduled.contains(name));
-            let pruned = (RESTORED.to_owned(), is_scheduled.then(String::new));
+            let pruned = (RESTORED.to_owned(), scheduled.contains(&snapshot.target).then(String::new));
             self.copy_labels(&snapshot.target, &snapshot.labels, Some(pruned)).await?;
         }
-        self.copy_policies(schedule).await.map(|()| true)
+        self.copy_policies().await.map(|()| true)
     }
 
-    async fn copy_policies(&self, schedule: Option<Schedule>) -> anyhow::Result<()> {
+    async fn copy_policies(&self) -> anyhow::Result<()> {
         let Self { from, to, name, transit } = self;
         let volume = from.volume_with_usage(transit).await?;
         self.copy_labels(&live(transit), &volume.labels, None).await?;
@@ -367,7 +353,7 @@ impl Move<'_> {
                 to.hold_as(std::slice::from_ref(&target), &owner).await?;
             }
         }
-        if let Some(schedule) = schedule {
+        if let Some(schedule) = from.schedule_of(transit).await? {
             to.set_schedule_with(&Scope::Volumes(vec![transit.clone()]), &schedule.rule, &schedule.options)
                 .await?;
             if schedule.volumes.len() > 1 {

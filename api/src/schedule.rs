@@ -10,11 +10,12 @@ use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::message::policy::{
     self, KEEP_MAX, PolicyReply, PolicyRequest, ScheduleDetails, ScheduleInfo,
 };
-use csnap_proto::{Name, Target};
+use csnap_proto::{Feature, Name, Target};
 
 pub use self::time_of_day::TimeOfDay;
 use crate::cluster::Cluster;
 use crate::error::{Result, fail, unless_missing};
+use crate::internal::agents;
 use crate::internal::text::{self, system_time};
 use crate::repo::state::dismiss_wanted;
 use crate::session::Session;
@@ -259,6 +260,17 @@ impl Cluster {
         let removed = remove(&mut session, volumes.to_vec(), if_exists).await;
         session.finish(removed).await
     }
+}
+
+/// Oldest first. Unlike [`Cluster::pruned_by`], it includes those that are held, open or kept for a backup.
+pub(crate) async fn snapshots_of(session: &mut Session, volume: &Name) -> anyhow::Result<Vec<Target>> {
+    agents::require(&session.agent, Feature::MergedLayers).await?;
+    let volume = session.volume(volume).await?.id;
+    let rows = session.list::<((_, _), Target)>(
+        |last| PolicyRequest::ScheduledList { volume, after: last.map(|((_, epoch), _)| *epoch) },
+        |reply| if let PolicyReply::Snapshots(rows) = reply { Some(rows) } else { None },
+    );
+    Ok(rows.await?.into_iter().map(|(_, target)| target).collect())
 }
 
 pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {

@@ -344,6 +344,14 @@ pub enum PolicyRequest {
         /// It has had the turn until now, perhaps from an earlier server.
         renews: bool,
     },
+    /// The snapshots that belong to a volume's schedule, including those that something keeps from being pruned now.
+    /// → [`PolicyReply::Snapshots`]. Only for a server that knows [`Feature::MergedLayers`](crate::Feature::MergedLayers).
+    ScheduledList {
+        /// Which.
+        volume: VolumeId,
+        /// Continue after this snapshot.
+        after: Option<Epoch>,
+    },
 }
 
 /// Identifies a freeze: the server's term, and a number within it.

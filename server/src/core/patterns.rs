@@ -14,8 +14,13 @@ use crate::state::{PolicyRecord, Record, Volume};
 
 const PATTERNS_MAX: usize = 64;
 
-/// Begins the name of a volume that is being moved between pools. No pattern takes it on, because it may be an incomplete copy.
+/// Begins the name of a volume that is being moved between pools. No pattern takes it on, because it may be an incomplete copy. None
+/// lets it go, because it may get its name back.
 pub const TRANSIT_PREFIX: &str = "csnap-moving-";
+
+fn is_in_transit(volume: &Volume) -> bool {
+    volume.name.as_str().starts_with(TRANSIT_PREFIX)
+}
 
 /// Volumes whose schedule changes in one step. The others follow within seconds.
 const CHANGES_PER_STEP_MAX: usize = 256;
@@ -69,7 +74,7 @@ impl ServerCore {
                 && !volume.is_doomed()
                 && !self.is_trashed(volume.id)
                 && self.writer_of_draft(volume.id).is_none()
-                && !volume.name.as_str().starts_with(TRANSIT_PREFIX)
+                && !is_in_transit(volume)
         };
         self.state.volumes().filter(is_settable).filter_map(|volume| match policies.schedule_of(volume.id) {
             Some(number) => Some((volume, Some(policies.pattern_of(number)?))),
@@ -124,6 +129,9 @@ impl ServerCore {
     /// Takes a renamed or undeleted volume out of a pattern that no longer applies or has changed. No command has announced what the new
     /// counts would prune, so its snapshots become ordinary ones.
     pub(super) fn leave_outdated_pattern(&mut self, volume: VolumeId) {
+        if self.state.volume(volume).is_some_and(is_in_transit) {
+            return;
+        }
         let policies = self.state.policies();
         let Some(number) = policies.schedule_of(volume) else { return };
         let Some(old) = policies.pattern_of(number) else { return };

@@ -109,6 +109,12 @@ impl ServerCore {
                     rest.map(|(pattern, (rule, options))| (pattern.clone(), *rule, options.clone())),
                 ))
             }
+            PolicyRequest::ScheduledList { volume, after } => {
+                let rest = self.stamps(volume).into_keys().filter(|epoch| Some(*epoch) > after);
+                PolicyReply::Snapshots(page_of(
+                    rest.filter_map(|epoch| Some(((volume, epoch), self.target(volume, epoch)?))),
+                ))
+            }
             PolicyRequest::HoldList { after } => PolicyReply::Holds(page_of(self.holds_after(after))),
             PolicyRequest::LabelList { of_snapshots, after } => {
                 PolicyReply::Labels(page_of(self.labels_after(after, of_snapshots)))

@@ -5,7 +5,7 @@
 
 mod scheduler;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use super::operate::RequestKey;
 use super::paging::Work;
 use super::show::page_of;
 use super::{ServerCore, retention};
-use crate::state::{Clock, PolicyRecord, Record, Schedule};
+use crate::state::{Clock, PolicyRecord, Record, Schedule, Stamp};
 
 /// The session in whose name schedules create snapshots. The sequence is the schedule's number.
 pub(super) const SCHEDULER: SessionId = SessionId(*b"csnap schedules\0");
@@ -96,6 +96,13 @@ impl ServerCore {
         true
     }
 
+    /// The snapshots that a volume's schedule has taken, and those that its next run takes over.
+    pub(super) fn stamps(&self, volume: VolumeId) -> BTreeMap<Epoch, Stamp> {
+        let mut stamps = self.stamps_to_adopt(volume, self.clock());
+        stamps.extend(self.state.policies().scheduled(volume).into_iter().flat_map(|(_, own)| own));
+        stamps
+    }
+
     /// A page of the snapshots that a new rule would prune, at once or when they are old enough.
     pub(super) fn preview_schedule(
         &self,
@@ -110,9 +117,7 @@ impl ServerCore {
             Scope::Pattern(pattern) => self.volumes_of_pattern(pattern),
         };
         let uncovered = |volume: VolumeId| {
-            let mut stamps = self.stamps_to_adopt(volume, self.clock());
-            stamps.extend(self.state.policies().scheduled(volume).into_iter().flat_map(|(_, own)| own));
-            let epochs: BTreeSet<Epoch> = retention::expired(rule, &stamps, u64::MAX).collect();
+            let epochs: BTreeSet<Epoch> = retention::expired(rule, &self.stamps(volume), u64::MAX).collect();
             epochs.into_iter().map(move |epoch| (volume, epoch))
         };
         let rest = volumes

@@ -299,3 +299,19 @@ fn no_pattern_takes_on_a_volume_in_transit() {
     (0..6).for_each(|_| year.step());
     assert!(year.snapshots("csnap-moving-1").is_empty() && !year.snapshots("x").is_empty());
 }
+
+#[test]
+fn a_volume_that_comes_back_from_transit_still_has_its_snapshots_pruned() {
+    let mut year = Year::new(Broken::default());
+    year.ask(volume_from(Source::Thin, "x", 1 << 20));
+    let (scope, options) = (Scope::Pattern("x*".to_owned()), ScheduleOptions::default());
+    let rule = Rule { every_ms: HOUR, keep: 2, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
+    year.ask(OperatorRequest::Policy(PolicyRequest::ScheduleSetWith { scope, rule, options }));
+    (0..6).for_each(|_| year.step());
+    let before = year.snapshots("x");
+    for (from, to) in [("x", "csnap-moving-1"), ("csnap-moving-1", "x")] {
+        year.ask(OperatorRequest::VolumeRename { from: name(from), to: name(to) });
+    }
+    (0..12).for_each(|_| year.step());
+    assert!(!before.is_empty() && before.is_disjoint(&year.snapshots("x")), "{:?}", year.snapshots("x"));
+}

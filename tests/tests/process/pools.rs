@@ -230,6 +230,8 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
 
     csnap("schedule set daily --every 1d --keep 1000");
     csnap("volume rename daily archive");
+    let archived = snapshots("default", "archive");
+    csnap(&format!("snapshot hold {}", archived[0]));
 
     for volume in ["busy", "retired", "archive"] {
         // On a slow machine, the schedule can run during every pass.
@@ -244,7 +246,10 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     csnap("--pool-name hdd schedule set busy --every 2s --keep 1 --keep-monthly 12");
     // Its schedule has not run in the new pool.
     let pruned = || csnap("--pool-name hdd schedule set archive --every 1s --keep 1 --dry-run");
-    assert!(pruned().contains("archive@auto-"), "{}", pruned());
+    csnap(&format!("--pool-name hdd snapshot release {}", archived[0]));
+    // Also the one that was held, and the base of the next backup.
+    let (older, listed) = (&archived[..archived.len() - 1], pruned());
+    assert!(older.iter().all(|name| listed.contains(name)), "of {archived:?}: {listed}");
     csnap("--pool-name hdd schedule remove archive");
     assert!(!pruned().contains("archive@auto-"), "{}", pruned());
     csnap("--pool-name hdd volume move archive --to default");
