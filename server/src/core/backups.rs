@@ -72,6 +72,16 @@ impl ServerCore {
         }
     }
 
+    /// Keeps a schedule from taking over a restored or moved snapshot.
+    pub(super) fn withhold_from_schedule(&mut self, volume: VolumeId, epoch: Epoch) {
+        let id = (volume, Some(epoch));
+        let mut labels =
+            self.state.policies().labels().get(&id).map(|all| Labels::clone(all)).unwrap_or_default();
+        if labels.remove(RESTORED).is_some() {
+            self.record(Record::Policy(PolicyRecord::Labelled(id, labels)));
+        }
+    }
+
     /// Its snapshots become ordinary ones, including those that the schedule has not taken over yet.
     pub(super) fn unschedule(&mut self, volume: VolumeId) {
         self.retain_snapshot_labels(volume, |key, _| key != RESTORED);

@@ -597,6 +597,7 @@ impl ServerCore {
             return Err(self.goes_with_clones(target, volume, epoch));
         }
         self.record(Record::SnapshotRename { volume, epoch, name: to });
+        self.withhold_from_schedule(volume, epoch);
         Ok(OperatorReply::Done)
     }
 

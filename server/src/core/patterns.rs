@@ -14,13 +14,9 @@ use crate::state::{PolicyRecord, Record, Volume};
 
 const PATTERNS_MAX: usize = 64;
 
-/// Begins the name of a volume that is being moved between pools. No pattern takes it on, because it may be an incomplete copy. None
-/// lets it go, because it may get its name back.
+/// Begins the name of a volume that is being moved between pools. No pattern takes it on, because it may be an incomplete copy. It
+/// stays with the pattern that it has, because it may get its name back.
 pub const TRANSIT_PREFIX: &str = "csnap-moving-";
-
-fn is_in_transit(volume: &Volume) -> bool {
-    volume.name.as_str().starts_with(TRANSIT_PREFIX)
-}
 
 /// Volumes whose schedule changes in one step. The others follow within seconds.
 const CHANGES_PER_STEP_MAX: usize = 256;
@@ -35,8 +31,13 @@ impl<'a> Matcher<'a> {
         Self(all)
     }
 
-    fn best(&self, volume: &Volume) -> Option<&'a str> {
-        self.0.iter().rfind(|(_, pattern)| pattern.matches(volume.name.as_str())).map(|(text, _)| *text)
+    /// `old` is the pattern that the volume follows now.
+    fn best(&self, volume: &Volume, old: Option<&str>) -> Option<&'a str> {
+        let name = volume.name.as_str();
+        let applies = |(text, pattern): &&(&str, WildMatch)| {
+            if name.starts_with(TRANSIT_PREFIX) { old == Some(text) } else { pattern.matches(name) }
+        };
+        self.0.iter().rfind(applies).map(|(text, _)| *text)
     }
 }
 
@@ -74,7 +75,6 @@ impl ServerCore {
                 && !volume.is_doomed()
                 && !self.is_trashed(volume.id)
                 && self.writer_of_draft(volume.id).is_none()
-                && !is_in_transit(volume)
         };
         self.state.volumes().filter(is_settable).filter_map(|volume| match policies.schedule_of(volume.id) {
             Some(number) => Some((volume, Some(policies.pattern_of(number)?))),
@@ -87,7 +87,7 @@ impl ServerCore {
         let matcher =
             Matcher::new(self.state.policies().patterns().keys().map(String::as_str).chain([pattern]));
         self.unnamed_volumes()
-            .filter(|(volume, _)| matcher.best(volume) == Some(pattern))
+            .filter(|(volume, old)| matcher.best(volume, *old) == Some(pattern))
             .map(|(volume, _)| volume.id)
             .collect()
     }
@@ -107,7 +107,7 @@ impl ServerCore {
         let is_removed = |old: &str| !patterns.contains_key(old);
         let all: Vec<_> = self
             .unnamed_volumes()
-            .map(|(volume, old)| (volume.id, old.is_some_and(is_removed), matcher.best(volume)))
+            .map(|(volume, old)| (volume.id, old.is_some_and(is_removed), matcher.best(volume, old)))
             .collect();
         let mut changes = 0;
         for (volume, is_orphaned, best) in all {
@@ -129,14 +129,12 @@ impl ServerCore {
     /// Takes a renamed or undeleted volume out of a pattern that no longer applies or has changed. No command has announced what the new
     /// counts would prune, so its snapshots become ordinary ones.
     pub(super) fn leave_outdated_pattern(&mut self, volume: VolumeId) {
-        if self.state.volume(volume).is_some_and(is_in_transit) {
-            return;
-        }
         let policies = self.state.policies();
         let Some(number) = policies.schedule_of(volume) else { return };
         let Some(old) = policies.pattern_of(number) else { return };
         let matcher = Matcher::new(policies.patterns().keys().map(String::as_str));
-        let applies = self.state.volume(volume).and_then(|volume| matcher.best(volume)) == Some(old);
+        let applies =
+            self.state.volume(volume).and_then(|volume| matcher.best(volume, Some(old))) == Some(old);
         if !applies || policies.patterns()[old].0 != policies.schedules()[&number].rule {
             self.unschedule(volume);
         }

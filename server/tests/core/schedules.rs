@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use csnap_proto::message::label::{Creation, RESTORED};
 use csnap_proto::message::operate::{OperatorRequest, Source};
 use csnap_proto::message::policy::{PolicyRequest, Rule, ScheduleOptions, Scope};
 use csnap_proto::message::volume::{Attach, FromServer};
-use csnap_proto::{Features, PoolId, Term, WallMillis};
+use csnap_proto::{Features, PoolId, RequestToken, Term, WallMillis};
 use csnap_server::core::Config;
 use csnap_server::core::canary::Broken;
 use csnap_server::state::State;
@@ -300,18 +301,65 @@ fn no_pattern_takes_on_a_volume_in_transit() {
     assert!(year.snapshots("csnap-moving-1").is_empty() && !year.snapshots("x").is_empty());
 }
 
+impl Year {
+    /// With a volume `x` that has had two hours of snapshots from a pattern, and is now in transit.
+    fn in_transit() -> (Self, BTreeSet<String>) {
+        let mut year = Self::new(Broken::default());
+        year.ask(volume_from(Source::Thin, "x", 1 << 20));
+        year.set_pattern(3);
+        year.pass_hours(2);
+        let snapshots = year.snapshots("x");
+        assert!(!snapshots.is_empty());
+        year.ask(OperatorRequest::VolumeRename { from: name("x"), to: name("csnap-moving-1") });
+        (year, snapshots)
+    }
+
+    fn set_pattern(&mut self, keep: u32) {
+        let (scope, options) = (Scope::Pattern("x*".to_owned()), ScheduleOptions::default());
+        let rule = Rule { every_ms: HOUR, keep, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
+        self.ask(OperatorRequest::Policy(PolicyRequest::ScheduleSetWith { scope, rule, options }));
+    }
+
+    fn pass_hours(&mut self, hours: u64) {
+        (0..hours * HOUR / STEP).for_each(|_| self.step());
+    }
+}
+
 #[test]
 fn a_volume_that_comes_back_from_transit_still_has_its_snapshots_pruned() {
+    for keep in [3, 4] {
+        let (mut year, before) = Year::in_transit();
+        year.set_pattern(keep);
+        year.ask(OperatorRequest::VolumeRename { from: name("csnap-moving-1"), to: name("x") });
+        year.pass_hours(6);
+        assert!(before.is_disjoint(&year.snapshots("x")), "{keep}: {:?}", year.snapshots("x"));
+    }
+}
+
+#[test]
+fn a_removed_pattern_prunes_no_volume_in_transit() {
+    let (mut year, before) = Year::in_transit();
+    year.ask(OperatorRequest::Policy(PolicyRequest::PatternRemove("x*".to_owned())));
+    year.pass_hours(6);
+    assert_eq!(year.snapshots("csnap-moving-1"), before);
+}
+
+#[test]
+fn a_schedule_takes_over_no_moved_snapshot_that_was_renamed() {
     let mut year = Year::new(Broken::default());
     year.ask(volume_from(Source::Thin, "x", 1 << 20));
-    let (scope, options) = (Scope::Pattern("x*".to_owned()), ScheduleOptions::default());
-    let rule = Rule { every_ms: HOUR, keep: 2, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
-    year.ask(OperatorRequest::Policy(PolicyRequest::ScheduleSetWith { scope, rule, options }));
-    (0..6).for_each(|_| year.step());
-    let before = year.snapshots("x");
-    for (from, to) in [("x", "csnap-moving-1"), ("csnap-moving-1", "x")] {
-        year.ask(OperatorRequest::VolumeRename { from: name(from), to: name(to) });
+    for (nth, snapshot) in [(1, "x@a"), (2, "x@b")] {
+        let creation = Creation::Snapshots {
+            targets: vec![target(snapshot)],
+            token: RequestToken([nth; 16]),
+            freeze: false,
+        };
+        let labels = [(RESTORED.to_owned(), String::new())].into();
+        year.ask(OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels)));
     }
-    (0..12).for_each(|_| year.step());
-    assert!(!before.is_empty() && before.is_disjoint(&year.snapshots("x")), "{:?}", year.snapshots("x"));
+    year.ask(OperatorRequest::SnapshotRename { target: target("x@a"), to: name("kept") });
+    year.set_pattern(1);
+    year.pass_hours(6);
+    let left = year.snapshots("x");
+    assert!(left.contains("kept") && !left.contains("b"), "{left:?}");
 }
