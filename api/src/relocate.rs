@@ -320,7 +320,6 @@ impl Move<'_> {
         self.check_is_unused(transit).await?;
         // An interrupted call may have given the copy a schedule that the source no longer has.
         to.unschedule(std::slice::from_ref(transit), true).await?;
-        // Before the list of all, or a snapshot that is pruned in between would arrive as an ordinary one.
         let scheduled = from.scheduled_snapshots(transit).await?;
         let (all, mut copied) = (from.known_snapshots(transit).await?, to.known_snapshots(transit).await?);
         let Some(marker) = all.last().filter(|_| all.iter().all(|it| it.find_in(&copied).is_some())) else {

@@ -578,6 +578,10 @@ impl ServerCore {
             return Err(Refusal::new(RefusalKind::Busy, reason));
         }
         self.end_draft(volume)?;
+        // The next tick would no longer know which pattern applies.
+        if super::patterns::is_transit(&to) {
+            self.follow_patterns();
+        }
         self.record(Record::VolumeRename { volume, name: to });
         self.leave_outdated_pattern(volume);
         Ok(OperatorReply::Done)

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use csnap_proto::VolumeId;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::policy::{Rule, ScheduleOptions};
+use csnap_proto::{Name, VolumeId};
 use wildmatch::WildMatch;
 
 use super::ServerCore;
@@ -14,9 +14,13 @@ use crate::state::{PolicyRecord, Record, Volume};
 
 const PATTERNS_MAX: usize = 64;
 
-/// Begins the name of a volume that is being moved between pools. No pattern takes it on, because it may be an incomplete copy. It
-/// stays with the pattern that it has, because it may get its name back.
+/// Begins the name of a volume that is being moved between pools. It keeps its schedule, because it may get its name back. But that
+/// schedule neither runs nor prunes, and no pattern takes the volume on: it may be an incomplete copy, and its own name is not known.
 pub const TRANSIT_PREFIX: &str = "csnap-moving-";
+
+pub(super) fn is_transit(name: &Name) -> bool {
+    name.as_str().starts_with(TRANSIT_PREFIX)
+}
 
 /// Volumes whose schedule changes in one step. The others follow within seconds.
 const CHANGES_PER_STEP_MAX: usize = 256;
@@ -33,9 +37,8 @@ impl<'a> Matcher<'a> {
 
     /// `old` is the pattern that the volume follows now.
     fn best(&self, volume: &Volume, old: Option<&str>) -> Option<&'a str> {
-        let name = volume.name.as_str();
         let applies = |(text, pattern): &&(&str, WildMatch)| {
-            if name.starts_with(TRANSIT_PREFIX) { old == Some(text) } else { pattern.matches(name) }
+            if is_transit(&volume.name) { old == Some(text) } else { pattern.matches(volume.name.as_str()) }
         };
         self.0.iter().rfind(applies).map(|(text, _)| *text)
     }
@@ -101,7 +104,7 @@ impl ServerCore {
         }
     }
 
-    fn follow_patterns(&mut self) {
+    pub(super) fn follow_patterns(&mut self) {
         let patterns = self.state.policies().patterns().clone();
         let matcher = Matcher::new(patterns.keys().map(String::as_str));
         let is_removed = |old: &str| !patterns.contains_key(old);

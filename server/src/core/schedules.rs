@@ -21,6 +21,7 @@ use super::canary::{Canary, Flaw};
 use super::create::Then;
 use super::operate::RequestKey;
 use super::paging::Work;
+use super::patterns::is_transit;
 use super::show::page_of;
 use super::{ServerCore, retention};
 use crate::state::{Clock, PolicyRecord, Record, Schedule, Stamp};
@@ -135,6 +136,10 @@ impl ServerCore {
         schedule.volumes.iter().copied().filter(|volume| !self.is_trashed(*volume)).collect()
     }
 
+    fn is_in_transit(&self, volume: VolumeId) -> bool {
+        self.state.volume(volume).is_some_and(|volume| is_transit(&volume.name))
+    }
+
     pub(super) fn schedules_after(
         &self,
         after: u64,
@@ -182,7 +187,11 @@ impl ServerCore {
             .schedules()
             .iter()
             .filter(|(number, _)| is_due(**number) && self.scheduler.may_begin(**number, self.now))
-            .map(|(number, schedule)| (*number, self.active_volumes(schedule)))
+            .map(|(number, schedule)| {
+                let mut volumes = self.active_volumes(schedule);
+                volumes.retain(|volume| !self.is_in_transit(*volume));
+                (*number, volumes)
+            })
             .filter(|(_, volumes)| !volumes.is_empty())
             .take(RUNS_PER_TICK_MAX)
             .collect();
@@ -299,6 +308,7 @@ impl ServerCore {
     fn may_prune(&self, volume: VolumeId, epoch: Epoch) -> bool {
         self.config.broken.breaks(Canary::PruneOpenOrHeld) && !self.state.is_needed(volume, epoch)
             || self.may_delete_unasked(volume, epoch)
+                && !self.is_in_transit(volume)
                 && !self.is_base(volume, epoch)
                 && self.state.readers_of(volume, epoch).next().is_none()
                 && self.ownership((volume, Some(epoch))).owners.is_empty()

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use csnap_proto::message::label::{Creation, RESTORED};
-use csnap_proto::message::operate::{OperatorRequest, Source};
-use csnap_proto::message::policy::{PolicyRequest, Rule, ScheduleOptions, Scope};
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Source};
+use csnap_proto::message::policy::{PolicyReply, PolicyRequest, Rule, ScheduleOptions, Scope};
 use csnap_proto::message::volume::{Attach, FromServer};
 use csnap_proto::{Features, PoolId, RequestToken, Term, WallMillis};
 use csnap_server::core::Config;
@@ -302,14 +302,14 @@ fn no_pattern_takes_on_a_volume_in_transit() {
 }
 
 impl Year {
-    /// With a volume `x` that has had two hours of snapshots from a pattern, and is now in transit.
+    /// With a volume `x` that has had three hours of snapshots from a pattern, and is now in transit.
     fn in_transit() -> (Self, BTreeSet<String>) {
         let mut year = Self::new(Broken::default());
         year.ask(volume_from(Source::Thin, "x", 1 << 20));
         year.set_pattern(3);
-        year.pass_hours(2);
+        year.pass_hours(3);
         let snapshots = year.snapshots("x");
-        assert!(!snapshots.is_empty());
+        assert!(snapshots.len() > 1);
         year.ask(OperatorRequest::VolumeRename { from: name("x"), to: name("csnap-moving-1") });
         (year, snapshots)
     }
@@ -337,11 +337,37 @@ fn a_volume_that_comes_back_from_transit_still_has_its_snapshots_pruned() {
 }
 
 #[test]
-fn a_removed_pattern_prunes_no_volume_in_transit() {
+fn a_schedule_neither_runs_nor_prunes_in_transit() {
     let (mut year, before) = Year::in_transit();
-    year.ask(OperatorRequest::Policy(PolicyRequest::PatternRemove("x*".to_owned())));
+    year.set_pattern(1);
     year.pass_hours(6);
     assert_eq!(year.snapshots("csnap-moving-1"), before);
+}
+
+#[test]
+fn a_pattern_that_was_removed_during_a_transit_leaves_ordinary_snapshots() {
+    let (mut year, before) = Year::in_transit();
+    year.ask(OperatorRequest::Policy(PolicyRequest::PatternRemove("x*".to_owned())));
+    year.set_pattern(3);
+    year.ask(OperatorRequest::VolumeRename { from: name("csnap-moving-1"), to: name("x") });
+    year.pass_hours(6);
+    assert!(year.snapshots("x").is_superset(&before), "{:?}", year.snapshots("x"));
+}
+
+#[test]
+fn a_volume_enters_transit_with_a_pattern_that_no_tick_has_applied_yet() {
+    let mut year = Year::new(Broken::default());
+    year.set_pattern(3);
+    year.ask(volume_from(Source::Thin, "y", 1 << 20));
+    for (from, to) in [("y", "x"), ("x", "csnap-moving-1")] {
+        year.ask(OperatorRequest::VolumeRename { from: name(from), to: name(to) });
+    }
+    let list = OperatorRequest::Policy(PolicyRequest::ScheduleList { after: 0 });
+    let answer = year.desk.operate(year.requests, year.requests + 1, list);
+    let FromServer::Operated(OperatorReply::Policy(PolicyReply::Schedules(all))) = answer else {
+        panic!("{answer:?}")
+    };
+    assert!(all.iter().any(|schedule| schedule.volumes == [name("csnap-moving-1")]), "{all:?}");
 }
 
 #[test]
