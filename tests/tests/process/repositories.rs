@@ -159,7 +159,7 @@ fn backups_follow_writes_trims_resizes_rollbacks_and_clones() {
     volumes
         .iter()
         .for_each(|name| drop(csnap(&cluster, &format!("volume create {name} --size 9M --layout {name}"))));
-    for round in 0..number("CSNAP_OPERATIONS", 24) {
+    for round in 0..number("CSNAP_BACKUPS", 24) {
         let name = volumes[rng.index(volumes.len())].clone();
         for step in 0..4 {
             let size = json(&cluster, &format!("volume show {name}"))["size_bytes"].as_u64().unwrap();
