@@ -91,7 +91,8 @@ fn an_interrupted_restore_resumes_within_its_volume() {
     std::fs::rename(&packs[2], dir.path().join("away")).unwrap();
     std::os::unix::fs::symlink(&packs[2], &packs[2]).unwrap();
     assert!(!cluster.run(&words("restore v --repo r --as w")).status.success());
-    assert!(health(&cluster).contains("the restore of w"));
+    // The draft counts as in use until the agent has noticed that the command has exited.
+    wait_until("health names the restore", || health(&cluster).contains("the restore of w"));
     let volumes = json(&cluster, "volume list");
     let draft = rows(&volumes)
         .iter()
