@@ -164,6 +164,8 @@ pub enum Flaw {
     RemoveBeforeRecall,
     /// The map names the copies of a merge before they are durable.
     SwitchBeforeSync,
+    /// A tool of a fenced exporter returns to a volume that an owner on another node has written.
+    AdmitToolAfterOwnersWrite,
 }
 
 /// The one rule that this server breaks: none, outside tests.

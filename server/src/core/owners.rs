@@ -58,7 +58,9 @@ impl ServerCore {
                 OwnerReply::Disks(Vec::from_iter(self.owned_disk((volume, None), Some(&peer.node))))
             }
             OwnerRequest::ToolReturns { had, gets, exporter } => {
-                return self.check_returning_tool(had, gets, exporter).map(|()| OperatorReply::Done);
+                return self
+                    .check_returning_tool(had, gets, exporter, &peer.node)
+                    .map(|()| OperatorReply::Done);
             }
             OwnerRequest::WantObstacles => {
                 self.connections.get_mut(conn).expect("it has just asked").wants_obstacles = true;

@@ -105,6 +105,30 @@ pub enum PolicyRecord {
     LastWriter(VolumeId, Option<Name>),
     /// A fence has taken a volume of this generation from a process. The record outlives the volume. Under the same feature.
     Fenced(InstanceId, VolumeId, Generation),
+    /// Since that fence, an owner on this node has begun to write the volume at the same generation. Under the same feature.
+    WrittenAfterFence(InstanceId, VolumeId, Name),
+}
+
+/// An attachment that a fence has ended.
+#[derive(Clone, Debug)]
+pub(crate) struct PastFence {
+    pub(crate) process: InstanceId,
+    pub(crate) volume: VolumeId,
+    pub(crate) generation: Generation,
+    /// The nodes that have since written the volume at that generation.
+    pub(crate) writers: BTreeSet<Name>,
+}
+
+impl PastFence {
+    fn is_of(&self, process: InstanceId, volume: VolumeId) -> bool {
+        (self.process, self.volume) == (process, volume)
+    }
+
+    fn records(&self) -> impl Iterator<Item = PolicyRecord> {
+        let written = |node: &Name| PolicyRecord::WrittenAfterFence(self.process, self.volume, node.clone());
+        std::iter::once(PolicyRecord::Fenced(self.process, self.volume, self.generation))
+            .chain(self.writers.iter().map(written))
+    }
 }
 
 impl PolicyRecord {
@@ -152,7 +176,7 @@ pub struct Policies {
     ownerships: BTreeMap<ObjectId, Ownership>,
     last_writers: BTreeMap<VolumeId, Option<Name>>,
     /// Oldest first.
-    fenced: VecDeque<(InstanceId, VolumeId, Generation)>,
+    fenced: VecDeque<PastFence>,
 }
 
 impl Policies {
@@ -192,10 +216,12 @@ impl Policies {
     }
 
     /// The volume's generation when a fence took it from this process.
-    pub(crate) fn fenced_at(&self, process: InstanceId, volume: VolumeId) -> Option<Generation> {
-        self.fenced
-            .iter()
-            .find_map(|&(whom, of, generation)| ((whom, of) == (process, volume)).then_some(generation))
+    pub(crate) fn past_fence(&self, process: InstanceId, volume: VolumeId) -> Option<&PastFence> {
+        self.fenced.iter().find(|fence| fence.is_of(process, volume))
+    }
+
+    pub(crate) fn past_fences(&self) -> impl Iterator<Item = &PastFence> {
+        self.fenced.iter()
     }
 
     pub(crate) fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
@@ -313,9 +339,7 @@ impl Policies {
             .chain(self.labels.iter().map(|(id, labels)| PolicyRecord::Labelled(*id, Labels::clone(labels))))
             .chain(self.ownerships.iter().map(|(id, ownership)| PolicyRecord::Owned(*id, ownership.clone())))
             .chain(self.last_writers.iter().map(|(id, node)| PolicyRecord::LastWriter(*id, node.clone())))
-            .chain(
-                self.fenced.iter().map(|&(whom, of, generation)| PolicyRecord::Fenced(whom, of, generation)),
-            )
+            .chain(self.fenced.iter().flat_map(PastFence::records))
     }
 
     fn apply(&mut self, record: &PolicyRecord) {
@@ -366,11 +390,15 @@ impl Policies {
             PolicyRecord::LastWriter(id, node) => {
                 set_unless_default(&mut self.last_writers, *id, node.clone())
             }
-            PolicyRecord::Fenced(process, volume, generation) => {
+            &PolicyRecord::Fenced(process, volume, generation) => {
                 if self.fenced.len() == FENCED_MAX {
                     self.fenced.pop_front();
                 }
-                self.fenced.push_back((*process, *volume, *generation));
+                self.fenced.push_back(PastFence { process, volume, generation, writers: BTreeSet::new() });
+            }
+            PolicyRecord::WrittenAfterFence(process, volume, node) => {
+                let fence = self.fenced.iter_mut().find(|fence| fence.is_of(*process, *volume));
+                fence.expect("the record was checked").writers.insert(node.clone());
             }
             PolicyRecord::Owned(id, ownership) => {
                 set_unless_default(&mut self.ownerships, *id, ownership.clone())
@@ -445,6 +473,9 @@ impl State {
             | PolicyRecord::Pattern(..)
             | PolicyRecord::TrashPeriod(_)
             | PolicyRecord::Fenced(..) => true,
+            PolicyRecord::WrittenAfterFence(process, volume, _) => {
+                self.policies.past_fence(*process, *volume).is_some()
+            }
             PolicyRecord::Event(event) => event.number > self.policies.last_event(),
         };
         if !fits {

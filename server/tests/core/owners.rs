@@ -54,6 +54,7 @@ fn canary_each_rule_of_ownership() {
         (Flaw::KeepGenerationForCoOwner, 33),
         (Flaw::MigrateFromSilentNode, 318),
         (Flaw::AdmitFencedTool, 36),
+        (Flaw::AdmitToolAfterOwnersWrite, REMOTE_FROM + 829),
         (Flaw::JoinAbsentGuest, REMOTE_FROM + 26),
     ] {
         let caught =

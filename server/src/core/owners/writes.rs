@@ -41,13 +41,24 @@ impl ServerCore {
                 Flaw::KeepGenerationForCoOwner
             }
             // Other guests raised the generation when they took the volume.
-            _ => return,
+            _ => return self.note_write_after_fences(volume, node),
         };
         if !self.config.broken.has(flaw) {
             self.raise_generation(volume);
         }
         self.set_last_writer(volume, Some(node.clone()));
         self.evict_superseded(volume);
+    }
+
+    /// The generation does not show this write, so the fenced tools of other nodes need a record of it.
+    fn note_write_after_fences(&mut self, volume: VolumeId, node: &Name) {
+        let generation = self.ownership((volume, None)).generation;
+        let unaware = self.state.policies().past_fences().filter(|fence| {
+            (fence.volume, fence.generation) == (volume, generation) && !fence.writers.contains(node)
+        });
+        for process in Vec::from_iter(unaware.map(|fence| fence.process)) {
+            self.record(Record::Policy(PolicyRecord::WrittenAfterFence(process, volume, node.clone())));
+        }
     }
 
     /// Evicts each guest that is away, and whose writing another node has taken over: it has migrated, or has a successor.
@@ -81,7 +92,7 @@ impl ServerCore {
             return;
         };
         // Each volume that is taken from a node fences its process anew.
-        let is_new = self.state.policies().fenced_at(process, volume).is_none();
+        let is_new = self.state.policies().past_fence(process, volume).is_none();
         if self.features.has(Feature::Owners) && is_new && self.name_of_disk((volume, None)).is_some() {
             self.pipeline.part();
             if !self.may_be_remembered(volume) {
@@ -97,11 +108,14 @@ impl ServerCore {
         had: VolumeId,
         gets: VolumeId,
         exporter: InstanceId,
+        node: &Name,
     ) -> Result<(), Refusal> {
-        let differs = |then| (had, then) != (gets, self.ownership((gets, None)).generation);
-        if self.state.policies().fenced_at(exporter, had).is_some_and(differs)
-            && !self.config.broken.has(Flaw::AdmitFencedTool)
-        {
+        let Some(fence) = self.state.policies().past_fence(exporter, had) else { return Ok(()) };
+        let differs = (had, fence.generation) != (gets, self.ownership((gets, None)).generation);
+        // A tool may work beside the guests of its own node.
+        let is_overtaken = fence.writers.iter().any(|writer| writer != node)
+            && !self.config.broken.has(Flaw::AdmitToolAfterOwnersWrite);
+        if (differs || is_overtaken) && !self.config.broken.has(Flaw::AdmitFencedTool) {
             return Err(Refusal::new(RefusalKind::Gone, "the volume has changed since the node was fenced"));
         }
         Ok(())

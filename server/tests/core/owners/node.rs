@@ -276,10 +276,12 @@ impl World {
     /// Follows the journal for owners that the server has removed unasked.
     pub(super) fn note_evictions(&mut self) {
         for record in std::mem::take(&mut self.desk.journal) {
-            if let Record::Policy(PolicyRecord::Fenced(process, volume, _)) = record {
-                assert!(self.fence_records.insert((process, volume)), "a fence is recorded twice");
+            if let Record::Policy(PolicyRecord::Fenced(process, volume, generation)) = record {
+                let earlier = self.fence_records.insert((process, volume), generation);
+                assert_eq!(earlier, None, "a fence is recorded twice");
             }
             let Record::Policy(PolicyRecord::Owned(disk, ownership)) = record else { continue };
+            self.generations.insert(disk.0, ownership.generation);
             for guest in
                 self.guests.iter_mut().filter(|guest| guest.binding.disk == disk && guest.binding.is_active())
             {

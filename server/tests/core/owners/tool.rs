@@ -51,13 +51,20 @@ impl World {
         let Some(tool) = self.tool.take_if(|tool| self.nodes[tool.node].is_well()) else { return };
         let Tool { node, export, volume: had, access, exporter, .. } = tool;
         let Some(volume) = self.id_of(&name(export)) else { return };
-        if self.attach(node, volume, access)
-            && self.ask_as_exporter(node, OwnerRequest::ToolReturns { had, gets: volume, exporter }).is_ok()
-        {
+        if !self.attach(node, volume, access) {
+            return self.renew(node);
+        }
+        if self.ask_as_exporter(node, OwnerRequest::ToolReturns { had, gets: volume, exporter }).is_ok() {
             if tool.is_overtaken || tool.is_fenced && volume != had {
                 self.violation = Some("a fenced tool overwrites its successor".to_owned());
             }
             self.write_as(Tool { volume, ..tool });
+        } else if tool.is_fenced
+            && !tool.is_overtaken
+            && volume == had
+            && self.fence_records.get(&(exporter, had)) == self.generations.get(&had)
+        {
+            self.violation = Some("a tool is refused a volume that no other node has written".to_owned());
         }
         self.renew(node);
     }

@@ -8,12 +8,12 @@ use csnap_proto::message::owner::{Access, OwnerReply, OwnerRequest};
 use csnap_proto::message::policy::{PolicyRequest, Rule};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
-    Features, Frame, InstanceId, Name, PoolId, RequestId, RequestToken, Secret, Sequence, SessionId, Term,
-    VolumeId,
+    Features, Frame, Generation, InstanceId, Name, PoolId, RequestId, RequestToken, Secret, Sequence,
+    SessionId, Term, VolumeId,
 };
 use csnap_server::core::canary::Broken;
 use csnap_server::core::{Config, ConnId, Input, Output, Task, TaskDone};
-use csnap_server::state::State;
+use csnap_server::state::{Loader, State};
 use csnap_storage::sim::Rng;
 use csnap_storage::{Capabilities, Fate};
 
@@ -43,7 +43,8 @@ pub(super) struct World {
     pub(super) fenced: BTreeSet<InstanceId>,
     last_number: u64,
     /// The fences in the journal. Repeated ones would push others out of the server's memory.
-    pub(super) fence_records: BTreeSet<(InstanceId, VolumeId)>,
+    pub(super) fence_records: BTreeMap<(InstanceId, VolumeId), Generation>,
+    pub(super) generations: BTreeMap<VolumeId, Generation>,
 }
 
 impl World {
@@ -62,7 +63,8 @@ impl World {
             answers: BTreeMap::new(),
             fenced: BTreeSet::new(),
             last_number: 0,
-            fence_records: BTreeSet::new(),
+            fence_records: BTreeMap::new(),
+            generations: BTreeMap::new(),
         };
         world.create("a");
         (0..3).for_each(|node| world.repair(node));
@@ -160,8 +162,9 @@ impl World {
     }
 
     fn fail_over(&mut self) {
-        let wall = self.desk.wall;
-        self.desk = serve(self.desk.core.term().next(), self.desk.core.state().clone(), self.broken);
+        let (wall, mut loader) = (self.desk.wall, Loader::new());
+        self.desk.core.state().checkpoint().for_each(|piece| loader.push(&piece).expect("it is intact"));
+        self.desk = serve(self.desk.core.term().next(), loader.finish().expect("it is whole"), self.broken);
         self.desk.wall = wall;
         self.nodes.iter_mut().for_each(|node| node.silent_seconds = 0);
         (0..3).for_each(|node| self.reconnect(node));
