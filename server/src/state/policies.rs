@@ -215,7 +215,7 @@ impl Policies {
         self.last_writers.get(&volume)?.as_ref()
     }
 
-    /// The volume's generation when a fence took it from this process.
+    /// The fence that took the volume from this process, if it is still remembered.
     pub(crate) fn past_fence(&self, process: InstanceId, volume: VolumeId) -> Option<&PastFence> {
         self.fenced.iter().find(|fence| fence.is_of(process, volume))
     }
