@@ -44,6 +44,7 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
         "pool-3-backups",
         "pool-3-owners",
         "pool-3-merges",
+        "pool-3-fences",
     ] {
         let (mut cluster, dir) = opened(archive);
         let salvaged = dir.join("salvaged");
