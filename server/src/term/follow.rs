@@ -5,7 +5,7 @@
 //! that it passed, it loads anew. Nothing is served from it before [`take_over`](super::take_over) made it exact.
 
 use csnap_proto::Term;
-use csnap_storage::Storage;
+use csnap_storage::{Storage, StorageError};
 
 use super::canary::Canary;
 use super::frame::{Frame, Hash, Kind};
@@ -226,7 +226,7 @@ impl<S: Storage, R: Replay> Follower<S, R> {
                 }
             }
         }
-        Err(Corrupt::at("the state changes faster than it can be read", names::term_dir(term)).into())
+        Err(outrun(term).into())
     }
 
     async fn load(&mut self, plan: &Plan) -> Result<(), TermError> {
@@ -392,5 +392,16 @@ impl<S: Storage> Reached<S> {
             }
             _ => Ok(Seal { base, checkpoint: self.checkpoint, carried: None }),
         }
+    }
+}
+
+/// The server has replaced each checkpoint before it was read. That is no damage, so a standby tries again.
+fn outrun(term: Term) -> StorageError {
+    const ESTALE: i32 = 116;
+    StorageError::Io {
+        path: names::term_dir(term),
+        what: "loading the state",
+        errno: ESTALE,
+        reason: "it changes faster than it can be read".to_owned(),
     }
 }
