@@ -85,7 +85,8 @@ fn a_removed_host_is_fenced_before_it_joins_again_and_its_former_guest_gets_no_c
 
     let refused = hosts.csnap("n1", "cluster token n2=10.77.0.2").unwrap_err();
     assert!(refused.contains("n2 still holds v"), "{refused}");
-    hosts.must("n1", "--pool-name nfs node fence n2 --fenced");
+    // A server fences nobody during its first client lease.
+    wait_until("n2 is fenced", || hosts.csnap("n1", "--pool-name nfs node fence n2 --fenced").is_ok());
     qemu_io(&hosts, "n1", "nfs", "v", "write -P 2 0 4k");
 
     hosts.network.heal("n2", Cut::Both);
