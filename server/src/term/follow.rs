@@ -5,7 +5,7 @@
 //! that it passed, it loads anew. Nothing is served from it before [`take_over`](super::take_over) made it exact.
 
 use csnap_proto::Term;
-use csnap_storage::{Storage, StorageError};
+use csnap_storage::Storage;
 
 use super::canary::Canary;
 use super::frame::{Frame, Hash, Kind};
@@ -16,11 +16,12 @@ use super::state::{self, End, Plan, Span};
 use super::tail::evidence_behind;
 use super::{Corrupt, Pause, Position, Replay, TermError, checkpoint, names, pages};
 
-/// How often what is damaged is looked at anew before that is believed.
-const TRIES_MAX: u32 = 3;
+/// Failed reads in a row, all in one [`Epoch`](state::Epoch), that prove damage. The first may have begun in an earlier epoch, and the
+/// second before the epoch's checkpoint was complete. The fourth is a margin.
+const FAILURES_OF_DAMAGE: usize = 4;
 
-/// Attempts at reading a state whose files are deleted meanwhile by a term that goes on.
-const LOADS_MAX: usize = 8;
+/// Reads of a state that the server keeps replacing, before the caller is told to try again.
+const READS_MAX: usize = 16;
 
 /// How far a follower is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,25 +93,38 @@ impl<S: Storage, R: Replay> Follower<S, R> {
     /// Reads what is new, over to later terms, and loads anew where it must.
     ///
     /// # Errors
-    /// Corruption of what must be whole. Damage at the end is none: the end may be being written.
+    /// Corruption of what must be whole. Damage at the end is none: the end may be being written. A storage error if the
+    /// server keeps deleting files before they are read; a later call may succeed.
     pub async fn advance(&mut self) -> Result<Followed, TermError> {
-        let mut tried = (Term(0), 0);
+        self.despite_deletions(Self::follow).await
+    }
+
+    /// Repeats `read` while deleted files may be why it fails. They look like damage, so damage counts only if it repeats within one epoch.
+    async fn despite_deletions<T>(
+        &mut self,
+        read: impl AsyncFn(&mut Self) -> Result<T, TermError>,
+    ) -> Result<T, TermError> {
+        let mut epochs = Vec::new();
         loop {
-            let newest = state::highest_sealed(&self.pool).await?;
-            tried = if tried.0 == newest { tried } else { (newest, 0) };
-            match self.follow(newest).await {
-                // What was missing or damaged may have been deleted: then there is a later term to follow, or a newer checkpoint.
-                Err(error) if error.may_be_deletion() && tried.1 < TRIES_MAX => {
-                    self.at = None;
-                    tried.1 += 1;
-                }
+            let error = match read(self).await {
+                Err(error) if error.may_be_deletion() => error,
                 done => return done,
+            };
+            self.at = None;
+            let epoch = state::epoch(&self.pool).await?;
+            epochs.push(epoch);
+            if epochs.ends_with(&[epoch; FAILURES_OF_DAMAGE]) {
+                return Err(error);
+            }
+            if epochs.len() == READS_MAX {
+                return Err(state::outrun(&error));
             }
         }
     }
 
-    /// Reads to the end of what `newest`, the newest sealed term, has written.
-    async fn follow(&mut self, newest: Term) -> Result<Followed, TermError> {
+    /// Reads to the end of what the newest sealed term has written.
+    async fn follow(&mut self) -> Result<Followed, TermError> {
+        let newest = state::highest_sealed(&self.pool).await?;
         self.reach(newest).await?;
         self.read_on(None).await?;
         let segment = self.reached().reader.cursor().segment;
@@ -126,21 +140,22 @@ impl<S: Storage, R: Replay> Follower<S, R> {
     /// Step 4 of a takeover: makes the state exactly that of `base`, whose gate is closed: its valid prefix, checked to
     /// end in nothing worse than a torn write. Returns what the new term's Seal says.
     pub(super) async fn read_exactly(&mut self, base: Term) -> Result<Seal, TermError> {
-        self.reach(base).await?;
+        let reach = async |this: &mut Self| this.reach(base).await;
+        self.despite_deletions(reach).await?;
         match self.read_to_end(base).await {
             Err(TermError::Storage(_)) if self.pool.canaries.breaks(Canary::FailedReadAsEnd) => {}
             // What a follower read may have been lost with the power, or deleted with a checkpoint: only what a fresh look at
             // the pool finds damaged is damaged.
             Err(_) => {
                 self.at = None;
-                self.reach(base).await?;
+                self.despite_deletions(reach).await?;
                 self.read_to_end(base).await?;
             }
             Ok(()) => {}
         }
         if self.has_pages_to_load().await? {
             self.at = None;
-            self.reach(base).await?;
+            self.despite_deletions(reach).await?;
             self.read_to_end(base).await?;
         }
         let trust = self.pool.canaries.breaks(Canary::TrustTheCache);
@@ -206,27 +221,8 @@ impl<S: Storage, R: Replay> Follower<S, R> {
             return Ok(());
         }
         self.at = None;
-        let mut before = None;
-        for _ in 0..LOADS_MAX {
-            let plan = state::plan(&self.pool, term).await;
-            let loaded = match &plan {
-                Ok(plan) => self.load(plan).await,
-                Err(error) => Err(error.clone()),
-            };
-            match loaded {
-                Ok(()) => return Ok(()),
-                // The term may go on meanwhile and delete what the plan was made of: then there is another plan.
-                Err(error) if error.may_be_deletion() && before.as_ref() != Some(&plan) => {
-                    self.at = None;
-                    before = Some(plan);
-                }
-                Err(error) => {
-                    self.at = None;
-                    return Err(error);
-                }
-            }
-        }
-        Err(outrun(term).into())
+        let plan = state::plan(&self.pool, term).await?;
+        self.load(&plan).await.inspect_err(|_| self.at = None)
     }
 
     async fn load(&mut self, plan: &Plan) -> Result<(), TermError> {
@@ -392,16 +388,5 @@ impl<S: Storage> Reached<S> {
             }
             _ => Ok(Seal { base, checkpoint: self.checkpoint, carried: None }),
         }
-    }
-}
-
-/// The server has replaced each checkpoint before it was read. That is no damage, so a standby tries again.
-fn outrun(term: Term) -> StorageError {
-    const ESTALE: i32 = 116;
-    StorageError::Io {
-        path: names::term_dir(term),
-        what: "loading the state",
-        errno: ESTALE,
-        reason: "it changes faster than it can be read".to_owned(),
     }
 }

@@ -4,7 +4,7 @@
 //! its Seal names, exactly to the position named there, what the Seal carries, and all its batches.
 
 use csnap_proto::Term;
-use csnap_storage::Storage;
+use csnap_storage::{Storage, StorageError};
 
 use super::frame::Hash;
 use super::pool::Pool;
@@ -13,8 +13,7 @@ use super::seal::{Base, CheckpointName, Seal};
 use super::tail::evidence_behind;
 use super::{Corrupt, Position, TermError, names};
 
-/// How often a listing that changed under us is made anew: files go away only with a newer checkpoint, and a term does
-/// not write that many while we look.
+/// How often a listing that changed under us is made anew.
 const LISTINGS_MAX: usize = 16;
 
 /// A stretch of one term's journal.
@@ -52,10 +51,37 @@ pub(super) struct Plan {
     pub spans: Vec<Span>,
 }
 
+/// The highest sealed term and its highest checkpoint file, complete or not. Files that a reader needs are deleted only after one of
+/// the two has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Epoch {
+    term: Term,
+    checkpoint: Option<u64>,
+}
+
+/// The current epoch, or `None` if deletion or damage hides it.
+pub(super) async fn epoch<S: Storage>(pool: &Pool<S>) -> Result<Option<Epoch>, TermError> {
+    let term = match highest_sealed(pool).await {
+        Err(error) if error.may_be_deletion() => return Ok(None),
+        term => term?,
+    };
+    let checkpoint = names::numbered(&pool.storage, term, "checkpoint-").await?.pop();
+    Ok(Some(Epoch { term, checkpoint }))
+}
+
+/// Files changed during every attempt to read them, so the `last` failure proves no damage. The reader may try again.
+pub(super) fn outrun(last: &TermError) -> TermError {
+    const EAGAIN: i32 = 11;
+    let (path, reason) = (names::TERMS.to_owned(), format!("it changes faster than it can be read: {last}"));
+    StorageError::Io { path, what: "reading the state", errno: EAGAIN, reason }.into()
+}
+
 /// Whether `term` has a valid Seal: it may have served. A Seal that is damaged, as records behind it prove, is corruption.
 pub async fn is_sealed<S: Storage>(pool: &Pool<S>, term: Term) -> Result<bool, TermError> {
+    let (mut segments, mut before) = (Vec::new(), Vec::new());
     for _ in 0..LISTINGS_MAX {
-        let segments = names::numbered(&pool.storage, term, "journal-").await?;
+        before = segments;
+        segments = names::numbered(&pool.storage, term, "journal-").await?;
         let Some(first) = names::first_of_last_run(&segments) else { return Ok(false) };
         // Every segment begins with the Seal, or with its repetition in terms that have deleted it.
         if first_frame(pool, term, first).await?.is_some() {
@@ -75,7 +101,8 @@ pub async fn is_sealed<S: Storage>(pool: &Pool<S>, term: Term) -> Result<bool, T
             }
         }
     }
-    Err(Corrupt::at("a first segment without a valid first record", names::term_dir(term)).into())
+    let error = Corrupt::at("a first segment without a valid first record", names::term_dir(term)).into();
+    Err(if segments == before { error } else { outrun(&error) })
 }
 
 /// The highest term with a valid Seal. A directory without one is never a start: it may be an orphan beside the chain.

@@ -149,3 +149,43 @@ fn a_standby_that_slept_through_a_takeover_ignores_a_half_deleted_term() {
         }
     }
 }
+
+/// The server replaces its checkpoint twice after every `stride` operations of a standby that loads the state.
+#[test]
+fn a_standby_that_checkpoints_outrun_reports_no_damage_and_catches_up_afterwards() {
+    let mut outrun = 0;
+    for stride in 1..40 {
+        let (disk, canaries) = (new_pool(1), Canaries::default());
+        let pool = run(open(&disk.storage(SimNode(1)), &canaries));
+        let taken = run(take_over(&pool, Term(1), Follower::new(&pool, Log::default()), || Time(0)));
+        let journal = taken.unwrap_or_else(|error| panic!("{error}")).journal;
+        run(journal.prepare_segment(async || {})).unwrap();
+        assert!(run(journal.commit(batch(7, 100))).unwrap());
+        let mut standby = Follower::new(&run(open(&disk.storage(SimNode(2)), &canaries)), Log::default());
+
+        let mut advancing = Task::new(standby.advance());
+        loop {
+            for _ in 0..2 {
+                run(journal.prepare_segment(async || {})).unwrap();
+                let mut writer = run(journal.begin_checkpoint(journal.position())).unwrap().unwrap();
+                run(Log { ids: vec![7], ..Log::default() }.write_to(&mut writer)).unwrap();
+                run(writer.finish()).unwrap();
+                run(journal.reclaim(async || {})).unwrap();
+            }
+            disk.set_stepped(true);
+            let is_done = advancing.run_operations(&disk, stride);
+            disk.set_stepped(false);
+            if is_done {
+                break;
+            }
+        }
+        match advancing.into_output().unwrap() {
+            Ok(_) => {}
+            Err(TermError::Storage(_)) => outrun += 1,
+            Err(error) => panic!("with a stride of {stride}: {error}"),
+        }
+        run(standby.advance()).unwrap();
+        assert_eq!(standby.replay().ids, [7]);
+    }
+    assert!(outrun > 0);
+}
