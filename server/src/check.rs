@@ -15,6 +15,7 @@ use crate::arena::arena_path;
 use crate::copy::head_path;
 use crate::replay::StateReplay;
 use crate::state::{Origin, State};
+use crate::term::state::highest_sealed;
 use crate::term::{Corrupt, Follower, Pool, PoolError, TermError, names, open_pool, verify};
 
 /// Why a pool could not be checked at all.
@@ -102,6 +103,13 @@ pub async fn check<S: Storage>(storage: &S, wanted: Wanted<'_>) -> Result<CheckR
         // What a term after the ones read here leaves is its own.
         let newest = found.newest.unwrap_or(Term(0));
         report.leftovers.retain(|leftover| maker_of(&leftover.at).is_some_and(|term| term <= newest));
+    }
+    // A server that has started meanwhile deletes files, which looks like damage.
+    if !report.damage.is_empty()
+        && let Ok(term) = highest_sealed(&pool).await
+        && Some(term) > found.newest
+    {
+        return Err(CheckError::InUse(term));
     }
     if wanted.repair && report.damage.is_empty() {
         remove_leftovers(storage, &mut report).await?;

@@ -25,6 +25,7 @@ mod history;
 mod late;
 mod life;
 mod model;
+mod overtaken;
 #[path = "../seeds/mod.rs"]
 mod seeds;
 mod server;
