@@ -21,6 +21,7 @@ use csnap_proto::{Name, Target};
 use csnap_storage::Identity;
 use csnap_storage::pool::is_directory;
 use csnap_storage::posix::identity_of;
+use tokio::sync::oneshot;
 
 pub(crate) use self::file::hold;
 use self::file::{Found, IN_USE, RECORD_BYTES_MAX, Record, has_byte_locks, is_at, open, resolve};
@@ -310,18 +311,22 @@ impl Job<'_> {
 
     /// Copies `ranges` (offset and length), durably, and returns their bytes. A file that `is_new` reads as zeros already.
     async fn write(&mut self, file: File, ranges: &[(u64, u64)], is_new: bool) -> anyhow::Result<u64> {
-        let (file, snapshot, events) = (&Arc::new(file), self.snapshot, self.session.events.clone());
+        let (open, closed) = oneshot::channel::<()>();
+        // Fields drop in order, so `closed` resolves after the file is closed.
+        let shared = Arc::new((file, open));
+        let (file, snapshot, events) = (&shared, self.snapshot, self.session.events.clone());
         let one = |offset, len| async move {
-            let (content, file) = (snapshot.read(offset, len).await?, Arc::clone(file));
+            let (content, shared) = (snapshot.read(offset, len).await?, Arc::clone(file));
             let (end, size_bytes) = (offset + len as u64, snapshot.size_bytes());
             let put = move || {
+                let mut file = &shared.0;
                 // The last piece would give a truncated file its length back.
-                if end == size_bytes && (&*file).seek(SeekFrom::End(0))? < size_bytes {
+                if end == size_bytes && file.seek(SeekFrom::End(0))? < size_bytes {
                     return Err(std::io::Error::other(TAKEN_AWAY));
                 }
                 let hole = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
                 let is_done = is_zero(&content)
-                    && (is_new || rustix::fs::fallocate(&*file, hole, offset, len as u64).is_ok());
+                    && (is_new || rustix::fs::fallocate(file, hole, offset, len as u64).is_ok());
                 if is_done { Ok(()) } else { file.write_all_at(&content, offset) }
             };
             Ok(tokio::task::spawn_blocking(put).await??)
@@ -329,10 +334,13 @@ impl Job<'_> {
         let work = async {
             for_each_piece(ranges, &events, one).await?;
             let file = Arc::clone(file);
-            Ok(tokio::task::spawn_blocking(move || file.sync_all()).await??)
+            Ok(tokio::task::spawn_blocking(move || file.0.sync_all()).await??)
         };
-        self.session.during(work).await?;
-        Ok(total(ranges))
+        let written = self.session.during(work).await;
+        // After a failure, other pieces may still be written. They hold the file's lock, which would refuse a retry.
+        drop(shared);
+        let _ = closed.await;
+        written.map(|()| total(ranges))
     }
 
     /// Records that `file` holds the snapshot.

@@ -296,8 +296,12 @@ fn a_backup_never_builds_on_a_file_whose_content_is_unknown() {
             std::fs::write(&victim, []).unwrap();
         }
     });
-    let error = runtime.block_on(meddler.backup(&b, &image)).unwrap_err();
-    assert!(error.to_string().contains("truncated it"), "{error}");
+    for _ in 0..20 {
+        runtime.block_on(library.backup(&a, &image)).unwrap();
+        let error = runtime.block_on(meddler.backup(&b, &image)).unwrap_err();
+        assert!(std::fs::File::open(&image).unwrap().try_lock().is_ok(), "it still writes after it failed");
+        assert!(error.to_string().contains("truncated it"), "{error}");
+    }
     assert_eq!(runtime.block_on(library.backup(&b, &image)).unwrap().since, None);
     assert!(std::fs::read(&image).unwrap() == vec![2; 8 << 20]);
 }
