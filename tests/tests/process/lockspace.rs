@@ -6,6 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tokio::runtime::Runtime;
 
 use super::cluster::{Cluster, binary, number, signal, wait_until};
 use super::writer::Writer;
@@ -72,6 +73,13 @@ fn lockspace_state(cluster: &Cluster, at: &str, name: &str) -> String {
     found.and_then(|space| space["state"].as_str()).unwrap_or_default().to_owned()
 }
 
+/// Asks the agent itself: `csnap status` would show lockd's own report.
+fn is_connected(cluster: &Cluster, node: &str) -> bool {
+    let agent = csnap::Cluster::new(cluster.data().join(node));
+    let status = Runtime::new().expect("a runtime").block_on(agent.node_status());
+    status.is_ok_and(|status| status.daemons.lockd.is_some())
+}
+
 /// The process of the cluster's own lockd: it is the one that has the configuration.
 fn lockd_of(cluster: &Cluster) -> Option<u32> {
     let config = cluster.data().join("lockd1/lockd.toml");
@@ -94,6 +102,10 @@ fn a_guest_does_not_notice_that_the_lockspace_moves_while_lockds_are_killed() {
     let server = cluster.server();
     let (mut through, mut thawed) = (0, 0);
     for round in 0..number("CSNAP_LOCKSPACE_MOVES", 8) {
+        // Only the source can redirect an agent. One that is still reconnecting when the source dies again would lose its session.
+        wait_until("the agents are connected", || {
+            ["n1", "n2"].iter().all(|node| is_connected(&cluster, node))
+        });
         let at = (0..2).find(|at| state(&cluster, &addresses[*at]) == "active").expect("one serves");
         let (from, to) = (&addresses[at], &addresses[1 - at]);
         let began = Instant::now();
