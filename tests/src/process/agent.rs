@@ -80,6 +80,8 @@ pub struct AgentProc {
     looks: BTreeMap<u64, (u64, Held)>,
     last: u64,
     resumed: bool,
+    /// When the latest save reaches the disk. The real agent writes one state at a time, so no save overtakes an earlier one.
+    saved_at: u64,
 }
 
 impl AgentProc {
@@ -120,6 +122,7 @@ impl AgentProc {
             looks: BTreeMap::new(),
             last: 0,
             resumed,
+            saved_at: 0,
         }
     }
 
@@ -280,8 +283,9 @@ impl AgentProc {
                 self.send_on_errand(sim, &tcp, Task::Declare(dead, None), micros(DECLARE_WITHIN))
             }
             Output::Save(state) => {
-                let (host, proc, at) = (self.host, self.id, sim.now() + sim.rng.below(SAVE_WITHIN));
-                sim.queue.push(at, Happening::Saved { host, proc, state: Box::new(state) });
+                self.saved_at = self.saved_at.max(sim.now() + sim.rng.below(SAVE_WITHIN));
+                let saved = Happening::Saved { host: self.host, proc: self.id, state: Box::new(state) };
+                sim.queue.push(self.saved_at, saved);
             }
             Output::TestCoherence { .. } => unreachable!("the simulated pool is not probed"),
             Output::Stopped => sim.exit(self.id, "stopped"),
