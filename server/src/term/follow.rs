@@ -16,8 +16,8 @@ use super::state::{self, End, Plan, Span};
 use super::tail::evidence_behind;
 use super::{Corrupt, Pause, Position, Replay, TermError, checkpoint, names, pages};
 
-/// Failed reads in a row, all in one [`Epoch`](state::Epoch), that prove damage. The first may have begun in an earlier epoch, and the
-/// second before the epoch's checkpoint was complete. The fourth is a margin.
+/// Failed reads in a row, all at one [`Horizon`](state::Horizon), that prove damage. The first may have begun at an earlier horizon, and the
+/// second before the horizon's checkpoint was complete. The fourth is a margin.
 const FAILURES_OF_DAMAGE: usize = 4;
 
 /// Reads of a state that the server keeps replacing, before the caller is told to try again.
@@ -99,24 +99,24 @@ impl<S: Storage, R: Replay> Follower<S, R> {
         self.despite_deletions(Self::follow).await
     }
 
-    /// Repeats `read` while deleted files may be why it fails. They look like damage, so damage counts only if it repeats within one epoch.
+    /// Repeats `read` while deleted files may be why it fails. They look like damage, so damage counts only if it repeats at one horizon.
     async fn despite_deletions<T>(
         &mut self,
         read: impl AsyncFn(&mut Self) -> Result<T, TermError>,
     ) -> Result<T, TermError> {
-        let mut epochs = Vec::new();
+        let mut horizons = Vec::new();
         loop {
             let error = match read(self).await {
                 Err(error) if error.may_be_deletion() => error,
                 done => return done,
             };
             self.at = None;
-            let epoch = state::epoch(&self.pool).await?;
-            epochs.push(epoch);
-            if epochs.ends_with(&[epoch; FAILURES_OF_DAMAGE]) {
+            let horizon = state::horizon(&self.pool).await?;
+            horizons.push(horizon);
+            if horizons.ends_with(&[horizon; FAILURES_OF_DAMAGE]) {
                 return Err(error);
             }
-            if epochs.len() == READS_MAX {
+            if horizons.len() == READS_MAX {
                 return Err(state::outrun(&error));
             }
         }

@@ -54,19 +54,19 @@ pub(super) struct Plan {
 /// The highest sealed term and its highest checkpoint file, complete or not. Files that a reader needs are deleted only after one of
 /// the two has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Epoch {
+pub(super) struct Horizon {
     term: Term,
     checkpoint: Option<u64>,
 }
 
-/// The current epoch, or `None` if deletion or damage hides it.
-pub(super) async fn epoch<S: Storage>(pool: &Pool<S>) -> Result<Option<Epoch>, TermError> {
+/// The current horizon, or `None` if deletion or damage hides it.
+pub(super) async fn horizon<S: Storage>(pool: &Pool<S>) -> Result<Option<Horizon>, TermError> {
     let term = match highest_sealed(pool).await {
         Err(error) if error.may_be_deletion() => return Ok(None),
         term => term?,
     };
     let checkpoint = names::numbered(&pool.storage, term, "checkpoint-").await?.pop();
-    Ok(Some(Epoch { term, checkpoint }))
+    Ok(Some(Horizon { term, checkpoint }))
 }
 
 /// Files changed during every attempt to read them, so the `last` failure proves no damage. The reader may try again.
