@@ -22,14 +22,18 @@ pub(crate) fn put(cluster: &Cluster, volume: &str, offset: u64, bytes: &[u8]) {
 
 /// All of a volume or snapshot, which it leaves detached.
 pub(crate) fn content(cluster: &Cluster, export: &str) -> Vec<u8> {
+    let all = read_all(cluster, export);
+    wait_until_detached(cluster, export);
+    all
+}
+
+/// The same, of an export that may stay attached.
+pub(crate) fn read_all(cluster: &Cluster, export: &str) -> Vec<u8> {
     let mut guest = Nbd::must_open(&cluster.socket(1), export);
     let size = guest.size_bytes as usize;
     let pieces =
         (0..size).step_by(1 << 20).map(|at| guest.read(at as u64, (size - at).min(1 << 20)).expect("a read"));
-    let all = pieces.collect::<Vec<_>>().concat();
-    drop(guest);
-    wait_until_detached(cluster, export);
-    all
+    pieces.collect::<Vec<_>>().concat()
 }
 
 /// Clones may go on reading a volume's snapshots.

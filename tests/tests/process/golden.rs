@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::clients::{must, path};
 use super::cluster::Cluster;
-use super::data::{content, put};
+use super::data::{content, put, read_all};
 use super::replicas::runtime;
 use super::volumes::{json, receive};
 
@@ -61,8 +61,9 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
         cluster.csnap(&["pool", "upgrade"]);
         cluster.down();
         cluster.up();
+        // The exporter keeps a snapshot attached for the archive's guest, which never returns.
         for (name, expected) in images(&dir) {
-            assert!(content(&cluster, &name) == expected, "{name} of {archive}");
+            assert!(read_all(&cluster, &name) == expected, "{name} of {archive}");
         }
         put(&cluster, "clone", 0, &[1; 4096]);
         cluster.csnap(&["scrub"]);
