@@ -198,7 +198,14 @@ pub(crate) struct Newest {
     /// Nothing outranks the catalogue.
     pub(crate) is_current: bool,
     /// The last term that left a catalogue or a marker.
-    pub(crate) term: Term,
+    term: Term,
+}
+
+impl Newest {
+    /// The term and position that the journal is known to have reached.
+    pub(crate) fn journal_end_min(&self) -> (Term, u64) {
+        self.catalogue.as_ref().map(|catalogue| catalogue.journal).unwrap_or_default().max((self.term, 0))
+    }
 }
 
 /// The newest catalogue that can be read.

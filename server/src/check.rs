@@ -12,6 +12,7 @@ use csnap_proto::{Layer, Term};
 use csnap_storage::{Access, BLOCK_BYTES, Identity, Storage, StorageError, lengths};
 
 use crate::arena::arena_path;
+use crate::catalogue;
 use crate::copy::head_path;
 use crate::replay::StateReplay;
 use crate::state::{Origin, State};
@@ -88,33 +89,48 @@ pub struct CheckReport {
 /// When the pool cannot be opened or read, or is in use. Damage is part of the report.
 pub async fn check<S: Storage>(storage: &S, wanted: Wanted<'_>) -> Result<CheckReport, CheckError> {
     let pool = open_pool(storage).await?;
-    let mut report = CheckReport::default();
-    let found = verify::verify(&pool).await?;
-    let _lock = match found.newest {
+    // What hides the newest term is reported as damage below.
+    let newest = highest_sealed(&pool).await.ok();
+    let _lock = match newest {
         Some(newest) => Some(lock_gate(&pool, newest).await?.ok_or(CheckError::InUse(newest))?),
         None => None,
     };
+    let mut report = CheckReport::default();
+    let examined = examine(&pool, wanted, &mut report).await;
+    // A server that has started meanwhile deletes files, which looks like damage.
+    if let Ok(term) = highest_sealed(&pool).await
+        && Some(term) > newest
+    {
+        return Err(CheckError::InUse(term));
+    }
+    match examined {
+        Err(CheckError::Term(TermError::Storage(StorageError::NotFound { path }))) => {
+            report.damage.push(Finding { what: "the file is missing".to_owned(), at: path });
+        }
+        examined => examined?,
+    }
+    // What a term after the ones read here leaves is its own.
+    report.leftovers.retain(|leftover| maker_of(&leftover.at).is_some_and(|term| Some(term) <= newest));
+    if wanted.repair && report.damage.is_empty() {
+        remove_leftovers(storage, &mut report).await?;
+    }
+    Ok(report)
+}
+
+async fn examine<S: Storage>(
+    pool: &Pool<S>,
+    wanted: Wanted<'_>,
+    report: &mut CheckReport,
+) -> Result<(), CheckError> {
+    let found = verify::verify(pool).await?;
     report.terms = found.terms.len();
     report.records = found.terms.iter().map(|term| term.records).sum();
     report.damage.extend(found.damage.into_iter().map(Finding::from));
     report.notes.extend(found.lost_links.into_iter().map(Finding::from));
     if report.damage.is_empty() {
-        check_state(&pool, wanted, &mut report).await?;
-        // What a term after the ones read here leaves is its own.
-        let newest = found.newest.unwrap_or(Term(0));
-        report.leftovers.retain(|leftover| maker_of(&leftover.at).is_some_and(|term| term <= newest));
+        check_state(pool, wanted, report).await?;
     }
-    // A server that has started meanwhile deletes files, which looks like damage.
-    if !report.damage.is_empty()
-        && let Ok(term) = highest_sealed(&pool).await
-        && Some(term) > found.newest
-    {
-        return Err(CheckError::InUse(term));
-    }
-    if wanted.repair && report.damage.is_empty() {
-        remove_leftovers(storage, &mut report).await?;
-    }
-    Ok(report)
+    Ok(())
 }
 
 /// The term of the server that serves the pool, if one does.
@@ -145,8 +161,14 @@ async fn check_state<S: Storage>(
     wanted: Wanted<'_>,
     report: &mut CheckReport,
 ) -> Result<(), CheckError> {
+    let end_min = catalogue::newest(&pool.storage).await.journal_end_min();
     let mut follower = Follower::new(pool, StateReplay::new(pool.id()));
     match follower.advance().await {
+        Ok(end) if (end.term, end.position.0) < end_min => {
+            let what = "the journal is older than the catalogue, as after an interrupted copy".to_owned();
+            report.damage.push(Finding { what, at: names::term_dir(end.term) });
+            return Ok(());
+        }
         Ok(_) => {}
         Err(TermError::Corrupt(corrupt)) => {
             report.damage.push(corrupt.into());

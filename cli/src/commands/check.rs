@@ -7,7 +7,6 @@ use csnap::internal::fail;
 use csnap::internal::pool;
 use csnap::internal::text::size;
 use csnap_server::check::{CheckReport, Finding, Wanted, check};
-use csnap_storage::{Storage, StorageError};
 use serde_json::{Value, json};
 
 use crate::output;
@@ -29,14 +28,7 @@ pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> an
     // The verifier reads with storage futures of one thread.
     let report = tokio::task::LocalSet::new().run_until(check(&storage, wanted)).await;
     bar.finish_and_clear();
-    let is_lost = report.is_err() && matches!(storage.stat("term").await, Err(StorageError::NotFound { .. }));
-    let report = report.with_context(|| {
-        format!(
-            "pool {}{}",
-            path.display(),
-            if is_lost { " has lost its metadata (see csnap salvage)" } else { "" }
-        )
-    })?;
+    let report = report.with_context(|| format!("pool {}", path.display()))?;
     if json {
         output::json(&as_json(&report))?
     } else {

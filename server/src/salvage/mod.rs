@@ -97,11 +97,11 @@ impl<S: Storage> Salvage<S> {
             Err(error) => return Err(error.into()),
         };
         let newest = catalogue::newest(storage).await;
-        let catalogue = newest.catalogue.unwrap_or_default();
         let (state, is_journal_whole) = match &pool {
-            Some(pool) => read_journal(pool, catalogue.journal.max((newest.term, 0))).await?,
+            Some(pool) => read_journal(pool, newest.journal_end_min()).await?,
             None => (None, false),
         };
+        let catalogue = newest.catalogue.unwrap_or_default();
         let stale = match pool {
             None => Some("pool.toml is damaged or missing"),
             Some(pool) if !pool.toml.features.has(Feature::Catalogue) => {

@@ -68,6 +68,7 @@ mod pages;
 mod placement;
 mod poison;
 mod policies;
+mod pool_copies;
 mod pools;
 mod quiet;
 mod random;

@@ -203,7 +203,7 @@ fn history(seed: u32, steps: usize) -> History {
 }
 
 /// Stops the cluster once its catalogue has every change. A delete marks the catalogue as stale until then.
-fn stop_in_order(cluster: &mut Cluster) {
+pub(crate) fn stop_in_order(cluster: &mut Cluster) {
     cluster.csnap(&["volume", "create", "last", "--size", "4K"]);
     cluster.csnap(&["volume", "delete", "last", "--now"]);
     let catalogue = cluster.data().join("pool/catalogue");
