@@ -7,7 +7,7 @@ use super::salvage::stop_in_order;
 const OLDER: &str = "the journal is older than the catalogue";
 const MISSING: &str = "the file is missing";
 
-/// What became of `term/`, which rsync and tar copy last, and what the check must say.
+/// What became of `term/`, which rsync copies last, and what the check must say.
 const INTERRUPTIONS: [(&str, &str); 4] = [
     ("rm -r term; cp -a ../older term", OLDER),
     ("truncate --size=48K term/*/journal-*", OLDER),
