@@ -98,7 +98,7 @@ class Kubernetes:
         self.wait_until("the controller listens", lambda: ":7100 " in run("on", self.driver_pods("controller")[0]["spec"]["nodeName"], "netstat -ltn"))
 
     def call(self, method: str, **request: object) -> Any:
-        """Calls the driver in the chart's controller pod. Like a sidecar, it repeats a call that timed out on a slow node."""
+        """Calls the driver in the chart's controller pod. Like a sidecar, it repeats a call that timed out, or whose volume a node still uses."""
         address, replies = self.driver_pods("controller")[0]["status"]["hostIP"], []
 
         def is_answered() -> bool:
@@ -106,7 +106,7 @@ class Kubernetes:
                 replies.append(run("grpcurl", "-plaintext", f"-connect-timeout={TIMEOUT_SECONDS}", "-import-path", os.environ["CSNAP_KUBERNETES"],
                                    "-proto=csi.proto", "-d", json.dumps(request), f"{address}:7100", f"csi.v1.Controller/{method}"))
             except Failure as failure:
-                if "Code: Unavailable" not in str(failure):
+                if not re.search("Code: Unavailable|is attached on node", str(failure)):
                     raise
                 log(f"repeating {method}:{str(failure).partition('Message:')[2].rstrip()}")
             return bool(replies)
@@ -146,7 +146,6 @@ class Kubernetes:
     def delete(self, volume: Volume) -> None:
         """Waits until no node uses the volume."""
         run("kubectl", "delete", f"pvc/{volume.name}", f"pv/{volume.name}")
-        self.wait_until(f"{volume.name} is detached", lambda: not csnap("volume", "show", volume.handle)["attached"])
         self.call("DeleteVolume", volumeId=volume.handle)
 
 
