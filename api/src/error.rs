@@ -10,6 +10,8 @@ use csnap_proto::message::owner::Obstacle;
 use csnap_server::term::PoolError;
 use csnap_storage::StorageError;
 
+use crate::consent::Loss;
+
 /// The result of every operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -42,6 +44,8 @@ pub enum Code {
     Damaged,
     /// Anything else.
     Failed,
+    /// The operation would cause the [`Error::losses`], and has no [`Consent`](crate::Consent).
+    NeedsConsent,
 }
 
 impl Code {
@@ -61,6 +65,7 @@ impl Code {
             Self::Io => "io",
             Self::Damaged => "damaged",
             Self::Failed => "failed",
+            Self::NeedsConsent => "needs_consent",
         }
     }
 }
@@ -79,6 +84,8 @@ pub enum Reason {
     SharedUse,
     /// The storage refuses this process for good, because its node was lost. Only a new process can use the pool.
     Fenced,
+    /// The operation was a [dry run](crate::Consent::DryRun), and found no other reason to fail.
+    DryRun,
 }
 
 /// A failure: a code for programs, and one line for people that says what failed, why, and what to do.
@@ -87,12 +94,22 @@ pub struct Error {
     code: Code,
     message: String,
     reason: Option<Reason>,
+    losses: Vec<Loss>,
 }
 
 impl Error {
     /// For a front end that reports its own errors in the same way.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), reason: None }
+        Self { code, message: message.into(), reason: None, losses: Vec::new() }
+    }
+
+    pub(crate) fn needs_consent(message: String, losses: Vec<Loss>) -> Self {
+        Self { losses, ..Self::new(Code::NeedsConsent, message) }
+    }
+
+    pub(crate) fn dry_run(losses: Vec<Loss>) -> Self {
+        let message = "nothing was changed, because this is a dry run";
+        Self { reason: Some(Reason::DryRun), ..Self::needs_consent(message.to_owned(), losses) }
     }
 
     pub(crate) fn no_such_snapshot(name: impl std::fmt::Display) -> Self {
@@ -109,13 +126,19 @@ impl Error {
             Some(Obstacle::Attached | Obstacle::Fencing) => Some(Reason::Attached),
             None => reason_of_cause(&refusal),
         };
-        Self { code: code_of_cause(&refusal).unwrap_or(Code::Failed), message: refusal.reason, reason }
+        Self { reason, ..Self::new(code_of_cause(&refusal).unwrap_or(Code::Failed), refusal.reason) }
     }
 
     /// The cause, if it is one that programs can act on.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         self.reason
+    }
+
+    /// What the operation would have destroyed, stopped or overridden. Empty unless the code is [`Code::NeedsConsent`].
+    #[must_use]
+    pub fn losses(&self) -> &[Loss] {
+        &self.losses
     }
 
     /// The kind of error. The message may change between releases, but the code does not.
@@ -142,7 +165,14 @@ impl From<NameError> for Error {
 #[doc(hidden)]
 impl From<anyhow::Error> for Error {
     fn from(error: anyhow::Error) -> Self {
-        Self { code: code_of(&error), message: one_line(&error), reason: reason_of(&error) }
+        let losses =
+            error.chain().find_map(|cause| cause.downcast_ref::<Self>()).map(|inner| inner.losses.clone());
+        Self {
+            code: code_of(&error),
+            message: one_line(&error),
+            reason: reason_of(&error),
+            losses: losses.unwrap_or_default(),
+        }
     }
 }
 

@@ -39,6 +39,7 @@
 mod backup;
 mod base;
 mod cluster;
+mod consent;
 mod copy;
 mod create;
 mod delete;
@@ -96,6 +97,7 @@ pub use tokio;
 
 pub use self::backup::{Backup, BackupOptions};
 pub use self::cluster::Cluster;
+pub use self::consent::{Consent, Loss};
 pub use self::create::VolumeOptions;
 pub use self::delete::{DeleteOptions, Deleted};
 pub use self::device::Device;

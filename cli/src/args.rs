@@ -4,6 +4,7 @@ mod at;
 mod attach;
 pub(crate) mod cert;
 mod cluster;
+pub(crate) mod consent;
 mod daemon;
 pub(crate) mod groups;
 pub(crate) mod guest;

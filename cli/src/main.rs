@@ -35,10 +35,12 @@ fn main() -> ExitCode {
         Err(code) => return code,
     };
     let json = cli.json;
-    run(cli).unwrap_or_else(|error| {
-        output::error(json, &error);
-        ExitCode::from(1)
-    })
+    run(cli).or_else(|error| output::dry_run(json, error).map(|()| ExitCode::SUCCESS)).unwrap_or_else(
+        |error| {
+            output::error(json, &error);
+            ExitCode::from(1)
+        },
+    )
 }
 
 fn run(cli: Cli) -> anyhow::Result<ExitCode> {

@@ -6,16 +6,36 @@ use std::time::SystemTime;
 
 pub(crate) use csnap::internal::text::quoted;
 use csnap::internal::{code_of, fail, one_line};
-use csnap::{Event, Name};
+use csnap::{Code, Event, Name, Reason};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// One line: what, and the causes that led to it.
 pub(crate) fn error(json: bool, error: &anyhow::Error) {
     if json {
-        let error = serde_json::json!({ "code": code_of(error).as_str(), "message": one_line(error) });
-        let _ = writeln!(std::io::stderr(), "{error}");
+        let mut object = serde_json::json!({ "code": code_of(error).as_str(), "message": one_line(error) });
+        if let Some(refusal) = for_lack_of_consent(error) {
+            object["losses"] = serde_json::json!(refusal.losses());
+        }
+        let _ = writeln!(std::io::stderr(), "{object}");
     } else {
         note(one_line(error));
+    }
+}
+
+fn for_lack_of_consent(error: &anyhow::Error) -> Option<&csnap::Error> {
+    let first = error.chain().find_map(|cause| cause.downcast_ref::<csnap::Error>());
+    first.filter(|error| error.code() == Code::NeedsConsent)
+}
+
+/// Prints the losses if `error` is the end of a dry run, and otherwise returns `error`.
+pub(crate) fn dry_run(json: bool, error: anyhow::Error) -> anyhow::Result<()> {
+    let Some(end) = for_lack_of_consent(&error).filter(|end| end.reason() == Some(Reason::DryRun)) else {
+        return Err(error);
+    };
+    match end.losses() {
+        losses if json => self::json(&serde_json::json!({ "losses": losses })),
+        [] => print("nothing would be lost\n"),
+        losses => print(&losses.iter().map(|loss| format!("would {loss}\n")).collect::<String>()),
     }
 }
 
