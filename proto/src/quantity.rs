@@ -1,6 +1,8 @@
-//! Sizes and durations as people type them, on the command line and in configuration files.
+//! Sizes, rates and durations as people type them, on the command line and in configuration files.
 //!
 //! Every unit of size is a power of 1024, as in ZFS: `G`, `Gi`, `GiB` and `GB` are the same. So a size is never smaller than was meant.
+//!
+//! A value is refused if it is both ambiguous and implausible: `20480` as the size of a disk, or `6m` as the time to keep a backup.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,6 +14,11 @@ const SECTOR_BYTES: u128 = 512;
 
 /// More digits could overflow 128 bits when multiplied by a unit, and no size or duration has them.
 const DIGITS_MAX: usize = 22;
+
+/// A smaller number without a unit was probably meant in KiB or MiB, as other programs take it.
+const BARE_BYTES_MIN: u64 = 1 << 20;
+
+const DAY_MS: u128 = 86_400_000;
 
 /// A decimal number, as a fraction.
 struct Decimal {
@@ -66,6 +73,56 @@ pub fn size(text: &str) -> Result<u64, String> {
     u64::try_from(bytes).map_err(|_| format!("{text} does not fit in 64 bits"))
 }
 
+/// Parses the size of a disk, or a change of that size. Unlike [`size`], it needs a unit for less than 1 MiB.
+///
+/// # Errors
+/// One line for people.
+pub fn disk_size(text: &str) -> Result<u64, String> {
+    let bytes = size(text)?;
+    if (1..BARE_BYTES_MIN).contains(&bytes) && text.trim_end().ends_with(|c: char| c.is_ascii_digit()) {
+        return Err(format!(
+            "{bytes} needs a unit: write {bytes}K, {bytes}M or {bytes}G, or {bytes}B for bytes"
+        ));
+    }
+    Ok(bytes)
+}
+
+/// Parses bytes per second, such as `100M` or `1.5G/s`. Both `unlimited` and `0` give 0.
+///
+/// # Errors
+/// One line for people.
+pub fn rate(text: &str) -> Result<u64, String> {
+    if is_unlimited(text) { Ok(0) } else { disk_size(text.trim_end().strip_suffix("/s").unwrap_or(text)) }
+}
+
+/// Parses requests per second, such as `500` or `2k`, which is 2,000. Both `unlimited` and `0` give 0.
+///
+/// # Errors
+/// One line for people.
+pub fn iops(text: &str) -> Result<u64, String> {
+    if is_unlimited(text) {
+        return Ok(0);
+    }
+    let whole = |(number, unit, rest): (Decimal, &str, &str)| {
+        let factor = match (unit, rest) {
+            ("", "") => 1,
+            ("k" | "K", "") => 1000,
+            ("M", "") => 1_000_000,
+            _ => return None,
+        };
+        let scaled =
+            Some(number.numerator * factor).filter(|scaled| scaled.is_multiple_of(number.denominator))?;
+        u64::try_from(scaled / number.denominator).ok()
+    };
+    split(text.trim()).and_then(whole).ok_or_else(|| {
+        format!("{text:?} is not a number of requests; give one such as 500 or 2k, or unlimited")
+    })
+}
+
+fn is_unlimited(text: &str) -> bool {
+    text.trim().eq_ignore_ascii_case("unlimited")
+}
+
 /// Whether a size has a unit such as `GB`, which other programs take for a power of 1000.
 #[must_use]
 pub fn has_ambiguous_unit(text: &str) -> bool {
@@ -73,23 +130,36 @@ pub fn has_ambiguous_unit(text: &str) -> bool {
     ["kb", "mb", "gb", "tb", "pb"].iter().any(|unit| text.ends_with(unit))
 }
 
-/// Parses a duration such as `1500ms`, `1.5 s`, `36h` or `1h30m`, rounded up to milliseconds.
+/// Parses a duration such as `1500ms`, `1.5 s`, `24hrs`, `1h30m` or `daily`, rounded up to milliseconds. A month has 30 days, and a
+/// year 365.
 ///
 /// # Errors
 /// One line for people.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong =
-        || format!("{text:?} is not a duration; give a number with ms, s, m, h, d or w, such as 1500ms");
-    let (mut rest, mut millis) = (text.trim(), 0u64);
+    let wrong = || {
+        format!(
+            "{text:?} is not a duration; give a number with ms, s, min, h, d, w, mo or y, such as 90s or 7d"
+        )
+    };
+    let mut rest = match text.trim().to_ascii_lowercase().as_str() {
+        "hourly" => "1h",
+        "daily" => "1d",
+        "weekly" => "1w",
+        _ => text.trim(),
+    };
+    let mut millis = 0u64;
     loop {
         let (number, unit, after) = split(rest).ok_or_else(wrong)?;
-        let unit_ms = match unit {
+        let unit_ms = match unit.to_ascii_lowercase().as_str() {
+            "m" if unit == "M" => return Err(minutes_or_months(text)),
             "ms" => 1,
-            "s" | "sec" | "second" | "seconds" => 1000,
-            "m" | "min" | "minute" | "minutes" => 60_000,
-            "h" | "hour" | "hours" => 3_600_000,
-            "d" | "day" | "days" => 86_400_000,
-            "w" | "week" | "weeks" => 7 * 86_400_000,
+            "s" | "sec" | "secs" | "second" | "seconds" => 1000,
+            "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
+            "h" | "hr" | "hrs" | "hour" | "hours" => 3_600_000,
+            "d" | "day" | "days" => DAY_MS,
+            "w" | "wk" | "wks" | "week" | "weeks" => 7 * DAY_MS,
+            "mo" | "mos" | "month" | "months" => 30 * DAY_MS,
+            "y" | "yr" | "yrs" | "year" | "years" => 365 * DAY_MS,
             _ => return Err(wrong()),
         };
         let part = u64::try_from((number.numerator * unit_ms).div_ceil(number.denominator)).ok();
@@ -100,6 +170,25 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         }
         rest = after;
     }
+}
+
+/// Parses a [`duration`] for a setting that is usually days or months, and so refuses `m` unless hours come before it.
+///
+/// # Errors
+/// One line for people.
+pub fn long_duration(text: &str) -> Result<Duration, String> {
+    let (parsed, mut rest) = (duration(text)?, text.trim());
+    while let Some((_, unit, after)) = split(rest).filter(|(_, unit, _)| !unit.starts_with(['h', 'H'])) {
+        if unit == "m" {
+            return Err(minutes_or_months(text));
+        }
+        rest = after;
+    }
+    Ok(parsed)
+}
+
+fn minutes_or_months(text: &str) -> String {
+    format!("{text:?} can mean minutes or months; use the unit min or mo")
 }
 
 /// For `#[serde(deserialize_with)]`: bytes as a number, or a [`size`] as a string.
@@ -178,6 +267,52 @@ mod tests {
             let error = size(text).expect_err(text);
             assert!(!error.is_empty() && !error.contains('\n'), "{error}");
         }
+    }
+
+    #[test]
+    fn a_small_number_needs_a_unit_as_a_disk_size_or_a_rate() {
+        for text in ["1", "100", "20480", " 1048575 ", "+512"] {
+            for error in [disk_size(text), rate(text), rate(&format!("{text}/s"))] {
+                assert!(error.is_err_and(|error| error.contains("B for bytes")), "{text}");
+            }
+        }
+        assert_eq!(["20480B", "20K", "1048576"].map(disk_size), [Ok(20480), Ok(20480), Ok(1 << 20)]);
+        assert_eq!(["unlimited", "0", "100M/s", "100B/s"].map(rate), [Ok(0), Ok(0), Ok(100 << 20), Ok(100)]);
+    }
+
+    #[test]
+    fn requests_are_counted_in_thousands() {
+        assert_eq!(
+            ["500", "2k", "1.5K", "1M", "Unlimited"].map(iops),
+            [500, 2000, 1500, 1_000_000, 0].map(Ok)
+        );
+        for text in ["", "k", "1.5", "2m", "2KiB", "-1", "1k1"] {
+            assert!(iops(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn durations_are_read_as_people_write_them() {
+        let pairs = [
+            ("7D", "7d"),
+            ("24hrs", "1d"),
+            ("30mins", "30m"),
+            ("6mo", "180d"),
+            ("1y", "365d"),
+            ("Daily", "24h"),
+        ];
+        for (text, plain) in pairs {
+            assert_eq!(duration(text), Ok(duration(plain).expect(plain)), "{text}");
+            assert_eq!(long_duration(text), duration(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn m_is_refused_where_it_may_mean_months() {
+        for text in ["6m", "6 m", "1y6m", "1M"] {
+            assert!(long_duration(text).is_err_and(|error| error.contains("min or mo")), "{text}");
+        }
+        assert_eq!(long_duration("1h30m"), Ok(Duration::from_mins(90)));
     }
 
     #[test]
