@@ -40,6 +40,13 @@ pub enum Loss {
         /// The repository.
         repository: Name,
     },
+    /// Older backups of a volume might be deleted from a repository that this host cannot list.
+    UnlistedBackups {
+        /// The volume.
+        volume: Name,
+        /// The repository.
+        repository: Name,
+    },
     /// The end of a volume would be cut off.
     Bytes {
         /// The volume.
@@ -96,6 +103,9 @@ impl fmt::Display for Loss {
             Self::Backups { volume, repository } => write!(f, "end the backups of {volume} to {repository}"),
             Self::StoredBackup { snapshot, repository } => {
                 write!(f, "delete the backup of {snapshot} in {repository}")
+            }
+            Self::UnlistedBackups { volume, repository } => {
+                write!(f, "delete any backups of {volume} in {repository} that exceed the new counts")
             }
             Self::Bytes { volume, bytes } => write!(f, "cut the last {} off {volume}", text::size(*bytes)),
             Self::TrashBypassed { volume } => {

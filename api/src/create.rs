@@ -4,8 +4,7 @@ use anyhow::Context;
 use csnap_proto::message::label::Creation;
 use csnap_proto::message::operate::{Source, VolumeInfo};
 use csnap_proto::message::volume::Head;
-use csnap_proto::{ChunkSize, Feature, Name, Target};
-use csnap_server::term::PoolToml;
+use csnap_proto::{ChunkSize, Name, Target};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
@@ -13,6 +12,7 @@ use crate::event::Events;
 use crate::image::Format;
 use crate::internal::pool;
 use crate::label::{self, Labels};
+use crate::sector;
 use crate::session::{Session, expect_snapshot};
 use crate::volume::{Layout, Volume};
 
@@ -29,6 +29,7 @@ use crate::volume::{Layout, Volume};
 pub struct VolumeOptions {
     pub(crate) layout: Option<Layout>,
     chunk_bytes: Option<u64>,
+    pub(crate) sector_bytes: Option<u32>,
     pub(crate) size_bytes: Option<u64>,
     pub(crate) format: Option<Format>,
     pub(crate) labels: Labels,
@@ -40,8 +41,7 @@ impl VolumeOptions {
         Self::default()
     }
 
-    /// The default is [`Layout::Thin`] in a pool with the feature `thin-by-default`, which new RADOS and replicated pools have.
-    /// Otherwise it is [`Layout::InPlace`].
+    /// The default is [`Layout::Thin`], except for an [adopted origin](crate::Source::Origin).
     pub fn layout(self, layout: Layout) -> Self {
         Self { layout: Some(layout), ..self }
     }
@@ -49,6 +49,12 @@ impl VolumeOptions {
     /// The unit of copy-on-write: a power of two from 4 KiB to 4 MiB. The default is 4 KiB for a thin volume, and otherwise the pool's.
     pub fn chunk_bytes(self, bytes: impl Into<Option<u64>>) -> Self {
         Self { chunk_bytes: bytes.into(), ..self }
+    }
+
+    /// The logical sector size for guests: 512 or 4096 bytes. The default is that of the source, by its partition table if it is an
+    /// image, and otherwise 512.
+    pub fn sector_bytes(self, bytes: impl Into<Option<u32>>) -> Self {
+        Self { sector_bytes: bytes.into(), ..self }
     }
 
     /// The volume has these labels from its first instant.
@@ -79,9 +85,8 @@ impl Cluster {
         let mut session = self.session().await?;
         let source = |layout| if layout == Layout::Thin { Source::Thin } else { Source::Empty };
         let created = create(&mut session, name, size_bytes, source, options).await;
-        let created = session.finish(created).await?;
-        warn_if_unaligned(&self.events, size_bytes);
-        Ok(Volume::new(created, options.labels.clone()))
+        let created = Volume::with_labels(&mut session, created).await;
+        session.finish(created).await.inspect(|_| warn_if_unaligned(&self.events, size_bytes))
     }
 
     /// Creates a writable, thin clone of a snapshot. No data is copied.
@@ -101,7 +106,8 @@ impl Cluster {
         expect_snapshot(snapshot)?;
         let mut session = self.session().await?;
         let cloned = clone(&mut session, snapshot, name, options).await;
-        session.finish(cloned.map(|info| Volume::new(info, options.labels.clone()))).await
+        let cloned = Volume::with_labels(&mut session, cloned).await;
+        session.finish(cloned).await
     }
 }
 
@@ -113,7 +119,7 @@ pub(crate) async fn create(
     options: &VolumeOptions,
 ) -> anyhow::Result<VolumeInfo> {
     let pool = session.pool_toml().await?;
-    let source = source(options.layout.unwrap_or(default_layout(&pool)));
+    let source = source(options.layout.unwrap_or_default());
     let layout =
         if matches!(source, Source::Thin | Source::ImportThin) { Layout::Thin } else { Layout::InPlace };
     pool::check_size(pool.shared, size_bytes)?;
@@ -126,12 +132,9 @@ pub(crate) async fn create(
         }
     };
     let creation = Creation::Volume { name: name.clone(), size_bytes, chunk, source };
-    let request = label::request_for(session, creation, &options.labels).await?;
+    let own = sector::label_for(options.sector_bytes, size_bytes)?;
+    let request = label::request_with(session, creation, &options.labels, own).await?;
     session.request_volume(request).await
-}
-
-pub(crate) fn default_layout(pool: &PoolToml) -> Layout {
-    if pool.features.has(Feature::ThinByDefault) { Layout::Thin } else { Layout::InPlace }
 }
 
 async fn clone(
@@ -148,7 +151,8 @@ async fn clone(
     }
     // The server ignores this chunk size, and takes the snapshot's.
     let creation = Creation::Volume { name: name.clone(), size_bytes, chunk: ChunkSize::THIN, source };
-    let request = label::request_for(session, creation, &options.labels).await?;
+    let own = sector::label_for(options.sector_bytes.or(sector::of(session, snapshot).await?), size_bytes)?;
+    let request = label::request_with(session, creation, &options.labels, own).await?;
     let clone = session.request_volume(request).await?;
     if was_in_place && session.volume(parent).await.is_ok_and(|now| now.head != Head::Pool) {
         session.events.notice(&format!(

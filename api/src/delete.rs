@@ -4,22 +4,26 @@ use std::collections::BTreeSet;
 
 use anyhow::Context;
 use csnap_proto::limits::{SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
+use csnap_proto::message::label::SECTOR;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
-use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
-use csnap_proto::{Name, Target};
+use csnap_proto::message::policy::{PolicyReply, PolicyRequest, TrashInfo};
+use csnap_proto::{Feature, Name, Target};
 
 use crate::cluster::Cluster;
-use crate::error::{Result, fail, unless_missing};
+use crate::consent::{Consent, Loss};
+use crate::error::{Code, Error, Result, code_of, fail, unless_missing};
+use crate::internal::agents;
 use crate::selector::SnapshotRange;
 use crate::session::{Session, live, unexpected};
 use crate::trash::TrashEntry;
+use crate::{label, sector};
 
 /// The settings of a delete.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 #[must_use]
 pub struct DeleteOptions {
-    force: bool,
+    consent: Consent,
     if_exists: bool,
     recursive: bool,
     now: bool,
@@ -32,9 +36,15 @@ impl DeleteOptions {
         Self::default()
     }
 
-    /// Deletes a snapshot even if it is attached. Its readers get I/O errors. An attached volume is never deleted.
+    /// Gives or withholds [`Self::consent`].
     pub fn force(self, force: bool) -> Self {
-        Self { force, ..self }
+        self.consent(force.into())
+    }
+
+    /// With consent, a snapshot is deleted even if it is attached, and its readers get I/O errors. A volume is deleted even if the trash
+    /// cannot keep it. An attached volume is never deleted.
+    pub fn consent(self, consent: Consent) -> Self {
+        Self { consent, ..self }
     }
 
     /// Deletes a volume together with its snapshots. Nothing is deleted if one of them is held or attached.
@@ -43,7 +53,8 @@ impl DeleteOptions {
     }
 
     /// Deletes a volume for good, and keeps its snapshots, under the new name in [`Deleted::deferred`]. This overrides
-    /// [`Self::recursive`]. The volume's space returns with its last snapshot.
+    /// [`Self::recursive`]. The volume's space returns with its last snapshot. While the trash is on, this needs consent or
+    /// [`Self::now`].
     pub fn keep_snapshots(self, keep_snapshots: bool) -> Self {
         Self { keep_snapshots, ..self }
     }
@@ -53,9 +64,14 @@ impl DeleteOptions {
         Self { now, ..self }
     }
 
-    /// Skips a volume, snapshot or range that does not exist.
+    /// Skips a volume, snapshot or range that does not exist. A date is then only a name.
     pub fn if_exists(self, if_exists: bool) -> Self {
         Self { if_exists, ..self }
+    }
+
+    fn check_bypass(&self, volume: &Name, is_bypassed: bool) -> anyhow::Result<()> {
+        let loss = (is_bypassed && !self.now).then(|| Loss::TrashBypassed { volume: volume.clone() });
+        Ok(self.consent.check_option(Vec::from_iter(loss), "--now")?)
     }
 }
 
@@ -82,12 +98,12 @@ impl Deleted {
 
 impl Cluster {
     /// Deletes a volume that is detached and has no snapshots. It goes to the [trash](Self::trash) if that is on, unless it has an
-    /// adopted origin, which is left untouched.
+    /// adopted origin, which is left untouched. The trash of a pool that is low on space keeps nothing, which is a [`Loss`].
     pub async fn delete_volume(&self, name: &Name, options: &DeleteOptions) -> Result<Deleted> {
         self.check_unreserved(name).await?;
         let mut session = self.session().await?;
         let deleted = if options.keep_snapshots {
-            delete_keeping_snapshots(&mut session, name, options.if_exists).await
+            delete_keeping_snapshots(&mut session, name, options).await
         } else {
             delete_volume(&mut session, name, options).await
         };
@@ -122,15 +138,67 @@ impl Cluster {
 async fn delete_keeping_snapshots(
     session: &mut Session,
     name: &Name,
-    if_exists: bool,
+    options: &DeleteOptions,
 ) -> anyhow::Result<Deleted> {
+    let Some(volume) = unless_missing(session.volume(name).await, options.if_exists)? else {
+        return options.check_bypass(name, false).map(|()| Deleted::default());
+    };
+    let period = session.policy(PolicyRequest::TrashPeriod(None)).await?;
+    options.check_bypass(name, period != OperatorReply::Policy(PolicyReply::TrashPeriod(0)))?;
+    // The volume's labels go with it.
+    if let Some(bytes) = sector::of_object(session, (volume.id, None)).await? {
+        for snapshot in session.snapshots(Some(name)).await? {
+            label::set(
+                session,
+                (volume.id, Some(snapshot.epoch)),
+                SECTOR.to_owned(),
+                Some(bytes.to_string()),
+            )
+            .await?;
+        }
+    }
     let reply = session.policy(PolicyRequest::DeleteKeepingSnapshots(name.clone())).await;
-    let Some(reply) = unless_missing(reply, if_exists)? else { return Ok(Deleted::default()) };
+    let Some(reply) = unless_missing(reply, options.if_exists)? else { return Ok(Deleted::default()) };
     let mut deleted = Deleted { targets: vec![live(name)], ..Deleted::default() };
     if let OperatorReply::Volume(renamed) = reply {
         deleted.defer(session, live(name), "has snapshots", live(&renamed.name));
     }
     Ok(deleted)
+}
+
+/// Asks the server to move a volume to the trash. Without an entry, the volume can be deleted for good.
+async fn move_to_trash(
+    session: &mut Session,
+    name: &Name,
+    options: &DeleteOptions,
+) -> anyhow::Result<Option<TrashInfo>> {
+    let (volume, recursive) = (name.clone(), options.recursive);
+    let request = |bypass| PolicyRequest::Trash { volume: volume.clone(), recursive, bypass };
+    let first = if options.consent == Consent::DryRun && !options.now {
+        agents::require(&session.agent, Feature::MergedLayers).await?;
+        PolicyRequest::TrashPreview { volume: volume.clone(), recursive }
+    } else {
+        request(options.now)
+    };
+    let reply = match session.policy(first).await {
+        Err(refusal) if !options.now && cannot_be_kept(session, name, &refusal).await => {
+            options.check_bypass(name, true)?;
+            session.policy(request(true)).await?
+        }
+        reply => reply?,
+    };
+    options.check_bypass(name, false)?;
+    let OperatorReply::Policy(PolicyReply::Trash(mut entries)) = reply else { return Err(unexpected()) };
+    Ok(entries.pop())
+}
+
+/// Whether the server has refused a delete only because the trash cannot keep the volume.
+async fn cannot_be_kept(session: &mut Session, name: &Name, refusal: &anyhow::Error) -> bool {
+    match code_of(refusal) {
+        Code::NoSpace => true,
+        Code::Invalid => session.volume(name).await.is_ok_and(|volume| volume.head.adopted_path().is_some()),
+        _ => false,
+    }
 }
 
 async fn delete_volume(
@@ -139,19 +207,15 @@ async fn delete_volume(
     options: &DeleteOptions,
 ) -> anyhow::Result<Deleted> {
     let mut deleted = Deleted::default();
-    if options.recursive || !options.now && session.has_extended_policies().await? {
-        let request =
-            PolicyRequest::Trash { volume: name.clone(), recursive: options.recursive, bypass: options.now };
-        let Some(reply) = unless_missing(session.policy(request).await, options.if_exists)? else {
-            return Ok(deleted);
+    if options.recursive
+        || options.consent == Consent::DryRun
+        || !options.now && session.has_extended_policies().await?
+    {
+        let Some(entry) = unless_missing(move_to_trash(session, name, options).await, options.if_exists)?
+        else {
+            return options.check_bypass(name, false).map(|()| deleted);
         };
-        let OperatorReply::Policy(PolicyReply::Trash(mut entries)) = reply else { return Err(unexpected()) };
-        if let Some(entry) = entries.pop() {
-            if entry.expires == entry.deleted {
-                session
-                    .events
-                    .notice(&format!("the pool is low on space, so the trash will not keep {name}"));
-            }
+        if let Some(entry) = entry {
             if let Some(renamed) = &entry.parent_name {
                 deleted.defer(session, live(name), "has clones", live(renamed));
             }
@@ -194,14 +258,57 @@ async fn delete_snapshots(
     options: &DeleteOptions,
 ) -> anyhow::Result<Deleted> {
     let all = expand_all(session, ranges, options.if_exists).await?;
-    let mut deleted = Deleted::default();
+    let mut losses = dated(session, ranges, options.if_exists).await?;
+    if options.consent == Consent::DryRun {
+        losses.extend(
+            readers_of(session, &Vec::from_iter(all.iter().map(|(target, _)| target.clone()))).await?,
+        );
+    }
+    options.consent.check(losses)?;
+    let (force, mut deleted) = (options.consent == Consent::Given, Deleted::default());
     for run in all.chunk_by(|(_, first), (_, second)| first == second) {
         let targets: Vec<_> = run.iter().map(|(target, _)| target.clone()).collect();
-        let more = delete_each(session, &targets, options.force, options.if_exists || run[0].1).await?;
+        let more = match delete_each(session, &targets, force, options.if_exists || run[0].1).await {
+            Err(error) if !force && code_of(&error) == Code::Busy => {
+                return Err(Error::from(error).with_losses(readers_of(session, &targets).await?).into());
+            }
+            more => more?,
+        };
         deleted.targets.extend(more.targets);
         deleted.deferred.extend(more.deferred);
     }
     Ok(deleted)
+}
+
+/// The snapshots that were given only by a date. A script that names its snapshots by dates must not delete another one when its own
+/// is missing.
+async fn dated(
+    session: &mut Session,
+    ranges: &[SnapshotRange],
+    if_exists: bool,
+) -> anyhow::Result<Vec<Loss>> {
+    let mut losses = Vec::new();
+    for range in ranges.iter().filter(|range| range.date().is_some() && !if_exists) {
+        let (_, snapshot) = range.resolve(session).await?;
+        losses.extend((range.date().as_ref() != Some(&snapshot)).then_some(Loss::Snapshot { snapshot }));
+    }
+    Ok(losses)
+}
+
+/// The readers that would get I/O errors.
+async fn readers_of(session: &mut Session, targets: &[Target]) -> anyhow::Result<Vec<Loss>> {
+    let (targets, mut losses) = (BTreeSet::from_iter(targets), Vec::new());
+    for volume in BTreeSet::from_iter(targets.iter().map(|target| &target.volume)) {
+        for snapshot in
+            session.snapshots(Some(volume)).await?.iter().filter(|it| targets.contains(&it.target))
+        {
+            losses.extend(snapshot.readers.iter().map(|reader| Loss::GuestStopped {
+                disk: snapshot.target.clone(),
+                guest: format!("the clients of process {} on node {}", reader.pid, reader.node),
+            }));
+        }
+    }
+    Ok(losses)
 }
 
 async fn delete_each(
@@ -275,7 +382,10 @@ async fn expand_all(
 ) -> anyhow::Result<Vec<(Target, bool)>> {
     let mut all = Vec::new();
     for range in ranges {
-        let targets = unless_missing(expand(session, range).await, if_exists)?.unwrap_or_default();
+        let targets = match range.date().filter(|_| if_exists) {
+            Some(named) => vec![named],
+            None => unless_missing(expand(session, range).await, if_exists)?.unwrap_or_default(),
+        };
         match &targets[..] {
             [only] if if_exists && unless_missing(session.snapshot(only).await, true)?.is_none() => {}
             _ => all.extend(targets.iter().map(|target| (target.clone(), targets.len() > 1))),

@@ -31,8 +31,9 @@ impl Cluster {
     /// Without an exporter the device's requests wait. No other node gets a device for an [exclusive](Sharing::Exclusive) one meanwhile,
     /// unless this node is down. After that, this device only returns errors.
     pub async fn attach_device(&self, target: &Target, sharing: Sharing) -> Result<Device> {
+        let block_bytes = self.sector_bytes(target).await?;
         let request =
-            Request::Attach { target: target.clone(), sharing, path: None, block_bytes: 512, connections: 1 };
+            Request::Attach { target: target.clone(), sharing, path: None, block_bytes, connections: 1 };
         Ok(devices::ask(self.dir(), &request).await?)
     }
 

@@ -20,6 +20,8 @@ pub struct Changes {
     pub size_bytes: u64,
     /// The written bytes, rounded to whole chunks, and up to 1 MiB after the end of each log. Sorted, disjoint, and within the size.
     pub ranges: Vec<Range<u64>>,
+    /// `false` if the newer side is an attached thin volume, so that writes which its guest has not flushed may be missing.
+    pub is_complete: bool,
 }
 
 impl Changes {
@@ -45,17 +47,19 @@ impl Cluster {
         let mut session = self.session().await?;
         let changed = async {
             let changed = across_clones(&mut session, from, to).await?;
-            if to.snapshot.is_none() && may_have_unflushed(&session.volume(&to.volume).await?) {
+            let is_complete =
+                to.snapshot.is_some() || !may_have_unflushed(&session.volume(&to.volume).await?);
+            if !is_complete {
                 self.events.notice(&format!(
                     "{to} is attached, so unflushed writes may be missing from this list; compare with a snapshot for an exact result"
                 ));
             }
-            Ok(changed)
+            Ok((changed, is_complete))
         };
         let changed = changed.await;
-        let Changed { of, ranges } = session.finish(changed).await?;
+        let (Changed { of, ranges }, is_complete) = session.finish(changed).await?;
         let ranges = ranges.into_iter().map(|(offset, length)| offset..offset + length).collect();
-        Ok(Changes { size_bytes: of.size_bytes, ranges })
+        Ok(Changes { size_bytes: of.size_bytes, ranges, is_complete })
     }
 }
 

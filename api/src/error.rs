@@ -107,6 +107,10 @@ impl Error {
         Self { losses, ..Self::new(Code::NeedsConsent, message) }
     }
 
+    pub(crate) fn with_losses(self, losses: Vec<Loss>) -> Self {
+        Self { losses, ..self }
+    }
+
     pub(crate) fn dry_run(losses: Vec<Loss>) -> Self {
         let message = "nothing was changed, because this is a dry run";
         Self { reason: Some(Reason::DryRun), ..Self::needs_consent(message.to_owned(), losses) }
@@ -135,7 +139,8 @@ impl Error {
         self.reason
     }
 
-    /// What the operation would have destroyed, stopped or overridden. Empty unless the code is [`Code::NeedsConsent`].
+    /// What the operation would have destroyed, stopped or overridden. The code is then [`Code::NeedsConsent`], or
+    /// [`Code::Busy`] for the delete of a snapshot that is being read.
     #[must_use]
     pub fn losses(&self) -> &[Loss] {
         &self.losses

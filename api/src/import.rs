@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use csnap_client::{ClientConfig, Volume as Attached};
+use csnap_proto::message::label::SECTOR_BYTES_DEFAULT;
 use csnap_proto::message::operate::{self, OperatorRequest, VolumeInfo};
 use csnap_proto::{Name, Target};
 use tokio::sync::mpsc;
@@ -23,8 +24,8 @@ use crate::image::{self, Batch, Content, Format, Raw};
 use crate::internal::pool;
 use crate::resize::resize_detached;
 use crate::session::{Session, expect_snapshot, live};
-use crate::sparse;
 use crate::volume::{Layout, Volume};
+use crate::{label, sector, sparse};
 
 /// The contents of a new volume.
 #[derive(Debug)]
@@ -73,7 +74,9 @@ impl Cluster {
             }
         };
         warn_if_unaligned(&self.events, created.size_bytes);
-        Ok(Volume::new(created, options.labels.clone()))
+        let mut session = self.session().await?;
+        let created = Volume::with_labels(&mut session, Ok(created)).await;
+        session.finish(created).await
     }
 
     async fn import_snapshot(
@@ -85,7 +88,9 @@ impl Cluster {
         expect_snapshot(target)?;
         let mut session = self.session().await?;
         let imported = async {
-            let mut import = Import::begin(&mut session, name, options).await?;
+            let sector_bytes = options.sector_bytes.or(sector::of(&mut session, target).await?);
+            let options = options.clone().sector_bytes(sector_bytes.unwrap_or(SECTOR_BYTES_DEFAULT));
+            let mut import = Import::begin(&mut session, name, &options).await?;
             let copied = import.copy_snapshot(target).await;
             import.publish(copied).await
         };
@@ -134,10 +139,29 @@ impl<'a> Import<'a> {
         Ok(Self { config: session.attach_config().await?, session, name, options })
     }
 
-    async fn publish<T>(self, copied: anyhow::Result<T>) -> anyhow::Result<(T, VolumeInfo)> {
+    async fn publish<T>(mut self, copied: anyhow::Result<T>) -> anyhow::Result<(T, VolumeInfo)> {
         let copied = copied.with_context(|| format!("volume {} was not created", self.name))?;
+        self.detect_sector_size().await.with_context(|| format!("volume {} was not created", self.name))?;
         self.session.done(OperatorRequest::VolumePublish { name: self.name.clone() }).await?;
         Ok((copied, self.session.volume(self.name).await?))
+    }
+
+    /// Gives the volume the sector size of its partition table, unless the options state one.
+    async fn detect_sector_size(&mut self) -> anyhow::Result<()> {
+        if self.options.sector_bytes.is_some() {
+            return Ok(());
+        }
+        let volume = attach(&self.config, &live(self.name)).await?;
+        let (id, size_bytes) = (volume.geometry().volume, volume.size_bytes());
+        let start = volume.read(0, sector::DETECT_BYTES.min(size_bytes.try_into()?)).await;
+        let start = release(&volume, start.map_err(Into::into)).await?;
+        for (key, value) in sector::label_for(sector::detect(&start), size_bytes)? {
+            self.session
+                .events
+                .notice(&format!("{} gets sectors of {value} bytes, as its partition table has", self.name));
+            label::set(self.session, (id, None), key, Some(value)).await?;
+        }
+        Ok(())
     }
 
     async fn copy_snapshot(&mut self, target: &Target) -> anyhow::Result<()> {
@@ -202,7 +226,7 @@ impl<'a> Import<'a> {
             pending = release(&volume, written).await?;
             let Some(Batch { end, .. }) = pending else { break };
             let size_bytes = self.size_for(end)?;
-            resize_detached(self.session, &self.config, self.name, size_bytes, false).await?;
+            resize_detached(self.session, &self.config, self.name, size_bytes).await?;
             volume = attach(&self.config, &live(self.name)).await?;
         }
         reader.await?
@@ -213,7 +237,10 @@ impl<'a> Import<'a> {
             Some(size_bytes) if size_bytes < length => bail!(
                 "the source has at least {length} bytes, but --size is {size_bytes}; set --size to at least the source's size"
             ),
-            size_bytes => Ok(size_bytes.unwrap_or(pool::size_for(self.config.shared, length))),
+            size_bytes => Ok(size_bytes.unwrap_or_else(|| {
+                let sector_bytes = self.options.sector_bytes.filter(|bytes| *bytes > SECTOR_BYTES_DEFAULT);
+                pool::size_for(self.config.shared, length).next_multiple_of(sector_bytes.map_or(1, u64::from))
+            })),
         }
     }
 

@@ -59,11 +59,22 @@ pub(crate) async fn request_for(
     creation: Creation,
     labels: &Labels,
 ) -> anyhow::Result<OperatorRequest> {
+    request_with(session, creation, labels, Labels::new()).await
+}
+
+/// As [`request_for`], with some of csnap's `own` labels beside the user's.
+pub(crate) async fn request_with(
+    session: &mut Session,
+    creation: Creation,
+    labels: &Labels,
+    own: Labels,
+) -> anyhow::Result<OperatorRequest> {
     check(labels, creation.objects())?;
+    let labels = Labels::from_iter(labels.clone().into_iter().chain(own));
     let request = if labels.is_empty() {
         creation.into_plain()
     } else {
-        OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels.clone()))
+        OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels))
     };
     if matches!(request, OperatorRequest::Policy(_)) {
         session.require_extended_policies().await?;

@@ -75,6 +75,7 @@ mod repo;
 mod resize;
 mod rollback;
 mod schedule;
+mod sector;
 mod selector;
 mod send;
 mod session;
@@ -122,7 +123,9 @@ pub use self::repo::{
 };
 pub use self::resize::{NewSize, Resized};
 pub use self::rollback::RolledBack;
-pub use self::schedule::{BackupPlan, Rule, Schedule, ScheduleOptions, Scope, TimeOfDay};
+pub use self::schedule::{
+    BackupPlan, Rule, Schedule, ScheduleChange, ScheduleChanged, ScheduleOptions, Scope, TimeOfDay, Zone,
+};
 pub use self::selector::{Selector, SnapshotRange};
 pub use self::send::SendOptions;
 pub use self::snapshot::{Created, Snapshot, SnapshotDetails, SnapshotOptions};

@@ -19,6 +19,7 @@ use crate::create::{VolumeOptions, create};
 use crate::error::{Result, fail};
 use crate::image::{self, Format};
 use crate::internal::pool;
+use crate::sector;
 use crate::session::Session;
 use crate::verify;
 use crate::volume::{Layout, Volume};
@@ -88,6 +89,8 @@ impl Cluster {
         }
         let _held = backup::hold(path).with_context(|| format!("origin {}", path.display()))?;
         let Candidate { path, size_bytes, .. } = Candidate::examine(path, options.format.is_some())?;
+        let options =
+            &options.clone().sector_bytes(options.sector_bytes.or(sector::of_origin(path.as_ref())?));
         let mut session = self.session().await?;
         let adopted = async {
             if !csnap_storage::pool::is_directory(&pool::path_of(&session.agent).await?) {

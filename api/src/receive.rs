@@ -14,6 +14,7 @@ use anyhow::{Context, bail};
 use csnap_backup::core::Retention;
 use csnap_client::{ClientConfig, Volume};
 use csnap_proto::limits::VOLUME_BYTES_MAX;
+use csnap_proto::message::label::Creation;
 use csnap_proto::message::operate::{OperatorRequest, SnapshotInfo};
 use csnap_proto::{Name, RequestToken, Target, WallMillis};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -21,14 +22,15 @@ use tokio::sync::mpsc;
 
 use crate::cluster::Cluster;
 use crate::copy::{Before, PIECE_BYTES, PIECES_AT_ONCE, attach, clear, copy, differs, put, release, without};
-use crate::create::default_layout;
 use crate::diff;
 use crate::error::{Result, fail};
 use crate::event::Progress;
 use crate::import::hidden;
 use crate::internal::{agents, pool};
+use crate::label::{self, Labels};
 use crate::resize::{check_not_truncated, resize_detached};
 use crate::rollback::{Blocked, block};
+use crate::sector;
 use crate::session::{Session, live};
 use crate::sparse;
 use crate::stream::{Header, Identity, Item, Reader, What};
@@ -164,7 +166,7 @@ async fn receive(
     if !(1..=VOLUME_BYTES_MAX).contains(&header.size_bytes) {
         fail!(Damaged, "the stream is damaged: invalid volume size of {} bytes", header.size_bytes);
     }
-    let layout = options.layout.unwrap_or(default_layout(&session.pool_toml().await?));
+    let layout = options.layout.unwrap_or_default();
     match &header.since {
         None if options.resumable => receive_resumably(session, config, name, header, layout, items).await,
         None => receive_new(session, config, name, header, layout, items).await,
@@ -174,16 +176,11 @@ async fn receive(
 
 /// Creates a hidden volume. The server removes it if the session ends before [`finish`].
 async fn create(session: &mut Session, name: &Name, header: &Header, layout: Layout) -> anyhow::Result<()> {
-    let Header { size_bytes, chunk, .. } = *header;
-    session
-        .request(OperatorRequest::VolumeCreate {
-            name: name.clone(),
-            size_bytes,
-            chunk,
-            source: hidden(layout),
-        })
-        .await
-        .map(drop)
+    let Header { size_bytes, chunk, sector_bytes, .. } = *header;
+    let creation = Creation::Volume { name: name.clone(), size_bytes, chunk, source: hidden(layout) };
+    let own = sector::label_for(sector_bytes, size_bytes)?;
+    let request = label::request_with(session, creation, &Labels::new(), own).await?;
+    session.request(request).await.map(drop)
 }
 
 async fn receive_new(
@@ -304,7 +301,7 @@ async fn rebuild(
 ) -> anyhow::Result<()> {
     let (name, size) = (&base.target().volume, header.size_bytes);
     if session.volume(name).await?.size_bytes != size {
-        resize_detached(session, config, name, size, true).await?;
+        resize_detached(session, config, name, size).await?;
     }
     // An interrupted operation may have changed ranges that this stream does not write.
     let stray = diff::between(session, base.target(), &live(name)).await?;

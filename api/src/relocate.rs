@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use csnap_backup::shell::millis;
-use csnap_proto::message::label::{KEEP, PENDING, RECEIVED, REPOSITORY, RESERVED, RESTORED};
+use csnap_proto::message::label::{KEEP, PENDING, RECEIVED, REPOSITORY, RESERVED, RESTORED, SECTOR};
 use csnap_proto::{Name, RequestToken, Target};
 use csnap_server::core::TRANSIT_PREFIX;
 
+use crate::consent::Consent;
 use crate::error::{Code, Reason, Result, code_of, fail};
 use crate::internal::text;
 use crate::session::live;
@@ -192,7 +193,7 @@ impl Move<'_> {
             {
                 return self.finish().await;
             }
-            let back = from.rename_volume(transit, name).await;
+            let back = from.rename_volume_with(transit, name, Consent::Given).await;
             back.with_context(|| format!("an interrupted move has left {name} as {transit}"))?;
         }
         match (from.find_volume(name).await?, to.find_volume(name).await?) {
@@ -219,15 +220,20 @@ impl Move<'_> {
                 }
                 copied => copied.with_context(|| format!("{name} was not moved; repeat the command"))?,
             }
-            from.rename_volume(name, transit).await?;
+            from.rename_volume_with(name, transit, Consent::Given).await?;
             match self.prepare_switch().await {
                 Ok(true) => {
-                    to.rename_volume(transit, name).await.context("repeat the command")?;
+                    to.rename_volume_with(transit, name, Consent::Given)
+                        .await
+                        .context("repeat the command")?;
                     return self.finish().await;
                 }
-                Ok(false) => from.rename_volume(transit, name).await?,
+                Ok(false) => from.rename_volume_with(transit, name, Consent::Given).await?,
                 Err(error) => {
-                    return Err(from.rename_volume(transit, name).await.map_or_else(Into::into, |()| error));
+                    return Err(from
+                        .rename_volume_with(transit, name, Consent::Given)
+                        .await
+                        .map_or_else(Into::into, |()| error));
                 }
             }
         }
@@ -355,8 +361,9 @@ impl Move<'_> {
             }
         }
         if let Some(schedule) = from.schedule_of(transit).await? {
-            to.set_schedule_with(&Scope::Volumes(vec![transit.clone()]), &schedule.rule, &schedule.options)
-                .await?;
+            // The copy gets the rule that the volume has, so it loses nothing that the volume would keep.
+            let settings = (schedule.rule, schedule.options.clone());
+            to.replace_schedule(&Scope::Volumes(vec![transit.clone()]), settings, Consent::Given).await?;
             if schedule.volumes.len() > 1 {
                 from.events.notice(&format!(
                     "{name} keeps its schedule, but is no longer snapshotted at one instant with the others"
@@ -375,7 +382,7 @@ impl Move<'_> {
     ) -> Result<()> {
         let is_portable = |key: &str| match key.strip_prefix(KEEP) {
             Some(owner) => ![PENDING, PIN].contains(&owner) && !owner.starts_with(REPOSITORY),
-            None => key == RECEIVED || !key.starts_with(RESERVED),
+            None => [RECEIVED, SECTOR].contains(&key) || !key.starts_with(RESERVED),
         };
         let portable = labels.iter().filter(|(key, _)| is_portable(key));
         let mut changes = Vec::from_iter(portable.map(|(key, value)| (key.clone(), Some(value.clone()))));

@@ -2,19 +2,18 @@
 
 use csnap_client::{ClientConfig, SpareHead, Volume};
 use csnap_proto::Name;
-use csnap_proto::blob::is_zero;
 use csnap_proto::limits::{CHUNK_BYTES_MIN, VOLUME_BYTES_MAX};
 
 use csnap_proto::message::operate::{OperatorRequest, VolumeInfo};
 
 use crate::cluster::Cluster;
-use crate::copy::{attach, pieces, release, total, zero};
+use crate::consent::{Consent, Loss};
+use crate::copy::{attach, release, zero};
 use crate::create::warn_if_unaligned;
 use crate::error::{Result, fail};
 use crate::internal::{pool, text};
-use crate::sparse;
-
 use crate::session::{Session, live};
+use crate::{sector, sparse};
 
 /// The size that a volume is to have, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,12 +40,14 @@ pub struct Resized {
 }
 
 impl Cluster {
-    /// Grows a volume, also while it is attached, or shrinks a detached one. Without `discard_data`, only zeros may be cut off.
+    /// Grows a volume, also while it is attached, or shrinks a detached one. Every shrink needs `consent`, which can be a `bool`: a file
+    /// system needs its end even if that holds only zeros.
     ///
     /// A relative size counts from the size at the start of the call, so two calls at once do not add up. A cancelled shrink may leave the old size, with part of the end zeroed.
-    pub async fn resize(&self, name: &Name, size: NewSize, discard_data: bool) -> Result<Resized> {
+    pub async fn resize(&self, name: &Name, size: NewSize, consent: impl Into<Consent>) -> Result<Resized> {
+        let consent = consent.into();
         let mut session = self.session().await?;
-        let resized = resize(self, &mut session, name, size, discard_data).await;
+        let resized = resize(self, &mut session, name, size, consent).await;
         session.finish(resized).await
     }
 }
@@ -56,7 +57,7 @@ async fn resize(
     session: &mut Session,
     name: &Name,
     size: NewSize,
-    discard_data: bool,
+    consent: Consent,
 ) -> anyhow::Result<Resized> {
     let config = session.attach_config().await?;
     let volume = session.volume(name).await?;
@@ -71,11 +72,14 @@ async fn resize(
         fail!(Invalid, "{name} has {size}, and the new size must be between 1 and {VOLUME_BYTES_MAX} bytes");
     };
     pool::check_size(config.shared, size_bytes)?;
-    if size_bytes >= volume.size_bytes {
+    sector::check_size(sector::of_object(session, (volume.id, None)).await?, size_bytes)?;
+    let cut = volume.size_bytes.checked_sub(size_bytes).filter(|bytes| *bytes > 0);
+    consent.check(Vec::from_iter(cut.map(|bytes| Loss::Bytes { volume: name.clone(), bytes })))?;
+    if cut.is_none() {
         grow(session, &config, &volume, size_bytes).await?;
     } else {
         cluster.check_unreserved(name).await?;
-        resize_detached(session, &config, name, size_bytes, discard_data).await?;
+        resize_detached(session, &config, name, size_bytes).await?;
     }
     warn_if_unaligned(&session.events, size_bytes);
     Ok(Resized { old_size_bytes: volume.size_bytes, size_bytes })
@@ -120,7 +124,6 @@ pub(crate) async fn resize_detached(
     config: &ClientConfig,
     name: &Name,
     size_bytes: u64,
-    discard_data: bool,
 ) -> anyhow::Result<()> {
     let volume = attach(config, &live(name)).await?;
     let old = volume.geometry().size_bytes;
@@ -128,12 +131,10 @@ pub(crate) async fn resize_detached(
         // Also before a shrink: this refuses a head that is truncated already, whose snapshots have lost data.
         volume.extend(size_bytes.max(old)).await?;
         if size_bytes < old {
-            if discard_data {
-                // The server refuses a held or owned volume, and shuts former guests out, before any data changes.
-                session.done(OperatorRequest::VolumeResize { name: name.clone(), size_bytes: old }).await?;
-            }
+            // The server refuses a held or owned volume, and shuts former guests out, before any data changes.
+            session.done(OperatorRequest::VolumeResize { name: name.clone(), size_bytes: old }).await?;
             let data = sparse::data_from(session, &volume, size_bytes).await?;
-            session.during(cut(&volume, data, discard_data)).await?;
+            session.during(cut(&volume, data)).await?;
         }
         session.done(OperatorRequest::VolumeResize { name: name.clone(), size_bytes }).await
     };
@@ -141,27 +142,9 @@ pub(crate) async fn resize_detached(
 }
 
 /// Zeroes the data that a shrink cuts off. Holes are skipped, because each written chunk costs an entry in the server's map.
-async fn cut(volume: &Volume, data: Vec<(u64, u64)>, discard_data: bool) -> anyhow::Result<()> {
-    if !discard_data && !are_zeros(volume, &data).await? {
-        fail!(
-            Invalid,
-            "shrinking would discard {} of data in {}; take a snapshot if you need the data, then use --force",
-            text::size(total(&data)),
-            volume.target()
-        );
-    }
+async fn cut(volume: &Volume, data: Vec<(u64, u64)>) -> anyhow::Result<()> {
     for (offset, length) in data {
         zero(volume, offset..offset + length).await?;
     }
     Ok(volume.sync().await?)
-}
-
-/// Allocated space may hold only zeros, as the last block of a grown volume does.
-async fn are_zeros(volume: &Volume, ranges: &[(u64, u64)]) -> anyhow::Result<bool> {
-    for (offset, len) in pieces(ranges) {
-        if !is_zero(&volume.read(offset, len).await?) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }

@@ -223,7 +223,7 @@ async fn restore(session: &mut Session, config: &ClientConfig, snapshot: &Volume
         bail!("{name} was replaced by another volume during the command; check csnap volume list");
     }
     if info.size_bytes != geometry.size_bytes {
-        resize_detached(session, config, name, geometry.size_bytes, true).await?;
+        resize_detached(session, config, name, geometry.size_bytes).await?;
     }
     let changed = diff::between(session, snapshot.target(), &live(name)).await?;
     changed.check_from(geometry)?;

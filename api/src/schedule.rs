@@ -1,8 +1,8 @@
 //! Snapshot schedules. The server runs them.
 
+mod change;
 mod time_of_day;
 
-use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use csnap_backup::core::Retention;
@@ -12,15 +12,18 @@ use csnap_proto::message::policy::{
 };
 use csnap_proto::{Feature, Name, Target};
 
-pub use self::time_of_day::TimeOfDay;
+pub(crate) use self::change::losses_of_rename;
+pub use self::change::{ScheduleChange, ScheduleChanged};
+pub use self::time_of_day::{TimeOfDay, Zone};
 use crate::cluster::Cluster;
+use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
 use crate::internal::agents;
 use crate::internal::text::{self, system_time};
 use crate::repo::state::dismiss_wanted;
 use crate::session::Session;
 
-/// How often a schedule takes snapshots, and which of them it keeps. Periods are aligned to UTC, and weeks begin on Monday.
+/// How often a schedule takes snapshots, and which of them it keeps. Periods are those of [`ScheduleOptions::at`], and weeks begin on Monday.
 ///
 /// ```
 /// use std::time::Duration;
@@ -103,7 +106,7 @@ impl Scope {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScheduleOptions {
-    /// Runs are aligned to this time, instead of midnight in UTC.
+    /// Runs are aligned to this time, and days are counted in its zone. `None` is midnight in UTC.
     pub at: Option<TimeOfDay>,
     /// Each run [freezes](crate::SnapshotOptions::freeze) the guests. If that fails, it takes the snapshots all the same.
     pub freeze: bool,
@@ -189,7 +192,7 @@ impl Cluster {
 
     /// Snapshots up to 1,024 volumes together by this rule. A volume has at most one schedule, so each leaves its earlier one.
     ///
-    /// Returns the schedule, unless somebody else has removed it at once.
+    /// Returns the schedule, unless somebody else has removed it at once. Refused if that has losses: see [`Self::change_schedule`].
     pub async fn set_schedule(&self, volumes: &[Name], rule: &Rule) -> Result<Option<Schedule>> {
         Ok(self
             .set_schedule_with(&Scope::Volumes(volumes.to_vec()), rule, &ScheduleOptions::default())
@@ -204,36 +207,14 @@ impl Cluster {
         rule: &Rule,
         options: &ScheduleOptions,
     ) -> Result<Vec<Schedule>> {
-        let (scope, rule) = (scope.to_wire()?, rule.to_wire()?);
-        if let Some(plan) = &options.backup
-            && let Err(unknown) = self.repository_location(&plan.repository)
-        {
-            // Other hosts may run the backups. A name that a schedule uses already is no typing error.
-            let schedules = self.schedules().await.unwrap_or_default();
-            if !schedules.iter().any(|schedule| schedule.backs_up_to(&plan.repository)) {
-                return Err(unknown);
-            }
-        }
-        let options = options.to_wire();
-        let mut session = self.session().await?;
-        let schedules = set(&mut session, scope, rule, options).await;
-        session.finish(schedules).await
+        Ok(self.replace_schedule(scope, (*rule, options.clone()), Consent::Withheld).await?.schedules)
     }
 
     /// The existing snapshots that the counts of a new rule would not cover, and that it would therefore delete. Changes nothing.
     pub async fn pruned_by(&self, scope: &Scope, rule: &Rule) -> Result<Vec<Target>> {
-        let (scope, rule) = (scope.to_wire()?, rule.to_wire()?);
         let mut session = self.session().await?;
-        let rows = session.list::<(_, Target)>(
-            |last| PolicyRequest::SchedulePreview {
-                scope: scope.clone(),
-                rule,
-                after: last.map(|(id, _)| *id),
-            },
-            |reply| if let PolicyReply::Snapshots(rows) = reply { Some(rows) } else { None },
-        );
-        let rows = rows.await;
-        Ok(session.finish(rows).await?.into_iter().map(|(_, target)| target).collect())
+        let pruned = pruned_by(&mut session, scope, *rule).await;
+        session.finish(pruned).await
     }
 
     /// All patterns, also those that match no volume.
@@ -260,6 +241,15 @@ impl Cluster {
         let removed = remove(&mut session, volumes.to_vec(), if_exists).await;
         session.finish(removed).await
     }
+}
+
+async fn pruned_by(session: &mut Session, scope: &Scope, rule: Rule) -> anyhow::Result<Vec<Target>> {
+    let (scope, rule) = (scope.to_wire()?, rule.to_wire()?);
+    let rows = session.list::<(_, Target)>(
+        |last| PolicyRequest::SchedulePreview { scope: scope.clone(), rule, after: last.map(|(id, _)| *id) },
+        |reply| if let PolicyReply::Snapshots(rows) = reply { Some(rows) } else { None },
+    );
+    Ok(rows.await?.into_iter().map(|(_, target)| target).collect())
 }
 
 /// Oldest first. Unlike [`Cluster::pruned_by`], it includes those that are held, open or kept for a backup.
@@ -336,7 +326,6 @@ pub(crate) async fn set(
     };
     session.policy(request).await?;
     let mut after = list(session).await?;
-    tell_of_ended_backups(session, &before, &after);
     match scope {
         policy::Scope::Pattern(pattern) => {
             after.retain(|schedule| schedule.pattern.as_ref() == Some(&pattern))
@@ -348,18 +337,6 @@ pub(crate) async fn set(
         }
     }
     Ok(after)
-}
-
-fn tell_of_ended_backups(session: &Session, before: &[Schedule], after: &[Schedule]) {
-    let backed_up = |all: &[Schedule]| -> BTreeSet<Name> {
-        all.iter().filter(|it| it.options.backup.is_some()).flat_map(|it| it.volumes.clone()).collect()
-    };
-    let ended = Vec::from_iter(&backed_up(before) - &backed_up(after));
-    if !ended.is_empty() {
-        session
-            .events
-            .notice(&format!("warning: without --backup-to, the backups of {} end", text::names(&ended)));
-    }
 }
 
 fn tell_of_splits(session: &Session, before: Vec<Schedule>, volumes: &[Name]) {

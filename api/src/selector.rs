@@ -10,7 +10,7 @@ use csnap_proto::{Name, Target, WallMillis};
 use crate::cluster::Cluster;
 use crate::error::{Code, Error, Result, fail};
 use crate::event::Events;
-use crate::internal::text::{system_time, utc};
+use crate::internal::text::{exact_utc, system_time};
 use crate::session::{Session, expect_snapshot, live};
 
 /// What follows the `@`.
@@ -19,6 +19,13 @@ enum Which {
     Called(Name),
     /// The newest snapshot taken by then, with the text that the user wrote.
     By(Moment, String),
+    /// A name that is also a date. It stands for the end of that day in UTC, unless the volume has snapshots with such names.
+    Date(Name, Moment),
+}
+
+/// The end of the day in UTC, if `name` is a date such as `2027-01-06`.
+fn end_of_day(name: &Name) -> Option<Moment> {
+    (name.as_str().len() == "2027-01-06".len()).then(|| format!("{name}T23:59Z").parse().ok()).flatten()
 }
 
 impl FromStr for Which {
@@ -28,44 +35,72 @@ impl FromStr for Which {
         if Moment::is_meant_by(text) {
             Ok(Self::By(text.parse().map_err(|why| Error::new(Code::Invalid, why))?, text.to_owned()))
         } else {
-            Ok(Self::Called(text.parse()?))
+            let name: Name = text.parse()?;
+            Ok(end_of_day(&name)
+                .map_or_else(|| Self::Called(name.clone()), |end| Self::Date(name.clone(), end)))
         }
     }
 }
 
 impl Which {
-    fn find(&self, snapshots: &[SnapshotInfo]) -> Option<Target> {
-        let found = match self {
-            Self::Called(name) => {
-                snapshots.iter().find(|snapshot| snapshot.target.snapshot.as_ref() == Some(name)).cloned()
+    /// Decides whether a date is a name or a time, by the names of the volume's snapshots.
+    fn among<'a>(&self, names: impl IntoIterator<Item = &'a Name>) -> Self {
+        match self {
+            Self::Date(name, _) if names.into_iter().any(|name| end_of_day(name).is_some()) => {
+                Self::Called(name.clone())
             }
-            Self::By(moment, _) => moment.newest_of(snapshots.iter().cloned()),
+            Self::Date(name, end) => Self::By(*end, name.to_string()),
+            other => other.clone(),
+        }
+    }
+
+    fn of(&self, snapshots: &[SnapshotInfo]) -> Self {
+        self.among(snapshots.iter().filter_map(|snapshot| snapshot.target.snapshot.as_ref()))
+    }
+
+    fn find<'a>(&self, snapshots: &'a [SnapshotInfo]) -> Option<&'a SnapshotInfo> {
+        let name = match self.of(snapshots) {
+            Self::Called(name) | Self::Date(name, _) => Some(name),
+            Self::By(moment, _) => moment.newest_of(snapshots.iter().cloned())?.target.snapshot,
         };
-        found.map(|snapshot| snapshot.target)
+        snapshots.iter().find(|snapshot| snapshot.target.snapshot == name)
     }
 
     /// The same, with an error if there is none. The user is told which snapshot a time means.
     fn expect(&self, volume: &Name, snapshots: &[SnapshotInfo], events: &Events) -> anyhow::Result<Target> {
-        match (self.find(snapshots), self) {
-            (Some(target), Self::Called(_)) => Ok(target),
-            (Some(target), Self::By(_, text)) => {
-                events.notice(&format!("{volume}@{text} is {target}"));
-                Ok(target)
+        match (self.find(snapshots), self.of(snapshots)) {
+            (Some(found), Self::By(moment, text)) => {
+                let is_twin =
+                    |other: &&SnapshotInfo| other.created == found.created && other.epoch != found.epoch;
+                if let Some(twin) =
+                    snapshots.iter().find(is_twin).filter(|_| moment == Moment::At(found.created))
+                {
+                    fail!(
+                        Invalid,
+                        "{} and {} were both taken at {text}; give the name",
+                        twin.target,
+                        found.target
+                    );
+                }
+                events.notice(&format!("{volume}@{text} is {}", found.target));
+                Ok(found.target.clone())
             }
-            (None, Self::Called(name)) => {
-                Err(crate::Error::no_such_snapshot(format!("{volume}@{name}")).into())
+            (Some(found), _) => Ok(found.target.clone()),
+            (None, Self::Called(name) | Self::Date(name, _)) => {
+                Err(Error::no_such_snapshot(format!("{volume}@{name}")).into())
             }
             (None, Self::By(_, text)) => {
                 let oldest = snapshots.iter().map(|snapshot| snapshot.created).min();
-                let oldest =
-                    oldest.map(|created| format!("; its oldest was taken at {}", utc(system_time(created))));
+                let oldest = oldest
+                    .map(|created| format!("; its oldest was taken at {}", exact_utc(system_time(created))));
                 fail!(NotFound, "{volume} has no snapshot as old as {text}{}", oldest.unwrap_or_default())
             }
         }
     }
 }
 
-/// `VOL`, `VOL@SNAP` or `VOL@TIME`. A time stands for the newest snapshot taken by then.
+/// `VOL`, `VOL@SNAP` or `VOL@TIME`. A time stands for the newest snapshot taken by then. So does a date, which includes its whole day in
+/// UTC, unless the volume has snapshots that are named by dates.
 ///
 /// ```no_run
 /// # async fn run(cluster: csnap::Cluster) -> csnap::Result<()> {
@@ -96,10 +131,19 @@ impl Selector {
         self.snapshot.is_some()
     }
 
+    pub(crate) fn is_of(&self, volume: &Name) -> bool {
+        self.volume == *volume
+    }
+
+    /// Decides whether a date is a name or a time, by the names of the volume's snapshots.
+    pub(crate) fn among<'a>(self, names: impl IntoIterator<Item = &'a Name>) -> Self {
+        Self { snapshot: self.snapshot.map(|which| which.among(names)), ..self }
+    }
+
     /// Whether it can mean this snapshot. A volume's name admits each of its snapshots.
     pub(crate) fn admits(&self, snapshot: &Target, created: WallMillis) -> bool {
         let admits = |which: &Which| match which {
-            Which::Called(name) => snapshot.snapshot.as_ref() == Some(name),
+            Which::Called(name) | Which::Date(name, _) => snapshot.snapshot.as_ref() == Some(name),
             Which::By(moment, _) => created <= moment.resolve(),
         };
         self.volume == snapshot.volume && self.snapshot.as_ref().is_none_or(admits)
@@ -107,7 +151,7 @@ impl Selector {
 }
 
 impl Cluster {
-    /// The volume or snapshot that a selector means now. Only a time is looked up; a name need not exist.
+    /// The volume or snapshot that a selector means now. Only a time or a date is looked up; a name need not exist.
     pub async fn resolve(&self, selector: &Selector) -> Result<Target> {
         let volume = &selector.volume;
         match &selector.snapshot {
@@ -173,6 +217,12 @@ impl SnapshotRange {
         let called = |target: &Target| target.snapshot.clone().map(Which::Called);
         let readings = Vec::from_iter(called(newer).map(|newer| (older.and_then(called), newer)));
         Self { volume: newer.volume.clone(), readings }
+    }
+
+    /// The name that this is, if it is also a date.
+    pub(crate) fn date(&self) -> Option<Target> {
+        let [(None, Which::Date(name, _))] = &self.readings[..] else { return None };
+        Some(Target { volume: self.volume.clone(), snapshot: Some(name.clone()) })
     }
 
     /// The older snapshot, if this is a range, and the newer one.

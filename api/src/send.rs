@@ -15,6 +15,7 @@ use crate::cluster::Cluster;
 use crate::copy::{PIECES_AT_ONCE, attach, on_thread, pieces, release, total};
 use crate::error::Result;
 use crate::event::Events;
+use crate::sector;
 use crate::selector::SnapshotRange;
 use crate::session::Session;
 use crate::sparse;
@@ -115,6 +116,7 @@ async fn send(
         size_bytes: geometry.size_bytes,
         chunk: geometry.chunk,
         created: Some(info.created),
+        sector_bytes: sector::of_object(session, (info.volume, Some(info.epoch))).await?,
     };
     let ranges = match older {
         Some(_) => changed.ranges,

@@ -41,6 +41,9 @@ pub(crate) struct Header {
     /// When the snapshot was taken. It travels as the content of the header's item, which older releases neither write nor read.
     #[serde(skip)]
     pub(crate) created: Option<WallMillis>,
+    /// The logical sector size, unless it is the default. It follows `created` in that content.
+    #[serde(skip)]
+    pub(crate) sector_bytes: Option<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,8 +93,9 @@ impl<W: Write> Writer<W> {
 
     pub(crate) fn put(&mut self, item: &Item) -> io::Result<()> {
         let mut body = postcard::to_stdvec(&item.what).map_err(io::Error::other)?;
-        if let What::Header(Header { created: Some(created), .. }) = item.what {
+        if let What::Header(Header { created: Some(created), sector_bytes, .. }) = item.what {
             body.extend_from_slice(&created.0.to_le_bytes());
+            body.extend(sector_bytes.into_iter().flat_map(u32::to_le_bytes));
         }
         body.extend_from_slice(&item.content);
         let length = u32::try_from(body.len()).map_err(io::Error::other)?;
@@ -142,6 +146,8 @@ impl<R: Read> Reader<R> {
         let (mut what, content) = postcard::take_from_bytes(&body).context("the input is damaged")?;
         if let What::Header(header) = &mut what {
             header.created = content.first_chunk().map(|millis| WallMillis(u64::from_le_bytes(*millis)));
+            header.sector_bytes =
+                content.get(8..).and_then(<[u8]>::first_chunk).copied().map(u32::from_le_bytes);
             return Ok(what.into());
         }
         Ok(Item { what, content: body.slice_ref(content) })
@@ -173,6 +179,7 @@ mod tests {
             size_bytes: 1 << 20,
             chunk: ChunkSize::MIN,
             created: Some(WallMillis(7)),
+            sector_bytes: Some(4096),
         };
         let data = Item { what: What::Data { offset: 4096 }, content: vec![7; 4096].into() };
         vec![

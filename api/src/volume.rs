@@ -3,16 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use csnap_proto::message::label::{SECTOR_BYTES_DEFAULT, sector_bytes};
 use csnap_proto::message::operate::{self, OperatorReply, OperatorRequest, VolumeInfo};
 use csnap_proto::message::policy::{Limit, PolicyReply, PolicyRequest, Usage};
 use csnap_proto::message::volume::Head;
 use csnap_proto::{Name, Target, VolumeId};
 
 use crate::cluster::Cluster;
+use crate::consent::Consent;
 use crate::error::Result;
 use crate::internal::text::system_time;
 use crate::label::{self, Labels};
 use crate::owner::{self, Owner};
+use crate::schedule;
 use crate::session::{Session, unexpected};
 
 const MEASURE_WITHIN: Duration = Duration::from_secs(2);
@@ -21,10 +24,11 @@ const MEASURE_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Layout {
-    /// The volume is one raw image. The first write to a chunk after a snapshot waits until the old data is copied out.
-    #[default]
+    /// The volume is one raw image. The first write to a chunk after a snapshot waits until the old data is copied out. On a file
+    /// system, the data that snapshots share with the volume has no checksums.
     InPlace,
-    /// Writes after a snapshot go to a new layer. Every clone is thin.
+    /// Writes after a snapshot go to a new layer, and snapshots have checksums. Every clone is thin.
+    #[default]
     Thin,
 }
 
@@ -53,6 +57,8 @@ pub struct Volume {
     pub layout: Layout,
     /// The unit of copy-on-write.
     pub chunk_bytes: u64,
+    /// The logical sector size that a guest must use: 512 or 4096.
+    pub sector_bytes: u32,
     /// The snapshot that a clone depends on.
     pub clone_of: Option<Target>,
     /// The path of an [adopted](crate::Source::Origin) file or device.
@@ -93,6 +99,7 @@ impl Volume {
             size_bytes: info.size_bytes,
             layout,
             chunk_bytes: info.chunk.bytes(),
+            sector_bytes: sector_bytes(&labels).unwrap_or(SECTOR_BYTES_DEFAULT),
             clone_of,
             origin: info.head.adopted_path().map(str::to_owned),
             created: system_time(info.created),
@@ -242,8 +249,22 @@ impl Cluster {
 
     /// Running guests keep the volume, also when they reconnect. Other clients must use the new name.
     pub async fn rename_volume(&self, from: &Name, to: &Name) -> Result<()> {
-        let volume = self.volume(from).await?;
-        self.done(OperatorRequest::VolumeRename { from: from.clone(), to: to.clone() }).await?;
+        self.rename_volume_with(from, to, Consent::Withheld).await
+    }
+
+    /// As [`Self::rename_volume`]. The loss is the end of the volume's backups, if a pattern makes them that the new name does not match.
+    pub async fn rename_volume_with(&self, from: &Name, to: &Name, consent: Consent) -> Result<()> {
+        let mut session = self.session().await?;
+        let renamed = async {
+            let volume = Volume::named(&mut session, from).await?;
+            if consent != Consent::Given {
+                consent.check(schedule::losses_of_rename(&mut session, from, to).await?)?;
+            }
+            session.done(OperatorRequest::VolumeRename { from: from.clone(), to: to.clone() }).await?;
+            Ok(volume)
+        };
+        let renamed = renamed.await;
+        let volume = session.finish(renamed).await?;
         if let Some(node) = volume.reserved_for().filter(|_| volume.owners.is_empty()) {
             self.events.notice(&format!("warning: a kernel device on node {node} reconnects only under the name that it was attached by"));
         }

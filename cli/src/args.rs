@@ -150,7 +150,8 @@ pub(crate) enum Command {
     /// Create, list, verify, roll back and delete snapshots.
     ///
     /// Wherever a command names an existing snapshot, a time can stand for the newest snapshot taken by then:
-    /// VOL@-36h, or VOL@2026-11-20T10:00Z.
+    /// VOL@-36h, VOL@2026-11-20T10:00Z, or VOL@2026-11-20. A time includes the whole of its last unit, and a date its whole day in UTC.
+    /// A date is only a name if the volume has snapshots that are named by dates.
     #[command(subcommand)]
     Snapshot(Snapshot),
     /// Take snapshots at an interval, and delete the old ones.
@@ -196,7 +197,7 @@ pub(crate) enum Command {
     ///
     /// Prints offsets and lengths in bytes, rounded to whole chunks. Up to 1 MiB after the end of a guest's log
     /// may be listed too. The cost is proportional to the amount of change. For an attached thin volume the
-    /// list may lack unflushed writes, and the command warns of this.
+    /// list may lack unflushed writes: the command warns of this, and `complete` is false in its JSON.
     Diff {
         /// The older snapshot, as VOL@SNAP.
         #[arg(value_parser = value::snapshot)]
@@ -222,12 +223,15 @@ pub(crate) enum Command {
     /// Make a node's scheduled backups (started by the agent).
     #[command(hide = true)]
     BackupRunner(Daemon),
+    /// Scrub a pool on a file system, if that is due (started by the agent).
+    #[command(hide = true)]
+    Scrubber(Daemon),
     /// Write a full or incremental snapshot stream to standard output, for `csnap receive`.
     Send {
         /// VOL@SNAP for a full stream, or VOL@OLDER..SNAP for the changes since OLDER.
         what: SnapshotRange,
         /// Rate limit in bytes per second, such as 100M.
-        #[arg(long, value_parser = value::size)]
+        #[arg(long, value_parser = value::rate)]
         rate: Option<u64>,
         /// Resume an interrupted stream at this offset. Data before the offset is sent as hashes only. If the
         /// receiver lacks some of that data, it reports the correct offset.
@@ -249,7 +253,7 @@ pub(crate) enum Command {
     Receive {
         /// Volume to create or update.
         name: Name,
-        /// Layout of a newly created volume. The default is that of `csnap volume create`.
+        /// Layout of a newly created volume. The default is thin.
         #[arg(long, value_enum)]
         layout: Option<Layout>,
         /// Keep a partially received new volume, so that `csnap send --resume` can complete it. Give this
@@ -474,9 +478,12 @@ impl Command {
     /// Whether it runs a daemon, whose working directory says nothing about its peers.
     pub(crate) fn is_daemon(&self) -> bool {
         match self {
-            Self::Agent(_) | Self::Export(_) | Self::Host(_) | Self::Devices(_) | Self::BackupRunner(_) => {
-                true
-            }
+            Self::Agent(_)
+            | Self::Export(_)
+            | Self::Host(_)
+            | Self::Devices(_)
+            | Self::BackupRunner(_)
+            | Self::Scrubber(_) => true,
             Self::Store(store) => store.action.is_none(),
             Self::Lockd(lockd) => matches!(lockd.usage(), Ok(LockdUse::Daemon(_))),
             Self::Server(server) => matches!(server.usage(), Ok(ServerUse::Daemon(_))),

@@ -37,6 +37,9 @@ const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
 /// Between looks whether the node has a repository, and before a runner of backups is started again.
 const RUNNER_PAUSE: Duration = Duration::from_secs(2);
 
+/// Between looks whether a scrub is due. The first look comes this long after the agent's start, when the guests have booted.
+const SCRUBBER_PAUSE: Duration = Duration::from_secs(3600);
+
 /// Descriptors that every daemon asks for, as far as the hard limit goes: of an exporter, which needs the most, a
 /// connection takes one and each layer of a thin volume two. So many systemd allows a service.
 const DESCRIPTORS: u64 = 524_288;
@@ -74,7 +77,14 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
         .name("csnap-freeze".into())
         .spawn(move || runtime.block_on(Box::pin(freezes)))?;
     let runner = program("backup-runner", &daemon.config, Some(std::process::id()), &hosts)?;
-    std::thread::Builder::new().name("csnap-backups".into()).spawn(move || keep_running(&runner, &dir))?;
+    let has_repository = move || csnap::backup_runner::is_needed(&dir);
+    std::thread::Builder::new()
+        .name("csnap-backups".into())
+        .spawn(move || keep_running(&runner, RUNNER_PAUSE, has_repository))?;
+    let scrubber = program("scrubber", &daemon.config, Some(std::process::id()), &hosts)?;
+    std::thread::Builder::new()
+        .name("csnap-scrubs".into())
+        .spawn(move || keep_running(&scrubber, SCRUBBER_PAUSE, || true))?;
     block_on(async {
         csnap_agent::shell::run_as(installation, config, programs, ready_until(shutdown()?)).await
     })
@@ -95,17 +105,27 @@ fn installation_of(daemon: &Daemon) -> anyhow::Result<Installation> {
     Ok(installation)
 }
 
-/// Backups have a process of their own, so that neither their load nor a fence of their reads affects the agent.
-fn keep_running(runner: &[OsString], dir: &Path) {
+/// Backups and scrubs have processes of their own, so that neither their load nor a fence of their reads affects the agent.
+fn keep_running(program: &[OsString], pause: Duration, is_needed: impl Fn() -> bool) {
     loop {
-        std::thread::sleep(RUNNER_PAUSE);
-        if csnap::backup_runner::is_needed(dir)
-            && let Err(error) =
-                std::process::Command::new(&runner[0]).args(&runner[1..]).env_remove("NOTIFY_SOCKET").status()
+        std::thread::sleep(pause);
+        if is_needed()
+            && let Err(error) = std::process::Command::new(&program[0])
+                .args(&program[1..])
+                .env_remove("NOTIFY_SOCKET")
+                .status()
         {
-            tracing::warn!("cannot start the scheduled backups: {error}");
+            tracing::warn!("cannot start csnap {}: {error}", program[1].display());
         }
     }
+}
+
+/// `csnap scrubber`
+pub(crate) fn scrubber(daemon: &Daemon) -> anyhow::Result<()> {
+    let (config, _) = begin(daemon)?;
+    let _ = rustix::process::nice(10);
+    let scrub = csnap::internal::scrubber::run(&config.agent_sock, &config.pool, &config.state);
+    block_on(tokio::task::LocalSet::new().run_until(Box::pin(scrub)))
 }
 
 /// `csnap backup-runner`

@@ -123,13 +123,17 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
                 transfer::backup(cluster, json, snapshot, file, &options).await
             }
             BackupUse::Repository(snapshots, name) => {
-                Box::pin(repo::backup(cluster, json, &snapshots, name, backup.rate)).await
+                Box::pin(repo::backup(cluster, json, &snapshots, name, backup.rate.filter(|rate| *rate > 0)))
+                    .await
             }
         },
         Command::Restore(restore) => Box::pin(repo::restore(cluster, json, restore)).await,
         Command::Repo(command) => Box::pin(repo::run(cluster, json, command)).await,
         Command::Send { what, rate, resume, keep_base } => {
-            let options = SendOptions::new().bytes_per_second(rate).resume_at(resume).keep_base(keep_base);
+            let options = SendOptions::new()
+                .bytes_per_second(rate.filter(|rate| *rate > 0))
+                .resume_at(resume)
+                .keep_base(keep_base);
             transfer::send(cluster, &what, options).await
         }
         Command::Receive { name, layout, resumable, keep } => {
@@ -187,6 +191,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         | Command::Host(_)
         | Command::Devices(_)
         | Command::BackupRunner(_)
+        | Command::Scrubber(_)
         | Command::Export(_) => {
             bail!("internal error: this command was dispatched to the wrong handler")
         }

@@ -66,6 +66,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Host(daemon) => daemon::host(&daemon)?,
         Command::Devices(daemon) => daemon::devices(&daemon)?,
         Command::BackupRunner(daemon) => daemon::backup_runner(&daemon)?,
+        Command::Scrubber(daemon) => daemon::scrubber(&daemon)?,
         Command::Up(up) => up::run(dir, up)?,
         Command::Cluster(Cluster::Supervise { root }) => csnap_host::machine::supervise::supervise(&root)?,
         Command::Lock(lock) => return Ok(lock::run(dir, json, lock)),

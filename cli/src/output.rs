@@ -4,16 +4,16 @@ use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-pub(crate) use csnap::internal::text::quoted;
+pub(crate) use csnap::internal::text::{interval, quoted};
 use csnap::internal::{code_of, fail, one_line};
-use csnap::{Code, Event, Name, Reason};
+use csnap::{Event, Loss, Name, Reason};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// One line: what, and the causes that led to it.
 pub(crate) fn error(json: bool, error: &anyhow::Error) {
     if json {
         let mut object = serde_json::json!({ "code": code_of(error).as_str(), "message": one_line(error) });
-        if let Some(refusal) = for_lack_of_consent(error) {
+        if let Some(refusal) = of_library(error).filter(|refusal| !refusal.losses().is_empty()) {
             object["losses"] = serde_json::json!(refusal.losses());
         }
         let _ = writeln!(std::io::stderr(), "{object}");
@@ -22,21 +22,28 @@ pub(crate) fn error(json: bool, error: &anyhow::Error) {
     }
 }
 
-fn for_lack_of_consent(error: &anyhow::Error) -> Option<&csnap::Error> {
-    let first = error.chain().find_map(|cause| cause.downcast_ref::<csnap::Error>());
-    first.filter(|error| error.code() == Code::NeedsConsent)
+fn of_library(error: &anyhow::Error) -> Option<&csnap::Error> {
+    error.chain().find_map(|cause| cause.downcast_ref())
+}
+
+/// The losses if `error` is the end of a dry run, and otherwise `error` itself.
+pub(crate) fn losses_of_dry_run(error: anyhow::Error) -> anyhow::Result<Vec<Loss>> {
+    let end = of_library(&error).filter(|end| end.reason() == Some(Reason::DryRun));
+    end.map(|end| end.losses().to_vec()).ok_or(error)
 }
 
 /// Prints the losses if `error` is the end of a dry run, and otherwise returns `error`.
 pub(crate) fn dry_run(json: bool, error: anyhow::Error) -> anyhow::Result<()> {
-    let Some(end) = for_lack_of_consent(&error).filter(|end| end.reason() == Some(Reason::DryRun)) else {
-        return Err(error);
-    };
-    match end.losses() {
+    match &losses_of_dry_run(error)?[..] {
         losses if json => self::json(&serde_json::json!({ "losses": losses })),
         [] => print("nothing would be lost\n"),
-        losses => print(&losses.iter().map(|loss| format!("would {loss}\n")).collect::<String>()),
+        losses => print(&would(losses)),
     }
+}
+
+/// One line for each loss.
+pub(crate) fn would(losses: &[Loss]) -> String {
+    losses.iter().map(|loss| format!("would {loss}\n")).collect()
 }
 
 /// Shows an event of the library. Progress and waits are shown only on a terminal.
@@ -85,15 +92,6 @@ pub(crate) fn progress(length: u64) -> ProgressBar {
 pub(crate) fn millis(time: SystemTime) -> u64 {
     u64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis())
         .unwrap_or(u64::MAX)
-}
-
-/// In the largest unit that divides it.
-pub(crate) fn interval(interval: std::time::Duration) -> String {
-    let millis = interval.as_millis();
-    let units = [(604_800_000, "w"), (86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let (length, unit) =
-        units.into_iter().find(|(length, _)| millis.is_multiple_of(*length)).unwrap_or((1, "ms"));
-    format!("{}{unit}", millis / length)
 }
 
 /// One property on each line.

@@ -22,9 +22,9 @@ pub enum Feature {
     Policies = 4,
     /// The journal may hold the trash, holds with owners, labels, snapshots of deleted volumes, and the patterns and options of schedules.
     ExtendedPolicies = 5,
-    /// The trash is on until an operator turns it off. Chosen at creation.
+    /// Has no effect, because the trash is on in every pool until an operator turns it off. Pools of 0.3 and 0.4 list it.
     TrashByDefault = 6,
-    /// New volumes are thin unless their creator says otherwise. Chosen at creation, for RADOS and replicated pools.
+    /// Has no effect, because new volumes are thin in every pool. RADOS and replicated pools of 0.3 and 0.4 list it.
     ThinByDefault = 7,
     /// The journal may hold the guests that own each disk.
     Owners = 8,

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use csnap_proto::{Layer, Term};
 use csnap_storage::{Access, BLOCK_BYTES, Identity, Storage, StorageError, lengths};
 
+pub use self::data::scrub::{Scrubbed, scrub_slice};
 use crate::arena::arena_path;
 use crate::catalogue;
 use crate::copy::head_path;

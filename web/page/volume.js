@@ -20,7 +20,7 @@ export function volumePage(volume, { pools, now_ms }) {
       command("Take a snapshot", `${csnap} snapshot create ${name}@NAME`),
       command("Clone the newest snapshot", `${csnap} clone ${newest} NAME`),
       command("Grow it", `${csnap} volume resize ${name} --size +10G`),
-      // The command would replace an existing schedule, with its retention and its backups.
+      // The command would change the interval and the count of an existing schedule.
       volume.schedules.length === 0 && command("Take a snapshot every hour", `${csnap} schedule set ${name} --every 1h --keep 24`),
       command("Back the newest snapshot up", `${csnap} backup ${newest} --repo ${volume.backups[0]?.repository ?? "REPOSITORY"}`),
     ),

@@ -17,6 +17,7 @@ pub mod process;
 pub mod random;
 pub mod reservation;
 pub mod scrub;
+pub mod scrubber;
 pub mod store_orders;
 pub mod stores;
 pub mod text;

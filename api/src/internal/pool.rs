@@ -81,10 +81,7 @@ pub async fn create(
     {
         rados.prepare().await?;
     }
-    let toml = PoolToml::for_storage(PoolId(draw()?), shared, report.capabilities)
-        .with(Feature::TrashByDefault.into());
-    // No other program can open a volume's file there, which is the only advantage of the in-place layout.
-    let toml = if is_directory(path) { toml } else { toml.with(Feature::ThinByDefault.into()) };
+    let toml = PoolToml::for_storage(PoolId(draw()?), shared, report.capabilities);
     Ok((create_pool(storage, &toml).await?, report))
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use csnap_proto::{Name, WallMillis};
+use csnap_proto::{Name, WallMillis, quantity};
 use time::OffsetDateTime;
 
 /// In the largest unit that fits, with at most one decimal. Every unit is a power of 1024.
@@ -13,6 +13,33 @@ pub fn size(bytes: u64) -> String {
     };
     let (whole, rest) = (bytes >> shift, bytes & ((1 << shift) - 1));
     if rest == 0 { format!("{whole}{unit}") } else { format!("{whole}.{}{unit}", (rest * 10) >> shift) }
+}
+
+/// As [`size`], but never rounded, for a value that people type back.
+pub fn exact_size(bytes: u64) -> String {
+    let short = size(bytes);
+    if quantity::disk_size(&short) == Ok(bytes) {
+        return short;
+    }
+    let units = [(30, "G"), (20, "M"), (10, "K")];
+    let (shift, unit) =
+        units.into_iter().find(|(shift, _)| bytes.trailing_zeros() >= *shift).unwrap_or((0, "B"));
+    format!("{}{unit}", bytes >> shift)
+}
+
+/// In the largest unit that divides it.
+pub fn interval(interval: Duration) -> String {
+    let millis = interval.as_millis();
+    let units = [(604_800_000, "w"), (86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1000, "s")];
+    let (length, unit) =
+        units.into_iter().find(|(length, _)| millis.is_multiple_of(*length)).unwrap_or((1, "ms"));
+    format!("{}{unit}", millis / length)
+}
+
+/// To the millisecond, so that after an `@` it means the snapshot that was taken then, and no other.
+pub fn exact_utc(time: SystemTime) -> String {
+    let millis = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().subsec_millis();
+    utc(time).replace('Z', &format!(".{millis:03}Z"))
 }
 
 /// To the second, as it can be typed after an `@`.
@@ -63,6 +90,28 @@ mod tests {
             ("nbd+unix:///?socket=/d/n1/nbd.sock", "nbd+unix:///demo@a?socket=/d/n1/nbd.sock"),
         ] {
             assert_eq!(nbd_uri(base, "demo@a"), full);
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn printed_sizes_and_rates_are_read_back(units in 0..1u64 << 20, shift in 0..40u32) {
+            let bytes = units << shift;
+            assert_eq!(quantity::disk_size(&exact_size(bytes)), Ok(bytes));
+            assert_eq!(quantity::rate(&format!("{}/s", exact_size(bytes))), Ok(bytes));
+        }
+
+        #[test]
+        fn printed_intervals_are_read_back(count in 1..1000u64, unit in 0..5usize) {
+            let length = Duration::from_millis(count * [1, 1000, 60_000, 3_600_000, 86_400_000][unit]);
+            assert_eq!(quantity::long_duration(&interval(length)), Ok(length));
+        }
+
+        #[test]
+        fn a_printed_time_includes_its_instant_and_no_later_second(millis in 0..1u64 << 42) {
+            let time = system_time(WallMillis(millis));
+            assert_eq!(exact_utc(time).parse(), Ok(csnap_client::Moment::At(WallMillis(millis))));
+            assert_eq!(utc(time).parse(), Ok(csnap_client::Moment::At(WallMillis(millis / 1000 * 1000 + 999))));
         }
     }
 

@@ -181,6 +181,7 @@ impl Repository {
             let properties = Properties {
                 thin: matches!(volume.head, Head::Thin { .. }),
                 chunk_bytes: Some(volume.chunk.bytes()),
+                sector_bytes: crate::sector::of_object(session, (volume.id, Some(snapshot.epoch))).await?,
                 labels,
                 limit: usage.get(&volume.id).map(|usage| usage.limit).unwrap_or_default(),
                 schedule: schedules

@@ -11,6 +11,7 @@ use csnap_backup::format::{BackupId, Image, Record};
 use csnap_proto::{Name, Target, WallMillis};
 
 use super::handle::{Repository, target_of};
+use super::properties::local_ms;
 use crate::error::{Result, fail};
 use crate::internal::text::{self, system_time, utc};
 use crate::selector::Selector;
@@ -71,6 +72,14 @@ fn candidates<'a>(history: &'a History, name: &str) -> anyhow::Result<Vec<Found<
     let (first, rest) = name.split_once('/').map_or((name, None), |(id, rest)| (id, Some(rest)));
     let id = BackupId::parse(first).filter(|id| rest.is_some() || history.records.contains_key(id));
     let selector = if id.is_some() { rest } else { Some(name) }.map(str::parse::<Selector>).transpose()?;
+    let selector = selector.map(|selector| {
+        let images = history
+            .images()
+            .into_iter()
+            .filter(|it| selector.is_of(it.name) || selector.is_of(&it.image.volume));
+        let names = Vec::from_iter(images.map(|it| &it.image.snapshot));
+        selector.among(names)
+    });
     let admits = |it: &Found<'_>, volume: &Name| {
         let target = Target { volume: volume.clone(), ..target_of(it.image) };
         selector
@@ -206,7 +215,7 @@ impl Repository {
             named.extend(found.into_iter().map(|it| (it.id, it.image.volume_id)));
         }
         let rule_of = |it: &Found<'_>| named.contains(&(it.id, it.image.volume_id)).then_some(rule);
-        let expiry = self.named(self.core.expiry(&history, &rule_of, false).await)?;
+        let expiry = self.named(self.core.expiry(&history, &rule_of, local_ms, false).await)?;
         let backups = BTreeSet::from_iter(named.iter().map(|(id, _)| *id));
         let others = history
             .images()

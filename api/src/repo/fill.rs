@@ -115,10 +115,11 @@ impl<'a> Draft<'a> {
                 earlier.id
             }
             None => {
-                let Properties { thin, chunk_bytes, .. } = Properties::of(first)?;
+                let Properties { thin, chunk_bytes, sector_bytes, .. } = Properties::of(first)?;
                 let options = VolumeOptions::new()
                     .layout(if thin { Layout::Thin } else { Layout::InPlace })
-                    .chunk_bytes(chunk_bytes);
+                    .chunk_bytes(chunk_bytes)
+                    .sector_bytes(sector_bytes);
                 let source = |layout| {
                     parent.map_or_else(|| hidden(layout), |(_, of)| Source::Scratch { of: of.clone() })
                 };
@@ -216,7 +217,7 @@ impl<'a> Draft<'a> {
         };
         let (reader, since) = self.session.during(open).await?;
         if self.session.volume(&self.name).await?.size_bytes != image.size_bytes {
-            resize_detached(&mut self.session, config, &self.name, image.size_bytes, true).await?;
+            resize_detached(&mut self.session, config, &self.name, image.size_bytes).await?;
         }
         let saved = self
             .labels

@@ -10,6 +10,7 @@ use csnap_backup::format::Image;
 use csnap_proto::{Name, Target};
 
 use crate::cluster::Cluster;
+use crate::consent::Consent;
 use crate::error::{Result, fail};
 
 /// A slower scheduled backup would look stalled.
@@ -95,11 +96,17 @@ impl Repository {
         Ok(self.named(self.core.policy().await)?)
     }
 
-    /// Changes that for every cluster that uses the repository.
+    /// Changes that for every cluster that uses the repository. Refused if that has losses: see [`Self::set_policy_with`].
     pub async fn set_policy(&self, policy: RepositoryPolicy) -> Result<()> {
+        self.set_policy_with(policy, Consent::Withheld).await
+    }
+
+    /// As [`Self::set_policy`]. The losses are the backups of deleted volumes whose time is up under the new policy only.
+    pub async fn set_policy_with(&self, policy: RepositoryPolicy, consent: Consent) -> Result<()> {
         if policy.bytes_per_second.is_some_and(|rate| rate < RATE_MIN) {
             fail!(Invalid, "the rate must be at least 16K; it is in bytes per second");
         }
+        consent.check(Box::pin(self.lost_by_policy(policy)).await?)?;
         Ok(self.named(self.core.set_policy(policy).await)?)
     }
 

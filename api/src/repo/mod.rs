@@ -12,6 +12,7 @@ mod fill;
 mod handle;
 pub(crate) mod health;
 mod image;
+mod losses;
 mod pace;
 mod pins;
 mod plan;

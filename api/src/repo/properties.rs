@@ -3,9 +3,9 @@
 use anyhow::Context;
 use csnap_backup::core::history::Found;
 use csnap_backup::format::{BackupId, Image};
-use csnap_proto::Name;
 use csnap_proto::message::operate::VolumeInfo;
 use csnap_proto::message::policy::{self, BackupPlan, Limit, TimeOfDay};
+use csnap_proto::{Name, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::label::Labels;
@@ -16,6 +16,7 @@ use crate::schedule::{Rule, Schedule, ScheduleOptions};
 pub(super) struct Properties {
     pub(super) thin: bool,
     pub(super) chunk_bytes: Option<u64>,
+    pub(super) sector_bytes: Option<u32>,
     pub(super) labels: Labels,
     pub(super) limit: Limit,
     pub(super) schedule: Option<StoredSchedule>,
@@ -69,6 +70,12 @@ impl StoredSchedule {
             .for_each(|plan| plan.repository = new.clone());
         self
     }
+}
+
+/// When an image was taken, by the clocks in the time zone of its schedule.
+pub(super) fn local_ms(image: &Image) -> u64 {
+    let at = Properties::of(image).ok().and_then(|it| it.schedule?.at);
+    policy::local_time(at.as_ref(), WallMillis(image.taken_ms)).0
 }
 
 /// Whether a volume exists only for its clones or its snapshots.

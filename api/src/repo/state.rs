@@ -14,6 +14,7 @@ use csnap_proto::{Name, VolumeId, WallMillis};
 use super::census::View;
 use super::handle::{Repository, RepositoryCheck};
 use crate::cluster::Cluster;
+use crate::consent::{Consent, Loss};
 use crate::internal::text::{self, system_time};
 use crate::session::Session;
 use crate::volume::Volume;
@@ -210,6 +211,26 @@ impl Cluster {
             anyhow::Ok((session, view, pool))
         };
         tokio::time::timeout(CLUSTER_WITHIN, Box::pin(reach)).await.ok()?.ok()
+    }
+
+    /// Removes a repository from this host, and [releases its bases](Self::release_bases). The losses are the scheduled backups to
+    /// the repository, which end unless another host has it.
+    pub async fn remove_repository_with(&self, repository: &Name, consent: Consent) -> crate::Result<()> {
+        let mut losses = Vec::new();
+        if let Some((mut session, view, _)) = self.glance().await {
+            session.close().await;
+            let volumes =
+                view.schedules.iter().filter(|it| it.backs_up_to(repository)).flat_map(|it| &it.volumes);
+            losses.extend(
+                volumes.map(|volume| Loss::Backups {
+                    volume: volume.to_string(),
+                    repository: repository.clone(),
+                }),
+            );
+        }
+        consent.check(losses)?;
+        self.remove_repository(repository)?;
+        self.release_bases(repository).await
     }
 
     /// Lets schedules prune the snapshots that were kept for the next backups to a repository, unless a schedule still makes those.

@@ -7,7 +7,7 @@ use super::prune::those;
 use super::repository::Repository;
 use super::retention::Retention;
 use crate::Result;
-use crate::format::{BackupId, folder};
+use crate::format::{BackupId, Image, folder};
 
 /// What is to become of the backups of one volume.
 #[derive(Clone, Copy, Debug)]
@@ -27,12 +27,13 @@ pub struct Expiry {
 
 impl Repository {
     /// An image without a rule keeps its backup, and is not counted. Each backup that stays by a rule is checked for missing objects,
-    /// which this `marks` if asked to.
+    /// which this `marks` if asked to. `local_ms` gives the local time at which an image was taken.
     #[doc(hidden)]
     pub async fn expiry(
         &self,
         history: &History,
         rule_of: &(dyn Fn(&Found<'_>) -> Option<Rule> + Sync),
+        local_ms: fn(&Image) -> u64,
         marks: bool,
     ) -> Result<Expiry> {
         let members = history.images().into_iter().filter(|it| !it.image.only_parent);
@@ -41,7 +42,7 @@ impl Repository {
             BTreeSet::from_iter(members.iter().filter_map(|(it, rule)| rule.and(Some(it.id))));
         let (mut stock, mut suspects) = (self.stock(marks).await?, BTreeSet::new());
         let expired = loop {
-            let kept = kept(&members, &suspects);
+            let kept = kept(&members, &suspects, local_ms);
             let new = Vec::from_iter(unchecked.extract_if(.., |id| kept.contains(id)));
             if new.is_empty() {
                 break &history.records.keys().copied().collect::<BTreeSet<_>>() - &kept;
@@ -60,7 +61,11 @@ impl Repository {
 }
 
 /// The `suspects` displace no other backup. Each may still be the best there is, so it stays until its volume has a later good one.
-fn kept(members: &[(Found<'_>, Option<Rule>)], suspects: &BTreeSet<BackupId>) -> BTreeSet<BackupId> {
+fn kept(
+    members: &[(Found<'_>, Option<Rule>)],
+    suspects: &BTreeSet<BackupId>,
+    local_ms: fn(&Image) -> u64,
+) -> BTreeSet<BackupId> {
     let (mut kept, mut volumes) = (BTreeSet::new(), BTreeMap::new());
     for (it, rule) in members {
         match rule {
@@ -76,7 +81,7 @@ fn kept(members: &[(Found<'_>, Option<Rule>)], suspects: &BTreeSet<BackupId>) ->
             // The second of a pair stays too, because nothing else shows the break.
             kept.extend(breaks(&images).iter().flatten().map(|it| it.id));
             let snapshots = Vec::from_iter(images.chunk_by(|a, b| a.image.token == b.image.token));
-            let is_kept = rule.keeps(&Vec::from_iter(snapshots.iter().map(|same| same[0].image.taken_ms)));
+            let is_kept = rule.keeps(&Vec::from_iter(snapshots.iter().map(|same| local_ms(same[0].image))));
             kept.extend(
                 snapshots
                     .into_iter()

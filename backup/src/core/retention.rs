@@ -7,7 +7,7 @@ const DAY_MS: u64 = 86_400_000;
 
 /// How many copies of a volume are kept. With every count at 0, all are. Otherwise the newest always is.
 ///
-/// Only periods that have a copy count. They are in UTC, and weeks begin on Monday.
+/// Only periods that have a copy count. They are in the time zone of the schedule that made the copy, or else in UTC. Weeks begin on Monday.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Retention {
@@ -40,7 +40,7 @@ impl Retention {
         self == Self::default()
     }
 
-    /// Whether each copy is kept. `taken_ms` has their times, the oldest copy first.
+    /// Whether each copy is kept. `taken_ms` has their local times, the oldest copy first.
     #[must_use]
     pub fn keeps(self, taken_ms: &[u64]) -> Vec<bool> {
         let mut is_kept = vec![self.keeps_all(); taken_ms.len()];

@@ -187,7 +187,7 @@ impl World {
         let read = images
             .get(self.rng.index(4 * images.len() + 1))
             .filter(|it| run(repository.pin(it.id, 0)).unwrap());
-        let expiry = run(repository.expiry(&history, &rule_of, true)).unwrap();
+        let expiry = run(repository.expiry(&history, &rule_of, |image| image.taken_ms, true)).unwrap();
         assert_eq!(expiry.suspects, BTreeSet::new());
         run(repository.forget_all(&Vec::from_iter(expiry.expired.clone()))).unwrap();
         run(repository.prune(DAY_MS)).unwrap();

@@ -98,8 +98,7 @@ const BLOCK_BYTES: u32 = 512;
 /// How a kernel device is set up.
 #[derive(Clone, Copy, Debug, Args)]
 struct Shape {
-    /// Logical block size of the device in bytes: 512, 1024, 2048 or 4096. Always use the same value for a
-    /// volume, or its partitions will not be found.
+    /// The least logical block size of the device in bytes: 512, 1024, 2048 or 4096. A volume with larger sectors gets those.
     #[arg(long, default_value_t = BLOCK_BYTES, value_parser = parse_block)]
     block_size: u32,
     /// Number of NBD connections, 1 to 16. With more than one, the kernel resends a request that takes over

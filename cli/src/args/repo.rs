@@ -30,12 +30,12 @@ pub(crate) enum Repo {
     },
     /// Show or change how schedules use a repository.
     ///
-    /// The settings are stored in the repository, and apply to every cluster that uses it.
+    /// The settings are stored in the repository, and apply to every cluster that uses it. Settings that are not given stay as they are.
     Set {
         /// The repository.
         name: Name,
-        /// Limit a cluster's scheduled backups together, in bytes per second, such as 10M; 0 is no limit.
-        #[arg(long, value_parser = value::size)]
+        /// Limit a cluster's scheduled backups together, in bytes per second, such as 10M; or `unlimited`.
+        #[arg(long, value_parser = value::rate)]
         rate: Option<u64>,
         /// Verify a share each night, so that all data is read in this many days; 0 turns that off.
         #[arg(long, value_name = "N", value_parser = count(0))]
@@ -43,6 +43,8 @@ pub(crate) enum Repo {
         /// Forget the scheduled backups of a volume this long after it has left the trash, and its snapshots and clones are gone, such as 90d; or `forever`.
         #[arg(long, value_name = "DURATION", value_parser = period)]
         keep_deleted: Option<Duration>,
+        #[command(flatten)]
+        consent: super::consent::Consent,
     },
     /// Export every backup over NBD, read-only, until Ctrl-C.
     ///
@@ -75,7 +77,7 @@ pub(crate) enum Repo {
         /// The repository.
         name: Name,
         /// Cancel unfinished backups that have written nothing for this long.
-        #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = quantity::duration)]
+        #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = quantity::long_duration)]
         abandoned_after: Duration,
     },
     /// Check every object, and name each backup that damage affects.
@@ -97,10 +99,14 @@ pub(crate) enum Repo {
         passphrase_file: Option<PathBuf>,
     },
     /// Remove a repository and its key from this host. Its backups stay.
+    ///
+    /// Needs --force while a schedule backs up to the repository, because those backups end unless another host has it.
     #[command(visible_alias = "rm")]
     Remove {
         /// The repository.
         name: Name,
+        #[command(flatten)]
+        consent: super::consent::Consent,
     },
 }
 
@@ -109,8 +115,7 @@ fn period(text: &str) -> Result<Duration, String> {
     if text.eq_ignore_ascii_case("forever") {
         return Ok(Duration::MAX);
     }
-    quantity::duration(text)
-        .ok()
+    Some(quantity::long_duration(text)?)
         .filter(|period| !period.is_zero())
         .ok_or("give a time above 0, such as 90d, or forever".to_owned())
 }
@@ -192,7 +197,7 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "NAME")]
     repo: Option<Name>,
     /// Limit the average rate of the upload, in bytes per second, such as 10M.
-    #[arg(long, value_parser = value::size, requires = "repo")]
+    #[arg(long, value_parser = value::rate, requires = "repo")]
     pub(crate) rate: Option<u64>,
     /// Replace the file even if it is the backup of another volume, or a container such as qcow2.
     #[arg(long, conflicts_with = "repo")]

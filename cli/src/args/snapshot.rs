@@ -59,10 +59,10 @@ pub(crate) enum Snapshot {
         /// VOL@SNAP, or VOL@OLDER..SNAP for both snapshots and all between them.
         #[arg(required = true, value_name = "VOL@SNAP")]
         targets: Vec<SnapshotRange>,
-        /// Delete a snapshot even if it is attached. Its readers get I/O errors.
+        /// Delete a snapshot even if it is attached, so that its readers get I/O errors, or if only a date names it.
         #[arg(long)]
         force: bool,
-        /// Delete nothing; print how much space deleting all the given snapshots would free.
+        /// Delete nothing; print how much space deleting all the given snapshots would free, and the losses that need --force.
         #[arg(long)]
         dry_run: bool,
         /// Skip a snapshot or range that does not exist.

@@ -18,8 +18,7 @@ pub(crate) enum Trash {
     },
     /// Set or show for how long deleted volumes are kept.
     ///
-    /// A new pool keeps them for a day. In a pool from an earlier release, the trash is off until this command turns it on. The volumes
-    /// that are in the trash keep their time.
+    /// The default is a day. The volumes that are in the trash keep their time.
     Keep {
         /// A duration of up to 366d, such as 12h or 7d; or `off`.
         #[arg(value_name = "DURATION", value_parser = parse_period)]
@@ -28,5 +27,5 @@ pub(crate) enum Trash {
 }
 
 fn parse_period(text: &str) -> Result<Duration, String> {
-    if matches!(text, "off" | "0") { Ok(Duration::ZERO) } else { quantity::duration(text) }
+    if matches!(text, "off" | "0") { Ok(Duration::ZERO) } else { quantity::long_duration(text) }
 }

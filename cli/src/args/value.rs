@@ -28,24 +28,37 @@ pub(crate) fn count(least: i64) -> RangedI64ValueParser<u32> {
     value_parser!(u32).range(least..=i64::from(KEEP_MAX))
 }
 
-/// A size in bytes. Tells the user how a unit such as GB was read.
+/// A size in bytes that may well be small.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
-    let bytes = quantity::size(text)?;
+    quantity::size(text).inspect(|bytes| explain_unit(text, *bytes))
+}
+
+/// The size of a disk in bytes, or a change of it.
+pub(crate) fn disk_size(text: &str) -> Result<u64, String> {
+    quantity::disk_size(text).inspect(|bytes| explain_unit(text, *bytes))
+}
+
+/// Bytes per second; 0 is no limit.
+pub(crate) fn rate(text: &str) -> Result<u64, String> {
+    quantity::rate(text).inspect(|bytes| explain_unit(text.trim_end().trim_end_matches("/s"), *bytes))
+}
+
+/// Tells the user how a unit such as GB was read.
+fn explain_unit(text: &str, bytes: u64) {
     if quantity::has_ambiguous_unit(text) {
         output::note(format_args!(
             "{text} is read in powers of 1024, as {}iB ({bytes} bytes)",
             text::size(bytes)
         ));
     }
-    Ok(bytes)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Layout {
     /// The volume stays a raw image. The first write to a chunk after a snapshot waits until the old data is
-    /// copied out.
+    /// copied out. On a file system, the data that snapshots share with the volume has no checksums.
     InPlace,
-    /// Writes after a snapshot go to a new layer and wait for no copy-out. A small write copies the rest of
+    /// Snapshots have checksums. Writes after a snapshot go to a new layer and wait for no copy-out. A small write copies the rest of
     /// its chunk, a flush waits for the server, and the volume is no longer a single raw image.
     Thin,
 }

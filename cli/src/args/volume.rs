@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 use csnap::{Format, NewSize};
-use csnap_proto::{ChunkSize, Name};
+use csnap_proto::message::label::is_sector_size;
+use csnap_proto::{ChunkSize, Name, quantity};
 
+use super::consent::Consent;
 use super::label::{LabelChanges, LabelFilter, NewLabels};
 use super::value::{self, Layout, Owner};
 
@@ -36,7 +38,7 @@ pub(crate) enum Volume {
     },
     /// Grow or shrink a volume.
     ///
-    /// A volume can grow while it is attached, but must be detached to shrink. csnap never resizes an adopted
+    /// A volume can grow while it is attached, but must be detached to shrink, and every shrink needs --force. csnap never resizes an adopted
     /// origin (--origin). Grow the origin before the volume. Truncate the origin, or write past the volume's
     /// end, only after the volume has shrunk and no snapshot of the larger size remains.
     Resize {
@@ -45,18 +47,20 @@ pub(crate) enum Volume {
         /// New size, such as 20G or 1.5T. With a sign, the change: +10G grows the volume, and -10G shrinks it.
         #[arg(long, value_parser = parse_new_size, allow_hyphen_values = true)]
         size: NewSize,
-        /// Shrink even if data is discarded.
-        #[arg(long)]
-        force: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Rename a volume.
     ///
-    /// Existing attachments are unaffected. New connections, including reconnections, must use the new name.
+    /// Existing attachments are unaffected. New connections, including reconnections, must use the new name. The command needs
+    /// --force if the volume would leave the pattern that makes its backups.
     Rename {
         /// Current name.
         from: Name,
         /// New name.
         to: Name,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Move a detached volume to another pool, with its snapshots, labels, limits and schedule.
     ///
@@ -83,10 +87,14 @@ pub(crate) enum Volume {
         /// Delete its snapshots too. Nothing is deleted if one of them is held or attached. Clones stay.
         #[arg(long, short)]
         recursive: bool,
-        /// Delete for good, without the trash.
+        /// Delete for good, without the trash. Needed if the trash is on and cannot keep the volume, as in a pool that is low on space.
         #[arg(long)]
         now: bool,
-        /// Delete the volume for good, and keep its snapshots as NAME.deleted-ID@SNAP. Its space returns with the last of them.
+        /// Change nothing, and list the losses that need --now.
+        #[arg(long)]
+        dry_run: bool,
+        /// Delete the volume for good, and keep its snapshots as NAME.deleted-ID@SNAP. Its space returns with the last of them. While the trash
+        /// is on, this needs --now.
         #[arg(long, conflicts_with = "recursive")]
         keep_snapshots: bool,
     },
@@ -124,11 +132,11 @@ pub(crate) enum Volume {
     Limit {
         /// Volume to limit.
         name: Name,
-        /// Most reads, writes, trims and zeroings per second; 0 removes the limit.
-        #[arg(long, value_name = "N")]
+        /// Most reads, writes, trims and zeroings per second, such as 500 or 2k; or `unlimited`.
+        #[arg(long, value_name = "N", value_parser = quantity::iops)]
         iops: Option<u64>,
-        /// Most bytes read and written per second, such as 100M; 0 removes the limit.
-        #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth)]
+        /// Most bytes read and written per second, such as 100M; or `unlimited`.
+        #[arg(long, value_name = "SIZE", value_parser = value::rate)]
         bandwidth: Option<u64>,
     },
     /// Make a clone independent of its parent by copying the data that they share.
@@ -166,17 +174,20 @@ pub(crate) enum Volume {
 pub(crate) struct VolumeCreate {
     /// Name of the new volume.
     pub(crate) name: Name,
-    /// Size: bytes, or a number with a unit, such as 10G, 1.5T or 512MiB. All units are powers of 1024, GB too. Required unless --origin or --from is given.
+    /// Size, such as 10G, 1.5T or 512MiB. A number without a unit is bytes, and must be at least 1048576. All units are powers of 1024, GB too. Required unless --origin or --from is given.
     #[arg(long, value_parser = parse_size, required_unless_present_any = ["origin", "from"])]
     pub(crate) size: Option<u64>,
-    /// How the volume preserves data for its snapshots. The default is thin in RADOS and replicated pools that version 0.3 or later
-    /// has created, and otherwise in-place.
+    /// How the volume preserves data for its snapshots. The default is thin, except with --origin.
     #[arg(long, value_enum)]
     pub(crate) layout: Option<Layout>,
     /// Chunk size, the unit of copy-on-write: a power of two from 4K to 4M. The default is 4K for a thin
     /// volume, and otherwise `chunk_bytes` in the pool's pool.toml (4K).
     #[arg(long, value_parser = parse_chunk)]
     pub(crate) chunk: Option<u64>,
+    /// The logical sector size that guests see: 512 or 4096. The default is that of the source, by its GPT if it is an image, and
+    /// otherwise 512.
+    #[arg(long, value_name = "BYTES", value_parser = parse_sector)]
+    pub(crate) sector_size: Option<u32>,
     /// Adopt this existing block device or raw image without copying it (in-place layout only). The path must
     /// be outside the pool and the same on every node. csnap identifies a file by its inode and a device by
     /// its WWID or logical volume, so it never mistakes another disk for the origin. You must be able to read and write it.
@@ -208,20 +219,21 @@ fn format_parser() -> impl TypedValueParser<Value = Format> {
 
 fn parse_new_size(text: &str) -> Result<NewSize, String> {
     match text.trim().split_at_checked(1) {
-        Some(("+", by)) => value::size(by).map(NewSize::Plus),
-        Some(("-", by)) => value::size(by).map(NewSize::Minus),
+        Some(("+", by)) => value::disk_size(by).map(NewSize::Plus),
+        Some(("-", by)) => value::disk_size(by).map(NewSize::Minus),
         _ => parse_size(text).map(NewSize::To),
     }
 }
 
 /// Of a volume.
 fn parse_size(text: &str) -> Result<u64, String> {
-    let bytes = value::size(text)?;
+    let bytes = value::disk_size(text)?;
     if bytes == 0 { Err("the size must be greater than 0".to_owned()) } else { Ok(bytes) }
 }
 
-fn parse_bandwidth(text: &str) -> Result<u64, String> {
-    value::size(text.trim_end().strip_suffix("/s").unwrap_or(text))
+fn parse_sector(text: &str) -> Result<u32, String> {
+    let bytes = u32::try_from(value::size(text)?).ok().filter(|bytes| is_sector_size(*bytes));
+    bytes.ok_or_else(|| "the sector size must be 512 or 4096".to_owned())
 }
 
 fn parse_chunk(text: &str) -> Result<u64, String> {

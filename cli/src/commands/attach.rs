@@ -29,7 +29,8 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, attach: &Attach) -> anyho
         AttachUse::Connect(target, device) => {
             let target = cluster.resolve(target).await?;
             let uri = cluster.nbd_uris(&target, sharing).await?.swap_remove(0);
-            let block_size = if attach.multi { MULTI_BLOCK_BYTES } else { attach.shape().block_size };
+            let least = if attach.multi { MULTI_BLOCK_BYTES } else { cluster.sector_bytes(&target).await? };
+            let block_size = attach.shape().block_size.max(least);
             connect(
                 json,
                 uri.parse().map_err(anyhow::Error::msg)?,

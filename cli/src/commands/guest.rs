@@ -10,6 +10,7 @@ use csnap::internal::PoolName;
 use csnap::{Cluster, Sharing, Target};
 use csnap_nbd_export::exporter::serial_number;
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
+use csnap_proto::message::label::SECTOR_BYTES_DEFAULT;
 use csnap_proto::{Epoch, VolumeId};
 use serde_json::{Value, json};
 
@@ -35,6 +36,8 @@ struct GuestDisk {
     export: String,
     serial: String,
     node_name: String,
+    /// The logical sector size, unless it is 512 bytes.
+    sector_bytes: Option<u32>,
 }
 
 impl GuestDisk {
@@ -57,7 +60,17 @@ impl GuestDisk {
         let volume = VolumeId::from_file_name(&cluster.volume(&target.volume).await?.id)
             .context("the volume's id is invalid")?;
         let node_name = node_name(cluster.own_pool(), &target);
-        Ok(Self { target, sharing, export, node_name, serial: serial_number((volume, snapshot)) })
+        // Of smaller sectors QEMU would read whole blocks and write them back, over what another host has written.
+        let sector_bytes = if args.multi { MULTI_BLOCK_BYTES } else { cluster.sector_bytes(&target).await? };
+        let sector_bytes = Some(sector_bytes).filter(|bytes| *bytes != SECTOR_BYTES_DEFAULT);
+        Ok(Self {
+            target,
+            sharing,
+            export,
+            node_name,
+            sector_bytes,
+            serial: serial_number((volume, snapshot)),
+        })
     }
 }
 
@@ -139,10 +152,10 @@ fn options(socket: &str, disk: &GuestDisk) -> (String, String) {
     );
     let mut device = format!("virtio-blk-pci,drive={name},serial={}", disk.serial);
     if disk.sharing == Sharing::Multi {
-        // Of smaller sectors QEMU would read whole blocks and write them back, over what another host has written.
-        device += &format!(
-            ",share-rw=on,logical_block_size={MULTI_BLOCK_BYTES},physical_block_size={MULTI_BLOCK_BYTES}"
-        );
+        device += ",share-rw=on";
+    }
+    if let Some(bytes) = disk.sector_bytes {
+        device += &format!(",logical_block_size={bytes},physical_block_size={bytes}");
     }
     (blockdev, device)
 }
@@ -195,13 +208,10 @@ fn escaped(text: &str) -> String {
 fn element(socket: &str, disk: &GuestDisk, reconnects: bool) -> String {
     let (target, export, escaped) = (&disk.target, &disk.export, escaped(socket));
     let read_only = if target.snapshot.is_some() { "  <readonly/>\n" } else { "" };
-    let blocks =
-        format!("logical_block_size='{MULTI_BLOCK_BYTES}' physical_block_size='{MULTI_BLOCK_BYTES}'");
-    let multi = if disk.sharing == Sharing::Multi {
-        format!("  <shareable/>\n  <blockio {blocks}/>\n")
-    } else {
-        String::new()
-    };
+    let multi = if disk.sharing == Sharing::Multi { "  <shareable/>\n" } else { "" };
+    let blocks = disk.sector_bytes.map_or_else(String::new, |bytes| {
+        format!("  <blockio logical_block_size='{bytes}' physical_block_size='{bytes}'/>\n")
+    });
     let reconnect =
         if reconnects { format!("    <reconnect delay='{RECONNECT_SECONDS}'/>\n") } else { String::new() };
     format!(
@@ -211,7 +221,7 @@ fn element(socket: &str, disk: &GuestDisk, reconnects: bool) -> String {
          <host transport='unix' socket='{escaped}'/>\n{reconnect}  \
          </source>\n  \
          <target dev='vda' bus='virtio'/>\n  \
-         <serial>{}</serial>\n{read_only}{multi}\
+         <serial>{}</serial>\n{read_only}{multi}{blocks}\
          </disk>\n",
         disk.serial
     )
@@ -226,6 +236,7 @@ mod tests {
         let disk = |target: Target, sharing: Sharing| GuestDisk {
             export: sharing.export_name(&target),
             serial: String::new(),
+            sector_bytes: None,
             node_name: node_name(PoolName::FIRST, &target),
             target,
             sharing,

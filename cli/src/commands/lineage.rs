@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use csnap::internal::text::{size, utc};
+use csnap::internal::text::{exact_utc, size};
 use csnap::{Cluster, Name, Target};
 use serde_json::json;
 
@@ -31,7 +31,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, root: Option<Name>) -> an
     }
     for snapshot in snapshots {
         let volume = Target { volume: snapshot.target.volume.clone(), snapshot: None };
-        children.entry(Some(volume)).or_default().push((snapshot.target, utc(snapshot.created)));
+        children.entry(Some(volume)).or_default().push((snapshot.target, exact_utc(snapshot.created)));
     }
 
     let lines = walk(&children);

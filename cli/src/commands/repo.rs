@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use csnap::internal::fail;
-use csnap::internal::text::{nbd_uri, size, utc};
+use csnap::internal::text::{exact_size, exact_utc, nbd_uri, size};
 use csnap::{
     BackedUp, Cluster, Location, Name, Pruned, Repository, RepositoryPolicy, RestoreAllOptions,
     RestoreOptions, Restored, Retention, Selector, StoredBackup, StoredSnapshot, Target,
@@ -21,7 +21,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
         Repo::Add(access) => add(cluster, json, &access, false).await,
         Repo::List => list(cluster, json),
         Repo::Show { repository, volume } => show(&open(cluster, repository).await?, json, volume).await,
-        Repo::Set { name, rate, verify_days, keep_deleted } => {
+        Repo::Set { name, rate, verify_days, keep_deleted, consent } => {
             let repository = cluster.repository(&name).await?;
             let before = repository.policy().await?;
             let mut policy = before;
@@ -30,13 +30,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
             policy.keep_deleted_ms =
                 keep_deleted.map_or(before.keep_deleted_ms, |period| period.as_millis().try_into().ok());
             if rate.is_some() || verify_days.is_some() || keep_deleted.is_some() {
-                repository.set_policy(policy).await?;
-            }
-            if let Some(period) = keep_deleted.filter(|period| period.as_secs() < 86_400) {
-                output::note(format_args!(
-                    "warning: the backups of a deleted volume now stay for only {} s; m means minutes",
-                    period.as_secs()
-                ));
+                repository.set_policy_with(policy, consent.into()).await?;
             }
             print(json, &json!(policy), &describe(policy))
         }
@@ -83,16 +77,15 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
             repository.change_passphrase(&secrets::passphrase(passphrase_file.as_deref(), true)?).await?;
             output::done(json, &json!({ "changed": name }))
         }
-        Repo::Remove { name } => {
-            cluster.remove_repository(&name)?;
-            cluster.release_bases(&name).await?;
+        Repo::Remove { name, consent } => {
+            cluster.remove_repository_with(&name, consent.into()).await?;
             output::done(json, &json!({ "removed": name }))
         }
     }
 }
 
 fn describe(policy: RepositoryPolicy) -> String {
-    let rate = policy.bytes_per_second.map_or("unlimited".to_owned(), size);
+    let rate = policy.bytes_per_second.map_or("unlimited".to_owned(), exact_size);
     let kept =
         policy.keep_deleted_ms.map_or("forever".to_owned(), |ms| output::interval(Duration::from_millis(ms)));
     format!("rate          {rate}\nverify-days   {}\nkeep-deleted  {kept}\n", policy.verify_days)
@@ -162,8 +155,8 @@ async fn show(repository: &Repository, json: bool, volume: Option<Name>) -> anyh
             let added = if nth == 0 { size(*added_bytes) } else { "-".to_owned() };
             rows.push(vec![
                 target.to_string(),
-                utc(*created),
-                size(*size_bytes),
+                exact_utc(*created),
+                exact_size(*size_bytes),
                 added,
                 id.clone(),
                 format!("{cluster:.8}"),

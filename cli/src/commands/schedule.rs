@@ -1,12 +1,12 @@
 //! `csnap schedule …`
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use csnap::internal::fail;
 use csnap::internal::text::{names, utc};
 use csnap::{
-    BackupPlan, Cluster, Code, Name, Rule, RunningBackup, Schedule, ScheduleOptions, Scope, Target, TimeOfDay,
+    BackupPlan, Cluster, Consent, Loss, Name, Rule, RunningBackup, Schedule, ScheduleChange, ScheduleChanged,
+    ScheduleOptions, Scope, TimeOfDay,
 };
 use csnap_proto::message::policy::is_pattern;
 use serde_json::{Value, json};
@@ -18,30 +18,8 @@ type Running = BTreeMap<Name, RunningBackup>;
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Schedule) -> anyhow::Result<()> {
     match command {
-        args::Schedule::Set {
-            volumes,
-            every,
-            keep,
-            keep_daily,
-            keep_weekly,
-            keep_monthly,
-            at,
-            zone,
-            freeze,
-            backups,
-            dry_run,
-        } => {
-            let mut rule = Rule::new(Duration::from_millis(every), keep);
-            (rule.keep_daily, rule.keep_weekly, rule.keep_monthly) = (keep_daily, keep_weekly, keep_monthly);
-            let mut options = ScheduleOptions::default();
-            (options.at, options.freeze) =
-                (at.map(|(hour, minute)| TimeOfDay::new(hour, minute, &zone)).transpose()?, freeze);
-            options.backup = backups.plan();
-            if dry_run {
-                preview(cluster, json, &scope(&volumes)?, &rule).await
-            } else {
-                set(cluster, json, scope(&volumes)?, rule, options).await
-            }
+        args::Schedule::Set { volumes, settings, consent } => {
+            set(cluster, json, scope(&volumes)?, &(*settings).into(), consent.into()).await
         }
         args::Schedule::List => {
             let (patterns, schedules) = (cluster.schedule_patterns().await?, cluster.schedules().await?);
@@ -87,43 +65,31 @@ fn scope(words: &[String]) -> anyhow::Result<Scope> {
     }
 }
 
-async fn preview(cluster: &Cluster, json: bool, scope: &Scope, rule: &Rule) -> anyhow::Result<()> {
-    let pruned: Vec<_> = cluster.pruned_by(scope, rule).await?.iter().map(Target::to_string).collect();
-    match &pruned[..] {
-        _ if json => output::json(&json!({ "deletes": pruned })),
-        [] => output::print("would delete no snapshot\n"),
-        _ => {
-            output::print(&pruned.iter().map(|target| format!("would delete {target}\n")).collect::<String>())
-        }
-    }
-}
-
 async fn set(
     cluster: &Cluster,
     json: bool,
     scope: Scope,
-    rule: Rule,
-    options: ScheduleOptions,
+    change: &ScheduleChange,
+    consent: Consent,
 ) -> anyhow::Result<()> {
-    let pruned = match cluster.pruned_by(&scope, &rule).await {
-        // A server of an older release cannot tell, but can set the schedule.
-        Err(error) if error.code() == Code::Unavailable => Vec::new(),
-        pruned => pruned?,
+    let with_losses = |mut shown: Value, losses: &[Loss]| {
+        let deleted = |loss: &Loss| {
+            if let Loss::Snapshot { snapshot } = loss { Some(snapshot.to_string()) } else { None }
+        };
+        (shown["deletes"], shown["losses"]) = (losses.iter().filter_map(deleted).collect(), json!(losses));
+        shown
     };
-    let schedules = cluster.set_schedule_with(&scope, &rule, &options).await?;
+    let ScheduleChanged { rule, options, schedules, losses, .. } =
+        match cluster.change_schedule(&scope, change, consent).await {
+            Err(error) if json => {
+                return output::json(&with_losses(json!({}), &output::losses_of_dry_run(error.into())?));
+            }
+            changed => changed?,
+        };
     let pattern = if let Scope::Pattern(pattern) = scope { Some((pattern, rule, options)) } else { None };
     if json {
-        let mut shown = pattern.as_ref().map(pattern_json).or(schedules.first().map(as_json));
-        shown.iter_mut().for_each(|shown| shown["deletes"] = pruned.iter().map(Target::to_string).collect());
-        return output::json(&shown.into());
-    }
-    match &pruned[..] {
-        [] => {}
-        [only] => output::note(format_args!("the new counts delete {only}")),
-        [first, .., last] => output::note(format_args!(
-            "the new counts delete {} snapshots, from {first} to {last}",
-            pruned.len()
-        )),
+        let shown = pattern.as_ref().map(pattern_json).or(schedules.first().map(as_json));
+        return output::json(&shown.map(|shown| with_losses(shown, &losses)).into());
     }
     show(pattern.as_slice(), &schedules, &Running::new())
 }

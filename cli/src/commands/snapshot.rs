@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use csnap::internal::fail;
-use csnap::internal::text::{names, size, utc};
+use csnap::internal::text::{exact_size, exact_utc, names, size};
 use csnap::{
     Cluster, Code, DeleteOptions, Labels, Selector, Snapshot, SnapshotDetails, SnapshotOptions, Target,
     Verdict, Verifier,
@@ -32,19 +32,17 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Snapshot) 
             show(json, &cluster.snapshot_details(&cluster.resolve(&target).await?).await?)
         }
         args::Snapshot::Delete { targets, force, dry_run, if_exists } => {
-            let options = DeleteOptions::new().force(force).if_exists(if_exists);
-            if !dry_run {
-                return output::done(
-                    json,
-                    &deleted_json(&cluster.delete_snapshots(&targets, &options).await?),
-                );
-            }
+            let options =
+                DeleteOptions::new().consent(args::consent::of(force, dry_run)).if_exists(if_exists);
+            let losses = match cluster.delete_snapshots(&targets, &options).await {
+                Ok(deleted) => return output::done(json, &deleted_json(&deleted)),
+                Err(error) => output::losses_of_dry_run(error.into())?,
+            };
             let bytes = cluster.reclaimable_bytes(&targets, &options).await?;
             if json {
-                output::json(&json!({ "freed_bytes": bytes }))
-            } else {
-                output::print(&(size(bytes) + "\n"))
+                return output::json(&json!({ "freed_bytes": bytes, "losses": losses }));
             }
+            output::print(&format!("{}\n{}", size(bytes), output::would(&losses)))
         }
         args::Snapshot::Hold { targets, owner } => {
             let targets = resolve_all(cluster, &targets).await?;
@@ -188,10 +186,10 @@ fn list(json: bool, snapshots: &[Snapshot]) -> anyhow::Result<()> {
     let row = |snapshot: &Snapshot| {
         vec![
             snapshot.target.to_string(),
-            size(snapshot.size_bytes),
+            exact_size(snapshot.size_bytes),
             size(snapshot.own_bytes),
             attached_to(&snapshot.readers),
-            utc(snapshot.created),
+            exact_utc(snapshot.created),
             if snapshot.is_held { "held" } else { "-" }.to_owned(),
         ]
     };
@@ -212,8 +210,8 @@ fn show(
     }
     let mut rows = vec![
         ("name", snapshot.target.to_string()),
-        ("size", size(snapshot.size_bytes)),
-        ("created", utc(snapshot.created)),
+        ("size", exact_size(snapshot.size_bytes)),
+        ("created", exact_utc(snapshot.created)),
         ("own", size(snapshot.own_bytes)),
         ("shared", size(*shared_bytes)),
         ("priority", priority.to_string()),

@@ -28,6 +28,7 @@ pub(crate) async fn diff(
             "from": from.to_string(),
             "to": to.to_string(),
             "size_bytes": changes.size_bytes,
+            "complete": changes.is_complete,
             "changed_bytes": changes.changed_bytes(),
             "ranges": ranges.map(|(offset, length)| json!({ "offset": offset, "length": length })).collect::<Value>(),
         }));

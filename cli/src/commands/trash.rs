@@ -1,7 +1,7 @@
 //! `csnap trash …`
 
 use csnap::internal::fail;
-use csnap::internal::text::{size, utc};
+use csnap::internal::text::{exact_size, size, utc};
 use csnap::{Cluster, TrashEntry};
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Trash) -> 
                 vec![
                     entry.name.to_string(),
                     entry.id,
-                    size(entry.size_bytes),
+                    exact_size(entry.size_bytes),
                     used,
                     entry.snapshots.to_string(),
                     utc(entry.deleted),

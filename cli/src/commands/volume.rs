@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use csnap::internal::text::{self, size};
+use csnap::internal::text::{self, exact_size, size};
 use csnap::{
     Attachment, Cluster, Code, DeleteOptions, Deleted, Labels, Layout, Limits, Name, Selector, Source,
     Target, Volume, VolumeOptions,
@@ -32,8 +32,8 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
         args::Volume::Label { name, changes } => label::run(cluster, json, &live(&name), &changes).await,
         args::Volume::Tree { name } => lineage::run(cluster, json, name).await,
         args::Volume::Show { name } => show_in_full(cluster, json, &name).await,
-        args::Volume::Rename { from, to } => {
-            cluster.rename_volume(&from, &to).await?;
+        args::Volume::Rename { from, to, consent } => {
+            cluster.rename_volume_with(&from, &to, consent.into()).await?;
             output::done(json, &json!({ "renamed": from, "to": to }))
         }
         args::Volume::Move { name, to } => {
@@ -41,17 +41,15 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
             output::note(format_args!("{name} is in the pool {to}; commands find it with --pool-name {to}"));
             output::done(json, &json!({ "moved": name, "to": to }))
         }
-        args::Volume::Delete { name, if_exists, recursive, now, keep_snapshots } => {
+        args::Volume::Delete { name, if_exists, recursive, now, dry_run, keep_snapshots } => {
             let options = DeleteOptions::new()
+                .consent(args::consent::of(now, dry_run))
                 .if_exists(if_exists)
                 .recursive(recursive)
                 .now(now)
                 .keep_snapshots(keep_snapshots);
             let deleted = cluster.delete_volume(&name, &options).await?;
-            if let Some(entry) = deleted
-                .trashed
-                .as_ref()
-                .filter(|entry| entry.expires > entry.deleted && !json && std::io::stderr().is_terminal())
+            if let Some(entry) = deleted.trashed.as_ref().filter(|_| !json && std::io::stderr().is_terminal())
             {
                 output::note(format_args!(
                     "{name} is in the trash until {}, or until the pool runs low",
@@ -80,9 +78,9 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
             }
             limits => output::properties(&limit_rows(limits)),
         },
-        args::Volume::Resize { name, size, force } => {
+        args::Volume::Resize { name, size, consent } => {
             let csnap::Resized { old_size_bytes, size_bytes, .. } =
-                cluster.resize(&name, size, force).await?;
+                cluster.resize(&name, size, consent).await?;
             output::done(
                 json,
                 &json!({ "name": name, "size_bytes": size_bytes, "old_size_bytes": old_size_bytes }),
@@ -128,6 +126,7 @@ fn differences(existing: &Volume, new: &VolumeCreate) -> Differences {
         .compare("size_bytes", existing.size_bytes, new.size)
         .compare("layout", existing.layout.as_str(), new.layout.map(|layout| Layout::from(layout).as_str()))
         .compare("chunk_bytes", existing.chunk_bytes, new.chunk)
+        .compare("sector_bytes", existing.sector_bytes, new.sector_size)
         .compare("origin", existing.origin.as_ref().map(Path::new).map(real), new.origin.as_deref().map(real))
         .compare_labels(&existing.labels, &new.labels.to_map())
 }
@@ -169,6 +168,7 @@ async fn create(cluster: &Cluster, new: &VolumeCreate) -> anyhow::Result<Volume>
         .layout
         .map_or_else(VolumeOptions::new, |layout| VolumeOptions::new().layout(layout.into()))
         .chunk_bytes(new.chunk)
+        .sector_bytes(new.sector_size)
         .size_bytes(new.size)
         .format(new.format)
         .labels(new.labels.to_map());
@@ -210,7 +210,7 @@ fn list(json: bool, volumes: &[Volume]) -> anyhow::Result<()> {
     let row = |volume: &Volume| {
         vec![
             volume.name.to_string(),
-            size(volume.size_bytes),
+            exact_size(volume.size_bytes),
             size(volume.chunk_bytes),
             volume.snapshots.to_string(),
             size(volume.snapshot_bytes),
@@ -249,7 +249,7 @@ fn limit_rows(limits: Limits) -> [(&'static str, String); 2] {
     let unlimited = || "unlimited".to_owned();
     [
         ("iops", limits.iops.map_or_else(unlimited, |iops| iops.to_string())),
-        ("bandwidth", limits.bytes_per_second.map_or_else(unlimited, |bytes| size(bytes) + "/s")),
+        ("bandwidth", limits.bytes_per_second.map_or_else(unlimited, |bytes| exact_size(bytes) + "/s")),
     ]
 }
 
@@ -260,9 +260,10 @@ fn show(json: bool, volume: &Volume) -> anyhow::Result<()> {
 fn properties(volume: &Volume) -> Vec<(&'static str, String)> {
     let mut rows = vec![
         ("name", volume.name.to_string()),
-        ("size", size(volume.size_bytes)),
+        ("size", exact_size(volume.size_bytes)),
         ("layout", volume.layout.as_str().to_owned()),
         ("chunk", size(volume.chunk_bytes)),
+        ("sector", volume.sector_bytes.to_string()),
         ("snapshots", volume.snapshots.to_string()),
         ("store", size(volume.snapshot_bytes)),
         ("attached", attached_to(&volume.attachments)),
@@ -297,6 +298,7 @@ pub(crate) fn as_json(volume: &Volume) -> Value {
         "layout": volume.layout.as_str(),
         "clone_of": volume.clone_of.as_ref().map(Target::to_string),
         "chunk_bytes": volume.chunk_bytes,
+        "sector_bytes": volume.sector_bytes,
         "origin": volume.origin,
         "created_ms": output::millis(volume.created),
         "snapshots": volume.snapshots,

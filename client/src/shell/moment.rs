@@ -1,4 +1,6 @@
 //! Snapshots named by time: `VOL@-36h` and `VOL@2026-11-20T10:00Z` mean the newest snapshot taken by then. No snapshot can be called so.
+//!
+//! A time includes the whole of its last unit, so `10:00Z` means a snapshot that a schedule took a few milliseconds after the hour.
 
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -37,10 +39,12 @@ impl Moment {
         }
     }
 
-    /// The newest of a volume's snapshots that was taken by this moment. Deleted ones that clones still need do not count.
+    /// The newest of a volume's snapshots that was taken by this moment. A deleted one that clones still need counts only for
+    /// its own exact time.
     pub fn newest_of(self, snapshots: impl IntoIterator<Item = SnapshotInfo>) -> Option<SnapshotInfo> {
         let by = self.resolve();
-        let taken = snapshots.into_iter().filter(|snapshot| snapshot.created <= by && !snapshot.is_deleted());
+        let taken =
+            snapshots.into_iter().filter(|it| it.created == by || it.created < by && !it.is_deleted());
         taken.max_by_key(|snapshot| (snapshot.created, snapshot.epoch))
     }
 }
@@ -56,8 +60,14 @@ impl FromStr for Moment {
         }
         let moment = OffsetDateTime::parse(text, &Iso8601::DEFAULT).ok();
         let millis = moment.and_then(|at| u64::try_from(at.unix_timestamp_nanos() / 1_000_000).ok());
+        let clock = text.split(['T', 't']).nth(1).and_then(|rest| rest.split(['Z', 'z', '+', '-']).next());
+        let rest_of_unit_ms = match clock.unwrap_or_default() {
+            clock if clock.contains(['.', ',']) => 0,
+            clock if clock.matches(':').count() == 1 => 59_999,
+            _ => 999,
+        };
         millis
-            .map(|at| Self::At(WallMillis(at)))
+            .map(|at| Self::At(WallMillis(at + rest_of_unit_ms)))
             .ok_or("expected a time with a zone, such as 2026-11-20T10:00Z")
     }
 }

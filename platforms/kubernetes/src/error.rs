@@ -38,7 +38,7 @@ impl From<csnap::Error> for Error {
             csnap::Code::NotFound => Code::NotFound,
             // Each create looks first, so another controller was faster. The repeated call compares the two.
             csnap::Code::Exists => Code::Aborted,
-            csnap::Code::Busy => Code::FailedPrecondition,
+            csnap::Code::Busy | csnap::Code::NeedsConsent => Code::FailedPrecondition,
             csnap::Code::NoSpace => Code::ResourceExhausted,
             csnap::Code::Denied => Code::PermissionDenied,
             // Kubernetes takes other codes for proof that nothing was done, and would not clean up.

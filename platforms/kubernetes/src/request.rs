@@ -178,17 +178,15 @@ impl Class {
     }
 
     fn set(&mut self, key: &str, value: &str) -> std::result::Result<(), String> {
-        // Kubernetes writes 100Mi.
-        let size = |text: &str| quantity::size(text.strip_suffix('i').unwrap_or(text));
         match key {
             "layout" => {
                 let layout =
                     [Layout::Thin, Layout::InPlace].into_iter().find(|layout| layout.as_str() == value);
                 self.layout = Some(layout.ok_or("expected thin or in-place")?);
             }
-            "chunk" => self.chunk_bytes = Some(size(value)?),
-            "iops" => self.iops = Some(value.parse().map_err(|_| "expected a whole number")?),
-            "bandwidth" => self.bytes_per_second = Some(size(value.strip_suffix("/s").unwrap_or(value))?),
+            "chunk" => self.chunk_bytes = Some(quantity::size(value)?),
+            "iops" => self.iops = Some(quantity::iops(value)?),
+            "bandwidth" => self.bytes_per_second = Some(quantity::rate(value)?),
             _ => {
                 return Err(format!(
                     "the parameters are pool, layout, chunk, iops, bandwidth and {FROM_SIDECAR}fstype"

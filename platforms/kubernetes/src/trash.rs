@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use csnap::{DeleteOptions, Name, Scope, Snapshot, Target, Volume, VolumeOptions};
+use csnap::{Consent, DeleteOptions, Name, Scope, Snapshot, Target, Volume, VolumeOptions};
 use csnap_proto::message::label::{KEEP, RESERVED, RESTORED};
 
 use crate::csi::{DeleteVolumeRequest, Empty};
@@ -35,8 +35,10 @@ impl Driver {
             self.cluster.delete_volume(&stand_in, &options).await?;
             self.delete_leaving(&volume, &stand_in).await?;
         }
-        if found(self.cluster.rename_volume(&stand_in, &name).await)?.is_some() {
-            found(self.cluster.delete_volume(&name, &DeleteOptions::new().recursive(true)).await)?;
+        // Kubernetes has asked for the delete, and has no other way to free a pool that is too low for the trash.
+        if found(self.cluster.rename_volume_with(&stand_in, &name, Consent::Given).await)?.is_some() {
+            let options = DeleteOptions::new().recursive(true).consent(Consent::Given);
+            found(self.cluster.delete_volume(&name, &options).await)?;
         }
         Ok(Empty {})
     }
@@ -76,7 +78,10 @@ impl Driver {
             }
         }
         // Without the trash, a recursive delete would destroy a snapshot that has been created since the list.
-        let options = DeleteOptions::new().recursive(goes_whole).keep_snapshots(!wanted.is_empty());
+        let options = DeleteOptions::new()
+            .recursive(goes_whole)
+            .keep_snapshots(!wanted.is_empty())
+            .consent(Consent::Given);
         found(self.cluster.delete_volume(name, &options).await).map(drop)
     }
 

@@ -45,6 +45,24 @@ pub const DRAFT_OF: &str = "csnap/draft-of";
 /// The key of a snapshot that came from a stream.
 pub const RECEIVED: &str = "csnap/received";
 
+/// The logical sector size of a volume in bytes, unless it is 512. The snapshots that outlive their volume have the key themselves.
+pub const SECTOR: &str = "csnap/sector-bytes";
+
+/// The logical sector size that these labels state, in bytes.
+#[must_use]
+pub fn sector_bytes(labels: &Labels) -> Option<u32> {
+    labels.get(SECTOR)?.parse().ok().filter(|bytes| is_sector_size(*bytes))
+}
+
+/// The sector size of a volume without the label [`SECTOR`], in bytes.
+pub const SECTOR_BYTES_DEFAULT: u32 = 512;
+
+/// Whether disks have logical sectors of this many bytes.
+#[must_use]
+pub fn is_sector_size(bytes: u32) -> bool {
+    [SECTOR_BYTES_DEFAULT, 4096].contains(&bytes)
+}
+
 const LABELS_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 64;
 /// Every name of a Kubernetes object fits.

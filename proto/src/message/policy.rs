@@ -4,6 +4,8 @@
 //! any of these requests. The same holds for the [extended](PolicyRequest::is_extended) requests and
 //! [`Feature::ExtendedPolicies`](crate::Feature::ExtendedPolicies).
 
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use super::label::{self, Creation, Labels, ObjectId};
@@ -20,7 +22,7 @@ pub const KEEP_MAX: u32 = 10_000;
 /// The longest [`Event::object`], in bytes: a rename of one snapshot, with room to spare.
 pub const OBJECT_BYTES_MAX: usize = 512;
 
-/// When a schedule takes snapshots, and how many it keeps. Days, weeks and months are in UTC, and weeks begin on Monday.
+/// When a schedule takes snapshots, and how many it keeps. Days, weeks and months are those of the schedule's time zone, and weeks begin on Monday.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
     /// The interval, within [`EVERY_MS`].
@@ -65,6 +67,17 @@ pub struct TimeOfDay {
     pub zone: String,
     /// The zone's offsets, as a POSIX `TZ` string. With it, all servers agree without a time zone database.
     pub zone_rule: String,
+}
+
+/// What the clocks in the zone of `at` show at the time `wall`, written as if that were UTC. This tells the local day, week and month.
+#[must_use]
+pub fn local_time(at: Option<&TimeOfDay>, wall: WallMillis) -> WallMillis {
+    let shifted = || {
+        let time = Timestamp::from_millisecond(wall.0.try_into().ok()?).ok()?;
+        let offset = TimeZone::posix(&at?.zone_rule).ok()?.to_offset(time);
+        wall.0.checked_add_signed(i64::from(offset.seconds()) * 1000)
+    };
+    shifted().map_or(wall, WallMillis)
 }
 
 /// The settings of a schedule beside its [`Rule`].
@@ -280,7 +293,7 @@ pub enum PolicyRequest {
         after: Option<(VolumeId, Option<Epoch>)>,
     },
     /// Checks that a volume can be deleted, and moves it to the trash if it belongs there. → [`PolicyReply::Trash`] with the new entry;
-    /// or with none, and then the asker deletes the volume.
+    /// or with none, and then the asker deletes the volume. Refused as `NoSpace` if the pool is so low that the trash would not keep it.
     Trash {
         /// Which.
         volume: Name,
@@ -351,6 +364,13 @@ pub enum PolicyRequest {
         volume: VolumeId,
         /// Continue after this snapshot.
         after: Option<Epoch>,
+    },
+    /// Changes nothing, and is refused whenever [`Self::Trash`] without `bypass` would be. → `Done`.
+    TrashPreview {
+        /// Which.
+        volume: Name,
+        /// It may have snapshots.
+        recursive: bool,
     },
 }
 

@@ -1,5 +1,7 @@
 //! Everything at rest, compared with its sums: closed layers of thin volumes, and the store.
 
+pub(super) mod scrub;
+
 use std::cell::Cell;
 use std::ops::Range;
 

@@ -55,7 +55,8 @@ impl ServerCore {
         let mut stamps = BTreeMap::new();
         for (epoch, _) in self.snapshot_labels(volume).filter(|(_, labels)| labels.contains_key(RESTORED)) {
             if let Some(snapshot) = self.state.snapshot(volume, epoch) {
-                stamps.insert(epoch, retention::stamp(Clock { wall: snapshot.created, ..now }, &stamps));
+                let taken = Clock { wall: snapshot.created, ..now };
+                stamps.insert(epoch, retention::stamp(taken, &stamps, self.time_of_day(volume)));
             }
         }
         stamps

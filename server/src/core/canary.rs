@@ -122,6 +122,8 @@ impl Canary {
 pub enum Flaw {
     /// Bring back a volume whose snapshots are being purged.
     UndeleteWhilePurging,
+    /// Move a volume to the trash of a pool that is so low that the trash is emptied at once.
+    TrashInLowPool,
     /// Call a snapshot consistent although a guest may have been thawed before it.
     TrustOldFreeze,
     /// A `+shared` volume that no node holds at the moment is taken to have no guest.

@@ -52,6 +52,9 @@ impl ServerCore {
                 self.log_request(key, trashed.len());
                 return Ok(OperatorReply::Policy(PolicyReply::Trash(trashed)));
             }
+            PolicyRequest::TrashPreview { volume, recursive } => {
+                self.goes_to_trash(&volume, recursive, false)?;
+            }
             PolicyRequest::Label { of, changes, only_if } => {
                 let labels = self.label(of, changes, only_if)?;
                 return Ok(OperatorReply::Policy(PolicyReply::Labels(vec![(of, labels)])));

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::policy::{Rule, ScheduleOptions, TimeOfDay};
+use csnap_proto::message::policy::{Rule, ScheduleOptions, TimeOfDay, local_time};
 use csnap_proto::{Epoch, Name, WallMillis};
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
@@ -100,12 +100,12 @@ pub(super) fn check(options: &ScheduleOptions) -> Result<(), Refusal> {
     }
 }
 
-/// The stamp of a snapshot whose volume has `older` ones.
-pub(super) fn stamp(taken: Clock, older: &BTreeMap<Epoch, Stamp>) -> Stamp {
-    let previous = older.values().next_back().map(|stamp| stamp.taken.wall);
-    let is_first = |period: Period| {
-        previous.is_none_or(|previous| period.number_at(previous) != period.number_at(taken.wall))
-    };
+/// The stamp of a snapshot whose volume has `older` ones. Days, weeks and months are those in the zone of `at`.
+pub(super) fn stamp(taken: Clock, older: &BTreeMap<Epoch, Stamp>, at: Option<&TimeOfDay>) -> Stamp {
+    let previous = older.values().next_back().map(|stamp| local_time(at, stamp.taken.wall));
+    let now = local_time(at, taken.wall);
+    let is_first =
+        |period: Period| previous.is_none_or(|previous| period.number_at(previous) != period.number_at(now));
     Stamp { taken, is_first_of: CALENDAR.map(is_first) }
 }
 
@@ -150,6 +150,24 @@ pub(super) fn expired(
 mod tests {
     use super::*;
 
+    fn wall(text: &str) -> WallMillis {
+        WallMillis(text.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs())
+    }
+
+    #[test]
+    fn two_runs_on_one_day_in_utc_are_each_the_first_of_a_local_day() {
+        let at = TimeOfDay {
+            minute: 30,
+            zone: "Europe/London".into(),
+            zone_rule: "GMT0BST,M3.5.0/1,M10.5.0".into(),
+        };
+        let clock = |text| Clock { wall: wall(text), served_ms: 0 };
+        let older = [(Epoch(1), stamp(clock("2027-03-28T00:30Z"), &BTreeMap::new(), Some(&at)))].into();
+        // That is 00:30 on Monday in London.
+        assert_eq!(stamp(clock("2027-03-28T23:30Z"), &older, Some(&at)).is_first_of, [true, true, false]);
+        assert_eq!(stamp(clock("2027-03-28T23:30Z"), &older, None).is_first_of, [false; 3]);
+    }
+
     #[test]
     fn a_daily_run_keeps_its_local_time_and_happens_once_when_the_offset_changes() {
         let at = TimeOfDay {
@@ -157,8 +175,6 @@ mod tests {
             zone: "Europe/Berlin".into(),
             zone_rule: "CET-1CEST,M3.5.0,M10.5.0/3".into(),
         };
-        let wall =
-            |text: &str| WallMillis(text.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs());
         for runs in [
             ["2027-03-26T12:00Z", "2027-03-27T01:30Z", "2027-03-28T01:30Z", "2027-03-29T00:30Z"],
             ["2027-10-29T12:00Z", "2027-10-30T00:30Z", "2027-10-31T00:30Z", "2027-11-01T01:30Z"],

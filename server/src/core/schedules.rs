@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use csnap_proto::message::operate::Refusal;
 use csnap_proto::message::policy::{
-    Actor, PolicyReply, Rule, ScheduleDetails, ScheduleInfo, ScheduleOptions, Scope,
+    Actor, PolicyReply, Rule, ScheduleDetails, ScheduleInfo, ScheduleOptions, Scope, TimeOfDay,
 };
 use csnap_proto::{Epoch, Name, RequestToken, Sequence, SessionId, Target, VolumeId};
 
@@ -95,6 +95,12 @@ impl ServerCore {
             self.record(Record::Policy(PolicyRecord::Options(number, options, pattern)));
         }
         true
+    }
+
+    /// The time of day of a volume's schedule, with its time zone.
+    pub(super) fn time_of_day(&self, volume: VolumeId) -> Option<&TimeOfDay> {
+        let policies = self.state.policies();
+        policies.options(policies.schedule_of(volume)?).at.as_ref()
     }
 
     /// The snapshots that a volume's schedule has taken, and those that its next run takes over.
@@ -270,7 +276,7 @@ impl ServerCore {
             .collect();
         for &(volume, epoch) in &made {
             if let Some((_, older)) = self.state.policies().scheduled(volume) {
-                let stamp = retention::stamp(began, older);
+                let stamp = retention::stamp(began, older, self.time_of_day(volume));
                 self.record(Record::Policy(PolicyRecord::Stamped(volume, epoch, stamp)));
                 self.review_kept(volume, began);
             }

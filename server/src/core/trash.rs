@@ -18,7 +18,7 @@ const DEFAULT_PERIOD_MS: u64 = 86_400_000;
 
 impl ServerCore {
     pub(super) fn trash_period_ms(&self) -> u64 {
-        let default = if self.features.has(Feature::TrashByDefault) { DEFAULT_PERIOD_MS } else { 0 };
+        let default = if self.features.has(Feature::ExtendedPolicies) { DEFAULT_PERIOD_MS } else { 0 };
         self.state.policies().trash_period_ms().unwrap_or(default)
     }
 
@@ -44,6 +44,33 @@ impl ServerCore {
         }
     }
 
+    /// Whether a delete moves a volume to the trash. Refused if the trash is on and cannot keep the volume, unless it is bypassed.
+    pub(super) fn goes_to_trash(&self, name: &Name, recursive: bool, bypass: bool) -> Result<bool, Refusal> {
+        let id = self.volume_id(name)?;
+        self.check_deletable(id, recursive)?;
+        let volume = self.state.volume(id).expect("just looked up");
+        if bypass || self.trash_period_ms() == 0 || volume.importer.is_some() {
+            return Ok(false);
+        }
+        // The owner of an adopted origin may change it as soon as the volume is deleted.
+        if volume.origin != Origin::Pool {
+            if self.kept_snapshots(id).next().is_none() {
+                return Ok(false);
+            }
+            let reason = format!(
+                "{name} has an adopted origin, so it cannot go to the trash; add --now to delete its snapshots for good"
+            );
+            return Err(Refusal::new(RefusalKind::Invalid, reason));
+        }
+        if self.watch.is_low && !self.config.broken.has(Flaw::TrashInLowPool) {
+            let reason = format!(
+                "the pool is low on space, so the trash cannot keep {name}; add --now to delete it for good"
+            );
+            return Err(Refusal::new(RefusalKind::NoSpace, reason));
+        }
+        Ok(true)
+    }
+
     /// `None` if the volume can be deleted, but does not go to the trash.
     pub(super) fn move_to_trash(
         &mut self,
@@ -51,23 +78,11 @@ impl ServerCore {
         recursive: bool,
         bypass: bool,
     ) -> Result<Option<TrashInfo>, Refusal> {
-        let id = self.volume_id(name)?;
-        self.check_deletable(id, recursive)?;
-        let (volume, period_ms) = (self.state.volume(id).expect("just looked up"), self.trash_period_ms());
-        if bypass || period_ms == 0 || volume.importer.is_some() {
+        if !self.goes_to_trash(name, recursive, bypass)? {
             return Ok(None);
         }
-        // The owner of an adopted origin may change it as soon as the volume is deleted.
-        if volume.origin != Origin::Pool {
-            if self.kept_snapshots(id).next().is_none() {
-                return Ok(None);
-            }
-            let reason = format!(
-                "{name} has an adopted origin, so it cannot go to the trash; add --now to delete its snapshots for good"
-            );
-            return Err(Refusal::new(RefusalKind::Invalid, reason));
-        }
-        let trashed = Trashed { name: name.clone(), deleted: self.clock(), period_ms: Some(period_ms) };
+        let (id, period_ms) = (self.volume_id(name)?, Some(self.trash_period_ms()));
+        let trashed = Trashed { name: name.clone(), deleted: self.clock(), period_ms };
         self.record_clock();
         self.record(Record::VolumeRename { volume: id, name: self.name_of_deleted(name, id) });
         self.record(Record::Policy(PolicyRecord::Trashed(id, Some(trashed.clone()))));

@@ -84,3 +84,31 @@ fn a_volume_comes_back_whole_or_not_at_all() {
 fn canary_undelete_while_purging() {
     undelete_halfway_through_a_purge(Broken::flaw(csnap_server::core::canary::Flaw::UndeleteWhilePurging));
 }
+
+fn delete_in_a_low_pool(broken: Broken) {
+    let (mut desk, _) = with_trash(broken);
+    desk.operate(1, 6, create_volume("u"));
+    let volume = desk.volume_named("u");
+    desk.held.free_bytes = Some(0);
+    pass_seconds(&mut desk, 6);
+    let preview = PolicyRequest::TrashPreview { volume: name("u"), recursive: false };
+    let delete = |bypass| PolicyRequest::Trash { volume: name("u"), recursive: false, bypass };
+    let answers = [(7, preview), (8, delete(false))]
+        .map(|(sequence, request)| refused(&desk.operate(1, sequence, OperatorRequest::Policy(request))));
+    pass_seconds(&mut desk, 6);
+    assert!(desk.core.state().volume(volume).is_some(), "a plain delete was final");
+    assert_eq!(answers, [Some(RefusalKind::NoSpace); 2]);
+    assert_eq!(refused(&desk.operate(1, 9, OperatorRequest::Policy(delete(true)))), None);
+}
+
+#[test]
+fn a_delete_that_the_trash_would_not_keep_is_refused() {
+    delete_in_a_low_pool(Broken::default());
+}
+
+#[test]
+#[cfg(feature = "canary")]
+#[should_panic(expected = "a plain delete was final")]
+fn canary_trash_in_low_pool() {
+    delete_in_a_low_pool(Broken::flaw(csnap_server::core::canary::Flaw::TrashInLowPool));
+}

@@ -9,7 +9,8 @@ use csnap_backup::shell::{System, millis};
 use csnap_backup::{ErrorKind, Host};
 use csnap_proto::message::label::{PENDING, RECEIVED};
 use csnap_proto::message::operate::SnapshotInfo;
-use csnap_proto::{Epoch, Name, VolumeId};
+use csnap_proto::message::policy::local_time;
+use csnap_proto::{Epoch, Name, VolumeId, WallMillis};
 use tracing::info;
 
 use super::watch::Watch;
@@ -48,8 +49,13 @@ impl Task {
                 .filter(|name| !is_in_transit(name))
                 .map(|name| Some((view.volume(name)?.id, name.clone())))
                 .collect::<Option<_>>()?;
-            let period =
-                |time_ms: u64| u128::from(time_ms) / plan.every.unwrap_or_default().as_millis().max(1);
+            let at = schedule.options.to_wire().at;
+            let period = |time_ms: u64| match plan.every.filter(|every| !every.is_zero()) {
+                Some(every) => {
+                    u128::from(local_time(at.as_ref(), WallMillis(time_ms)).0) / every.as_millis().max(1)
+                }
+                None => u128::from(time_ms),
+            };
             let due_ms = schedule.last_run.map(millis).filter(|run_ms| {
                 volumes.iter().any(|(id, _)| done_ms(*id).map(period) != Some(period(*run_ms)))
             });

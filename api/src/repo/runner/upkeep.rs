@@ -16,7 +16,7 @@ use super::label_text;
 use super::task::Task;
 use crate::repo::census::View;
 use crate::repo::handle::Repository;
-use crate::repo::properties::source_of;
+use crate::repo::properties::{local_ms, source_of};
 use crate::repo::state::{Check, UPKEEP, set_on_scheduled};
 use crate::session::Session;
 
@@ -64,7 +64,7 @@ async fn forget_and_prune(
 ) -> anyhow::Result<()> {
     let (history, core, pool) = (repository.history().await?, &repository.core, &repository.origin);
     let rule_of = |it: &Found<'_>| rules.get(&it.volume).copied().filter(|_| it.record.scheduled);
-    let Expiry { mut expired, suspects, .. } = core.expiry(&history, &rule_of, true).await?;
+    let Expiry { mut expired, suspects, .. } = core.expiry(&history, &rule_of, local_ms, true).await?;
     if !suspects.is_empty() {
         repository.correct_last_backups(&Vec::from_iter(suspects.iter().map(|id| (*id, None)))).await;
     }

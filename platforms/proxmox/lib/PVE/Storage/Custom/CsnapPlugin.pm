@@ -189,7 +189,7 @@ sub free_image ($class, $storeid, $scfg, $volname, @) {
     my $name = $pool->name($image);
     PVE::Storage::Custom::Csnap::Devices::detach_with_snapshots($pool, $name);
     my $is_scratch = $image =~ /\Avm-\d+-(?:cloudinit\z|fleece-|state-)/x;
-    return if eval { $pool->run(qw(volume delete --recursive), $is_scratch ? '--now' : (), $name) };
+    return if eval { $pool->destroy({}, $is_scratch ? '--now' : (), $name); 1 };
     my $refusal = $@;
     # Proxmox tries only once, and may give the guest's ID to another.
     die $refusal if !$pool->free_later($image);    ## no critic (RequireCarping)
@@ -205,7 +205,7 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap
     my $before = checked(size => $pool->get($image)->{size_bytes});
     $bytes = checked(size => $bytes + -$bytes % $BLOCK_BYTES) if $bytes != $before;
     die "cannot shrink $volname\n" if $bytes < $before;
-    $pool->run(qw(volume resize --size), $bytes, $name);
+    $pool->run(qw(volume resize --size), "${bytes}B", $name);
     if (PVE::Storage::Custom::Csnap::Devices::is_attached($pool, $name)) {
         PVE::Storage::Custom::Csnap::Devices::attach($pool, $name);    # Waits for the new size.
     }
@@ -219,7 +219,7 @@ sub rename_volume ($class, $scfg, $storeid, $volname, $new_vmid, $new_image = un
     $new_image ||= $class->find_free_diskname($storeid, $scfg, $new_vmid);
     my ($from, $to) = ($pool->owned($image), $pool->name($new_image));
     PVE::Storage::Custom::Csnap::Devices::detach_with_snapshots($pool, $from);
-    $pool->run(qw(volume rename), $from, $to);
+    $pool->rename_to($from, $to);
     return "$storeid:" . _volname($template, $new_image);
 }
 
@@ -232,7 +232,7 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
     PVE::Storage::Custom::Csnap::Devices::detach_with_snapshots($pool, $name);
     $pool->run_with({ tolerate => 'not_found' }, qw(snapshot delete), "$name\@$BASE");
     $pool->run(qw(snapshot create), "$name\@$BASE");
-    $pool->run(qw(volume rename), $name, $pool->name($new_image));
+    $pool->rename_to($name, $pool->name($new_image));
     return _volname($template, $new_image);
 }
 
@@ -302,6 +302,10 @@ sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, 
 sub activate_volume ($class, $storeid, $scfg, $volname, $snapshot = undef, @) {
     my ($pool, $image) = (_pool($storeid, $scfg), _image($volname));
     my ($volume, $name) = ($pool->get($image), $pool->name($image, $snapshot));
+    if (($volume->{sector_bytes} // 0) == $BLOCK_BYTES) {
+        warn "csnap: $image has sectors of $BLOCK_BYTES bytes, for which Proxmox has no disk option; a virtual machine needs "
+            . "`args: -set device.DISK.logical_block_size=$BLOCK_BYTES -set device.DISK.physical_block_size=$BLOCK_BYTES`\n";
+    }
     # Earlier releases did not label their linked clones.
     if (my $template = !$volume->{labels}{$TEMPLATE_LABEL} && _template_of($pool, $volume)) {
         $pool->run(qw(volume label), $pool->name($image), "$TEMPLATE_LABEL=$template");

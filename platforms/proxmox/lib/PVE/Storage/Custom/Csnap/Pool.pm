@@ -62,10 +62,12 @@ sub has_same_volumes ($self, $other) {
 }
 
 # Runs csnap, and returns its decoded output, or nothing if it fails with the code `tolerate`.
+# A command that is refused for its losses is repeated with the option `consent`.
 # The other options are those of run_command.
 sub run_with ($self, $options, @words) {
     my %options = (timeout => $COMMAND_SECONDS, %$options);
     my $tolerated = delete $options{tolerate} // '';
+    my $consent = delete $options{consent};
     my ($output, $last_error) = ('', '');
     my $succeeded = eval {
         PVE::Tools::run_command(
@@ -82,6 +84,9 @@ sub run_with ($self, $options, @words) {
     my $error = eval { decode_json($last_error) }
         // { code => 'failed', message => "$failure; " . ($last_error || 'check `csnap health`') };
     return if $error->{code} eq $tolerated;
+    if ($consent && $error->{code} eq 'needs_consent') {
+        return $self->run_with({ %$options, consent => undef }, @words, $consent);
+    }
     die "csnap storage '$self->{storeid}': $error->{message}\n";
 }
 
@@ -129,12 +134,22 @@ sub get ($self, $image, %options) {
         // die "csnap storage '$self->{storeid}': $image does not exist\n";
 }
 
+# Deletes a volume with its snapshots. Proxmox has asked for that, so the volume also goes if the trash cannot keep it.
+sub destroy ($self, $options, @words) {
+    return $self->run_with({ %$options, consent => '--now' }, qw(volume delete --recursive), @words);
+}
+
+# Proxmox has asked for the new name, so the volume follows the schedule of that name, and its old backups may end.
+sub rename_to ($self, $from, $to) {
+    return $self->run(qw(volume rename --force), $from, $to);
+}
+
 # Takes a volume that only a hold or a reader of a snapshot keeps out of Proxmox's sight. Returns whether it is such a volume.
 sub free_later ($self, $image) {
     my $volume = $self->get($image);
     return 0 if $volume->{owners}->@* || any { !defined $_->{snapshot} } $volume->{attached}->@*;
     my $name = sprintf '%s.freed-%d.%.60s', $self->{owner}, time, checked('image name', $image);
-    $self->run(qw(volume rename), $self->name($image), $name);
+    $self->rename_to($self->name($image), $name);
     warn "csnap: $image is still held or read; it is renamed to $name, and deleted once it is free\n";
     return 1;
 }
@@ -144,7 +159,7 @@ sub delete_freed ($self, $volumes) {
     my @own = grep { ($_->{labels}{$LABEL} // '') eq $self->{owner} && !$_->{attached}->@* } @$volumes;
     for my $name (map { $_->{name} =~ /\A(\Q$self->{owner}\E[.]freed-\d+[.][\w.-]+)\z/ax } @own) {
         my %options = (timeout => $POLL_SECONDS, tolerate => 'busy');
-        eval { $self->run_with(\%options, qw(volume delete --recursive --if-exists), $name); 1 } or last;
+        eval { $self->destroy(\%options, '--if-exists', $name); 1 } or last;
     }
     return;
 }

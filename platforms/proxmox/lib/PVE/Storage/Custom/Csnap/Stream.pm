@@ -64,7 +64,7 @@ sub read_image ($pool, $fh, $image) {
         { input => '<&' . fileno $reader, afterfork => $feed, timeout => 0 },
         qw(volume create --layout thin --from - --format raw --label), $pool->label, $name,
     );
-    return if !$error && eval { $pool->run(qw(volume rename), $name, $pool->name($image)) };
+    return if !$error && eval { $pool->rename_to($name, $pool->name($image)) };
     chomp($error ||= $@);
     $pool->run(qw(volume delete --now), $name);
     die "cannot import $image: $error\n";
