@@ -96,7 +96,7 @@ def commands_and_schedules_get_out_of_a_full_bucket(host: Host, _: Server) -> No
     host.must("repo", "forget", "stuffed", "stuffed@a")
     host.must("repo", "prune", "stuffed")
     expect(server.stored_bytes("stuffed") < before - MIB, "the prune has freed nothing")
-    host.must(*schedule, "--backup-keep", "1")
+    host.must(*schedule, "--backup-keep", "1", "--force")
     host.harness.wait_until("the retention applies", lambda: len(host.listed("stuffed")) == 1)
     host.must("schedule", "remove", "stuffed")
     host.must("repo", "verify", "stuffed")

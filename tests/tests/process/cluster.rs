@@ -27,7 +27,7 @@ if libc.prctl(38, 1, 0, 0, 0) or libc.prctl(22, 2, program, 0, 0):
 os.execv(sys.argv[1], sys.argv[1:])
 "#;
 
-/// Volumes that a test does not say more about are thin, with `CSNAP_LAYOUT=thin`: what is promised holds for both layouts.
+/// In a pool in a directory, the volumes that a test creates without a layout are in-place, or thin with `CSNAP_LAYOUT=thin`.
 fn are_thin() -> bool {
     std::env::var("CSNAP_LAYOUT").is_ok_and(|layout| layout == "thin")
 }
@@ -61,8 +61,8 @@ pub(crate) struct Cluster {
     /// The file system that the data directory is, if it has one of its own.
     disk: Option<Disk>,
     up: Option<Child>,
-    /// The first volume was made anew, thin.
-    has_thin: bool,
+    /// The volume `demo` has the layout of this run.
+    has_demo: bool,
 }
 
 impl Cluster {
@@ -121,12 +121,12 @@ impl Cluster {
     /// A cluster that has not started yet.
     pub(crate) fn new(nodes: u32, wrapper: Vec<String>) -> Self {
         let dir = tempfile::Builder::new().prefix("csnap-").tempdir().expect("a temporary directory");
-        Self { dir, nodes, wrapper, nbd: "127.0.0.1:0".to_owned(), disk: None, up: None, has_thin: false }
+        Self { dir, nodes, wrapper, nbd: "127.0.0.1:0".to_owned(), disk: None, up: None, has_demo: false }
     }
 
     /// Whether the volume `demo` is thin.
     pub(crate) fn is_thin(&self) -> bool {
-        self.has_thin
+        are_thin()
     }
 
     /// The file system of [`Cluster::start_on_disk`].
@@ -178,7 +178,8 @@ impl Cluster {
     pub(crate) fn up_with(&mut self, options: &[&str]) {
         assert!(self.up.is_none(), "it runs already");
         let pool = self.data().join("pool");
-        if is_shared() && !pool.exists() {
+        let is_new = !pool.exists();
+        if is_shared() && is_new {
             self.csnap(&[
                 "pool",
                 "create",
@@ -202,10 +203,18 @@ impl Cluster {
             .expect("the binary starts");
         self.up = Some(up);
         wait_until("the cluster serves", || self.serves());
-        if are_thin() && !std::mem::replace(&mut self.has_thin, true) {
-            self.csnap(&["volume", "delete", "demo", "--now"]);
-            self.csnap(&["volume", "create", "demo", "--size", "1G"]);
+        if !std::mem::replace(&mut self.has_demo, true) && is_new && self.has_in_place_volumes() {
+            self.make_demo_in_place();
         }
+    }
+
+    fn has_in_place_volumes(&self) -> bool {
+        !are_thin() && self.data().join("pool/pool.toml").exists()
+    }
+
+    fn make_demo_in_place(&self) {
+        self.csnap(&["volume", "delete", "demo", "--now"]);
+        self.csnap(&["volume", "create", "demo", "--layout", "in-place", "--size", "1G"]);
     }
 
     fn serves(&self) -> bool {
@@ -249,8 +258,7 @@ impl Cluster {
     /// Makes `demo` anew where volumes are thin: for a test of what only in-place ones do.
     pub(crate) fn in_place(self) -> Self {
         if are_thin() {
-            self.csnap(&["volume", "delete", "demo", "--now"]);
-            self.csnap(&["volume", "create", "demo", "--layout", "in-place", "--size", "1G"]);
+            self.make_demo_in_place();
         }
         self
     }
@@ -270,8 +278,9 @@ impl Cluster {
     /// Runs a command of the operator's.
     pub(crate) fn run(&self, arguments: &[&str]) -> Output {
         let says = |word: &str| arguments.contains(&word);
-        let is_open = arguments.starts_with(&["volume", "create"]) && !says("--layout") && !says("--origin");
-        let layout: &[&str] = if is_open && are_thin() { &["--layout", "thin"] } else { &[] };
+        let is_open = arguments.starts_with(&["volume", "create"]) && !says("--layout");
+        let layout: &[&str] =
+            if is_open && self.has_in_place_volumes() { &["--layout", "in-place"] } else { &[] };
         Command::new(binary())
             .arg("--dir")
             .arg(self.data())

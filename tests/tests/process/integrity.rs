@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::clients::{must, path};
-use super::cluster::{Cluster, wait_until};
+use super::cluster::{Cluster, binary, wait_until};
 use super::nbd::Nbd;
 use super::volumes::{filled, json};
 
@@ -201,4 +201,36 @@ fn a_span_of_snapshots_goes_at_once_and_du_says_what_they_hold() {
     cluster.csnap(&["snapshot", "delete", "demo@b..d", "demo@c"]);
     let left = json(&cluster, &["snapshot", "list"]);
     assert_eq!(left.as_array().expect("rows").len(), 1, "{left}");
+}
+
+#[test]
+fn the_monthly_scrub_finds_damage_in_the_snapshot_of_a_default_volume() {
+    let cluster = Cluster::start(1);
+    let (node, image) = (cluster.data().join("n1"), filled(&cluster, "image", 9));
+    let csnap = |words: &[&str]| must(path(&binary()), &[&["--dir", path(&cluster.data())], words].concat());
+    csnap(&["volume", "create", "v", "--from", path(&image)]);
+    csnap(&["snapshot", "create", "v@a"]);
+    let layer = cluster
+        .data()
+        .join("pool/head")
+        .join(json(&cluster, &["volume", "show", "v"])["id"].as_str().unwrap());
+    let progress = node.join("state/scrub.toml");
+    let is_damaged_after_scrubber = || {
+        csnap(&["scrubber", "--config", path(&node.join("agent.toml"))]);
+        String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("v@a")
+    };
+    let sums = || {
+        std::fs::read_dir(layer.parent().unwrap())
+            .unwrap()
+            .any(|it| it.unwrap().path().extension() == Some("sums".as_ref()))
+    };
+    wait_until("the layer has checksums", sums);
+    std::fs::write(&progress, "due_at = 0").unwrap();
+    assert!(!is_damaged_after_scrubber());
+
+    File::options().write(true).open(&layer).unwrap().write_all_at(b"rot", 70_000).unwrap();
+    assert!(!is_damaged_after_scrubber(), "the next scrub is not due yet");
+    wait_until("a scrub finds it", || {
+        std::fs::write(&progress, "due_at = 0").is_ok() && is_damaged_after_scrubber()
+    });
 }

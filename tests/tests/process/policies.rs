@@ -102,7 +102,7 @@ fn a_limit_slows_a_running_guest_until_it_is_removed() {
         json!({ "name": "demo", "iops": null, "bytes_per_second": 400 << 10 })
     );
     // These would wait for days.
-    ask(&cluster, "volume limit demo --bandwidth 1");
+    ask(&cluster, "volume limit demo --bandwidth 1B");
     std::thread::sleep(Duration::from_millis(200));
     ask(&cluster, "snapshot create demo@a");
     assert!(Nbd::must_open(&cluster.socket(1), "demo@a").read(0, 1 << 20).is_ok());
@@ -143,7 +143,7 @@ fn the_server_leaves_an_overloaded_node_once() {
 }
 
 #[test]
-fn a_pattern_covers_later_volumes_and_lower_counts_are_announced() {
+fn a_pattern_covers_later_volumes_and_lower_counts_need_consent() {
     let cluster = Cluster::start(1);
     ask(&cluster, "schedule set vm-* --every 1s --keep 100");
     ask(&cluster, "schedule set vm-slow-* --every 7d --at 02:30 --zone Asia/Kolkata --keep 1");
@@ -158,7 +158,7 @@ fn a_pattern_covers_later_volumes_and_lower_counts_are_announced() {
         ask(&cluster, "schedule list")[1]["next_run_ms"].as_u64().unwrap() % 86_400_000,
         21 * 3_600_000
     );
-    assert_eq!(code(&cluster, "schedule set demo --every 1d --at 2:30 --zone Mars --keep 1"), "invalid");
+    assert_eq!(code(&cluster, "schedule set demo --every 1d --at 2:30 --zone Mars --keep 1"), "usage");
 
     let oldest = snapshots(&cluster, "vm-a").remove(0);
     assert_eq!(
@@ -167,7 +167,7 @@ fn a_pattern_covers_later_volumes_and_lower_counts_are_announced() {
     );
     assert_eq!(ask(&cluster, "schedule list")[0]["keep"], 100);
     assert_eq!(
-        ask(&cluster, "schedule set vm-* --every 1s --keep 2")["deletes"][0],
+        ask(&cluster, "schedule set vm-* --every 1s --keep 2 --force")["deletes"][0],
         format!("vm-a@{oldest}")
     );
     wait_until("it is pruned", || !snapshots(&cluster, "vm-a").contains(&oldest));

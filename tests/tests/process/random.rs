@@ -385,7 +385,7 @@ impl Random {
         }
         let force: &[&str] = if shrinks { &["--force"] } else { &[] };
         self.cluster
-            .csnap(&[&["volume", "resize", &image.name, "--size", &size.to_string()], force].concat());
+            .csnap(&[&["volume", "resize", &image.name, "--size", &format!("{size}B")], force].concat());
         image.bytes.resize(index(size), 0);
         if old.is_some() {
             image.disk(&self.cluster);

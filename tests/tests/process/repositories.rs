@@ -168,7 +168,7 @@ fn backups_follow_writes_trims_resizes_rollbacks_and_clones() {
             match (rng.below(8), older) {
                 (0, _) => drop(csnap(
                     &cluster,
-                    &format!("volume resize {name} --size {} --force", 512 + 512 * rng.below(20_000)),
+                    &format!("volume resize {name} --size {}B --force", 512 + 512 * rng.below(20_000)),
                 )),
                 (1 | 2, Some(older)) => drop(csnap(&cluster, &format!("snapshot rollback {older}"))),
                 (3, Some(older)) if volumes.len() < 5 => {

@@ -118,7 +118,7 @@ impl History {
             (11, _) if self.does(&["volume", "flatten", &volume]) => {}
             (12, _) => {
                 let size = (8 + self.below(16)) << 14;
-                if self.does(&["volume", "resize", &volume, "--force", "--size", &size.to_string()]) {
+                if self.does(&["volume", "resize", &volume, "--force", "--size", &format!("{size}B")]) {
                     self.model.get_mut(&volume).expect("in the model").resize(size, 0);
                 }
             }

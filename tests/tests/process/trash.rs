@@ -133,8 +133,10 @@ fn snapshots_outlive_their_volume_and_take_it_along() {
         }
         assert!(content(&cluster, "v") == a && names(&cluster, "snapshot list") == ["v@a", "v@b"]);
         wait_until_detached(&cluster, "v");
-        let old =
-            ask(&cluster, "volume delete v --keep-snapshots")["deferred"]["v"].as_str().unwrap().to_owned();
+        let old = ask(&cluster, "volume delete v --keep-snapshots --now")["deferred"]["v"]
+            .as_str()
+            .unwrap()
+            .to_owned();
         assert_eq!(code(&cluster, &format!("snapshot rollback {old}@a")), "busy");
 
         cluster.down();
@@ -147,7 +149,7 @@ fn snapshots_outlive_their_volume_and_take_it_along() {
         ask(&cluster, &format!("snapshot delete {old}@a {old}@b"));
         assert!(content(&cluster, "v") == b);
         wait_until_detached(&cluster, "v");
-        ask(&cluster, "volume delete v --keep-snapshots");
+        ask(&cluster, "volume delete v --keep-snapshots --now");
         wait_until("nothing of it is left", || names(&cluster, "volume list") == ["demo"]);
     }
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::clients::{must, outcome, path};
 use super::cluster::{Cluster, binary, changed, signal, wait_until};
 use super::data::{content, put};
+use super::scripts::words;
 use super::volumes::json;
 
 fn stderr(cluster: &Cluster, arguments: &[&str]) -> String {
@@ -25,13 +26,55 @@ fn a_size_means_what_it_says() {
         ("-108.5 G", 3 << 29, ""),
         ("512 M", 512 << 20, ""),
         ("10GB", 10 << 30, "powers of 1024"),
-        ("+1000", (10 << 30) + 1000_u64, "not a multiple of 512"),
+        ("+1000B", (10 << 30) + 1000_u64, "not a multiple of 512"),
     ] {
-        let said = stderr(&cluster, &["volume", "resize", "v", "--size", size]);
+        let said = stderr(&cluster, &["volume", "resize", "v", "--size", size, "--force"]);
         assert!(said.contains(note) && said.is_empty() == note.is_empty(), "{size}: {said}");
         assert_eq!(json(&cluster, &["volume", "show", "v"])["size_bytes"], bytes, "{size}");
     }
     assert!(cluster.refused(1, &["volume", "resize", "v", "--size", "-11G"]).contains("must be between"));
+    for line in
+        ["volume create w --size 20480", "volume resize v --size +512", "volume limit v --bandwidth 100"]
+    {
+        assert!(cluster.refused(2, &words(line)).contains("needs a unit"), "{line}");
+    }
+}
+
+#[test]
+fn whatever_is_printed_means_the_same_when_it_is_typed() {
+    let cluster = Cluster::start(1);
+    let printed = |line: &str, key: &str| {
+        let shown = cluster.csnap(&words(line));
+        shown.lines().find_map(|row| row.strip_prefix(key)).expect("the row is printed").trim().to_owned()
+    };
+    cluster.csnap(&words("volume create v --size 1628M"));
+    cluster.csnap(&["volume", "resize", "v", "--size", &printed("volume show v", "size")]);
+    assert_eq!(json(&cluster, &words("volume show v"))["size_bytes"], 1628 << 20);
+    for limits in
+        ["--iops 2k --bandwidth 100B", "--iops unlimited --bandwidth 1234567", "--bandwidth unlimited"]
+    {
+        let set = json(&cluster, &words(&format!("volume limit v {limits}")));
+        let [iops, bandwidth] = ["iops", "bandwidth"].map(|key| printed("volume limit v", key));
+        assert_eq!(
+            json(&cluster, &["volume", "limit", "v", "--iops", &iops, "--bandwidth", &bandwidth]),
+            set
+        );
+    }
+    let set = json(&cluster, &words("trash keep 6mins"));
+    assert_eq!(
+        json(&cluster, &["trash", "keep", &printed("trash keep", "deleted volumes are kept for")]),
+        set
+    );
+
+    // Several of them fall into one second, and one stays only for its clone.
+    (0..8).for_each(|nth| drop(cluster.csnap(&["snapshot", "create", &format!("v@s{nth}")])));
+    cluster.csnap(&words("clone v@s4 clone"));
+    cluster.csnap(&words("snapshot delete v@s4"));
+    let list = cluster.csnap(&words("snapshot list v"));
+    assert_eq!(list.lines().count(), 9);
+    for row in list.lines().skip(1).map(|row| Vec::from_iter(row.split_whitespace())) {
+        assert_eq!(json(&cluster, &["snapshot", "show", &format!("v@{}", row[4])])["name"], row[0]);
+    }
 }
 
 #[test]

@@ -233,7 +233,7 @@ fn up_runs_on_it_and_salvage_reads_it() {
     let mut cluster = Cluster::new(1, Vec::new());
     let pool = format!("{}/up-{}", std::env::var("CSNAP_RADOS").unwrap(), std::process::id());
     cluster.up_with(&["--pool", &pool]);
-    cluster.csnap(&["volume", "resize", "demo", "--size", "1M"]);
+    cluster.csnap(&["volume", "resize", "demo", "--size", "1M", "--force"]);
     assert_eq!(Nbd::must_open(&cluster.socket(1), "demo").write(0, &[5; MIB]), 0);
     cluster.down();
     assert!(cluster.refused(1, &["up", "--pool", "/elsewhere"]).contains("already uses the pool rados://"));
