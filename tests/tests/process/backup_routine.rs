@@ -64,7 +64,7 @@ fn a_schedule_spares_each_base_until_the_next_one() {
     transfer(&cluster, &format!("{} --keep-base", all[2]), "copy");
     transfer(&cluster, &range(2, 3), "copy");
     transfer(&cluster, &range(3, 4), "copy");
-    csnap(&cluster, "schedule set demo --every 1s --keep 1");
+    csnap(&cluster, "schedule set demo --keep 1 --force");
     wait_until("the others are pruned", || !snapshots(&cluster, "demo").contains(&all[5]));
     assert_eq!(snapshots(&cluster, "demo")[..3], [1, 3, 4].map(|nth| all[nth].clone()));
 }

@@ -243,7 +243,7 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
                 .is_ok()
         });
     }
-    csnap("--pool-name hdd schedule set busy --every 2s --keep 1 --keep-monthly 12");
+    csnap("--pool-name hdd schedule set busy --every 2s --force");
     // Its schedule has not run in the new pool.
     let pruned = || csnap("--pool-name hdd schedule set archive --every 1s --keep 1 --dry-run");
     csnap(&format!("--pool-name hdd snapshot release {}", archived[0]));

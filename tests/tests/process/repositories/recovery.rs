@@ -69,7 +69,7 @@ fn a_restored_volume_is_backed_up_again_or_health_says_that_it_is_not() {
     let before = count(&cluster, "demo");
     wait_until("it is backed up", || count(&cluster, "demo") > before);
     wait_until("the restored snapshot expires", || !csnap(&cluster, "snapshot list demo").contains(&from));
-    csnap(&cluster, "schedule set demo --every 1s --keep 1");
+    csnap(&cluster, "schedule set demo --no-backup");
     wait_until("no base is kept", || {
         !json(&cluster, "snapshot list demo").to_string().contains("csnap/keep")
     });
