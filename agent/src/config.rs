@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use csnap_proto::access::Grant;
 use csnap_proto::limits::PATH_BYTES_MAX;
 use csnap_proto::{ClusterId, Name, quantity};
-use csnap_transport::{Account, Address, SOCKET_PATH_BYTES_MAX, TlsConfig, check_listen};
+use csnap_transport::{Account, Address, SOCKET_PATH_BYTES_MAX, TlsConfig, check_listen, config_file};
 use serde::{Deserialize, Serialize};
 
 pub use self::fence::{FenceConfig, Parameter};
@@ -57,7 +57,8 @@ pub struct NodeConfig {
     /// allowed. Port 0 picks a free port.
     #[serde(default = "default_server_listen")]
     pub server_listen: SocketAddr,
-    /// Absolute path of the exporter's unix socket, at most 107 bytes. The socket has mode 0660.
+    /// Absolute path of the exporter's unix socket, at most 107 bytes. Only root, the exporter's user and
+    /// `nbd_unix_group` can connect.
     pub nbd_unix: PathBuf,
     /// Group of the exporter's unix socket, by name or number. Its members can read and write every volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -65,8 +66,7 @@ pub struct NodeConfig {
     /// `HOST:PORT` that the exporter listens on. Without `[nbd_tls]`, only a loopback address is allowed.
     #[serde(default)]
     pub nbd_tcp: Option<SocketAddr>,
-    /// Local users, by name or number, who may use `nbd_tcp` without TLS, beside root and the exporter's own user. If
-    /// unset, every local user may.
+    /// Local users, by name or number, who may use `nbd_tcp` without TLS, beside root and the exporter's own user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nbd_tcp_users: Option<Vec<Account>>,
     /// Certificate for TLS on `nbd_tcp`, with the same keys as `[tls]`. Clients on other hosts must use TLS
@@ -146,7 +146,7 @@ pub struct NodeConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
     /// Tables `[fence.NODE]`, the same on every node, that let the server power a lost node off. Each has the key `agent`, such as
-    /// `"fence_ipmilan"`, and that program's parameters. RADOS and replicated pools need none.
+    /// `"fence_ipmilan"`, and that program's parameters. With a password among them, the file is refused if other users can read it. RADOS and replicated pools need none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fence: BTreeMap<Name, FenceConfig>,
 }
@@ -336,14 +336,27 @@ impl NodeConfig {
 
     /// Parses one of which something is to be replaced before it is checked.
     pub fn read(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        toml::from_str(text).map_err(|error| {
-            let line = error.span().map(|span| text[..span.start.min(text.len())].lines().count().max(1));
-            let line = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-            let is_below_tls = error.message().contains("expected one of `ca`");
-            let hint =
-                if is_below_tls { "; keys of the node must stand above the first [table]" } else { "" };
-            ConfigError { path: path.display().to_string(), what: format!("{line}{}{hint}", error.message()) }
-        })
+        config_file::parse(text).map_err(|what| ConfigError { path: path.display().to_string(), what })
+    }
+
+    /// Refuses a key of the node that was appended below a table which takes any key. Only an agent that starts checks this, so that such
+    /// a slip never keeps a running node from restarting its server or its exporter.
+    pub fn check_no_stray_keys(&self) -> Result<(), String> {
+        let own = config_file::keys_of::<Self>();
+        // Some fence agents have a parameter `node`. No agent has one with these endings.
+        let is_own = |key: &str| {
+            key != "node" && own.contains(&key) || key.ends_with("_ms") || key.ends_with("_bytes")
+        };
+        let of_fences = self.fence.iter().flat_map(|(node, fence)| {
+            fence.parameters.keys().map(move |key| (format!("fence.{node}"), key.as_str()))
+        });
+        let of_clients = self.nbd_access.keys().map(|client| ("nbd_access".to_owned(), client.as_str()));
+        match of_fences.chain(of_clients).find(|(_, key)| is_own(key)) {
+            Some((table, key)) => Err(format!(
+                "`{key}` in [{table}] does not belong to that table; move it above the first [table]"
+            )),
+            None => Ok(()),
+        }
     }
 
     fn check(&self) -> Result<(), String> {
@@ -501,6 +514,39 @@ mod tests {
         let error = parse(&other).expect_err("refused").to_string();
         assert!(error.contains("`lockd` has 10.0.0.1:7000") && error.lines().count() == 1, "{error}");
         parse(&format!("{other}\n[tls]\nca = \"/ca\"\ncert = \"/cert\"\nkey = \"/key\"")).expect("good");
+    }
+
+    #[test]
+    fn mistakes_are_told_in_plain_words_with_their_line() {
+        for (change, expected) in [
+            ("priority = '3'", "line 9: `priority` must be a whole number without quotes, and not negative"),
+            ("priority = 5000000000", "line 9: `priority` must be a smaller number"),
+            ("failback = true", "line 9: `failback` must be \"auto\" or \"manual\""),
+            ("origin_dirs = '/srv'", "line 9: `origin_dirs` must be a list in square brackets"),
+            ("nbd_tcp = 10809", "line 9: `nbd_tcp` must be text in quotes"),
+            ("tls = true", "line 9: `tls` must be a table"),
+            ("nbd_unix_group = true", "line 9: `nbd_unix_group`: give a name in quotes, or a numeric id"),
+            ("[tls]\nca = '/ca'", "line 9: the key `cert` in [tls] is missing"),
+            ("[tls]\nkeys = '/k'", "line 10: `keys` in [tls] is an unknown key; the keys are ca, cert, key"),
+            (
+                "[etcd]\nlease_ms = 900",
+                "line 10: `lease_ms` in [etcd] does not belong to that table; move it above the first [table]",
+            ),
+        ] {
+            assert_eq!(parse(&format!("{GOOD}\n{change}")).expect_err(change).what, expected);
+        }
+    }
+
+    #[test]
+    fn a_key_of_the_node_does_not_pass_for_a_parameter_of_a_fence_agent() {
+        let check = |key: &str| {
+            let config = parse(&format!("{GOOD}\n[fence.n2]\nagent = 'fence_x'\n{key} = 5")).expect("good");
+            config.check_no_stray_keys()
+        };
+        for key in ["priority", "nbd_unix_group", "lease_ms", "leese_ms"] {
+            assert!(check(key).expect_err(key).contains(&format!("`{key}` in [fence.n2]")));
+        }
+        assert_eq!(["node", "power_timeout"].map(check), [Ok(()), Ok(())]);
     }
 
     #[test]

@@ -8,8 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fs::Permissions;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -82,9 +81,10 @@ async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
     // By a rename, because a command that finds no file starts a background process instead.
     let new = socket.with_extension("new");
     let _ = std::fs::remove_file(&new);
-    let listener = UnixListener::bind(&new)?;
-    // For the agent. The service checks each peer's user.
-    std::fs::set_permissions(&new, Permissions::from_mode(0o666))?;
+    let listener = csnap_transport::unix::bind(&new)?;
+    // The agent's user owns the directory, and has file systems synced. That user could put a link in the socket's place.
+    let agent = socket.parent().context("the socket has no directory")?.metadata()?.uid();
+    std::os::unix::fs::lchown(&new, Some(agent), None)?;
     std::fs::rename(new, socket)?;
     Ok(listener)
 }

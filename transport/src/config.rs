@@ -20,7 +20,7 @@ pub struct TlsConfig {
     /// Absolute path of this side's certificate, followed by any intermediate certificates. It must have a
     /// URI `csnap://CLUSTER/ROLE/NAME`.
     pub cert: PathBuf,
-    /// Absolute path of the private key. It is refused if anyone but its owner and group can read it.
+    /// Absolute path of the private key. It is refused if other users can read it.
     pub key: PathBuf,
 }
 
@@ -41,7 +41,7 @@ impl TlsConfig {
 
 /// A user or a group of this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged, expecting = "expected a name in quotes, or a numeric id")]
+#[serde(untagged, expecting = "give a name in quotes, or a numeric id")]
 pub enum Account {
     /// By number.
     Id(u32),

@@ -27,6 +27,7 @@ pub mod certificate;
 #[cfg(feature = "shell")]
 mod complaints;
 mod config;
+pub mod config_file;
 #[cfg(feature = "shell")]
 mod explain;
 #[cfg(feature = "shell")]
@@ -55,6 +56,8 @@ pub mod relay;
 pub mod rendezvous;
 #[cfg(feature = "shell")]
 mod revocation;
+#[cfg(feature = "shell")]
+pub mod secret;
 #[cfg(feature = "shell")]
 #[doc(hidden)]
 pub mod socket_table;

@@ -1,9 +1,8 @@
 //! Certificates and keys in files, and what a certificate says.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::Read;
 use std::net::IpAddr;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use csnap_proto::Principal;
@@ -13,9 +12,6 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, GeneralName, X509
 
 /// Longest file of certificates or of a key that is read, bytes: some hundred certificates.
 const PEM_BYTES_MAX: u64 = 1 << 20;
-
-/// Others, of a file's mode.
-const OTHERS: u32 = 0o007;
 
 /// What a certificate says of its owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,14 +104,12 @@ pub fn expiry(path: &Path) -> Result<i64, String> {
 /// The key of a file that others may not read.
 pub(crate) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let at = path.display();
-    let (bytes, mode) = read(path)?;
-    if mode & OTHERS != 0 {
-        return Err(format!("{at} is a private key that other users can read or write; run chmod o= {at}"));
-    }
+    let (bytes, metadata) = read(path)?;
+    crate::secret::check_private(path, &metadata)?;
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| format!("{at} contains no private key: {error}"))
 }
 
-fn read(path: &Path) -> Result<(Vec<u8>, u32), String> {
+fn read(path: &Path) -> Result<(Vec<u8>, Metadata), String> {
     let failed = |error: std::io::Error| format!("cannot read {}: {error}", path.display());
     let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
@@ -124,7 +118,7 @@ fn read(path: &Path) -> Result<(Vec<u8>, u32), String> {
     }
     let mut bytes = Vec::new();
     file.take(PEM_BYTES_MAX).read_to_end(&mut bytes).map_err(failed)?;
-    Ok((bytes, metadata.mode()))
+    Ok((bytes, metadata))
 }
 
 /// The common name of a certificate's subject.

@@ -1,21 +1,24 @@
-//! Unix sockets: made for owner and group, and who connects is looked at.
+//! Unix sockets that admit only their owner and root, unless they are explicitly opened to a group.
 
 use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 
 use rustix::fs::Mode;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
 
-/// Access to a socket: owner and group.
-pub const MODE: u32 = 0o660;
+/// The mode of a new socket. Users often share their primary group, so the group gets no access.
+pub const MODE: u32 = 0o600;
+
+/// The mode of a socket that was opened to a group.
+const GROUP_MODE: u32 = 0o660;
 
 /// Connections that may wait to be accepted: as many as the kernel allows.
 const BACKLOG: i32 = i32::MAX;
 
-/// Listens at `path`, for owner and group whatever the umask is. A socket that nobody listens on is stale, and makes room.
+/// Listens at `path`, for the owner alone, whatever the umask is. A socket that nobody listens on is replaced.
 ///
 /// # Errors
 /// When somebody listens there, something else is there, or it cannot be made.
@@ -37,6 +40,15 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
     UnixListener::from_std(socket.into())
 }
 
+/// Lets the members of `group` connect to the socket at `path`.
+///
+/// # Errors
+/// This process is neither root nor a member of the group.
+pub fn open_to_group(path: &Path, group: u32) -> io::Result<()> {
+    std::os::unix::fs::chown(path, None, Some(group))?;
+    std::fs::set_permissions(path, Permissions::from_mode(GROUP_MODE))
+}
+
 /// Removes the socket file at `path` if nobody listens there.
 fn remove_stale(path: &Path) -> io::Result<()> {
     if !std::fs::symlink_metadata(path)?.file_type().is_socket() {
@@ -56,11 +68,10 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A socket, and whose it is.
+/// A socket that checks the user of each peer.
 #[derive(Debug)]
 pub struct Listener {
     listener: UnixListener,
-    group: u32,
 }
 
 /// As [`bind`], and looks at who connects.
@@ -68,8 +79,7 @@ pub struct Listener {
 /// # Errors
 /// Those of [`bind`].
 pub fn listen(path: &Path) -> io::Result<Listener> {
-    let listener = bind(path)?;
-    Ok(Listener { listener, group: std::fs::metadata(path)?.gid() })
+    Ok(Listener { listener: bind(path)? })
 }
 
 impl Listener {
@@ -79,28 +89,21 @@ impl Listener {
     /// When none can be accepted now.
     pub async fn accept(&self) -> io::Result<(UnixStream, Result<String, String>)> {
         let (stream, _) = self.listener.accept().await?;
-        let who = admit(&stream, self.group);
+        let who = admit(&stream);
         Ok((stream, who))
     }
 }
 
-/// Root, the user that we are, or the socket's group. The socket's mode says the same; it can be changed by mistake.
-fn admit(stream: &UnixStream, group: u32) -> Result<String, String> {
+/// Admits root and this process's user. The socket's mode says the same, but can be changed by mistake.
+fn admit(stream: &UnixStream) -> Result<String, String> {
     let peer = stream.peer_cred().map_err(|error| format!("cannot read the peer's credentials: {error}"))?;
     let own = rustix::process::geteuid().as_raw();
     let pid = peer.pid().unwrap_or(0);
     let who = format!("unix socket, user {}, process {pid}", peer.uid());
-    if peer.uid() == 0 || peer.uid() == own || peer.gid() == group || has_group(pid, group) {
+    if peer.uid() == 0 || peer.uid() == own {
         return Ok(who);
     }
-    Err(format!("{who}: neither root, nor user {own}, nor of group {group}"))
-}
-
-/// Whether a process has a group beside its own, as far as it can be told.
-fn has_group(pid: i32, group: u32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
-    groups.split_whitespace().any(|found| found.parse() == Ok(group))
+    Err(format!("{who}: neither root nor user {own}"))
 }
 
 #[cfg(test)]
@@ -112,11 +115,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_is_for_owner_and_group() {
+    async fn a_socket_is_for_its_owner() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("s");
         let listener = listen(&path).expect("binds");
-        assert_eq!(mode_of(&path), 0o660);
+        assert_eq!(mode_of(&path), 0o600);
         let error = listen(&path).expect_err("in use");
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         // The attempt connected once, and so do we.
@@ -132,7 +135,7 @@ mod tests {
         // It never listens: a child that another test has just forked would keep one alive that did.
         tokio::net::UnixSocket::new_stream().expect("a socket").bind(&path).expect("binds");
         let _listener = bind(&path).expect("replaces it");
-        assert_eq!(mode_of(&path), 0o660);
+        assert_eq!(mode_of(&path), 0o600);
         UnixStream::connect(&path).await.expect("connects");
     }
 
@@ -144,7 +147,7 @@ mod tests {
             tokio::task::spawn_blocking(move || {
                 for _ in 0..500 {
                     let _listener = listen(&path).expect("binds");
-                    assert_eq!(mode_of(&path), 0o660);
+                    assert_eq!(mode_of(&path), 0o600);
                     std::fs::remove_file(&path).expect("is ours");
                 }
             })
@@ -184,20 +187,13 @@ mod tests {
         let path = dir.path().join("s");
         let listener = listen(&path).expect("binds");
         mode(dir.path(), 0o755);
-        assert!(!connect_as_nobody(&path, 65534).await, "the socket's mode keeps them out");
-        assert!(connect_as_nobody(&path, listener.group).await, "its group comes in");
-        listener.accept().await.expect("accepts").1.expect("of the group");
+        assert!(!connect_as_nobody(&path, 0).await, "the socket's mode keeps its owner's group out");
         // Somebody opened it for everybody by mistake.
         mode(&path, 0o666);
         assert!(connect_as_nobody(&path, 65534).await);
         let why = listener.accept().await.expect("accepts").1.expect_err("refused all the same");
         assert!(why.contains("user 65534") && why.contains("neither root"), "{why}");
-    }
-
-    #[test]
-    fn groups_of_a_process_are_found() {
-        let own = i32::try_from(std::process::id()).expect("small");
-        assert!(!has_group(own, u32::MAX - 7));
-        assert!(!has_group(-1, 0));
+        open_to_group(&path, 4242).expect("root may");
+        assert!(connect_as_nobody(&path, 4242).await && !connect_as_nobody(&path, 0).await);
     }
 }

@@ -2,11 +2,9 @@
 //!
 //! This is the listener's check of a client. [`crate::listener`] is the client's check of a listener.
 
-use std::ffi::CString;
 use std::io;
-use std::path::Path;
 
-use nix::unistd::{Group, User, getgrouplist};
+use nix::unistd::{Group, User};
 use rustix::process::geteuid;
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
@@ -47,7 +45,6 @@ impl Account {
 pub struct LocalPeer {
     /// The user that created the socket.
     pub uid: u32,
-    socket_inode: u32,
 }
 
 impl LocalPeer {
@@ -64,7 +61,7 @@ impl LocalPeer {
         // The kernel reports a closed socket as root's, so a peer could send its requests and close at once.
         found
             .filter(|socket| socket.is_held())
-            .map(|socket| Self { uid: socket.uid, socket_inode: socket.inode })
+            .map(|socket| Self { uid: socket.uid })
             .ok_or_else(|| io::Error::other("the peer has closed its socket"))
     }
 
@@ -72,39 +69,6 @@ impl LocalPeer {
     #[must_use]
     pub fn is_root_or_us(self) -> bool {
         self.uid == 0 || self.uid == geteuid().as_raw()
-    }
-
-    /// Whether the user belongs to a group, or the process that holds the socket runs with that group.
-    pub async fn is_in_group(self, gid: u32) -> bool {
-        let is_in = move || self.is_listed_in(gid).unwrap_or(false) || self.runs_with(gid);
-        spawn_blocking(is_in).await.unwrap_or(false)
-    }
-
-    fn is_listed_in(self, gid: u32) -> Option<bool> {
-        let user = User::from_uid(self.uid.into()).ok()??;
-        Some(getgrouplist(&CString::new(user.name).ok()?, user.gid).ok()?.contains(&gid.into()))
-    }
-
-    /// Only root can see another user's descriptors.
-    fn runs_with(self, gid: u32) -> bool {
-        let socket = format!("socket:[{}]", self.socket_inode);
-        let holds_socket = |process: &Path| {
-            let mut descriptors = process.join("fd").read_dir().into_iter().flatten().flatten();
-            descriptors.any(|fd| fd.path().read_link().is_ok_and(|target| target == Path::new(&socket)))
-        };
-        let has_group = |process: &Path| {
-            let status = std::fs::read_to_string(process.join("status")).unwrap_or_default();
-            let ids = |key| {
-                let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
-                line.split_whitespace().filter_map(|id| id.parse::<u32>().ok())
-            };
-            // A set-user-ID or set-group-ID program that inherited the socket lends it nothing.
-            ids("Uid:").all(|uid| uid == self.uid)
-                && ids("Gid:").take(1).chain(ids("Groups:")).any(|id| id == gid)
-        };
-        let mut processes =
-            Path::new("/proc").read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-        processes.any(|process| has_group(&process) && holds_socket(&process))
     }
 }
 
@@ -129,10 +93,6 @@ mod tests {
         assert!(peer.uid == 65534 && !peer.is_root_or_us());
         let ends = Ends::new(theirs, ours);
         assert_eq!(ends.search_proc(), ends.ask_sock_diag());
-        assert_eq!(
-            [peer.is_in_group(4242).await, peer.is_in_group(65534).await, peer.is_in_group(0).await],
-            [true, true, false]
-        );
         python.wait().await.unwrap();
         assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
         assert!(LocalPeer::of(&stream).await.is_err(), "a closed socket is not root's");

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use csnap::internal::fail;
+use csnap_host::machine::config::read_secret;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -69,7 +70,7 @@ fn token_in(file: &Path) -> anyhow::Result<String> {
         Err(error) => Err(error),
     }
     .with_context(|| format!("cannot create {}", file.display()))?;
-    let text = csnap_host::machine::config::read(file)?;
+    let text = read_secret(file)?;
     let token = text.trim_start_matches('\u{feff}').trim();
     if !TOKEN_LENGTHS.contains(&token.len())
         || !token.chars().all(|c| c.is_ascii_alphanumeric() || "-_+=".contains(c))
@@ -86,7 +87,7 @@ fn token_in(file: &Path) -> anyhow::Result<String> {
 fn acceptor((cert, key): &(PathBuf, PathBuf)) -> anyhow::Result<TlsAcceptor> {
     let chain = CertificateDer::pem_file_iter(cert).and_then(Iterator::collect);
     let chain = chain.with_context(|| format!("cannot read a certificate from {}", cert.display()))?;
-    let private = PrivateKeyDer::from_pem_file(key)
+    let private = PrivateKeyDer::from_pem_slice(read_secret(key)?.as_bytes())
         .with_context(|| format!("cannot read a key from {}", key.display()))?;
     let builder = ServerConfig::builder_with_provider(crypto::ring::default_provider().into())
         .with_safe_default_protocol_versions()?;

@@ -39,6 +39,15 @@ impl fmt::Display for Parameter {
 }
 
 impl FenceConfig {
+    /// Whether a parameter holds a secret itself, as `password` does and `password_script` does not.
+    #[must_use]
+    pub fn has_secret(&self) -> bool {
+        self.parameters.keys().map(|name| name.to_lowercase()).any(|name| {
+            ["pass", "secret", "token", "key", "community"].iter().any(|word| name.contains(word))
+                && !["script", "file", "path"].iter().any(|ending| name.ends_with(ending))
+        })
+    }
+
     /// Each parameter must stay one line of the agent's input.
     pub(super) fn check(&self) -> Result<(), String> {
         for (name, value) in &self.parameters {

@@ -33,7 +33,7 @@ const OUTGOING_BYTES_MAX: usize = 4 * FRAME_BYTES_MAX;
 /// Bytes read at once.
 const READ_BYTES: usize = 16 << 10;
 
-/// Binds the socket for owner and group, and accepts for ever. Whoever calls holds the lock of the state directory, so a
+/// Binds the socket for its owner, and accepts for ever. Whoever calls holds the lock of the state directory, so a
 /// socket that exists is stale.
 pub(super) fn listen(path: &Path, events: Events) -> io::Result<()> {
     match std::fs::remove_file(path) {

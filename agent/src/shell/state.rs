@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -52,7 +52,11 @@ pub(super) struct Saver {
 impl Saver {
     /// Locks the directory and reads what an earlier life left; the flag says whether it is of this boot.
     pub(super) fn open(dir: &Path) -> anyhow::Result<(Self, Option<SavedState>, bool)> {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .with_context(|| format!("cannot create {}", dir.display()))?;
         let lock = lock(&dir.join("agent.lock"))?;
         let boot = boot_id().unwrap_or_default();
         let path = dir.join("agent.state");

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
-use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, Tls, TlsConfig, Unreached, listener};
+use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, Tls, TlsConfig, Unreached, config_file, listener};
 use serde::Deserialize;
 
 use super::hosts::{self, Hosts};
@@ -77,8 +77,7 @@ pub(crate) fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
 
 /// Loads the `[tls]` table of a file.
 pub fn load_tls(path: &Path) -> anyhow::Result<Tls> {
-    let file: TlsFile = toml::from_str(&std::fs::read_to_string(path)?)
-        .map_err(|error| anyhow::anyhow!("{}", error.message()))?;
+    let file: TlsFile = config_file::parse(&std::fs::read_to_string(path)?).map_err(anyhow::Error::msg)?;
     file.tls.check("tls").and_then(|()| Tls::load(&file.tls)).map_err(anyhow::Error::msg)
 }
 

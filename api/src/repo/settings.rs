@@ -12,6 +12,7 @@ use csnap_backup::format::Key;
 use csnap_backup::shell::{CacheDirectory, Directory, S3, S3Options, System};
 use csnap_backup::{Store, core};
 use csnap_proto::Name;
+use csnap_transport::secret;
 use nix::unistd::User;
 use serde::{Deserialize, Serialize};
 
@@ -172,6 +173,8 @@ impl Cluster {
             }
             text => text.with_context(|| format!("cannot read {}", path.display()))?,
         };
+        secret::check_private(&path, &path.metadata()?)
+            .map_err(|why| crate::Error::new(crate::Code::Denied, why))?;
         // The parser's message would quote the file.
         toml::from_str(&text).or_else(|_| {
             fail!(Invalid, "{} is damaged; move it away, and run csnap repo add", path.display())

@@ -1,16 +1,13 @@
 //! Reads the secrets of a repository, from the terminal, a file or the environment. None is ever an argument.
 
-use std::fs::File;
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 use std::path::Path;
 
-use anyhow::Context;
 use csnap::internal::fail;
 use csnap::{Credentials, Location, S3Options};
+use csnap_host::machine::config;
 
 use crate::args::repo::Access;
-
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn location(access: &Access) -> anyhow::Result<Location> {
     let (path, endpoint) = match (access.location.split_once(':'), &access.endpoint) {
@@ -39,7 +36,8 @@ pub(super) fn location(access: &Access) -> anyhow::Result<Location> {
         Credentials::Key { id: id?, secret: secret?, session_token: variable("AWS_SESSION_TOKEN") }
     };
     let mut server = S3Options::new(endpoint, credentials);
-    (server.region, server.ca) = (access.region.clone(), access.ca_file.as_deref().map(read).transpose()?);
+    (server.region, server.ca) =
+        (access.region.clone(), access.ca_file.as_deref().map(config::read).transpose()?.map(without_mark));
     (server.proxy, server.virtual_host) = (access.proxy.clone(), access.virtual_host);
     Ok(Location::S3 { path: path.to_owned(), server })
 }
@@ -54,7 +52,7 @@ pub(super) fn passphrase(file: Option<&Path>, is_new: bool) -> anyhow::Result<St
         }
         return Ok(typed);
     };
-    let line = read(file)?.trim_end_matches(['\r', '\n']).to_owned();
+    let line = without_mark(config::read_secret(file)?).trim_end_matches(['\r', '\n']).to_owned();
     if line.contains(char::is_control) {
         fail!(Invalid, "{} must have the passphrase alone, on one line of UTF-8", file.display());
     }
@@ -68,12 +66,7 @@ fn ask(prompt: &str, instead: &str) -> anyhow::Result<String> {
     Ok(rpassword::prompt_password(format!("{prompt}: "))?)
 }
 
-/// Without a byte order mark.
-fn read(path: &Path) -> anyhow::Result<String> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
-    if read.with_context(|| format!("cannot read {}", path.display()))? as u64 == FILE_BYTES_MAX {
-        fail!(Invalid, "{} is too long; the limit is 1 MiB", path.display());
-    }
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+/// Removes a byte order mark.
+fn without_mark(text: String) -> String {
+    text.strip_prefix('\u{feff}').map_or(text.clone(), str::to_owned)
 }

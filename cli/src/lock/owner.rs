@@ -74,9 +74,7 @@ impl OwnerFile {
         if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
             bail!("{shown} is not an owner file");
         }
-        if metadata.permissions().mode() & 0o077 != 0 {
-            bail!("{shown} is accessible to other users, who could take over its locks: chmod 600 it");
-        }
+        csnap_transport::secret::check_private(path, &metadata).map_err(anyhow::Error::msg)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(rustix::io::Errno::WOULDBLOCK) => bail!("{shown} is in use by another csnap lock command"),
@@ -154,7 +152,7 @@ mod tests {
         let held = OwnerFile::open_or_make(&path).expect("made");
         refused("in use");
         drop(held);
-        std::fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("ours");
+        std::fs::set_permissions(&path, Permissions::from_mode(0o644)).expect("ours");
         refused("chmod 600");
     }
 }

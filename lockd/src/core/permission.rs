@@ -98,16 +98,6 @@ impl Request {
     #[must_use]
     pub fn of(caller: &Caller, message: &ToLockd) -> Self {
         match message {
-            // A local user names and labels sessions freely. Agents take no line of text for a node's description.
-            ToLockd::Open { info, .. } | ToLockd::Operate { op: LockOp::SetInfo { info }, .. }
-                if caller.role == Role::LocalUser =>
-            {
-                if info.iter().any(u8::is_ascii_control) {
-                    Self::Describe
-                } else {
-                    Self::Open
-                }
-            }
             ToLockd::Status | ToLockd::Group(GroupRequest::Show) => Self::Status,
             ToLockd::Group(
                 GroupRequest::Move { .. } | GroupRequest::Add { .. } | GroupRequest::Remove { .. },
@@ -240,7 +230,7 @@ pub fn allows(role: Role, request: Request) -> bool {
                 | R::WriteKeys
                 | R::Enter
         ),
-        Role::LocalUser => request == R::ListLocks || allows(Role::Client, request),
+        Role::LocalUser => false,
         Role::Lockd => matches!(request, R::Bring | R::Replicate),
     }
 }

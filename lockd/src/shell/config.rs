@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use csnap_proto::Name;
+use csnap_transport::config_file;
 use csnap_transport::{TlsConfig, check_listen};
 use serde::{Deserialize, Serialize};
 
@@ -37,8 +38,7 @@ pub struct LockdConfig {
     /// hosts with fast disks. Use the same value on every replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fast_elections: bool,
-    /// Absolute path of an additional unix socket, with mode 0660. Its owner, its group and root connect as
-    /// operators.
+    /// Absolute path of an additional unix socket, which only root and lockd's user can use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_unix: Option<PathBuf>,
     /// This lockd's certificate. With it, every TCP address uses TLS. Without it, only loopback addresses are
@@ -69,10 +69,7 @@ impl LockdConfig {
     /// One line that says what is wrong and where.
     pub fn parse(text: &str, path: &Path) -> anyhow::Result<Self> {
         let at = path.display();
-        let config: Self = toml::from_str(text).map_err(|error| {
-            let line = error.span().map_or(0, |span| text[..span.start].lines().count().max(1));
-            anyhow::anyhow!("{at}, line {line}: {}", error.message())
-        })?;
+        let config: Self = config_file::parse(text).map_err(|what| anyhow::anyhow!("{at}: {what}"))?;
         if config.listen.is_empty() || config.listen.len() > LISTEN_MAX {
             anyhow::bail!("{at}: `listen` needs 1 to {LISTEN_MAX} addresses");
         }

@@ -136,10 +136,10 @@ impl Door {
     }
 }
 
-/// Root, our own user and our group are operators, as on the unix socket.
+/// Root and our own user are operators, as on the unix socket. Any other user gets a role that may do nothing, and so learns why.
 async fn local_caller(stream: &TcpStream) -> io::Result<Caller> {
     let peer = LocalPeer::of(stream).await?;
-    if peer.is_root_or_us() || peer.is_in_group(rustix::process::getegid().as_raw()).await {
+    if peer.is_root_or_us() {
         return Ok(Caller::local());
     }
     Ok(Caller { role: Role::LocalUser, name: Name::new(peer.uid.to_string()).expect("digits are a name") })

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::SystemTime;
@@ -98,7 +99,11 @@ impl Daemon {
                 absolute.display()
             );
         }
-        fs::create_dir_all(&config.dir).with_context(|| format!("cannot create {dir}"))?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&config.dir)
+            .with_context(|| format!("cannot create {dir}"))?;
         let storage = PosixStorage::open(&config.dir, PosixOptions::default())
             .with_context(|| format!("cannot open {dir}"))?;
         let ((fresh_id, seed), (cluster, _)) = (random()?, random()?);

@@ -223,7 +223,7 @@ fn a_unix_socket_is_a_way_in_for_this_machine_s_operators() {
         let lockd = lockd.await.expect("starts");
         let mode =
             std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&socket).expect("is there").permissions());
-        assert_eq!(mode & 0o777, 0o660);
+        assert_eq!(mode & 0o777, 0o600);
         let (session, _events) = LockSession::spawn(client(1), vec![Address::Unix(socket)]);
         session.operate(lock(Mode::Ex)).await.expect("open");
         let broken = session.operate(LockOp::Break { lock: LockId(1) }).await.expect("open");

@@ -55,7 +55,7 @@ impl Listener {
     }
 
     /// Sockets that whoever started this process has opened for it and keeps, as systemd does: clients that come between the end of one
-    /// exporter and the start of the next wait there. A unix socket is closed to everybody but its owner and group, as one of our own.
+    /// exporter and the start of the next wait there. A unix socket keeps its mode only if that excludes other users. systemd's default of 0666 names no group, so such a socket becomes private.
     ///
     /// # Errors
     /// One of them is no listening unix or TCP socket, or has no path and is open to everybody.
@@ -66,8 +66,9 @@ impl Listener {
             if let Ok(Some(listener)) = given.take_unix_listener(index) {
                 let address = listener.local_addr()?;
                 let path = address.as_pathname().ok_or_else(|| unfit("a unix socket without a path"))?;
-                let mode = std::fs::metadata(path)?.permissions().mode() & unix::MODE;
-                std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+                if std::fs::metadata(path)?.permissions().mode() & 0o002 != 0 {
+                    std::fs::set_permissions(path, std::fs::Permissions::from_mode(unix::MODE))?;
+                }
                 check_listens(&listener)?;
                 listener.set_nonblocking(true)?;
                 listeners.push(Self::Lent(UnixListener::from_std(listener)?, path.to_owned()));

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use csnap_proto::{Name, quantity};
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
+use csnap_transport::config_file;
 use csnap_transport::{TlsConfig, check_listen};
 use serde::{Deserialize, Serialize};
 
@@ -75,11 +76,9 @@ impl StoreConfig {
     /// # Errors
     /// One line that says what is wrong and where.
     pub fn parse(text: &str, path: &Path) -> anyhow::Result<Self> {
-        let config: Self = toml::from_str(text).map_err(|error| {
-            let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count()) + 1;
-            anyhow::anyhow!("{}, line {line}: {}", path.display(), error.message())
-        })?;
-        config.check().map_err(|what| anyhow::anyhow!("{}: {what}", path.display()))?;
+        let failed = |what| anyhow::anyhow!("{}: {what}", path.display());
+        let config: Self = config_file::parse(text).map_err(failed)?;
+        config.check().map_err(failed)?;
         Ok(config)
     }
 
