@@ -39,7 +39,7 @@ impl Cluster {
         Self { dir, events: Events::default() }
     }
 
-    /// The cluster that the `csnap` command uses by default: `$CSNAP_DIR`, or else `./csnap-data`, or else this host's installed node.
+    /// The cluster that the `csnap` command uses by default: `$CSNAP_DIR`, or else `./csnap-data` unless it is another user's, or else this host's installed node.
     /// `$CSNAP_POOL_NAME` chooses its [pool](Self::pool).
     #[must_use]
     pub fn local() -> Self {

@@ -85,6 +85,23 @@ pub enum Loss {
         /// The host of the replica.
         node: Name,
     },
+    /// A host that does not answer would be removed from the cluster, and lose its volumes.
+    Host {
+        /// The host.
+        node: Name,
+    },
+    /// Every guest of a pool would have to be restarted.
+    GuestsOfPool {
+        /// The pool's name.
+        pool: String,
+    },
+    /// A pool would leave the cluster, although it may have volumes.
+    Pool {
+        /// The pool's name.
+        pool: String,
+    },
+    /// The locks and keys of `csnap lock` and `csnap kv` would be forgotten.
+    Locks,
 }
 
 fn as_text<S: serde::Serializer>(value: &impl fmt::Display, serializer: S) -> Result<S::Ok, S::Error> {
@@ -117,6 +134,10 @@ impl fmt::Display for Loss {
             Self::Replica { node } => {
                 write!(f, "give up the replica on {node}, with any writes that only that replica has")
             }
+            Self::Host { node } => write!(f, "remove the host {node}, and release its volumes"),
+            Self::GuestsOfPool { pool } => write!(f, "stop every guest of the pool {pool}"),
+            Self::Pool { pool } => write!(f, "give up the pool {pool}, with any volumes that it has"),
+            Self::Locks => write!(f, "forget all locks and keys"),
         }
     }
 }

@@ -62,7 +62,7 @@ const NBD_DEFAULT: &str = "127.0.0.1:10809";
 pub(crate) struct Cli {
     /// Directory with the agents' sockets, such as the data directory of `csnap up`. For `csnap cert`, the
     /// directory of the certificate authority. The default is ./csnap-data, or /run/csnap on an installed node where that
-    /// does not exist.
+    /// does not exist. Another user's ./csnap-data is refused.
     #[arg(long, global = true, env = "CSNAP_DIR")]
     dir: Option<PathBuf>,
     /// The pool to work on, as `csnap pool list` names it. The default is the cluster's first pool, `default`.
@@ -91,8 +91,8 @@ impl Cli {
             command => !command.is_daemon(),
         };
         match self.pool_name().filter(|_| is_for_one_pool) {
-            Some(name) => Ok(csnap::Cluster::new(self.dir()).pool(name)?.dir().to_owned()),
-            None => Ok(self.dir()),
+            Some(name) => Ok(csnap::Cluster::new(self.dir()?).pool(name)?.dir().to_owned()),
+            None => self.dir(),
         }
     }
 
@@ -101,12 +101,22 @@ impl Cli {
         self.pool_name.as_deref().filter(|name| !name.is_empty())
     }
 
-    fn dir(&self) -> PathBuf {
-        match (&self.dir, &self.command) {
+    fn dir(&self) -> csnap::Result<PathBuf> {
+        let uses_dir = match &self.command {
+            Command::Cluster(Cluster::Init { .. } | Cluster::Install { .. } | Cluster::Join { .. })
+            | Command::Config(_)
+            | Command::Completions { .. }
+            | Command::Manpages { .. } => false,
+            command => matches!(command, Command::Up(_)) || !command.is_daemon(),
+        };
+        if self.dir.is_none() && uses_dir {
+            installed::check_local_dir()?;
+        }
+        Ok(match (&self.dir, &self.command) {
             (Some(dir), _) => dir.clone(),
             (None, Command::Up(_) | Command::Cert(_)) => installed::LOCAL_DIR.into(),
             (None, _) => installed::default_dir(),
-        }
+        })
     }
 }
 
@@ -211,7 +221,8 @@ pub(crate) enum Command {
     /// With --repo, snapshots that were taken together become one backup. An interrupted backup is resumed when it is run again.
     ///
     /// For a file, FILE.csnap records which snapshot it holds. If that snapshot still exists, under any name, and the file is
-    /// unchanged, only the differences are copied. Otherwise a full copy replaces the file once it is complete.
+    /// unchanged, only the differences are copied. Otherwise a full copy replaces the file once it is complete. A file that is not this
+    /// volume's unchanged backup needs --force, and so does a device. An interrupted backup to a file leaves a whole snapshot.
     Backup(repo::Backup),
     /// Restore from a repository: to new volumes, or to an image file.
     ///
@@ -328,12 +339,12 @@ pub(crate) enum Command {
     Manpages { to: PathBuf },
     /// Check the consistency of a pool that is not in use.
     ///
-    /// Stop the agents on all nodes first. Exits with status 1 if the pool is damaged.
+    /// Stop the agents on all nodes first. Exits with status 1 if the pool is damaged, or if --data finds that checksums are lost.
     Check {
         /// The pool's directory, or its rados:// or replicated:// address.
         #[arg(long)]
         pool: PathBuf,
-        /// Remove files that nothing refers to. Nothing is removed if the pool is damaged.
+        /// Remove files that nothing refers to; those with data of a volume go to set-aside/ in the pool. Nothing changes if the pool is damaged.
         #[arg(long)]
         repair: bool,
         /// Also read all data that has checksums, and report corrupt blocks.
@@ -343,7 +354,7 @@ pub(crate) enum Command {
     /// Recover volumes and snapshots as raw images from a pool whose metadata is damaged.
     ///
     /// Stop the agents on all nodes first. Writes VOL.raw and VOL@SNAP.raw, and reports each as exact, as a best
-    /// effort, or as lost. The pool is not changed, and no file is overwritten.
+    /// effort, or as lost. The pool is not changed, and no file is overwritten. Exits with status 1 unless every image is exact.
     Salvage {
         /// The pool's directory, or its rados:// or replicated:// address.
         #[arg(long)]
@@ -359,8 +370,8 @@ pub(crate) struct Up {
     /// Number of nodes, 1 to 16. Each node has an agent, a server and an exporter.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=NODES_MAX))]
     pub(crate) nodes: u32,
-    /// TCP address of the first node's exporter, as HOST:PORT, or `none`. Port 0 picks a free port. Every local user can
-    /// connect to it, unless `nbd_tcp_users` is set in the node's agent.toml.
+    /// TCP address of the first node's exporter, as HOST:PORT, or `none`. Port 0 picks a free port. Only you and root can
+    /// connect to it, and the users that `nbd_tcp_users` names in the node's agent.toml.
     #[arg(long, default_value = NBD_DEFAULT, value_parser = parse_nbd)]
     pub(crate) nbd: NbdTcp,
     /// Keep the volumes in this directory, or in Ceph at `rados://[USER@]CEPH_POOL/NAME`, instead of in DIR/pool. The pool is

@@ -15,7 +15,7 @@ use csnap::observation::Site;
 use csnap_agent::shell::{Installation, Programs};
 use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
 use csnap_host::machine::child::ERRORS_TO_STDOUT;
-use csnap_host::machine::config::local_access;
+use csnap_host::machine::config::{check_at_start, local_access};
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::ExportConfig;
 use csnap_nbd_export::shell::Stop;
@@ -54,7 +54,7 @@ pub(crate) fn tell_up(prefix: &str, error: &anyhow::Error) {
 /// `csnap agent`
 pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     let (config, hosts) = begin(daemon)?;
-    local_access(&config)?;
+    check_at_start(&config, &daemon.config)?;
     pool::check_address(&config.pool)?;
     let programs = Programs {
         // The server dies with its agent; the exporter does not, but with whoever supervises the agent.

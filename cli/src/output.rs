@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 pub(crate) use csnap::internal::text::{interval, quoted};
 use csnap::internal::{code_of, fail, one_line};
-use csnap::{Event, Loss, Name, Reason};
+use csnap::{Consent, Event, Loss, Name, Reason};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// One line: what, and the causes that led to it.
@@ -61,10 +61,16 @@ pub(crate) fn event(event: Event<'_>) {
     }
 }
 
-/// Has the user type the name of the node that survives.
-pub(crate) fn confirm_recovery(node: &Name) -> anyhow::Result<()> {
-    if !std::io::stdin().is_terminal() {
-        fail!(Invalid, "nothing was recovered; to go ahead, add --yes");
+/// Shows the consequences of a recovery. Without consent, a user at a terminal can give it by typing the name of the node that survives.
+pub(crate) fn confirm_recovery(
+    consent: Consent,
+    node: &Name,
+    consequences: &[String],
+    losses: Vec<Loss>,
+) -> anyhow::Result<()> {
+    consequences.iter().for_each(|line| eprintln!("{line}"));
+    if consent != Consent::Withheld || !std::io::stdin().is_terminal() {
+        return Ok(consent.check_option(losses, "--yes")?);
     }
     eprint!("To go ahead, type {node}: ");
     let mut answer = String::new();

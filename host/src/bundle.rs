@@ -109,7 +109,7 @@ impl Bundle {
     }
 
     pub(crate) fn read(file: &Path) -> anyhow::Result<Self> {
-        let bundle: Self = read(file, "a bundle")?;
+        let bundle: Self = parse(&config::read_secret(file)?, file, "a bundle")?;
         if let Err(why) = bundle.check() {
             fail!(Invalid, "{} is damaged or incomplete: {why}; copy it again", file.display());
         }
@@ -146,9 +146,13 @@ impl Bundle {
     }
 }
 
-/// Reads a bundle or a `cluster.toml`. Errors quote nothing of it, because it may hold keys.
-pub(crate) fn read<T: serde::de::DeserializeOwned>(file: &Path, what: &str) -> anyhow::Result<T> {
-    let table = config::read(file)?.parse::<toml::Table>().unwrap_or_default();
+/// Parses a bundle or a `cluster.toml`. Errors quote nothing of it, because it may hold keys.
+pub(crate) fn parse<T: serde::de::DeserializeOwned>(
+    text: &str,
+    file: &Path,
+    what: &str,
+) -> anyhow::Result<T> {
+    let table = text.parse::<toml::Table>().unwrap_or_default();
     match table.get("format").and_then(toml::Value::as_integer) {
         Some(format) if format > FORMAT.into() => {
             fail!(Invalid, "{} is from a newer csnap; upgrade this one", file.display())

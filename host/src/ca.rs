@@ -9,7 +9,7 @@
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -97,7 +97,11 @@ pub fn revoke(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
 }
 
 pub fn create_authority(dir: &Path, cluster: &Name, days: u32) -> anyhow::Result<()> {
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .with_context(|| format!("cannot create {}", dir.display()))?;
     let files = Files::new(dir, "ca");
     files.check_absent("use another directory")?;
     files.write(&make_authority(cluster, validity(days)).map_err(anyhow::Error::msg)?)

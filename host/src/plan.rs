@@ -35,7 +35,8 @@ fn default_certificate_seconds() -> i64 {
 
 impl Plan {
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
-        bundle::read(&dir.join(PLAN), "a cluster.toml")
+        let file = dir.join(PLAN);
+        bundle::parse(&config::read(&file)?, &file, "a cluster.toml")
     }
 
     pub(crate) fn write(&self, dir: &Path) -> anyhow::Result<()> {
@@ -56,8 +57,12 @@ impl Plan {
     /// From the files as they are now. Fails if the host has kept a key to itself.
     pub(crate) fn bundle(&self, dir: &Path, host: &Host) -> anyhow::Result<Bundle> {
         let read = |role, extension| config::read(&files::credential(dir, role, &host.name, extension));
-        let credentials =
-            |role| anyhow::Ok(Credentials { cert: read(role, "pem")?, key: read(role, "key")? });
+        let credentials = |role| {
+            anyhow::Ok(Credentials {
+                cert: read(role, "pem")?,
+                key: config::read_secret(&files::credential(dir, role, &host.name, "key"))?,
+            })
+        };
         Ok(Bundle {
             format: FORMAT,
             checksum: None,

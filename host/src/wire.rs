@@ -161,6 +161,7 @@ impl From<Failure> for anyhow::Error {
             Code::NoSpace,
             Code::Denied,
             Code::Unavailable,
+            Code::NeedsConsent,
         ];
         csnap::Error::new(
             known.into_iter().find(|known| known.as_str() == code).unwrap_or(Code::Failed),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use csnap_proto::Name;
 use serde::{Deserialize, Serialize};
 
 use super::PoolName;
+use crate::error::fail;
 
 /// The directory of `csnap up` and `csnap cert`, unless another is given.
 pub const LOCAL_DIR: &str = "./csnap-data";
@@ -165,12 +167,27 @@ pub fn use_relays_under(dir: &Path) {
     csnap_transport::relay::use_relays(move || HostSummary::load(&file).relays);
 }
 
-/// Where a command looks for agents: the local directory if there is one, or else this host's installed node.
+/// Refuses a [`LOCAL_DIR`] that another user has put there. That user's daemons would get this user's commands and data.
+pub fn check_local_dir() -> crate::Result<()> {
+    let (dir, own) = (Path::new(LOCAL_DIR), rustix::process::geteuid().as_raw());
+    let before_sudo = std::env::var("SUDO_UID").ok().filter(|_| own == 0).and_then(|uid| uid.parse().ok());
+    let mut owners = [dir.symlink_metadata(), dir.metadata()].into_iter().flatten().map(|found| found.uid());
+    match owners.find(|owner| ![Some(0), Some(own), before_sudo].contains(&Some(*owner))) {
+        Some(owner) => fail!(
+            Denied,
+            "{LOCAL_DIR} belongs to another user (id {owner}); change to another directory, or choose the cluster with --dir"
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Where a command looks for agents: this host's installed node, unless there is a local directory. Never another user's directory.
 pub fn default_dir() -> PathBuf {
     let system = Installed::under(Path::new("/"));
     let has = |file| system.config.join(file).exists();
     let is_installed = system.run.exists() || has("agent.toml") || has("agent.toml.retired");
-    if is_installed && !Path::new(LOCAL_DIR).exists() { system.run } else { LOCAL_DIR.into() }
+    let is_local = check_local_dir().is_ok() && (!is_installed || Path::new(LOCAL_DIR).exists());
+    if is_local { LOCAL_DIR.into() } else { system.run }
 }
 
 /// The beginning of a command that finds the agents in `dir`, for a shell in any directory.

@@ -82,8 +82,9 @@ pub(crate) enum Cluster {
     ///
     /// The host gets a lockd and replicas only where the cluster has too few. After an interruption, repeat the command with the same token.
     Join {
-        /// The output of `csnap cluster token`, or - to read it from standard input.
-        token: String,
+        /// A private file with the output of `csnap cluster token`. By default, the token is read from standard input.
+        #[arg(value_name = "FILE", default_value = "-", hide_default_value = true)]
+        token_file: PathBuf,
         /// Install under this directory instead of /, and do not use systemd. Commands then need `--dir DIR/run/csnap`.
         #[arg(long, value_name = "DIR")]
         root: Option<PathBuf>,
@@ -125,6 +126,9 @@ pub(crate) enum Cluster {
         /// Do not ask for a confirmation.
         #[arg(long)]
         yes: bool,
+        /// Change nothing, and list the losses.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Take a host out of the cluster, and revoke its certificates.
     ///

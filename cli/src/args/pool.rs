@@ -30,15 +30,14 @@ pub(crate) enum Pool {
     List,
     /// Take an empty pool out of the cluster.
     ///
-    /// Refused while the pool has volumes, also in its trash. Its directories stay. The pool `default` cannot be removed; if it has lost all
+    /// Refused while the pool has volumes, also in its trash. A pool that is down may have volumes, so its removal needs --force. Its directories stay. The pool `default` cannot be removed; if it has lost all
     /// its replicas, `csnap pool add default` begins it again.
     #[command(visible_alias = "rm")]
     Remove {
         /// The pool's name.
         name: PoolName,
-        /// Also if the pool is down, so that nobody can tell whether it has volumes.
-        #[arg(long)]
-        force: bool,
+        #[command(flatten)]
+        consent: super::consent::Consent,
     },
     /// Create a pool in an empty directory, in Ceph, or on new stores.
     ///

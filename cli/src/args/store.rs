@@ -108,6 +108,9 @@ pub(crate) enum StoreAction {
         /// Do not ask for a confirmation.
         #[arg(long)]
         yes: bool,
+        /// Change nothing, and list the losses.
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 

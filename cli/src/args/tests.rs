@@ -104,7 +104,7 @@ fn the_help_lists_every_command_in_one_group() {
 fn global_options_stand_before_or_after_the_command() {
     for line in ["csnap --json --dir d volume list", "csnap volume list --dir d --json"] {
         let cli = cli(line).expect(line);
-        assert!(cli.json && cli.dir() == std::path::Path::new("d"), "{line}");
+        assert!(cli.json && cli.dir() == Ok("d".into()), "{line}");
     }
 }
 

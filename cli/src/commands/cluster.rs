@@ -29,8 +29,8 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
             let (token, expiry) = members::token(dir, host, expires).await?;
             (json!({ "token": token, "expires_ms": expiry * 1000 }), token)
         }
-        Cluster::Join { token, root } => {
-            let (node, layout, has) = join::run(&token, root.as_deref()).await?;
+        Cluster::Join { token_file, root } => {
+            let (node, layout, has) = join::run(&token_file, root.as_deref()).await?;
             let [config, dir] = [&layout.config, &layout.run].map(|dir| dir.to_string_lossy());
             (
                 json!({ "node": node, "config": config, "dir": dir }),
@@ -75,12 +75,12 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
             )
         }
         Cluster::PrepareReboot { host } => return readiness(json, &reboot::prepare(dir, host).await?),
-        Cluster::Recover { yes } => {
-            let confirm = |node: &Name, consequences: &[String]| {
-                consequences.iter().for_each(|line| eprintln!("{line}"));
-                if yes { Ok(()) } else { output::confirm_recovery(node) }
+        Cluster::Recover { yes, dry_run } => {
+            let consent = crate::args::consent::of(yes, dry_run);
+            let confirm = |node: &Name, consequences: &[String], losses| {
+                output::confirm_recovery(consent, node, consequences, losses)
             };
-            let recovered = recover::run(dir, confirm).await?;
+            let recovered = recover::run(dir, consent, confirm).await?;
             let next = "let further hosts join with csnap cluster token; if several have survived, run csnap cluster set-replicas 3";
             let further = recovered.pools.iter().filter(|(pool, _)| !pool.is_first());
             let also = String::from_iter(

@@ -27,8 +27,8 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Pool) -> anyhow:
             ))
         }
         Pool::List => list(&pools::list(cluster.dir()).await, json),
-        Pool::Remove { name, force } => {
-            pools::remove(cluster.dir(), name, force).await?;
+        Pool::Remove { name, consent } => {
+            pools::remove(cluster.dir(), name, consent.into()).await?;
             output::done(json, &json!({ "removed": name }))
         }
         Pool::Create { path, shared, if_not_exists } => {

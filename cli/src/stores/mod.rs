@@ -19,8 +19,8 @@ use crate::output;
 
 pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::Result<()> {
     let at = match action {
-        StoreAction::Recover { node, config, yes } => {
-            return recover::run(dir, json, &node, config, yes).await;
+        StoreAction::Recover { node, config, yes, dry_run } => {
+            return recover::run(dir, json, &node, config, crate::args::consent::of(yes, dry_run)).await;
         }
         StoreAction::Show { ref at }
         | StoreAction::Add { ref at, .. }

@@ -9,6 +9,7 @@ use csnap::internal::hosts::Hosts;
 use csnap::internal::installed::Installed;
 use csnap::internal::lockds;
 use csnap::internal::stores::{Stores, Survey, files_under};
+use csnap::{Cluster, Consent, Loss};
 use csnap_proto::Name;
 use csnap_store::disk::Remains;
 use csnap_store::message::{Role, View};
@@ -23,7 +24,7 @@ pub(super) async fn run(
     json: bool,
     node: &Name,
     file: Option<PathBuf>,
-    is_confirmed: bool,
+    consent: Consent,
 ) -> anyhow::Result<()> {
     let config = find_config(dir, node, file)?;
     let mut stores = Stores(config.replicas.values().copied().collect());
@@ -34,9 +35,11 @@ pub(super) async fn run(
     // The replica may know members that its configuration does not.
     stores.0.extend(&remains.addresses);
     let survey = expect_no_leader(&stores).await?;
-    consequences(node, &remains, &survey).iter().for_each(|line| eprintln!("{line}"));
-    if !is_confirmed {
-        output::confirm_recovery(node)?;
+    let replicas = remains.others.iter().map(|other| Loss::Replica { node: other.clone() });
+    let guests = Loss::GuestsOfPool { pool: Cluster::new(dir).pool_name().to_string() };
+    let losses = replicas.chain([guests]).collect();
+    output::confirm_recovery(consent, node, &consequences(node, &remains, &survey), losses)?;
+    if consent == Consent::Withheld {
         // The others may have returned while the prompt waited.
         expect_no_leader(&stores).await?;
     }
@@ -51,7 +54,7 @@ pub(super) async fn run(
          1. On every node, stop the guests, the agent and the exporter.\n\
          2. Start the store of {node}, and then the agents.\n\
          3. Run csnap store scrub. If a block could not be repaired, keep a copy of the other replicas' directories.\n\
-         4. Empty the directory of each other replica, including .replica, and start its store; or run csnap store remove NODE.\n"
+         4. Move everything out of the directory of each other replica, including .replica, and start its store; or run csnap store remove NODE.\n"
     ))
 }
 

@@ -1,7 +1,8 @@
 //! Names and writes the files of `csnap up`, also on a full disk.
 
-use std::fs::File;
+use std::fs::{DirBuilder, File, Permissions};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::Context;
@@ -11,17 +12,41 @@ pub(super) fn node_name(number: u32) -> Name {
     Name::new(format!("n{number}")).expect("a letter and a number are a name")
 }
 
-pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {
-    std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))
+/// Creates a directory that admits only its owner. One that exists keeps its mode.
+pub(super) fn create_dir(path: &Path) -> anyhow::Result<()> {
+    let created = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let created = created.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(path));
+    created.with_context(|| format!("cannot create {}", path.display()))
 }
 
-/// Replaces a file as a whole, unless it says that already.
+/// Makes a daemon's directory, and closes it to other users if it exists.
+pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {
+    create_dir(path)?;
+    change_mode(path, |mode| mode & !0o077)
+}
+
+/// Lets other users reach a socket in the directory by its name. They cannot list the directory.
+pub(super) fn allow_search(dir: &Path) -> anyhow::Result<()> {
+    change_mode(dir, |mode| mode | 0o011)
+}
+
+fn change_mode(path: &Path, change: impl FnOnce(u32) -> u32) -> anyhow::Result<()> {
+    let old = path.metadata()?.permissions().mode();
+    let new = change(old);
+    let changed =
+        if new == old { Ok(()) } else { std::fs::set_permissions(path, Permissions::from_mode(new)) };
+    changed.with_context(|| format!("cannot change the mode of {}", path.display()))
+}
+
+/// Replaces a file as a whole, unless it has this text already. Only its owner can read it afterwards.
 pub(super) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     if std::fs::read_to_string(path).is_ok_and(|found| found == text) {
-        return Ok(());
+        return change_mode(path, |mode| mode & !0o077);
     }
     let new = path.with_extension("new");
-    let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path));
+    let draft = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
+    let written = draft.and_then(|mut draft| draft.write_all(text.as_bytes()));
+    let written = written.and_then(|()| std::fs::rename(&new, path));
     let written = match written {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
             let _ = std::fs::remove_file(&new);

@@ -15,6 +15,7 @@
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -26,12 +27,12 @@ use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::listen::percent_encoded;
 use csnap_proto::{Name, Target};
-use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, free_port};
+use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, config_file, free_port};
 use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::files::{make_dir, node_name, write};
+use super::files::{allow_search, create_dir, make_dir, node_name, write};
 use crate::args;
 use csnap_host::machine::child::Program;
 use csnap_host::machine::tell::tell_once;
@@ -118,7 +119,7 @@ pub(super) struct Layout {
 impl Layout {
     /// Takes the directory and makes what is missing in it.
     pub(super) async fn prepare(dir: &Path, up: &args::Up) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        create_dir(dir)?;
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
         let lock = take(&dir)?;
         let mut remembered = read_remembered(&dir.join("up.toml"))?;
@@ -170,16 +171,6 @@ impl Layout {
         Ok(())
     }
 
-    /// A warning, if the first node's exporter serves every local user.
-    pub(super) fn open_port(&self) -> Option<String> {
-        let node = self.nodes.first().filter(|node| node.config.nbd_tcp_users.is_none())?;
-        let address = node.config.nbd_tcp.filter(|address| Address::from(*address).is_local())?;
-        Some(format!(
-            "every local user can read and write all volumes through {address}; use --nbd none, or set nbd_tcp_users in {}",
-            node.dir.join("agent.toml").display()
-        ))
-    }
-
     fn lockd_addresses(&self) -> Vec<SocketAddr> {
         self.lockds.iter().map(|lockd| lockd.listens).collect()
     }
@@ -229,6 +220,9 @@ impl Layout {
         let text = toml::to_string(&config).context("a configuration has a text")?;
         NodeConfig::parse(&text, &path)?;
         write(&path, &text)?;
+        if config.nbd_unix_group.is_some() {
+            [&self.dir, &dir].into_iter().try_for_each(|dir| allow_search(dir))?;
+        }
         Ok(NodeDir { dir, config })
     }
 
@@ -297,7 +291,7 @@ fn choose_lockds(dir: &Path, nodes: u32, remembered: &mut Remembered) -> anyhow:
 /// Takes the directory for this process, until it ends.
 fn take(dir: &Path) -> anyhow::Result<File> {
     let path = dir.join("up.lock");
-    let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
+    let file = File::options().create(true).truncate(false).read(true).write(true).mode(0o600).open(&path);
     let mut file = file.with_context(|| format!("cannot open {}", path.display()))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
@@ -350,8 +344,8 @@ fn choose_pool(dir: &Path, up: &args::Up, remembered: &mut Remembered) -> anyhow
 
 fn read_remembered(path: &Path) -> anyhow::Result<Remembered> {
     match std::fs::read_to_string(path) {
-        Ok(text) => toml::from_str(&text).map_err(|error| {
-            anyhow::anyhow!("{}: {}; delete the file to have it recreated", path.display(), error.message())
+        Ok(text) => config_file::parse(&text).map_err(|what| {
+            anyhow::anyhow!("{}: {what}; delete the file to have it recreated", path.display())
         }),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Remembered::default()),
         Err(error) => Err(error).with_context(|| path.display().to_string()),

@@ -69,7 +69,6 @@ async fn serve(layout: &Layout, lockds: &[Supervised], agents: &[Supervised]) ->
     first::wait_for_server(layout, lockds, agents).await?;
     let has_first_volume = first::make_volume(layout).await?;
     first::wait_for_exporters(layout).await;
-    layout.open_port().into_iter().for_each(output::note);
     output::note(format_args!("for a dashboard, run: {} web", installed::command_for(&layout.dir)));
     // Standard output may be a file on a full disk, which is when csnap must run to free space.
     let _ = output::print(&layout.announcement(has_first_volume));

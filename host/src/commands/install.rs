@@ -121,7 +121,8 @@ pub(crate) async fn unpack(
         manager.wait_for_mount("agent", Path::new(&cluster.pool)).await?;
     }
     shared_pool::remember(layout, &cluster.pool_id)?;
-    write(&files::config(layout, "agent"), &template.agent(&cluster.pool, account.is_some()), PUBLIC)?;
+    // The operator may add a fence agent's password.
+    write(&files::config(layout, "agent"), &template.agent(&cluster.pool, account.is_some()), DAEMONS)?;
     config::check(&files::config(layout, "agent"))?;
     write(&files::config(layout, "host"), &template.tls(Role::Operator), PUBLIC)?;
     manager.start().await

@@ -21,7 +21,7 @@ use crate::core::service::Service;
 use crate::machine::applied::Applied;
 use crate::machine::files::{self, ADMINISTRATOR, PUBLIC};
 use crate::machine::services::Manager;
-use crate::machine::{address, config, replica_dir};
+use crate::machine::{address, replica_dir};
 use crate::token::{self, Token};
 use crate::wire::{Client, Request};
 
@@ -36,12 +36,8 @@ struct Keys {
 }
 
 /// Returns the host's name, its directories, and what it runs, in words.
-pub async fn run(token: &str, root: Option<&Path>) -> anyhow::Result<(Name, Installed, String)> {
-    let token = if token == "-" {
-        Token::decode(&config::read(Path::new("/dev/stdin"))?)
-    } else {
-        Token::decode(token)
-    }?;
+pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name, Installed, String)> {
+    let token = Token::read(token_file)?;
     let (manager, host, hash) = (Manager::choose(root)?, &token.host, token::hash(&token.secret));
     let layout = manager.layout();
     address::check(host, std::slice::from_ref(&token.authority))
@@ -113,6 +109,15 @@ pub async fn run(token: &str, root: Option<&Path>) -> anyhow::Result<(Name, Inst
         record = local.wait_and_name_blocked_ports(&fill).await?;
     }
     reach::wait_until_serving(&Cluster::new(&layout.run)).await;
+    let dirs = record.services().into_iter().filter_map(|service| manager.dir_in(&record, service).ok());
+    for dir in dirs {
+        for kept in replica_dir::kept_aside(&dir) {
+            notice(format_args!(
+                "this host's former replica may have writes that the pool lacks, so it is kept in {}; delete it once you need none of them",
+                kept.display()
+            ));
+        }
+    }
     Ok((host.name.clone(), layout, members::duties(record.member(&host.name)?)))
 }
 

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use anyhow::Context;
 use csnap::internal::process::notice;
 use csnap::internal::stores::Survey;
-use csnap::internal::{PoolName, fail, pool};
-use csnap::{Cluster, Status};
+use csnap::internal::{PoolName, code_of, fail, one_line, pool};
+use csnap::{Cluster, Code, Consent, Loss, Status};
 use csnap_proto::Name;
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -77,13 +78,23 @@ pub async fn add(
 }
 
 /// Its data stays where it is.
-pub async fn remove(dir: &Path, name: PoolName, is_forced: bool) -> anyhow::Result<()> {
+pub async fn remove(dir: &Path, name: PoolName, consent: Consent) -> anyhow::Result<()> {
     let local = Local::new(dir)?;
     if !name.is_first() && !local.record()?.pools.contains_key(&name) {
         notice(format_args!("the cluster has no pool named {name}"));
-        return Ok(());
+        return Ok(consent.check(Vec::new())?);
     }
-    let record = local.change(&Change::RemovePool { name, is_forced }).await?;
+    let change = |is_forced| Change::RemovePool { name, is_forced };
+    if consent != Consent::Given {
+        match local.ask_authority::<()>(&Request::Check(change(false))).await {
+            Ok(()) => consent.check(Vec::new())?,
+            Err(error) if code_of(&error) == Code::NeedsConsent => {
+                consent.check(vec![Loss::Pool { pool: name.to_string() }]).context(one_line(&error))?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let record = local.change(&change(consent == Consent::Given)).await?;
     let all_answer = local.all_answer().await?;
     if record.pools.contains_key(&name) && all_answer {
         local.wait_while(|record| record.pools.contains_key(&name), None).await?;

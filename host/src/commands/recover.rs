@@ -1,10 +1,11 @@
 //! `csnap cluster recover`
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use csnap::Cluster;
 use csnap::internal::process::notice;
 use csnap::internal::{PoolName, fail};
+use csnap::{Cluster, Consent, Loss};
 use csnap_proto::Name;
 use serde::Serialize;
 
@@ -25,20 +26,23 @@ pub struct Recovered {
     pub abandoned: Vec<PoolName>,
 }
 
-/// `confirm` gets this host's name and the consequences, unless the recovery has begun already.
+/// `confirm` gets this host's name, the consequences in words, and the losses, unless the recovery has begun already.
 pub async fn run(
     dir: &Path,
-    confirm: impl FnOnce(&Name, &[String]) -> anyhow::Result<()>,
+    consent: Consent,
+    confirm: impl FnOnce(&Name, &[String], Vec<Loss>) -> anyhow::Result<()>,
 ) -> anyhow::Result<Recovered> {
     let local = Local::new(dir)?;
     let plan: Recovery =
         local.ask_own(&Request::Recover { confirmed: None, dir: local.record()?.authority_dir }).await?;
     let record = local.record()?;
     if record.recovery.as_ref().is_none_or(|begun| begun.id != plan.id) {
-        confirm(&local.node, &consequences(&record, &plan))?;
+        confirm(&local.node, &consequences(&record, &plan), losses(&record, &plan))?;
         let request =
             Request::Recover { confirmed: Some(plan.clone()), dir: members::own_authority_dir(&local)? };
         local.ask_own::<Recovery>(&request).await?;
+    } else {
+        consent.check(Vec::new())?;
     }
     let is_pending = |record: &Record| {
         let is_leaving =
@@ -56,10 +60,7 @@ pub async fn run(
     let stores = plan.from.iter().filter(|(service, _)| **service != Service::Lockd);
     let pools = Vec::from_iter(stores.map(|(service, host)| (service.pool(), host.clone())));
     for (pool, _) in &pools {
-        notice(format_args!(
-            "run csnap{} store scrub before a lost host joins again, which empties its replica",
-            pool.option()
-        ));
+        notice(format_args!("run csnap{} store scrub to verify the surviving replica", pool.option()));
     }
     let mut down = Vec::new();
     for pool in
@@ -79,6 +80,21 @@ pub async fn run(
         pools,
         abandoned: Vec::from_iter(plan.abandoned),
     })
+}
+
+fn losses(record: &Record, plan: &Recovery) -> Vec<Loss> {
+    let mut replicas = BTreeSet::new();
+    for service in record.services().into_iter().filter(|service| *service != Service::Lockd) {
+        let survivor = plan.from.get(&service);
+        if survivor.is_some() || plan.abandoned.contains(&service.pool()) {
+            replicas.extend(record.keepers(service).into_iter().filter(|node| Some(node) != survivor));
+        }
+    }
+    let hosts = plan.lost.iter().map(|node| Loss::Host { node: node.clone() });
+    let pools = plan.from.keys().filter(|service| **service != Service::Lockd);
+    let guests = pools.map(|service| Loss::GuestsOfPool { pool: service.pool().to_string() });
+    let locks = plan.from.contains_key(&Service::Lockd).then_some(Loss::Locks);
+    hosts.chain(replicas.into_iter().map(|node| Loss::Replica { node })).chain(guests).chain(locks).collect()
 }
 
 fn consequences(record: &Record, plan: &Recovery) -> Vec<String> {

@@ -192,11 +192,7 @@ async fn check_is_empty(host: &Daemon, name: PoolName, is_forced: bool) -> anyho
             )
         }
         Err(error) if !is_forced => {
-            fail!(
-                Unavailable,
-                "cannot tell whether the pool {name} has volumes: {}; to give it up anyway, add --force",
-                one_line(&error)
-            )
+            fail!(NeedsConsent, "cannot tell whether the pool {name} has volumes: {}", one_line(&error))
         }
         _ => Ok(()),
     }

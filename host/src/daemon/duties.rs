@@ -1,7 +1,7 @@
 //! Sets this host's lockd and stores up, and retires them.
 //!
 //! Invariant: a lockd or a store is stopped only when its group's leader confirms that it is no member. Its data is deleted only to
-//! make room for a new one.
+//! make room for a new one. A replica that may have writes which its group lacks is set aside instead.
 
 use std::path::Path;
 use std::time::Duration;
@@ -80,11 +80,49 @@ pub(super) async fn prepare(host: &Daemon, service: Service) -> anyhow::Result<O
         return lockd_key(host).map(Some);
     }
     replica_dir::check_prepared(&file, &dir)?;
-    // An obsolete replica gives its space back first.
+    let has_room = async || replica_dir::check_has_room(&dir, data_bytes(host, service).await.unwrap_or(0));
     if !replica_dir::has_replica(&dir) {
-        replica_dir::check_has_room(&dir, data_bytes(host, service).await.unwrap_or(0))?;
+        has_room().await?;
+    } else if must_be_kept(&record, service, &dir).await? {
+        has_room().await.with_context(|| {
+            format!(
+                "the former replica may have writes that the pool lacks, so it is not deleted; move it out of {}, or delete it",
+                dir.display()
+            )
+        })?;
     }
     Ok(None)
+}
+
+/// Whether `dir` has a replica that may hold the only copy of some writes.
+async fn must_be_kept(record: &Record, service: Service, dir: &Path) -> anyhow::Result<bool> {
+    if service == Service::Lockd || !replica_dir::has_replica(dir) {
+        return Ok(false);
+    }
+    let survey = groups::stores(record, service.pool()).await.survey().await;
+    let view = survey.0.as_ref().ok().filter(|view| view.leader.is_some());
+    Ok(!replica_dir::shares_history(dir, view.context("the stores have no leader")?.term).await)
+}
+
+/// Empties the directory of an obsolete lockd or replica.
+async fn make_room(host: &Daemon, record: &Record, service: Service, dir: &Path) -> anyhow::Result<()> {
+    let (old, shown) = (dir.to_owned(), dir.display());
+    if must_be_kept(record, service, dir).await? {
+        let kept = tokio::task::spawn_blocking(move || replica_dir::set_aside(&old)).await?;
+        let kept = kept.with_context(|| format!("cannot set the former replica in {shown} aside"))?;
+        tracing::warn!(
+            "the former replica may have writes that the pool lacks; it is kept in {}",
+            kept.display()
+        );
+        return Ok(());
+    }
+    if replica_dir::has_replica(dir) {
+        let otherwise =
+            format!("move everything out of {shown} to keep it, or delete the damaged volume with --now");
+        last_copy::check(host, record, service.pool(), &host.node, &otherwise).await?;
+    }
+    let emptied = tokio::task::spawn_blocking(move || replica_dir::empty(&old)).await?;
+    emptied.with_context(|| format!("cannot empty {shown}"))
 }
 
 /// `None` if no server tells. The pool may be down for lack of this very replica.
@@ -146,17 +184,7 @@ async fn take_on(
     if applied.obsolete.contains(&service) && replica_dir::entries(&dir).next().is_some() {
         check_is_no_member(host, record, service).await?;
         check_has_no_other_pool(record, service, &dir).await?;
-        if replica_dir::has_replica(&dir) {
-            let otherwise = format!(
-                "move everything out of {} to keep it, or delete the damaged volume with --now",
-                dir.display()
-            );
-            last_copy::check(host, record, service.pool(), &host.node, &otherwise).await?;
-        }
-        let old = dir.clone();
-        tokio::task::spawn_blocking(move || replica_dir::empty(&old))
-            .await?
-            .with_context(|| format!("cannot empty {}", dir.display()))?;
+        make_room(host, record, service, &dir).await?;
     }
     applied.obsolete.remove(&service);
     applied.restarts.insert(service.daemon());

@@ -90,10 +90,8 @@ pub(super) async fn set_up_agent(
         Template { layout, addresses: &Addresses::of(record, &host.node, name)?, settings: &record.settings };
     let mut fence = files::keys(layout, "agent");
     fence.retain(|key, _| key == "fence" && pool.needs_fencing());
-    // A fence agent's options may have a password.
-    let mode = if fence.is_empty() { PUBLIC } else { DAEMONS };
     let text = template.agent(&pool.location, group.is_some()) + &toml::to_string(&fence)?;
-    files::write(&file, &text, mode, group).map(drop)
+    files::write(&file, &text, DAEMONS, group).map(drop)
 }
 
 /// When the first pool begins again, the agent and the exporter must know nothing of the former one. The guests' bindings stay, so that

@@ -1,6 +1,7 @@
 //! A daemon that `csnap up` or the supervisor keeps running: started, started again when it ends, stopped in order.
 
 use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
@@ -47,7 +48,7 @@ pub struct Program {
 
 impl Program {
     fn spawn(&self) -> anyhow::Result<Child> {
-        let log = File::options().create(true).append(true).open(&self.log);
+        let log = File::options().create(true).append(true).mode(0o600).open(&self.log);
         let log = match log {
             // A full disk must not keep csnap from starting.
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Stdio::null(),

@@ -1,5 +1,6 @@
 //! What a daemon checks of its file at startup, without the daemon.
 
+use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
@@ -10,11 +11,12 @@ use csnap::internal::hosts::Hosts;
 use csnap::internal::pool;
 use csnap::internal::process::notice;
 use csnap_agent::NodeConfig;
+use csnap_agent::config::FenceConfig;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::LocalAccess;
 use csnap_proto::{Caller, Role};
 use csnap_server::shell::FenceAgent;
-use csnap_transport::{Account, Tls, TlsConfig};
+use csnap_transport::{Account, Tls, TlsConfig, secret};
 
 /// As in `operator.toml`.
 #[derive(serde::Deserialize)]
@@ -48,13 +50,36 @@ pub fn check(file: &Path) -> anyhow::Result<&'static str> {
 
 /// A small text file, with the line ends of Unix.
 pub fn read(file: &Path) -> anyhow::Result<String> {
+    read_from(File::open(file).with_context(|| format!("cannot read {}", file.display()))?, file)
+}
+
+/// As [`read`], but refuses a file that other users can read.
+pub fn read_secret(file: &Path) -> anyhow::Result<String> {
+    read_open_secret(File::open(file).with_context(|| format!("cannot read {}", file.display()))?, file)
+}
+
+/// As [`read_secret`], for a file that is open already.
+pub(crate) fn read_open_secret(open: File, file: &Path) -> anyhow::Result<String> {
+    secret::check_private(file, &open.metadata()?).map_err(|why| csnap::Error::new(Code::Denied, why))?;
+    read_from(open, file)
+}
+
+fn read_from(open: File, file: &Path) -> anyhow::Result<String> {
     let mut text = String::new();
-    let read =
-        std::fs::File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
+    let read = open.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
     if read.with_context(|| format!("cannot read {}", file.display()))? as u64 > FILE_BYTES_MAX {
         fail!(Invalid, "{} is longer than the limit of {FILE_BYTES_MAX} bytes", file.display());
     }
     Ok(text.replace("\r\n", "\n"))
+}
+
+/// What an agent checks of its `file` when it starts, beyond what its server and its exporter check.
+pub fn check_at_start(config: &NodeConfig, file: &Path) -> anyhow::Result<()> {
+    config.check_no_stray_keys().map_err(anyhow::Error::msg).with_context(|| file.display().to_string())?;
+    if config.fence.values().any(FenceConfig::has_secret) {
+        read_secret(file)?;
+    }
+    local_access(config).map(drop).with_context(|| file.display().to_string())
 }
 
 fn check_lockd(text: &str, file: &Path) -> anyhow::Result<&'static str> {
@@ -79,7 +104,7 @@ fn check_store(text: &str, file: &Path) -> anyhow::Result<&'static str> {
 
 fn check_agent(text: &str, file: &Path) -> anyhow::Result<&'static str> {
     let (config, at) = (NodeConfig::parse(text, file)?, file.display());
-    local_access(&config).with_context(|| at.to_string())?;
+    check_at_start(&config, file)?;
     check_certificate(config.tls.as_ref(), |own| own.role == Role::Node && own.name == config.node)
         .with_context(|| format!("{at}: [tls]"))?;
     check_certificate(config.nbd_tls.as_ref(), |_| true).with_context(|| format!("{at}: [nbd_tls]"))?;
@@ -112,9 +137,8 @@ pub fn local_access(config: &NodeConfig) -> anyhow::Result<LocalAccess> {
     let mut access = LocalAccess::default();
     let group = config.nbd_unix_group.as_ref().map(Account::gid).transpose();
     access.unix_group = group.map_err(anyhow::Error::msg).context("nbd_unix_group")?;
-    let users =
-        config.nbd_tcp_users.as_ref().map(|users| users.iter().map(Account::uid).collect()).transpose();
-    access.tcp_users = users.map_err(anyhow::Error::msg).context("nbd_tcp_users")?;
+    let users: Result<_, _> = config.nbd_tcp_users.iter().flatten().map(Account::uid).collect();
+    access.tcp_users = Some(users.map_err(anyhow::Error::msg).context("nbd_tcp_users")?);
     access.vhost_records = Some(config.state.join("vhost-user"));
     access.guest_records = Some(config.state.join("guests"));
     access.exits_when_fenced = true;

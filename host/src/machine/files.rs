@@ -292,6 +292,8 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32, group: Option<u32>) -> a
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
         let (dir, old) = (path.parent().context("it is no file")?, path.metadata().ok());
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        // Without a group of their own, the daemons run as the installing user.
+        let mode = if mode == DAEMONS && group.is_none() { ADMINISTRATOR } else { mode };
         fchown(&file, old.as_ref().map(MetadataExt::uid), old.as_ref().map(MetadataExt::gid).or(group))?;
         file.as_file().set_permissions(old.map_or(Permissions::from_mode(mode), |old| old.permissions()))?;
         file.write_all(text.as_bytes())?;

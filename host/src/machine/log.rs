@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,7 +26,12 @@ pub(crate) async fn keep_bounded(log: PathBuf) {
 fn rotate(log: &Path) -> io::Result<()> {
     let mut file = File::options().read(true).write(true).open(log)?;
     file.seek(SeekFrom::End(-LOG_BYTES_MAX.cast_signed()))?;
-    let copied = File::create(log.with_added_extension("1"))
+    let copied = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(log.with_added_extension("1"))
         .and_then(|mut older| io::copy(&mut (&file).take(LOG_BYTES_MAX), &mut older));
     // Also if the copy failed: on a full disk, the space matters more than the old lines.
     file.set_len(0).and(copied.map(drop))

@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use csnap::internal::fail;
 use csnap::internal::installed::Installed;
 use csnap_storage::posix::{PosixOptions, PosixStorage};
+use csnap_store::disk::{follows_recovery, term_of};
 use csnap_store::state::PRIVATE;
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
@@ -17,6 +18,11 @@ use super::files::{self, PUBLIC};
 
 /// The extended attribute of the directory that names the replica's pool.
 const POOL_LABEL: &str = "user.csnap.pool";
+
+/// A store ignores this directory, so replicas are set aside in it. They must stay on their file system, which may be mounted at the
+/// replica's directory.
+const LOST_AND_FOUND: &str = "lost+found";
+const SET_ASIDE_PREFIX: &str = "replica-";
 
 /// An empty store needs room to work.
 const NEW_STORE_MIB: u64 = 1024;
@@ -53,6 +59,13 @@ pub(crate) async fn pool_in(dir: &Path) -> anyhow::Result<Option<u64>> {
         return Ok(None);
     }
     Ok(csnap_store::disk::pool_of(&PosixStorage::open(dir, PosixOptions::default())?).await?)
+}
+
+/// Whether the replica has all its history in common with a group that is in `term`, so that the group has every write that the replica
+/// confirmed. After a recovery, on either side, nothing proves that.
+pub(crate) async fn shares_history(dir: &Path, term: u64) -> bool {
+    let Ok(storage) = PosixStorage::open(dir, PosixOptions::default()) else { return false };
+    !follows_recovery(term) && term_of(&storage).await.is_ok_and(|own| !follows_recovery(own))
 }
 
 pub(crate) fn remember_mount(config: &Path, dir: &Path) -> anyhow::Result<()> {
@@ -131,7 +144,7 @@ pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
         .into_iter()
         .flatten()
         .flatten()
-        .filter(|entry| entry.file_name() != "lost+found")
+        .filter(|entry| entry.file_name() != LOST_AND_FOUND)
         .map(|entry| entry.path())
 }
 
@@ -164,4 +177,30 @@ pub(crate) fn empty(dir: &Path) -> anyhow::Result<()> {
         if entry.is_dir() { std::fs::remove_dir_all(entry) } else { std::fs::remove_file(entry) }?;
     }
     Ok(())
+}
+
+/// Moves the replica to `lost+found/replica-N` in its directory, and returns that path. A repetition completes an interrupted move.
+pub(crate) fn set_aside(dir: &Path) -> anyhow::Result<PathBuf> {
+    let parent = dir.join(LOST_AND_FOUND);
+    let mut names = (1..u32::MAX).map(|number| parent.join(format!("{SET_ASIDE_PREFIX}{number}")));
+    let target = names.find(|target| !has_replica(target)).context("no name is free")?;
+    // The daemons' user could have put links there.
+    if let Some(link) = [dir, &parent, &target].into_iter().find(|path| path.is_symlink()) {
+        anyhow::bail!("{} is a symbolic link; move the replica away by hand", link.display());
+    }
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&target)?;
+    let owner = dir.metadata()?;
+    std::os::unix::fs::lchown(&target, Some(owner.uid()), Some(owner.gid()))?;
+    let mut entries = Vec::from_iter(entries(dir));
+    entries.sort_by_key(|entry| entry.ends_with(PRIVATE));
+    for entry in entries {
+        std::fs::rename(&entry, target.join(entry.file_name().context("an entry has a name")?))?;
+    }
+    [&target, &parent, dir].into_iter().try_for_each(|dir| std::fs::File::open(dir)?.sync_all())?;
+    Ok(target)
+}
+
+/// The replicas that were set aside in `dir`.
+pub(crate) fn kept_aside(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    entries(&dir.join(LOST_AND_FOUND)).collect::<Vec<_>>().into_iter().filter(|kept| has_replica(kept))
 }

@@ -70,7 +70,7 @@ async fn request_restart(layout: &Installed, daemon: &str) -> anyhow::Result<()>
 
 /// `/run` is empty after a reboot.
 fn create_directories(layout: &Installed) -> anyhow::Result<()> {
-    for (dir, mode) in [(&layout.run, 0o755), (&layout.state, 0o700), (&layout.logs, 0o750)] {
+    for (dir, mode) in [(&layout.run, 0o755), (&layout.state, 0o700), (&layout.logs, 0o700)] {
         dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         DirBuilder::new()
             .recursive(true)

@@ -178,6 +178,14 @@ pub async fn pool_of(storage: &impl VolumeStorage) -> Result<Option<u64>> {
     }
 }
 
+/// The term of a stopped replica's last checkpoint.
+///
+/// # Errors
+/// If the checkpoint is damaged or cannot be read.
+pub async fn term_of(storage: &impl VolumeStorage) -> Result<u64> {
+    Ok(read(storage).await?.checkpoint.head.hard.term)
+}
+
 /// Writes a delta, and syncs it.
 pub(super) async fn append(storage: &impl VolumeStorage, tail: Tail, body: &[u8]) -> Result<Tail> {
     let (next, len) = (tail.after(body), u32::try_from(body.len()).expect("the state is bounded"));

@@ -31,14 +31,14 @@ use csnap_proto::Name;
 use csnap_storage::replicated::protocol::{Answer, FileId};
 use csnap_storage::{Access, StorageError, VolumeStorage};
 
-pub use self::checkpoint::{Checkpoint, Head, Shape, pool_of};
+pub use self::checkpoint::{Checkpoint, Head, Shape, pool_of, term_of};
 pub use self::checksums::sum_of;
 use self::journal::Scanned;
 pub use self::main::Blocks;
 use self::main::Main;
 pub(crate) use self::main::{READ_BYTES_MAX, edges_of, is_batched};
 use self::progress::ProgressFile;
-pub use self::recover::{Remains, Survivor};
+pub use self::recover::{Remains, Survivor, follows_recovery};
 use crate::message::{Entry, Piece};
 use crate::state::{Effect, Names, PRIVATE};
 

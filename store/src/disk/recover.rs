@@ -14,6 +14,12 @@ use crate::state::State;
 /// A recovery goes on with the next multiple of this term. So the new group's replicas are further on than any of the old one.
 const TERMS_PER_GROUP: u64 = 1_000_000;
 
+/// Whether a group in this term has a recovery in its past. Its history may then differ from that of another replica of the pool.
+#[must_use]
+pub fn follows_recovery(term: u64) -> bool {
+    term >= TERMS_PER_GROUP
+}
+
 /// What a stopped replica has.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
