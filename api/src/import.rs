@@ -183,8 +183,10 @@ impl<'a> Import<'a> {
         let open = move || {
             let opened =
                 file.as_ref().map(|file| PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())));
-            let held = backup::hold(opened.as_ref().unwrap_or(&path))?;
-            anyhow::Ok((held, image::open(file, &path, format, events)?))
+            let source = opened.as_ref().unwrap_or(&path);
+            let held = backup::hold(source, &events)?;
+            let (format, unused) = (format.or(held.format), image::expect_unused(source)?);
+            anyhow::Ok(((held, unused), image::open(file, &path, format, events)?))
         };
         let (_held, image) = on_thread(open).await??;
         let (format, snapshots) = match image.content {

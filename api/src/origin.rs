@@ -44,6 +44,7 @@ impl Candidate {
                 kind.is_file() || kind.is_block_device(),
                 "it is neither a regular file nor a block device"
             );
+            drop(image::expect_unused(path)?);
             let mut file = File::options()
                 .read(true)
                 .write(true)
@@ -87,8 +88,9 @@ impl Cluster {
         if options.format.is_some_and(|format| format != Format::Raw) {
             fail!(Invalid, "--origin adopts only raw images; use --from to convert another format");
         }
-        let _held = backup::hold(path).with_context(|| format!("origin {}", path.display()))?;
-        let Candidate { path, size_bytes, .. } = Candidate::examine(path, options.format.is_some())?;
+        let held = backup::hold(path, &self.events).with_context(|| format!("origin {}", path.display()))?;
+        let Candidate { path, size_bytes, .. } =
+            Candidate::examine(path, options.format.or(held.format).is_some())?;
         let options =
             &options.clone().sector_bytes(options.sector_bytes.or(sector::of_origin(path.as_ref())?));
         let mut session = self.session().await?;
@@ -116,9 +118,10 @@ async fn readopt(session: &mut Session, name: &Name, moved_to: Option<&Path>) ->
         bail!("{name} has no adopted origin: its data lies in the pool")
     };
     let origin = moved_to.unwrap_or(Path::new(path));
-    let _held = backup::hold(origin).with_context(|| format!("origin {}", origin.display()))?;
+    let held =
+        backup::hold(origin, &session.events).with_context(|| format!("origin {}", origin.display()))?;
     // A guest may have written any header to the file at the old path.
-    let candidate = Candidate::examine(origin, moved_to.is_none())?;
+    let candidate = Candidate::examine(origin, moved_to.is_none() || held.format.is_some())?;
     let pool_path = pool::path_of(&session.agent).await?;
     pool::check_size(pool::open(&pool_path).await?.toml.shared, candidate.size_bytes)?;
     if candidate.identity.is_still(Identity { device: *device, inode: *inode }) || candidate.path == *path {

@@ -119,7 +119,8 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::Diff { from, to } => transfer::diff(cluster, json, &from, &to).await,
         Command::Backup(backup) => match backup.usage().map_err(anyhow::Error::msg)? {
             BackupUse::File(snapshot, file) => {
-                let options = BackupOptions::new().force(backup.force).keep_base(backup.keep_base.clone());
+                let consent = args::consent::of(backup.force, backup.dry_run);
+                let options = BackupOptions::new().consent(consent).keep_base(backup.keep_base.clone());
                 transfer::backup(cluster, json, snapshot, file, &options).await
             }
             BackupUse::Repository(snapshots, name) => {

@@ -2,15 +2,21 @@
 //!
 //! A backup holds the file's lock exclusively until it has written the record. A restore shares the lock.
 
-use std::fs::{File, TryLockError};
-use std::io::{ErrorKind, Read};
+use std::fs::{File, Metadata, TryLockError};
+use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use csnap_proto::Target;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use serde::{Deserialize, Serialize};
+
+use super::redo::{self, Redo};
+use crate::draft::Draft;
+use crate::event::Events;
+use crate::image::{self, Format};
 
 pub(super) const IN_USE: &str = "another backup or a restore is using it";
 
@@ -26,9 +32,15 @@ pub(super) struct Record {
     pub(super) size_bytes: u64,
     /// The inode's time of change, which no program can set back: seconds and nanoseconds.
     pub(super) modified: (i64, i64),
+    /// The times of modification that backups gave the file. Unlike `modified`, they survive a `chmod` or a `cp -a`.
+    #[serde(default)]
+    pub(super) written: Vec<(i64, i64)>,
     /// The id of the snapshot that an unfinished incremental backup was copying. The key is required, so that damage to it shows.
     #[serde(deserialize_with = "Option::deserialize")]
     pub(super) unfinished: Option<String>,
+    /// What completes that backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) redo: Option<Redo>,
 }
 
 /// What is at `FILE.csnap`.
@@ -43,6 +55,39 @@ pub(super) enum Found {
 }
 
 impl Record {
+    /// Says that `image`, as it is now, holds this snapshot.
+    pub(super) fn of(image: &File, snapshot: String, id: String) -> std::io::Result<Self> {
+        let found = image.metadata()?;
+        let (modified, written) = ((found.ctime(), found.ctime_nsec()), vec![written_at(&found)]);
+        Ok(Self { snapshot, id, size_bytes: found.len(), modified, written, unfinished: None, redo: None })
+    }
+
+    /// Whether only backups have written to the file.
+    pub(super) fn describes(&self, image: &Metadata) -> bool {
+        (image.ctime(), image.ctime_nsec()) == self.modified || self.written.contains(&written_at(image))
+    }
+
+    /// Replaces the record beside `path`, durably. Everyone who may read the image may read its record.
+    pub(super) fn save(&self, image: &File, path: &Path) -> anyhow::Result<()> {
+        let new = draft_beside(path)?;
+        // Some file systems have no modes.
+        let _ = give_access_of(image, new.file());
+        writeln!(new.file(), "{}", serde_json::to_string_pretty(self)?)?;
+        Self::replaceable(path)?;
+        publish(new, &path.with_added_extension("csnap")).map(drop)
+    }
+
+    /// As [`Self::beside`], but refuses a file of the user's in the record's place.
+    pub(super) fn replaceable(image: &Path) -> anyhow::Result<Found> {
+        let found = Self::beside(image)?;
+        ensure!(
+            !matches!(found, Found::Doubtful | Found::Other),
+            "{}.csnap is not the record of a backup, and would be replaced by one; move it away, or choose another file",
+            image.display()
+        );
+        Ok(found)
+    }
+
     pub(super) fn beside(image: &Path) -> anyhow::Result<Found> {
         let path = image.with_added_extension("csnap");
         Self::read(&path).with_context(|| format!("cannot read {}", path.display()))
@@ -73,6 +118,40 @@ impl Record {
     }
 }
 
+pub(super) fn written_at(file: &Metadata) -> (i64, i64) {
+    (file.mtime(), file.mtime_nsec())
+}
+
+pub(super) fn draft_beside(path: &Path) -> anyhow::Result<Draft> {
+    Ok(Draft::new(path.parent().context("it is not the name of a file")?)?)
+}
+
+/// Gives a draft its name, durably, in place of any file that has it.
+pub(super) fn publish(draft: Draft, path: &Path) -> anyhow::Result<File> {
+    let file = draft.into_named()?.persist(path)?;
+    File::open(path.parent().unwrap_or(path))?.sync_all()?;
+    Ok(file)
+}
+
+/// Copies the mode, and the owner if the caller may.
+pub(super) fn give_access_of(model: &File, new: &File) -> std::io::Result<()> {
+    let model = model.metadata()?;
+    let _ = std::os::unix::fs::fchown(new, Some(model.uid()), Some(model.gid()));
+    new.set_permissions(model.permissions())
+}
+
+/// Gives a raw image that csnap has written a record, if an import would otherwise take the guest's data for a container.
+pub fn record_as_raw(path: &Path, snapshot: &Target) -> anyhow::Result<()> {
+    let path = std::path::absolute(path)?;
+    if image::container_of(File::open(&path)?)?.is_none() {
+        return Ok(());
+    }
+    let file = File::open(&path)?;
+    // The image is no backup, so a backup needs consent to replace it.
+    let record = Record::of(&file, snapshot.to_string(), String::new())?;
+    Record { modified: (0, 0), written: Vec::new(), ..record }.save(&file, &path)
+}
+
 /// The path without links or `..`. The file itself need not exist.
 pub(super) fn resolve(file: &Path) -> anyhow::Result<PathBuf> {
     match file.canonicalize() {
@@ -98,7 +177,7 @@ pub(super) fn open(path: &Path) -> anyhow::Result<Option<File>> {
     // Opening a pipe would wait for a reader.
     ensure!(kind.is_file() || kind.is_block_device(), "it is neither a regular file nor a block device");
     let flags = if kind.is_block_device() { libc::O_EXCL } else { 0 };
-    let file = match File::options().write(true).custom_flags(flags).open(path) {
+    let file = match File::options().read(true).write(true).custom_flags(flags).open(path) {
         Err(error) if error.kind() == ErrorKind::ResourceBusy => bail!("the device is mounted or in use"),
         file => file?,
     };
@@ -119,20 +198,46 @@ pub(super) fn is_at(file: &File, path: &Path) -> bool {
     matches!((file.metadata(), path.metadata()), (Ok(open), Ok(named)) if open.ino() == named.ino())
 }
 
-/// If `image` is a backup or a device, keeps backups off it while the returned file is open. Refuses an unfinished backup.
-pub(crate) fn hold(image: &Path) -> anyhow::Result<Option<File>> {
-    let Ok(path) = image.canonicalize() else { return Ok(None) };
+/// Keeps backups off an image until it is dropped.
+#[derive(Default)]
+pub(crate) struct Held {
+    _file: Option<File>,
+    /// Raw, if the image has a record. A guest may have written any header to it.
+    pub(crate) format: Option<Format>,
+}
+
+/// Holds `image` if it is a backup or a device. Completes an interrupted backup, and refuses one that cannot be completed.
+pub(crate) fn hold(image: &Path, events: &Events) -> anyhow::Result<Held> {
+    let Ok(path) = image.canonicalize() else { return Ok(Held::default()) };
     let kind = path.metadata()?.file_type();
     // Other files are not locked: on NFS, qemu-img would take the lock for a writer's.
     if !(kind.is_block_device()
         || kind.is_file() && !matches!(Record::beside(&path)?, Found::Nothing | Found::Other))
     {
-        return Ok(None);
+        return Ok(Held::default());
     }
     // The caller reports a file that cannot be opened.
-    let Ok(file) = File::open(&path) else { return Ok(None) };
-    let is_busy = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
-    ensure!(!is_busy && is_at(&file, &path), "a backup is writing to it; try again when that has finished");
+    let Ok(file) = File::open(&path) else { return Ok(Held::default()) };
+    let share = || {
+        let is_busy = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        ensure!(
+            !is_busy && is_at(&file, &path),
+            "a backup is writing to it; try again when that has finished"
+        );
+        Ok(())
+    };
+    share()?;
+    if matches!(Record::beside(&path)?, Found::Record(Record { redo: Some(_), .. })) {
+        file.unlock()?;
+        let complete = || open(&path)?.map_or(Ok(None), |writable| redo::resume(&writable, &path));
+        let completed = complete().context(
+            "cannot complete its interrupted backup; if the place is read-only, import a copy of the image and its two .csnap files",
+        )?;
+        if let Some(snapshot) = completed {
+            events.notice(&format!("completed the interrupted backup of {snapshot} in {}", path.display()));
+        }
+        share()?;
+    }
     let fault = match Record::beside(&path)? {
         Found::Record(record) if record.unfinished.is_some() => {
             "its last backup did not finish, so it mixes two snapshots"
@@ -145,7 +250,10 @@ pub(crate) fn hold(image: &Path) -> anyhow::Result<Option<File>> {
             path.display()
         ),
         Found::Damaged => "its record is damaged, so nothing shows that its last backup finished",
-        _ => return Ok(Some(file)),
+        Found::Record(record) if file.metadata()?.len() == record.size_bytes => {
+            return Ok(Held { _file: Some(file), format: Some(Format::Raw) });
+        }
+        _ => return Ok(Held { _file: Some(file), format: None }),
     };
     bail!("{fault}; repeat the backup, or move {}.csnap away to use it as it is", path.display())
 }

@@ -2,15 +2,16 @@
 //!
 //! `FILE.csnap` records which snapshot the file holds, by an id that no other snapshot in any pool has, and the file's size and time
 //! of change. A full backup goes to a new file, so the old backup stays until the new one is complete. An incremental one is written
-//! in place; the record marks it as unfinished beforehand.
+//! in place, through a [redo] log.
 
 mod file;
+mod redo;
 
 use std::fs::File;
-use std::io::{ErrorKind, Seek, SeekFrom, Write};
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::io::{ErrorKind, Seek, SeekFrom};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, ensure};
 use csnap_client::Volume;
@@ -24,11 +25,17 @@ use csnap_storage::posix::identity_of;
 use tokio::sync::oneshot;
 
 pub(crate) use self::file::hold;
-use self::file::{Found, IN_USE, RECORD_BYTES_MAX, Record, has_byte_locks, is_at, open, resolve};
+pub use self::file::record_as_raw;
+use self::file::{
+    Found, IN_USE, RECORD_BYTES_MAX, Record, draft_beside, give_access_of, has_byte_locks, is_at, open,
+    publish, resolve, written_at,
+};
+use self::redo::Redo;
 use crate::cluster::Cluster;
+use crate::consent::{Consent, Loss};
 use crate::copy::{attach, for_each_piece, release, total};
 use crate::draft::{Draft, publish_new};
-use crate::error::{Result, fail, unless_missing};
+use crate::error::{Result, unless_missing};
 use crate::session::{Session, expect_snapshot};
 use crate::sparse;
 use crate::{base, diff, image};
@@ -55,7 +62,7 @@ pub struct Backup {
 #[non_exhaustive]
 #[must_use]
 pub struct BackupOptions {
-    force: bool,
+    consent: Consent,
     keep_base: Option<Name>,
 }
 
@@ -65,9 +72,9 @@ impl BackupOptions {
         Self::default()
     }
 
-    /// Replaces a file even if it is the backup of another volume, or a container such as qcow2.
-    pub fn force(self, force: bool) -> Self {
-        Self { force, ..self }
+    /// Whether the backup may replace a file that is not this volume's unchanged backup, or overwrite a device.
+    pub fn consent(self, consent: Consent) -> Self {
+        Self { consent, ..self }
     }
 
     /// Keeps schedules from pruning the snapshot, until the next backup that gives this name.
@@ -77,7 +84,7 @@ impl BackupOptions {
 }
 
 struct Job<'a> {
-    force: bool,
+    consent: Consent,
     session: &'a mut Session,
     snapshot: &'a Volume,
     id: String,
@@ -88,7 +95,8 @@ impl Cluster {
     /// Copies a snapshot to a raw image file or a block device. `FILE.csnap` records which snapshot a file holds. If that snapshot
     /// still exists and the file is unchanged, only the differences are copied.
     ///
-    /// A cancelled full backup leaves the old file. A cancelled incremental one, or one to a device, leaves a mixture, until the next backup has copied everything.
+    /// A cancelled backup to a file leaves the old snapshot, or a log with which the next import or backup completes the new one. A
+    /// cancelled backup to a device leaves a mixture.
     /// No other program may write to the file meanwhile.
     pub async fn backup(&self, snapshot: &Target, file: &Path) -> Result<Backup> {
         self.backup_with(snapshot, file, &BackupOptions::new()).await
@@ -126,7 +134,7 @@ async fn backup(
         let kept =
             Vec::from_iter(snapshot.geometry().snapshot.map(|epoch| (snapshot.geometry().volume, epoch)));
         let owner = options.keep_base.as_ref().map(|name| format!("file/{name}"));
-        let copied = Job { force: options.force, session, snapshot: &snapshot, id, path }.copy().await;
+        let copied = Job { consent: options.consent, session, snapshot: &snapshot, id, path }.copy().await;
         let copied = copied.with_context(|| format!("cannot back up {target} to {}", file.display()))?;
         if let Some(owner) = owner {
             base::keep(session, &owner, &kept)
@@ -150,9 +158,13 @@ impl Job<'_> {
     async fn copy(&mut self) -> anyhow::Result<(Result<Target, &'static str>, u64)> {
         let existing = open(&self.path)?;
         self.expect_unused(existing.as_ref()).await?;
-        let found = self.replaceable_record()?;
-        if let Some(file) = existing.as_ref().filter(|_| !self.force) {
-            self.expect_own(file, &found).await?;
+        if let Some(file) = existing.as_ref().filter(|_| self.consent != Consent::DryRun) {
+            self.blocking(file, redo::resume).await?;
+        }
+        let found = Record::replaceable(&self.path)?;
+        match self.why_foreign(existing.as_ref(), &found).await? {
+            Some(why) => self.consent.check(vec![Loss::File { path: self.path.clone() }]).context(why)?,
+            None => self.consent.check(Vec::new())?,
         }
         self.remove_record_of_script()?;
         let Some(mut file) = existing else {
@@ -161,71 +173,83 @@ impl Job<'_> {
         if file.metadata()?.file_type().is_block_device() {
             let size_bytes = self.snapshot.size_bytes();
             ensure!(file.seek(SeekFrom::End(0))? >= size_bytes, "the device is smaller than the snapshot");
-            return Ok((
-                Err("a device is always written whole"),
-                self.write(file, &[(0, size_bytes)], false).await?,
-            ));
+            let copied_bytes = self.write(file, &[(0, size_bytes)], redo::put).await?;
+            return Ok((Err("a device is always written whole"), copied_bytes));
         }
-        let Found::Record(mut record) = found else {
+        let Found::Record(record) = found else {
             return Ok((
                 Err("the file has no record of an earlier backup"),
                 self.replace(Some(&file)).await?,
             ));
         };
         if record.unfinished.is_some() {
-            // Nothing shows whether the file was also modified since, or a good copy put back.
-            let advice = "the last backup was interrupted; unless a good copy was put back since, delete the file to make room";
-            let is_full = |error: &anyhow::Error| {
-                error
-                    .downcast_ref::<std::io::Error>()
-                    .is_some_and(|error| error.kind() == ErrorKind::StorageFull)
-            };
-            return match self.replace(Some(&file)).await {
-                Err(error) if is_full(&error) => Err(error.context(advice)),
-                copied => Ok((Err("the last backup was interrupted"), copied?)),
-            };
+            return Ok((Err("the last backup was interrupted"), self.replace(Some(&file)).await?));
         }
         let (since, ranges) = match self.changes(&file, &record).await? {
             Ok(found) => found,
             Err(why) => return Ok((Err(why), self.replace(Some(&file)).await?)),
         };
-        record.unfinished = Some(self.id.clone());
-        self.save(&file, &record)?;
-        file.set_len(self.snapshot.size_bytes())?;
-        let copied_bytes = self.write(file.try_clone()?, &ranges, false).await?;
-        self.record(&file)?;
-        Ok((Ok(since), copied_bytes))
+        Ok((Ok(since), self.update(&file, record, &ranges).await?))
     }
 
-    /// Refuses the backup of another volume, and a container that no backup has written.
-    async fn expect_own(&mut self, file: &File, found: &Found) -> anyhow::Result<()> {
-        const CURE: &str = "choose another file, or replace it with --force";
-        let (volume, now) = (&self.snapshot.target().volume, file.metadata()?);
-        if let Found::Record(record) = found {
-            // The volume may have been renamed.
-            let is_own = record.snapshot.split('@').next() == Some(volume.as_str())
-                || self.snapshot_in(record).await?.is_some();
-            if !is_own {
-                fail!(Exists, "it is the backup of {}; {CURE}", record.snapshot.escape_debug());
+    /// Why the file may have data that only it has. `None` if it is new, empty, or this volume's unchanged backup.
+    async fn why_foreign(&mut self, file: Option<&File>, found: &Found) -> anyhow::Result<Option<String>> {
+        let Some(now) = file.map(File::metadata).transpose()? else { return Ok(None) };
+        let why = match found {
+            _ if !now.is_file() => "it is a device, and nothing shows what it holds".to_owned(),
+            _ if now.len() == 0 => return Ok(None),
+            Found::Record(record) => {
+                // The volume may have been renamed.
+                let is_own = record.snapshot.split('@').next()
+                    == Some(self.snapshot.target().volume.as_str())
+                    || self.snapshot_in(record).await?.is_some();
+                match () {
+                    () if !is_own => format!("it is the backup of {}", record.snapshot.escape_debug()),
+                    () if record.describes(&now) => return Ok(None),
+                    () => "it was modified after the last complete backup".to_owned(),
+                }
             }
-            if (now.ctime(), now.ctime_nsec()) == record.modified {
-                return Ok(());
-            }
-        }
-        if let Some(what) = image::container_of(File::open(&self.path)?)? {
-            fail!(Exists, "it is {what}; {CURE}");
-        }
-        Ok(())
+            _ => match image::container_of(File::open(&self.path)?)? {
+                Some(what) => format!("it is {what}"),
+                None => "it has no record of an earlier backup".to_owned(),
+            },
+        };
+        Ok(Some(why))
     }
 
-    fn replaceable_record(&self) -> anyhow::Result<Found> {
-        let found = Record::beside(&self.path)?;
-        ensure!(
-            !matches!(found, Found::Doubtful | Found::Other),
-            "{} is not the record of a backup, and would be replaced by one; move it away, or choose another file",
-            self.beside("csnap").display()
-        );
-        Ok(found)
+    /// Changes `ranges` of the file in place, and returns their bytes.
+    async fn update(&mut self, file: &File, record: Record, ranges: &[(u64, u64)]) -> anyhow::Result<u64> {
+        let log = draft_beside(&self.path)?;
+        let _ = give_access_of(file, log.file());
+        let entries = Mutex::new(log.file().try_clone()?);
+        let append =
+            move |image: &File, offset, content: &[u8]| redo::append(&entries, image, offset, content);
+        let copied_bytes = self.write(file.try_clone()?, ranges, append).await?;
+        // The copy may have taken hours.
+        self.expect_unused(Some(file)).await?;
+        ensure!(is_at(file, &self.path) && record.describes(&file.metadata()?), TAKEN_AWAY);
+        let (id, snapshot, size_bytes) =
+            (self.id.clone(), self.snapshot.target().to_string(), self.snapshot.size_bytes());
+        let finish = move |file: &File, path: &Path| {
+            let log_bytes = publish(log, &redo::path(path))?.metadata()?.len();
+            let redo = Redo { snapshot, size_bytes, log_bytes };
+            Record { unfinished: Some(id.clone()), redo: Some(redo.clone()), ..record }.save(file, path)?;
+            let done = redo::apply(file, path, &redo, id)?;
+            ensure!(is_at(file, path) && done.size_bytes == size_bytes, TAKEN_AWAY);
+            done.save(file, path)?;
+            Ok(redo::remove(path)?)
+        };
+        self.blocking(file, finish).await.map(|()| copied_bytes)
+    }
+
+    /// Runs long work on the file and its path, while the session is kept alive.
+    async fn blocking<T: Send + 'static>(
+        &mut self,
+        file: &File,
+        work: impl FnOnce(&File, &Path) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let (file, path) = (file.try_clone()?, self.path.clone());
+        self.session.during(async { tokio::task::spawn_blocking(move || work(&file, &path)).await? }).await
     }
 
     /// Refuses the origin of a volume, also one that was moved, and an image that QEMU has open.
@@ -288,48 +312,51 @@ impl Job<'_> {
 
     /// Copies everything to a new file, which gets the name, owner and mode of the `old` one.
     async fn replace(&mut self, old: Option<&File>) -> anyhow::Result<u64> {
-        let new = self.draft()?;
+        let new = draft_beside(&self.path)?;
         old.map_or(Ok(()), |old| give_access_of(old, new.file()))?;
         new.file().set_len(self.snapshot.size_bytes())?;
         let ranges = sparse::data_from(self.session, self.snapshot, 0).await?;
-        let copied_bytes = self.write(new.file().try_clone()?, &ranges, true).await?;
+        // A new file reads as zeros already.
+        let put = |file: &File, offset, content: &[u8]| {
+            if is_zero(content) { Ok(()) } else { redo::put(file, offset, content) }
+        };
+        let copied_bytes = self.write(new.file().try_clone()?, &ranges, put).await?;
         let file = if let Some(old) = old {
             // The copy may have taken hours.
             self.expect_unused(Some(old)).await?;
             ensure!(is_at(old, &self.path), TAKEN_AWAY);
             // No backup may build on the old record once the file is replaced. Until then, it still warns a restore.
-            if let Found::Record(record) = self.replaceable_record()? {
-                self.save(old, &Record { modified: (0, 0), ..record })?;
+            if let Found::Record(mut record) = Record::replaceable(&self.path)? {
+                let now = old.metadata()?;
+                record.written = Vec::from_iter(record.describes(&now).then(|| written_at(&now)));
+                record.written.push(written_at(&new.file().metadata()?));
+                Record { modified: (0, 0), redo: None, ..record }.save(old, &self.path)?;
             }
-            self.publish(new, &self.path)?
+            publish(new, &self.path)?
         } else {
             self.publish_first(new)?
         };
-        self.record(&file)?;
+        let record = Record::of(&file, self.snapshot.target().to_string(), self.id.clone())?;
+        ensure!(is_at(&file, &self.path) && record.size_bytes == self.snapshot.size_bytes(), TAKEN_AWAY);
+        record.save(&file, &self.path)?;
+        redo::remove(&self.path)?;
         Ok(copied_bytes)
     }
 
-    /// Copies `ranges` (offset and length), durably, and returns their bytes. A file that `is_new` reads as zeros already.
-    async fn write(&mut self, file: File, ranges: &[(u64, u64)], is_new: bool) -> anyhow::Result<u64> {
+    /// Passes the snapshot's `ranges` (offset and length) to `put`, syncs the file, and returns their bytes.
+    async fn write(
+        &mut self,
+        file: File,
+        ranges: &[(u64, u64)],
+        put: impl Fn(&File, u64, &[u8]) -> std::io::Result<()> + Send + Sync + 'static,
+    ) -> anyhow::Result<u64> {
         let (open, closed) = oneshot::channel::<()>();
         // Fields drop in order, so `closed` resolves after the file is closed.
-        let shared = Arc::new((file, open));
+        let shared = Arc::new((file, put, open));
         let (file, snapshot, events) = (&shared, self.snapshot, self.session.events.clone());
         let one = |offset, len| async move {
             let (content, shared) = (snapshot.read(offset, len).await?, Arc::clone(file));
-            let (end, size_bytes) = (offset + len as u64, snapshot.size_bytes());
-            let put = move || {
-                let mut file = &shared.0;
-                // The last piece would give a truncated file its length back.
-                if end == size_bytes && file.seek(SeekFrom::End(0))? < size_bytes {
-                    return Err(std::io::Error::other(TAKEN_AWAY));
-                }
-                let hole = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
-                let is_done = is_zero(&content)
-                    && (is_new || rustix::fs::fallocate(file, hole, offset, len as u64).is_ok());
-                if is_done { Ok(()) } else { file.write_all_at(&content, offset) }
-            };
-            Ok(tokio::task::spawn_blocking(put).await??)
+            Ok(tokio::task::spawn_blocking(move || shared.1(&shared.0, offset, &content)).await??)
         };
         let work = async {
             for_each_piece(ranges, &events, one).await?;
@@ -343,39 +370,8 @@ impl Job<'_> {
         written.map(|()| total(ranges))
     }
 
-    /// Records that `file` holds the snapshot.
-    fn record(&self, file: &File) -> anyhow::Result<()> {
-        let (found, snapshot) = (file.metadata()?, self.snapshot.target().to_string());
-        ensure!(is_at(file, &self.path) && found.len() == self.snapshot.size_bytes(), TAKEN_AWAY);
-        let modified = (found.ctime(), found.ctime_nsec());
-        self.save(
-            file,
-            &Record { snapshot, id: self.id.clone(), size_bytes: found.len(), modified, unfinished: None },
-        )
-    }
-
-    /// Everyone who may read the image may read its record.
-    fn save(&self, image: &File, record: &Record) -> anyhow::Result<()> {
-        let new = self.draft()?;
-        // Some file systems have no modes.
-        let _ = give_access_of(image, new.file());
-        writeln!(new.file(), "{}", serde_json::to_string_pretty(record)?)?;
-        self.replaceable_record()?;
-        self.publish(new, &self.beside("csnap")).map(drop)
-    }
-
     fn directory(&self) -> anyhow::Result<&Path> {
         self.path.parent().context("it is not the name of a file")
-    }
-
-    fn draft(&self) -> anyhow::Result<Draft> {
-        Ok(Draft::new(self.directory()?)?)
-    }
-
-    fn publish(&self, draft: Draft, path: &Path) -> anyhow::Result<File> {
-        let file = draft.into_named()?.persist(path)?;
-        File::open(self.directory()?)?.sync_all()?;
-        Ok(file)
     }
 
     /// Fails if another backup has created the file meanwhile.
@@ -386,24 +382,13 @@ impl Job<'_> {
         }
     }
 
-    fn beside(&self, ending: &str) -> PathBuf {
-        self.path.with_added_extension(ending)
-    }
-
     /// The record of docs/incremental-backup.py, which must go before the image changes. Without it, the script compares contents.
     fn remove_record_of_script(&self) -> anyhow::Result<()> {
-        let path = self.beside("of");
+        let path = self.path.with_added_extension("of");
         if path.metadata().is_ok_and(|found| found.is_file() && found.len() < RECORD_BYTES_MAX) {
             std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
             File::open(self.directory()?)?.sync_all()?;
         }
         Ok(())
     }
-}
-
-/// Copies the mode, and the owner if the caller may.
-fn give_access_of(model: &File, new: &File) -> std::io::Result<()> {
-    let model = model.metadata()?;
-    let _ = std::os::unix::fs::fchown(new, Some(model.uid()), Some(model.gid()));
-    new.set_permissions(model.permissions())
 }

@@ -23,6 +23,21 @@ const TABLE_BYTES_MAX: u64 = 64 << 20;
 
 const MERGE: &str = "merge them with qemu-img convert first, if you trust the image";
 
+/// qemu-img cannot merge these formats. It even reads a VHD without an error, with zeros in place of the parent's data.
+const DIFFERENCING: &str = "it is a differencing image, which has only the changes to its parent; merge them with Hyper-V's Convert-VHD \
+                            or with VBoxManage clonemedium, and import the result";
+
+/// The kinds of VDI image that have a parent: undo and differencing.
+const VDI_WITH_PARENT: [u32; 2] = [3, 4];
+
+/// A VHDX finds its parts by GUIDs. These are in the byte order of the file.
+const VHDX_REGION_TABLE: u64 = 192 << 10;
+const VHDX_METADATA: &[u8] = b"\x06\xa2\x7c\x8b\x90\x47\x9a\x4b\xb8\xfe\x57\x5f\x05\x0f\x88\x6e";
+const VHDX_FILE_PARAMETERS: &[u8] = b"\x37\x67\xa1\xca\x36\xfa\x43\x4d\xb3\xb6\x33\xf0\xaa\x44\xe7\x6b";
+const VHDX_SECTOR_SIZE: &[u8] = b"\x1d\xbf\x41\x81\x6f\xa9\x09\x47\xba\x47\xf2\x33\xa8\xfa\xab\x5f";
+const VHDX_HAS_PARENT: u32 = 1 << 1;
+const VHDX_TABLE_BYTES: usize = 64 << 10;
+
 /// Refuses an image that refers to another file, is encrypted, or is damaged in a way that qemu-img overlooks.
 pub(super) fn check(file: &File, length: u64, format: Format) -> anyhow::Result<()> {
     let header = read(file, 0, SECTOR_BYTES)?;
@@ -47,6 +62,11 @@ pub(super) fn check(file: &File, length: u64, format: Format) -> anyhow::Result<
         Format::Vhdx => {
             // qemu-img check counts a part of a sector as a whole one.
             ensure!(length.is_multiple_of(SECTOR_BYTES as u64), "it is truncated");
+            check_vhdx(file)?;
+            false
+        }
+        Format::Vdi => {
+            ensure!(!VDI_WITH_PARENT.contains(&u32::from_le_bytes(field(&header, 76))), DIFFERENCING);
             false
         }
         Format::Qed => u64::from_le_bytes(bytes(16)) & QED_BACKING_FILE != 0,
@@ -58,13 +78,37 @@ pub(super) fn check(file: &File, length: u64, format: Format) -> anyhow::Result<
                 footer.starts_with(VHD_MAGIC) || footer[1..].starts_with(VHD_MAGIC),
                 "it is truncated: its footer is missing"
             );
-            // qemu-img would read zeros where the parent has data.
-            word(60) == VHD_DIFFERENCING
+            ensure!(word(60) != VHD_DIFFERENCING, DIFFERENCING);
+            false
         }
-        // qemu-img opens no other file for these, and refuses their differencing kinds.
-        Format::Raw | Format::Vdi | Format::Parallels | Format::Cloop | Format::Dmg => false,
+        // qemu-img opens no other file for these.
+        Format::Raw | Format::Parallels | Format::Cloop | Format::Dmg => false,
     };
     ensure!(!has_backing_file, "it refers to another file, its backing file; {MERGE}");
+    Ok(())
+}
+
+/// Names the two kinds of sound VHDX image that qemu-img refuses without a reason. Damage is left to qemu-img.
+fn check_vhdx(file: &File) -> anyhow::Result<()> {
+    // Both tables have entries of 32 bytes after a header, each with a GUID and then an offset.
+    let entry = |table: u64, header_bytes: usize, guid: &[u8]| {
+        let table = read(file, table, VHDX_TABLE_BYTES)?;
+        let found = table[header_bytes..].chunks(32).find(|entry| entry.starts_with(guid));
+        std::io::Result::Ok(found.map(|entry| u64::from_le_bytes(field(entry, 16))))
+    };
+    let Some(metadata) = entry(VHDX_REGION_TABLE, 16, VHDX_METADATA)? else { return Ok(()) };
+    let word = |guid, at| {
+        // An item's offset has 32 bits.
+        let Some(item) = entry(metadata, 32, guid)?.map(|offset| offset & u64::from(u32::MAX)) else {
+            return Ok(None);
+        };
+        read(file, metadata.saturating_add(item), 8).map(|item| Some(u32::from_le_bytes(field(&item, at))))
+    };
+    ensure!(word(VHDX_FILE_PARAMETERS, 4)?.is_none_or(|flags| flags & VHDX_HAS_PARENT == 0), DIFFERENCING);
+    ensure!(
+        word(VHDX_SECTOR_SIZE, 0)? != Some(4096),
+        "it has sectors of 4096 bytes, and qemu-img reads no such vhdx; attach it with Mount-VHD or vhdimount, and import the raw disk"
+    );
     Ok(())
 }
 

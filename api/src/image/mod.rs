@@ -13,16 +13,19 @@ mod source;
 mod unpack;
 
 use std::fs::File;
-use std::os::unix::fs::FileTypeExt;
+use std::io::ErrorKind;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::{bail, ensure};
+use csnap_storage::posix::image_lock;
 
 pub(crate) use self::qemu::Container;
 pub(crate) use self::raw::{Batch, Raw};
 pub use self::signature::Format;
 use self::signature::Kind;
 use self::source::{AS_IT_IS, Source, as_it_is};
+use crate::error::fail;
 use crate::event::Events;
 
 /// Layers of compression that are unpacked. More is an attack, or a mistake.
@@ -65,7 +68,10 @@ pub(crate) fn open(
                 source = Source::of_stream(unpack::unpack(program, source.into_reader(), events.clone())?)?;
             }
             Kind::Other { what, cure } => {
-                bail!("it is {what}, not a disk image; {cure}, or {}", as_it_is(&compression))
+                bail!(
+                    "it is {what}, not a disk image that csnap can read; {cure}, or {}",
+                    as_it_is(&compression)
+                )
             }
             Kind::Disk(found) => break found,
         }
@@ -93,6 +99,30 @@ fn open_file(path: &Path) -> anyhow::Result<File> {
         "the source is neither a regular file, a block device nor a pipe"
     );
     Ok(File::open(path)?)
+}
+
+/// Refuses an image that QEMU writes to, and a device that is mounted. Keeps QEMU from writing to it while the returned file is open.
+pub(crate) fn expect_unused(path: &Path) -> anyhow::Result<Option<File>> {
+    // The caller reports an image that cannot be opened. A pipe has no locks.
+    let Ok(kind) = path.metadata().map(|found| found.file_type()) else { return Ok(None) };
+    if !kind.is_file() && !kind.is_block_device() {
+        return Ok(None);
+    }
+    let exclusive = if kind.is_block_device() { nix::libc::O_EXCL } else { 0 };
+    let file = match File::options().read(true).custom_flags(exclusive).open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+            fail!(Busy, "the device is mounted or in use, so its content may change; unmount it first")
+        }
+        Err(_) => return Ok(None),
+    };
+    if !image_lock::deny_writers(&file) {
+        fail!(
+            Busy,
+            "another program, such as QEMU, has the image open for writing; shut its guest down first"
+        );
+    }
+    Ok(Some(file))
 }
 
 /// What a file is, unless it is a raw disk.

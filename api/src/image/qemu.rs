@@ -116,7 +116,10 @@ impl Container {
     ) -> anyhow::Result<Output> {
         let cpu_seconds = CPU_SECONDS + (self.file_bytes >> 20) * CPU_SECONDS_PER_GIB / 1024;
         let mut command = Command::from(limited("qemu-img", Some(cpu_seconds)));
-        command.args(before).args(["-f", &self.format.driver(), IMAGE]).args(after);
+        // For some creators of a VHD, qemu-img would go by the geometry, which is rounded down, and so cut the disk's end off.
+        let size = if self.format == Format::Vhd { ",force_size_calc=current_size" } else { "" };
+        let options = format!("driver={},file.filename={IMAGE}{size}", self.format.driver());
+        command.args(before).args(["--image-opts", &options]).args(after);
         command.stdin(self.file.try_clone()?).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
         let child = command.spawn().context("cannot start qemu-img")?;
         // Closes this process's copy of `stdout`.
@@ -164,7 +167,14 @@ fn is_only_unclosed(info: &Value, check: &Output) -> bool {
 fn complaint(output: &Output) -> String {
     match String::from_utf8_lossy(&output.stderr).lines().next() {
         Some(line) if output.status.code().is_some() => {
-            line.trim_start_matches("qemu-img: ").replace(IMAGE, "image")
+            let line = line.trim_start_matches("qemu-img: ");
+            // The first part repeats the options.
+            let cause =
+                line.rsplit_once("': ").filter(|_| line.contains(IMAGE)).map_or(line, |(_, cause)| cause);
+            cause.replace(
+                "Operation not supported",
+                "it uses a feature that qemu-img lacks; convert it to raw with the program that made it",
+            )
         }
         _ if output.status.code().is_none() => {
             format!("it crashed on the image, or exceeded its limit of memory or time ({})", output.status)

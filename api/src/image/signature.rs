@@ -98,6 +98,14 @@ const fn archive(what: &'static str) -> Kind {
     Kind::Other { what, cure: "extract the disk image from it" }
 }
 
+const fn foreign(what: &'static str) -> Kind {
+    Kind::Other { what, cure: "convert it to a raw image with the program that made it" }
+}
+
+const fn encrypted(what: &'static str) -> Kind {
+    Kind::Other { what, cure: "decrypt it first" }
+}
+
 const fn download(what: &'static str) -> Kind {
     Kind::Other { what, cure: "download the image again" }
 }
@@ -109,6 +117,8 @@ const VMDK_DESCRIPTOR: Kind = Kind::Other {
 
 const VMDK_DELTA: Kind =
     Kind::Other { what: "a vmdk snapshot, which needs its parent", cure: "merge them with qemu-img convert" };
+
+const MEMORY: Kind = Kind::Other { what: "the saved memory of a guest", cure: "name the guest's disk" };
 
 /// Offset, magic, and what that means.
 const SIGNATURES: &[(usize, &[u8], Kind)] = &[
@@ -144,6 +154,31 @@ const SIGNATURES: &[(usize, &[u8], Kind)] = &[
     (0, b"070702", archive("a cpio archive")),
     (0, b"070707", archive("a cpio archive")),
     (0, b"VMA\0", archive("a Proxmox backup archive")),
+    (0, b"xar!\0\x1c", archive("a xar archive")),
+    (0, b"MSCF\0\0\0\0", archive("a cabinet archive")),
+    (0, b"MSWIM\0\0\0", archive("a Windows imaging archive (WIM)")),
+    (0, b"\x1f\x9d\x90", Kind::Other { what: "a file from compress", cure: "unpack it with gzip -d" }),
+    (0, b"shdw\0\0\0", foreign("an Apple sparse image (ASIF)")),
+    (0, b"sprs\0\0\0", foreign("an Apple sparse image")),
+    (0, b"EVF\t\r\n\xff\0", foreign("an EnCase image (E01)")),
+    (0, b"EVF2\r\n\x81\0", foreign("an EnCase image (Ex01)")),
+    (0, b"LVF\t\r\n\xff\0", foreign("an EnCase evidence file (L01)")),
+    (0, b"AFF10\r\n\0", foreign("a forensic image (AFF)")),
+    (0, b"\x3a\xff\x26\xed", foreign("an Android sparse image")),
+    (0, b"MComprHD", foreign("a compressed disk of MAME (CHD)")),
+    (0, b"partclone-image", foreign("an image of partclone or Clonezilla")),
+    (0, b"\0ntfsclone-image", foreign("an image of ntfsclone")),
+    (0, b"PaRtImAgE-VoLuMe", foreign("an image of partimage")),
+    (0, b"rbd image v2\n", foreign("an export of Ceph RBD in format 2")),
+    (0, b"rbd diff v", foreign("a diff of Ceph RBD")),
+    (0, b"btrfs-stream\0", foreign("a stream of btrfs send")),
+    (8, b"\xac\xcb\xba\xf5\x02\0\0\0", foreign("a stream of zfs send")),
+    (0, b"QEVM\0\0\0", MEMORY),
+    (0, b"LibvirtQemud", MEMORY),
+    (0, b"encrcdsa", encrypted("an encrypted Apple image")),
+    (0, b"age-encryption.org/", encrypted("a file that age has encrypted")),
+    (0, b"Salted__", encrypted("a file that OpenSSL has encrypted")),
+    (0, b"-----BEGIN PGP MESSAGE", encrypted("a file that PGP has encrypted")),
     (0, b"csnapsnd", Kind::Other { what: "a stream of csnap send", cure: "pipe it to csnap receive" }),
     (0, b"<?xml ", Kind::Other { what: "an XML file", cure: "name the disk image that it describes" }),
     (0, b"<!DOCTYPE ", download("a web page")),

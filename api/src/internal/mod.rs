@@ -25,4 +25,5 @@ pub mod text;
 pub use csnap_storage::posix::mounts;
 
 pub use self::pool_name::PoolName;
+pub use crate::backup::record_as_raw;
 pub use crate::error::{code_of, fail, one_line};

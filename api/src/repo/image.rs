@@ -30,7 +30,8 @@ impl Repository {
         let found = find(&history, backup)?;
         let target = target_of(found.image);
         let write = async {
-            self.write_image(&self.named(self.core.reader(found.id, found.image).await)?, file).await
+            self.write_image(&self.named(self.core.reader(found.id, found.image).await)?, file).await?;
+            crate::backup::record_as_raw(file, &target)
         };
         self.reading(vec![found.id], write)
             .await

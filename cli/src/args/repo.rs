@@ -199,9 +199,12 @@ pub(crate) struct Backup {
     /// Limit the average rate of the upload, in bytes per second, such as 10M.
     #[arg(long, value_parser = value::rate, requires = "repo")]
     pub(crate) rate: Option<u64>,
-    /// Replace the file even if it is the backup of another volume, or a container such as qcow2.
+    /// Replace a file that is not this volume's unchanged backup, or overwrite a device.
     #[arg(long, conflicts_with = "repo")]
     pub(crate) force: bool,
+    /// Change nothing, and list the losses that need --force.
+    #[arg(long, conflicts_with = "repo")]
+    pub(crate) dry_run: bool,
     /// Keep schedules from pruning the snapshot until the next backup. Give each file of one volume a NAME of its own. A backup
     /// to a repository always does this.
     #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "default")]

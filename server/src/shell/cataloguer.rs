@@ -1,12 +1,12 @@
 //! Keeps the [catalogue] and the adoption files up to date, in the background. A failure here never ends the server.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use csnap_proto::{Layer, Term, VolumeId, adoption};
 use csnap_storage::{Result, Storage, StorageError};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Duration, sleep, timeout};
 
 use super::breath::Breath;
@@ -54,6 +54,8 @@ pub(super) struct Cataloguer<S: Storage> {
     written: Cell<u64>,
     /// This term has left its mark in every adoption file.
     has_touched: Cell<bool>,
+    /// For each adopted origin, by its path and inode, a task that keeps it open. The task ends when the sender is dropped.
+    held_origins: RefCell<BTreeMap<(String, u64), oneshot::Sender<()>>>,
 }
 
 impl<S: Storage> Cataloguer<S> {
@@ -75,6 +77,7 @@ impl<S: Storage> Cataloguer<S> {
             begun,
             written,
             has_touched,
+            held_origins: RefCell::default(),
         }
     }
 
@@ -155,6 +158,7 @@ impl<S: Storage> Cataloguer<S> {
         let mut catalogue = self.gather().await;
         self.settle().await;
         catalogue.journal = (self.term, self.journal.position().0);
+        self.hold_origins(&catalogue);
         self.keep_adoptions(&catalogue).await?;
         let directory = sidefile::directory(&self.storage, CATALOGUE).await?;
         self.publish(&version.name(), catalogue.encode()).await?;
@@ -254,6 +258,27 @@ impl<S: Storage> Cataloguer<S> {
             return Err(StorageError::Io { path, what: "read", errno: 5, reason: damage.what });
         }
         Draft::begin(&self.storage, &path, self.term).await?.replace(content).await
+    }
+
+    /// Keeps the adopted origins open, because an open origin has the locks that keep QEMU from writing to it behind its snapshots.
+    fn hold_origins(&self, catalogue: &Catalogue) {
+        let mut before = self.held_origins.take();
+        for volume in &catalogue.volumes {
+            let Origin::Adopted { path, inode, .. } = &volume.origin else { continue };
+            let key = (path.clone(), *inode);
+            let held = before.remove(&key).filter(|task| !task.is_closed()).unwrap_or_else(|| {
+                let ((held, released), storage, path) =
+                    (oneshot::channel(), self.storage.clone(), path.clone());
+                // An origin whose storage hangs must not delay the catalogue.
+                tokio::task::spawn_local(async move {
+                    if let Ok(_origin) = storage.open_origin(&path).await {
+                        let _ = released.await;
+                    }
+                });
+                held
+            });
+            self.held_origins.borrow_mut().insert(key, held);
+        }
     }
 
     /// Gives volumes that an older release adopted their adoption file, and removes those of deleted volumes.

@@ -18,6 +18,7 @@ pub mod directory;
 mod engine;
 mod file;
 mod identity;
+pub mod image_lock;
 #[cfg(any(test, feature = "sim"))]
 pub mod loop_device;
 mod lost;

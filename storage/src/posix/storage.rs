@@ -217,7 +217,11 @@ impl Storage for PosixStorage {
     }
 
     async fn open_origin(&self, path: &str) -> Result<PosixFile> {
-        self.open_absolute(Path::new(path), Access::ReadScattered).await
+        let file = self.open_absolute(Path::new(path), Access::ReadScattered).await?;
+        let (origin, is_shared) = (file.clone(), self.mode.direct);
+        // Copy-outs and checks must go on whoever else writes. A client that opens the origin refuses then.
+        let deny = move |_: &OwnedFd| Ok(super::image_lock::deny_writers_of_origin(origin.fd(), is_shared));
+        self.blocking(path, "lock", deny).await.map(|_| file)
     }
 
     async fn create(&self, path: &str) -> Result<PosixFile> {

@@ -14,7 +14,7 @@ use super::{Data, data_of};
 use crate::errno::{not_storage, storage_error};
 use crate::posix::file::IoMode;
 use crate::posix::storage::open_flags;
-use crate::posix::{PosixFile, PosixStorage, perform, probe, uncached};
+use crate::posix::{PosixFile, PosixStorage, image_lock, perform, probe, uncached};
 use crate::{Access, Capabilities, Result};
 
 /// `create` is empty, or the flags of an exclusive create.
@@ -38,6 +38,9 @@ pub(super) async fn open(
         }
         let flags = open_flags(access, direct);
         let Some(fd) = perform::open_storage(root, &located, flags | create)? else { return Ok(None) };
+        if origin.is_some() && !image_lock::deny_writers_of_origin(&fd, shared) {
+            return Err(Errno::BUSY);
+        }
         // Access times cost every read a look at the inode. Only the owner may do without them.
         let _ = fs::fcntl_setfl(&fd, (flags & OFlags::DIRECT) | OFlags::NOATIME);
         let _ = fs::fadvise(&fd, 0, None, Advice::Random);
