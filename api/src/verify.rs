@@ -5,21 +5,24 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 
 use anyhow::Context;
 use bytes::Bytes;
 use csnap_client::{ClientConfig, RequestError, Volume};
 use csnap_proto::message::operate::{ContentHash, OperatorReply, OperatorRequest, RefusalKind, SnapshotInfo};
 use csnap_proto::message::policy::PolicyRequest;
-use csnap_proto::{Epoch, Name, Target, VolumeId};
+use csnap_proto::{Epoch, Layer, Name, Target, VolumeId};
+use csnap_server::check;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::cluster::Cluster;
-use crate::copy::{PIECE_BYTES, PIECES_AT_ONCE, pieces, release, total, without};
+use crate::copy::{PIECE_BYTES, PIECES_AT_ONCE, on_thread, pieces, release, total, without};
 use crate::diff;
-use crate::error::{Error, Result, fail, unless_missing};
+use crate::error::{Code, Error, Result, fail, unless_missing};
 use crate::event::Events;
 use crate::hash_tree::HashTree;
+use crate::internal::pool;
 use crate::session::{Session, unexpected};
 use crate::sparse;
 
@@ -40,7 +43,7 @@ pub enum Verdict {
         /// The recorded hash.
         expected: String,
     },
-    /// The snapshot cannot be read.
+    /// The snapshot cannot be read, or its checksums are lost, so that a read may return wrong data.
     Unreadable(Error),
     /// The snapshot was deleted or renamed meanwhile.
     Gone,
@@ -84,6 +87,7 @@ pub struct Verifier {
     reader: Reader,
     left: std::vec::IntoIter<SnapshotInfo>,
     marked_damaged: BTreeSet<(VolumeId, Epoch)>,
+    without_checksums: BTreeSet<Layer>,
 }
 
 impl fmt::Debug for Verifier {
@@ -116,7 +120,16 @@ impl Verifier {
         let marked = session.marked().await?.into_iter();
         let marked_damaged =
             marked.filter(|marked| marked.marks.is_damaged).map(|marked| marked.snapshot).collect();
-        Ok(Self { session: Some(session), reader, left: snapshots.into_iter(), marked_damaged })
+        let volumes = snapshots.iter().map(|snapshot| snapshot.volume).collect();
+        let found = session.during(layers_without_checksums(reader.config.pool.clone(), volumes)).await;
+        let without_checksums = found.context("cannot check the pool's checksum files")?;
+        Ok(Self {
+            session: Some(session),
+            reader,
+            left: snapshots.into_iter(),
+            marked_damaged,
+            without_checksums,
+        })
     }
 
     /// Verifies the next snapshot; `None` after the last. A bad snapshot is a result, not an error. If this fails or is
@@ -131,7 +144,19 @@ impl Verifier {
             };
         };
         let (volume, epoch) = (snapshot.volume, snapshot.epoch);
-        let result = self.reader.verify(session, snapshot).await?;
+        let result = match self.without_checksums.range(Layer::head(volume)..=Layer { volume, epoch }).next()
+        {
+            // No hash is recorded for data that may be wrong.
+            Some(layer) => {
+                let why = format!(
+                    "the checksum file {} is lost or damaged, so reads may return wrong data; restore it from a copy of the pool",
+                    layer.sums_path()
+                );
+                let verdict = Verdict::Unreadable(Error::new(Code::Damaged, why));
+                Verification { target: snapshot.target, verdict, blake3: None, read_bytes: 0 }
+            }
+            None => self.reader.verify(session, snapshot).await?,
+        };
         let is_damaged = result.verdict.is_bad();
         if !matches!(result.verdict, Verdict::Gone)
             && is_damaged != self.marked_damaged.contains(&(volume, epoch))
@@ -142,6 +167,29 @@ impl Verifier {
         self.left.next();
         Ok(Some(result))
     }
+}
+
+/// Only the journal tells a lost checksum file from one that the server has yet to write. Its reader needs a thread of its own.
+async fn layers_without_checksums(
+    pool: PathBuf,
+    volumes: BTreeSet<VolumeId>,
+) -> anyhow::Result<BTreeSet<Layer>> {
+    /// A read of the journal fails when a checkpoint replaces its files meanwhile.
+    const ATTEMPTS: u32 = 5;
+    if volumes.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let find = async move || {
+        let (pool, mut attempt) = (pool::open(&pool).await?, 1);
+        loop {
+            match check::layers_without_checksums(&pool, &volumes).await {
+                Err(_) if attempt < ATTEMPTS => attempt += 1,
+                found => return Ok(found?),
+            }
+        }
+    };
+    on_thread(move || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(find()))
+        .await?
 }
 
 /// Reads the snapshots that have a recorded hash, and returns their number. Fails at the first that differs. Records no hash.

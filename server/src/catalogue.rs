@@ -1,4 +1,4 @@
-//! The catalogue: names and lineage of all volumes, kept outside `term/` for [salvage](crate::salvage). No server reads it.
+//! The catalogue: names and lineage of all volumes, kept outside `term/` for [salvage](crate::salvage). A server reads only how far it says the journal reaches.
 //!
 //! ```text
 //! catalogue/<term>-<generation>         every volume and snapshot

@@ -6,6 +6,8 @@
 
 mod data;
 
+pub use self::data::layers_without_checksums;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use csnap_proto::{Layer, Term};
@@ -13,12 +15,16 @@ use csnap_storage::{Access, BLOCK_BYTES, Identity, Storage, StorageError, length
 
 pub use self::data::scrub::{Scrubbed, scrub_slice};
 use crate::arena::arena_path;
-use crate::catalogue;
 use crate::copy::head_path;
+use crate::instant::{Listing, layer_named};
 use crate::replay::StateReplay;
+use crate::sidefile;
 use crate::state::{Origin, State};
 use crate::term::state::highest_sealed;
 use crate::term::{Corrupt, Follower, Pool, PoolError, TermError, names, open_pool, verify};
+
+/// The directory of a pool for data files that nothing refers to. The journal may be an older one than they belong to.
+pub const SET_ASIDE: &str = "set-aside";
 
 /// Why a pool could not be checked at all.
 #[derive(Debug, thiserror::Error)]
@@ -82,6 +88,10 @@ pub struct CheckReport {
     pub notes: Vec<Finding>,
     /// Leftovers that were removed.
     pub removed: usize,
+    /// Leftovers that had data, and were moved to [`SET_ASIDE`] instead.
+    pub set_aside: usize,
+    /// Files whose checksums are lost or damaged, so that their data cannot be verified.
+    pub unverifiable: Vec<Finding>,
 }
 
 /// Verifies the pool at the root of `storage`.
@@ -162,20 +172,16 @@ async fn check_state<S: Storage>(
     wanted: Wanted<'_>,
     report: &mut CheckReport,
 ) -> Result<(), CheckError> {
-    let end_min = catalogue::newest(&pool.storage).await.journal_end_min();
+    let listing = Listing::take(&pool.storage).await?;
     let mut follower = Follower::new(pool, StateReplay::new(pool.id()));
-    match follower.advance().await {
-        Ok(end) if (end.term, end.position.0) < end_min => {
-            let what = "the journal is older than the catalogue, as after an interrupted copy".to_owned();
-            report.damage.push(Finding { what, at: names::term_dir(end.term) });
-            return Ok(());
-        }
-        Ok(_) => {}
-        Err(TermError::Corrupt(corrupt)) => {
-            report.damage.push(corrupt.into());
-            return Ok(());
-        }
+    let checked = match follower.advance().await {
+        Ok(end) => listing.check((end.term, end.position.0), follower.replay().state()),
+        Err(TermError::Corrupt(corrupt)) => Err(corrupt),
         Err(error) => return Err(error.into()),
+    };
+    if let Err(corrupt) = checked {
+        report.damage.push(corrupt.into());
+        return Ok(());
     }
     let state = follower.replay().state();
     report.volumes = state.volumes().count();
@@ -321,6 +327,10 @@ fn maker_of(path: &str) -> Option<Term> {
     }
 }
 
+async fn has_data<S: Storage>(storage: &S, path: &str) -> Result<bool, StorageError> {
+    Ok(storage.next_data(&storage.open(path, Access::Read).await?, 0).await?.is_some())
+}
+
 async fn remove_leftovers<S: Storage>(storage: &S, report: &mut CheckReport) -> Result<(), CheckError> {
     let mut directories = BTreeMap::new();
     for leftover in &report.leftovers {
@@ -329,8 +339,22 @@ async fn remove_leftovers<S: Storage>(storage: &S, report: &mut CheckReport) -> 
         {
             directories.insert(path.to_owned(), storage.open_dir(path).await?);
         }
-        storage.unlink(&leftover.at).await?;
-        report.removed += 1;
+        let layer = leftover.at.strip_prefix("head/").filter(|name| layer_named(name).is_some());
+        match layer {
+            Some(name) if has_data(storage, &leftover.at).await? => {
+                let directory = sidefile::directory(storage, SET_ASIDE).await?;
+                let taken = storage.list(SET_ASIDE).await?;
+                let mut names = (0..=taken.len()).map(|copy| format!("{name}{}", "~".repeat(copy)));
+                let free = names.find(|name| !taken.contains(name)).expect("there are more names than files");
+                storage.rename(&leftover.at, &format!("{SET_ASIDE}/{free}")).await?;
+                storage.sync_dir(&directory).await?;
+                report.set_aside += 1;
+            }
+            _ => {
+                storage.unlink(&leftover.at).await?;
+                report.removed += 1;
+            }
+        }
     }
     for directory in directories.values() {
         storage.sync_dir(directory).await?;

@@ -22,6 +22,7 @@ mod coherence;
 pub mod copy;
 pub mod core;
 pub mod extents;
+mod instant;
 mod measure;
 pub mod merge;
 pub mod origin;

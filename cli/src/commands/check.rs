@@ -6,7 +6,7 @@ use anyhow::Context;
 use csnap::internal::fail;
 use csnap::internal::pool;
 use csnap::internal::text::size;
-use csnap_server::check::{CheckReport, Finding, Wanted, check};
+use csnap_server::check::{CheckReport, Finding, SET_ASIDE, Wanted, check};
 use serde_json::{Value, json};
 
 use crate::output;
@@ -35,7 +35,13 @@ pub(crate) async fn run(path: &Path, json: bool, repair: bool, data: bool) -> an
         output::print(&as_text(&report))?
     }
     match report.damage.len() {
-        0 => Ok(()),
+        0 if report.unverifiable.is_empty() => Ok(()),
+        0 => fail!(
+            Damaged,
+            "pool {} has lost the checksums of {}, whose data may be wrong; restore the files from a copy of the pool, or check the guests' data",
+            path.display(),
+            counted(report.unverifiable.len() as u64, "file")
+        ),
         damaged => {
             let places = counted(damaged as u64, "place");
             fail!(
@@ -61,7 +67,12 @@ fn as_text(report: &CheckReport) -> String {
         counted(report.snapshots as u64, "snapshot"),
         size(report.used_bytes),
     );
-    let kinds = [("damage", &report.damage), ("leftover", &report.leftovers), ("note", &report.notes)];
+    let kinds = [
+        ("damage", &report.damage),
+        ("unverifiable", &report.unverifiable),
+        ("leftover", &report.leftovers),
+        ("note", &report.notes),
+    ];
     for (kind, findings) in kinds {
         for Finding { what, at } in findings.iter().take(SHOWN_MAX) {
             text.push_str(&format!("{kind}: {at}: {what}\n"));
@@ -72,6 +83,10 @@ fn as_text(report: &CheckReport) -> String {
     }
     if report.removed > 0 {
         text.push_str(&format!("{} removed\n", counted(report.removed as u64, "leftover")));
+    }
+    if report.set_aside > 0 {
+        let moved = counted(report.set_aside as u64, "leftover");
+        text.push_str(&format!("{moved} with data moved to {SET_ASIDE}/ in the pool\n"));
     }
     text
 }
@@ -92,9 +107,11 @@ fn as_json(report: &CheckReport) -> Value {
         "used_bytes": report.used_bytes,
         "damaged": report.damage.len(),
         "damage": list(&report.damage),
+        "unverifiable": list(&report.unverifiable),
         "leftovers": list(&report.leftovers),
         "notes": list(&report.notes),
         "removed": report.removed,
+        "set_aside": report.set_aside,
     })
 }
 

@@ -4,7 +4,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use csnap::internal::pool;
+use csnap::internal::{fail, pool, record_as_raw};
 use csnap_server::salvage::{Image, Salvage};
 use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::PosixOptions;
@@ -34,15 +34,19 @@ pub(crate) async fn run(pool: &Path, to: &Path, json: bool) -> anyhow::Result<()
     {
         anyhow::bail!("{} exists, and salvage overwrites nothing; choose another --to", file.display());
     }
-    let mut rows = Vec::new();
+    let (mut rows, mut lost, mut doubtful) = (Vec::new(), 0, 0);
     for image in &images {
         let (file, result, reasons) = match image.why_lost() {
-            Some(why) => (None, "lost", vec![why.to_owned()]),
+            Some(why) => {
+                lost += 1;
+                (None, "lost", vec![why.to_owned()])
+            }
             None => {
                 let file = file_of(to, image);
                 let doubts = write(&salvage, image, &file)
                     .await
                     .with_context(|| format!("cannot write {}", file.display()))?;
+                doubtful += usize::from(!doubts.is_empty());
                 (Some(file), if doubts.is_empty() { "exact" } else { "best effort" }, doubts)
             }
         };
@@ -54,7 +58,18 @@ pub(crate) async fn run(pool: &Path, to: &Path, json: bool) -> anyhow::Result<()
         rows.push(json!({ "name": name, "file": file, "size_bytes": image.size_bytes, "result": result, "reasons": reasons }));
     }
     std::fs::File::open(to)?.sync_all()?;
-    if json { output::json(&rows.into()) } else { Ok(()) }
+    if json {
+        output::json(&rows.into())?;
+    }
+    if lost + doubtful > 0 {
+        fail!(
+            Damaged,
+            "the salvage is incomplete: of {} volumes and snapshots, {lost} lost and {doubtful} best effort; keep the pool, and check the images in {}",
+            images.len(),
+            to.display()
+        );
+    }
+    Ok(())
 }
 
 /// Also a pool whose `pool.toml` is lost.
@@ -88,5 +103,6 @@ async fn write(salvage: &Salvage<PoolStorage>, image: &Image, path: &Path) -> an
         salvage.copy(image, &mut |offset, bytes| draft.as_file().write_all_at(bytes, offset)).await?;
     draft.as_file().sync_all()?;
     draft.persist_noclobber(path)?;
+    record_as_raw(path, &image.target)?;
     Ok(doubts)
 }

@@ -3,21 +3,24 @@
 pub(super) mod scrub;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::sums::{
     ARENA_SUMS_AT, BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, SUMMED_ARENA_BYTES, SUMS_PER_PAGE, Summer, sums_in,
 };
-use csnap_proto::{BLOCKS_PER_ARENA, Epoch, Layer, Location, Term};
+use csnap_proto::{BLOCKS_PER_ARENA, Epoch, Layer, Location, Term, VolumeId};
 use csnap_storage::checksums::Checksums;
 use csnap_storage::{Access, Storage, StorageError};
 
 use super::{CheckReport, Finding};
 use crate::arena::arena_path;
 use crate::extents::Extents;
+use crate::replay::StateReplay;
 use crate::state::State;
 use crate::sums::sums_within;
+use crate::term::{Follower, Pool, TermError};
 
 /// Everything that anybody reads still is what it was. Says of how many bytes how many are done.
 pub(super) async fn check_data<S: Storage>(
@@ -53,6 +56,43 @@ pub(super) async fn check_data<S: Storage>(
         }
     }
     Ok(())
+}
+
+/// The layers of these volumes whose checksum file is lost, zeroed or damaged. The pool may be in use.
+///
+/// # Errors
+/// When the pool cannot be read.
+pub async fn layers_without_checksums<S: Storage>(
+    pool: &Pool<S>,
+    volumes: &BTreeSet<VolumeId>,
+) -> Result<BTreeSet<Layer>, TermError> {
+    let (storage, mut follower) = (&pool.storage, Follower::new(pool, StateReplay::new(pool.id())));
+    let mut suspects: Option<BTreeSet<Layer>> = None;
+    // A merge that runs meanwhile can look like a loss, so a finding must hold for a later state too.
+    for _ in 0..2 {
+        follower.advance().await?;
+        let (state, mut found) = (follower.replay().state(), BTreeSet::new());
+        let is_wanted = |layer: &Layer| {
+            suspects.as_ref().map_or(volumes.contains(&layer.volume), |all| all.contains(layer))
+        };
+        for layer in state.summed_layers().filter(is_wanted) {
+            let (content, lacks) = (Content::Layer(layer), async |content: Content| {
+                let Some(at_rest) = AtRest::open(storage, content).await? else { return Ok(false) };
+                let extents = content.extents(storage, state).await?;
+                at_rest.lacks_checksums(storage, &extents, |block| content.is_needed(state, block)).await
+            });
+            match lacks(content).await {
+                Ok(true) => drop(found.insert(layer)),
+                // A read of the snapshot reports a layer that is missing or unreadable.
+                Ok(false) | Err(StorageError::NotFound { .. } | StorageError::Io { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if suspects.insert(found).is_empty() {
+            break;
+        }
+    }
+    Ok(suspects.unwrap_or_default())
 }
 
 /// What may have sums.
@@ -109,28 +149,31 @@ struct AtRest<F> {
     content: F,
     /// Blocks that it has at most.
     blocks: u64,
-    sums: F,
+    /// `None` if the file is lost.
+    sums: Option<F>,
     /// Where they begin in that, bytes.
     sums_at: u64,
 }
 
 impl<F: Clone> AtRest<F> {
-    /// `None` if it has no sums.
+    /// `None` for an arena of a release that wrote no checksums.
     async fn open<S: Storage<File = F>>(storage: &S, content: Content) -> Result<Option<Self>, StorageError> {
         let path = content.path();
         let file = storage.open(&path, Access::Read).await?;
         Ok(match content {
-            Content::Layer(layer) => match storage.open(&layer.sums_path(), Access::Read).await {
-                Err(StorageError::NotFound { .. }) => None,
-                sums => {
-                    let (summer, sums) = (Summer::of_layer(layer), sums?);
-                    let blocks = VOLUME_BYTES_MAX.div_ceil(BLOCK_BYTES as u64);
-                    Some(Self { path, summer, content: file, blocks, sums, sums_at: 0 })
-                }
-            },
+            Content::Layer(layer) => {
+                let sums = match storage.open(&layer.sums_path(), Access::Read).await {
+                    Err(StorageError::NotFound { .. }) => None,
+                    sums => Some(sums?),
+                };
+                let (summer, blocks) =
+                    (Summer::of_layer(layer), VOLUME_BYTES_MAX.div_ceil(BLOCK_BYTES as u64));
+                Some(Self { path, summer, content: file, blocks, sums, sums_at: 0 })
+            }
             Content::Arena(term, arena) => {
                 let has_sums = storage.stat_file(&file).await?.size_bytes >= SUMMED_ARENA_BYTES;
-                let (summer, sums, sums_at) = (Summer::of_arena(term, arena), file.clone(), ARENA_SUMS_AT);
+                let (summer, sums, sums_at) =
+                    (Summer::of_arena(term, arena), Some(file.clone()), ARENA_SUMS_AT);
                 let blocks = BLOCKS_PER_ARENA.into();
                 has_sums.then_some(Self { path, summer, content: file, blocks, sums, sums_at })
             }
@@ -146,9 +189,16 @@ impl<F: Clone> AtRest<F> {
         on_read: impl Fn(u64),
         report: &mut CheckReport,
     ) -> Result<(), StorageError> {
+        let Some(file) = &self.sums else {
+            if self.lacks_checksums(storage, extents, is_needed).await? {
+                let what = "its checksum file is lost".to_owned();
+                report.unverifiable.push(Finding { what, at: self.path.clone() });
+            }
+            return Ok(());
+        };
         let (mut page, mut silent_pages) = (0, 0);
         let mut damaged = 0..0;
-        let mut sums = Checksums::new(storage, &self.sums, self.sums_at, self.summer);
+        let mut sums = Checksums::new(storage, file, self.sums_at, self.summer);
         while let Some(next) = self.next_page(storage, &mut sums, extents, page).await? {
             page = next + 1;
             let first = next * SUMS_PER_PAGE;
@@ -174,13 +224,15 @@ impl<F: Clone> AtRest<F> {
                 }
                 found => found?,
             };
-            let differs = |known, found| known != found && !self.summer.is_silent(known);
+            let is_intact = self.summer.may_accuse(next, &known);
+            // In an arena, a page that is not intact has lost the checksums of all its blocks.
+            let differs = |known, found| known != found && !(is_intact && self.summer.is_silent(known));
             let pairs = blocks.zip(sums_in(&known).zip(found));
             // An interrupted merge leaves data without checksums where nobody reads.
             let mut unlike = pairs
                 .filter(|(block, (known, found))| differs(*known, *found) && is_needed(*block))
                 .peekable();
-            if unlike.peek().is_some() && !self.summer.may_accuse(next, &known) {
+            if unlike.peek().is_some() && !is_intact {
                 silent_pages += 1;
                 continue;
             }
@@ -193,11 +245,42 @@ impl<F: Clone> AtRest<F> {
         }
         self.report(damaged, report);
         if silent_pages > 0 {
-            let what =
-                format!("{silent_pages} pages of its sums are damaged or lost: not all of it was verified");
-            report.notes.push(Finding { what, at: self.path.clone() });
+            let what = format!("its checksums are damaged or zeroed, in {silent_pages} of their pages");
+            report.unverifiable.push(Finding { what, at: self.path.clone() });
         }
         Ok(())
+    }
+
+    /// Whether a block of a layer has data that is needed, but no intact page of checksums. Reads only data that has no such page.
+    async fn lacks_checksums<S: Storage<File = F>>(
+        &self,
+        storage: &S,
+        extents: &Extents,
+        is_needed: impl Fn(u64) -> bool,
+    ) -> Result<bool, StorageError> {
+        let mut sums =
+            self.sums.as_ref().map(|file| Checksums::new(storage, file, self.sums_at, self.summer));
+        let mut at = 0;
+        while let Some(from) = extents.next(at)
+            && let Some(data) = storage.next_data(&self.content, from).await?
+        {
+            let page = data / COVERED_BYTES;
+            at = (page + 1) * COVERED_BYTES;
+            if let Some(sums) = &mut sums
+                && sums.page(page).await.is_ok_and(|known| self.summer.may_accuse(page, &known))
+            {
+                continue;
+            }
+            let blocks = page * SUMS_PER_PAGE..(page + 1) * SUMS_PER_PAGE;
+            let found =
+                sums_within(storage, &self.content, self.summer, blocks.clone(), extents, &async |_| ())
+                    .await?;
+            // Zeros need no checksum.
+            if blocks.zip(found).any(|(block, sum)| sum != 0 && is_needed(block)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn report(&self, damaged: Range<u64>, report: &mut CheckReport) {
@@ -229,7 +312,7 @@ impl<F: Clone> AtRest<F> {
 
 #[cfg(test)]
 mod tests {
-    use csnap_proto::{Epoch, Features, VolumeId};
+    use csnap_proto::Features;
     use csnap_storage::sim::executor::run;
     use csnap_storage::sim::{SimDisk, SimNode, SimStorage};
 
@@ -240,7 +323,7 @@ mod tests {
     const LAYER: Layer = Layer { volume: VolumeId(7), epoch: Epoch(3) };
     const BLOCK: u64 = BLOCK_BYTES as u64;
 
-    /// Damage, and notes.
+    /// The damage, and the number of files that cannot be verified.
     async fn checked(storage: &SimStorage) -> Result<(Vec<String>, usize), StorageError> {
         let mut report = CheckReport::default();
         let layer = AtRest::open(storage, Content::Layer(LAYER)).await?.expect("it has sums");
@@ -253,7 +336,7 @@ mod tests {
                 &mut report,
             )
             .await?;
-        Ok((report.damage.into_iter().map(|finding| finding.what).collect(), report.notes.len()))
+        Ok((report.damage.into_iter().map(|finding| finding.what).collect(), report.unverifiable.len()))
     }
 
     async fn change(storage: &SimStorage, path: &str, offset: u64) -> Result<(), StorageError> {

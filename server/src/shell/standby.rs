@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use anyhow::Context;
 use csnap_proto::Term;
 use csnap_proto::message::local::ToAgent;
 use csnap_storage::{Storage, StorageError};
@@ -11,6 +12,7 @@ use tokio::sync::mpsc;
 
 use super::breath::Breath;
 use super::link::{Link, Order};
+use crate::instant::Listing;
 use crate::replay::StateReplay;
 use crate::term::ballast::BALLAST;
 use crate::term::{Follower, Pool, TakenOver, TermError, take_over};
@@ -46,6 +48,8 @@ pub(super) async fn stand_by<S: Storage>(
         let breath = breath.clone();
         Box::pin(async move { breath.take().await })
     }));
+    // Dropped once the journal has caught up with it, which is at the first look unless the pool is a broken copy.
+    let mut listing = Some(Listing::take(&pool.storage).await?);
     let mut ready = false;
     let mut failures = 0;
     let mut rest_min = FOLLOW_AT_LEAST_EVERY;
@@ -59,7 +63,12 @@ pub(super) async fn stand_by<S: Storage>(
         }
         let rest = (began.since(news_at) / QUIET_PER_REST).clamp(rest_min, FOLLOW_AT_LEAST_EVERY);
         match looked {
-            Ok(_) => failures = 0,
+            Ok(end) => {
+                failures = 0;
+                listing.take_if(|listing| {
+                    listing.check((end.term, end.position.0), follower.replay().state()).is_ok()
+                });
+            }
             Err(TermError::Corrupt(corrupt)) => return Err(corrupt.into()),
             Err(error) if failures == FAILURES_MAX => return Err(error.into()),
             Err(error) => {
@@ -78,6 +87,12 @@ pub(super) async fn stand_by<S: Storage>(
         };
         match order {
             Some(Order::Serve(term)) => {
+                if let Some(listing) = listing {
+                    let end = follower.advance().await?;
+                    listing.check((end.term, end.position.0), follower.replay().state()).context(
+                        "the pool's files are not of one instant; complete the copy, or see csnap salvage",
+                    )?;
+                }
                 return Ok(anoint(pool, term, follower).await?.map(|taken| (taken, orders)));
             }
             Some(Order::Drain) => {
