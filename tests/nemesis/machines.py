@@ -75,6 +75,12 @@ class Machine(Cluster):
             raise Failure(f"{self.name}: {script}: {result.stderr}")
         return result.stdout
 
+    def secret_file(self, text: str) -> str:
+        """Writes a new private file on this machine, and returns its path there."""
+        name = self.sh("mktemp /srv/secret.XXXXXX").strip()
+        self.path(name.lstrip("/")).write_text(text)
+        return name
+
     def install_package(self, name: str) -> None:
         self.sh(f"dpkg --install --no-triggers --force-unsafe-io /mnt/shared/{name}")
 

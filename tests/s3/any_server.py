@@ -76,6 +76,7 @@ def wrong_keys_and_missing_buckets_are_explained(host: Host, server: Server) -> 
             expect_error(other.try_repo(verb, "mistyped", server.endpoint, key), "access is denied")
         expect_error(other.try_repo(verb, "missing", server.endpoint, server.key), "the bucket does not exist")
     other.passphrase = other.dir / "passphrase"
+    other.passphrase.touch(mode=0o600)
     other.passphrase.write_text("not the right one")
     expect_error(other.try_repo("add", "mistyped", server.endpoint, server.key), "passphrase")
     expect(other.query("repo", "list") == [], "a failed command has added a repository")

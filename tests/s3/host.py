@@ -29,6 +29,7 @@ class Host(Cluster):
     def __init__(self, harness: Harness, binary: str) -> None:
         super().__init__(harness, binary)
         self.passphrase = harness.root / "passphrase"
+        self.passphrase.touch(mode=0o600)
         self.passphrase.write_text(secrets.token_hex(16))
         self.secrets = {self.passphrase.read_text()}
         self.hashes: dict[str, str] = {}

@@ -24,10 +24,11 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Makes a pool and a volume `demo`, and starts so many nodes.
+    /// Makes a pool and a volume `demo`, and starts so many nodes. Their servers use TLS.
     pub(crate) fn start(dir: &Path, count: usize, endpoints: &[SocketAddr]) -> Self {
         let mut nodes = Self { dir: dir.to_owned(), agents: Vec::new() };
         nodes.csnap(&["pool", "create", nodes.path("pool").to_str().expect("text")]);
+        nodes.csnap(&["cert", "ca", nodes.path("").to_str().expect("text")]);
         for number in 1..=count {
             nodes.configure(number, endpoints);
             nodes.agents.push(None);
@@ -60,7 +61,8 @@ impl Nodes {
             pool.display(),
             endpoints.iter().map(ToString::to_string).collect::<Vec<_>>(),
         );
-        std::fs::write(home.join("agent.toml"), text).expect("a configuration");
+        let tls = self.csnap(&["cert", "node", &format!("n{number}")]);
+        std::fs::write(home.join("agent.toml"), text + &tls).expect("a configuration");
     }
 
     pub(crate) fn start_agent(&mut self, number: usize) {

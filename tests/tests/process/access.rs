@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use bytes::BytesMut;
 use csnap_proto::message::operate::RefusalKind;
@@ -11,25 +11,22 @@ use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{Frame, FrameDecoder, InstanceId, RequestId, Secret, SessionId, Term, frame};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::clients::{must, path};
-use super::cluster::{Cluster, wait_until};
+use super::clients::{must, outcome, path};
+use super::cluster::{Cluster, binary, wait_until};
 use super::user::{NOBODY, User, assert_refused, set_mode};
 
 #[test]
-fn another_user_has_only_their_own_locks_and_keys() {
+fn another_user_can_do_nothing_at_lockds_port() {
     let cluster = Cluster::start(1);
-    let (nobody, lockd) = (User::beside(&cluster, NOBODY, NOBODY), cluster.lockd_address());
-    let server = cluster.server();
-    for allowed in ["lock --lockd @ run mine -- true", "kv --lockd @ put mine 1", "kv --lockd @ get mine"] {
-        nobody.csnap(&allowed.replace('@', &lockd)).expect(allowed);
+    let (lockd, server) = (cluster.lockd_address(), cluster.server());
+    // The second user has the daemons' group.
+    for user in [NOBODY, 0].map(|gid| User::beside(&cluster, NOBODY, gid)) {
+        for denied in
+            ["lock --lockd @ run mine -- true", "kv --lockd @ get mine", "lockd remove --lockd @ n1"]
+        {
+            assert_refused(user.csnap(&denied.replace('@', &lockd)), "may not");
+        }
     }
-    let reserved = format!("lock --lockd {lockd} run --no-wait csnap/x -- true");
-    for denied in
-        [&reserved, "kv --lockd @ put csnap/x 1", "lock --lockd @ break 1", "lockd remove --lockd @ n1"]
-    {
-        assert_refused(nobody.csnap(&denied.replace('@', &lockd)), "may not");
-    }
-    User::beside(&cluster, NOBODY, 0).csnap(&reserved).expect("lockd's group may do everything");
     assert_eq!(cluster.server(), server);
 }
 
@@ -52,7 +49,7 @@ fn another_user_cannot_join_as_a_node() {
         .spawn()
         .unwrap();
     let has_joined = || cluster.csnap(&["node", "list"]).contains("evil");
-    let is_refused = || std::fs::read_to_string(&log).unwrap().contains("join as a node");
+    let is_refused = || std::fs::read_to_string(&log).unwrap().contains("may not");
     wait_until("lockd has answered", || is_refused() || has_joined());
     let has_joined = has_joined();
     // With its server and its exporter.
@@ -62,15 +59,14 @@ fn another_user_cannot_join_as_a_node() {
 }
 
 #[test]
-fn nbd_over_loopback_is_open_to_all_until_users_are_named() {
+fn nbd_over_loopback_admits_only_the_users_that_are_named() {
     let mut cluster = Cluster::start(1);
     let [nobody, daemon] = [NOBODY, 1].map(|id| User::beside(&cluster, id, id));
     let size = |user: &User, cluster: &Cluster| {
         user.run("nbdinfo", &["--size", &format!("nbd://{}/demo", cluster.tcp())])
     };
-    let warnings = |cluster: &Cluster| cluster.up_log().matches("every local user can").count();
-    size(&nobody, &cluster).unwrap();
-    wait_until("up says so", || warnings(&cluster) == 1);
+    must("nbdinfo", &["--size", &format!("nbd://{}/demo", cluster.tcp())]);
+    assert!(size(&daemon, &cluster).is_err());
 
     cluster.down();
     cluster.configure(&[("nbd_unix =", "nbd_tcp_users = ['daemon']\nnbd_unix =")]);
@@ -79,7 +75,6 @@ fn nbd_over_loopback_is_open_to_all_until_users_are_named() {
     must("nbdinfo", &["--size", &format!("nbd://{}/demo", cluster.tcp())]);
     assert!(size(&nobody, &cluster).is_err());
     assert!(nobody.run("nbdinfo", &["--list", &format!("nbd://{}", cluster.tcp())]).is_err());
-    assert_eq!(warnings(&cluster), 0);
 
     cluster.down();
     cluster.set_nbd("none");
@@ -101,8 +96,27 @@ fn the_group_of_the_nbd_socket_gets_volumes_and_nothing_else() {
 }
 
 #[test]
-fn another_user_reads_no_file_of_the_pool() {
+fn another_users_directory_gets_no_commands() {
+    let cluster = Cluster::start(1);
+    let nobody = User::beside(&cluster, NOBODY, NOBODY);
+    let csnap = |sudo_uid: u32, arguments: &[&str]| {
+        let mut command = Command::new(binary());
+        command.current_dir(&nobody.home).env_remove("CSNAP_DIR").env("SUDO_UID", sudo_uid.to_string());
+        outcome(command.args(arguments))
+    };
+    nobody.run("ln", &["-s", path(&cluster.data()), "csnap-data"]).unwrap();
+    for arguments in [&["volume", "list"][..], &["up", "--nbd", "none"], &["cert", "node", "n1"]] {
+        assert_refused(csnap(0, arguments), "belongs to another user");
+    }
+    assert!(csnap(0, &["--dir", "csnap-data", "volume", "list"]).unwrap().contains("demo"));
+    assert!(csnap(NOBODY, &["volume", "list"]).unwrap().contains("demo"));
+}
+
+#[test]
+fn no_socket_or_directory_admits_a_group_or_other_users() {
     let cluster = Cluster::start_limited(1, "umask 000");
+    let open = ["(", "-type", "s", "-o", "-type", "d", ")", "-perm", "/077"];
+    assert_eq!(must("find", &[&[path(&cluster.data()), "-maxdepth", "2"], &open[..]].concat()), "");
     cluster.csnap(&["snapshot", "create", "demo@a"]);
     must("qemu-io", &["-f", "raw", "-c", "write 0 4k", &cluster.uri(1, "demo")]);
     let pool = cluster.data().join("pool");

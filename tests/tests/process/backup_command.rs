@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use super::clients::{must, path};
 use super::cluster::{Cluster, binary};
-use super::data::{content, noise, put};
+use super::data::{content, noise, put, wait_until_detached};
 use super::nbd::{Nbd, WRITE_ZEROES};
 use super::volumes::json;
 
@@ -133,4 +133,80 @@ fn a_backup_refuses_what_is_in_use_is_no_file_or_belongs_to_the_pool() {
     std::os::unix::fs::symlink("unmounted/image", &link).unwrap();
     assert!(refusal(path(&link)).contains("does not exist"));
     assert!(refusal(path(&cluster.data().join("n1/../pool/new.img"))).contains("belongs to the pool"));
+}
+
+#[test]
+fn a_backup_replaces_only_its_own_unchanged_image_without_consent() {
+    let cluster = Cluster::start(1);
+    cluster.csnap(&["volume", "create", "v", "--size", "1M"]);
+    cluster.csnap(&["snapshot", "create", "v@a"]);
+    let file = cluster.scratch().join("disk.img");
+    let backup = ["backup", "v@a", path(&file)];
+    for why in ["no record", "modified after"] {
+        std::fs::write(&file, noise(1, 1 << 20)).unwrap();
+        let refusal = cluster.refused(1, &backup);
+        assert!(refusal.contains(why) && refusal.contains("add --force"), "{refusal}");
+        assert_eq!(json(&cluster, &[&backup[..], &["--dry-run"]].concat())["losses"][0]["path"], path(&file));
+        assert!(std::fs::read(&file).unwrap() == noise(1, 1 << 20));
+        cluster.csnap(&[&backup[..], &["--force"]].concat());
+    }
+    must("chmod", &["400", path(&file)]);
+    cluster.csnap(&backup);
+
+    let device = must("losetup", &["--find", "--show", path(&file)]).trim().to_owned();
+    let refusal = cluster.run(&["backup", "v@a", &device]);
+    must("losetup", &["--detach", &device]);
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("add --force"));
+}
+
+#[test]
+fn a_backup_that_is_killed_at_any_step_leaves_a_whole_snapshot() {
+    let cluster = Cluster::start(1);
+    cluster.csnap(&["volume", "create", "v", "--size", "4M"]);
+    let snapshots = [1, 2].map(|seed| {
+        put(&cluster, "v", 0, &noise(seed, 4 << 20));
+        cluster.csnap(&["snapshot", "create", &format!("v@{seed}")]);
+        noise(seed, 4 << 20)
+    });
+    let (file, mut completed) = (cluster.scratch().join("v.img"), 0);
+    for (call, nth) in
+        [("write", 1), ("renameat", 1), ("renameat", 2), ("pwrite64", 2), ("renameat", 3), ("unlink", 1)]
+    {
+        cluster.csnap(&["backup", "v@1", path(&file)]);
+        let kill = format!("inject=/^{call}:signal=KILL:when={nth}");
+        let mut backup = Command::new("strace");
+        backup.args(["-f", "-o", "/dev/null", "-e", &kill]).arg(binary()).arg("--dir").arg(cluster.data());
+        assert!(!backup.args(["backup", "v@2", path(&file)]).output().unwrap().status.success(), "{kill}");
+        let restore = cluster.run(&["volume", "create", "restored", "--from", path(&file)]);
+        let said = String::from_utf8_lossy(&restore.stderr);
+        assert!(
+            restore.status.success() && snapshots.contains(&content(&cluster, "restored")),
+            "{kill}: {said}"
+        );
+        completed += usize::from(said.contains("completed the interrupted backup of v@2"));
+        cluster.csnap(&["volume", "delete", "restored", "--now"]);
+    }
+    assert_eq!(completed, 2);
+}
+
+#[test]
+fn an_image_that_csnap_wrote_is_raw_whatever_its_guest_put_into_it() {
+    let mut cluster = Cluster::start(1);
+    cluster.csnap(&["volume", "create", "v", "--size", "4M"]);
+    must("qemu-img", &["create", "-qf", "qcow2", &cluster.uri(1, "v"), "1M"]);
+    wait_until_detached(&cluster, "v");
+    cluster.csnap(&["snapshot", "create", "v@a"]);
+    let [backup, restored, repo, salvaged] =
+        ["backup", "restored", "repo", "salvaged"].map(|name| cluster.scratch().join(name));
+    cluster.csnap(&["backup", "v@a", path(&backup)]);
+    cluster.csnap(&["repo", "init", "r", path(&repo), "--no-encryption"]);
+    cluster.csnap(&["backup", "v@a", "--repo", "r"]);
+    cluster.csnap(&["restore", "v", "--repo", "r", "--to-file", path(&restored)]);
+    cluster.down();
+    cluster.csnap(&["salvage", "--pool", path(&cluster.data().join("pool")), "--to", path(&salvaged)]);
+    cluster.up();
+    for (name, image) in [("a", backup), ("b", restored), ("c", salvaged.join("v@a.raw"))] {
+        cluster.csnap(&["volume", "create", name, "--from", path(&image)]);
+        assert!(content(&cluster, name) == content(&cluster, "v@a"), "{}", image.display());
+    }
 }

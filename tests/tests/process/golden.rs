@@ -135,7 +135,9 @@ fn a_golden_catalogue_is_read() {
     let (cluster, dir) = opened("pool-3");
     let (pool, to) = (cluster.data().join("pool"), dir.join("salvaged"));
     std::fs::rename(pool.join("term"), dir.join("term")).unwrap();
-    let said = cluster.csnap(&["salvage", "--pool", path(&pool), "--to", path(&to)]);
+    let output = cluster.run(&["salvage", "--pool", path(&pool), "--to", path(&to)]);
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(said.contains(": lost") && output.status.code() == Some(1), "{said}");
     for (name, expected) in images(&dir).into_iter().filter(|(name, _)| !name.starts_with("plain@")) {
         assert!(said.contains(&format!("/{name}.raw: exact")), "{said}");
         assert!(std::fs::read(to.join(name + ".raw")).unwrap() == expected);

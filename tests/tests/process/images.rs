@@ -1,11 +1,12 @@
 //! `volume create --from` and `--origin` with images as people have them: the volume is right, or there is none.
 
+use std::io::Read;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use super::clients::{must, outcome, path};
-use super::cluster::{Cluster, binary};
-use super::data::{content, noise};
+use super::cluster::{Cluster, binary, wait_until};
+use super::data::{content, noise, put, wait_until_detached};
 
 /// File name, the format that csnap must report, and the arguments of `qemu-img convert`.
 const CONTAINERS: [(&str, &str, &str); 11] = [
@@ -272,4 +273,88 @@ fn a_sound_image_with_a_signature_or_from_a_crash_is_imported_and_advice_gives_t
         &refusal.rsplit_once(", run ").unwrap().1.trim().replace("csnap volume create NAME", "create"),
         "raw",
     );
+}
+
+#[test]
+fn a_vhd_keeps_the_end_that_its_geometry_lacks() {
+    let bench = Bench::with_containers();
+    let mut image = std::fs::read(bench.file("dynamic.vhd")).unwrap();
+    change_vhd_footer(&mut image, |footer| {
+        footer[28..32].copy_from_slice(b"vpc ");
+        footer[56..60].copy_from_slice(&[0, 120, 4, 17]);
+    });
+    std::fs::write(bench.file("short.vhd"), image).unwrap();
+    bench.imports("create --from short.vhd", " as vhd");
+}
+
+/// Changes both copies, and their checksums.
+fn change_vhd_footer(image: &mut [u8], change: impl Fn(&mut [u8])) {
+    for at in [0, image.len() - 512] {
+        let footer = &mut image[at..][..512];
+        change(footer);
+        footer[64..68].fill(0);
+        let sum: u32 = footer.iter().map(|byte| u32::from(*byte)).sum();
+        footer[64..68].copy_from_slice(&(!sum).to_be_bytes());
+    }
+}
+
+#[test]
+fn an_image_that_cannot_be_imported_is_refused_with_its_cause() {
+    let bench = Bench::with_containers();
+    let refuses = |file: &str, says: &str, change: &dyn Fn(&mut Vec<u8>)| {
+        let mut image = std::fs::read(bench.file(file)).unwrap();
+        change(&mut image);
+        std::fs::write(bench.file("changed"), image).unwrap();
+        bench.refuses("create --from changed", says);
+    };
+    refuses("dynamic.vhd", "VBoxManage", &|image| change_vhd_footer(image, |footer| footer[63] = 4));
+    refuses("disk.vdi", "differencing", &|image| image[76] = 4);
+    // qemu-img puts the items 64 KiB behind their table: the file's parameters first, and the sector size at byte 32.
+    let items = |image: &[u8]| {
+        image.chunks(1 << 20).position(|part| part.starts_with(b"metadata")).unwrap() << 20 | 64 << 10
+    };
+    refuses("disk.vhdx", "differencing", &|image| {
+        let at = items(image);
+        image[at + 4] |= 2;
+    });
+    refuses("disk.vhdx", "sectors of 4096 bytes", &|image| {
+        let at = items(image);
+        image[at + 32..][..4].copy_from_slice(&4096u32.to_le_bytes());
+    });
+    for (magic, says) in
+        [(&b"shdw\0\0\0\x01"[..], "ASIF"), (b"EVF\t\r\n\xff\0", "E01"), (b"\x3a\xff\x26\xed", "Android")]
+    {
+        refuses("disk.raw", says, &|image| image[..magic.len()].copy_from_slice(magic));
+    }
+}
+
+#[test]
+fn qemu_and_csnap_keep_each_other_off_an_image() {
+    let bench = Bench::new();
+    let open = |options: &[&str]| {
+        let mut qemu = Command::new("qemu-io");
+        qemu.args(["-f", "raw"]).args(options).arg(bench.file("disk.raw"));
+        let mut qemu = qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        // It prompts once the image is open.
+        qemu.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        qemu
+    };
+    let mut writer = open(&[]);
+    for line in ["create --from disk.raw", "create --from - <disk.raw", "create --origin disk.raw"] {
+        bench.refuses(line, "open for writing");
+    }
+    writer.wait().unwrap();
+    let mut reader = open(&["-r"]);
+    bench.imports("create --from disk.raw", " as raw");
+    reader.wait().unwrap();
+
+    let can_write = || bench.sh("qemu-io -f raw -c flush disk.raw").is_ok();
+    bench.sh("create --origin disk.raw").unwrap();
+    bench.cluster.csnap(&["snapshot", "create", "v@a"]);
+    put(&bench.cluster, "v", 0, &[1; 4096]);
+    wait_until_detached(&bench.cluster, "v");
+    wait_until("the server holds the origin", || !can_write());
+    bench.cluster.csnap(&["snapshot", "delete", "v@a"]);
+    bench.cluster.csnap(&["volume", "delete", "v"]);
+    wait_until("the server has let it go", can_write);
 }

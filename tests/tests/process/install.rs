@@ -10,6 +10,7 @@ use super::clients::outcome;
 use super::cluster::{binary, is_alive, signal, wait_until};
 use super::namespaces::Network;
 use super::scripts::words;
+use super::user::{set_mode, write_secret};
 use super::writer::Writer;
 
 const HOSTS: [(&str, u32); 4] = [("n1", 1), ("n2", 2), ("n3", 3), ("n4", 4)];
@@ -50,6 +51,15 @@ impl Hosts {
 
     pub(crate) fn must(&self, host: &str, line: &str) -> String {
         self.csnap(host, line).expect(line)
+    }
+
+    /// Runs `cluster join` with the token on standard input.
+    pub(crate) fn join(&self, host: &str, token: &str) -> Result<String, String> {
+        let file = self.dir.path().join("token");
+        write_secret(&file, token);
+        let mut command = self.network.command(host, &binary());
+        command.current_dir(self.dir.path()).stdin(std::fs::File::open(file).expect("just written"));
+        outcome(command.args(["cluster", "join", "--root", host]))
     }
 
     pub(crate) fn boot(&self, host: &str) {
@@ -209,10 +219,54 @@ fn a_damaged_bundle_changes_nothing() {
         .map(|(old, new)| text.replace(old, new));
     for damaged in cuts.chain(changes) {
         assert_ne!(damaged, text);
-        std::fs::write(dir.path().join("damaged"), damaged).unwrap();
+        write_secret(&dir.path().join("damaged"), &damaged);
         let error = csnap("cluster install damaged --root root").unwrap_err();
         assert!(error.contains("incomplete") && !dir.path().join("root").exists(), "{error}");
     }
+}
+
+#[test]
+fn a_secret_is_taken_neither_from_an_argument_nor_from_a_file_that_others_can_read() {
+    let hosts = Hosts::new("secret");
+    hosts.must("n1", "cluster init --pool pool --out ca n1=10.77.0.1");
+    let refuses = |line: &str, file: &PathBuf| {
+        set_mode(file, 0o644);
+        let error = hosts.csnap("n1", line).unwrap_err();
+        assert!(error.contains("holds a secret") && error.contains("chmod o="), "{line}: {error}");
+        set_mode(file, 0o600);
+    };
+    refuses("cluster install ca/n1.bundle --root n1", &hosts.root("ca/n1.bundle"));
+    hosts.install("n1");
+
+    let (token, file) = (hosts.must("n1", "cluster token n2=10.77.0.2"), hosts.root("secret"));
+    let error = hosts.csnap("n2", &format!("cluster join {} --root n2", token.trim())).unwrap_err();
+    assert!(error.contains("must not be an argument") && !error.contains(token.trim()), "{error}");
+    write_secret(&file, &token);
+    for line in [
+        "cluster join secret --root n2",
+        "repo init r repo --passphrase-file secret",
+        "web --token-file secret",
+    ] {
+        refuses(line, &file);
+    }
+    refuses("web --tls-cert ca/node-n1.pem --tls-key ca/node-n1.key", &hosts.root("ca/node-n1.key"));
+    hosts.must("n2", "cluster join secret --root n2");
+    hosts.must("n1", "repo init r repo --passphrase-file secret");
+    refuses("repo verify r", &hosts.root("n1/etc/csnap/repos/r.toml"));
+
+    let agent = hosts.root("n1/etc/csnap/agent.toml");
+    assert_eq!(agent.metadata().unwrap().permissions().mode() & 0o077, 0);
+    let text = std::fs::read_to_string(&agent).unwrap() + "[fence.n2]\nagent = '/bin/true'\n";
+    std::fs::write(&agent, format!("{text}password = 'hunter2'\n")).unwrap();
+    hosts.must("n1", "config check n1/etc/csnap/agent.toml");
+    refuses("config check n1/etc/csnap/agent.toml", &agent);
+    refuses("agent --config n1/etc/csnap/agent.toml", &agent);
+    std::fs::write(&agent, format!("{text}password_script = '/bin/true'\n")).unwrap();
+    set_mode(&agent, 0o644);
+    hosts.must("n1", "config check n1/etc/csnap/agent.toml");
+    std::fs::write(&agent, format!("{text}priority = 0\n")).unwrap();
+    let error = hosts.csnap("n1", "config check n1/etc/csnap/agent.toml").unwrap_err();
+    assert!(error.contains("`priority` in [fence.n2] does not belong"), "{error}");
 }
 
 #[test]
@@ -230,7 +284,7 @@ fn one_host_grows_to_three_lockds_by_tokens_without_systemd() {
     );
     for (host, number) in &HOSTS[1..] {
         let token = hosts.csnap("n1", &format!("cluster token {host}=10.77.0.{number}")).unwrap();
-        hosts.csnap(host, &format!("cluster join {} --root {host}", token.trim())).unwrap();
+        hosts.join(host, &token).unwrap();
     }
     hosts.csnap("n3", "cluster replace n2 --with n4").unwrap();
     hosts.csnap("n3", "cluster remove n2").unwrap();

@@ -234,3 +234,38 @@ fn the_monthly_scrub_finds_damage_in_the_snapshot_of_a_default_volume() {
         std::fs::write(&progress, "due_at = 0").is_ok() && is_damaged_after_scrubber()
     });
 }
+
+#[test]
+fn lost_checksums_are_noticed_by_the_check_the_scrub_and_health() {
+    let mut cluster = Cluster::start(1);
+    cluster.csnap(&[
+        "volume",
+        "create",
+        "v",
+        "--layout",
+        "thin",
+        "--from",
+        path(&filled(&cluster, "image", 5)),
+    ]);
+    cluster.csnap(&["snapshot", "create", "v@a"]);
+    let pool = cluster.data().join("pool");
+    let sums = pool.join("head").join(id_of(&cluster, "v")).with_extension("sums");
+    wait_until("the head has checksums", || sums.exists());
+    let intact = std::fs::read(&sums).unwrap();
+    let flipped = [&intact[..100], &[!intact[100]], &intact[101..]].concat();
+    for damaged in [Some(vec![0; intact.len()]), Some(flipped), Some(intact[..4096].to_vec()), None] {
+        damaged.map_or_else(|| std::fs::remove_file(&sums), |bytes| std::fs::write(&sums, bytes)).unwrap();
+        wait_until("the scrub fails", || {
+            let scrub = cluster.run(&["scrub"]);
+            !scrub.status.success() && String::from_utf8_lossy(&scrub.stdout).contains("checksum file")
+        });
+        assert!(String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("v@a is damaged"));
+        cluster.down();
+        assert!(
+            cluster.refused(1, &["check", "--data", "--pool", path(&pool)]).contains("lost the checksums")
+        );
+        std::fs::write(&sums, &intact).unwrap();
+        cluster.up();
+        cluster.csnap(&["scrub"]);
+    }
+}

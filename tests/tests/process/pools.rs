@@ -7,6 +7,7 @@ use super::cluster::wait_until;
 use super::disk::Disk;
 use super::install::Hosts;
 use super::namespaces::Cut;
+use super::user::write_secret;
 use super::writer::Writer;
 
 fn json_of(hosts: &Hosts, line: &str) -> Value {
@@ -142,7 +143,7 @@ fn a_token_takes_no_volume_from_a_member_that_came_back_and_was_cut_off() {
     wait_until("v is attached", || json_of(&hosts, "volume show v")["attached"][0].is_object());
     hosts.network.cut("n2", Cut::Both);
     wait_until("the join names the volume", || {
-        let refusal = hosts.csnap("n3", &format!("cluster join {} --root n3", token.trim())).unwrap_err();
+        let refusal = hosts.join("n3", &token).unwrap_err();
         refusal.contains("still holds v")
     });
     hosts.network.heal("n2", Cut::Both);
@@ -166,7 +167,7 @@ fn the_second_of_two_hosts_recovers_without_the_authority_and_the_first_joins_ag
     qemu_io(&hosts, "n2", "default", "v", "write -P 8 0 1M");
 
     let token = hosts.csnap("n2", "cluster token n1=10.77.0.1").unwrap();
-    let joined = hosts.csnap("n1", &format!("cluster join {} --root n1", token.trim())).unwrap();
+    let joined = hosts.join("n1", &token).unwrap();
     assert!(joined.contains("with a replica"), "{joined}");
     qemu_io(&hosts, "n1", "default", "v", "read -P 8 0 1M");
 }
@@ -176,7 +177,7 @@ fn a_first_pool_that_lost_its_only_replica_begins_again_and_the_former_replica_i
     let hosts = Hosts::new("again");
     let join = |through: &str, name: &str| {
         let token = hosts.csnap(through, &format!("cluster token {name}=10.77.0.{}", &name[1..])).unwrap();
-        hosts.csnap(name, &format!("cluster join {} --root {name}", token.trim()))
+        hosts.join(name, &token)
     };
     hosts.csnap("n1", "cluster init --replicated /replica --out ca n1=10.77.0.1").unwrap();
     hosts.install("n1");
@@ -213,7 +214,7 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     csnap("cluster init --pool pool --out ca n1=10.77.0.1");
     hosts.install("n1");
     csnap("pool add hdd --pool hdd");
-    std::fs::write(hosts.root("passphrase"), "secret").unwrap();
+    write_secret(&hosts.root("passphrase"), "secret");
     csnap("repo init r repo --passphrase-file passphrase");
     csnap("repo set r --keep-deleted 1s");
     for volume in ["busy", "retired", "daily", "deleted"] {
@@ -286,7 +287,7 @@ fn a_disk_without_room_for_the_data_gets_no_replica() {
     std::fs::create_dir(hosts.root("n2")).unwrap();
     let _disk = Disk::mount(&hosts.root("n2.img"), 1150 << 20, &hosts.root("n2").join("replica"));
     let token = hosts.csnap("n1", "cluster token n2=10.77.0.2").unwrap();
-    let joined = hosts.csnap("n2", &format!("cluster join {} --root n2", token.trim())).unwrap();
+    let joined = hosts.join("n2", &token).unwrap();
     assert!(!joined.contains("with a replica"), "{joined}");
     let refused = hosts.csnap("n1", "cluster set-replicas 3").unwrap_err();
     assert!(refused.contains("a new replica needs"), "{refused}");

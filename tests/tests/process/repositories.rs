@@ -13,6 +13,7 @@ use super::cluster::{Cluster, number, signal, wait_until};
 use super::nbd::Nbd;
 use super::replicated::{MIB, csnap, health};
 use super::scripts::words;
+use super::user::{set_mode, write_secret};
 
 fn json(cluster: &Cluster, line: &str) -> Value {
     serde_json::from_str(&csnap(cluster, &format!("--json {line}"))).expect("JSON")
@@ -65,7 +66,7 @@ fn run_all(cluster: &Cluster, lines: &[&str]) {
 /// Creates the repository `r`. Returns its parent directory, and the arguments that add it elsewhere.
 fn init(cluster: &Cluster) -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().expect("a directory");
-    std::fs::write(dir.path().join("passphrase"), "correct horse\n").expect("a file");
+    write_secret(&dir.path().join("passphrase"), "correct horse\n");
     let access = format!("r {0}/repo --passphrase-file {0}/passphrase", dir.path().display());
     csnap(cluster, &format!("repo init {access}"));
     (dir, access)
@@ -244,6 +245,7 @@ fn the_repositories_of_format_1_are_read_without_a_cluster() {
     let (dir, archive) =
         (host.scratch().display(), concat!(env!("CARGO_MANIFEST_DIR"), "/golden/repository-1.tar.xz"));
     assert!(Command::new("tar").args(["-xf", archive, "-C"]).arg(host.scratch()).status().unwrap().success());
+    set_mode(&host.scratch().join("passphrase"), 0o600);
     csnap(&host, &format!("repo add plain {dir}/plain --no-encryption"));
     csnap(&host, &format!("repo add encrypted {dir}/encrypted --passphrase-file {dir}/passphrase"));
     let same = |one: &str, other: &str| {

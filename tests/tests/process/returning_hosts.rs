@@ -91,7 +91,7 @@ fn a_removed_host_is_fenced_before_it_joins_again_and_its_former_guest_gets_no_c
 
     hosts.network.heal("n2", Cut::Both);
     let token = hosts.must("n1", "cluster token n2=10.77.0.2");
-    hosts.must("n2", &format!("cluster join {} --root n2", token.trim()));
+    hosts.join("n2", &token).unwrap();
     wait_until("n2 exports it again", || Nbd::try_open(&socket, "none").is_ok());
     assert!(Nbd::open(&socket, "v+reconnect").ok().is_none_or(|mut guest| guest.read(0, 4096).is_err()));
     qemu_io(&hosts, "n2", "nfs", "v", "read -P 2 0 4k");
@@ -133,9 +133,35 @@ fn the_only_replica_of_a_pool_is_neither_offered_for_emptying_nor_replaced_by_an
     std::fs::remove_dir_all(hosts.root("n2")).unwrap();
     [dir, hosts.root("n2").join("replica")].iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
     let token = hosts.must("n1", "cluster token n2=10.77.0.2");
-    let join = format!("cluster join {} --root n2", token.trim());
-    let refused = hosts.csnap("n2", &join).unwrap_err();
+    let refused = hosts.join("n2", &token).unwrap_err();
     assert!(refused.contains("lacks the only replica of the pool ssd"), "{refused}");
+    let refused = hosts.csnap("n1", "--json pool remove ssd").unwrap_err();
+    assert!(refused.contains("needs_consent") && refused.contains(r#""kind":"pool""#), "{refused}");
+    assert!(hosts.must("n1", "pool remove ssd --dry-run").contains("would give up the pool ssd"));
     hosts.must("n1", "pool remove ssd --force");
-    hosts.must("n2", &join);
+    hosts.join("n2", &token).unwrap();
+}
+
+#[test]
+fn a_host_that_joins_after_a_recovery_keeps_the_writes_that_only_it_has() {
+    let hosts = two_hosts("aside");
+    hosts.must("n1", "volume create v --size 1M");
+    hosts.must("n1", "store scrub");
+    hosts.stop(&["n2"]);
+    qemu_io(&hosts, "n1", "default", "v", "write -P 90 0 64k");
+    hosts.stop(&["n1"]);
+
+    hosts.boot("n2");
+    wait_until("n2 can recover", || {
+        hosts.csnap("n2", "cluster recover --dry-run").is_ok_and(|losses| {
+            losses.contains("would give up the replica on n1") && losses.contains("would stop every guest")
+        })
+    });
+    assert!(hosts.csnap("n2", "--json cluster recover").unwrap_err().contains("needs_consent"));
+    hosts.must("n2", "cluster recover --yes");
+    hosts.join("n1", &hosts.must("n2", "cluster token n1=10.77.0.1")).unwrap();
+    qemu_io(&hosts, "n1", "default", "v", "read -P 0 0 64k");
+
+    hosts.must("n1", "salvage --pool n1/replica/lost+found/replica-1 --to rescued");
+    assert_eq!(std::fs::read(hosts.root("rescued/v.raw")).unwrap()[..64 << 10], [90; 64 << 10]);
 }

@@ -148,7 +148,10 @@ impl History {
         let (pool, to) = (dir.path().join("pool"), dir.path().join("out"));
         must("cp", &["-a", "--sparse=always", path(&self.cluster.data().join("pool")), path(&pool)]);
         must("sh", &["-ec", &format!("cd \"$0\"; {damage}"), path(&pool)]);
-        let rows = json(&self.cluster, &["salvage", "--pool", path(&pool), "--to", path(&to)]);
+        let output = self.cluster.run(&["--json", "salvage", "--pool", path(&pool), "--to", path(&to)]);
+        let rows: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let is_exact = rows.as_array().expect("a list").iter().all(|row| row["result"] == "exact");
+        assert_eq!(output.status.success(), is_exact, "{rows}");
         let check = |row: &Value| {
             let [name, result] =
                 ["name", "result"].map(|key| row[key].as_str().expect("a string").to_owned());

@@ -52,3 +52,9 @@ pub(crate) fn assert_refused(result: Result<String, String>, why: &str) {
     let error = result.expect_err("it must be refused");
     assert!(error.contains(why), "{error}");
 }
+
+/// Writes a file that only its owner can read.
+pub(crate) fn write_secret(path: &Path, text: &str) {
+    std::fs::write(path, text).expect("a file of this test");
+    set_mode(path, 0o600);
+}

@@ -116,6 +116,7 @@ fn a_repository_of_an_older_release_takes_backups_and_is_pruned() {
     assert!(
         Command::new("tar").args(["-xf", archive, "-C"]).arg(cluster.scratch()).status().unwrap().success()
     );
+    crate::user::set_mode(&cluster.scratch().join("passphrase"), 0o600);
     csnap(
         &cluster,
         &format!("repo add r {0}/encrypted --passphrase-file {0}/passphrase", cluster.scratch().display()),
@@ -139,6 +140,7 @@ fn a_stored_roster_inventory_and_policy_are_read() {
         concat!(env!("CARGO_MANIFEST_DIR"), "/golden/repository-1-roster.tar.xz"),
     );
     assert!(Command::new("tar").args(["-xf", archive, "-C"]).arg(host.scratch()).status().unwrap().success());
+    crate::user::set_mode(&host.scratch().join("passphrase"), 0o600);
     csnap(
         &host,
         &format!("repo add r {0}/encrypted --passphrase-file {0}/passphrase", host.scratch().display()),
