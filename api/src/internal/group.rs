@@ -204,7 +204,9 @@ pub async fn show(lockds: &Lockds, address: &Address) -> anyhow::Result<GroupVie
 async fn ask_to_show(lockds: &Lockds, address: &Address) -> Result<GroupView, Unreached> {
     match ask(lockds, address, ToLockd::Group(GroupRequest::Show), SHOW_WITHIN).await? {
         FromLockd::Group(GroupReply::Group(view)) => Ok(view),
-        FromLockd::Refused { reason } => Err(Unreached::Refused(reason)),
+        FromLockd::Refused { reason } | FromLockd::Group(GroupReply::Refused { reason }) => {
+            Err(Unreached::Refused(reason))
+        }
         _ => Err(Unreached::Away("unexpected reply".to_owned())),
     }
 }

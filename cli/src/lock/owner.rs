@@ -153,6 +153,6 @@ mod tests {
         refused("in use");
         drop(held);
         std::fs::set_permissions(&path, Permissions::from_mode(0o644)).expect("ours");
-        refused("chmod 600");
+        refused("chmod o=");
     }
 }

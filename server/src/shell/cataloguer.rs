@@ -56,6 +56,8 @@ pub(super) struct Cataloguer<S: Storage> {
     has_touched: Cell<bool>,
     /// For each adopted origin, by its path and inode, a task that keeps it open. The task ends when the sender is dropped.
     held_origins: RefCell<BTreeMap<(String, u64), oneshot::Sender<()>>>,
+    /// The count of changes at the last look at the origins. They do not wait for the next catalogue, which a busy disk delays.
+    origins_seen: Cell<Option<u64>>,
 }
 
 impl<S: Storage> Cataloguer<S> {
@@ -78,12 +80,17 @@ impl<S: Storage> Cataloguer<S> {
             written,
             has_touched,
             held_origins: RefCell::default(),
+            origins_seen: Cell::new(None),
         }
     }
 
     /// Call it after every turn.
     pub(super) fn notice_changes(&self) {
-        if self.core.borrow().catalogue_changes().all > self.begun.get() {
+        let changes = self.core.borrow().catalogue_changes().all;
+        if self.origins_seen.replace(Some(changes)) != Some(changes) {
+            self.hold_origins();
+        }
+        if changes > self.begun.get() {
             self.changed.notify_one();
         }
     }
@@ -158,7 +165,6 @@ impl<S: Storage> Cataloguer<S> {
         let mut catalogue = self.gather().await;
         self.settle().await;
         catalogue.journal = (self.term, self.journal.position().0);
-        self.hold_origins(&catalogue);
         self.keep_adoptions(&catalogue).await?;
         let directory = sidefile::directory(&self.storage, CATALOGUE).await?;
         self.publish(&version.name(), catalogue.encode()).await?;
@@ -261,15 +267,15 @@ impl<S: Storage> Cataloguer<S> {
     }
 
     /// Keeps the adopted origins open, because an open origin has the locks that keep QEMU from writing to it behind its snapshots.
-    fn hold_origins(&self, catalogue: &Catalogue) {
+    fn hold_origins(&self) {
         let mut before = self.held_origins.take();
-        for volume in &catalogue.volumes {
+        for volume in self.core.borrow().state().volumes() {
             let Origin::Adopted { path, inode, .. } = &volume.origin else { continue };
             let key = (path.clone(), *inode);
             let held = before.remove(&key).filter(|task| !task.is_closed()).unwrap_or_else(|| {
                 let ((held, released), storage, path) =
                     (oneshot::channel(), self.storage.clone(), path.clone());
-                // An origin whose storage hangs must not delay the catalogue.
+                // An origin whose storage hangs must not delay the server.
                 tokio::task::spawn_local(async move {
                     if let Ok(_origin) = storage.open_origin(&path).await {
                         let _ = released.await;

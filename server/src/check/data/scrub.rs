@@ -98,5 +98,5 @@ async fn examine<S: Storage>(
         }
         Err(error) => return Err(error),
     }
-    Ok(report.damage)
+    Ok([report.damage, report.unverifiable].concat())
 }

@@ -125,7 +125,7 @@ fn what_lockd_or_a_file_would_not_have_is_one_line() {
     lockd.refused(2, &["lock", "show", &long]);
     std::fs::set_permissions(&owner, std::fs::Permissions::from_mode(0o644)).expect("ours");
     let line = lockd.refused(1, &["lock", "release", "n", "--owner", &owner]);
-    assert!(line.contains("chmod 600"), "{line}");
+    assert!(line.contains("chmod o="), "{line}");
     std::fs::write(&owner, "nonsense").expect("ours");
     std::fs::set_permissions(&owner, std::fs::Permissions::from_mode(0o600)).expect("ours");
     lockd.refused(1, &["lock", "acquire", "n", "--owner", &owner]);
