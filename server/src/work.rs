@@ -110,6 +110,12 @@ impl<S: Storage> Workbench<S> {
         Self { files: self.files.breaking(broken), broken, ..self }
     }
 
+    /// The heads and arenas that are kept open.
+    #[cfg(feature = "shell")]
+    pub(crate) fn files(&self) -> &Files<S> {
+        &self.files
+    }
+
     /// The journal.
     pub fn journal(&self) -> &Journal<S> {
         &self.journal

@@ -12,6 +12,7 @@ use tokio::time::{Duration, sleep, timeout};
 use super::breath::Breath;
 use super::now;
 use crate::catalogue::{self, Catalogue, IN_FLUX, IndexPage, Version, VolumeEntry};
+use crate::copy::Files;
 use crate::core::ServerCore;
 use crate::origin;
 use crate::sidefile::{self, Draft};
@@ -19,6 +20,7 @@ use crate::state::{Origin, State, Wanted};
 use crate::sums::remove;
 use crate::term::Journal;
 use crate::term::names::CATALOGUE;
+use crate::work::Workbench;
 
 /// A new term writes its first catalogue after this long, when its clients are back.
 const FIRST_AFTER: Duration = Duration::from_secs(1);
@@ -39,6 +41,7 @@ const LAST_WITHIN: Duration = Duration::from_millis(500);
 pub(super) struct Cataloguer<S: Storage> {
     storage: S,
     journal: Journal<S>,
+    files: Files<S>,
     core: Rc<RefCell<ServerCore>>,
     term: Term,
     /// The pool's path on this node.
@@ -54,20 +57,21 @@ pub(super) struct Cataloguer<S: Storage> {
     written: Cell<u64>,
     /// This term has left its mark in every adoption file.
     has_touched: Cell<bool>,
-    /// For each adopted origin, by its path and inode, a task that keeps it open. The task ends when the sender is dropped.
-    held_origins: RefCell<BTreeMap<(String, u64), oneshot::Sender<()>>>,
+    /// For each adopted origin, by its volume, path and inode, a task that keeps it open. The task ends when the sender is dropped.
+    held_origins: RefCell<BTreeMap<(VolumeId, String, u64), oneshot::Sender<()>>>,
     /// The count of changes at the last look at the origins. They do not wait for the next catalogue, which a busy disk delays.
     origins_seen: Cell<Option<u64>>,
 }
 
 impl<S: Storage> Cataloguer<S> {
-    pub(super) fn new(storage: S, journal: Journal<S>, core: Rc<RefCell<ServerCore>>, pool: String) -> Self {
+    pub(super) fn new(storage: S, bench: &Workbench<S>, core: Rc<RefCell<ServerCore>>, pool: String) -> Self {
         let term = core.borrow().term();
         let [covered, marked, begun, written] = Default::default();
         let (changed, is_ending, has_touched) = Default::default();
         Self {
             storage,
-            journal,
+            journal: bench.journal().clone(),
+            files: bench.files().clone(),
             core,
             term,
             pool,
@@ -271,7 +275,7 @@ impl<S: Storage> Cataloguer<S> {
         let mut before = self.held_origins.take();
         for volume in self.core.borrow().state().volumes() {
             let Origin::Adopted { path, inode, .. } = &volume.origin else { continue };
-            let key = (path.clone(), *inode);
+            let key = (volume.id, path.clone(), *inode);
             let held = before.remove(&key).filter(|task| !task.is_closed()).unwrap_or_else(|| {
                 let ((held, released), storage, path) =
                     (oneshot::channel(), self.storage.clone(), path.clone());
@@ -285,6 +289,8 @@ impl<S: Storage> Cataloguer<S> {
             });
             self.held_origins.borrow_mut().insert(key, held);
         }
+        // The file that copy-outs read has the same locks.
+        before.into_keys().for_each(|(volume, ..)| self.files.close_head(volume));
     }
 
     /// Gives volumes that an older release adopted their adoption file, and removes those of deleted volumes.

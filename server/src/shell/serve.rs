@@ -188,7 +188,7 @@ impl<S: Storage> Server<S> {
         Self {
             cataloguer: Rc::new(Cataloguer::new(
                 pool.storage.clone(),
-                bench.journal().clone(),
+                &bench,
                 core.clone(),
                 site.path.clone(),
             )),

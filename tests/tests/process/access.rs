@@ -89,8 +89,7 @@ fn the_group_of_the_nbd_socket_gets_volumes_and_nothing_else() {
     let [qemu, nobody] = [4242, NOBODY].map(|gid| User::beside(&cluster, NOBODY, gid));
     let uri = cluster.uri(1, "demo");
     qemu.run("qemu-io", &["-f", "raw", "-c", "write 0 4k", &uri]).unwrap();
-    let status = nobody.csnap(&format!("--dir {} status", path(&cluster.data()))).unwrap();
-    assert!(status.starts_with("unknown: ") && status.contains("Permission denied"), "{status}");
+    assert_refused(nobody.csnap(&format!("--dir {} status", path(&cluster.data()))), "ermission");
     assert_refused(nobody.run("nbdinfo", &[&uri]), "Permission denied");
     assert_refused(qemu.csnap(&format!("--dir {} volume list", path(&cluster.data()))), "ermission");
 }

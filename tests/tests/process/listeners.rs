@@ -119,7 +119,8 @@ fn another_users_cluster_is_trusted_by_its_directory_its_group_or_by_name() {
     }
 
     let [member, stranger] = [NOBODY, 1].map(|gid| User::beside(&scratch, 1, gid));
-    member.csnap(&put).unwrap();
+    // The command trusts the port, but lockd admits no other user.
+    assert_refused(member.csnap(&put), "may not");
     assert_refused(stranger.csnap(&put), UNTRUSTED);
-    stranger.csnap(&format!("--dir {} {put}", path(&theirs))).unwrap();
+    assert_refused(stranger.csnap(&format!("--dir {} {put}", path(&theirs))), "may not");
 }
