@@ -122,7 +122,7 @@ pub use self::repo::{
     RestoreOptions, Restored, RunningBackup, StoredBackup, StoredSnapshot,
 };
 pub use self::resize::{NewSize, Resized};
-pub use self::rollback::RolledBack;
+pub use self::rollback::{RollbackOptions, RolledBack};
 pub use self::schedule::{
     BackupPlan, Rule, Schedule, ScheduleChange, ScheduleChanged, ScheduleOptions, Scope, TimeOfDay, Zone,
 };

@@ -141,6 +141,15 @@ impl Cluster {
         self.done(OperatorRequest::Fence { whom: Fenced::Node(node.clone()) }).await
     }
 
+    /// As [`Self::confirm_node_fenced`], but fails with [`Code::Exists`](crate::Code::Exists) if the node has a volume attached, or a guest
+    /// there owns one. The server checks and fences in one step.
+    #[doc(hidden)]
+    pub async fn fence_node_without_volumes(&self, node: &Name) -> Result<()> {
+        let (agent, _) = agents::any(self.dir()).await?;
+        agents::require(&agent, Feature::GuestProtection).await?;
+        self.done(OperatorRequest::Fence { whom: Fenced::NodeWithoutVolumes(node.clone()) }).await
+    }
+
     /// Sets a node's priority in the election of the server.
     pub async fn set_node_priority(&self, node: &Name, priority: Priority) -> Result<()> {
         let (agent, _) = agents::any(self.dir()).await?;

@@ -5,11 +5,12 @@ use std::fmt;
 
 use anyhow::Context;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
-use csnap_proto::message::owner::{self, Access, Consumer, OwnedDisk, OwnerReply, OwnerRequest};
+use csnap_proto::message::owner::{self, Access, Consumer, GuestLoss, OwnedDisk, OwnerReply, OwnerRequest};
 use csnap_proto::{Name, VolumeId};
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
+use crate::consent::Loss;
 use crate::error::{Result, fail, unless_missing};
 use crate::internal::agents;
 use crate::session::{Session, unexpected};
@@ -57,6 +58,13 @@ impl Owner {
 impl fmt::Display for Owner {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(formatter)
+    }
+}
+
+pub(crate) fn loss(GuestLoss { disk, guest, is_stopped }: GuestLoss) -> Loss {
+    match is_stopped {
+        true => Loss::GuestStopped { disk, guest: guest.to_string() },
+        false => Loss::GuestOverridden { volume: disk.volume, guest: guest.to_string() },
     }
 }
 

@@ -13,6 +13,7 @@ use time::OffsetDateTime;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+use crate::consent::Consent;
 use crate::copy::{Before, attach, copy, release};
 use crate::diff;
 use crate::error::{Result, fail};
@@ -29,27 +30,59 @@ const SUSPEND_PAUSE: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RolledBack {
-    /// The snapshot of the previous contents. `None` if it was deleted after an interrupted attempt.
+    /// The snapshot of the previous contents. `None` if it was discarded, or deleted after an interrupted attempt.
     pub undo: Option<Target>,
 }
 
+/// The settings of a rollback.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+#[must_use]
+pub struct RollbackOptions {
+    discards_undo: bool,
+    consent: Consent,
+}
+
+impl RollbackOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Discards the previous contents. Their snapshot stays only if the rollback is interrupted.
+    pub fn no_undo(self, discards_undo: bool) -> Self {
+        Self { discards_undo, ..self }
+    }
+
+    /// Whether the volume may be rolled back while a guest owns it. Such a guest must be reset afterwards.
+    pub fn consent(self, consent: Consent) -> Self {
+        Self { consent, ..self }
+    }
+}
+
 impl Cluster {
-    /// Restores a volume to the contents and size of a snapshot. No snapshot is deleted. A guest that has the volume mounted must be reset.
+    /// Restores a volume to the contents and size of a snapshot. No snapshot is deleted. A volume that a guest owns is refused.
     ///
     /// If the rollback of an in-place volume is cancelled, the volume stays blocked until another rollback completes.
     pub async fn rollback(&self, snapshot: &Target) -> Result<RolledBack> {
-        self.check_unreserved(&snapshot.volume).await?;
-        let mut session = self.session().await?;
-        let undo = roll_back(&mut session, snapshot, true).await;
-        Ok(RolledBack { undo: session.finish(undo).await? })
+        self.rollback_with(snapshot, &RollbackOptions::new()).await
     }
 
     /// As [`Self::rollback`], but the previous contents are lost. Their snapshot stays only if the rollback is interrupted.
     pub async fn rollback_without_undo(&self, snapshot: &Target) -> Result<()> {
+        self.rollback_with(snapshot, &RollbackOptions::new().no_undo(true)).await.map(drop)
+    }
+
+    /// As [`Self::rollback`], with options.
+    pub async fn rollback_with(&self, snapshot: &Target, options: &RollbackOptions) -> Result<RolledBack> {
         self.check_unreserved(&snapshot.volume).await?;
         let mut session = self.session().await?;
-        let done = roll_back(&mut session, snapshot, false).await;
-        session.finish(done.map(drop)).await
+        let undo = async {
+            session.set_consent(options.consent).await?;
+            roll_back(&mut session, snapshot, !options.discards_undo).await
+        };
+        let undo = undo.await;
+        Ok(RolledBack { undo: session.finish(undo).await? })
     }
 }
 

@@ -11,7 +11,7 @@ use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{
     OperatorReply, OperatorRequest, Refusal, ServerStatus, SnapshotInfo, VolumeInfo,
 };
-use csnap_proto::message::owner::Obstacle;
+use csnap_proto::message::owner::{self, Obstacle, OwnerReply};
 use csnap_proto::message::policy::{Marked, PolicyReply, PolicyRequest, Usage};
 use csnap_proto::{Feature, InstanceId, Name, Target, Term, VolumeId};
 use csnap_server::term::PoolToml;
@@ -19,6 +19,7 @@ use nix::unistd::{Uid, User};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::consent::Consent;
 use crate::error::{Error, Result, fail};
 use crate::event::Events;
 use crate::instance::Instance;
@@ -52,6 +53,7 @@ pub(crate) struct Session {
     has_policies: Option<bool>,
     is_extended: bool,
     knows_owners: Option<bool>,
+    consent: Consent,
     pub(crate) events: Events,
 }
 
@@ -69,6 +71,7 @@ impl Session {
             has_policies: None,
             is_extended: false,
             knows_owners: None,
+            consent: Consent::Withheld,
             events,
         })
     }
@@ -95,6 +98,17 @@ impl Session {
         loop {
             let asking = Box::pin(self.instance.operator().request(request.clone()));
             let refusal: Refusal = match with_server(&self.agent, &self.events, asking).await {
+                Ok(OperatorReply::Owner(OwnerReply::Losses(losses))) => {
+                    // A guest that has just exited is still an owner for a moment.
+                    if losses.is_empty()
+                        || first_refused.get_or_insert_with(Instant::now).elapsed() >= OWNERSHIP_ENDS_WITHIN
+                    {
+                        self.consent.check(losses.into_iter().map(crate::owner::loss).collect())?;
+                        return Err(unexpected());
+                    }
+                    sleep(RETRY_PAUSE).await;
+                    continue;
+                }
                 Ok(reply) => return Ok(reply),
                 Err(error) => error.downcast()?,
             };
@@ -111,6 +125,23 @@ impl Session {
             }
             sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// States whether this session's snapshots and rollbacks may stop or override guests. The server works out which guests those are.
+    pub(crate) async fn set_consent(&mut self, consent: Consent) -> anyhow::Result<()> {
+        self.consent = consent;
+        let stated = match consent {
+            Consent::Withheld => owner::Consent::Withheld,
+            Consent::Given => owner::Consent::Given,
+            Consent::DryRun => owner::Consent::DryRun,
+        };
+        match agents::require(&self.agent, Feature::GuestProtection).await {
+            Ok(()) => self.instance.operator().set_consent(stated),
+            Err(error) if consent == Consent::DryRun => return Err(error),
+            // Snapshots must go on during an upgrade. A server that is already upgraded takes the consent as withheld.
+            Err(_) => {}
+        }
+        Ok(())
     }
 
     /// Whether every node understands requests about owners.

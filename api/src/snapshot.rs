@@ -8,6 +8,7 @@ use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo
 use csnap_proto::{Epoch, Name, RequestToken, Target};
 
 use crate::cluster::Cluster;
+use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
 use crate::hold::{self, Holds};
 use crate::internal::random::draw;
@@ -83,6 +84,7 @@ impl Snapshot {
 pub struct SnapshotOptions {
     freeze: bool,
     labels: Labels,
+    consent: Consent,
 }
 
 impl SnapshotOptions {
@@ -96,6 +98,11 @@ impl SnapshotOptions {
     /// volume's [device](crate::Device) is synced, which needs no hook.
     pub fn freeze(self, freeze: bool) -> Self {
         Self { freeze, ..self }
+    }
+
+    /// Whether the node of a guest may be fenced, if that node is lost and has one of the volumes attached.
+    pub fn consent(self, consent: Consent) -> Self {
+        Self { consent, ..self }
     }
 
     /// Each snapshot has these labels from its first instant.
@@ -207,6 +214,7 @@ async fn create(
     targets: &[Target],
     options: &SnapshotOptions,
 ) -> anyhow::Result<Created> {
+    session.set_consent(options.consent).await?;
     let token = RequestToken(draw()?);
     let creation = Creation::Snapshots { targets: targets.to_vec(), token, freeze: options.freeze };
     let request = label::request_for(session, creation, &options.labels).await?;

@@ -276,6 +276,11 @@ pub trait Exports: Send + Sync + 'static {
         async {}
     }
 
+    /// What the current connection's requests go to, once it has opened or resumed `export`. By default that is `export` itself.
+    fn for_connection(&self, export: &Arc<Self::Export>) -> Arc<Self::Export> {
+        Arc::clone(export)
+    }
+
     /// One connection of `export` has ended; with the last the attachment ends.
     fn release(&self, export: Arc<Self::Export>) -> impl Future<Output = ()> + Send;
 }

@@ -2,11 +2,12 @@
 //!
 //! - [`export`]: the traits in front of which it stands, and the words they use;
 //! - [`core`]: the protocol as pure code: negotiation, requests, replies, errors, limits;
+//! - [`guests`]: the exporter's decisions about guests and tools, as pure code;
 //! - [`meter`]: counters of requests; `stall`: why requests get no answer;
 //! - [`shell`]: sockets and tasks around it;
 //! - [`exporter`]: the daemon, with volumes and snapshots as exports.
 //!
-//! What it is not: all but [`exporter`] know nothing of snapshots, terms or the server.
+//! What it is not: all but [`exporter`] and [`guests`] know nothing of snapshots, terms or the server.
 //!
 //! *Architecture Invariants*: only this crate knows NBD. A request that can be answered from memory is answered by the
 //! task that read it, without allocation; one that would wait never holds up another of the same connection. What a
@@ -19,6 +20,7 @@ pub mod core;
 pub mod export;
 #[cfg(feature = "shell")]
 pub mod exporter;
+pub mod guests;
 pub mod meter;
 #[cfg(feature = "shell")]
 pub mod shell;

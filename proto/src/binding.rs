@@ -122,13 +122,7 @@ impl Binding {
 
     /// One of the guest's connections has sent a write.
     pub fn on_written(&mut self) {
-        self.connections.is_in_doubt = false;
-    }
-
-    /// The guest's own node has begun to write at this generation.
-    pub fn on_write_announced(&mut self, generation: Generation) {
-        self.owner.has_written = true;
-        self.on_owned(self.owner.id, generation);
+        (self.connections.is_in_doubt, self.owner.has_written) = (false, true);
     }
 
     #[must_use]

@@ -32,6 +32,8 @@ pub enum Feature {
     LengthRecords = 9,
     /// Servers merge the layers that no snapshot tells apart, so a closed layer can change.
     MergedLayers = 10,
+    /// Exporters tell the server which guest or tool attaches and writes a volume.
+    GuestProtection = 11,
 }
 
 impl Feature {
@@ -47,6 +49,7 @@ impl Feature {
         Self::Owners,
         Self::LengthRecords,
         Self::MergedLayers,
+        Self::GuestProtection,
     ];
 
     /// Its name in `pool.toml`.
@@ -64,6 +67,7 @@ impl Feature {
             Self::Owners => "owners",
             Self::LengthRecords => "length-records",
             Self::MergedLayers => "merged-layers",
+            Self::GuestProtection => "guest-protection",
         }
     }
 

@@ -291,6 +291,9 @@ pub const RECONNECT: &str = "+reconnect";
 /// Marks the client of an export as a guest, optionally with `=ID`. Only [`RECONNECT`] may follow it.
 pub const GUEST: &str = "+guest";
 
+/// At the end of a tool's export name: the tool may write the volume although a guest owns it.
+pub const FORCE: &str = "+force";
+
 /// Behind the name of a volume, in the name of its export: several nodes write it at the same time.
 pub const MULTI: &str = "+multi";
 

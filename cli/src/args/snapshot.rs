@@ -12,7 +12,8 @@ pub(crate) enum Snapshot {
     ///
     /// All snapshots capture the same instant, even across volumes. If one cannot be created, none is. With
     /// --json, prints one line per snapshot; `took_us` is the time that the server took, including the drain
-    /// of guest writes.
+    /// of guest writes. If a lost node has a volume attached, the snapshot fences that node, which needs --force
+    /// if it can stop a guest.
     Create {
         /// Snapshots to create, as VOL@SNAP; at most 1024. A snapshot name must not contain `..`.
         #[arg(required = true, value_parser = value::new_snapshot)]
@@ -26,6 +27,8 @@ pub(crate) enum Snapshot {
         freeze: bool,
         #[command(flatten)]
         labels: NewLabels,
+        #[command(flatten)]
+        consent: super::consent::Consent,
     },
     /// List snapshots.
     #[command(visible_alias = "ls")]
@@ -104,8 +107,8 @@ pub(crate) enum Snapshot {
     /// Restore a volume to the contents and size of a snapshot.
     ///
     /// No snapshot is deleted. The previous contents are kept in a new snapshot named before-rollback-TIME;
-    /// roll back to that snapshot to undo. Stop a guest that has the volume mounted first, and reset it
-    /// afterwards.
+    /// roll back to that snapshot to undo. A volume that a guest owns needs --force, and the guest must be
+    /// reset afterwards.
     Rollback {
         /// Snapshot to roll back to, as VOL@SNAP.
         #[arg(value_parser = value::snapshot)]
@@ -113,6 +116,8 @@ pub(crate) enum Snapshot {
         /// Discard the previous contents. Their snapshot stays only if the command is interrupted.
         #[arg(long)]
         no_undo: bool,
+        #[command(flatten)]
+        consent: super::consent::Consent,
     },
     /// Rename a snapshot.
     Rename {

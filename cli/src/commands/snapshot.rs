@@ -17,8 +17,9 @@ use crate::{args, output};
 
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Snapshot) -> anyhow::Result<()> {
     match command {
-        args::Snapshot::Create { targets, if_not_exists, freeze, labels } => {
-            create(cluster, json, &targets, if_not_exists, freeze, &labels.to_map()).await
+        args::Snapshot::Create { targets, if_not_exists, freeze, labels, consent } => {
+            let options = SnapshotOptions::new().freeze(freeze).consent(consent.into());
+            create(cluster, json, &targets, if_not_exists, options, &labels.to_map()).await
         }
         args::Snapshot::List { volume, filter } => {
             let mut snapshots = cluster.snapshots(volume.as_ref()).await?;
@@ -57,13 +58,10 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Snapshot) 
         args::Snapshot::Verify { targets } => {
             verify(json, cluster.verify(&resolve_all(cluster, &targets).await?).await?).await
         }
-        args::Snapshot::Rollback { target, no_undo } => {
+        args::Snapshot::Rollback { target, no_undo, consent } => {
             let target = cluster.resolve(&target).await?;
-            let undo = if no_undo {
-                cluster.rollback_without_undo(&target).await.map(|()| None)?
-            } else {
-                cluster.rollback(&target).await?.undo
-            };
+            let options = csnap::RollbackOptions::new().no_undo(no_undo).consent(consent.into());
+            let undo = cluster.rollback_with(&target, &options).await?.undo;
             match undo.map(|undo| undo.to_string()) {
                 undo if json => output::json(
                     &json!({ "volume": target.volume, "rolled_back_to": target.to_string(), "undo": undo }),
@@ -107,10 +105,10 @@ async fn create(
     json: bool,
     targets: &[Target],
     if_not_exists: bool,
-    freeze: bool,
+    options: SnapshotOptions,
     labels: &Labels,
 ) -> anyhow::Result<()> {
-    let options = SnapshotOptions::new().freeze(freeze).labels(labels.clone());
+    let options = options.labels(labels.clone());
     let (snapshots, took) = match cluster.create_snapshots_with(targets, &options).await {
         Ok(created) => (created.snapshots, Some(created.took)),
         Err(error) if if_not_exists && error.code() == Code::Exists => {

@@ -135,6 +135,9 @@ pub enum Input {
         /// How many.
         bytes: u64,
     },
+    /// The process has not run for [`ClientCore::stall_timeout`](super::ClientCore::stall_timeout) or longer. This input must precede
+    /// every other after the stall.
+    Stalled,
     /// Time passed; call at `next_deadline` at the latest. Early or spurious ticks are harmless.
     Tick,
 }

@@ -42,6 +42,7 @@ mod presync;
 mod reads;
 mod release;
 mod session;
+mod stall;
 mod syncs;
 #[cfg(test)]
 mod tests;
@@ -109,6 +110,8 @@ pub struct ClientCore {
     release: Releasing,
     /// The server put a query off: none is sent until then.
     put_off_until: Option<Time>,
+    /// Set from a stall until a server has confirmed the session: the requests that have arrived since.
+    held_after_stall: Option<Vec<Request>>,
     /// Advice answered last.
     #[cfg(feature = "canary")]
     answered: Option<RequestToken>,
@@ -202,6 +205,7 @@ impl ClientCore {
             merges: merges::Merges::default(),
             release: Releasing::No,
             put_off_until: None,
+            held_after_stall: None,
             #[cfg(feature = "canary")]
             answered: None,
             messages: BTreeMap::new(),
@@ -223,9 +227,11 @@ impl ClientCore {
                 self.writeback.on_written(bytes);
                 self.stop.charge(bytes);
             }
+            Input::Stalled => self.on_stalled(now, out),
             Input::Tick => {}
         }
         self.on_time(now, out);
+        self.end_stall(out);
         self.go_on(now, out);
     }
 
@@ -292,12 +298,22 @@ impl ClientCore {
     fn is_writer(&self) -> bool {
         matches!(
             self.config.attach,
-            Attach::Writer(_) | Attach::Lent(_) | Attach::InTurn(_) | Attach::Multi(_) | Attach::Owned { .. }
+            Attach::Writer(_)
+                | Attach::Lent(_)
+                | Attach::InTurn(_)
+                | Attach::Multi(_)
+                | Attach::Owned { .. }
+                | Attach::Tool { .. }
         )
     }
 
     fn is_multi(&self) -> bool {
-        matches!(self.config.attach, Attach::Multi(_) | Attach::Owned { access: Access::Multi, .. })
+        matches!(
+            self.config.attach,
+            Attach::Multi(_)
+                | Attach::Owned { access: Access::Multi, .. }
+                | Attach::Tool { access: Access::Multi, .. }
+        )
     }
 
     fn epoch(&self) -> Option<Epoch> {
@@ -317,6 +333,9 @@ impl ClientCore {
         assert!(!self.requests.contains_key(&key), "request keys are never reused");
         if let Err(error) = self.check(request) {
             out.push(Output::Complete { request: key, result: Err(error) });
+            return;
+        }
+        if self.holds_after_stall(request, out) {
             return;
         }
         match op {

@@ -124,7 +124,7 @@ impl ClientCore {
         }
     }
 
-    fn lease(&self) -> Duration {
+    pub(super) fn lease(&self) -> Duration {
         self.attached.as_ref().map_or(IDENTIFY_PATIENCE * 2, |attached| attached.lease)
     }
 
@@ -431,7 +431,7 @@ impl ClientCore {
 
     /// Whether writes may be issued at all; uniqueness comes on top.
     pub(super) fn may_issue(&self) -> bool {
-        self.end.is_none() && self.is_writer() && self.stop.issues()
+        self.end.is_none() && self.is_writer() && self.stop.issues() && self.held_after_stall.is_none()
     }
 
     /// Whether the shell was told to stop and has reported that nothing is in flight, and neither is anything of ours.

@@ -65,7 +65,7 @@ async fn wait(shared: &Arc<Shared>) {
 async fn deadline(shared: &Arc<Shared>) {
     let at = {
         let mut state = shared.lock();
-        state.deadline = state.core.next_deadline();
+        state.deadline = state.next_wake();
         state.deadline
     };
     tokio::time::sleep(at.map_or(IDLE, |at| at.since(clock::now()))).await;

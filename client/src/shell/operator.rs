@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
-use csnap_proto::message::owner::{Obstacle, OwnerRequest};
+use csnap_proto::message::owner::{Consent, Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
@@ -53,6 +53,7 @@ pub struct Operator {
     serves: watch::Receiver<Term>,
     user: Option<String>,
     wants_obstacles: bool,
+    consent: Option<Consent>,
 }
 
 /// What another process of the node needs to go on with an [`Operator`]'s session: its id, its secret, and its last request's number.
@@ -68,6 +69,8 @@ struct Line {
     lease: Duration,
     is_introduced: bool,
     gets_obstacles: bool,
+    /// What the server was last told on this connection.
+    consent: Option<Consent>,
     /// Of the last request.
     obstacle: Option<Obstacle>,
 }
@@ -97,6 +100,7 @@ impl Operator {
             serves: untold,
             user: None,
             wants_obstacles: false,
+            consent: None,
         })
     }
 
@@ -130,6 +134,12 @@ impl Operator {
     /// Asks for typed causes of refusals. Every server of the cluster must know [`Feature::Owners`](csnap_proto::Feature::Owners).
     pub fn want_obstacles(&mut self) {
         self.wants_obstacles = true;
+    }
+
+    /// States the consent for later snapshots and rollbacks. Every server of the cluster must know
+    /// [`Feature::GuestProtection`](csnap_proto::Feature::GuestProtection).
+    pub fn set_consent(&mut self, consent: Consent) {
+        self.consent = Some(consent);
     }
 
     /// What caused `refusal`, the answer to the last request.
@@ -234,7 +244,7 @@ impl Operator {
         let term = line.term;
         let answer = tokio::select! {
             biased;
-            answer = line.introduce_and_exchange(self.user.as_deref(), self.wants_obstacles, message) => answer,
+            answer = line.introduce_and_exchange(self.user.as_deref(), self.wants_obstacles, self.consent, message) => answer,
             error = superseded(&mut self.serves, term) => Err(error),
         };
         match answer {
@@ -266,6 +276,7 @@ impl Operator {
             lease: IDENTIFY_PATIENCE,
             is_introduced: false,
             gets_obstacles: false,
+            consent: None,
             obstacle: None,
         };
         let message = ToServer::Identify(self.identity.clone());
@@ -314,6 +325,7 @@ impl Line {
         &mut self,
         user: Option<&str>,
         wants_obstacles: bool,
+        consent: Option<Consent>,
         message: &ToServer,
     ) -> io::Result<FromServer> {
         let introduction = user
@@ -321,7 +333,10 @@ impl Line {
             .map(|user| OperatorRequest::Policy(PolicyRequest::Introduce { user: user.to_owned() }));
         let obstacles = (wants_obstacles && !std::mem::replace(&mut self.gets_obstacles, true))
             .then_some(OperatorRequest::Owner(OwnerRequest::WantObstacles));
-        for request in [introduction, obstacles].into_iter().flatten() {
+        let consent = consent
+            .filter(|consent| self.consent.replace(*consent) != Some(*consent))
+            .map(|consent| OperatorRequest::Owner(OwnerRequest::Consent(consent)));
+        for request in [introduction, obstacles, consent].into_iter().flatten() {
             // The server takes a connection's requests in order, so this answer need not be waited for.
             self.send(&ToServer::Operate { sequence: Sequence(0), lowest_unanswered: Sequence(0), request })
                 .await?;

@@ -73,6 +73,8 @@ pub(super) struct State {
     last_conn: ConnId,
     /// When the driver next wakes by itself.
     pub(super) deadline: Option<Time>,
+    /// When the core was last stepped. `None` in a single-host pool, where a file lock keeps a successor out.
+    last_step: Option<Time>,
 }
 
 /// The caller's side of a request.
@@ -114,6 +116,7 @@ impl Shared {
             released: false,
             last_conn: ConnId(0),
             deadline: None,
+            last_step: config.shared.then(clock::now),
         };
         Self {
             is_multi: config.sharing == Sharing::Multi && target.snapshot.is_none(),
@@ -386,7 +389,19 @@ impl State {
 
     /// Steps the core. [`Shared::proceed`] must follow.
     pub(super) fn step(&mut self, input: Input) {
-        self.core.step(clock::now(), input, &mut self.outputs);
+        let now = clock::now();
+        if let Some(last_step) = &mut self.last_step
+            && now.since(std::mem::replace(last_step, now)) >= self.core.stall_timeout()
+        {
+            self.core.step(now, Input::Stalled, &mut self.outputs);
+        }
+        self.core.step(now, input, &mut self.outputs);
+    }
+
+    /// When the driver must step the core at the latest. It also wakes without work, so that idleness is not taken for a stall.
+    pub(super) fn next_wake(&self) -> Option<Time> {
+        let heartbeat = self.last_step.map(|last_step| last_step.after(self.core.stall_timeout() / 2));
+        self.core.next_deadline().into_iter().chain(heartbeat).min()
     }
 
     /// Nothing is left to be said to any server.

@@ -116,11 +116,11 @@ pub(super) async fn next_successor(
                 drop(timeout(PEER_TIME_MAX, line.send(&volumes.opened_names())).await)
             }
             Ok(Ok(Request::VhostUser { export, volumes: existing })) => {
-                let in_use = volumes
-                    .opened_names()
-                    .into_iter()
-                    .flat_map(|(_, names)| names)
-                    .chain(volumes.bindings.select(|entry| Some(entry.record.target.volume.clone())));
+                let in_use = volumes.opened_names().into_iter().flat_map(|(_, names)| names).chain(
+                    volumes.bindings.step(|table| {
+                        Vec::from_iter(table.records().map(|record| record.target.volume.clone()))
+                    }),
+                );
                 vhost.keep_only(&existing.into_iter().chain(in_use).collect());
                 drop(
                     timeout(PEER_TIME_MAX, line.send(&vhost.add(&export).map_err(|why| format!("{why:#}"))))
@@ -128,10 +128,13 @@ pub(super) async fn next_successor(
                 )
             }
             Ok(Ok(Request::Disown(name, volume))) => {
-                drop(timeout(PEER_TIME_MAX, line.send(&volumes.bindings.disown(&name, volume))).await)
+                let guests =
+                    volumes.bindings.step(|table| table.disown(&name, volume, crate::shell::age::now()));
+                drop(timeout(PEER_TIME_MAX, line.send(&guests)).await)
             }
             Ok(Ok(Request::RefusedGuests)) => {
-                drop(timeout(PEER_TIME_MAX, line.send(&volumes.bindings.troubles())).await)
+                let troubles = volumes.bindings.step(|table| table.troubles(crate::shell::age::now()));
+                drop(timeout(PEER_TIME_MAX, line.send(&troubles)).await)
             }
             Ok(Err(_)) | Err(_) => {}
         }

@@ -1,7 +1,6 @@
 //! The volumes as guests see them: an export name means the disk that the guest first got, and the guest must own that disk.
 //!
-//! A client is a guest if it uses vhost-user, is a kernel device or a QEMU virtual machine, or has `+reconnect` or `+guest` in its export
-//! name. Every other client is a [tool](tools), and gets whatever has the name.
+//! The [table](crate::guests) decides. This module asks the server and the kernel on its behalf, and attaches the disks.
 //!
 //! Invariant: a guest is answered only after the server has confirmed it as an owner while the disk was attached here.
 
@@ -14,23 +13,24 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use csnap_client::OperatorError;
-use csnap_proto::binding::{Binding, Void};
+use csnap_proto::binding::Void;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
-use csnap_proto::message::owner::{Access, Consumer, Obstacle, Owner, OwnerReply, OwnerRequest};
-use csnap_proto::{GuestId, Target, Time};
+use csnap_proto::message::owner::{Consumer, Obstacle, OwnerReply, OwnerRequest};
+use csnap_proto::{Feature, GuestId, Target, Time};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use self::pool::Pool;
-use super::bindings::{Announcer, Bindings, Record};
-use super::lookup::{Identity, Mode, not_done, unexpected};
-use super::name::{ExportName, GuestSuffix};
+use super::bindings::{Announcer, Bindings, Permit};
+use super::lookup::{Identity, not_done, unexpected};
+use super::name::ExportName;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
 use crate::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
+use crate::guests::{Disk, FrontEnd, Key, Mode, Record, Role};
 use crate::shell::age;
-use crate::shell::client::{Client, FrontEnd, Key, Ticket};
+use crate::shell::client::{Client, Ticket};
 
 /// A new guest waits this long for a busy disk, whose last guest may have just exited.
 const NEW_GUEST_WAITS: Duration = Duration::from_secs(2);
@@ -73,25 +73,6 @@ impl Drop for Attached {
     }
 }
 
-/// The key of a guest's binding, and how the guest has a volume that is not shared. `None` for a tool.
-fn guest(client: &Client, name: &str) -> Option<(Key, Access)> {
-    let (_, suffix) = GuestSuffix::split(name).ok()?;
-    // The QEMU of Proxmox VE is called `kvm`, and that of Red Hat `qemu-kvm`.
-    let is_machine =
-        client.program.starts_with("qemu-system") || ["kvm", "qemu-kvm"].contains(&&*client.program);
-    let access = if suffix.is_some() || client.front_end != FrontEnd::Nbd {
-        Access::Exclusive
-    } else {
-        is_machine.then_some(Access::Plain)?
-    };
-    let consumer = suffix
-        .and_then(|suffix| suffix.id)
-        .filter(|_| !is_machine)
-        .map(Consumer::Named)
-        .or_else(|| client.consumer.clone());
-    Some(((consumer.unwrap_or(Consumer::Anonymous), name.to_owned()), access))
-}
-
 /// Ends the process like a crash: no request is answered, and the agent recovers the unflushed writes. `exit` would run the handlers of
 /// librados, which can block.
 fn exit_fenced() -> ! {
@@ -107,23 +88,28 @@ impl Guests {
         Arc::new(Self { volumes, pool: OnceLock::new(), exits_when_fenced })
     }
 
-    fn bindings(&self) -> &Bindings {
+    fn bindings(&self) -> &Arc<Bindings> {
         &self.volumes.bindings
     }
 
     async fn pool(&self) -> Result<Pool, OpenError> {
-        if let Some(pool) = self.pool.get() {
-            return Ok(pool.clone());
+        match self.pool.get() {
+            Some(pool) => Ok(pool.clone()),
+            None => self.read_pool().await,
         }
+    }
+
+    async fn read_pool(&self) -> Result<Pool, OpenError> {
         let pool = Box::pin(Pool::read(&self.volumes.client)).await;
         let pool =
             pool.map_err(|error| OpenError::Refused(format!("cannot read the pool's settings: {error}")))?;
-        if pool.has_owners() {
+        if pool.features().has(Feature::Owners) {
             // Before any guest can become an owner.
             self.bindings().announcer.get_or_init(|| Announcer {
                 operator: Arc::clone(&self.volumes.operator),
                 runtime: Handle::current(),
             });
+            self.bindings().step(|table| table.add_features(pool.features()));
             // Without owners, a successor would let a fenced guest overwrite its replacement.
             if self.pool.set(pool.clone()).is_ok() && self.exits_when_fenced {
                 csnap_storage::fenced::exit_with(exit_fenced);
@@ -146,79 +132,23 @@ impl Guests {
         })
     }
 
-    /// The record of a guest that may have its disk.
     fn active(&self, key: &Key) -> Result<Record, OpenError> {
-        let found = self.bindings().get(key, |entry| match entry.record.binding.is_active() {
-            true => Ok(entry.record.clone()),
-            false => Err(entry.refusal()),
-        });
-        found
-            .unwrap_or(Err(None))
-            .map_err(|why| OpenError::Refused(why.unwrap_or("the guest has left".to_owned())))
+        self.bindings().step(|table| table.active(key).cloned())
     }
 
     fn void(&self, key: &Key, why: Void) -> Failure {
-        self.bindings().update(key, |entry| entry.record.binding.void(why));
-        self.active(key).err().unwrap_or_else(|| OpenError::Refused(why.to_string())).into()
+        self.bindings().step(|table| table.void(key, why)).into()
     }
 
-    /// The record of the current client, without an owner id or a pool.
-    fn record(
-        &self,
-        ((consumer, export), alone): (Key, Access),
-        disk: Identity,
-        (target, mode): (Target, Mode),
-    ) -> Record {
-        let access = match mode {
-            _ if disk.snapshot.is_some() => Access::ReadOnly,
-            Mode::InTurn => Access::Movable,
-            Mode::Multi => Access::Multi,
-            Mode::Scratch => Access::Plain,
-            Mode::Own => alone,
-        };
-        let client = Client::current();
-        let owner = Owner {
-            id: GuestId(0),
-            node: self.volumes.client.node.clone(),
-            consumer,
-            program: client.program.clone(),
-            access,
-            is_away: false,
-            has_written: false,
-        };
-        let binding = Binding::new(disk.into(), owner);
-        Record {
-            binding,
-            export,
-            target,
-            mode,
-            pool: Default::default(),
-            since: client.since.0,
-            tool_of: Vec::new(),
-            is_dismissed: false,
-            size_bytes: 0,
-            has_stayed_away: false,
-            is_flushed: false,
-        }
-    }
-
-    async fn bind(
-        &self,
-        guest: (Key, Access),
-        disk: Identity,
-        name: (Target, Mode),
-    ) -> Result<Ticket, OpenError> {
-        let (mut record, pool) = (self.record(guest, disk, name), self.pool().await?);
-        record.binding.owner.id =
-            GuestId(getrandom::u64().map_err(|error| OpenError::Refused(error.to_string()))?);
-        // A local guest keeps its age, because it may have had the disk from an exporter that kept no bindings.
-        if pool.has_owners()
-            && matches!(record.binding.owner.consumer, Consumer::Named(_) | Consumer::Anonymous)
-        {
-            record.since = age::now().0;
-        }
-        record.pool = (pool.id, pool.group);
-        self.bindings().insert(record)
+    /// Makes the binding of a new guest.
+    async fn bind(&self, key: &Key, disk: Disk) -> Result<Ticket, OpenError> {
+        let Pool { id: pool, group, .. } = self.pool().await?;
+        let id = GuestId(getrandom::u64().map_err(|error| OpenError::Refused(error.to_string()))?);
+        self.bindings().check_undamaged(key)?;
+        let peer = &Client::current().peer;
+        let connection =
+            self.bindings().step(|table| table.add_guest(key, peer, disk, (id, (pool, group)), age::now()));
+        Ok(self.bindings().ticket(connection))
     }
 
     /// Has the server confirm the guest as an owner. Returns the disk's current name.
@@ -231,26 +161,21 @@ impl Guests {
         if record.mode == Mode::Scratch {
             return Ok(record.target);
         }
-        if !pool.has_owners() {
+        if !pool.features().has(Feature::Owners) {
             return Ok(self.volumes.name_of(record.binding.disk.into(), &record.target).await?);
         }
         match self.ask(record.binding.request()).await {
             Ok(OperatorReply::Owner(OwnerReply::Owned(generation, target))) => {
-                self.bindings()
-                    .update(key, |entry| entry.record.binding.on_owned(record.binding.owner.id, generation));
+                self.bindings().step(|table| table.on_owned(key, record.binding.owner.id, generation));
                 Ok(target)
             }
             Ok(other) => Err(unexpected(&other).into()),
-            Err(Failure { is_gone: true, .. }) => Err(self.void(key, Void::Changed)),
-            // It had the disk before the pool recorded owners, and has no generation by which the server could refuse it later.
-            Err(Failure { obstacle: Some(Obstacle::Owned | Obstacle::Attached), .. })
-                if record.binding.recorded_id().is_none()
-                    && self.bindings().get(key, |entry| entry.is_established && entry.is_absent())
-                        == Some(true) =>
-            {
-                Err(self.void(key, Void::Changed))
+            Err(failure) => {
+                let voided = self
+                    .bindings()
+                    .step(|table| table.on_own_refused(key, failure.is_gone, failure.obstacle));
+                Err(voided.map_or(failure, Failure::from))
             }
-            Err(failure) => Err(failure),
         }
     }
 
@@ -270,9 +195,9 @@ impl Guests {
         }
         // Only now has the agent recovered what it could of the last exporter's writes.
         if disk.snapshot.is_none() {
-            self.volumes
-                .client
-                .take_report_of_loss(disk.volume, || self.bindings().on_lost_writes(disk.volume));
+            self.volumes.client.take_report_of_loss(disk.volume, || {
+                self.bindings().step(|table| table.on_lost_writes(disk.volume))
+            });
             if self.volumes.client.mark_of_lost_writes(disk.volume, Time(since)).is_some() {
                 return Err(self.void(key, Void::LostWrites));
             }
@@ -281,11 +206,15 @@ impl Guests {
     }
 
     /// A running process waits for as long as it takes, because some versions of QEMU never try again after a refusal.
-    async fn attach_patiently(&self, key: &Key) -> Result<Attached, OpenError> {
-        let returns = self.bindings().get(key, |entry| entry.is_established) == Some(true);
+    async fn attach_patiently(&self, key: &Key, ticket: &Ticket) -> Result<Attached, OpenError> {
+        let returns = self.bindings().step(|table| table.is_established(key));
         let (began, waits) = (Instant::now(), returns && matches!(key.0, Consumer::Process { .. }));
         loop {
-            let Failure { error, obstacle, .. } = match Box::pin(self.attach(key)).await {
+            let attempt = async {
+                self.bindings().step(|table| table.admit(ticket.connection))?;
+                self.attach(key).await
+            };
+            let Failure { error, obstacle, .. } = match Box::pin(attempt).await {
                 Ok(attached) => return Ok(attached),
                 Err(failure) => failure,
             };
@@ -300,13 +229,13 @@ impl Guests {
             {
                 return Err(error);
             }
-            self.bindings().update(key, |entry| entry.trouble = (!is_early).then(|| error.to_string()));
+            self.bindings().step(|table| table.note_trouble(key, (!is_early).then(|| error.to_string())));
             sleep((began.elapsed() / 8).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)).await;
         }
     }
 
-    async fn open_for(&self, guest: (Key, Access)) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
-        if let (Consumer::Anonymous, name) = &guest.0
+    async fn open_for_guest(&self, key: &Key) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
+        if let (Consumer::Anonymous, name) = key
             && let Ok(ExportName::Youngest { .. }) = name.parse()
         {
             return Err(OpenError::Refused(format!(
@@ -314,32 +243,31 @@ impl Guests {
             )));
         }
         let mut view = Attached { volumes: Arc::clone(&self.volumes), opened: None };
-        let mut ticket = match self.welcome_back(&guest.0).await? {
+        let ticket = match self.welcome_back(key).await? {
             Some(ticket) => ticket,
             None => {
-                let (target, mode) = self.volumes.resolve(&guest.0.1).await?;
-                let disk = match mode {
+                let (target, mode) = self.volumes.resolve(&key.1).await?;
+                let identity: Identity = match mode {
                     Mode::Scratch => {
                         view.opened.insert(self.volumes.open_scratch(&target).await?).1.geometry().into()
                     }
                     _ => self.volumes.look_up(&target).await?.identity,
                 };
-
-                self.bind(guest, disk, (target, mode)).await?
+                self.bind(key, Disk { id: identity.into(), target, mode }).await?
             }
         };
-        let mut attached = self.attach_patiently(&ticket.key).await?;
+        let mut attached = self.attach_patiently(key, &ticket).await?;
         let size_bytes = attached.opened.as_ref().map_or(0, |(info, _)| info.size_bytes);
-        // No tool speaks vhost-user.
         self.bindings().establish(
-            &mut ticket,
+            &ticket,
             size_bytes,
-            Client::current().front_end != FrontEnd::VhostUser,
+            Client::current().peer.front_end != FrontEnd::VhostUser,
         )?;
         let (mut info, export) = attached.opened.take().expect("it was just attached");
-        if !ticket.key.1.is_empty() {
-            info.name.clone_from(&ticket.key.1);
+        if !key.1.is_empty() {
+            info.name.clone_from(&key.1);
         }
+        info.multi_conn &= self.bindings().step(|table| table.allows_several_connections(ticket.connection));
         Client::current().state().ticket = Some(ticket);
         Ok((info, export))
     }
@@ -351,7 +279,7 @@ impl Guests {
             (state.ticket.take(), state.parting)
         };
 
-        if let Some(release) = ticket.and_then(|ticket| self.bindings().part(ticket, parting)) {
+        if let Some(release) = ticket.and_then(|ticket| self.bindings().part(&ticket, parting)) {
             let _ = self.ask(release).await; // The upkeep repeats it.
         }
     }
@@ -377,26 +305,32 @@ impl Exports for Guests {
     }
 
     async fn open(&self, name: &str) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
-        match guest(&Client::current(), name) {
-            Some(guest) => Box::pin(self.open_for(guest.clone())).await.inspect_err(|_| {
-                Client::current().state().dead_disk = self.dead_disk(&guest.0);
+        match Client::current().peer.role(name) {
+            Role::Guest(key) => Box::pin(self.open_for_guest(&key)).await.inspect_err(|_| {
+                Client::current().state().dead_disk = self.dead_disk(&key);
             }),
-            None => Box::pin(self.open_for_tool(name)).await,
+            Role::Tool { is_forced } => Box::pin(self.open_for_tool(name, is_forced)).await,
         }
     }
 
     async fn resume(&self, name: &str, export: &VolumeExport) {
-        let Some(guest) = guest(&Client::current(), name) else {
-            return self.bind_tool(name, export);
+        let ticket = match Client::current().peer.role(name) {
+            Role::Guest(key) => Box::pin(self.rebind(&key, export)).await,
+            Role::Tool { is_forced } => Ok(self.bind_tool(name, export, is_forced)),
         };
-        match Box::pin(self.rebind(guest, export)).await {
+        match ticket {
             Ok(ticket) => Client::current().state().ticket = Some(ticket),
             Err(why) => tracing::warn!("the guest of {name} is served without a record of its disk: {why}"),
         }
     }
 
+    fn for_connection(&self, export: &Arc<VolumeExport>) -> Arc<VolumeExport> {
+        let connection = Client::current().state().ticket.as_ref().map(|ticket| ticket.connection);
+        let permit = connection.map(|connection| Permit::new(Arc::clone(self.bindings()), connection));
+        Arc::new(export.with_permit(permit))
+    }
+
     async fn release(&self, export: Arc<VolumeExport>) {
-        self.bindings().note_writes();
         self.part_with(&Client::current()).await;
         self.volumes.release(export).await;
     }

@@ -13,6 +13,7 @@ use tokio::task::spawn_blocking;
 use super::name::{ExportName, SCRATCH};
 use super::volumes::Volumes;
 use crate::export::{ExportInfo, OpenError};
+pub(super) use crate::guests::Mode;
 
 /// What zeroing part of a chunk may copy and still count as quick, bytes.
 const CARRIED_BYTES_MAX: u64 = 64 << 10;
@@ -44,19 +45,6 @@ impl From<Identity> for ObjectId {
     fn from(identity: Identity) -> Self {
         (identity.volume, identity.snapshot)
     }
-}
-
-/// How an export is to be had.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) enum Mode {
-    /// Alone, or as a reader.
-    Own,
-    /// As a writable view of a snapshot.
-    Scratch,
-    /// In turn with other exporters.
-    InTurn,
-    /// At the same time as other exporters.
-    Multi,
 }
 
 impl Volumes {

@@ -5,7 +5,7 @@
 //! - `tenancy`: one that is given away under its connections, for a rollback or in turn with other exporters;
 //! - `reactors`: the threads that attachments run on;
 //! - `bitmaps`: what changed in a snapshot since older ones; `name`, `lookup`: what a name asks for, and what it means now;
-//! - `guests`: which guest gets which disk; `bindings`: what the node remembers of its guests;
+//! - `guests`, `bindings`: the I/O around [`crate::guests`], which decides which client gets and writes which disk;
 //! - `single`: one volume for a child process;
 //! - `vhost`: the same exports as vhost-user-blk devices;
 //! - `visitor`: what somebody sees who came over a network;

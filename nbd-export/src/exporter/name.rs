@@ -1,12 +1,14 @@
 //! What the name of an export asks for: `VOL` a volume, `VOL@SNAP` a snapshot, and `VOL@-15m` or `VOL@2026-11-20T10:00Z` the youngest
 //! snapshot of that time, whatever it is called; no snapshot can be called so. With `+rw` behind a snapshot it is a writable view
 //! of it, with `+shared` behind a volume one that exporters have in turn, with `+multi` one that they write at the same
-//! time. The empty name leaves the choice to the exporter. A final `+guest`, `+guest=ID` or `+reconnect` describes the client, and means the same export.
+//! time. The empty name leaves the choice to the exporter. A final `+guest`, `+guest=ID`, `+reconnect` or `+force` describes the client, and means the same export.
 
 use std::str::FromStr;
 
 use csnap_client::Moment;
-use csnap_proto::{GUEST, MULTI, Name, RECONNECT, SHARED, Target};
+use csnap_proto::{FORCE, GUEST, MULTI, Name, RECONNECT, SHARED, Target};
+
+use crate::guests::GuestSuffix;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,38 +30,18 @@ pub(super) enum ExportName {
 /// What makes the name of a snapshot that of a writable view.
 pub(super) const SCRATCH: &str = "+rw";
 
-/// The end of an export name by which a client says that it is a guest.
-pub(super) struct GuestSuffix {
-    pub(super) id: Option<Name>,
-}
-
-impl GuestSuffix {
-    /// Also returns the name without the suffix.
-    pub(super) fn split(text: &str) -> Result<(&str, Option<Self>), String> {
-        let rest = text.strip_suffix(RECONNECT);
-        if rest.is_some_and(|of| of.is_empty() || of.contains('@') || of.contains(RECONNECT)) {
-            return Err(format!("{RECONNECT} must follow the export name of a volume"));
-        }
-        let Some((of, id)) = rest.unwrap_or(text).split_once(GUEST) else {
-            return Ok((rest.unwrap_or(text), rest.map(|_| Self { id: None })));
-        };
-        let id = match id.strip_prefix('=') {
-            Some(id) => {
-                Some(Name::new(id).map_err(|why| format!("the id after {GUEST}= is invalid: {why}"))?)
-            }
-            None if id.is_empty() => None,
-            None => return Err(format!("only =ID and {RECONNECT} may follow {GUEST}")),
-        };
-        Ok((of, Some(Self { id })))
-    }
-}
-
 impl FromStr for ExportName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Ok(Self::Default);
+        }
+        if let Some((of, rest)) = text.split_once(FORCE) {
+            if of.is_empty() || !rest.is_empty() || GuestSuffix::split(of)?.1.is_some() {
+                return Err(format!("{FORCE} must end the export name of a tool; a guest cannot use it"));
+            }
+            return of.parse();
         }
         if let (of, Some(_)) = GuestSuffix::split(text)? {
             if of.is_empty() || of.contains(RECONNECT) {
@@ -143,7 +125,12 @@ mod tests {
         }
         assert_eq!(named("vm+shared"), Name::new("vm").ok().map(ExportName::InTurn));
         assert_eq!(named("vm+shared+reconnect"), named("vm+shared"));
+        assert_eq!(named("vm+shared+force"), named("vm+shared"));
         for name in [
+            "+force",
+            "vm+force+shared",
+            "vm+force+reconnect",
+            "vm+guest+force",
             "+reconnect",
             "vm+reconnect+shared",
             "vm@daily+rw+reconnect",

@@ -6,15 +6,16 @@
 //! - `VOL+shared` is had *in turn* by the exporters that call it so: whoever needs it asks for it. So a guest moves to another host
 //!   while both ends have its disk open. Each change of hands takes some milliseconds: file systems that many hosts write at the same
 //!   time use `VOL+multi`.
+//! - A tool's handshake does not attach a volume that a lost node holds, because that would fence the node. Its first request does.
 //!
 //! Invariant: a request holds `has` for reading until it is over, and the volume changes hands only under its write lock.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing, Volume};
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind};
 use csnap_proto::message::volume::Geometry;
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -45,10 +46,8 @@ pub(super) struct Tenancy {
 
     bindings: Arc<Bindings>,
     has: RwLock<Has>,
-    /// The server knows that the current attachment writes.
-    may_write: AtomicBool,
-    /// Held by the request that tells the server so.
-    announcing: Mutex<()>,
+    /// Counts the attachments. The first has the number 1.
+    attachment: AtomicU64,
     /// Why it was not given when it was asked for last.
     refused: watch::Sender<String>,
     /// Changes with the release, and is closed with this: nobody looks after the volume any more.
@@ -69,26 +68,28 @@ enum Asked {
     Given(Arc<Volume>),
     /// Another one has it in turn, or is lost; or it is being worked on.
     Later,
-    /// Another one has it alone.
+    /// Another node keeps it: for a guest, or because it does not hand over.
     Kept(RequestError),
+    /// A lost node holds it, and a tool's handshake does not fence.
+    Deferred,
 }
 
 impl Tenancy {
-    fn new(
+    /// The volume is attached at the first request.
+    pub(super) fn new(
         reactor: &Reactor,
         config: ClientConfig,
         geometry: Geometry,
         bindings: Arc<Bindings>,
     ) -> Arc<Self> {
-        let (may_write, announcing, refused, here) = Default::default();
+        let (attachment, refused, here) = Default::default();
         Arc::new(Self {
             config,
             reactor: reactor.clone(),
             geometry,
             bindings,
             has: RwLock::new(Has::Nothing),
-            may_write,
-            announcing,
+            attachment,
             refused,
             here,
         })
@@ -134,11 +135,15 @@ impl Tenancy {
     ) -> Result<Arc<Self>, RequestError> {
         let this =
             Self::new(reactor, ClientConfig { sharing: Sharing::InTurn, ..config }, geometry, bindings);
-        match this.ask().await? {
-            Asked::Given(volume) => this.keep(&mut *this.has.write().await, volume),
-            Asked::Kept(error) => return Err(error),
-            Asked::Later if this.take_soon().await? => {}
-            Asked::Later => return Err(RequestError::Media(this.refused.borrow().clone())),
+        let began = Instant::now();
+        loop {
+            match this.ask(true).await? {
+                Asked::Given(volume) => break this.keep(&mut *this.has.write().await, volume),
+                Asked::Deferred => break,
+                Asked::Kept(error) => return Err(error),
+                Asked::Later if began.elapsed() < PATIENCE => pause_since(began).await,
+                Asked::Later => return Err(RequestError::Media(this.refused.borrow().clone())),
+            }
         }
         this.see_to_it(operator);
         Ok(this)
@@ -167,25 +172,15 @@ impl Tenancy {
         }
     }
 
-    /// The answer holds for as long as the caller holds the volume.
-    pub(super) fn may_write(&self) -> bool {
-        self.may_write.load(Ordering::Acquire)
-    }
-
-    /// Waits until the volume that the caller holds may be written.
-    pub(super) async fn announce_write(&self, volume: &Volume) -> Result<(), RequestError> {
-        let _alone = self.announcing.lock().await;
-        if !self.may_write() {
-            self.bindings.announce_write(volume).await?;
-            self.may_write.store(true, Ordering::Release);
-        }
-        Ok(())
+    /// The number of the current attachment. It holds for as long as the caller holds the volume.
+    pub(super) fn attachment(&self) -> u64 {
+        self.attachment.load(Ordering::Acquire)
     }
 
     async fn acquire(self: &Arc<Self>) -> Result<(), RequestError> {
         let mut has = self.has.write().await;
         if matches!(*has, Has::Nothing) {
-            let volume = self.take(|| self.ask()).await?;
+            let volume = self.take(|| self.ask(false)).await?;
             self.keep(&mut has, volume);
         }
         Ok(())
@@ -237,10 +232,11 @@ impl Tenancy {
     {
         let began = Instant::now();
         loop {
-            if let Asked::Given(volume) = ask().await? {
-                return Ok(volume);
+            match ask().await? {
+                Asked::Given(volume) => return Ok(volume),
+                Asked::Kept(error) => return Err(error),
+                Asked::Later | Asked::Deferred => pause_since(began).await,
             }
-            sleep((began.elapsed() / ASK_AGAIN_PART).clamp(ASK_AGAIN_MIN, ASK_AGAIN_MAX)).await;
         }
     }
 
@@ -254,16 +250,9 @@ impl Tenancy {
     }
 
     /// Asks for it; whoever has it in turn hears of that.
-    async fn ask(&self) -> Result<Asked, RequestError> {
-        let opened = self
-            .bindings
-            .attach(
-                &self.reactor,
-                self.config.clone(),
-                (self.geometry.volume, None),
-                self.geometry.target.clone(),
-            )
-            .await;
+    async fn ask(&self, is_handshake: bool) -> Result<Asked, RequestError> {
+        let disk = ((self.geometry.volume, None), self.geometry.target.clone());
+        let opened = self.bindings.attach(&self.reactor, self.config.clone(), disk, is_handshake).await;
         self.judge(opened, self.geometry.size_bytes).await
     }
 
@@ -280,8 +269,12 @@ impl Tenancy {
                     self.refused.send_replace(refusal.reason);
                     return Ok(Asked::Later);
                 }
+                RefusalKind::TimedOut => return Ok(Asked::Deferred),
                 RefusalKind::Invalid if self.is_in_turn() => {
-                    return Ok(Asked::Kept(RequestError::Refused(refusal)));
+                    return Ok(Asked::Kept(RequestError::Refused(Refusal {
+                        kind: RefusalKind::Denied,
+                        ..refusal
+                    })));
                 }
                 // It makes no difference to a guest why the disk that it has fails.
                 _ => return Err(RequestError::Media(refusal.reason)),
@@ -299,7 +292,7 @@ impl Tenancy {
     /// It is ours until another one wants it.
     fn keep(self: &Arc<Self>, has: &mut Has, volume: Arc<Volume>) {
         *has = Has::Volume(Arc::clone(&volume));
-        self.may_write.store(false, Ordering::Release);
+        self.attachment.fetch_add(1, Ordering::AcqRel);
         let (this, kept, mut here) = (Arc::downgrade(self), Instant::now() + KEPT, self.here.subscribe());
         tokio::spawn(async move {
             tokio::select! {
@@ -389,6 +382,10 @@ impl Tenancy {
             Has::Failed(error) => Err(error),
         }
     }
+}
+
+async fn pause_since(began: Instant) {
+    sleep((began.elapsed() / ASK_AGAIN_PART).clamp(ASK_AGAIN_MIN, ASK_AGAIN_MAX)).await;
 }
 
 fn volume_of(has: RwLockReadGuard<'_, Has>) -> Option<RwLockReadGuard<'_, Arc<Volume>>> {

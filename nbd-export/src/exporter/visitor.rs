@@ -85,6 +85,10 @@ impl<X: Exports> Exports for Visitor<X> {
         self.exports.open(&self.meant(name).await?).await
     }
 
+    fn for_connection(&self, export: &Arc<X::Export>) -> Arc<X::Export> {
+        self.exports.for_connection(export)
+    }
+
     async fn release(&self, export: Arc<X::Export>) {
         self.exports.release(export).await;
     }

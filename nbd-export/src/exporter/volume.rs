@@ -15,6 +15,7 @@ use csnap_transport::Complaints;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, RwLockReadGuard};
 
+use super::bindings::Permit;
 use super::bitmaps;
 use super::lookup::Mode;
 use super::scratch::View;
@@ -34,6 +35,22 @@ const CACHE_BYTES_MAX: u64 = 64 << 20;
 /// See the module.
 #[derive(Debug)]
 pub struct VolumeExport {
+    attachment: Arc<Attachment>,
+    /// Decides the writes of one connection. Without it, every write is allowed.
+    permit: Option<Permit>,
+}
+
+impl Deref for VolumeExport {
+    type Target = Attachment;
+
+    fn deref(&self) -> &Attachment {
+        &self.attachment
+    }
+}
+
+/// What the connections of one [`VolumeExport`] share.
+#[derive(Debug)]
+pub struct Attachment {
     behind: Behind,
     /// Where its connections move to.
     reactor: Option<Arc<Reactor>>,
@@ -99,7 +116,7 @@ impl VolumeExport {
         let target = std::sync::Mutex::new(behind.geometry().target.clone());
         let (bitmaps, complaints) = (bitmaps::Known::new(Arc::clone(&operator)), std::sync::Mutex::default());
         let size_bytes = AtomicU64::new(behind.geometry().size_bytes);
-        Self {
+        let attachment = Attachment {
             behind,
             reactor,
             size_bytes,
@@ -111,6 +128,22 @@ impl VolumeExport {
             view,
             tally,
             throttle: Default::default(),
+        };
+        Self { attachment: Arc::new(attachment), permit: None }
+    }
+
+    /// The same attachment, as one connection uses it.
+    pub(super) fn with_permit(&self, permit: Option<Permit>) -> Self {
+        Self { attachment: Arc::clone(&self.attachment), permit }
+    }
+
+    /// A guest needs the attach that a tool's handshake has left out. A movable volume is asked for at each request anyway.
+    pub(super) async fn attach_if_deferred(&self) -> Result<(), RequestError> {
+        match &self.behind {
+            Behind::Tenancy(tenancy) if !tenancy.is_in_turn() && tenancy.attachment() == 0 => {
+                tenancy.volume().await.map(drop)
+            }
+            _ => Ok(()),
         }
     }
 
@@ -155,21 +188,28 @@ impl VolumeExport {
         }
     }
 
-    /// The tenancy, if it has yet to announce its first write. The caller holds the volume.
-    fn unannounced(&self) -> Option<&Tenancy> {
+    /// The answer holds for as long as the caller holds the volume.
+    fn attachment_number(&self) -> u64 {
         match &self.behind {
-            Behind::Tenancy(tenancy) if !tenancy.may_write() => Some(tenancy),
-            _ => None,
+            Behind::Fixed(_) => 1,
+            Behind::Tenancy(tenancy) => tenancy.attachment(),
         }
     }
 
+    /// The volume, if this connection may write it at once.
+    fn permitted(&self) -> Option<Held<'_>> {
+        let is_granted = |permit: &Permit| permit.is_granted_for(self.attachment_number());
+        self.held().filter(|_| self.permit.as_ref().is_none_or(is_granted))
+    }
+
     async fn volume_to_change(&self) -> Result<Held<'_>, ExportError> {
-        let volume = self.volume().await?;
-        if let Some(tenancy) = self.unannounced() {
-            // Boxed, because every write carries this future.
-            self.told(Box::pin(tenancy.announce_write(&volume)).await)?;
+        if let Some(volume) = self.permitted() {
+            return Ok(volume);
         }
-        Ok(volume)
+        let Some(permit) = &self.permit else { return Ok(self.volume().await?) };
+        let hold = || async { Ok((self.volume().await?, self.attachment_number())) };
+        // Boxed, because every write carries this future.
+        Box::pin(permit.obtain(hold)).await
     }
 
     /// `None` if it was given away: what was written before was made durable then.
@@ -189,6 +229,10 @@ impl VolumeExport {
 
     /// The attachment, if there is one at this moment.
     pub(super) fn attached(&self) -> Option<impl Deref<Target = Volume>> {
+        self.held()
+    }
+
+    fn held(&self) -> Option<Held<'_>> {
         match &self.behind {
             Behind::Fixed(volume) => Some(Held::Fixed(volume)),
             Behind::Tenancy(volume) => volume.try_volume().map(Held::Tenancy),
@@ -324,9 +368,7 @@ impl Export for VolumeExport {
     fn try_write(&self, offset: u64, data: &[u8]) -> Attempt {
         // A write into the page cache blocks if the file system is frozen.
         let _request = self.tally.begin_request();
-        self.attached()
-            .filter(|_| self.unannounced().is_none())
-            .map_or(Attempt::WouldBlock, |volume| attempted(volume.try_write(offset, data)))
+        self.permitted().map_or(Attempt::WouldBlock, |volume| attempted(volume.try_write(offset, data)))
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Bytes, ExportError> {

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing};
 use csnap_proto::message::local::ClientReport;
+use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::Geometry;
 use csnap_proto::{Epoch, Name, RECONNECT, Target, Term};
 use csnap_storage::posix::Backend;
@@ -90,6 +91,7 @@ impl Volumes {
         Self {
             reactors: Reactors::new(backend, client.shared),
             punches: OnceCell::new(),
+            bindings: Arc::new(Bindings::new(&client)),
             client: ClientConfig { serves: told.clone(), ..client },
             operator: Arc::new(tokio::sync::Mutex::new(operator.told_by(told))),
             serves,
@@ -97,7 +99,6 @@ impl Volumes {
             attached: Mutex::default(),
             scratches: scratch::Views::default(),
             tallies: Tallies::default(),
-            bindings: Arc::default(),
             changed: Notify::new(),
         }
     }
@@ -158,7 +159,7 @@ impl Volumes {
             return Ok(None);
         };
         if identity.snapshot.is_none()
-            && let Some(mark) = self.client.mark_of_lost_writes(identity.volume, Client::current().since)
+            && let Some(mark) = self.client.mark_of_lost_writes(identity.volume, Client::current().peer.since)
         {
             let why = format!(
                 "{target} {LOST_WRITES} earlier, and this client may have made them; restart \
@@ -185,6 +186,10 @@ impl Volumes {
         self.follow_growth(target, disk, found.size_bytes).await?;
         let mut names = self.names_of(disk);
         let export = self.attach_as(disk, (target, mode), None, &mut None, 1).await?.ok_or_else(renamed)?;
+        if let Err(error) = export.attach_if_deferred().await {
+            self.release(export).await;
+            return Err(not_attached(error));
+        }
         names.insert(opened_as.clone());
         self.set_names(disk, &names);
         Ok((mode.shown(target, describe(&export, target)), export))
@@ -193,7 +198,7 @@ impl Volumes {
     /// Voids the bindings of a volume whose attachment has failed, because its unflushed writes may be lost.
     pub(super) fn note_failure(&self, export: &VolumeExport) {
         if export.geometry().snapshot.is_none() && matches!(export.ended(), Some(RequestError::Media(_))) {
-            self.bindings.on_lost_writes(export.geometry().volume);
+            self.bindings.step(|table| table.on_lost_writes(export.geometry().volume));
         }
     }
 
@@ -283,15 +288,28 @@ impl Volumes {
             Mode::Multi => {
                 let client = ClientConfig { sharing: Sharing::Multi, ..client };
                 self.bindings
-                    .attach(reactor, client, identity.into(), target.clone())
+                    .attach(reactor, client, (identity.into(), target.clone()), true)
                     .await
                     .map(Behind::Fixed)
             }
             Mode::Own | Mode::Scratch => {
-                match self.bindings.attach(reactor, client.clone(), identity.into(), target.clone()).await {
+                match self
+                    .bindings
+                    .attach(reactor, client.clone(), (identity.into(), target.clone()), true)
+                    .await
+                {
                     Ok(volume) if !volume.is_read_only() => Ok(Behind::Tenancy(
                         Tenancy::alone(reactor, client, volume, Arc::clone(&self.bindings)).await,
                     )),
+                    Err(RequestError::Refused(refusal)) if refusal.kind == RefusalKind::TimedOut => {
+                        let geometry = self.geometry_of(target).await?;
+                        Ok(Behind::Tenancy(Tenancy::new(
+                            reactor,
+                            client,
+                            geometry,
+                            Arc::clone(&self.bindings),
+                        )))
+                    }
                     opened => opened.map(Behind::Fixed),
                 }
             }
@@ -383,11 +401,11 @@ impl Volumes {
             self.note_failure(&export);
             let released = export.release().await;
             if identity.snapshot.is_none() && matches!(released, Err(RequestError::Media(_))) {
-                self.bindings.on_lost_writes(identity.volume);
+                self.bindings.step(|table| table.on_lost_writes(identity.volume));
             }
             match released {
                 Ok(()) => {
-                    self.bindings.on_released(identity.into());
+                    self.bindings.step(|table| table.on_released(identity.into()));
                     info!(%target, "volume released");
                 }
                 Err(error) => warn!(%target, "volume released, but unflushed writes may be lost: {error}"),

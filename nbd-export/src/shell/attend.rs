@@ -121,9 +121,8 @@ pub(super) async fn attend<X: Exports, S: Stream>(
     mut stopped: Stopped,
     pause: Option<watch::Receiver<bool>>,
 ) -> Option<(Parked, Arc<X::Export>)> {
-    let (name, runtime, served) = (agreed.name.clone(), export.runtime(), Arc::clone(&export));
+    let (name, runtime, served) = (agreed.name.clone(), export.runtime(), exports.for_connection(&export));
     let (is_moved, interruptions) = (runtime.is_some(), (stopped.clone(), pause.clone()));
-    let write_flag = Client::current().write_flag();
     let transmit = async move {
         if is_moved {
             (kind.on_move)(&mut stream);
@@ -135,7 +134,6 @@ pub(super) async fn attend<X: Exports, S: Stream>(
             connection.wait_for_space(space);
         }
         connection.put_unsent(output);
-        connection.write_flag = write_flag;
         if let Some(size_bytes) = agreed.reconnects_beyond_bytes {
             connection.close_on_growth(agreed.name.clone(), size_bytes);
         }

@@ -7,7 +7,6 @@ use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use csnap_proto::Time;
@@ -21,6 +20,8 @@ use tokio::sync::watch;
 
 use super::dead_disk::DeadDisk;
 use crate::core::wire::option_reply;
+pub(crate) use crate::guests::FrontEnd;
+use crate::guests::{ConnectionId, Peer};
 
 /// The option reply by which a keeper learns that its device must never reconnect. It is NBD's `ERR_PLATFORM`.
 pub const REFUSED_FOR_GOOD: u32 = option_reply::ERROR | 4;
@@ -55,40 +56,30 @@ tokio::task_local! {
 /// The client of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
-    /// `None` over TCP, through a proxy, and for a process outside our pid namespace.
-    pub(crate) consumer: Option<Consumer>,
-
-    pub(crate) program: String,
-    /// When it began to run, after boot; 0 if unknown.
-    pub(crate) since: Time,
-    pub(crate) front_end: FrontEnd,
-    /// The inode of an NBD client's end of its unix socket.
-    pub(crate) socket: Option<u32>,
+    pub(crate) peer: Peer,
     state: Mutex<State>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum FrontEnd {
-    #[default]
-    Nbd,
-    KernelDevice,
-    VhostUser,
+/// The table that lists the connections of guests and tools.
+pub(crate) trait Connections: std::fmt::Debug + Send + Sync {
+    /// The exporter closes the connection so that its guest reconnects.
+    fn expect_reconnection(&self, connection: ConnectionId);
+
+    fn forget(&self, connection: ConnectionId);
 }
 
-/// A consumer and an export name.
-pub(crate) type Key = (Consumer, String);
-
-/// Counts a connection as a user of its guest's binding.
+/// Keeps a connection in its table until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    pub(crate) key: Key,
+    pub(crate) connection: ConnectionId,
     pub(crate) is_expelled: watch::Receiver<bool>,
-    /// Set once the connection has the disk.
-    pub(crate) served: Option<Arc<()>>,
-    /// The connection sets it at its first write, and the table of bindings takes it.
-    pub(crate) has_written: Arc<AtomicBool>,
-    /// Set when the exporter makes the guest reconnect, so that the next connection is known to be the guest's.
-    pub(crate) is_expected: Arc<AtomicBool>,
+    pub(crate) table: Arc<dyn Connections>,
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.table.forget(self.connection);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -104,7 +95,7 @@ pub(crate) struct State {
 
 impl Client {
     pub(crate) fn of_socket(socket: &tokio::net::UnixStream, front_end: FrontEnd) -> Self {
-        let mut client = Self { front_end, ..Self::default() };
+        let mut client = Peer { front_end, ..Peer::default() };
         if let Some(pid) = socket.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0) {
             let Stat { program, started, .. } = Stat::of(pid.cast_unsigned()).unwrap_or_default();
             let process = Consumer::Process { pid: pid.cast_unsigned(), started };
@@ -122,7 +113,7 @@ impl Client {
         if client.front_end == FrontEnd::Nbd && client.consumer.is_some() {
             client.socket = unix_peer_inode(socket);
         }
-        client
+        Self { peer: client, state: Mutex::default() }
     }
 
     /// Outside [`Self::scope`], nothing is known of the client.
@@ -134,17 +125,16 @@ impl Client {
         CLIENT.scope(self, serving)
     }
 
+    pub(crate) fn sync_scope<T>(self: Arc<Self>, serving: impl FnOnce() -> T) -> T {
+        CLIENT.sync_scope(self, serving)
+    }
+
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the connection must set at its first write.
-    pub(super) fn write_flag(&self) -> Option<Arc<AtomicBool>> {
-        self.state().ticket.as_ref().map(|ticket| Arc::clone(&ticket.has_written))
-    }
-
     pub(super) fn expect_reconnection(&self) {
-        self.state().ticket.iter().for_each(|ticket| ticket.is_expected.store(true, Ordering::Release));
+        self.state().ticket.iter().for_each(|ticket| ticket.table.expect_reconnection(ticket.connection));
     }
 
     /// The connection is over, and its export is about to be released.

@@ -24,7 +24,6 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use tokio::io::ReadBuf;
@@ -96,8 +95,6 @@ pub struct Connection<S, E> {
     /// reads holes must not keep a thread from others.
     spared: usize,
     skipping: Option<Skipping>,
-    /// Set at the first write.
-    pub(super) write_flag: Option<Arc<AtomicBool>>,
     receiving: Option<Receiving>,
     readings: VecDeque<Reading>,
     writes: BTreeMap<WriteId, Parts>,
@@ -141,7 +138,6 @@ impl<S: Stream, E: Export> Connection<S, E> {
             bodies: Bodies::default(),
             spared: 0,
             skipping: None,
-            write_flag: None,
             receiving: None,
             readings: VecDeque::new(),
             writes: BTreeMap::new(),
@@ -391,7 +387,6 @@ impl<S: Stream, E: Export> Connection<S, E> {
                 self.skipping = Some(Skipping { tag, problem, left: payload_bytes });
             }
             Verdict::Accept(request) if matches!(request.command, Command::Write) => {
-                self.note_change();
                 return Ok(self.take_write(&request));
             }
             Verdict::Accept(Request { tag, command: Command::ChosenStatus { one }, len, .. }) => {
@@ -414,16 +409,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
     }
 
     /// Starts a request without payload.
-    fn note_change(&mut self) {
-        if let Some(flag) = self.write_flag.take() {
-            flag.store(true, Ordering::Release);
-        }
-    }
-
     fn start(&mut self, request: &Request) {
-        if matches!(request.command, Command::Trim | Command::WriteZeroes { .. }) {
-            self.note_change();
-        }
         let Request { tag, command, len, fua } = *request;
         let form = self.terms.form;
         match command {

@@ -118,7 +118,7 @@ async fn converse<X: Exports>(
                 };
                 let client = Client::current();
                 if let Answer::Export(Err(why)) = &answer
-                    && client.front_end == FrontEnd::KernelDevice
+                    && client.peer.front_end == FrontEnd::KernelDevice
                     && client.state().is_refused_for_good
                 {
                     option_reply::error(&mut out, wire::option::GO, REFUSED_FOR_GOOD, &why.to_string());

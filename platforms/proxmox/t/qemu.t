@@ -2,7 +2,7 @@
 # The life of a running guest's disk, in each way that Proxmox can give it to QEMU.
 use v5.36;
 
-use Lab qw(allocate holds kill_exporter listed pve wait_until);
+use Lab qw(allocate holds kill_exporter listed pve refusal wait_until);
 use Test::More;
 use Vm;
 
@@ -27,6 +27,9 @@ sub life ($style, $vmid) {
     ok $vm->io(write => 2), 'the guest writes after a snapshot';
     ok !$vm->io(read => 1), 'the test notices wrong data';
     ok holds($volid, 1, 'running'), 'the snapshot has the earlier data';
+    if (!$ENV{CSNAP_TEST_DEVICES}) {
+        like refusal(volume_snapshot_rollback => $volid, 'running'), qr/would change/, 'no rollback under the guest';
+    }
 
     if ($reconnects) {
         is $vm->grow(8 * $MIB), 8 * $MIB, 'the disk of an idle guest grows';

@@ -52,6 +52,9 @@ pub enum Fenced {
     /// A node: every session of its processes, and every older server that ran there. Refused while one of the sessions
     /// is connected.
     Node(Name),
+    /// As [`Self::Node`], but refused as `Exists` if the node has a volume attached, or a guest there owns one. Only for a server that
+    /// knows [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    NodeWithoutVolumes(Name),
 }
 
 /// A request of an operator. New kinds come last: during an upgrade old programs speak with new ones.

@@ -41,7 +41,7 @@ pub enum Consumer {
 pub enum Access {
     /// With no other guest.
     Exclusive,
-    /// With every client on its node, as the plain export name promises.
+    /// As `Exclusive`. This is the access of tools, of writable views, and of some guests in journals of release 0.4.
     Plain,
     /// With other movable guests, one node at a time.
     Movable,
@@ -67,7 +67,7 @@ pub struct Owner {
     pub access: Access,
     /// A movable guest without a connection, whose node cannot see whether it runs.
     pub is_away: bool,
-    /// Its node has written the volume during this ownership. The destination of a migration has not.
+    /// The guest has written the volume. The destination of a migration has not.
     pub has_written: bool,
 }
 
@@ -112,6 +112,12 @@ impl From<Owner> for StoredOwner {
 }
 
 impl Owner {
+    /// Whether both are the same run of one guest, which may have opened the disk under several export names.
+    #[must_use]
+    pub fn is_same_guest(&self, other: &Self) -> bool {
+        (&self.node, &self.consumer) == (&other.node, &other.consumer)
+    }
+
     fn is_bounded(&self) -> bool {
         self.program.len() <= PROGRAM_BYTES_MAX
     }
@@ -200,6 +206,56 @@ pub enum OwnerRequest {
         /// The exporter that the tool was connected to.
         exporter: InstanceId,
     },
+    /// As [`Self::FirstWrite`], for the first write of one client in the session. Refused as `Gone` for a guest that is no owner, and as
+    /// `Busy` for a tool while the volume has an owner. Needs [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    FirstWriteBy(VolumeId, Writer),
+    /// Applies to the later snapshots and rollbacks on this connection. If one of them lacks consent, its answer is
+    /// [`OwnerReply::Losses`]. Only for a server that knows [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    Consent(Consent),
+}
+
+/// Who is about to write a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Writer {
+    /// One of its owners.
+    Guest(GuestId),
+    /// A client that is no guest.
+    Tool,
+    /// A tool whose export name ends in [`FORCE`](crate::FORCE).
+    ForcedTool,
+}
+
+/// What a tool needs a volume for. A later variant may take more from a lost node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Need {
+    /// To finish its handshake. No other node is fenced.
+    Handshake,
+    /// To read. The storage may fence a lost node that has no guest.
+    Read,
+    /// To write. A lost node is fenced by any means.
+    Write,
+}
+
+/// Whether a request may stop or override guests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Consent {
+    /// The request is carried out only if it harms no guest.
+    Withheld,
+    /// The request is carried out.
+    Given,
+    /// The request is never carried out.
+    DryRun,
+}
+
+/// What a request would do to one guest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestLoss {
+    /// The guest's disk.
+    pub disk: Target,
+    /// The guest.
+    pub guest: Owner,
+    /// The guest's node would be fenced. Otherwise the guest would go on with a changed disk.
+    pub is_stopped: bool,
 }
 
 impl OwnerRequest {
@@ -221,6 +277,8 @@ pub enum OwnerReply {
     Owned(Generation, Target),
     /// One page of the disks that have owners, by id. The last page is empty.
     Disks(Vec<OwnedDisk>),
+    /// The request was not carried out. The list has at most [`GUESTS_MAX`] entries. This reply is never stored in the journal.
+    Losses(Vec<GuestLoss>),
 }
 
 /// A row of [`OwnerReply::Disks`].

@@ -57,6 +57,18 @@ pub enum Attach {
         /// The guests that will use the attachment.
         owners: Vec<GuestId>,
     },
+    /// As [`Self::Owned`], by an exporter that serves the volume only to tools. It never takes the volume from a guest. Needs
+    /// [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    ///
+    /// A refusal of the kind `Invalid` is final. `TimedOut` means that the volume's holder is lost, and that a write could fence it.
+    Tool {
+        /// The volume, whatever it is called by now.
+        volume: VolumeId,
+        /// With whom the tools share the volume.
+        access: Access,
+        /// What the tools need the attachment for.
+        need: super::owner::Need,
+    },
 }
 
 /// What one of several writers of a thin volume may claim. A request takes what it needs in this order.

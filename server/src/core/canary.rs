@@ -168,6 +168,16 @@ pub enum Flaw {
     SwitchBeforeSync,
     /// A tool of a fenced exporter returns to a volume that an owner on another node has written.
     AdmitToolAfterOwnersWrite,
+    /// A tool that has not written fences a lost node.
+    FenceForReadingTool,
+    /// A tool takes a movable volume from the node of its guest.
+    HandOverToTool,
+    /// The source of a migration stays an owner after the destination has written.
+    KeepMigrationSource,
+    /// A rollback changes a guest's disk without consent.
+    RollBackWithoutConsent,
+    /// A snapshot fences the node of a guest without consent.
+    FenceForSnapshot,
 }
 
 /// The one rule that this server breaks: none, outside tests.

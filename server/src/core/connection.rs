@@ -35,6 +35,8 @@ pub(super) struct Connection {
     /// Who the operator says it is, for the history.
     pub(super) user: Option<String>,
     pub(super) wants_obstacles: bool,
+    /// `None` counts as withheld. Such a peer gets a refusal in place of the list of losses.
+    pub(super) consent: Option<csnap_proto::message::owner::Consent>,
     pub(super) follows_merges: bool,
     pub(super) heard: Time,
     /// Highest batch of freed locations that it was told to forget.
@@ -128,6 +130,7 @@ impl ServerCore {
             is_authenticated,
             user: None,
             wants_obstacles: false,
+            consent: None,
             follows_merges: false,
             heard: self.now,
             told: FreeBatchId(0),

@@ -294,7 +294,7 @@ impl ServerCore {
     pub(super) fn record_if_at_rest(&mut self, key: RequestKey) {
         self.wait_for_presyncs(key);
         let Some(create) = self.creates.get(key).filter(|create| create.is_at_rest()) else { return };
-        if let Err(refusal) = self.check_still_wanted(create) {
+        if let Err(refusal) = self.check_still_wanted(key, create) {
             return self.fail_create(key, refusal);
         }
         if !self.has_pages_for(Work::Snapshot(key), || self.rehearse_create(create)) {
@@ -383,7 +383,7 @@ impl ServerCore {
     }
 
     /// Other creates were ahead in the queues, and somebody may have come or gone since.
-    fn check_still_wanted(&self, create: &Create) -> Result<(), Refusal> {
+    fn check_still_wanted(&self, key: RequestKey, create: &Create) -> Result<(), Refusal> {
         for (volume, name) in &create.names {
             let gone = || Refusal::new(RefusalKind::NotFound, "the volume no longer exists");
             let of = self.state.volume(*volume).ok_or_else(gone)?;
@@ -402,6 +402,9 @@ impl ServerCore {
                 let reason =
                     format!("{} changed and can no longer be rolled back instantly; try again", of.name);
                 return Err(Refusal::new(RefusalKind::Busy, reason));
+            }
+            if matches!(create.then, Then::RollBack { .. } | Then::Block { .. }) {
+                self.check_no_guest_has_come(key, *volume)?;
             }
             let Some(by) = create.then.by() else { continue };
             if self.state.session(by).is_none() {

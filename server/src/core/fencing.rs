@@ -85,16 +85,7 @@ impl ServerCore {
         if !self.capabilities.fence && !self.lost_nodes.has_fence_agents() {
             return;
         }
-        let holds = |session: &&Session| {
-            session.attached.writes() == Some(volume) || session.attached == Attached::Lender(volume)
-        };
-        let lost: BTreeSet<Name> = self
-            .state
-            .sessions()
-            .filter(holds)
-            .filter(|session| self.has_expired(session))
-            .map(|session| session.node.clone())
-            .collect();
+        let lost = self.lost_holders(volume);
         for cause in self.operations.fences().flat_map(|running| &mut running.causes) {
             if let Cause::Lost(node, wanted) = cause
                 && lost.contains(node)
@@ -107,6 +98,20 @@ impl ServerCore {
                 self.fence_lost(node, volume, asker);
             }
         }
+    }
+
+    /// The nodes that keep a volume with a session whose lease has expired.
+    pub(super) fn lost_holders(&self, volume: VolumeId) -> BTreeSet<Name> {
+        let holders = self.state.writers_of(volume).chain(self.state.lender_of(volume));
+        holders.filter(|session| self.has_expired(session)).map(|session| session.node.clone()).collect()
+    }
+
+    /// A node is powered off only if none of its processes is heard, and never on its own request.
+    pub(super) fn may_power_off(&self, node: &Name, asker: Option<&Name>) -> bool {
+        self.lost_nodes.can_power_off(node)
+            && *node != self.config.node
+            && asker != Some(node)
+            && self.state.sessions().all(|session| session.node != *node || self.has_expired(session))
     }
 
     /// A process on the node `asker` wants to write a volume.
@@ -137,11 +142,7 @@ impl ServerCore {
             on_node().filter(|session| !self.has_expired(session)).map(|session| session.instance).collect();
         let processes: BTreeSet<InstanceId> =
             on_node().map(|session| session.instance).filter(|process| !present.contains(process)).collect();
-        let may_power_off = self.lost_nodes.can_power_off(&node)
-            && present.is_empty()
-            && node != self.config.node
-            && asker != Some(&node);
-        if processes.is_empty() || !(self.capabilities.fence || may_power_off) {
+        if processes.is_empty() || !(self.capabilities.fence || self.may_power_off(&node, asker)) {
             return;
         }
         self.lost_nodes.begin(node.clone());
@@ -176,28 +177,31 @@ impl ServerCore {
 
     /// The operator's word: whoever is named cannot write any more. Of a node, neither can the servers that ran there.
     pub(super) fn on_fence(&mut self, key: RequestKey, whom: &Fenced) {
-        let (sessions, terms): (Vec<&Session>, _) = match whom {
-            Fenced::Session(session) => (self.state.session(*session).into_iter().collect(), Vec::new()),
-            Fenced::Node(node) => {
-                (self.state.sessions().filter(|session| session.node == *node).collect(), self.terms_on(node))
+        if let Fenced::NodeWithoutVolumes(node) = whom
+            && let Err(refusal) = self.check_holds_nothing(node)
+        {
+            return self.answer(key, Err(refusal));
+        }
+        let (sessions, node): (Vec<&Session>, _) = match whom {
+            Fenced::Session(session) => (self.state.session(*session).into_iter().collect(), None),
+            Fenced::Node(node) | Fenced::NodeWithoutVolumes(node) => {
+                (self.state.sessions().filter(|session| session.node == *node).collect(), Some(node))
             }
         };
-        let has_guests = matches!(whom, Fenced::Node(node) if !self.disks_owned_on(node).is_empty());
+        let terms = node.map(|node| self.terms_on(node)).unwrap_or_default();
+        let has_guests = node.is_some_and(|node| !self.disks_owned_on(node).is_empty());
         if sessions.is_empty() && terms.is_empty() && !has_guests {
             let reason = "nothing to fence: the node has no attachments, and none of its servers holds space; see csnap status";
             return self.answer(key, Err(Refusal::new(RefusalKind::NotFound, reason)));
         }
         let (ids, processes): (Vec<_>, _) =
             sessions.iter().map(|session| (session.id, session.instance)).unzip();
-        if let Fenced::Node(node) = whom
+        if let Some(node) = node
             && let Err(refusal) = self.check_lost(node)
         {
             return self.answer(key, Err(refusal));
         }
-        let cause = match whom {
-            Fenced::Node(node) => Cause::Declared(key, node.clone()),
-            Fenced::Session(_) => Cause::Request(key),
-        };
+        let cause = node.map_or(Cause::Request(key), |node| Cause::Declared(key, node.clone()));
         if self.capabilities.fence {
             return self.fence_by_storage(Fence {
                 processes,
@@ -210,6 +214,21 @@ impl ServerCore {
         ids.into_iter().for_each(|session| self.expel_as(session, Fate::Lost));
         self.end_terms(terms);
         self.conclude(cause, Ok(OperatorReply::Done));
+    }
+
+    /// Refuses a node that has a volume attached, or whose guest owns one. A fence ends only earlier servers, so also this server's node.
+    fn check_holds_nothing(&self, node: &Name) -> Result<(), Refusal> {
+        let holds = |of: &&Volume| {
+            let mut holders = self.state.writers_of(of.id).chain(self.state.lender_of(of.id));
+            holders.any(|holder| holder.node == *node) || self.has_owner_on((of.id, None), node)
+        };
+        if let Some(volume) = self.state.volumes().find(holds) {
+            return Err(Refusal::new(RefusalKind::Exists, format!("{node} still holds {}", volume.name)));
+        }
+        if *node == self.config.node {
+            return Err(Refusal::new(RefusalKind::Busy, format!("{node} still runs the server")));
+        }
+        Ok(())
     }
 
     /// A node that is heard of is not fenced: the operator means another one. Soon after a takeover nobody has been heard

@@ -73,7 +73,9 @@ impl ServerCore {
             R::VolumeReceived { target, .. } | R::VolumeReceivedAt { target, .. } => {
                 ("receive", target.to_string())
             }
-            R::Fence { whom: Fenced::Node(node) } => ("node fence", node.to_string()),
+            R::Fence { whom: Fenced::Node(node) | Fenced::NodeWithoutVolumes(node) } => {
+                ("node fence", node.to_string())
+            }
             R::Fence { whom: Fenced::Session(session) } => ("session fence", session.to_string()),
             R::PoolUpgrade(_) => ("pool upgrade", String::new()),
             R::Policy(P::ScheduleRemove { volume }) => ("schedule remove", volume.to_string()),

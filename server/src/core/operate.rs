@@ -12,7 +12,7 @@ use csnap_proto::message::label::Labels;
 use csnap_proto::message::operate::{
     ContentHash, OperatorReply, OperatorRequest, Refusal, RefusalKind, Source,
 };
-use csnap_proto::message::owner::{Obstacle, OwnerRequest};
+use csnap_proto::message::owner::{Consent, Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{
@@ -57,6 +57,7 @@ struct Route {
     contended: Vec<VolumeId>,
     /// Only a lost writer is in the way of a snapshot.
     is_snapshot: bool,
+    consent: Option<Consent>,
 }
 
 /// What a task is for.
@@ -122,6 +123,11 @@ impl Operations {
             .filter_map(|purpose| if let Purpose::Fence(fence) = purpose { Some(fence) } else { None })
     }
 
+    /// Whether a request in hand may stop or override guests.
+    pub(super) fn has_consent(&self, key: RequestKey) -> bool {
+        self.in_hand.get(&key).is_some_and(|route| route.consent == Some(Consent::Given))
+    }
+
     /// Whether a volume that is being made will have this name.
     pub(super) fn will_take_name(&self, name: &Name) -> bool {
         self.names.contains(name)
@@ -156,7 +162,7 @@ fn volumes_wanted(request: &OperatorRequest) -> Vec<&Name> {
     }
 }
 
-fn is_snapshot(request: &OperatorRequest) -> bool {
+pub(super) fn is_snapshot(request: &OperatorRequest) -> bool {
     use OperatorRequest as R;
     matches!(
         request,
@@ -199,6 +205,7 @@ impl ServerCore {
             lowest_unanswered,
             contended: self.contended(&request, &wanted),
             is_snapshot: is_snapshot(&request),
+            consent: self.connections.get(conn).and_then(|connection| connection.consent),
         };
         if let OperatorRequest::Owner(request) = request {
             let result = self.on_owner_request(conn, &peer, request);
@@ -210,6 +217,10 @@ impl ServerCore {
         }
         if self.operations.in_hand.insert(key, route.clone()).is_some() && !again {
             return; // Still in hand; the answer goes to this route now.
+        }
+        if let Some(answer) = self.withhold(&request, &wanted, &peer.node, route.consent) {
+            self.operations.in_hand.remove(&key);
+            return self.reply(route, answer);
         }
         if mutating {
             if let Err(refusal) = self.open_operator_session(&peer) {

@@ -1,10 +1,13 @@
 //! Keeps the [owner record](csnap_proto::message::owner) of each disk. [`admission`] has the rules.
 //!
 //! Invariants: the generation rises no later than the step that lets anyone change a volume behind a former owner. An owner is evicted
-//! only when it is away, or its node has no session that can write the volume. So a timeout may evict: the guest cannot write without asking again.
+//! only when it is away, when its node has no session that can write the volume, or by the first write of a guest on its own node, whose
+//! exporter stops it first. So a timeout may evict: the guest cannot write without asking again.
 
 mod admission;
+mod consent;
 mod contests;
+mod tools;
 mod writes;
 
 use std::ops::Bound;
@@ -53,9 +56,13 @@ impl ServerCore {
                 self.release_owner(disk, owner, lost_writes, peer);
                 return Ok(OperatorReply::Done);
             }
-            OwnerRequest::FirstWrite(volume) => {
-                self.on_write_announced(volume, peer)?;
-                OwnerReply::Disks(Vec::from_iter(self.owned_disk((volume, None), Some(&peer.node))))
+            OwnerRequest::FirstWrite(volume) => self.on_write_announced(volume, None, peer)?,
+            OwnerRequest::FirstWriteBy(volume, writer) => {
+                self.on_write_announced(volume, Some(writer), peer)?
+            }
+            OwnerRequest::Consent(consent) => {
+                self.connections.get_mut(conn).expect("it has just asked").consent = Some(consent);
+                return Ok(OperatorReply::Done);
             }
             OwnerRequest::ToolReturns { had, gets, exporter } => {
                 return self
@@ -106,7 +113,9 @@ impl ServerCore {
             let joins = spans_nodes(guest.access) && !owners.is_empty() && has_source;
             let raises =
                 known.is_none() && !joins && !self.config.broken.has(Flaw::KeepGenerationForNewGuest);
-            self.change_ownership(disk, raises, |owners| owners.push(guest));
+            // A former writer that returns is the source of any migration, and so precedes the destination.
+            let place = if guest.has_written { 0 } else { owners.len() };
+            self.change_ownership(disk, raises, |owners| owners.insert(place, guest));
         }
         Ok(OwnerReply::Owned(self.ownership(disk).generation, target))
     }
@@ -142,7 +151,10 @@ impl ServerCore {
         if !self.ownership(disk).has(id) {
             return;
         }
-        self.change_ownership(disk, lost_writes, |owners| owners.retain(|owner| owner.id != id));
+        // A movable owner that has written goes on without raising the generation.
+        let goes_on = |owner: &Owner| owner.id != id && owner.access == Access::Movable && owner.has_written;
+        let raises = lost_writes || self.ownership(disk).owners.iter().any(goes_on);
+        self.change_ownership(disk, raises, |owners| owners.retain(|owner| owner.id != id));
         if let Some(target) = self.name_of_disk(disk).filter(|_| lost_writes) {
             let actor = Actor::Operator { user: None, node: by.node.clone(), pid: by.pid };
             self.log(actor, "lost writes", target.to_string());
@@ -190,9 +202,13 @@ impl ServerCore {
         })
     }
 
-    /// Turns [`Attach::Owned`] into the attach of the volume's current name. Refuses a new session for a guest that is no owner.
+    /// Turns [`Attach::Owned`] or [`Attach::Tool`] into the attach of the volume's current name. Refuses a new session for a guest that is no owner.
     pub(super) fn resolve_owned(&mut self, identify: &mut Identify) -> Result<(), Refusal> {
-        let Attach::Owned { volume, access, owners } = &identify.attach else { return Ok(()) };
+        let (volume, access, owners) = match &identify.attach {
+            Attach::Owned { volume, access, owners } => (volume, access, &owners[..]),
+            Attach::Tool { volume, access, .. } => (volume, access, &[][..]),
+            _ => return Ok(()),
+        };
         self.leases.on_node_renewed(&identify.node, self.now);
         let are_owners = owners.iter().all(|id| self.ownership((*volume, None)).has(*id))
             || self.config.broken.has(Flaw::AttachForFormerOwner);
@@ -330,7 +346,7 @@ impl ServerCore {
             all.iter().filter(|owner| node.is_none_or(|node| owner.node == *node)).cloned().collect();
         (!owners.is_empty()).then(|| OwnedDisk {
             disk,
-            is_contested: self.contests.is_contested(disk.0, all, self.now),
+            is_contested: self.contests.is_contested(disk.0, self.now),
             ownership: Ownership { generation: *generation, owners },
         })
     }

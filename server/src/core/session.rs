@@ -37,28 +37,38 @@ impl ServerCore {
                 .part_with(conn, Some(CloseReason::Unauthenticated("it sent no credentials".to_owned())));
         }
         // A new guest has made its way when it became an owner.
-        let (tool, announces_writes) = match &identify.attach {
+        let (newcomer, announces_writes) = match &identify.attach {
             Attach::Owned { access, owners, .. } => {
                 (owners.is_empty().then_some(*access), *access != Access::Multi)
             }
+            Attach::Tool { access, .. } => (None, *access != Access::Multi),
             Attach::Multi(_) => (Some(Access::Multi), false),
             _ => (Some(Access::Plain), false),
         };
-        let owned = self.resolve_owned(&mut identify);
+        let tool = self.tool_attach(&identify);
+        let owned = self
+            .resolve_owned(&mut identify)
+            .and_then(|()| tool.map_or(Ok(()), |tool| self.make_way_for_tool(tool, &identify.node)));
         let is_owned = owned.is_ok();
         if let Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name) = &identify.attach
             && is_owned
+            && tool.is_none()
             && self.state.session(identify.session).is_none()
             && identify.cached_epoch.is_none()
             && let Ok(volume) = self.volume_id(name)
         {
-            tool.into_iter().for_each(|access| self.evict_for(volume, access));
+            newcomer.into_iter().for_each(|access| self.evict_for(volume, access));
             self.take_from_lost_nodes(volume, &identify.node);
         }
         let attached = match owned.and_then(|()| self.admit(&identify)) {
             Ok(attached) => attached,
             Err(refusal) => {
-                let asks_often = matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_));
+                let refusal = match tool {
+                    Some(tool) => self.refusal_for_tool(tool, &identify.node, refusal),
+                    None => refusal,
+                };
+                let asks_often =
+                    matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_)) || tool.is_some();
                 let reason = (!asks_often).then_some(CloseReason::Refused);
                 if refusal.kind != RefusalKind::Denied && self.over.check(&identify).is_ok() {
                     if is_owned {
@@ -140,7 +150,9 @@ impl ServerCore {
                 self.admit_writer(self.volume_id(name)?, identify)
             }
             Attach::Lender(volume) => self.admit_lender(*volume, identify),
-            Attach::Lent(volume) | Attach::Owned { volume, .. } => self.admit_writer(*volume, identify),
+            Attach::Lent(volume) | Attach::Owned { volume, .. } | Attach::Tool { volume, .. } => {
+                self.admit_writer(*volume, identify)
+            }
         }
     }
 

@@ -78,6 +78,25 @@ fn a_fenced_node_gives_everything_up_and_a_node_that_is_heard_of_is_not_fenced()
 }
 
 #[test]
+fn a_conditional_fence_takes_no_volume() {
+    let mut desk = Desk::with_writer();
+    desk.snapshot(2, "a");
+    desk.say(ConnId(2), ToServer::Release);
+    desk.connect_from("n2", 3, 3, Attach::Writer(name("v")));
+    desk.connect_from("n3", 4, 4, Attach::Snapshot(target("v@a")));
+    [3, 4].into_iter().for_each(|conn| desk.give(Input::Closed { conn: ConnId(conn) }));
+    for _ in 0..15 {
+        desk.say(ConnId(1), ToServer::Renew { forgotten: FreeBatchId(0) });
+        desk.pass(Duration::from_secs(1));
+    }
+    let fence = |node| OperatorRequest::Fence { whom: Fenced::NodeWithoutVolumes(name(node)) };
+    assert_eq!(refused(&desk.operate(1, 3, fence("n2"))), Some(RefusalKind::Exists));
+    assert!(matches!(desk.operate(1, 4, fence("n3")), FromServer::Operated(OperatorReply::Done)));
+    let nodes: Vec<_> = desk.core.state().sessions().map(|session| session.node.to_string()).collect();
+    assert!(nodes.contains(&"n2".to_owned()) && !nodes.contains(&"n3".to_owned()), "{nodes:?}");
+}
+
+#[test]
 fn a_fenced_node_gives_up_what_its_older_servers_held() {
     let mut desk = Desk::with_writer();
     desk.snapshot(2, "a");

@@ -32,7 +32,11 @@ fn with_a_lost_node(agent: &str) -> (Cluster, PathBuf, Nbd) {
 
 fn wait_for_refusal(cluster: &Cluster, why: &str) {
     wait_until(&format!("the refusal says {why}"), || {
-        Nbd::open(&cluster.socket(2), "demo").err().expect("the volume is not free").message.contains(why)
+        Nbd::open(&cluster.socket(2), "demo+force")
+            .err()
+            .expect("the volume is not free")
+            .message
+            .contains(why)
     });
 }
 
@@ -53,6 +57,14 @@ fn only_the_side_with_a_quorum_powers_a_node_off_and_only_when_its_volume_is_wan
     assert_eq!(std::fs::read_to_string(&switch).unwrap(), "off");
     assert_eq!(Nbd::must_open(&cluster.socket(2), "demo@a").read(0, 4096).unwrap(), [3; 4096]);
     assert!(cluster.csnap(&["history"]).contains("node fence n3"));
+}
+
+#[test]
+fn a_tool_that_only_reads_powers_no_node_off() {
+    let (cluster, switch, _writer) = with_a_lost_node("'fence_dummy'");
+    wait_until("the writer is lost", || ask(&cluster, "volume show demo")["attached"][0]["present"] == false);
+    assert!(Nbd::must_open(&cluster.socket(2), "demo").read(0, 4096).is_err());
+    assert_eq!(std::fs::read_to_string(&switch).unwrap(), "on");
 }
 
 #[test]

@@ -9,7 +9,10 @@ use super::cluster::{Cluster, is_alive, signal, wait_until};
 use super::frontend::Frontend;
 use super::nbd::Nbd;
 use super::replicated::{self, csnap, health};
-use super::scripts::{ask, words};
+use super::scripts::{ask, code, words};
+
+/// The NBD error of a write that is not allowed.
+const EPERM: u32 = 1;
 
 struct Guest(Child, BufReader<ChildStdout>);
 
@@ -31,8 +34,12 @@ impl Guest {
     }
 
     fn run(options: &str, export: &str) -> Result<Self, String> {
+        Self::run_program("qemu-io", options, export)
+    }
+
+    fn run_program(program: &str, options: &str, export: &str) -> Result<Self, String> {
         let mut child = Command::new("sh")
-            .args(["-c", "exec qemu-io -t writeback \"$@\" 2>&1", "sh", "--image-opts", options])
+            .args(["-c", "exec \"$0\" -t writeback \"$@\" 2>&1", program, "--image-opts", options])
             .args((export.contains('@') && !export.contains("+rw")).then_some("-r"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -197,12 +204,127 @@ fn a_guest_with_an_id_is_known_without_its_process_unless_its_record_is_damaged(
 }
 
 #[test]
-fn health_names_a_movable_guest_that_runs_twice() {
-    let cluster = Cluster::start(2);
-    let mut guests = [1, 2].map(|node| Guest::start(&cluster, node, "demo+shared+reconnect"));
-    assert!(!health(&cluster).contains("several movable guests"));
-    (0..20).for_each(|turn| guests[turn % 2].must("write 0 4k"));
-    assert!(health(&cluster).contains("demo is in use by several movable guests"));
+fn a_migration_ends_at_the_first_write_of_its_destination_and_a_cancelled_one_changes_nothing() {
+    let (cluster, export) = (Cluster::start(2), "demo+shared+reconnect");
+    for node in [2, 1] {
+        let mut source = Guest::start(&cluster, 1, export);
+        source.must("write -f -P 1 0 4k");
+        Guest::start(&cluster, node, export).must("read -P 1 0 4k");
+        source.must("write -f -P 2 0 4k");
+
+        let mut destination = Guest::start(&cluster, node, export);
+        destination.must("read -P 2 0 4k");
+        source.must("write -f -P 3 0 4k");
+        destination.must("write -f -P 4 4k 4k");
+        assert!(!health(&cluster).contains(&source.name()), "a source that exits is no fault");
+        source.expect_refusal(&cluster, "was away");
+        destination.must("read -P 3 0 4k");
+        drop((source, destination));
+        wait_until_unowned(&cluster, "demo");
+    }
+}
+
+#[test]
+fn a_tool_reads_beside_a_guest_and_writes_only_with_force() {
+    for shared in ["", "+shared"] {
+        let cluster = Cluster::start(2);
+        let open = |node, force| Nbd::open(&cluster.socket(node), &format!("demo{shared}{force}"));
+        let mut earlier = open(1, "").unwrap();
+        let mut guest = Guest::start(&cluster, 1, &format!("demo{shared}+reconnect"));
+        guest.must("write -f -P 1 0 4k");
+        let mut forced = open(1, "+force").unwrap();
+        for restarts in [false, true] {
+            if restarts {
+                csnap(&cluster, "node restart-exporter n1");
+            }
+            for tool in [&mut earlier, &mut open(1, "").unwrap()] {
+                assert_eq!((tool.write(0, &[2; 4096]), tool.read(0, 1)), (EPERM, Ok(vec![1])));
+            }
+            assert_eq!(forced.write(4096, &[3; 4096]), 0);
+        }
+        guest.must("read -P 3 4k 4k");
+        assert!(open(2, "").err().unwrap().message.contains(&guest.name()), "the volume is not handed over");
+        drop(guest);
+        wait_until("the tool writes", || earlier.write(0, &[2; 4096]) == 0);
+    }
+}
+
+#[test]
+fn no_guest_starts_while_a_tool_writes() {
+    let cluster = Cluster::start(1);
+    let mut tool = Nbd::must_open(&cluster.socket(1), "demo");
+    assert_eq!(tool.write(0, &[1; 4096]), 0);
+    assert!(Guest::try_start(&cluster, 1, "demo+reconnect").err().unwrap().contains("is writing demo"));
+    assert_eq!(tool.write(0, &[2; 4096]), 0);
+    drop(tool);
+    Guest::start(&cluster, 1, "demo+reconnect").must("read -P 2 0 4k");
+}
+
+#[test]
+fn guests_exclude_each_other_under_every_name() {
+    let cluster = Cluster::start(1);
+    csnap(&cluster, "snapshot create demo@a");
+    for export in ["demo+reconnect", "demo+guest=a", "demo+shared+guest=b"] {
+        let mut first = Guest::try_over_tcp(&cluster.tcp(), export).unwrap();
+        assert!(
+            Guest::try_over_tcp(&cluster.tcp(), export).err().unwrap().contains("could be a second guest")
+        );
+        first.send("close");
+        wait_until_unowned(&cluster, "demo");
+    }
+    let viewer = Guest::start(&cluster, 1, "demo@a+rw+guest");
+    assert!(Guest::try_start(&cluster, 1, "demo@a+rw+guest").err().unwrap().contains(&viewer.name()));
+
+    // The exporter knows a virtual machine by the name of its program.
+    let machine = cluster.scratch().join("kvm");
+    std::os::unix::fs::symlink("/usr/bin/qemu-io", &machine).unwrap();
+    let start =
+        || Guest::run_program(machine.to_str().unwrap(), &Guest::options(&cluster, 1, "demo"), "demo");
+    let mut first = None;
+    wait_until("the first machine starts", || first.insert(start()).is_ok());
+    assert!(start().err().unwrap().contains("belongs to kvm"));
+}
+
+#[test]
+fn a_rollback_under_a_guest_needs_consent() {
+    let cluster = Cluster::start(1);
+    for layout in ["thin", "in-place"] {
+        csnap(&cluster, &format!("volume create {layout} --size 4M --layout {layout}"));
+        csnap(&cluster, &format!("snapshot create {layout}@a"));
+        let mut guest = Guest::start(&cluster, 1, &format!("{layout}+reconnect"));
+        guest.must("write -f -P 1 0 4k");
+        let rollback = format!("snapshot rollback {layout}@a");
+        assert_eq!(code(&cluster, &rollback), "needs_consent");
+        assert!(csnap(&cluster, &format!("{rollback} --dry-run")).contains(&guest.name()));
+        guest.must("read -P 1 0 4k");
+        csnap(&cluster, &format!("{rollback} --force"));
+        guest.must("read -P 0 0 4k");
+        drop(guest);
+        wait_until_unowned(&cluster, layout);
+        csnap(&cluster, &rollback);
+    }
+}
+
+#[test]
+fn a_thawed_exporter_asks_before_it_writes() {
+    let mut cluster = Cluster::new(2, Vec::new());
+    csnap(&cluster, &format!("pool create --shared {}", cluster.data().join("pool").display()));
+    cluster.up();
+    cluster.down();
+    cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
+    cluster.up();
+    csnap(&cluster, "server move n1");
+    csnap(&cluster, "volume create vm --size 4M");
+    let mut old = Guest::start(&cluster, 2, "vm+reconnect");
+    old.must("write -f -P 1 0 4k");
+    let frozen = freeze(&cluster, "n2");
+    old.send("write -f -P 3 0 4k");
+    wait_until("n2 is fenced", || cluster.run(&words("node fence n2 --fenced")).status.success());
+    let mut new = Guest::start(&cluster, 1, "vm+reconnect");
+    new.must("write -f -P 2 0 4k");
+    frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
+    assert!(old.until_prompt().contains("failed"));
+    new.must("read -P 2 0 4k");
 }
 
 #[test]
@@ -274,7 +396,9 @@ fn one_fence_serves_a_group_snapshot_and_bars_only_a_tool_whose_volume_has_chang
     tool.must("write -f -P 1 0 4k");
     bystander.must("write -f -P 1 0 4k");
     let [agent, exporter] = freeze(&cluster, "n2");
-    wait_until("the snapshots exist", || cluster.run(&words("snapshot create a@g b@g")).status.success());
+    wait_until("the snapshots exist", || {
+        cluster.run(&words("snapshot create a@g b@g --force")).status.success()
+    });
     Guest::start(&cluster, 1, "plain").must("write -f -P 2 0 4k");
     csnap(&cluster, "volume delete rebuilt --recursive");
     csnap(&cluster, "volume create rebuilt --size 4M");
@@ -298,7 +422,7 @@ fn a_fence_bars_remote_clients_without_an_id_even_after_a_reboot() {
         (volume, export, Guest::try_over_tcp(&address, export).unwrap())
     });
     let [agent, exporter] = freeze(&cluster, "n1");
-    let overwrite = |volume| Guest::start(&cluster, 2, volume).must("write -f -P 2 0 4k");
+    let overwrite = |volume| Guest::start(&cluster, 2, &format!("{volume}+force")).must("write -f -P 2 0 4k");
     overwrite("a");
     signal(exporter, "KILL");
     pretend_reboot(&cluster);
@@ -320,11 +444,31 @@ fn a_fence_bars_remote_clients_without_an_id_even_after_a_reboot() {
 }
 
 #[test]
+fn neither_a_tool_nor_a_snapshot_stops_the_guest_of_a_lost_node() {
+    let (cluster, [mut guest, mut movable, _tool]) =
+        with_guests_on_n2(["vm+reconnect", "mv+shared+reconnect", "unowned"]);
+    let frozen = freeze(&cluster, "n2");
+    wait_until("the lease has expired", || {
+        csnap(&cluster, "snapshot create vm@b --dry-run").contains(&guest.name())
+    });
+    assert_eq!(code(&cluster, "snapshot create vm@b"), "needs_consent");
+    for (export, owner) in [("vm", &guest), ("mv+shared", &movable)] {
+        assert!(Nbd::open(&cluster.socket(1), export).err().unwrap().message.contains(&owner.name()));
+    }
+    assert!(Nbd::must_open(&cluster.socket(1), "unowned").read(0, 4096).is_err());
+    assert!(!csnap(&cluster, "history").contains("node fence"));
+    frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
+    guest.must("read -P 1 0 4k");
+    movable.must("read -P 1 0 4k");
+    assert!(is_alive(frozen[1]));
+}
+
+#[test]
 fn a_cut_off_guest_returns_to_a_volume_that_was_only_read() {
     let (cluster, [mut guest]) = with_guests_on_n2(["vm+reconnect"]);
     guest.must("write -f -P 1 0 4k");
     let frozen = freeze(&cluster, "n2");
-    Guest::start(&cluster, 1, "vm").must("read -P 1 0 4k");
+    Guest::start(&cluster, 1, "vm+force").must("read -P 1 0 4k");
     frozen.into_iter().for_each(|pid| signal(pid, "CONT"));
     guest.must("write -f -P 2 0 4k");
 }

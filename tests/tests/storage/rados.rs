@@ -69,12 +69,12 @@ fn a_shorter_blocklist_entry_does_not_count_as_a_fence() {
     ceph(&format!("osd blocklist add {address} 3600"));
     let (this_year, cure) = (year_of_expiry(), format!("osd blocklist rm {address}"));
     wait_until("the refusal has the cure", || {
-        Nbd::open(&pair.socket(1), "v").err().expect("the volume is not free").message.contains(&cure)
+        Nbd::open(&pair.socket(1), "v+force").err().expect("the volume is not free").message.contains(&cure)
     });
     ceph(&cure);
     // The server tries again after 5 s, and waits until this entry has expired.
     ceph(&format!("osd blocklist add {address} 7"));
-    let _successor = pair.open(1, "v");
+    let _successor = pair.open(1, "v+force");
     assert!(year_of_expiry() >= this_year + 9);
 
     signal(exporter, "KILL");
@@ -142,7 +142,7 @@ fn no_volume_is_freed_without_the_list_of_processes() {
         rados(&pair, "create clients");
     });
     wait_until("the refusal has the cure", || {
-        Nbd::open(&pair.socket(1), "v")
+        Nbd::open(&pair.socket(1), "v+force")
             .err()
             .expect("the volume is not free")
             .message

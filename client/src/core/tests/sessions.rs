@@ -176,3 +176,22 @@ fn a_release_waits_for_what_came_before_syncs_and_is_sent_again() {
     assert_eq!(completed(&rig.frame(id, FromServer::Released)), [(2, Ok(()))]);
     assert_eq!(rig.core.next_deadline(), None);
 }
+
+#[test]
+fn after_a_stall_nothing_is_read_or_written_until_a_server_confirms_the_session() {
+    for is_fenced in [false, true] {
+        let mut rig = writer(true);
+        let out = rig.step(Input::Stalled);
+        assert!(out.iter().any(|output| matches!(output, Output::Disconnect { .. })), "{out:?}");
+        assert_eq!([rig.write(3, 1), rig.request(Op::Read, 3, 1)], [[], []]);
+        rig.after(20);
+        if is_fenced {
+            let id = rig.connect();
+            let out = rig.frame(id, FromServer::Refused(Refusal::new(RefusalKind::NotFound, "fenced")));
+            assert!(matches!(completed(&out)[..], [(_, Err(_)), (_, Err(_))]), "{out:?}");
+        } else {
+            let out = rig.attach(identify_ok(1, true, false));
+            assert_eq!(ios(&out).iter().filter(|(_, op)| op.request().is_some()).count(), 2, "{out:?}");
+        }
+    }
+}

@@ -8,53 +8,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use csnap_proto::binding::Binding;
-use csnap_proto::message::owner::Consumer;
-use csnap_proto::{InstanceId, Target, VolumeId};
 use csnap_storage::posix::boot_id;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::exporter::lookup::Mode;
-use crate::shell::client::Key;
-
-/// Later releases read it too, so a new field needs a default.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::exporter) struct Record {
-    pub(in crate::exporter) binding: Binding,
-    /// The name that the guest connects by, and what that name meant at first.
-    pub(in crate::exporter) export: String,
-    pub(in crate::exporter) target: Target,
-    pub(in crate::exporter) mode: Mode,
-    /// The pool's id, and for a replicated pool its group of stores.
-    pub(in crate::exporter) pool: (String, Option<u64>),
-    /// Writes that were lost before this time after boot are not the guest's.
-    pub(in crate::exporter) since: u64,
-    /// Empty for a guest. For a tool, each exporter and volume to which a connection of it may still return. Oldest first.
-    #[serde(default)]
-    pub(in crate::exporter) tool_of: Vec<(InstanceId, VolumeId)>,
-    /// The operator has said that this refused guest no longer uses the disk.
-    #[serde(default)]
-    pub(in crate::exporter) is_dismissed: bool,
-    /// The size in the guest's last handshake.
-    #[serde(default)]
-    pub(in crate::exporter) size_bytes: u64,
-    /// The guest has not tried to connect for some seconds, although an exporter ran.
-    #[serde(default)]
-    pub(in crate::exporter) has_stayed_away: bool,
-    /// The disk was released in good order after the guest's last connection.
-    #[serde(default)]
-    pub(in crate::exporter) is_flushed: bool,
-}
-
-impl Record {
-    pub(in crate::exporter) fn is_tool(&self) -> bool {
-        !self.tool_of.is_empty()
-    }
-
-    pub(in crate::exporter) fn key(&self) -> Key {
-        (self.binding.owner.consumer.clone(), self.export.clone())
-    }
-}
+use crate::guests::{Key, Record, is_durable};
 
 #[derive(Debug)]
 pub(in crate::exporter) struct Files {
@@ -85,8 +42,7 @@ impl Files {
                 return None;
             }
             if boot != self.boot {
-                record.since = 0;
-                record.binding.on_reboot(record.is_flushed);
+                record.on_reboot();
             }
             Some(record)
         };
@@ -117,10 +73,6 @@ impl Files {
     pub(super) fn exists(&self, key: &Key) -> bool {
         self.path(key).exists()
     }
-}
-
-pub(super) fn is_durable((consumer, _): &Key) -> bool {
-    matches!(consumer, Consumer::Named(_) | Consumer::Anonymous)
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {

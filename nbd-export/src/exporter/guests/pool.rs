@@ -1,7 +1,7 @@
-//! Which pool the exporter serves, and whether that pool records owners.
+//! Which pool the exporter serves, and which features that pool has.
 
 use csnap_client::ClientConfig;
-use csnap_proto::Feature;
+use csnap_proto::{Feature, Features};
 use csnap_storage::pool::PoolStorage;
 use csnap_storage::{Access, Storage};
 use serde::Deserialize;
@@ -30,8 +30,8 @@ impl Pool {
         Ok(pool)
     }
 
-    pub(super) fn has_owners(&self) -> bool {
-        self.features.iter().any(|name| name == Feature::Owners.name())
+    pub(super) fn features(&self) -> Features {
+        self.features.iter().filter_map(|name| Feature::named(name)).fold(Features::NONE, Features::with)
     }
 
     /// Stores of an older release name no group.

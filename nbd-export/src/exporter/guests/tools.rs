@@ -1,81 +1,66 @@
-//! Keeps a tool of a fenced exporter from overwriting its successor.
-//!
-//! A tool owns nothing, but some reconnect by themselves, such as a remote QEMU with a plain export name. While such a tool is connected,
-//! it has a lapsed binding that names its exporter. An exporter that finds the binding of another asks the server what became of that one.
+//! Opens an export for a tool.
 
 use std::sync::Arc;
 
-use csnap_proto::VolumeId;
-use csnap_proto::binding::Void;
-use csnap_proto::message::owner::{Access, Consumer, OwnerRequest};
+use csnap_proto::FORCE;
 
 use super::{Attached, Guests};
 use crate::export::{ExportInfo, Exports, OpenError};
-use crate::exporter::bindings::Entry;
-use crate::exporter::lookup::Mode;
+use crate::exporter::lookup::Identity;
 use crate::exporter::volume::VolumeExport;
-use crate::shell::client::{Client, Key};
-
-/// How the names of local programs begin that can reconnect without their user's knowledge.
-const RECONNECTING_PROGRAMS: [&str; 3] = ["qemu", "nbd-client", "nbdkit"];
-
-/// Of the current client, by the export's canonical name. No export name has a space, so no guest has this key.
-fn key_for(name: &str) -> Key {
-    (Client::current().consumer.clone().unwrap_or(Consumer::Anonymous), format!("tool {name}"))
-}
-
-fn needs_binding(client: &Client, export: &VolumeExport) -> bool {
-    let may_reconnect = client.consumer.is_none()
-        || RECONNECTING_PROGRAMS.iter().any(|program| client.program.starts_with(program));
-    may_reconnect
-        && export.geometry().snapshot.is_none()
-        && export.view().is_none()
-        && export.mode() != Mode::Multi
-}
+use crate::guests::{Disk, Mode};
+use crate::shell::age;
+use crate::shell::client::{Client, Ticket};
 
 impl Guests {
     pub(super) async fn open_for_tool(
         &self,
         name: &str,
+        is_forced: bool,
     ) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
+        // The pool's features decide how the volume is attached. A tool is served even if they cannot be read.
+        let _ = self.pool().await;
+        let _forces_attach = if is_forced { Some(self.announce_forced_tool(name).await?) } else { None };
         let mut attached = Attached { volumes: Arc::clone(&self.volumes), opened: None };
         let (info, export) = attached.opened.insert(self.volumes.open(name).await?);
+        if is_forced {
+            info.name += FORCE;
+        }
         // After the attach, so that no other node can write between the check and the tool's requests.
-        self.check_tool(&info.name, export.geometry().volume).await?;
-        self.bind_tool(&info.name, export);
+        self.check_tool(&info.name, export).await?;
+        Client::current().state().ticket = Some(self.bind_tool(&info.name, export, is_forced));
         Ok(attached.opened.take().expect("it was just attached"))
     }
 
-    async fn check_tool(&self, name: &str, gets: VolumeId) -> Result<(), OpenError> {
-        self.bindings().note_writes();
-        let key = key_for(name);
-        if let Some(why) = self.bindings().get(&key, Entry::refusal).flatten() {
-            return Err(OpenError::Refused(why));
-        }
-        let earlier = self.bindings().get(&key, |entry| entry.record.tool_of.clone()).unwrap_or_default();
-        if earlier.is_empty() || !self.pool().await?.has_owners() {
-            return Ok(());
-        }
-        for (exporter, had) in earlier {
-            let answer = self.ask(OwnerRequest::ToolReturns { had, gets, exporter }).await;
-            answer.map_err(|failure| {
-                if failure.is_gone { self.void(&key, Void::Changed).error } else { failure.error }
+    async fn announce_forced_tool(&self, name: &str) -> Result<Ticket, OpenError> {
+        let disk = self.volumes.look_up(&self.volumes.resolve(name).await?.0).await?.identity.into();
+        Ok(self
+            .bindings()
+            .ticket(self.bindings().step(|table| table.add_tool(disk, &Client::current().peer, true))))
+    }
+
+    async fn check_tool(&self, name: &str, export: &VolumeExport) -> Result<(), OpenError> {
+        let peer = &Client::current().peer;
+        for question in
+            self.bindings().step(|table| table.check_tool(peer, name, export.geometry().volume))?
+        {
+            self.ask(question).await.map_err(|failure| match failure.is_gone {
+                true => self.bindings().step(|table| table.bar_tool(peer, name)),
+                false => failure.error,
             })?;
         }
         Ok(())
     }
 
-    pub(super) fn bind_tool(&self, name: &str, export: &VolumeExport) {
-        if !needs_binding(&Client::current(), export) {
-            return;
-        }
-        let mut record = self.record(
-            (key_for(name), Access::Plain),
-            export.geometry().into(),
-            (export.target(), export.mode()),
-        );
-        record.tool_of = vec![(self.volumes.client.instance, export.geometry().volume)];
-        record.binding.lapse();
-        Client::current().state().ticket = Some(self.bindings().insert_tool(record));
+    pub(super) fn bind_tool(&self, name: &str, export: &VolumeExport, is_forced: bool) -> Ticket {
+        let mode = if export.view().is_some() { Mode::Scratch } else { export.mode() };
+        let disk = Disk { id: Identity::from(export.geometry()).into(), target: export.target(), mode };
+        let peer = &Client::current().peer;
+        let connection = self.bindings().step(|table| {
+            let connection = table.add_tool(disk.id, peer, is_forced);
+            table.bind_tool(connection, peer, name, disk, age::now());
+            connection
+        });
+        self.bindings().ticket(connection)
     }
 }

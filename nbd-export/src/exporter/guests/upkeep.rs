@@ -7,15 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use csnap_proto::binding::Binding;
+use csnap_proto::Feature;
 use csnap_proto::message::operate::OperatorReply;
-use csnap_proto::message::owner::{OwnedDisk, Owner, OwnerReply, OwnerRequest};
+use csnap_proto::message::owner::{OwnedDisk, OwnerReply, OwnerRequest};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{Failure, Guests};
-use crate::exporter::lookup::Mode;
-use crate::shell::client::Key;
+use crate::guests::{Chore, Key};
 
 const SWEEP_EVERY: Duration = Duration::from_millis(200);
 const RENEW_EVERY: Duration = Duration::from_secs(1);
@@ -37,12 +36,7 @@ impl Guests {
         loop {
             self.volumes.exports().iter().for_each(|export| self.volumes.note_failure(export));
             self.bindings().sweep();
-            let absent = BTreeSet::from_iter(self.bindings().select(|entry| {
-                let is_kept = entry.is_established
-                    && entry.record.binding.is_active()
-                    && entry.record.mode != Mode::Scratch;
-                (is_kept && entry.is_absent()).then(|| entry.record.key())
-            }));
+            let absent = self.bindings().step(|table| BTreeSet::from_iter(table.absent_guests().cloned()));
             holders.retain(|key, _| absent.contains(key));
             for key in absent {
                 holders
@@ -64,7 +58,8 @@ impl Guests {
 
     async fn renew(self: Arc<Self>) {
         loop {
-            let is_idle = Box::pin(self.reconcile()).await.is_ok() && self.bindings().is_empty();
+            let is_idle = Box::pin(self.reconcile()).await.is_ok()
+                && self.bindings().step(|table| table.records().next().is_none());
             let pause = if is_idle { IDLE_RENEW_EVERY } else { RENEW_EVERY };
             let _ = timeout(pause, self.bindings().changed.notified()).await;
         }
@@ -72,39 +67,23 @@ impl Guests {
 
     /// Releases the owners that have no active binding, and records the guests that the server lacks.
     async fn reconcile(&self) -> Result<(), Failure> {
-        if !self.pool().await?.has_owners() {
-            return Ok(());
-        }
-        let disks = self.owned_disks().await?;
-        let mut unlisted = BTreeMap::from_iter(self.bindings().select(|entry| {
-            Some((
-                entry.record.binding.owner.id,
-                (entry.record.key(), entry.record.binding.clone(), entry.is_established),
-            ))
-        }));
-        for OwnedDisk { disk, ownership, .. } in disks {
-            for &Owner { id, is_away, .. } in &ownership.owners {
-                let known = unlisted.remove(&id);
-                if let Some(release) =
-                    Binding::release(known.as_ref().map(|(_, binding, _)| binding), disk, id)
-                {
-                    self.ask(release).await?;
-                } else if let Some((key, binding, _)) = known {
-                    self.bindings()
-                        .update(&key, |entry| entry.record.binding.on_owned(id, ownership.generation));
-                    if binding.owner.is_away != is_away {
-                        let _ = self.own(&key).await; // The next round repeats it.
-                    }
-                }
+        let features = || self.bindings().step(|table| table.features());
+        if !features().has(Feature::GuestProtection) {
+            // The pool may have been upgraded. The owners are renewed even if its settings cannot be read.
+            let read = self.read_pool().await;
+            if !features().has(Feature::Owners) {
+                return Ok(read.map(drop)?);
             }
         }
-        for (key, ..) in unlisted
-            .into_values()
-            .filter(|(_, binding, is_established)| *is_established && binding.is_active())
-        {
-            let trouble = self.own(&key).await.err().map(|failure| failure.error.to_string());
-            self.bindings()
-                .update(&key, |entry| entry.trouble = trouble.filter(|_| entry.record.binding.is_active()));
+        let disks = self.owned_disks().await?;
+        for chore in self.bindings().step(|table| table.reconcile(&disks)) {
+            match chore {
+                Chore::Release(release) => drop(self.ask(release).await?),
+                Chore::Confirm(key) => {
+                    let trouble = self.own(&key).await.err().map(|failure| failure.error.to_string());
+                    self.bindings().step(|table| table.note_trouble(&key, trouble));
+                }
+            }
         }
         Ok(())
     }

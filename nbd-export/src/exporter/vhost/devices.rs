@@ -90,7 +90,7 @@ impl Devices {
         loop {
             match Arc::clone(client).scope(self.volumes.open(name)).await {
                 Err(OpenError::Busy(_) | OpenError::Refused(_))
-                    if client.since < self.started
+                    if client.peer.since < self.started
                         && !client.state().is_refused_for_good
                         && Instant::now() < *until.get_or_insert(Instant::now() + OLD_GUEST_WAITS) =>
                 {
@@ -124,7 +124,8 @@ impl Devices {
 
     /// Serves a connection, and releases its export when it ends.
     fn serve(self: &Arc<Self>, connection: Connection, export: Arc<VolumeExport>, client: Arc<Client>) {
-        let (this, pause, served) = (Arc::clone(self), self.pause.subscribe(), Arc::clone(&export));
+        let served = Arc::clone(&client).sync_scope(|| self.volumes.for_connection(&export));
+        let (this, pause) = (Arc::clone(self), self.pause.subscribe());
         let (is_cached, expected) = (self.volumes.is_cached(), self.expect());
         let span = info_span!("vhost-user", export = %export.target());
         let serve = async move {

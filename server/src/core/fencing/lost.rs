@@ -28,7 +28,7 @@ impl LostNodes {
         !self.can_power_off.is_empty()
     }
 
-    pub(super) fn can_power_off(&self, node: &Name) -> bool {
+    pub(in crate::core) fn can_power_off(&self, node: &Name) -> bool {
         self.can_power_off.contains(node)
     }
 

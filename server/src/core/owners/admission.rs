@@ -1,6 +1,6 @@
 //! Decides what a disk's owners allow. A pure function of the owner record.
 
-use csnap_proto::message::owner::{Access, Owner, Ownership};
+use csnap_proto::message::owner::{Access, Consumer, Owner, Ownership};
 use csnap_proto::{Generation, Name};
 
 /// What somebody wants to do with a disk.
@@ -35,11 +35,17 @@ pub(super) fn admit<'a>(record: &'a Ownership, act: Act, is_served: bool) -> Res
         if generation.is_some_and(|known| known != record.generation) {
             return Err(Denial::Stale);
         }
+        // The list no longer says whether this guest came before the other, so it could be the source of a migration or its destination.
+        let is_rival = |owner: &Owner| migrates(owner) && !owner.is_same_guest(guest);
+        if generation.is_some() && migrates(guest) && !guest.has_written && record.owners.iter().any(is_rival)
+        {
+            return Err(Denial::Stale);
+        }
     }
     let objects = |owner: &&Owner| match act {
         Act::Own(guest, _) => !may_join(guest, owner, is_served),
         Act::Attach(node, access) => owner.node != *node && !(access == owner.access && spans_nodes(access)),
-        // The operator is warned of a guest only if the volume is attached.
+        // Only an exporter can suspend a guest for the rollback.
         Act::RollBack => !is_served,
         Act::Replace => true,
     };
@@ -52,6 +58,12 @@ pub(super) fn admit<'a>(record: &'a Ownership, act: Act, is_served: bool) -> Res
     }
 }
 
+/// Whether the first write of a later guest ends this ownership. A kernel device stays, because it outlives its guests, and the same
+/// device may be the destination of the next migration.
+pub(super) fn migrates(owner: &Owner) -> bool {
+    owner.access == Access::Movable && !matches!(owner.consumer, Consumer::Device(_))
+}
+
 pub(super) fn spans_nodes(access: Access) -> bool {
     matches!(access, Access::Movable | Access::Multi | Access::ReadOnly)
 }
@@ -62,8 +74,7 @@ fn may_join(guest: &Owner, owner: &Owner, is_served: bool) -> bool {
         (Access::ReadOnly, Access::ReadOnly) | (Access::Multi, Access::Multi) => true,
         // A guest without an exporter cannot be the source of a migration.
         (Access::Movable, Access::Movable) => is_same_node || is_served,
-        (Access::Exclusive, Access::Exclusive) => is_same_node && guest.consumer == owner.consumer,
-        (Access::Plain | Access::Exclusive, Access::Plain | Access::Exclusive) => is_same_node,
+        (Access::Plain | Access::Exclusive, Access::Plain | Access::Exclusive) => guest.is_same_guest(owner),
         _ => false,
     }
 }

@@ -1,8 +1,7 @@
-//! Notices a movable guest that was started twice. Storage cannot tell that from a migration, except that a migration ends.
+//! Notices a movable volume that keeps changing nodes, as when two kernel devices write it. No write ends the ownership of a device.
 
 use std::time::Duration;
 
-use csnap_proto::message::owner::{Access, Consumer, Owner};
 use csnap_proto::{Name, Time, VolumeId};
 
 use crate::core::ByVolume;
@@ -36,16 +35,8 @@ impl Contests {
         self.0.remove(&volume);
     }
 
-    /// Two guests on one node share an attachment, so the volume does not move between them.
-    pub(super) fn is_contested(&self, volume: VolumeId, owners: &[Owner], now: Time) -> bool {
-        let guests = || {
-            owners.iter().filter(|owner| {
-                owner.access == Access::Movable && !matches!(owner.consumer, Consumer::Device(_))
-            })
-        };
+    pub(super) fn is_contested(&self, volume: VolumeId, now: Time) -> bool {
         self.recent_moves(volume, now) > MOVES_MAX
-            || guests()
-                .any(|one| guests().any(|other| one.node == other.node && one.consumer != other.consumer))
     }
 
     fn recent_moves(&self, volume: VolumeId, now: Time) -> u32 {

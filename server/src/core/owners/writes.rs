@@ -1,26 +1,72 @@
 //! Raises a volume's generation when somebody new begins to write it.
 //!
 //! Attaching a volume changes nothing: `qemu-img info` does that, and so does the idle end of a migration. So an exporter announces the
-//! first write of each session, and waits for the answer. Every other client counts as writing from its attach on.
+//! first write of each client in each session, and waits for the answer. Every other client counts as writing from its attach on.
 
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::owner::{Access, Owner};
-use csnap_proto::{Feature, Generation, InstanceId, Name, SessionId, VolumeId};
+use csnap_proto::message::owner::{Access, Owner, OwnerReply, Writer};
+use csnap_proto::{FORCE, Feature, Generation, GuestId, InstanceId, Name, SessionId, VolumeId};
 
+use super::admission::migrates;
 use crate::core::ServerCore;
 use crate::core::canary::Flaw;
 use crate::core::connection::Peer;
 use crate::state::{Attached, PolicyRecord, Record};
 
 impl ServerCore {
-    pub(super) fn on_write_announced(&mut self, volume: VolumeId, by: &Peer) -> Result<(), Refusal> {
+    /// `writer` is `None` if the exporter cannot say who writes.
+    pub(super) fn on_write_announced(
+        &mut self,
+        volume: VolumeId,
+        writer: Option<Writer>,
+        by: &Peer,
+    ) -> Result<OwnerReply, Refusal> {
         if self.state.writer_of(volume).is_none_or(|writer| writer.instance != by.instance) {
             return Err(Refusal::new(
                 RefusalKind::NotFound,
                 "this process no longer has the volume attached",
             ));
         }
+        match writer {
+            Some(Writer::Guest(id)) => self.on_guest_writes(volume, id)?,
+            Some(Writer::Tool) => self.check_unowned(volume)?,
+            Some(Writer::ForcedTool) | None => {}
+        }
         self.on_first_write(volume, &by.node);
+        Ok(OwnerReply::Disks(Vec::from_iter(self.owned_disk((volume, None), Some(&by.node)))))
+    }
+
+    fn check_unowned(&self, volume: VolumeId) -> Result<(), Refusal> {
+        let Some(owner) = self.ownership((volume, None)).owners.first() else { return Ok(()) };
+        let name = self.name_of_disk((volume, None)).map(|target| target.to_string()).unwrap_or_default();
+        let reason = format!("{name} belongs to {owner}; stop that guest, or add {FORCE} to the export name");
+        Err(Refusal::new(RefusalKind::Busy, reason))
+    }
+
+    /// The first write of a movable guest ends its migration: the guests that came before it, or have written, are stale from now on.
+    fn on_guest_writes(&mut self, volume: VolumeId, id: GuestId) -> Result<(), Refusal> {
+        let before = &self.ownership((volume, None)).owners;
+        let Some(place) = before.iter().position(|owner| owner.id == id) else {
+            return Err(Refusal::new(RefusalKind::Gone, "another guest has taken the volume over"));
+        };
+        let writer = &before[place];
+        let is_former = |nth: usize, owner: &Owner| {
+            migrates(owner)
+                && (nth < place || owner.has_written)
+                && !owner.is_same_guest(writer)
+                && !self.config.broken.has(Flaw::KeepMigrationSource)
+        };
+        let staying = before.iter().enumerate().filter(|(nth, owner)| !is_former(*nth, owner));
+        let after =
+            Vec::from_iter(staying.map(|(nth, owner)| Owner {
+                has_written: owner.has_written || nth == place,
+                ..owner.clone()
+            }));
+        if writer.access == Access::Movable && after != *before {
+            // A former owner on the same node must not return either.
+            let raises = !self.config.broken.has(Flaw::KeepGenerationForCoOwner);
+            self.change_ownership((volume, None), raises, |owners| *owners = after);
+        }
         Ok(())
     }
 
@@ -112,7 +158,7 @@ impl ServerCore {
     ) -> Result<(), Refusal> {
         let Some(fence) = self.state.policies().past_fence(exporter, had) else { return Ok(()) };
         let differs = (had, fence.generation) != (gets, self.ownership((gets, None)).generation);
-        // A tool may work beside the guests of its own node.
+        // A forced tool may work beside the guests of its own node.
         let is_overtaken = fence.writers.iter().any(|writer| writer != node)
             && !self.config.broken.has(Flaw::AdmitToolAfterOwnersWrite);
         if (differs || is_overtaken) && !self.config.broken.has(Flaw::AdmitFencedTool) {

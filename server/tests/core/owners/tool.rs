@@ -1,22 +1,42 @@
 //! A client that is no guest. It reads or writes, and may stay connected and reconnect.
 
-use csnap_proto::message::owner::{Access, OwnerRequest};
+use csnap_nbd_export::guests::{Disk, Mode, Peer};
+use csnap_proto::binding::Parting;
+use csnap_proto::message::operate::RefusalKind;
+use csnap_proto::message::owner::Access;
 use csnap_proto::{InstanceId, VolumeId};
 
+use super::judge::Change;
+use super::node::Link;
 use super::world::World;
-use crate::words::name;
+use crate::words::target;
+
+/// A tool's command line.
+#[derive(Clone, Copy)]
+struct Command {
+    node: usize,
+    volume: &'static str,
+    access: Access,
+    is_forced: bool,
+    /// Each tool counts as a client with an export name of its own.
+    number: u64,
+}
 
 #[derive(Clone, Copy)]
 pub(super) struct Tool {
-    node: usize,
-    export: &'static str,
+    command: Command,
     volume: VolumeId,
-    access: Access,
     exporter: InstanceId,
+    link: Link,
     /// A fence has taken the volume from its exporter.
     pub(super) is_fenced: bool,
     /// Another node has written the volume since.
     is_overtaken: bool,
+}
+
+enum Refused {
+    Busy,
+    Barred,
 }
 
 impl Tool {
@@ -24,58 +44,109 @@ impl Tool {
         (exporter, volume) == (Some(self.exporter), self.volume)
     }
 
+    pub(super) fn is_disconnected_from(&self, node: usize, exporter: Option<InstanceId>) -> bool {
+        self.command.node == node && exporter != Some(self.exporter)
+    }
+
     pub(super) fn on_written(&mut self, node: usize, volume: VolumeId) {
-        self.is_overtaken |= self.is_fenced && volume == self.volume && node != self.node;
+        self.is_overtaken |= self.is_fenced && volume == self.volume && node != self.command.node;
     }
 }
 
 impl World {
-    pub(super) fn run_tool(&mut self, node: usize, export: &'static str, access: Access) {
-        let Some(volume) = self.id_of(&name(export)).filter(|_| self.nodes[node].is_well()) else { return };
-        if !self.attach(node, volume, access) {
-            return;
+    pub(super) fn run_tool(&mut self, node: usize, volume: &'static str, access: Access) {
+        let command =
+            Command { node, volume, access, is_forced: self.rng.chance(0.25), number: self.number() };
+        let Some(id) = self.id_of(volume).filter(|_| self.nodes[node].is_well()) else { return };
+        let before = self.holdings(id, Some(node));
+        let opened = self.open_tool(command, id);
+        if opened.is_ok() {
+            let _ = self.attach(node, id, access, false); // The tool reads.
         }
-        let exporter = self.nodes[node].exporter.expect("it has attached");
-        let tool = Tool { node, export, volume, access, exporter, is_fenced: false, is_overtaken: false };
-        if self.rng.chance(0.6) {
-            self.write_as(tool);
+        // The tools of one node share an attachment.
+        let shares_forced = self
+            .tool
+            .is_some_and(|other| other.command.is_forced && other.uses(self.nodes[node].exporter, id));
+        if !command.is_forced && !shares_forced {
+            self.judge_untouched(id, Some(node), &before, "a tool that has not written");
         }
-        if self.rng.chance(0.5) {
-            self.tool.get_or_insert(tool);
-        }
-        self.renew(node);
-    }
-
-    /// The tool that has stayed reconnects by name, writes, and exits.
-    pub(super) fn finish_tool(&mut self) {
-        let Some(tool) = self.tool.take_if(|tool| self.nodes[tool.node].is_well()) else { return };
-        let Tool { node, export, volume: had, access, exporter, .. } = tool;
-        let Some(volume) = self.id_of(&name(export)) else { return };
-        if !self.attach(node, volume, access) {
-            return self.renew(node);
-        }
-        if self.ask_as_exporter(node, OwnerRequest::ToolReturns { had, gets: volume, exporter }).is_ok() {
-            if tool.is_overtaken || tool.is_fenced && volume != had {
-                self.violation = Some("a fenced tool overwrites its successor".to_owned());
+        if let Ok(mut tool) = opened {
+            if self.rng.chance(0.6) {
+                self.write_as(&mut tool);
             }
-            self.write_as(Tool { volume, ..tool });
-        } else if tool.is_fenced
-            && !tool.is_overtaken
-            && volume == had
-            && self.fence_records.get(&(exporter, had)) == self.generations.get(&had)
-        {
-            self.violation = Some("a tool is refused a volume that no other node has written".to_owned());
+            if self.tool.is_none() && self.rng.chance(0.5) {
+                self.tool = Some(tool);
+            } else {
+                self.part(node, tool.link.id, Parting::Closed);
+            }
         }
         self.renew(node);
     }
 
-    /// A tool may write beside the guests of its own node, and as `+shared` beside movable ones.
-    fn write_as(&mut self, Tool { node, volume, access, .. }: Tool) {
-        if self.announce_write(node, volume) {
-            let may_migrate = self.may_be_migrating();
-            self.on_changed(volume, "a tool", |guest| {
-                guest.node == node || access == Access::Movable && may_migrate(guest)
-            });
+    fn open_tool(&mut self, command: Command, volume: VolumeId) -> Result<Tool, Refused> {
+        let Command { node, access, is_forced, number, .. } = command;
+        let (peer, export, now) = (Peer::default(), format!("tool{number}"), self.exporter_time());
+        let id = self.table(node, |table| table.add_tool((volume, None), &peer, is_forced));
+        let checked = match self.attach(node, volume, access, true) {
+            Ok(()) | Err(RefusalKind::TimedOut) => self.check_tool(node, &export, volume),
+            Err(_) => Err(Refused::Busy),
+        };
+        checked.inspect_err(|_| self.table(node, |table| table.forget(id)))?;
+        let mode = if access == Access::Movable { Mode::InTurn } else { Mode::Own };
+        let disk = Disk { id: (volume, None), target: target(command.volume), mode };
+        self.table(node, |table| table.bind_tool(id, &peer, &export, disk, now));
+        let exporter = self.nodes[node].exporter.expect("the node is well");
+        Ok(Tool { command, volume, exporter, link: id.into(), is_fenced: false, is_overtaken: false })
+    }
+
+    fn check_tool(&mut self, node: usize, export: &str, gets: VolumeId) -> Result<(), Refused> {
+        let questions = self.table(node, |table| table.check_tool(&Peer::default(), export, gets));
+        for question in questions.map_err(|_| Refused::Barred)? {
+            if self.ask_as_exporter(node, question).is_err() {
+                self.table(node, |table| table.bar_tool(&Peer::default(), export));
+                return Err(Refused::Barred);
+            }
         }
+        Ok(())
+    }
+
+    /// The tool that has stayed reconnects by name if its exporter has changed, writes, and exits.
+    pub(super) fn finish_tool(&mut self) {
+        let Some(tool) = self.tool.take_if(|tool| self.nodes[tool.command.node].is_well()) else { return };
+        let Tool { command, volume: had, exporter, .. } = tool;
+        let connected = match self.id_of(command.volume) {
+            _ if self.nodes[command.node].exporter == Some(exporter) => Ok(tool),
+            Some(volume) => self.open_tool(command, volume),
+            None => Err(Refused::Busy),
+        };
+        match connected {
+            Ok(mut again) => {
+                if self.write_as(&mut again) && (tool.is_overtaken || tool.is_fenced && again.volume != had) {
+                    self.violation = Some("a fenced tool overwrites its successor".to_owned());
+                }
+                self.part(command.node, again.link.id, Parting::Closed);
+            }
+            Err(Refused::Barred)
+                if tool.is_fenced
+                    && !tool.is_overtaken
+                    && self.id_of(command.volume) == Some(had)
+                    && self.fence_records.get(&(exporter, had))
+                        == self.ownerships.get(&had).map(|of| &of.generation) =>
+            {
+                self.violation = Some("a tool is refused a volume that no other node has written".to_owned());
+            }
+            Err(_) => {}
+        }
+        self.renew(command.node);
+    }
+
+    fn write_as(&mut self, Tool { command, volume, link, .. }: &mut Tool) -> bool {
+        let may_write = self.obtain_permit(command.node, link, *volume, command.access);
+        if may_write {
+            self.judge_change(*volume, Change::Tool { is_forced: command.is_forced, node: command.node });
+        } else {
+            self.reached.insert("kept from a tool");
+        }
+        may_write
     }
 }

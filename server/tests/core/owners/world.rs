@@ -1,32 +1,49 @@
-//! The server, the operator, the faults and the judge.
+//! The server, the operator, and the faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind, Source};
-use csnap_proto::message::owner::{Access, OwnerReply, OwnerRequest};
+use csnap_proto::message::owner::{Access, Consent, Owner, OwnerReply, OwnerRequest, Ownership};
 use csnap_proto::message::policy::{PolicyRequest, Rule};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
     Features, Frame, Generation, InstanceId, Name, PoolId, RequestId, RequestToken, Secret, Sequence,
-    SessionId, Term, VolumeId,
+    SessionId, Term, Time, VolumeId,
 };
 use csnap_server::core::canary::Broken;
 use csnap_server::core::{Config, ConnId, Input, Output, Task, TaskDone};
-use csnap_server::state::{Loader, State};
+use csnap_server::state::{Loader, PolicyRecord, Record, State};
 use csnap_storage::sim::Rng;
 use csnap_storage::{Capabilities, Fate};
 
-use super::node::{Guest, Node};
+use super::guest::Guest;
+use super::judge::Change;
+use super::node::Node;
 use super::tool::Tool;
 use crate::desk::Desk;
 use crate::words::{name, newcomer, target, volume_from};
 
 /// The seeds from this one on also have guests whose processes no node can see.
 pub(super) const REMOTE_FROM: u64 = 1 << 32;
+
+/// From this seed on, most guests are kernel devices instead.
+pub(super) const DEVICES_FROM: u64 = 2 << 32;
+
 const STEPS: usize = 400;
 pub(super) const LEASE_SECONDS: u32 = 4;
 const VOLUMES: [&str; 2] = ["a", "b"];
+
+/// The exporters' clocks run this much faster than the server's, so that their timeout of a minute is reached.
+const EXPORTER_CLOCK_RATE: u64 = 5;
+
+/// The rules that are broken.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Flaws {
+    pub(super) server: Broken,
+    #[cfg(feature = "canary")]
+    pub(super) exporter: Option<csnap_nbd_export::guests::Flaw>,
+}
 
 pub(super) struct World {
     pub(super) desk: Desk,
@@ -34,37 +51,41 @@ pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) guests: Vec<Guest>,
     pub(super) has_remote_guests: bool,
+    pub(super) has_many_devices: bool,
     pub(super) tool: Option<Tool>,
     pub(super) reached: BTreeSet<&'static str>,
     pub(super) violation: Option<String>,
-    broken: Broken,
+    pub(super) flaws: Flaws,
+    seconds: u64,
     answers: BTreeMap<(ConnId, RequestId), FromServer>,
     /// The processes that the storage refuses.
     pub(super) fenced: BTreeSet<InstanceId>,
     last_number: u64,
     /// The fences in the journal. Repeated ones would push others out of the server's memory.
     pub(super) fence_records: BTreeMap<(InstanceId, VolumeId), Generation>,
-    pub(super) generations: BTreeMap<VolumeId, Generation>,
+    pub(super) ownerships: BTreeMap<VolumeId, Ownership>,
 }
 
 impl World {
     /// Returns the states that were reached, or the first violation.
-    pub(super) fn run(seed: u64, broken: Broken) -> Result<BTreeSet<&'static str>, String> {
+    pub(super) fn run(seed: u64, flaws: Flaws) -> Result<BTreeSet<&'static str>, String> {
         let mut world = Self {
-            desk: serve(Term(1), State::new(PoolId([7; 16])), broken),
+            desk: serve(Term(1), State::new(PoolId([7; 16])), flaws.server),
             rng: Rng::new(seed),
             nodes: ["n1", "n2", "n3"].map(|node| Node::new(name(node))).into(),
             guests: Vec::new(),
-            has_remote_guests: seed >= REMOTE_FROM,
+            has_remote_guests: (REMOTE_FROM..DEVICES_FROM).contains(&seed),
+            has_many_devices: seed >= DEVICES_FROM,
             tool: None,
             reached: BTreeSet::new(),
             violation: None,
-            broken,
+            flaws,
+            seconds: 0,
             answers: BTreeMap::new(),
             fenced: BTreeSet::new(),
             last_number: 0,
             fence_records: BTreeMap::new(),
-            generations: BTreeMap::new(),
+            ownerships: BTreeMap::new(),
         };
         world.create("a");
         (0..3).for_each(|node| world.repair(node));
@@ -81,12 +102,15 @@ impl World {
         let (node, volume) = (self.rng.index(3), VOLUMES[usize::from(self.rng.chance(0.2))]);
         let guest = (!self.guests.is_empty()).then(|| self.rng.index(self.guests.len()));
         let access = if self.rng.chance(movable) { Access::Movable } else { Access::Exclusive };
-        match (self.rng.below(100), guest) {
+        match (self.rng.below(108), guest) {
+            (100..102, Some(guest)) => self.start_twin(guest),
+            (100..104, _) => self.id_of(volume).into_iter().for_each(|volume| self.disown(node, volume)),
+            (104..106, _) => self.snapshot(volume),
             (0..36, Some(guest)) => self.use_disk(guest),
             (36..38, Some(guest)) => self.stop_guest(guest),
             (38..40, Some(guest)) => self.drop_connection(guest),
-            (0..46, _) => self.start_guest(node, name(volume), access),
-            (46..50, _) => self.run_tool(node, volume, access),
+            (0..46, _) => self.start_guest(node, volume, access),
+            (46..50 | 106.., _) => self.run_tool(node, volume, access),
             (50..52, _) => self.finish_tool(),
             (52..54, _) => self.crash_exporter(node),
             (54, _) => self.stop_exporter(node),
@@ -110,20 +134,14 @@ impl World {
     fn expect_every_volume_freed(&mut self) -> Result<(), String> {
         (0..self.guests.len()).rev().for_each(|guest| self.stop_guest(guest));
         (0..3).for_each(|node| self.repair(node));
+        // No node can see that a remote guest has exited.
+        for volume in Vec::from_iter(self.ownerships.keys().copied()) {
+            (0..3).for_each(|node| self.disown(node, volume));
+        }
         self.pass_seconds(1);
         match self.operate(OperatorRequest::Owner(OwnerRequest::List { of: None, after: None })) {
             Ok(OperatorReply::Owner(OwnerReply::Disks(disks))) if disks.is_empty() => Ok(()),
             other => Err(format!("no guest runs, but the server lists {other:?}")),
-        }
-    }
-
-    /// A volume has changed. Every guest that had it is harmed if it sees that, unless `is_excused`.
-    pub(super) fn on_changed(&mut self, volume: VolumeId, by: &str, is_excused: impl Fn(&Guest) -> bool) {
-        for guest in self.guests.iter_mut().filter(|guest| guest.seen == Some(volume)) {
-            if !is_excused(guest) {
-                guest.changed_by.get_or_insert_with(|| by.to_owned());
-            }
-            guest.wrote_last = false;
         }
     }
 
@@ -140,31 +158,77 @@ impl World {
         }
     }
 
-    /// The operator is warned of an attached volume's guests, so they count as meant.
+    /// The judge learns of the rollback from the journal, because it may wait for a lost node.
     fn roll_back(&mut self, volume: &str) {
-        let Some(id) = self.id_of(&name(volume)) else { return };
-        let holders: Vec<Name> =
-            self.desk.core.state().writers_of(id).map(|writer| writer.node.clone()).collect();
-        if self.nodes.iter().any(|node| holders.contains(&node.name) && !node.serves(id)) {
-            return;
-        }
+        let Some(id) = self.id_of(volume) else { return };
+        let (consent, before) = (self.any_consent(), self.holdings(id, None));
         let epoch = self.desk.core.state().snapshot_by_name(id, &name("first")).expect("it was made").epoch;
-        let (target, keep) = (target(&format!("{volume}@first")), name(&format!("undo{}", self.number())));
-        let token = RequestToken(self.unique());
-        if self
-            .operate(OperatorRequest::VolumeRollback { target, identity: (id, epoch), keep, token })
-            .is_ok()
-        {
-            self.on_changed(id, "a rollback", |guest| {
-                guest.is_owner() && (!holders.is_empty() || guest.is_movable())
-            });
+        let keep = name(&format!("{consent:?}-{}", self.number()));
+        let (target, token) = (target(&format!("{volume}@first")), RequestToken(self.unique()));
+        self.operate_with(
+            consent,
+            OperatorRequest::VolumeRollback { target, identity: (id, epoch), keep, token },
+        );
+        if consent != Consent::Given {
+            self.judge_untouched(id, None, &before, "a rollback without consent");
         }
+    }
+
+    fn snapshot(&mut self, volume: &str) {
+        let Some(id) = self.id_of(volume) else { return };
+        let (consent, before) = (self.any_consent(), self.holdings(id, None));
+        let (target, token) = (target(&format!("{volume}@s{}", self.number())), RequestToken(self.unique()));
+        self.operate_with(consent, OperatorRequest::SnapshotCreate { target, token });
+        if consent != Consent::Given {
+            self.judge_untouched(id, None, &before, "a snapshot without consent");
+        }
+    }
+
+    fn any_consent(&mut self) -> Consent {
+        if self.rng.chance(0.5) { Consent::Given } else { Consent::Withheld }
+    }
+
+    fn operate_with(&mut self, consent: Consent, request: OperatorRequest) {
+        let identify = self.new_session(name("office"), Attach::Operator);
+        let answer =
+            self.operate_as(identify, [OperatorRequest::Owner(OwnerRequest::Consent(consent)), request]);
+        let is_withheld = matches!(answer, Ok(OperatorReply::Owner(OwnerReply::Losses(_))));
+        self.reached.extend(is_withheld.then_some("spared for lack of consent"));
+    }
+
+    fn follow_journal(&mut self) {
+        let mut is_forced = false;
+        for record in std::mem::take(&mut self.desk.journal) {
+            match record {
+                Record::Policy(PolicyRecord::Fenced(process, volume, generation)) => {
+                    let earlier = self.fence_records.insert((process, volume), generation);
+                    assert_eq!(earlier, None, "a fence is recorded twice");
+                }
+                Record::Policy(PolicyRecord::Owned(disk, ownership)) => {
+                    drop(self.ownerships.insert(disk.0, ownership))
+                }
+                Record::SnapshotCreate { name, .. } => is_forced = name.as_str().starts_with("Given"),
+                Record::VolumeRollback { volume, .. } => {
+                    self.judge_change(volume, Change::Rollback { is_forced })
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn owners_of(&self, volume: VolumeId) -> &[Owner] {
+        self.ownerships.get(&volume).map_or(&[], |ownership| &ownership.owners)
+    }
+
+    pub(super) fn exporter_time(&self) -> Time {
+        Time(self.seconds * EXPORTER_CLOCK_RATE * 1_000_000)
     }
 
     fn fail_over(&mut self) {
         let (wall, mut loader) = (self.desk.wall, Loader::new());
         self.desk.core.state().checkpoint().for_each(|piece| loader.push(&piece).expect("it is intact"));
-        self.desk = serve(self.desk.core.term().next(), loader.finish().expect("it is whole"), self.broken);
+        self.desk =
+            serve(self.desk.core.term().next(), loader.finish().expect("it is whole"), self.flaws.server);
         self.desk.wall = wall;
         self.nodes.iter_mut().for_each(|node| node.silent_seconds = 0);
         (0..3).for_each(|node| self.reconnect(node));
@@ -174,6 +238,7 @@ impl World {
         for _ in 0..seconds {
             let fenced = self.fenced.len();
             self.desk.wall.0 += 1000;
+            self.seconds += 1;
             self.nodes.iter_mut().filter(|node| !node.is_well()).for_each(|node| node.silent_seconds += 1);
             self.desk.pass(Duration::from_secs(1));
             self.settle();
@@ -184,8 +249,8 @@ impl World {
         }
     }
 
-    pub(super) fn id_of(&self, volume: &Name) -> Option<VolumeId> {
-        self.desk.core.state().volume_by_name(volume).map(|volume| volume.id)
+    pub(super) fn id_of(&self, volume: &str) -> Option<VolumeId> {
+        self.desk.core.state().volume_by_name(&name(volume)).map(|volume| volume.id)
     }
 
     pub(super) fn number(&mut self) -> u64 {
@@ -208,16 +273,19 @@ impl World {
         }
     }
 
-    pub(super) fn connect(&mut self, identify: Identify) -> Option<ConnId> {
+    pub(super) fn connect(&mut self, identify: Identify) -> Result<ConnId, RefusalKind> {
         let conn = ConnId(self.number());
         self.desk.give(Input::Accepted { conn });
-        matches!(self.ask(conn, ToServer::Identify(identify)), Some(FromServer::IdentifyOk(_)))
-            .then_some(conn)
+        match self.ask(conn, ToServer::Identify(identify)) {
+            Some(FromServer::IdentifyOk(_)) => Ok(conn),
+            Some(FromServer::Refused(refusal)) => Err(refusal.kind),
+            other => panic!("{other:?}"),
+        }
     }
 
     pub(super) fn operate(&mut self, request: OperatorRequest) -> Result<OperatorReply, Refusal> {
         let identify = self.new_session(name("office"), Attach::Operator);
-        self.operate_as(identify, request)
+        self.operate_as(identify, [request])
     }
 
     pub(super) fn ask_as_exporter(
@@ -228,13 +296,20 @@ impl World {
         let instance = self.nodes[node].exporter.expect("the node is well");
         let identify =
             Identify { instance, ..self.new_session(self.nodes[node].name.clone(), Attach::Operator) };
-        self.operate_as(identify, OperatorRequest::Owner(request))
+        self.operate_as(identify, [OperatorRequest::Owner(request)])
     }
 
-    fn operate_as(&mut self, identify: Identify, request: OperatorRequest) -> Result<OperatorReply, Refusal> {
+    /// Returns the answer to the last request.
+    fn operate_as<const N: usize>(
+        &mut self,
+        identify: Identify,
+        requests: [OperatorRequest; N],
+    ) -> Result<OperatorReply, Refusal> {
         let conn = self.connect(identify).expect("operators are welcome");
-        let answer = self
-            .ask(conn, ToServer::Operate { sequence: Sequence(1), lowest_unanswered: Sequence(1), request });
+        let mut answer = None;
+        for (sequence, request) in (1..).map(Sequence).zip(requests) {
+            answer = self.ask(conn, ToServer::Operate { sequence, lowest_unanswered: sequence, request });
+        }
         self.ask(conn, ToServer::Release);
         match answer {
             Some(FromServer::Operated(reply)) => Ok(reply),
@@ -254,7 +329,7 @@ impl World {
         loop {
             let (tasks, sent) = (std::mem::take(&mut self.desk.waiting), std::mem::take(&mut self.desk.sent));
             if tasks.is_empty() && sent.is_empty() {
-                return self.note_evictions();
+                return self.follow_journal();
             }
             tasks.into_iter().for_each(|task| self.end_task(task));
             for (conn, Frame { id, message, .. }) in sent {

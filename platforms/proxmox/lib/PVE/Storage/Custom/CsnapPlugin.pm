@@ -286,9 +286,11 @@ sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapshot, @) {
 sub path ($class, $scfg, $volname, $storeid, $snapshot = undef, @) {
     my ($type, $image, $vmid) = $class->parse_volname($volname);
     my $pool = _pool($storeid, $scfg);
+    # `qm cloudinit update` rewrites this disk with qemu-img, and is meant for a running guest.
+    my $force = !$snapshot && $image =~ /\Avm-\d+-cloudinit\z/x ? '+force' : '';
     my $path = _uses_devices($scfg)
         ? PVE::Storage::Custom::Csnap::Devices::path($pool, $pool->name($image, $snapshot))
-        : $pool->uri($pool->export($image, $snapshot));
+        : $pool->uri($pool->export($image, $snapshot) . $force);
     return wantarray ? ($path, $vmid, $type) : $path;
 }
 

@@ -1,0 +1,94 @@
+//! Tells guests from tools.
+//!
+//! A client is a guest if it uses vhost-user, is a kernel device or a QEMU virtual machine, or has `+reconnect` or `+guest` in its export
+//! name. Every other client is a tool.
+
+use csnap_proto::message::owner::Consumer;
+use csnap_proto::{FORCE, GUEST, Name, RECONNECT, Time};
+
+use super::Key;
+
+/// What the kernel says of the other end of a connection.
+#[derive(Clone, Debug, Default)]
+pub struct Peer {
+    /// `None` over TCP, through a proxy, and for a process outside the exporter's pid namespace.
+    pub consumer: Option<Consumer>,
+    /// The name of its program; empty if unknown.
+    pub program: String,
+    /// When it began to run, after boot; 0 if unknown.
+    pub since: Time,
+    /// How it connects.
+    pub front_end: FrontEnd,
+    /// The inode of an NBD client's end of its unix socket.
+    pub socket: Option<u32>,
+}
+
+/// How a client connects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FrontEnd {
+    /// With its own NBD client.
+    #[default]
+    Nbd,
+    /// Through a kernel NBD device that csnap keeps connected.
+    KernelDevice,
+    /// Over vhost-user.
+    VhostUser,
+}
+
+/// What a client is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It keeps the disk that it first got, and excludes other guests.
+    Guest(Key),
+    /// It gets whatever has the name, and writes only a volume without guests.
+    Tool {
+        /// Its export name ends in `+force`, so it also writes beside guests.
+        is_forced: bool,
+    },
+}
+
+impl Peer {
+    /// What this client is if it asks for the export `name`.
+    #[must_use]
+    pub fn role(&self, name: &str) -> Role {
+        let suffix = GuestSuffix::split(name).ok().and_then(|(_, suffix)| suffix);
+        // The QEMU of Proxmox VE is called `kvm`, and that of Red Hat `qemu-kvm`.
+        let is_machine =
+            self.program.starts_with("qemu-system") || ["kvm", "qemu-kvm"].contains(&&*self.program);
+        if suffix.is_none() && self.front_end == FrontEnd::Nbd && !is_machine {
+            return Role::Tool { is_forced: name.ends_with(FORCE) };
+        }
+        let named = suffix.and_then(|suffix| suffix.id).filter(|_| !is_machine).map(Consumer::Named);
+        Role::Guest((named.or_else(|| self.consumer.clone()).unwrap_or(Consumer::Anonymous), name.to_owned()))
+    }
+}
+
+/// The end of an export name by which a client says that it is a guest.
+#[derive(Debug)]
+pub struct GuestSuffix {
+    id: Option<Name>,
+}
+
+impl GuestSuffix {
+    /// Also returns the name without the suffix.
+    ///
+    /// # Errors
+    /// The suffix is malformed.
+    pub fn split(text: &str) -> Result<(&str, Option<Self>), String> {
+        let rest = text.strip_suffix(RECONNECT);
+        if rest.is_some_and(|of| of.is_empty() || of.contains('@') || of.contains(RECONNECT)) {
+            return Err(format!("{RECONNECT} must follow the export name of a volume"));
+        }
+        let Some((of, id)) = rest.unwrap_or(text).split_once(GUEST) else {
+            return Ok((rest.unwrap_or(text), rest.map(|_| Self { id: None })));
+        };
+        let id = match id.strip_prefix('=') {
+            Some(id) => {
+                Some(Name::new(id).map_err(|why| format!("the id after {GUEST}= is invalid: {why}"))?)
+            }
+            None if id.is_empty() => None,
+            None => return Err(format!("only =ID and {RECONNECT} may follow {GUEST}")),
+        };
+        Ok((of, Some(Self { id })))
+    }
+}

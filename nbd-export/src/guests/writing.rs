@@ -1,0 +1,126 @@
+//! Decides the first write of each connection to each attachment.
+//!
+//! The steps are [`GuestTable::begin_write`], the attach if the volume is elsewhere, the [`Announcement`] to the server, the wait for
+//! [`GuestTable::may_write`], and [`GuestTable::on_write_granted`].
+
+use csnap_proto::binding::Void;
+use csnap_proto::message::owner::{Access, OwnedDisk, OwnerRequest, Writer};
+use csnap_proto::{FORCE, Feature, GuestId};
+
+use super::{ConnectionId, Entry, Flaw, GuestTable, Mode, Stage, User};
+use crate::export::OpenError;
+
+/// Tells the server of a first write.
+#[derive(Clone, Debug)]
+pub struct Announcement {
+    /// What to send.
+    pub request: OwnerRequest,
+    /// The volume's movable guests that were being served when the request was made. The server has evicted any that its answer lacks.
+    served: Vec<GuestId>,
+}
+
+impl GuestTable {
+    /// A connection is about to write. From now on, a tool without `+force` keeps new guests out.
+    ///
+    /// # Errors
+    /// The connection is that of a tool, and a guest on this node has the disk.
+    pub fn begin_write(&mut self, id: ConnectionId) -> Result<(), OpenError> {
+        let connection = self.connections.get(&id).ok_or_else(closed)?;
+        let User::Tool { is_forced, .. } = connection.user else { return Ok(()) };
+        if !is_forced
+            && let Some(guest) = self.guests_of(connection.disk).find(|guest| guest.mode != Mode::Multi)
+        {
+            return Err(OpenError::Busy(format!(
+                "{} belongs to {}; stop that guest, or add {FORCE} to the export name",
+                guest.target, guest.binding.owner
+            )));
+        }
+        self.set_writes(id, true);
+        Ok(())
+    }
+
+    /// What the server must grant before the connection writes an attachment with one writer. `None` if the pool records no owners.
+    #[must_use]
+    pub fn announcement(&self, id: ConnectionId) -> Option<Announcement> {
+        let connection = self.connections.get(&id).filter(|_| self.features.has(Feature::Owners))?;
+        let writer = match connection.user {
+            User::Tool { is_forced: true, .. } => Some(Writer::ForcedTool),
+            User::Tool { is_forced: false, .. } => Some(Writer::Tool),
+            // The server has no record of the guest of a writable view.
+            User::Guest(_) => self.record(connection.key.as_ref()?)?.binding.recorded_id().map(Writer::Guest),
+        };
+        let volume = connection.disk.0;
+        let request = match writer.filter(|_| self.features.has(Feature::GuestProtection)) {
+            Some(writer) => OwnerRequest::FirstWriteBy(volume, writer),
+            None => OwnerRequest::FirstWrite(volume),
+        };
+        let is_served = |entry: &&Entry| {
+            let binding = &entry.record.binding;
+            binding.disk == connection.disk
+                && binding.owner.access == Access::Movable
+                && self.stages_of(entry).any(|stage| stage == Stage::Served)
+        };
+        let served =
+            self.entries.values().filter(is_served).filter_map(|entry| entry.record.binding.recorded_id());
+        Some(Announcement { request, served: served.collect() })
+    }
+
+    /// The server has answered an announcement with the node's owners of the volume.
+    pub fn on_write_announced(&mut self, announcement: &Announcement, disks: &[OwnedDisk]) {
+        for OwnedDisk { ownership, .. } in disks {
+            self.update_all(
+                |entry| ownership.has(entry.record.binding.owner.id),
+                |entry| entry.record.binding.on_owned(entry.record.binding.owner.id, ownership.generation),
+            );
+        }
+        let is_evicted =
+            |id| announcement.served.contains(&id) && !disks.iter().any(|disk| disk.ownership.has(id));
+        if !self.breaks(Flaw::KeepSupersededGuest) {
+            self.update_all(
+                |entry| entry.record.binding.recorded_id().is_some_and(is_evicted),
+                |entry| entry.record.binding.void(Void::Changed),
+            );
+        }
+    }
+
+    /// The connection may write. A client that writes is taken for the one that had lost its connection.
+    pub fn on_write_granted(&mut self, id: ConnectionId) {
+        let Some(key) = self.key_of(id) else { return };
+        self.update(&key, |Entry { record, .. }| match record.tool_of.pop() {
+            Some(current) => record.tool_of = vec![current],
+            None => record.binding.on_written(),
+        });
+    }
+
+    /// The write does not take place. `is_gone` says that the server no longer has the connection's guest as an owner.
+    pub fn on_write_refused(&mut self, id: ConnectionId, is_gone: bool) {
+        self.set_writes(id, false);
+        if let Some(key) = self.key_of(id).filter(|_| is_gone) {
+            self.void(&key, Void::Changed);
+        }
+    }
+
+    /// Whether every guest that has lost the connection's disk is disconnected.
+    #[must_use]
+    pub fn may_write(&self, id: ConnectionId) -> bool {
+        let Some(connection) = self.connections.get(&id) else { return false };
+        let is_leaving = |entry: &Entry| {
+            entry.record.binding.disk == connection.disk
+                && entry.must_expel()
+                && self.stages_of(entry).any(|stage| stage == Stage::Served)
+        };
+        !self.entries.values().any(is_leaving)
+    }
+
+    fn set_writes(&mut self, id: ConnectionId, is_writing: bool) {
+        if let Some(User::Tool { writes, .. }) =
+            self.connections.get_mut(&id).map(|connection| &mut connection.user)
+        {
+            *writes = is_writing;
+        }
+    }
+}
+
+fn closed() -> OpenError {
+    OpenError::Refused("the connection is closed".to_owned())
+}

@@ -1,0 +1,107 @@
+//! Works out which guests a snapshot or a rollback would stop or override, and holds the request back unless it has consent.
+//!
+//! Invariant: the check runs in the step that takes the request, before any owner is evicted or any node is fenced for it.
+
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind};
+use csnap_proto::message::owner::{Consent, GUESTS_MAX, GuestLoss, OwnerReply};
+use csnap_proto::{Name, VolumeId};
+
+use crate::core::ServerCore;
+use crate::core::canary::Flaw;
+use crate::core::operate::{RequestKey, is_snapshot};
+
+impl ServerCore {
+    /// The answer to a request that must not be carried out. `wanted` are its volumes, and `asker` is the node that sent it.
+    pub(in crate::core) fn withhold(
+        &self,
+        request: &OperatorRequest,
+        wanted: &[VolumeId],
+        asker: &Name,
+        consent: Option<Consent>,
+    ) -> Option<Result<OperatorReply, Refusal>> {
+        use OperatorRequest as R;
+        let is_rollback = matches!(
+            request,
+            R::VolumeRollback { .. } | R::VolumeBorrow { .. } | R::VolumeRestore { anew: true, .. }
+        );
+        let flaw = if is_rollback { Flaw::RollBackWithoutConsent } else { Flaw::FenceForSnapshot };
+        if !(is_rollback || is_snapshot(request))
+            || consent == Some(Consent::Given)
+            || self.config.broken.has(flaw)
+        {
+            return None;
+        }
+        let mut losses: Vec<GuestLoss> = Vec::new();
+        for &volume in wanted {
+            let overridden = if is_rollback { self.guests_overridden(volume) } else { Vec::new() };
+            for loss in self.guests_stopped(volume, asker).into_iter().chain(overridden) {
+                if losses.len() < GUESTS_MAX && losses.iter().all(|known| known.guest.id != loss.guest.id) {
+                    losses.push(loss);
+                }
+            }
+        }
+        match (consent, losses.first()) {
+            (Some(Consent::DryRun), _) | (Some(_), Some(_)) => {
+                Some(Ok(OperatorReply::Owner(OwnerReply::Losses(losses))))
+            }
+            (None, Some(loss)) => Some(Err(refusal(loss))),
+            (_, None) => None,
+        }
+    }
+
+    /// A guest may have started between a rollback's request and its instant.
+    pub(in crate::core) fn check_no_guest_has_come(
+        &self,
+        key: RequestKey,
+        volume: VolumeId,
+    ) -> Result<(), Refusal> {
+        if self.operations.has_consent(key) || self.config.broken.has(Flaw::RollBackWithoutConsent) {
+            return Ok(());
+        }
+        self.guests_overridden(volume).first().map_or(Ok(()), |loss| Err(refusal(loss)))
+    }
+
+    /// The guests of a volume that is already blocked need its rollback finished, and lose nothing more by that.
+    fn guests_overridden(&self, volume: VolumeId) -> Vec<GuestLoss> {
+        let is_blocked = self.state.volume(volume).is_some_and(|of| of.restoring.is_some());
+        let Some(disk) = self.name_of_disk((volume, None)).filter(|_| !is_blocked) else { return Vec::new() };
+        let owners = self.ownership((volume, None)).owners.iter();
+        owners
+            .map(|guest| GuestLoss { disk: disk.clone(), guest: guest.clone(), is_stopped: false })
+            .collect()
+    }
+
+    /// The guests that a fence of the volume's lost holders can stop. The storage spares a node's other guests, but a power-off does not.
+    fn guests_stopped(&self, volume: VolumeId, asker: &Name) -> Vec<GuestLoss> {
+        let mut losses = Vec::new();
+        for node in self.lost_holders(volume) {
+            let disks = match self.capabilities.fence {
+                true => vec![(volume, None)],
+                false if self.may_power_off(&node, Some(asker)) => self.disks_owned_on(&node),
+                false => Vec::new(),
+            };
+            for (id, disk) in disks.into_iter().filter_map(|id| Some((id, self.name_of_disk(id)?))) {
+                let guests = self.ownership(id).owners.iter().filter(|guest| guest.node == node);
+                losses.extend(guests.map(|guest| GuestLoss {
+                    disk: disk.clone(),
+                    guest: guest.clone(),
+                    is_stopped: true,
+                }));
+            }
+        }
+        losses
+    }
+}
+
+fn refusal(GuestLoss { disk, guest, is_stopped }: &GuestLoss) -> Refusal {
+    let reason = match is_stopped {
+        true => format!(
+            "this would take {disk} from {guest}, because that node is lost; wait for the node, or make sure that it is off and run csnap node fence {} --fenced",
+            guest.node
+        ),
+        false => {
+            format!("{disk} belongs to {guest}; stop that guest, or run csnap snapshot rollback with --force")
+        }
+    };
+    Refusal::new(RefusalKind::Busy, reason)
+}
