@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap::internal::{PoolName, code_of, fail, one_line};
-use csnap::{Cluster, Code, Owner, Volume};
+use csnap::{Cluster, Code, Owner, Reason, Volume};
 use csnap_proto::Name;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::state::Daemon;
-use crate::core::record::{Pool, Record};
+use crate::core::record::{Phase, Pool, Record};
 
 /// Longer than the client lease, for which a new server refuses a fence. A pool that hangs delays the caller by this much.
 const WITHIN: Duration = Duration::from_secs(20);
@@ -21,36 +21,41 @@ const WITHIN: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) async fn in_pool(host: &Daemon, pool: PoolName, name: &Name) -> anyhow::Result<()> {
-    fence_by(Instant::now() + WITHIN, host, pool, name).await
+    let cluster = cluster_of(host, pool);
+    let fence = async {
+        // A fence ends only earlier servers.
+        if cluster.node_status().await?.server.node.as_ref() == Some(name) {
+            fail!(Busy, "{name} still runs the server");
+        }
+        unless_nothing_to_fence(cluster.confirm_node_fenced(name).await)
+    };
+    let fenced = by(Instant::now() + WITHIN, Box::pin(fence)).await;
+    fenced.with_context(|| format!("cannot release the volumes of {name} in the pool {pool}"))
 }
 
-/// Must end before the new machine starts its agents, because a fence names both machines alike. So a pool that fails is left out,
-/// and its health then asks for the fence.
+/// Must end before the new machine starts its agents, because a fence names both machines alike.
 ///
-/// A token for a member is the operator's word that its system is gone. On a shared file system that word ends the former server, but
-/// never releases a volume.
+/// A pool whose storage enforces fences is left out if it fails, and its health then asks for the fence. On a shared file system, the
+/// token for a member is the operator's word that its system is gone. That word ends the former server, but never releases a volume. So
+/// the server fences only a node that holds nothing, and the join fails unless the server says so.
 pub(super) async fn predecessor(host: &Daemon, record: &Record, name: &Name) -> anyhow::Result<()> {
-    let (until, enforcing) = (Instant::now() + WITHIN, record.pools_that_enforce_fences());
-    let mut shared = record.live_pools();
-    shared.retain(|_, pool| pool.needs_fencing() && record.members.contains_key(name));
-    check_holds_nothing(host, name, shared.clone()).await?;
-    let attempt = async |pool| {
-        if shared.contains_key(&pool) && !matches!(held_volume(host, pool, name).await, Ok(None)) {
-            fail!(Busy, "{name} is not fenced in the pool {pool}, because it may hold a volume there");
+    let until = Instant::now() + WITHIN;
+    let enforced = record.pools_that_enforce_fences().into_iter().map(async |pool| {
+        let fenced = by(until, retry_while_busy(until, || Box::pin(in_pool(host, pool, name)))).await;
+        fenced.unwrap_or_else(|error| tracing::warn!("{}", one_line(&error)));
+    });
+    let shared = shared_pools(record.live_pools()).filter(|_| record.members.contains_key(name));
+    let conditional = shared.map(async |pool| {
+        let cluster = cluster_of(host, pool);
+        let fence =
+            || Box::pin(async { unless_nothing_to_fence(cluster.fence_node_without_volumes(name).await) });
+        match by(until, retry_while_busy(until, fence)).await {
+            Ok(()) => Ok(()),
+            Err(error) if code_of(&error) == Code::Exists => Err(still_holds(&one_line(&error), pool, name)),
+            Err(error) => Err(unknown_holdings(error, pool, name)),
         }
-        fence_by(until, host, pool, name).await
-    };
-    let fence = async |pool| {
-        while let Err(error) = attempt(pool).await {
-            if code_of(&error) != Code::Busy || Instant::now() + RETRY_PAUSE > until {
-                return tracing::warn!("{}", one_line(&error));
-            }
-            sleep(RETRY_PAUSE).await;
-        }
-    };
-    join_all(enforcing.into_iter().chain(shared.keys().copied()).map(fence)).await;
-    // A server that was failing over has not answered the first check.
-    check_holds_nothing(host, name, shared).await
+    });
+    join(join_all(enforced), join_all(conditional)).await.1.into_iter().collect()
 }
 
 /// A host without its agent's state could not release its former volumes, nor be fenced once it runs.
@@ -59,44 +64,76 @@ pub(super) async fn check_holds_nothing(
     name: &Name,
     pools: BTreeMap<PoolName, Pool>,
 ) -> anyhow::Result<()> {
-    let shared = pools.into_iter().filter(|(_, pool)| pool.needs_fencing());
-    for (pool, held) in
-        join_all(shared.map(async |(pool, _)| (pool, held_volume(host, pool, name).await))).await
-    {
-        if let Ok(Some(volume)) = held {
-            fail!(
-                Busy,
-                "{name} still holds {volume}; make sure that its former system is off, and run csnap{} node fence {name} --fenced",
-                pool.option()
-            );
-        }
-    }
-    Ok(())
+    let check = async |pool| match held_volume(host, pool, name).await {
+        Ok(None) => Ok(()),
+        Ok(Some(volume)) => Err(still_holds(&format!("{name} still holds {volume}"), pool, name)),
+        Err(error) => Err(unknown_holdings(error, pool, name)),
+    };
+    join_all(shared_pools(pools).map(check)).await.into_iter().collect()
+}
+
+/// The pools on a shared file system. One that is being created or removed has no server to ask, and no volumes.
+fn shared_pools(pools: BTreeMap<PoolName, Pool>) -> impl Iterator<Item = PoolName> {
+    pools
+        .into_iter()
+        .filter(|(_, pool)| pool.needs_fencing() && pool.phase == Phase::Active)
+        .map(|(name, _)| name)
+}
+
+fn cluster_of(host: &Daemon, pool: PoolName) -> Cluster {
+    Cluster::new(host.layout.of_pool(pool).run)
+}
+
+fn still_holds(what: &str, pool: PoolName, name: &Name) -> anyhow::Error {
+    let cure = format!(
+        "make sure that its former system is off, and run csnap{} node fence {name} --fenced",
+        pool.option()
+    );
+    csnap::Error::new(Code::Busy, format!("{what}; {cure}")).into()
+}
+
+fn unknown_holdings(error: anyhow::Error, pool: PoolName, name: &Name) -> anyhow::Error {
+    let message = format!(
+        "cannot make sure that {name} holds no volume in the pool {pool}: {}; see csnap{} health, and try again once the pool serves",
+        one_line(&error),
+        pool.option()
+    );
+    csnap::Error::new(Code::Unavailable, message).into()
 }
 
 /// One of the volumes that a node has attached, or that a guest there owns.
 async fn held_volume(host: &Daemon, pool: PoolName, name: &Name) -> anyhow::Result<Option<Name>> {
-    let status = Box::pin(Cluster::new(host.layout.of_pool(pool).run).status()).await?;
+    let cluster = cluster_of(host, pool);
+    // Unlike the status, the list of volumes waits for a server that is failing over.
+    let volumes = by(Instant::now() + WITHIN, Box::pin(async { Ok(cluster.volumes().await?) })).await?;
     let is_held = |volume: &Volume| {
         let attached = volume.attachments.iter().map(|by| &by.node);
         attached.chain(volume.owners.iter().map(Owner::node)).any(|node| node == name)
     };
-    let volumes = status.volumes.context("its server does not answer")?;
     Ok(volumes.into_iter().find(is_held).map(|volume| volume.name))
 }
 
-async fn fence_by(until: Instant, host: &Daemon, pool: PoolName, name: &Name) -> anyhow::Result<()> {
-    let cluster = Cluster::new(host.layout.of_pool(pool).run);
-    let fence = async {
-        // A fence ends only earlier servers.
-        if cluster.node_status().await?.server.node.as_ref() == Some(name) {
-            fail!(Busy, "{name} still runs the server");
+fn unless_nothing_to_fence(fenced: csnap::Result<()>) -> anyhow::Result<()> {
+    match fenced {
+        Err(error) if error.reason() != Some(Reason::Absent) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+async fn retry_while_busy<F: Future<Output = anyhow::Result<()>>>(
+    until: Instant,
+    attempt: impl Fn() -> F,
+) -> anyhow::Result<()> {
+    loop {
+        match attempt().await {
+            Err(error) if code_of(&error) == Code::Busy && Instant::now() + 2 * RETRY_PAUSE < until => {
+                sleep(RETRY_PAUSE).await
+            }
+            result => return result,
         }
-        match cluster.confirm_node_fenced(name).await {
-            Err(error) if error.code() != Code::NotFound => Err(error.into()),
-            _ => Ok(()),
-        }
-    };
-    let fenced = timeout_at(until, Box::pin(fence)).await.context("its server does not answer").flatten();
-    fenced.with_context(|| format!("cannot release the volumes of {name} in the pool {pool}"))
+    }
+}
+
+async fn by<T>(until: Instant, request: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    timeout_at(until, request).await.context("its server does not answer").flatten()
 }
