@@ -303,6 +303,8 @@ pub struct Plan {
     pub pool: PoolToml,
     /// Whether the pool has been upgraded to merge layers.
     pub merges: bool,
+    /// Whether the pool records owners. See [`Plan::with_owners`].
+    pub has_owners: bool,
     /// What the pool's disk can do.
     pub capabilities: Capabilities,
     /// Whether its users cache names and sizes.
@@ -392,6 +394,7 @@ impl Plan {
         Self {
             seed,
             merges: !seed.is_multiple_of(5),
+            has_owners: false,
             capabilities,
             caching,
             nodes,
@@ -501,6 +504,15 @@ impl Plan {
             hot_blocks: 64,
         };
         plan
+    }
+
+    /// Each writer is a guest that owns its volume. The work leaves out what an owner forbids, and what only tools do.
+    #[must_use]
+    pub fn with_owners(mut self) -> Self {
+        self.has_owners = true;
+        self.work.multi.clear();
+        (self.work.rollback_every, self.work.resize, self.work.flat, self.work.sends) = (0, 0.0, 0.0, false);
+        self
     }
 
     /// The same with thin volumes whose snapshots come and go quickly, so that layers are merged all the time.

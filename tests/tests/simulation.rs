@@ -44,6 +44,12 @@ fn copying_ahead_of_logs_breaks_no_law() {
 }
 
 #[test]
+fn guests_that_own_their_volumes_break_no_law() {
+    let report = run(12, |plan| plan.with_one_lockd().with_owners());
+    assert!(report.tally.count("first writes of guests") >= report.worlds);
+}
+
+#[test]
 fn no_world_sees_a_law_broken() {
     let report = run(36, |plan| plan);
     let count = report.worlds;

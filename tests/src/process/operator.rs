@@ -31,6 +31,8 @@ pub type Answer = Result<OperatorReply, Refusal>;
 pub struct OperatorProc {
     id: ProcId,
     host: HostId,
+    /// Is added to its tags and timers, so that it can share a process.
+    base: u64,
     session: SessionId,
     secret: Secret,
     instance: InstanceId,
@@ -59,6 +61,7 @@ impl OperatorProc {
         Self {
             id,
             host,
+            base: 0,
             session,
             secret,
             instance: sim.draw_instance(),
@@ -75,6 +78,22 @@ impl OperatorProc {
             to_agent: None,
             answers: Vec::new(),
             agent_answers: Vec::new(),
+        }
+    }
+
+    /// The operator session of another process, whose own tags and timers are below `base`.
+    pub(super) fn inside(sim: &mut Sim, id: ProcId, host: HostId, instance: InstanceId, base: u64) -> Self {
+        Self { instance, base, ..Self::start(sim, id, host) }
+    }
+
+    /// Whether an event of the shared process is for this session.
+    pub(super) fn is_meant_by(&self, event: &Event) -> bool {
+        match event {
+            Event::Connected { tag: number, .. } | Event::Timer(number) => *number >= self.base,
+            Event::Closed { conn } | Event::Received { conn, .. } => {
+                [self.conn, self.question].contains(&Some(*conn))
+            }
+            _ => false,
         }
     }
 
@@ -109,9 +128,9 @@ impl OperatorProc {
             }
             Event::Ask(Ask::AskAgent(message)) => {
                 self.to_agent = Some(*message);
-                sim.connect(self.id, self.host, &agent_address(self.host), ADMIN);
+                sim.connect(self.id, self.host, &agent_address(self.host), self.base + ADMIN);
             }
-            Event::Connected { tag: SEEK, conn } => self.on_agent_connected(sim, conn),
+            Event::Connected { tag, conn } if tag == self.base + SEEK => self.on_agent_connected(sim, conn),
             Event::Connected { conn, .. } => self.on_admin_connected(sim, conn),
             Event::Closed { conn } => self.on_closed(sim, conn),
             Event::Received { conn, payload } if Some(conn) == self.conn => {
@@ -124,8 +143,8 @@ impl OperatorProc {
                     self.on_agent(sim, conn, frame.message, payload.socket);
                 }
             }
-            Event::Timer(AGAIN) => self.go_on(sim),
-            Event::Timer(timer) if timer == PATIENCE + self.asked => self.lose_patience(sim),
+            Event::Timer(timer) if timer == self.base + AGAIN => self.go_on(sim),
+            Event::Timer(timer) if timer == self.base + PATIENCE + self.asked => self.lose_patience(sim),
             _ => {}
         }
     }
@@ -137,13 +156,13 @@ impl OperatorProc {
         match self.conn {
             Some(_) if self.identified => self.ask(sim),
             Some(_) => {}
-            None => sim.connect(self.id, self.host, &agent_address(self.host), SEEK),
+            None => sim.connect(self.id, self.host, &agent_address(self.host), self.base + SEEK),
         }
     }
 
     fn on_agent_connected(&mut self, sim: &mut Sim, conn: Option<NetConn>) {
         let Some(conn) = conn else {
-            return sim.tell(PAUSE, self.id, Event::Timer(AGAIN));
+            return sim.tell(PAUSE, self.id, Event::Timer(self.base + AGAIN));
         };
         if self.question.is_some() || self.conn.is_some() {
             return sim.close(self.id, conn);
@@ -168,6 +187,11 @@ impl OperatorProc {
         if self.admin.take_if(|(mine, _)| *mine == conn).is_some() {
             self.agent_answers.push(message);
             return sim.close(self.id, conn);
+        }
+        // An exporter is refused until it has said hello.
+        if matches!(message, FromAgent::Failed { .. }) {
+            sim.close(self.id, conn);
+            return self.on_closed(sim, conn);
         }
         let (FromAgent::Connected { term, .. }, Some(server)) = (message, socket) else { return };
         self.question = None;
@@ -200,7 +224,7 @@ impl OperatorProc {
 
     fn wait(&mut self, sim: &mut Sim) {
         self.asked += 1;
-        sim.tell(ANSWER_WITHIN, self.id, Event::Timer(PATIENCE + self.asked));
+        sim.tell(ANSWER_WITHIN, self.id, Event::Timer(self.base + PATIENCE + self.asked));
     }
 
     fn lose_patience(&mut self, sim: &mut Sim) {
@@ -216,10 +240,10 @@ impl OperatorProc {
         }
         if self.conn.take_if(|mine| *mine == conn).is_some() {
             self.suspect = self.term;
-            sim.tell(PAUSE, self.id, Event::Timer(AGAIN));
+            sim.tell(PAUSE, self.id, Event::Timer(self.base + AGAIN));
         }
         if self.question.take_if(|mine| *mine == conn).is_some() {
-            sim.tell(PAUSE, self.id, Event::Timer(AGAIN));
+            sim.tell(PAUSE, self.id, Event::Timer(self.base + AGAIN));
         }
     }
 

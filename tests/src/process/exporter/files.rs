@@ -104,7 +104,10 @@ impl ExporterProc {
                 if let Err(error) = &result {
                     sim.note(|| format!("attachment {number} cannot open its head: {error}"));
                 }
-                if attachment.stage == Stage::Attaching {
+                if attachment.stage == Stage::Attaching
+                    && !(result.is_ok()
+                        && self.owners.as_mut().is_some_and(|owners| owners.confirm(sim, number)))
+                {
                     attachment.stage = if result.is_ok() { Stage::Open } else { Stage::Failed };
                 }
             }

@@ -2,12 +2,13 @@
 //! disk, and the guests behind them, whose every request the model judges.
 //!
 //! - `link`: the agent, and connections to servers; `files`: heads and arenas; `head`: what a volume's holder does to its head;
-//!   `judge`: what the model is told and asked.
+//!   `judge`: what the model is told and asked; `owners`: the guests' handshakes.
 
 mod files;
 mod head;
 mod judge;
 mod link;
+mod owners;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -210,6 +211,8 @@ pub struct ExporterProc {
     storage: SimPool,
     tasks: Tasks<Ended>,
     agent: Option<NetConn>,
+    /// If the pool records owners.
+    owners: Option<owners::Owners>,
     /// By number.
     pub attachments: BTreeMap<u64, Attachment>,
 }
@@ -228,6 +231,7 @@ impl ExporterProc {
             storage,
             tasks: Tasks::new(id, sim.ready.clone()),
             agent: None,
+            owners: sim.plan.has_owners.then(|| owners::Owners::start(sim, id, host, instance)),
             attachments: BTreeMap::new(),
         }
     }
@@ -243,6 +247,7 @@ impl ExporterProc {
     }
 
     pub(super) fn on_event(&mut self, sim: &mut Sim, event: Event) {
+        let Some(event) = self.offer_to_owners(sim, event) else { return };
         match event {
             Event::Start => {
                 // Like the real one, it binds the node's NBD socket before it says hello.
@@ -294,6 +299,7 @@ impl ExporterProc {
             Event::Ask(Ask::Head { attachment, work }) => self.work_on_head(sim, attachment, work),
             Event::Accepted(_) | Event::Ended(_) | Event::Ask(_) | Event::Said(_) => {}
         }
+        self.part_with_guests(sim);
     }
 
     fn attach(&mut self, sim: &mut Sim, what: Attach) {
@@ -302,7 +308,10 @@ impl ExporterProc {
         let is_multi = !is_copy && what.snapshot.is_none() && sim.plan.work.multi.contains(&what.volume);
         let attach = match what.snapshot {
             None if is_multi => Wanted::Multi(what.target.volume.clone()),
-            None => Wanted::Writer(what.target.volume.clone()),
+            None => {
+                let for_guest = self.owners.as_ref().and_then(|owners| owners.attach_request(what.number));
+                for_guest.unwrap_or_else(|| Wanted::Writer(what.target.volume.clone()))
+            }
             Some(_) if what.number.checked_rem(sim.plan.work.locking) == Some(0) => {
                 Wanted::LockingSnapshot(what.target.clone())
             }

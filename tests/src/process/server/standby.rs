@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use csnap_proto::message::local::ToAgent;
-use csnap_proto::{Term, Time, WallMillis};
+use csnap_proto::{Feature, Features, Term, Time, WallMillis};
 use csnap_server::core::{Config, ConnId, Input, OnFull, ServerCore};
 use csnap_server::term::state::seal_of;
 use csnap_server::term::{Followed, Pool, TermError, successor, take_over};
@@ -92,8 +92,14 @@ impl ServerProc {
         };
         let wall = WallMillis(sim.now() / 1000);
         let mut core = ServerCore::new(term, config, state, sim.clock(self.host), wall);
+        let features = [
+            (Feature::MergedLayers, sim.plan.merges),
+            (Feature::Owners, sim.plan.has_owners),
+            (Feature::GuestProtection, sim.plan.has_owners),
+        ];
+        let enabled = features.into_iter().filter(|(_, is_enabled)| *is_enabled).map(|(feature, _)| feature);
+        core.set_features(enabled.fold(Features::NONE, Features::with));
         if sim.plan.merges {
-            core.set_features(csnap_proto::Feature::MergedLayers.into());
             core.enable_merging();
         }
         self.phase = Phase::Serving(Box::new(Serving {
