@@ -175,7 +175,7 @@ async fn move_to_trash(
     let (volume, recursive) = (name.clone(), options.recursive);
     let request = |bypass| PolicyRequest::Trash { volume: volume.clone(), recursive, bypass };
     let first = if options.consent == Consent::DryRun && !options.now {
-        agents::require(&session.agent, Feature::MergedLayers).await?;
+        agents::require(&session.agent, Feature::GuestProtection).await?;
         PolicyRequest::TrashPreview { volume: volume.clone(), recursive }
     } else {
         request(options.now)

@@ -13,6 +13,8 @@ pub(crate) mod label;
 pub(crate) mod lock;
 mod lockd;
 pub(crate) mod lockspace;
+#[cfg(test)]
+mod losses;
 mod node;
 mod pool;
 pub(crate) mod repo;

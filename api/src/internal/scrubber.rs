@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use csnap_proto::VolumeId;
@@ -16,6 +16,7 @@ use csnap_server::term::open_pool;
 use csnap_storage::pool::{PoolStorage, is_directory};
 use csnap_storage::posix::PosixOptions;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use tracing::{error, info};
 
 use super::{agents, pool};

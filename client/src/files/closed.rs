@@ -212,7 +212,7 @@ impl<S: VolumeStorage> ClosedFile<S> {
         let Verdict::Damaged(block) = verdict else { return Ok(()) };
         let (path, offset) = (self.data.path(), block * BLOCK);
         Err(IoFailure::Media(format!(
-            "the medium damaged {path}: the {BLOCK} bytes at {offset} are not what was written there"
+            "{path} is damaged: the {BLOCK} bytes at {offset} are not what was written there"
         )))
     }
 

@@ -2,10 +2,11 @@
 
 use csnap_client::{Moment, OperatorError, RequestError};
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
-use csnap_proto::message::label::ObjectId;
+use csnap_proto::message::label::{self, ObjectId, SECTOR_BYTES_DEFAULT};
 use csnap_proto::message::operate::{
     OperatorReply, OperatorRequest, Refusal, RefusalKind, SnapshotInfo, VolumeInfo,
 };
+use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
 use csnap_proto::message::volume::{Geometry, Head};
 use csnap_proto::{ChunkSize, Epoch, MULTI, Name, SHARED, Target, VolumeId};
 use tokio::task::spawn_blocking;
@@ -187,6 +188,22 @@ impl Volumes {
         }
     }
 
+    /// The logical sector size of a volume or snapshot, in bytes.
+    pub(super) async fn sector_bytes(&self, identity: Identity) -> Result<u32, OpenError> {
+        let own = identity.snapshot.map(|_| identity.into());
+        for of in [(identity.volume, None)].into_iter().chain(own) {
+            let request = PolicyRequest::Label { of, changes: Vec::new(), only_if: None };
+            let rows = match self.ask(OperatorRequest::Policy(request)).await? {
+                OperatorReply::Policy(PolicyReply::Labels(rows)) => rows,
+                other => return Err(unexpected(&other)),
+            };
+            if let Some(bytes) = rows.iter().find_map(|(_, labels)| label::sector_bytes(labels)) {
+                return Ok(bytes);
+            }
+        }
+        Ok(SECTOR_BYTES_DEFAULT)
+    }
+
     /// The name that a volume or snapshot has now. Most likely it is still `last`.
     pub(super) async fn name_of(&self, identity: Identity, last: &Target) -> Result<Target, OpenError> {
         if self.look_up(last).await.is_ok_and(|found| found.identity == identity) {
@@ -224,6 +241,11 @@ fn is_default(name: &Name) -> bool {
 
 pub(super) fn description(target: &Target) -> String {
     if target.snapshot.is_some() { format!("snapshot of {}", target.volume) } else { "volume".to_owned() }
+}
+
+/// Tells NBD clients of sectors that are larger than the default. Any other disk can be written by the byte.
+pub(super) fn with_sectors(info: ExportInfo, sector_bytes: u32) -> ExportInfo {
+    if sector_bytes == SECTOR_BYTES_DEFAULT { info } else { ExportInfo { block_min: sector_bytes, ..info } }
 }
 
 /// What the server says of a name.

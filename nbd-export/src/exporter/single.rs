@@ -23,6 +23,7 @@ pub async fn serve_volume(volume: Arc<Volume>, operator: Operator, stream: impl 
         Arc::new(Mutex::new(operator)),
         None,
         false,
+        csnap_proto::message::label::SECTOR_BYTES_DEFAULT,
         Arc::default(),
     );
     serve_one(stream, &Single(info, Arc::new(export)), stopped).await;

@@ -63,6 +63,8 @@ pub struct Attachment {
     complaints: std::sync::Mutex<Complaints>,
     /// FAST_ZERO is a promise that can be kept.
     zeroes_fast: bool,
+    /// The logical sector size of the disk.
+    pub(super) sector_bytes: u32,
     /// Goes with this, if it is one.
     view: Option<Arc<View>>,
     tally: Arc<Tally>,
@@ -111,6 +113,7 @@ impl VolumeExport {
         operator: Arc<Mutex<Operator>>,
         view: Option<Arc<View>>,
         zeroes_fast: bool,
+        sector_bytes: u32,
         tally: Arc<Tally>,
     ) -> Self {
         let target = std::sync::Mutex::new(behind.geometry().target.clone());
@@ -125,6 +128,7 @@ impl VolumeExport {
             bitmaps,
             complaints,
             zeroes_fast,
+            sector_bytes,
             view,
             tally,
             throttle: Default::default(),

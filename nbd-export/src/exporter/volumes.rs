@@ -25,7 +25,7 @@ use tracing::{info, warn};
 
 use super::bindings::Bindings;
 use super::bitmaps;
-use super::lookup::{Found, Identity, Mode, description, not_attached, not_done};
+use super::lookup::{Found, Identity, Mode, description, not_attached, not_done, with_sectors};
 use super::reactors::Reactors;
 use super::scratch;
 use super::stats::{ExportId, Tallies};
@@ -225,13 +225,13 @@ impl Volumes {
         of: &Target,
     ) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
         let snapshot = self.look_up(of).await?.identity;
-        let view = self.scratches.of(snapshot);
+        let (sector_bytes, view) = (self.sector_bytes(snapshot).await?, self.scratches.of(snapshot));
         let clone = view.clone_of(of, &self.client).await.map_err(not_done)?.clone();
         let target = Target { volume: clone, snapshot: None };
         let opened = self.open_target(&target, Mode::Own, Some(view)).await?;
         let (info, export) =
             opened.ok_or_else(|| OpenError::Refused("the writable view no longer exists".to_owned()))?;
-        Ok((Mode::Scratch.shown(of, info), export))
+        Ok((Mode::Scratch.shown(of, with_sectors(info, sector_bytes)), export))
     }
 
     /// The slot of a volume or snapshot, made if need be; to be given back with [`Self::leave`].
@@ -353,6 +353,7 @@ impl Volumes {
                 }
             },
             None => {
+                let sector_bytes = self.sector_bytes(identity).await?;
                 let reactor =
                     self.reactors.assign(identity.snapshot.is_none()).await.map_err(not_attached)?;
                 let behind = self.open_behind(&reactor, identity, target, mode, loan).await?;
@@ -362,7 +363,15 @@ impl Volumes {
                     Arc::clone(&self.operator),
                     self.tallies.of((identity.volume, identity.snapshot), target),
                 );
-                let export = VolumeExport::new(behind, Some(reactor), operator, view, zeroes_fast, tally);
+                let export = VolumeExport::new(
+                    behind,
+                    Some(reactor),
+                    operator,
+                    view,
+                    zeroes_fast,
+                    sector_bytes,
+                    tally,
+                );
                 if Identity::from(export.geometry()) != identity {
                     let _ = export.release().await; // Nothing was written through it.
                     return Ok(None);
@@ -416,12 +425,12 @@ impl Volumes {
 }
 
 fn describe(export: &VolumeExport, target: &Target) -> ExportInfo {
-    Found {
+    let found = Found {
         identity: export.geometry().into(),
         size_bytes: export.size_bytes(),
         zeroes_fast: export.zeroes_fast(),
-    }
-    .describe(target)
+    };
+    with_sectors(found.describe(target), export.sector_bytes)
 }
 
 impl Exports for Volumes {
@@ -445,7 +454,9 @@ impl Exports for Volumes {
 
     async fn info(&self, name: &str) -> Result<ExportInfo, OpenError> {
         let (target, mode) = self.resolve(name).await?;
-        Ok(mode.shown(&target, self.look_up(&target).await?.describe(&target)))
+        let found = self.look_up(&target).await?;
+        Ok(mode
+            .shown(&target, with_sectors(found.describe(&target), self.sector_bytes(found.identity).await?)))
     }
 
     async fn bitmaps(&self, name: &str, wanted: &Bitmaps) -> Result<Vec<Bitmap>, OpenError> {

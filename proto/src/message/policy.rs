@@ -365,7 +365,8 @@ pub enum PolicyRequest {
         /// Continue after this snapshot.
         after: Option<Epoch>,
     },
-    /// Changes nothing, and is refused whenever [`Self::Trash`] without `bypass` would be. → `Done`.
+    /// Changes nothing, and is refused whenever [`Self::Trash`] without `bypass` would be. → `Done`. Only for a server that knows
+    /// [`Feature::GuestProtection`](crate::Feature::GuestProtection).
     TrashPreview {
         /// Which.
         volume: Name,

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::FileExt;
 
-use super::clients::path;
+use super::clients::{must, path};
 use super::cluster::Cluster;
 use super::scripts::{ask, words};
 
@@ -43,6 +43,10 @@ fn a_disk_with_large_sectors_keeps_them_wherever_it_goes() {
         assert_eq!(ask(&cluster, &format!("volume show {volume}"))["sector_bytes"], 4096, "{volume}");
     }
     assert_eq!(ask(&cluster, "volume show overridden")["sector_bytes"], 512);
+    for export in ["clone", "received@a", "received@a+rw"] {
+        let uri = format!("nbd+unix:///{export}?socket={}", path(&cluster.socket(1)));
+        assert!(must("nbdinfo", &[&uri]).contains("block_size_minimum: 4096"), "{export}");
+    }
     assert!(cluster.csnap(&words("qemu clone")).contains("logical_block_size=4096"));
     assert!(cluster.csnap(&words("libvirt received@a")).contains("logical_block_size='4096'"));
     assert!(!cluster.csnap(&words("qemu overridden")).contains("block_size"));

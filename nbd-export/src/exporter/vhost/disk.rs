@@ -90,7 +90,11 @@ impl Disk for ExportedDisk<'_> {
         Properties {
             serial: serial.as_bytes().try_into().expect("it has 20 digits"),
             read_only: geometry.snapshot.is_some(),
-            block_bytes: if self.export.mode() == Mode::Multi { MULTI_BLOCK_BYTES } else { 512 },
+            block_bytes: if self.export.mode() == Mode::Multi {
+                MULTI_BLOCK_BYTES
+            } else {
+                self.export.sector_bytes
+            },
         }
     }
 
