@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use csnap::internal::{PoolName, fail};
 use csnap_proto::Role;
 use csnap_transport::certificate::{Certificate, Roots, public_key};
+use csnap_transport::secret;
 use serde::{Deserialize, Serialize};
 
 use crate::core::host::Host;
@@ -109,7 +110,9 @@ impl Bundle {
     }
 
     pub(crate) fn read(file: &Path) -> anyhow::Result<Self> {
-        let bundle: Self = parse(&config::read_secret(file)?, file, "a bundle")?;
+        let bundle: Self = parse(&config::read(file)?, file, "a bundle")?;
+        secret::check_private(file, &file.metadata()?)
+            .map_err(|why| csnap::Error::new(csnap::Code::Denied, why))?;
         if let Err(why) = bundle.check() {
             fail!(Invalid, "{} is damaged or incomplete: {why}; copy it again", file.display());
         }
