@@ -52,6 +52,7 @@ class Crowd:
 
     def set_policies(self) -> None:
         must, root = self.cluster.must, self.cluster.harness.root
+        (root / "passphrase").touch(mode=0o600)
         (root / "passphrase").write_text("a passphrase for the soak\n")
         must("repo", "init", "nas", root / "repository", "--passphrase-file", root / "passphrase")
         must("trash", "keep", "5s")

@@ -46,7 +46,7 @@ const READ: &str = "
     volume list, volume show, volume tree, web";
 
 /// The daemons, which delete only by the rules that other commands have set.
-const DAEMONS: &str = "agent, backup-runner, cluster supervise, devices, export, host, scrubber, up";
+const DAEMONS: &str = "agent, backup-runner, cluster go-offline, cluster supervise, cluster wait-online, devices, export, host, lock exec, lock guard, scrubber, up";
 
 /// The long options of each command that has no subcommands.
 fn commands(command: &clap::Command, path: &str, all: &mut BTreeMap<String, Vec<String>>) {

@@ -162,7 +162,7 @@ pub async fn run_with(
     let listeners = listen(&config, lent, has_tcp)?;
     for listener in &listeners {
         if let (Listener::Unix(_, path), Some(group)) = (listener, local.unix_group) {
-            std::os::unix::fs::chown(path, None, Some(group)).with_context(|| {
+            csnap_transport::unix::open_to_group(path, group).with_context(|| {
                 format!(
                     "cannot give {} to nbd_unix_group; run as root, or as a member of that group",
                     path.display()

@@ -131,7 +131,7 @@ impl DeviceSockets {
         let path = self.path(name);
         if !self.listeners.contains_key(name) || !path.exists() {
             let listener = csnap_transport::unix::bind(&path)?;
-            std::os::unix::fs::chown(&path, None, self.group)?;
+            self.group.map_or(Ok(()), |group| csnap_transport::unix::open_to_group(&path, group))?;
             self.devices.on_listening(name, &listener);
             self.listeners.insert(name.to_owned(), (Arc::new(listener), JoinSet::new()));
         }
