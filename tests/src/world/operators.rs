@@ -495,6 +495,8 @@ impl World {
                         self.sim.tally.reached("a create failed because the writer did not drain");
                     }
                     RefusalKind::Media | RefusalKind::NoSpace if self.may_fail() => {}
+                    // It would fence the node of a guest, and these operators give no consent.
+                    RefusalKind::Busy if self.sim.plan.has_owners && self.sim.plan.are_writes_durable() => {}
                     _ => self.refused("a create", &refusal),
                 }
                 for &volume in volumes {
