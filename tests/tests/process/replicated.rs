@@ -477,7 +477,7 @@ fn fence_under_guests(wakes_up: bool) {
     let (agent, exporter) = (cluster.pid("n2", "agent_pid"), cluster.pid("n2", "export_pid"));
     signal(agent, "STOP");
     signal(exporter, if wakes_up { "STOP" } else { "KILL" });
-    wait_until("node 2 is fenced", || Nbd::open(&cluster.socket(1), "flushed").is_ok());
+    wait_until("node 2 is fenced", || Nbd::open(&cluster.socket(1), "flushed+force").is_ok());
     signal(agent, "CONT");
     if wakes_up {
         signal(exporter, "CONT");
