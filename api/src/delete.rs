@@ -42,7 +42,7 @@ impl DeleteOptions {
     }
 
     /// With consent, a snapshot is deleted even if it is attached, and its readers get I/O errors. A volume is deleted even if the trash
-    /// cannot keep it. An attached volume is never deleted.
+    /// cannot keep it, or if that fences the lost node of its guest. A volume that a present node has attached is never deleted.
     pub fn consent(self, consent: Consent) -> Self {
         Self { consent, ..self }
     }
@@ -102,6 +102,9 @@ impl Cluster {
     pub async fn delete_volume(&self, name: &Name, options: &DeleteOptions) -> Result<Deleted> {
         self.check_unreserved(name).await?;
         let mut session = self.session().await?;
+        if options.consent == Consent::Given {
+            session.set_consent(Consent::Given).await?;
+        }
         let deleted = if options.keep_snapshots {
             delete_keeping_snapshots(&mut session, name, options).await
         } else {

@@ -43,7 +43,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
         }
         args::Volume::Delete { name, if_exists, recursive, now, dry_run, keep_snapshots } => {
             let options = DeleteOptions::new()
-                .consent(args::consent::of(now, dry_run))
+                .consent(args::consent::of(false, dry_run))
                 .if_exists(if_exists)
                 .recursive(recursive)
                 .now(now)

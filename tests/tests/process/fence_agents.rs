@@ -8,6 +8,10 @@ use super::scripts::ask;
 
 /// Three nodes, of which n3 has `demo` and is frozen. Also returns its switch, and its guest.
 fn with_a_lost_node(agent: &str) -> (Cluster, PathBuf, Nbd) {
+    with_a_lost_client(agent, "demo")
+}
+
+fn with_a_lost_client(agent: &str, export: &str) -> (Cluster, PathBuf, Nbd) {
     let mut cluster = Cluster::start(3);
     cluster.down();
     let switch = cluster.scratch().join("the switch");
@@ -21,7 +25,7 @@ fn with_a_lost_node(agent: &str) -> (Cluster, PathBuf, Nbd) {
     }
     cluster.up();
     ask(&cluster, "server move n1");
-    let mut guest = Nbd::must_open(&cluster.socket(3), "demo");
+    let mut guest = Nbd::must_open(&cluster.socket(3), export);
     assert_eq!((guest.write(0, &[3; 4096]), guest.flush()), (0, 0));
     ["agent_pid", "server_pid", "export_pid"]
         .map(|which| cluster.pid("n3", which))
@@ -64,6 +68,16 @@ fn a_tool_that_only_reads_powers_no_node_off() {
     let (cluster, switch, _writer) = with_a_lost_node("'fence_dummy'");
     wait_until("the writer is lost", || ask(&cluster, "volume show demo")["attached"][0]["present"] == false);
     assert!(Nbd::must_open(&cluster.socket(2), "demo").read(0, 4096).is_err());
+    assert_eq!(std::fs::read_to_string(&switch).unwrap(), "on");
+}
+
+#[test]
+fn no_command_powers_the_node_of_a_guest_off_without_consent() {
+    let (cluster, switch, _guest) = with_a_lost_client("'fence_dummy'", "demo+guest");
+    wait_until("a delete is refused because the node is lost", || {
+        cluster.refused(1, &["volume", "delete", "demo", "--now"]).contains("csnap node fence n3")
+    });
+    assert!(cluster.refused(1, &["snapshot", "create", "demo@a"]).contains("--force"));
     assert_eq!(std::fs::read_to_string(&switch).unwrap(), "on");
 }
 

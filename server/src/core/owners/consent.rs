@@ -1,4 +1,4 @@
-//! Works out which guests a snapshot or a rollback would stop or override, and holds the request back unless it has consent.
+//! Works out which guests a snapshot, a rollback, a receive or a delete would stop or override, and holds the request back unless it has consent.
 //!
 //! Invariant: the check runs in the step that takes the request, before any owner is evicted or any node is fenced for it.
 
@@ -25,10 +25,8 @@ impl ServerCore {
             R::VolumeRollback { .. } | R::VolumeBorrow { .. } | R::VolumeRestore { anew: true, .. }
         );
         let flaw = if is_rollback { Flaw::RollBackWithoutConsent } else { Flaw::FenceForSnapshot };
-        if !(is_rollback || is_snapshot(request))
-            || consent == Some(Consent::Given)
-            || self.config.broken.has(flaw)
-        {
+        let is_checked = !wanted.is_empty() || is_rollback || is_snapshot(request);
+        if !is_checked || consent == Some(Consent::Given) || self.config.broken.has(flaw) {
             return None;
         }
         let mut losses: Vec<GuestLoss> = Vec::new();
