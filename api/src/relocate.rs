@@ -325,7 +325,7 @@ impl Move<'_> {
         let Self { from, to, transit, .. } = self;
         self.check_is_unused(transit).await?;
         // An interrupted call may have given the copy a schedule that the source no longer has.
-        to.unschedule(std::slice::from_ref(transit), true).await?;
+        to.remove_schedule(&Scope::Volumes(vec![transit.clone()]), true, Consent::Given).await?;
         let scheduled = from.scheduled_snapshots(transit).await?;
         let (all, mut copied) = (from.known_snapshots(transit).await?, to.known_snapshots(transit).await?);
         let Some(marker) = all.last().filter(|_| all.iter().all(|it| it.find_in(&copied).is_some())) else {

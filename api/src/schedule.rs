@@ -1,6 +1,7 @@
 //! Snapshot schedules. The server runs them.
 
 mod change;
+mod losses;
 mod time_of_day;
 
 use std::time::{Duration, SystemTime};
@@ -12,7 +13,6 @@ use csnap_proto::message::policy::{
 };
 use csnap_proto::{Feature, Name, Target};
 
-pub(crate) use self::change::losses_of_rename;
 pub use self::change::{ScheduleChange, ScheduleChanged};
 pub use self::time_of_day::{TimeOfDay, Zone};
 use crate::cluster::Cluster;
@@ -224,21 +224,50 @@ impl Cluster {
         session.finish(patterns).await
     }
 
-    /// Removes a pattern and its schedules, and returns whether it existed. Their snapshots stay.
+    /// Removes a pattern and its schedules, and returns whether it existed. See [`Self::remove_schedule`].
     pub async fn unschedule_pattern(&self, pattern: &str, if_exists: bool) -> Result<bool> {
-        Scope::Pattern(pattern.to_owned()).to_wire()?;
-        let mut session = self.session().await?;
         let removed =
-            unless_missing(session.policy(PolicyRequest::PatternRemove(pattern.to_owned())).await, if_exists);
-        Ok(session.finish(removed).await?.is_some())
+            self.remove_schedule(&Scope::Pattern(pattern.to_owned()), if_exists, Consent::Withheld).await?;
+        Ok(removed.is_some())
     }
 
-    /// Takes volumes out of their schedules, and returns those that had one. Their snapshots stay.
-    ///
-    /// Without `if_exists`, a volume that has no schedule is an error, and nothing is changed.
+    /// Takes volumes out of their schedules, and returns those that had one. See [`Self::remove_schedule`].
     pub async fn unschedule(&self, volumes: &[Name], if_exists: bool) -> Result<Vec<Name>> {
+        match self.remove_schedule(&Scope::Volumes(volumes.to_vec()), if_exists, Consent::Withheld).await? {
+            Some(Scope::Volumes(removed)) => Ok(removed),
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Removes a pattern, or takes volumes out of their schedules. Their snapshots stay. Returns the part of `scope` that had a schedule.
+    ///
+    /// Without `if_exists`, a pattern or volume that has no schedule is an error, and nothing is changed. The losses are the backups
+    /// that another pattern would delete when it takes the volumes over.
+    pub async fn remove_schedule(
+        &self,
+        scope: &Scope,
+        if_exists: bool,
+        consent: Consent,
+    ) -> Result<Option<Scope>> {
+        if let Scope::Pattern(_) = scope {
+            scope.to_wire()?;
+        }
         let mut session = self.session().await?;
-        let removed = remove(&mut session, volumes.to_vec(), if_exists).await;
+        let removed = async {
+            if consent != Consent::Given {
+                consent.check(self.losses_of_removal(&mut session, scope).await?)?;
+            }
+            match scope {
+                Scope::Volumes(volumes) => {
+                    Ok(Some(Scope::Volumes(remove(&mut session, volumes.clone(), if_exists).await?)))
+                }
+                Scope::Pattern(pattern) => {
+                    let removed = session.policy(PolicyRequest::PatternRemove(pattern.clone())).await;
+                    Ok(unless_missing(removed, if_exists)?.map(|_| scope.clone()))
+                }
+            }
+        };
+        let removed = Box::pin(removed).await;
         session.finish(removed).await
     }
 }

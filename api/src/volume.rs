@@ -15,7 +15,6 @@ use crate::error::Result;
 use crate::internal::text::system_time;
 use crate::label::{self, Labels};
 use crate::owner::{self, Owner};
-use crate::schedule;
 use crate::session::{Session, unexpected};
 
 const MEASURE_WITHIN: Duration = Duration::from_secs(2);
@@ -252,13 +251,14 @@ impl Cluster {
         self.rename_volume_with(from, to, Consent::Withheld).await
     }
 
-    /// As [`Self::rename_volume`]. The loss is the end of the volume's backups, if a pattern makes them that the new name does not match.
+    /// As [`Self::rename_volume`]. If a pattern makes the volume's backups, the losses are their end, or those that the new name's pattern
+    /// would delete.
     pub async fn rename_volume_with(&self, from: &Name, to: &Name, consent: Consent) -> Result<()> {
         let mut session = self.session().await?;
         let renamed = async {
             let volume = Volume::named(&mut session, from).await?;
             if consent != Consent::Given {
-                consent.check(schedule::losses_of_rename(&mut session, from, to).await?)?;
+                consent.check(Box::pin(self.losses_of_rename(&mut session, from, to)).await?)?;
             }
             session.done(OperatorRequest::VolumeRename { from: from.clone(), to: to.clone() }).await?;
             Ok(volume)

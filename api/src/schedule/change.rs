@@ -1,21 +1,15 @@
 //! Changes a schedule. A change sets only what it names, and needs consent for the snapshots and backups that it would cost.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use csnap_backup::core::Retention;
-use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
-use csnap_proto::{Name, Target};
-use wildmatch::WildMatch;
+use csnap_proto::Name;
 
-use super::{
-    BackupPlan, Rule, Schedule, ScheduleOptions, Scope, TimeOfDay, Zone, list, patterns, pruned_by, set,
-};
+use super::losses::{Before, Settings};
+use super::{BackupPlan, Rule, Schedule, ScheduleOptions, Scope, TimeOfDay, Zone, set};
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
 use crate::error::{Result, fail};
-use crate::internal::text::{self, system_time};
-use crate::session::Session;
 
 /// The settings to change in a schedule. A field that is `None` keeps its value. A new schedule needs `every` and `keep[0]`.
 ///
@@ -60,8 +54,6 @@ pub struct ScheduleChanged {
     /// The losses that had consent.
     pub losses: Vec<Loss>,
 }
-
-type Settings = (Rule, ScheduleOptions);
 
 fn changed(old: [u32; 4], new: [Option<u32>; 4]) -> [u32; 4] {
     std::array::from_fn(|tier| new[tier].unwrap_or(old[tier]))
@@ -120,106 +112,6 @@ impl ScheduleChange {
     }
 }
 
-/// The schedules before a change.
-struct Before {
-    /// The settings of each scheduled volume, and the pattern that it follows.
-    volumes: BTreeMap<Name, (Settings, Option<String>)>,
-    patterns: BTreeMap<String, Settings>,
-}
-
-impl Before {
-    async fn read(session: &mut Session) -> anyhow::Result<Self> {
-        let mut volumes = BTreeMap::new();
-        for Schedule { volumes: names, rule, options, pattern, .. } in list(session).await? {
-            volumes.extend(names.into_iter().map(|name| (name, ((rule, options.clone()), pattern.clone()))));
-        }
-        let patterns = patterns(session).await?.into_iter();
-        Ok(Self {
-            volumes,
-            patterns: patterns.map(|(text, rule, options)| (text, (rule, options))).collect(),
-        })
-    }
-
-    /// The pattern that applies to a volume of this name, if `also` were set too.
-    fn pattern_for<'a>(&'a self, name: &Name, also: Option<&'a String>) -> Option<&'a String> {
-        let matching =
-            self.patterns.keys().chain(also).filter(|text| WildMatch::new(text).matches(name.as_str()));
-        matching.max_by_key(|text| (text.len(), *text))
-    }
-
-    /// The volumes whose schedule a change in this scope sets.
-    async fn affected(&self, session: &mut Session, scope: &Scope) -> anyhow::Result<BTreeSet<Name>> {
-        let pattern = match scope {
-            Scope::Volumes(volumes) => return Ok(volumes.iter().cloned().collect()),
-            Scope::Pattern(pattern) => pattern,
-        };
-        let follows = |name: &Name| {
-            !matches!(self.volumes.get(name), Some((_, None)))
-                && self.pattern_for(name, Some(pattern)) == Some(pattern)
-        };
-        Ok(session.volumes().await?.into_iter().map(|volume| volume.name).filter(follows).collect())
-    }
-
-    fn plan_of(&self, volume: &Name) -> Option<&BackupPlan> {
-        self.volumes.get(volume)?.0.1.backup.as_ref()
-    }
-}
-
-/// The loss if `volume` goes from one plan to another.
-fn ended_backups(volume: &str, old: Option<&BackupPlan>, new: Option<&BackupPlan>) -> Option<Loss> {
-    let repository = &old?.repository;
-    (new.map(|plan| &plan.repository) != Some(repository))
-        .then(|| Loss::Backups { volume: volume.to_owned(), repository: repository.clone() })
-}
-
-/// A volume that follows a pattern loses its backups if its new name follows none with the same repository.
-pub(crate) async fn losses_of_rename(
-    session: &mut Session,
-    from: &Name,
-    to: &Name,
-) -> anyhow::Result<Vec<Loss>> {
-    let before = Before::read(session).await?;
-    if !matches!(before.volumes.get(from), Some((_, Some(_)))) {
-        return Ok(Vec::new());
-    }
-    let new = before.pattern_for(to, None).and_then(|pattern| before.patterns[pattern].1.backup.as_ref());
-    Ok(Vec::from_iter(ended_backups(from.as_str(), before.plan_of(from), new)))
-}
-
-/// The snapshots that the new rule would prune, and that the old rules would keep.
-async fn lost_snapshots(
-    session: &mut Session,
-    scope: &Scope,
-    rule: Rule,
-    old_rules: &[(Rule, Vec<Name>)],
-) -> anyhow::Result<Vec<Target>> {
-    let mut lost = pruned_by(session, scope, rule).await?;
-    // With a shorter interval, new snapshots soon displace old ones that the counts still cover now.
-    let span = rule.every.saturating_mul(rule.keep);
-    let hastened = old_rules
-        .iter()
-        .filter(|(old, _)| rule.every < old.every && span < old.every.saturating_mul(old.keep));
-    for volume in hastened.flat_map(|(_, volumes)| volumes) {
-        let displaced =
-            pruned_by(session, &Scope::Volumes(vec![volume.clone()]), Rule { keep: 1, ..rule }).await?;
-        for snapshot in session.snapshots(Some(volume)).await? {
-            let is_due = system_time(snapshot.created).elapsed().is_ok_and(|age| age > span);
-            if is_due && displaced.contains(&snapshot.target) {
-                lost.push(snapshot.target);
-            }
-        }
-    }
-    // The old rules are asked last, so that a run in between adds no loss.
-    let mut seen = BTreeSet::new();
-    for (old, volumes) in old_rules.iter().filter(|_| !lost.is_empty()) {
-        for some in volumes.chunks(SNAPSHOTS_PER_CREATE_MAX) {
-            seen.extend(pruned_by(session, &Scope::Volumes(some.to_vec()), *old).await?);
-        }
-    }
-    lost.retain(|target| seen.insert(target.clone()));
-    Ok(lost)
-}
-
 impl Cluster {
     /// Changes the schedule of a pattern, or of up to 1,024 volumes, which are snapshotted together from now on. A volume has at most
     /// one schedule, so each leaves its earlier one, whose settings it brings along.
@@ -261,7 +153,7 @@ impl Cluster {
             let (rule, options) = settings(&before)?;
             let wire_rule = rule.to_wire()?;
             self.check_repository(&before, &options)?;
-            let mut losses = self.losses(&mut session, &before, scope, rule, &options).await?;
+            let mut losses = self.losses_of_set(&mut session, &before, scope, rule, &options).await?;
             losses.retain(|loss| !(ends_backups && matches!(loss, Loss::Backups { .. })));
             consent.check(losses.clone())?;
             let schedules = set(&mut session, wire_scope, wire_rule, options.to_wire()).await?;
@@ -278,67 +170,6 @@ impl Cluster {
         let is_used =
             all.filter_map(|(_, options)| options.backup.as_ref()).any(|plan| plan.repository == *repository);
         if is_used { Ok(()) } else { self.repository_location(repository).map(drop) }
-    }
-
-    async fn losses(
-        &self,
-        session: &mut Session,
-        before: &Before,
-        scope: &Scope,
-        rule: Rule,
-        options: &ScheduleOptions,
-    ) -> anyhow::Result<Vec<Loss>> {
-        let (volumes, new) = (before.affected(session, scope).await?, options.backup.as_ref());
-        let mut old_rules: Vec<(Rule, Vec<Name>)> = Vec::new();
-        for (volume, ((old, _), _)) in before.volumes.iter().filter(|(volume, _)| volumes.contains(volume)) {
-            match old_rules.iter_mut().find(|(rule, _)| rule == old) {
-                Some((_, names)) => names.push(volume.clone()),
-                None => old_rules.push((*old, vec![volume.clone()])),
-            }
-        }
-        let snapshots = lost_snapshots(session, scope, rule, &old_rules).await?;
-        let mut losses = Vec::from_iter(snapshots.into_iter().map(|snapshot| Loss::Snapshot { snapshot }));
-        losses.extend(
-            volumes.iter().filter_map(|volume| ended_backups(volume.as_str(), before.plan_of(volume), new)),
-        );
-        if let Some(new) = new.filter(|plan| !plan.retention.keeps_all()) {
-            let old_retention = |volume: &Name| {
-                let old = before.plan_of(volume).filter(|old| old.repository == new.repository);
-                (volume.clone(), old.map(|old| old.retention).unwrap_or_default())
-            };
-            let tightened = volumes.iter().map(old_retention).filter(|(_, old)| {
-                old.keeps_all()
-                    || std::iter::zip(new.retention.counts(), old.counts()).any(|(new, old)| new < old)
-            });
-            losses.extend(self.lost_backups(session, new, tightened.collect()).await?);
-        }
-        Ok(losses)
-    }
-
-    /// `old` has the retention that each volume has now.
-    async fn lost_backups(
-        &self,
-        session: &mut Session,
-        plan: &BackupPlan,
-        old: BTreeMap<Name, Retention>,
-    ) -> anyhow::Result<Vec<Loss>> {
-        if old.is_empty() {
-            return Ok(Vec::new());
-        }
-        let pool = session.pool_toml().await?.id.to_string();
-        let listed = async {
-            let repository = self.repository(&plan.repository).await?.of_cluster(&pool);
-            repository.lost_by_retention(&old, plan.retention).await
-        };
-        Ok(session.during(Box::pin(listed)).await.unwrap_or_else(|error| {
-            self.events.notice(&format!(
-                "cannot list the backups of {}: {error:#}",
-                text::names(&Vec::from_iter(old.keys().cloned()))
-            ));
-            old.into_keys()
-                .map(|volume| Loss::UnlistedBackups { volume, repository: plan.repository.clone() })
-                .collect()
-        }))
     }
 }
 
@@ -395,7 +226,7 @@ mod tests {
     fn volumes_join_only_if_the_change_settles_their_differences() {
         let other = (Rule { keep_daily: 1, ..elaborate().0 }, elaborate().1);
         let volumes = [(name("a"), (elaborate(), None)), (name("b"), (other, None))].into();
-        let before = Before { volumes, patterns: BTreeMap::new() };
+        let before = Before { volumes, patterns: [].into() };
         let (scope, mut change) =
             (Scope::Volumes(["a", "b", "c"].map(name).into()), ScheduleChange::default());
         assert!(change.applied_to_all(&scope, &before).is_err());

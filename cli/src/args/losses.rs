@@ -13,20 +13,21 @@ const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
     ("pool remove", "force", &["pool"]),
     ("repo remove", "force", &["backups"]),
     ("repo set", "force", &["stored_backup"]),
+    ("schedule remove", "force", &["stored_backup", "unlisted_backups"]),
     ("schedule set", "force", &["snapshot", "backups", "stored_backup", "unlisted_backups"]),
     ("snapshot create", "force", &["guest_stopped"]),
     ("snapshot delete", "force", &["snapshot", "guest_stopped"]),
     ("snapshot rollback", "force", &["guest_stopped", "guest_overridden"]),
     ("store recover", "yes", &["replica", "guests_of_pool"]),
     ("volume delete", "now", &["trash_bypassed"]),
-    ("volume rename", "force", &["backups"]),
+    ("volume rename", "force", &["backups", "stored_backup", "unlisted_backups"]),
     ("volume resize", "force", &["bytes"]),
 ];
 
 /// The commands whose purpose is to delete, end or replace what their arguments name. They destroy nothing else.
 const DESTROY_WHAT_THEY_NAME: &str = "
     cert revoke, cluster remove, cluster replace, cluster set-replicas, detach, kv delete, kv put, lock break, lock release, lockd remove,
-    lockspace abort, lockspace activate, lockspace discard, node fence, receive, repo forget, repo passphrase, repo prune, schedule remove,
+    lockspace abort, lockspace activate, lockspace discard, node fence, receive, repo forget, repo passphrase, repo prune,
     snapshot label, snapshot release, store remove, trash empty, volume disown, volume label, volume release";
 
 /// The commands that refuse to replace anything that exists, or that set it aside.

@@ -35,7 +35,8 @@ pub(crate) enum Schedule {
     List,
     /// Take volumes out of their schedules.
     ///
-    /// Their snapshots stay, and no later schedule deletes them.
+    /// Their snapshots stay, and no later schedule deletes them. A volume that matches another pattern follows that one, which needs --force
+    /// if it would delete backups.
     #[command(visible_alias = "rm")]
     Remove {
         /// Volumes to stop snapshotting, or one pattern as it was set.
@@ -44,6 +45,8 @@ pub(crate) enum Schedule {
         /// Skip a volume that has no schedule.
         #[arg(long)]
         if_exists: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 

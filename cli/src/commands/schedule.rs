@@ -44,11 +44,11 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Schedule) 
                 show(&patterns, &schedules, &running)
             }
         }
-        args::Schedule::Remove { volumes, if_exists } => {
-            let removed = match scope(&volumes)? {
-                Scope::Volumes(volumes) => json!(cluster.unschedule(&volumes, if_exists).await?),
-                _ if cluster.unschedule_pattern(&volumes[0], if_exists).await? => json!(volumes),
-                _ => json!([]),
+        args::Schedule::Remove { volumes, if_exists, consent } => {
+            let removed = match cluster.remove_schedule(&scope(&volumes)?, if_exists, consent.into()).await? {
+                Some(Scope::Volumes(volumes)) => json!(volumes),
+                Some(_) => json!(volumes),
+                None => json!([]),
             };
             output::done(json, &json!({ "unscheduled": removed }))
         }

@@ -1,0 +1,205 @@
+//! The snapshots and backups that volumes lose when another schedule begins to apply to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use csnap_backup::core::Retention;
+use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
+use csnap_proto::{Name, Target};
+use wildmatch::WildMatch;
+
+use super::{BackupPlan, Rule, Schedule, ScheduleOptions, Scope, list, patterns, pruned_by};
+use crate::cluster::Cluster;
+use crate::consent::Loss;
+use crate::internal::text::{self, system_time};
+use crate::session::Session;
+
+pub(super) type Settings = (Rule, ScheduleOptions);
+
+/// The schedules before a change.
+pub(super) struct Before {
+    /// The settings of each scheduled volume, and the pattern that it follows.
+    pub(super) volumes: BTreeMap<Name, (Settings, Option<String>)>,
+    pub(super) patterns: BTreeMap<String, Settings>,
+}
+
+impl Before {
+    pub(super) async fn read(session: &mut Session) -> anyhow::Result<Self> {
+        let mut volumes = BTreeMap::new();
+        for Schedule { volumes: names, rule, options, pattern, .. } in list(session).await? {
+            volumes.extend(names.into_iter().map(|name| (name, ((rule, options.clone()), pattern.clone()))));
+        }
+        let patterns = patterns(session).await?.into_iter();
+        Ok(Self {
+            volumes,
+            patterns: patterns.map(|(text, rule, options)| (text, (rule, options))).collect(),
+        })
+    }
+
+    /// The pattern that applies to a volume of this name, if `also` were set too.
+    fn pattern_for<'a>(&'a self, name: &Name, also: Option<&'a String>) -> Option<&'a String> {
+        let matching =
+            self.patterns.keys().chain(also).filter(|text| WildMatch::new(text).matches(name.as_str()));
+        matching.max_by_key(|text| (text.len(), *text))
+    }
+
+    /// The volumes whose schedule a change in this scope sets.
+    async fn affected(&self, session: &mut Session, scope: &Scope) -> anyhow::Result<BTreeSet<Name>> {
+        let pattern = match scope {
+            Scope::Volumes(volumes) => return Ok(volumes.iter().cloned().collect()),
+            Scope::Pattern(pattern) => pattern,
+        };
+        let follows = |name: &Name| {
+            !matches!(self.volumes.get(name), Some((_, None)))
+                && self.pattern_for(name, Some(pattern)) == Some(pattern)
+        };
+        Ok(session.volumes().await?.into_iter().map(|volume| volume.name).filter(follows).collect())
+    }
+
+    fn plan_of(&self, volume: &Name) -> Option<&BackupPlan> {
+        self.volumes.get(volume)?.0.1.backup.as_ref()
+    }
+}
+
+/// The loss if `volume` goes from one plan to another.
+fn ended_backups(volume: &str, old: Option<&BackupPlan>, new: Option<&BackupPlan>) -> Option<Loss> {
+    let repository = &old?.repository;
+    (new.map(|plan| &plan.repository) != Some(repository))
+        .then(|| Loss::Backups { volume: volume.to_owned(), repository: repository.clone() })
+}
+
+/// The snapshots that the new rule would prune, and that the old rules would keep.
+async fn lost_snapshots(
+    session: &mut Session,
+    scope: &Scope,
+    rule: Rule,
+    old_rules: &[(Rule, Vec<Name>)],
+) -> anyhow::Result<Vec<Target>> {
+    let mut lost = pruned_by(session, scope, rule).await?;
+    // With a shorter interval, new snapshots soon displace old ones that the counts still cover now.
+    let span = rule.every.saturating_mul(rule.keep);
+    let hastened = old_rules
+        .iter()
+        .filter(|(old, _)| rule.every < old.every && span < old.every.saturating_mul(old.keep));
+    for volume in hastened.flat_map(|(_, volumes)| volumes) {
+        let displaced =
+            pruned_by(session, &Scope::Volumes(vec![volume.clone()]), Rule { keep: 1, ..rule }).await?;
+        for snapshot in session.snapshots(Some(volume)).await? {
+            let is_due = system_time(snapshot.created).elapsed().is_ok_and(|age| age > span);
+            if is_due && displaced.contains(&snapshot.target) {
+                lost.push(snapshot.target);
+            }
+        }
+    }
+    // The old rules are asked last, so that a run in between adds no loss.
+    let mut seen = BTreeSet::new();
+    for (old, volumes) in old_rules.iter().filter(|_| !lost.is_empty()) {
+        for some in volumes.chunks(SNAPSHOTS_PER_CREATE_MAX) {
+            seen.extend(pruned_by(session, &Scope::Volumes(some.to_vec()), *old).await?);
+        }
+    }
+    lost.retain(|target| seen.insert(target.clone()));
+    Ok(lost)
+}
+
+impl Cluster {
+    pub(super) async fn losses_of_set(
+        &self,
+        session: &mut Session,
+        before: &Before,
+        scope: &Scope,
+        rule: Rule,
+        options: &ScheduleOptions,
+    ) -> anyhow::Result<Vec<Loss>> {
+        let (volumes, new) = (before.affected(session, scope).await?, options.backup.as_ref());
+        let mut old_rules: Vec<(Rule, Vec<Name>)> = Vec::new();
+        for (volume, ((old, _), _)) in before.volumes.iter().filter(|(volume, _)| volumes.contains(volume)) {
+            match old_rules.iter_mut().find(|(rule, _)| rule == old) {
+                Some((_, names)) => names.push(volume.clone()),
+                None => old_rules.push((*old, vec![volume.clone()])),
+            }
+        }
+        let snapshots = lost_snapshots(session, scope, rule, &old_rules).await?;
+        let mut losses = Vec::from_iter(snapshots.into_iter().map(|snapshot| Loss::Snapshot { snapshot }));
+        losses.extend(
+            volumes.iter().filter_map(|volume| ended_backups(volume.as_str(), before.plan_of(volume), new)),
+        );
+        losses.extend(self.lost_backups(session, before, volumes, new).await?);
+        Ok(losses)
+    }
+
+    /// A volume that follows a pattern gets the backups of the pattern that its new name matches, or none.
+    pub(crate) async fn losses_of_rename(
+        &self,
+        session: &mut Session,
+        from: &Name,
+        to: &Name,
+    ) -> anyhow::Result<Vec<Loss>> {
+        let before = Before::read(session).await?;
+        if !matches!(before.volumes.get(from), Some((_, Some(_)))) {
+            return Ok(Vec::new());
+        }
+        let new = before.pattern_for(to, None).and_then(|pattern| before.patterns[pattern].1.backup.as_ref());
+        let mut losses = Vec::from_iter(ended_backups(from.as_str(), before.plan_of(from), new));
+        losses.extend(self.lost_backups(session, &before, [from.clone()].into(), new).await?);
+        Ok(losses)
+    }
+
+    /// Volumes that lose their schedule follow the next pattern that matches, whose counts then apply to their backups.
+    pub(super) async fn losses_of_removal(
+        &self,
+        session: &mut Session,
+        scope: &Scope,
+    ) -> anyhow::Result<Vec<Loss>> {
+        let mut before = Before::read(session).await?;
+        let mut volumes = before.affected(session, scope).await?;
+        volumes.retain(|volume| before.volumes.contains_key(volume));
+        if let Scope::Pattern(pattern) = scope {
+            before.patterns.remove(pattern);
+        }
+        let mut losses = Vec::new();
+        for (pattern, (_, options)) in &before.patterns {
+            let followers = volumes.iter().filter(|volume| before.pattern_for(volume, None) == Some(pattern));
+            let followers = followers.cloned().collect();
+            losses.extend(self.lost_backups(session, &before, followers, options.backup.as_ref()).await?);
+        }
+        Ok(losses)
+    }
+
+    /// The backups of `volumes` that a plan would delete, and that their present plans would keep.
+    async fn lost_backups(
+        &self,
+        session: &mut Session,
+        before: &Before,
+        volumes: BTreeSet<Name>,
+        plan: Option<&BackupPlan>,
+    ) -> anyhow::Result<Vec<Loss>> {
+        let Some(plan) = plan.filter(|plan| !plan.retention.keeps_all()) else { return Ok(Vec::new()) };
+        let with_retention = |volume: Name| {
+            let old = before.plan_of(&volume).filter(|old| old.repository == plan.repository);
+            (volume, old.map(|old| old.retention).unwrap_or_default())
+        };
+        let is_stricter = |old: Retention| {
+            old.keeps_all()
+                || std::iter::zip(plan.retention.counts(), old.counts()).any(|(new, old)| new < old)
+        };
+        let old =
+            BTreeMap::from_iter(volumes.into_iter().map(with_retention).filter(|(_, old)| is_stricter(*old)));
+        if old.is_empty() {
+            return Ok(Vec::new());
+        }
+        let pool = session.pool_toml().await?.id.to_string();
+        let listed = async {
+            let repository = self.repository(&plan.repository).await?.of_cluster(&pool);
+            repository.lost_by_retention(&old, plan.retention).await
+        };
+        Ok(session.during(Box::pin(listed)).await.unwrap_or_else(|error| {
+            self.events.notice(&format!(
+                "cannot list the backups of {}: {error:#}",
+                text::names(&Vec::from_iter(old.keys().cloned()))
+            ));
+            old.into_keys()
+                .map(|volume| Loss::UnlistedBackups { volume, repository: plan.repository.clone() })
+                .collect()
+        }))
+    }
+}
