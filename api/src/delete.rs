@@ -401,6 +401,9 @@ async fn expand_all(
 
 /// Oldest first.
 async fn expand(session: &mut Session, range: &SnapshotRange) -> anyhow::Result<Vec<Target>> {
+    if let Some(within) = range.since_time(session).await? {
+        return Ok(within);
+    }
     let (oldest, newest) = range.resolve(session).await?;
     let Some(oldest) = oldest else { return Ok(vec![newest]) };
     let snapshots = session.snapshots(Some(&newest.volume)).await?;

@@ -1,11 +1,14 @@
 //! The ways in which people name snapshots: by name, by time, and as a range.
 
 use std::str::FromStr;
+use std::time::SystemTime;
 
 use anyhow::Context;
 use csnap_client::Moment;
 use csnap_proto::message::operate::SnapshotInfo;
 use csnap_proto::{Name, Target, WallMillis};
+use time::OffsetDateTime;
+use time::format_description::well_known::Iso8601;
 
 use crate::cluster::Cluster;
 use crate::error::{Code, Error, Result, fail};
@@ -217,6 +220,37 @@ impl SnapshotRange {
         let called = |target: &Target| target.snapshot.clone().map(Which::Called);
         let readings = Vec::from_iter(called(newer).map(|newer| (older.and_then(called), newer)));
         Self { volume: newer.volume.clone(), readings }
+    }
+
+    /// If this range begins at a time or a date: the snapshots from that instant on, up to the end of the range, oldest first.
+    pub(crate) async fn since_time(&self, session: &mut Session) -> anyhow::Result<Option<Vec<Target>>> {
+        let [(Some(older @ (Which::By(..) | Which::Date(..))), newer)] =
+            &self.readings[self.readings.len() - 1..]
+        else {
+            return Ok(None);
+        };
+        let snapshots = session.snapshots(Some(&self.volume)).await?;
+        let is_one_name =
+            |(older, only): &(Option<Which>, Which)| older.is_none() && only.find(&snapshots).is_some();
+        let Which::By(moment, text) = older.of(&snapshots) else { return Ok(None) };
+        if self.readings.iter().any(is_one_name) {
+            return Ok(None);
+        }
+        // A moment is the end of its last unit, and the text is the beginning.
+        let typed = [text.clone(), format!("{text}T00:00Z")]
+            .into_iter()
+            .find_map(|text| OffsetDateTime::parse(&text, &Iso8601::DEFAULT).ok());
+        let start = typed.map_or_else(|| system_time(moment.resolve()), SystemTime::from);
+        let last = newer.expect(&self.volume, &snapshots, &session.events)?;
+        let through = snapshots.iter().position(|it| it.target == last).map_or(0, |at| at + 1);
+        let within =
+            snapshots[..through].iter().filter(|it| system_time(it.created) >= start && !it.is_deleted());
+        match Vec::from_iter(within.map(|it| it.target.clone())) {
+            none if none.is_empty() => {
+                fail!(NotFound, "{} has no snapshot from {text} up to {last}", self.volume)
+            }
+            within => Ok(Some(within)),
+        }
     }
 
     /// The name that this is, if it is also a date.
