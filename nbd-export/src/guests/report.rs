@@ -69,13 +69,20 @@ impl GuestTable {
         self.entries.values().filter_map(|entry| entry.trouble(now)).collect()
     }
 
-    /// The record of a QEMU that has lost its disk for good, and why. QEMU repeats a refused handshake for as long as it runs, so it gets a
-    /// disk whose requests fail.
+    /// The record of a guest that has lost its disk for good, and why. QEMU repeats a refused handshake for as long as it runs, so it gets a
+    /// disk whose requests fail. So does every identified movable guest, because the source of a migration must be able to exit.
     #[must_use]
     pub fn dead_disk(&self, key: &Key, peer: &Peer) -> Option<(&Record, String)> {
-        let is_qemu = matches!(key.0, Consumer::Process { .. })
-            && (peer.program.starts_with("qemu") || peer.program == "kvm");
-        let record = self.record(key).filter(|_| is_qemu && self.is_established(key))?;
+        let record = self.record(key).filter(|_| self.is_established(key))?;
+        let is_movable = record.binding.owner.access == Access::Movable;
+        let gets_one = match key.0 {
+            Consumer::Process { .. } => {
+                is_movable || peer.program.starts_with("qemu") || peer.program == "kvm"
+            }
+            Consumer::Named(_) => is_movable,
+            Consumer::Device(_) | Consumer::Anonymous => false,
+        };
+        let record = gets_one.then_some(record)?;
         Some((record, record.refusal()?))
     }
 }

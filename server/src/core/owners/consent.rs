@@ -31,7 +31,11 @@ impl ServerCore {
         }
         let mut losses: Vec<GuestLoss> = Vec::new();
         for &volume in wanted {
-            let overridden = if is_rollback { self.guests_overridden(volume) } else { Vec::new() };
+            let overridden = match () {
+                () if is_rollback => self.guests_overridden(volume),
+                () if is_snapshot(request) => Vec::new(),
+                () => self.guests_evicted(volume),
+            };
             for loss in self.guests_stopped(volume, asker).into_iter().chain(overridden) {
                 if losses.len() < GUESTS_MAX && losses.iter().all(|known| known.guest.id != loss.guest.id) {
                     losses.push(loss);
@@ -67,6 +71,13 @@ impl ServerCore {
         owners
             .map(|guest| GuestLoss { disk: disk.clone(), guest: guest.clone(), is_stopped: false })
             .collect()
+    }
+
+    /// The guests whose node is silent without a session, as while its exporter is stopped. They need no fence to lose the volume.
+    fn guests_evicted(&self, volume: VolumeId) -> Vec<GuestLoss> {
+        let mut losses = self.guests_overridden(volume);
+        losses.retain(|loss| self.leases.is_node_silent(&loss.guest.node, self.now));
+        losses.into_iter().map(|loss| GuestLoss { is_stopped: true, ..loss }).collect()
     }
 
     /// The guests that a fence of the volume's lost holders can stop. The storage spares a node's other guests, but a power-off does not.
