@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -124,6 +125,8 @@ struct Import<'a> {
     config: ClientConfig,
     name: &'a Name,
     options: &'a VolumeOptions,
+    /// The sector size that the record of an image backup states.
+    recorded_sector_bytes: Option<u32>,
 }
 
 impl<'a> Import<'a> {
@@ -136,7 +139,13 @@ impl<'a> Import<'a> {
         if session.volumes().await?.iter().any(|volume| volume.name == *name) {
             fail!(Exists, "volume {name} exists; choose another name, or delete it first");
         }
-        Ok(Self { config: session.attach_config().await?, session, name, options })
+        Ok(Self {
+            config: session.attach_config().await?,
+            session,
+            name,
+            options,
+            recorded_sector_bytes: None,
+        })
     }
 
     async fn publish<T>(mut self, copied: anyhow::Result<T>) -> anyhow::Result<(T, VolumeInfo)> {
@@ -155,10 +164,12 @@ impl<'a> Import<'a> {
         let (id, size_bytes) = (volume.geometry().volume, volume.size_bytes());
         let start = volume.read(0, sector::DETECT_BYTES.min(size_bytes.try_into()?)).await;
         let start = release(&volume, start.map_err(Into::into)).await?;
-        for (key, value) in sector::label_for(sector::detect(&start), size_bytes)? {
+        for (key, value) in
+            sector::label_for(self.recorded_sector_bytes.or(sector::detect(&start)), size_bytes)?
+        {
             self.session
                 .events
-                .notice(&format!("{} gets sectors of {value} bytes, as its partition table has", self.name));
+                .notice(&format!("{} gets sectors of {value} bytes, as its source has", self.name));
             label::set(self.session, (id, None), key, Some(value)).await?;
         }
         Ok(())
@@ -179,6 +190,23 @@ impl<'a> Import<'a> {
 
     /// Opens `path` unless `file` is given. Returns a description of the image's format.
     async fn copy_image(&mut self, file: Option<File>, path: &Path) -> anyhow::Result<String> {
+        // csnap's own writers take none of QEMU's locks.
+        let opened = file.as_ref().map_or_else(|| path.metadata(), File::metadata);
+        for volume in self.session.volumes().await? {
+            let is_origin = |origin: &str| match (&opened, Path::new(origin).metadata()) {
+                (Ok(opened), Ok(origin)) => (opened.dev(), opened.ino()) == (origin.dev(), origin.ino()),
+                _ => false,
+            };
+            if volume.attached.iter().any(|by| by.snapshot.is_none())
+                && volume.head.adopted_path().is_some_and(is_origin)
+            {
+                fail!(
+                    Busy,
+                    "it is the origin of {0}, which is attached; take a snapshot, and give --from {0}@SNAP",
+                    volume.name
+                );
+            }
+        }
         let (path, format, events) = (path.to_owned(), self.options.format, self.session.events.clone());
         let open = move || {
             let opened =
@@ -188,7 +216,8 @@ impl<'a> Import<'a> {
             let (format, unused) = (format.or(held.format), image::expect_unused(source)?);
             anyhow::Ok(((held, unused), image::open(file, &path, format, events)?))
         };
-        let (_held, image) = on_thread(open).await??;
+        let ((held, _unused), image) = on_thread(open).await??;
+        self.recorded_sector_bytes = held.sector_bytes;
         let (format, snapshots) = match image.content {
             Content::Raw(raw) => (self.copy_raw(raw).await?, 0),
             Content::Container(container) => {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use csnap_proto::Name;
@@ -12,6 +13,7 @@ use csnap_proto::message::volume::Head;
 use csnap_server::origin::{self, Owner};
 use csnap_storage::Identity;
 use csnap_storage::posix::identity_of;
+use tokio::time::{Instant, sleep};
 
 use crate::backup;
 use crate::cluster::Cluster;
@@ -91,13 +93,15 @@ impl Cluster {
         let held = backup::hold(path, &self.events).with_context(|| format!("origin {}", path.display()))?;
         let Candidate { path, size_bytes, .. } =
             Candidate::examine(path, options.format.or(held.format).is_some())?;
-        let options =
-            &options.clone().sector_bytes(options.sector_bytes.or(sector::of_origin(path.as_ref())?));
+        let options = &options
+            .clone()
+            .sector_bytes(options.sector_bytes.or(held.sector_bytes).or(sector::of_origin(path.as_ref())?));
         let mut session = self.session().await?;
         let adopted = async {
             if !csnap_storage::pool::is_directory(&pool::path_of(&session.agent).await?) {
                 fail!(Invalid, "only a pool in a directory can adopt an origin; use --from to copy it");
             }
+            expect_no_reader(&mut session, &path).await?;
             create(
                 &mut session,
                 name,
@@ -110,6 +114,27 @@ impl Cluster {
         let adopted = adopted.await;
         session.finish(adopted).await
     }
+}
+
+/// Refuses an image that QEMU has open at all, because it may be the backing file of a running guest.
+async fn expect_no_reader(session: &mut Session, path: &str) -> anyhow::Result<()> {
+    // The server lets go of the origin of a deleted volume well within this time.
+    let deadline = Instant::now() + Duration::from_secs(2);
+    let file = File::open(path)?;
+    while backup::has_byte_locks(&file) {
+        // The server refuses the origin of another volume by name.
+        if session.volumes().await?.iter().any(|volume| volume.head.adopted_path() == Some(path)) {
+            break;
+        }
+        if Instant::now() > deadline {
+            fail!(
+                Busy,
+                "origin {path}: QEMU has it open, or it is the origin of another volume; use --from to copy it"
+            );
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
 }
 
 async fn readopt(session: &mut Session, name: &Name, moved_to: Option<&Path>) -> anyhow::Result<VolumeInfo> {

@@ -29,6 +29,9 @@ pub(super) struct Record {
     /// The snapshot that the file holds. Its name is for people.
     pub(super) snapshot: String,
     pub(super) id: String,
+    /// Release 0.4 and older ones did not record this.
+    #[serde(default)]
+    pub(super) source: Option<Source>,
     pub(super) size_bytes: u64,
     /// The inode's time of change, which no program can set back: seconds and nanoseconds.
     pub(super) modified: (i64, i64),
@@ -43,7 +46,18 @@ pub(super) struct Record {
     pub(super) redo: Option<Redo>,
 }
 
+/// Where a snapshot came from. Unlike a name, this never passes to another volume.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Source {
+    /// The ids of the pool and of the volume.
+    pub(super) volume: (String, u64),
+    pub(super) epoch: u64,
+    /// `None` is the default.
+    pub(super) sector_bytes: Option<u32>,
+}
+
 /// What is at `FILE.csnap`.
+#[expect(clippy::large_enum_variant, reason = "a command has one at a time")]
 pub(super) enum Found {
     Nothing,
     Record(Record),
@@ -56,10 +70,24 @@ pub(super) enum Found {
 
 impl Record {
     /// Says that `image`, as it is now, holds this snapshot.
-    pub(super) fn of(image: &File, snapshot: String, id: String) -> std::io::Result<Self> {
+    pub(super) fn of(
+        image: &File,
+        snapshot: String,
+        id: String,
+        source: Option<Source>,
+    ) -> std::io::Result<Self> {
         let found = image.metadata()?;
         let (modified, written) = ((found.ctime(), found.ctime_nsec()), vec![written_at(&found)]);
-        Ok(Self { snapshot, id, size_bytes: found.len(), modified, written, unfinished: None, redo: None })
+        Ok(Self {
+            snapshot,
+            id,
+            source,
+            size_bytes: found.len(),
+            modified,
+            written,
+            unfinished: None,
+            redo: None,
+        })
     }
 
     /// Whether only backups have written to the file.
@@ -148,7 +176,7 @@ pub fn record_as_raw(path: &Path, snapshot: &Target) -> anyhow::Result<()> {
     }
     let file = File::open(&path)?;
     // The image is no backup, so a backup needs consent to replace it.
-    let record = Record::of(&file, snapshot.to_string(), String::new())?;
+    let record = Record::of(&file, snapshot.to_string(), String::new(), None)?;
     Record { modified: (0, 0), written: Vec::new(), ..record }.save(&file, &path)
 }
 
@@ -188,7 +216,7 @@ pub(super) fn open(path: &Path) -> anyhow::Result<Option<File>> {
 }
 
 /// QEMU takes read locks on single bytes of its images, which the lock of the whole file does not see.
-pub(super) fn has_byte_locks(file: &File) -> bool {
+pub(crate) fn has_byte_locks(file: &File) -> bool {
     let l_type = i16::try_from(libc::F_WRLCK).expect("kinds of locks are small numbers");
     let mut found = libc::flock { l_type, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
     fcntl(file, FcntlArg::F_OFD_GETLK(&mut found)).is_ok() && i32::from(found.l_type) == libc::F_RDLCK
@@ -204,6 +232,8 @@ pub(crate) struct Held {
     _file: Option<File>,
     /// Raw, if the image has a record. A guest may have written any header to it.
     pub(crate) format: Option<Format>,
+    /// The sector size that the record states.
+    pub(crate) sector_bytes: Option<u32>,
 }
 
 /// Holds `image` if it is a backup or a device. Completes an interrupted backup, and refuses one that cannot be completed.
@@ -251,9 +281,10 @@ pub(crate) fn hold(image: &Path, events: &Events) -> anyhow::Result<Held> {
         ),
         Found::Damaged => "its record is damaged, so nothing shows that its last backup finished",
         Found::Record(record) if file.metadata()?.len() == record.size_bytes => {
-            return Ok(Held { _file: Some(file), format: Some(Format::Raw) });
+            let sector_bytes = record.source.and_then(|source| source.sector_bytes);
+            return Ok(Held { _file: Some(file), format: Some(Format::Raw), sector_bytes });
         }
-        _ => return Ok(Held { _file: Some(file), format: None }),
+        _ => return Ok(Held { _file: Some(file), ..Held::default() }),
     };
     bail!("{fault}; repeat the backup, or move {}.csnap away to use it as it is", path.display())
 }

@@ -24,12 +24,12 @@ use csnap_storage::pool::is_directory;
 use csnap_storage::posix::identity_of;
 use tokio::sync::oneshot;
 
-pub(crate) use self::file::hold;
 pub use self::file::record_as_raw;
 use self::file::{
-    Found, IN_USE, RECORD_BYTES_MAX, Record, draft_beside, give_access_of, has_byte_locks, is_at, open,
-    publish, resolve, written_at,
+    Found, IN_USE, RECORD_BYTES_MAX, Record, Source, draft_beside, give_access_of, is_at, open, publish,
+    resolve, written_at,
 };
+pub(crate) use self::file::{has_byte_locks, hold};
 use self::redo::Redo;
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
@@ -88,6 +88,7 @@ struct Job<'a> {
     session: &'a mut Session,
     snapshot: &'a Volume,
     id: String,
+    source: Source,
     path: PathBuf,
 }
 
@@ -134,7 +135,14 @@ async fn backup(
         let kept =
             Vec::from_iter(snapshot.geometry().snapshot.map(|epoch| (snapshot.geometry().volume, epoch)));
         let owner = options.keep_base.as_ref().map(|name| format!("file/{name}"));
-        let copied = Job { consent: options.consent, session, snapshot: &snapshot, id, path }.copy().await;
+        let geometry = snapshot.geometry();
+        let source = Source {
+            volume: (session.pool_toml().await?.id.to_string(), geometry.volume.0),
+            epoch: geometry.snapshot.map_or(0, |epoch| epoch.0),
+            sector_bytes: crate::sector::of_object(session, (geometry.volume, geometry.snapshot)).await?,
+        };
+        let copied =
+            Job { consent: options.consent, session, snapshot: &snapshot, id, source, path }.copy().await;
         let copied = copied.with_context(|| format!("cannot back up {target} to {}", file.display()))?;
         if let Some(owner) = owner {
             base::keep(session, &owner, &kept)
@@ -199,12 +207,20 @@ impl Job<'_> {
             _ if !now.is_file() => "it is a device, and nothing shows what it holds".to_owned(),
             _ if now.len() == 0 => return Ok(None),
             Found::Record(record) => {
-                // The volume may have been renamed.
-                let is_own = record.snapshot.split('@').next()
-                    == Some(self.snapshot.target().volume.as_str())
-                    || self.snapshot_in(record).await?.is_some();
+                let (name, exists) =
+                    (record.snapshot.escape_debug(), self.snapshot_in(record).await?.is_some());
+                let is_own = match &record.source {
+                    Some(source) => source.volume == self.source.volume,
+                    None => record.snapshot.split('@').next() == Some(self.snapshot.target().volume.as_str()),
+                };
+                let is_later = record.source.as_ref().is_some_and(|source| source.epoch > self.source.epoch);
                 match () {
-                    () if !is_own => format!("it is the backup of {}", record.snapshot.escape_debug()),
+                    () if !exists && !is_own => {
+                        format!("it is the backup of {name}, which is of another volume")
+                    }
+                    () if !exists && is_later => {
+                        format!("it is the backup of the later snapshot {name}, which is gone")
+                    }
                     () if record.describes(&now) => return Ok(None),
                     () => "it was modified after the last complete backup".to_owned(),
                 }
@@ -230,9 +246,10 @@ impl Job<'_> {
         ensure!(is_at(file, &self.path) && record.describes(&file.metadata()?), TAKEN_AWAY);
         let (id, snapshot, size_bytes) =
             (self.id.clone(), self.snapshot.target().to_string(), self.snapshot.size_bytes());
+        let source = Some(self.source.clone());
         let finish = move |file: &File, path: &Path| {
             let log_bytes = publish(log, &redo::path(path))?.metadata()?.len();
-            let redo = Redo { snapshot, size_bytes, log_bytes };
+            let redo = Redo { snapshot, size_bytes, source, log_bytes };
             Record { unfinished: Some(id.clone()), redo: Some(redo.clone()), ..record }.save(file, path)?;
             let done = redo::apply(file, path, &redo, id)?;
             ensure!(is_at(file, path) && done.size_bytes == size_bytes, TAKEN_AWAY);
@@ -336,7 +353,12 @@ impl Job<'_> {
         } else {
             self.publish_first(new)?
         };
-        let record = Record::of(&file, self.snapshot.target().to_string(), self.id.clone())?;
+        let record = Record::of(
+            &file,
+            self.snapshot.target().to_string(),
+            self.id.clone(),
+            Some(self.source.clone()),
+        )?;
         ensure!(is_at(&file, &self.path) && record.size_bytes == self.snapshot.size_bytes(), TAKEN_AWAY);
         record.save(&file, &self.path)?;
         redo::remove(&self.path)?;

@@ -27,7 +27,7 @@ use csnap_proto::blob::is_zero;
 use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
-use super::file::{Found, Record, has_byte_locks};
+use super::file::{Found, Record, Source, has_byte_locks};
 use crate::copy::PIECE_BYTES;
 
 /// The unit that a disk writes whole, even when the power fails.
@@ -42,6 +42,7 @@ pub(super) struct Redo {
     /// The name and the size of the snapshot that the log leads to.
     pub(super) snapshot: String,
     pub(super) size_bytes: u64,
+    pub(super) source: Option<Source>,
     pub(super) log_bytes: u64,
 }
 
@@ -66,7 +67,7 @@ pub(super) fn apply(image: &File, image_path: &Path, redo: &Redo, id: String) ->
     image.set_len(redo.size_bytes)?;
     for_each_entry(image_path, redo, |entry| put(image, entry.offset, &entry.content))?;
     image.sync_all()?;
-    Record::of(image, redo.snapshot.clone(), id)
+    Record::of(image, redo.snapshot.clone(), id, redo.source.clone())
 }
 
 /// Writes a piece, or punches a hole for it if it is zeros.
@@ -197,8 +198,8 @@ mod tests {
             new[offset..][..content.len()].copy_from_slice(&content);
         }
         let log_bytes = path(&image_path).metadata().unwrap().len();
-        let redo = Some(Redo { snapshot: "v@new".to_owned(), size_bytes: 6000, log_bytes });
-        let old = Record::of(&image, "v@old".to_owned(), "old".to_owned()).unwrap();
+        let redo = Some(Redo { snapshot: "v@new".to_owned(), size_bytes: 6000, source: None, log_bytes });
+        let old = Record::of(&image, "v@old".to_owned(), "old".to_owned(), None).unwrap();
         Record { unfinished: Some("new".to_owned()), redo, ..old }.save(&image, &image_path).unwrap();
         image.write_all_at(&[2; 512], 0).unwrap();
         (image, image_path, new)

@@ -45,7 +45,8 @@ pub(super) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     }
     let new = path.with_extension("new");
     let draft = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
-    let written = draft.and_then(|mut draft| draft.write_all(text.as_bytes()));
+    let written =
+        draft.and_then(|mut draft| draft.write_all(text.as_bytes()).and_then(|()| draft.sync_all()));
     let written = written.and_then(|()| std::fs::rename(&new, path));
     let written = match written {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {

@@ -102,6 +102,8 @@ fn a_stricter_retention_needs_consent_for_the_backups_that_it_deletes() {
     };
     assert!(lost("schedule set v --backup-keep 1"));
     ask(&cluster, "schedule set v --backup-keep 100");
+    ask(&cluster, "schedule set v* --every 1y --keep 1 --backup-to nas --backup-keep 1");
+    assert!(lost("schedule remove v"));
 
     assert!(cluster.refused(2, &words("repo set nas --keep-deleted 6m")).contains("min or mo"));
     assert_eq!(ask(&cluster, "repo set nas --keep-deleted 6mo")["keep_deleted_ms"], 180 * 86_400_000_u64);
@@ -144,10 +146,41 @@ fn a_snapshot_that_is_read_or_only_dated_is_deleted_only_with_consent() {
     );
     assert_eq!(cluster.run(&words(dated)).status.code(), Some(1));
     assert_eq!(ask(&cluster, &format!("{dated} --if-exists"))["deleted"], json!([]));
+    assert_eq!(
+        ask(&cluster, "snapshot delete demo@2999-01-05..2999-01-06 --if-exists")["deleted"],
+        json!([])
+    );
+    assert_eq!(ask(&cluster, "snapshot delete demo@2020-01-01..a --dry-run")["losses"], json!([]));
     ask(&cluster, "snapshot create demo@2020-01-01");
     assert!(cluster.refused(1, &words(&format!("{dated} --force"))).contains("does not exist"));
 
     let _reader = Nbd::must_open(&cluster.socket(1), "demo@a");
     assert_eq!(losses(&cluster, "snapshot delete demo@a", "--force")[0]["kind"], "guest_stopped");
     assert_eq!(snapshots(&cluster, "demo"), ["demo@a", "demo@2020-01-01"]);
+}
+
+#[test]
+fn an_image_is_not_replaced_by_a_namesake_or_by_an_earlier_snapshot() {
+    let cluster = Cluster::start(1);
+    let image = cluster.scratch().join("v.img");
+    let backup = format!("backup v@a {}", path(&image));
+    let replaced = [json!({ "kind": "file", "path": image })];
+    for line in ["volume create v --size 1M --sector-size 4096", "snapshot create v@a", "snapshot create v@b"]
+    {
+        ask(&cluster, line);
+    }
+    ask(&cluster, &format!("backup v@b {}", path(&image)));
+    ask(&cluster, "snapshot delete v@b");
+    assert_eq!(losses(&cluster, &backup, "--force"), replaced);
+    for line in [
+        "volume delete v --recursive --now",
+        "volume create v --size 1M",
+        "snapshot create v@x",
+        "snapshot create v@y",
+        "snapshot create v@a",
+    ] {
+        ask(&cluster, line);
+    }
+    assert_eq!(losses(&cluster, &backup, "--force"), replaced);
+    assert_eq!(ask(&cluster, &format!("volume create old --from {}", path(&image)))["sector_bytes"], 4096);
 }
