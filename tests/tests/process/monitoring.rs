@@ -78,7 +78,7 @@ fn health_follows_the_loss_of_nodes() {
 fn health_reports_damage_a_full_pool_and_an_expiring_certificate() {
     let cluster = Cluster::start_on_disk(1, 256 << 20).in_place();
     put(&cluster, "demo", 0, &noise(1, 4096));
-    ask(&cluster, "volume resize demo --size 1M");
+    ask(&cluster, "volume resize demo --size 1M --force");
     ask(&cluster, "snapshot create demo@a");
     ask(&cluster, "scrub");
     std::fs::File::options()

@@ -639,7 +639,11 @@ fn a_movable_guest_whose_connection_broke_keeps_its_volume_until_it_has_migrated
     destination.must("write -f -P 3 0 4k");
     drop(source);
     settle();
-    assert!(start(1, "a").err().unwrap().contains("was changed"));
+    // QEMU would repeat a refused handshake forever, and could not exit.
+    let mut former = start(1, "a").unwrap();
+    former.send("write -f -P 9 0 4k");
+    assert!(former.until_prompt().contains("Input/output error"));
+    destination.must("read -P 3 0 4k");
 }
 
 #[test]

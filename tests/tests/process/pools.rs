@@ -225,11 +225,11 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     wait_until("there is one to prune", || snapshots("default", "daily").len() > 2);
     csnap("schedule remove retired");
     let (monthly, ordinary) = (snapshots("default", "busy").remove(0), snapshots("default", "retired"));
-    csnap("schedule set busy --every 20s --keep 1 --keep-monthly 12");
+    csnap("schedule set busy --every 20s --keep 1 --keep-monthly 12 --no-backup --force");
     csnap("--pool-name hdd schedule set retire* --every 1s --keep 1");
     csnap("--pool-name hdd schedule set csnap-* --every 1s --keep 1 --backup-to r");
 
-    csnap("schedule set daily --every 1d --keep 1000");
+    csnap("schedule set daily --every 1d --no-backup");
     csnap("volume rename daily archive");
     let archived = snapshots("default", "archive");
     csnap(&format!("snapshot hold {}", archived[0]));
