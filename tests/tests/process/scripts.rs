@@ -136,8 +136,5 @@ fn lists_and_the_tree_show_where_volumes_come_from() {
             .collect::<Vec<_>>()
     };
     assert_eq!(cells("volume ls")[6..8], ["thin", "base@a"]);
-    assert_eq!(
-        ask(&cluster, &format!("snapshot show vm@{}", cells("snapshot ls")[4].replace('Z', ".999Z")))["name"],
-        "vm@c"
-    );
+    assert_eq!(ask(&cluster, &format!("snapshot show vm@{}", cells("snapshot ls")[4]))["name"], "vm@c");
 }

@@ -53,7 +53,7 @@ fn writes_wait_through_snapshots_deletes_and_a_handover_until_there_is_space() {
     wait_for_stalls(&cluster, 2);
     assert_eq!(Nbd::must_open(&cluster.socket(1), "demo").write(0, DATA), 28, "other clients get ENOSPC");
     cluster.csnap(&["snapshot", "create", "guest@a", "device@a"]);
-    cluster.csnap(&["volume", "delete", "spare"]);
+    cluster.csnap(&["volume", "delete", "spare", "--now"]);
     guest.send(GET_VRING_BASE, &[0], None);
     cluster.csnap(&["node", "restart-exporter", "n1"]);
     assert!(device.try_reply().is_err(), "the device gets no answer, and reconnects");

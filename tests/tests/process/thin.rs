@@ -380,7 +380,7 @@ fn a_guest_hears_of_writes_that_were_lost_with_its_exporter() {
 #[test]
 fn no_command_hides_writes_that_were_lost_with_an_exporter() {
     lose_writes_with_the_exporter(|cluster| {
-        cluster.csnap(&["volume", "resize", "v", "--size", "4M"]);
+        cluster.csnap(&["volume", "resize", "v", "--size", "4M", "--force"]);
         let _idle_guest = Nbd::must_open(&cluster.socket(1), "v");
         cluster.csnap(&["snapshot", "create", "v@b"]);
         cluster.csnap(&["node", "restart-exporter", "n1"]);

@@ -238,7 +238,7 @@ fn a_volume_grows_and_shrinks_and_its_snapshots_do_not() {
     let size = |export: &str| Nbd::must_open(&socket, export).size_bytes;
     let mut disk = Nbd::must_open(&socket, "v");
     assert_eq!(disk.write(8 * MIB - BLOCK, &[5; BLOCK as usize]), 0);
-    let line = cluster.refused(1, &["volume", "resize", "v", "--size", "6M"]);
+    let line = cluster.refused(1, &["volume", "resize", "v", "--size", "6M", "--force"]);
     assert!(line.contains("attached on node n1"), "{line}");
     drop(disk);
     wait_until("the volume is given back", || {
@@ -248,11 +248,11 @@ fn a_volume_grows_and_shrinks_and_its_snapshots_do_not() {
     cluster.csnap(&["volume", "resize", "v", "--size", "16M"]);
     assert_eq!((size("v"), size("v@a")), (16 * MIB, 8 * MIB));
     assert_eq!(Nbd::must_open(&socket, "v").read(16 * MIB - 1, 1), Ok(vec![0]));
-    wait_until("zeros are cut off without force", || {
-        cluster.run(&["volume", "resize", "v", "--size", "15M"]).status.success()
+    wait_until("it is detached, and shrinks", || {
+        cluster.run(&["volume", "resize", "v", "--size", "15M", "--force"]).status.success()
     });
     let line = cluster.refused(1, &["volume", "resize", "v", "--size", "4M"]);
-    assert!(line.contains("4K of data") && line.contains("--force"), "{line}");
+    assert!(line.contains("the last 11M") && line.contains("--force"), "{line}");
     cluster.csnap(&["volume", "resize", "v", "--size", "4M", "--force"]);
     cluster.csnap(&["volume", "resize", "v", "--size", "12M"]);
     let read = |export: &str| Nbd::must_open(&socket, export).read(8 * MIB - BLOCK, BLOCK as usize);
