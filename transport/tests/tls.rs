@@ -176,7 +176,7 @@ fn what_is_wrong_with_a_file_is_one_line_that_names_it() {
         assert!(error.contains(says) && error.lines().count() == 1, "{error}");
     }
     std::fs::set_permissions(&good.key, PermissionsExt::from_mode(0o604)).expect("is ours");
-    assert!(Tls::load(&good).expect_err("refused").contains("other users can read"));
+    assert!(Tls::load(&good).expect_err("refused").contains("run chmod o="));
 }
 
 #[test]
