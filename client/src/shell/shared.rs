@@ -73,7 +73,8 @@ pub(super) struct State {
     last_conn: ConnId,
     /// When the driver next wakes by itself.
     pub(super) deadline: Option<Time>,
-    /// When the core was last stepped. `None` in a single-host pool, where a file lock keeps a successor out.
+    /// When the core was last stepped. `None` in a single-host pool, where a file lock keeps a successor out, and on storage that
+    /// fences, whose refusal also ends the process.
     last_step: Option<Time>,
 }
 
@@ -116,7 +117,7 @@ impl Shared {
             released: false,
             last_conn: ConnId(0),
             deadline: None,
-            last_step: config.shared.then(clock::now),
+            last_step: (config.shared && csnap_storage::pool::is_directory(&config.pool)).then(clock::now),
         };
         Self {
             is_multi: config.sharing == Sharing::Multi && target.snapshot.is_none(),
