@@ -3,7 +3,7 @@
 //! The first run records the BLAKE3 hash of a snapshot. A snapshot never changes, so any other hash later means that the storage has
 //! corrupted it. Of a snapshot that follows an older one of its volume, only the changed ranges are read: the rest has just been read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 
@@ -87,7 +87,7 @@ pub struct Verifier {
     reader: Reader,
     left: std::vec::IntoIter<SnapshotInfo>,
     marked_damaged: BTreeSet<(VolumeId, Epoch)>,
-    without_checksums: BTreeSet<Layer>,
+    without_checksums: BTreeMap<(VolumeId, Epoch), Layer>,
 }
 
 impl fmt::Debug for Verifier {
@@ -120,8 +120,8 @@ impl Verifier {
         let marked = session.marked().await?.into_iter();
         let marked_damaged =
             marked.filter(|marked| marked.marks.is_damaged).map(|marked| marked.snapshot).collect();
-        let volumes = snapshots.iter().map(|snapshot| snapshot.volume).collect();
-        let found = session.during(layers_without_checksums(reader.config.pool.clone(), volumes)).await;
+        let ids = snapshots.iter().map(|snapshot| (snapshot.volume, snapshot.epoch)).collect();
+        let found = session.during(snapshots_without_checksums(reader.config.pool.clone(), ids)).await;
         let without_checksums = found.context("cannot check the pool's checksum files")?;
         Ok(Self {
             session: Some(session),
@@ -144,8 +144,7 @@ impl Verifier {
             };
         };
         let (volume, epoch) = (snapshot.volume, snapshot.epoch);
-        let result = match self.without_checksums.range(Layer::head(volume)..=Layer { volume, epoch }).next()
-        {
+        let result = match self.without_checksums.get(&(volume, epoch)) {
             // No hash is recorded for data that may be wrong.
             Some(layer) => {
                 let why = format!(
@@ -170,19 +169,19 @@ impl Verifier {
 }
 
 /// Only the journal tells a lost checksum file from one that the server has yet to write. Its reader needs a thread of its own.
-async fn layers_without_checksums(
+async fn snapshots_without_checksums(
     pool: PathBuf,
-    volumes: BTreeSet<VolumeId>,
-) -> anyhow::Result<BTreeSet<Layer>> {
+    snapshots: Vec<(VolumeId, Epoch)>,
+) -> anyhow::Result<BTreeMap<(VolumeId, Epoch), Layer>> {
     /// A read of the journal fails when a checkpoint replaces its files meanwhile.
     const ATTEMPTS: u32 = 5;
-    if volumes.is_empty() {
-        return Ok(BTreeSet::new());
+    if snapshots.is_empty() {
+        return Ok(BTreeMap::new());
     }
     let find = async move || {
         let (pool, mut attempt) = (pool::open(&pool).await?, 1);
         loop {
-            match check::layers_without_checksums(&pool, &volumes).await {
+            match check::snapshots_without_checksums(&pool, &snapshots).await {
                 Err(_) if attempt < ATTEMPTS => attempt += 1,
                 found => return Ok(found?),
             }

@@ -6,7 +6,7 @@
 
 mod data;
 
-pub use self::data::layers_without_checksums;
+pub use self::data::snapshots_without_checksums;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,10 +5,11 @@
 mod checksums;
 mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use csnap_proto::blob::is_zero;
 use csnap_proto::message::merge::{Merge, Stall};
 use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, Pages, SUMS_PER_PAGE, Summer};
 use csnap_proto::{ChunkSize, Epoch, Layer};
@@ -19,7 +20,7 @@ use self::checksums::StoredChecksums;
 use self::file::LayerFile;
 use crate::core::canary::{Broken, Flaw};
 use crate::extents::Extents;
-use crate::state::Volume;
+use crate::state::{State, Volume};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -39,6 +40,8 @@ pub struct MergeJob {
     pages: BTreeMap<u64, bool>,
     /// Where the live data of each source ends.
     ends: Vec<(Layer, u64)>,
+    /// The sources whose checksums have yet to be made.
+    unsummed: BTreeSet<Layer>,
     /// Without this much free space, the copy may only overwrite.
     free_bytes_min: u64,
 }
@@ -59,6 +62,8 @@ enum Cause {
     Truncated,
     #[error("the block at byte {0} fails its checksum")]
     Damaged(u64),
+    #[error("its checksums are lost, and new ones could vouch for damaged data")]
+    ChecksumsLost,
 }
 
 impl MergeFailure {
@@ -66,6 +71,9 @@ impl MergeFailure {
         let cure = match self.cause {
             Cause::Storage(StorageError::NoSpace { .. }) => return lack_of_space(),
             Cause::Storage(StorageError::Io { .. }) => "check the pool's storage; the server tries again",
+            Cause::ChecksumsLost => {
+                "restore the layer's .sums file from a copy of the pool, or copy the volume to a new one"
+            }
             _ => "restore the volume from a backup; csnap check --data lists all damage",
         };
         Stall { cause: self.to_string(), cure: cure.to_owned() }
@@ -80,11 +88,13 @@ pub(crate) fn lack_of_space() -> Stall {
 }
 
 impl MergeJob {
-    pub(crate) fn new(volume: &Volume, merge: &Merge, low_bytes: u64) -> Self {
+    pub(crate) fn new(state: &State, volume: &Volume, merge: &Merge, low_bytes: u64) -> Self {
         let (chunk, size_bytes) = (volume.chunk, volume.size_bytes);
         let ends = merge.sources().map(|source| (source, volume.end_of_layer(source.epoch))).collect();
+        let unsummed = merge.sources().filter(|source| state.awaits_checksums(*source)).collect();
+        let pages = BTreeMap::new();
         let mut job =
-            Self { merge: merge.clone(), chunk, size_bytes, pages: BTreeMap::new(), ends, free_bytes_min: 0 };
+            Self { merge: merge.clone(), chunk, size_bytes, pages, ends, unsummed, free_bytes_min: 0 };
         let has_data =
             |page| volume.has_any(merge.target.epoch, chunk.covering(page * COVERED_BYTES, COVERED_BYTES));
         job.pages =
@@ -129,7 +139,7 @@ impl MergeJob {
         self.write(&target, data, stored, pages, broken).await.map_err(|error| of_target(error.into()))
     }
 
-    /// Also returns the target's present checksums. A page that is torn or lost, and so protects nothing, is made anew.
+    /// Also returns the target's present checksums. A page that a power cut has torn is made anew.
     async fn open_target<'a, S: Storage>(
         &self,
         storage: &'a S,
@@ -142,14 +152,24 @@ impl MergeJob {
         let target = LayerFile::open(storage, layer, Access::ReadWrite, length_min).await?;
         let (written, blank) = (written.unwrap_or_else(Extents::all), Extents::default());
         let stored = target.stored_checksums(self.pages.keys().copied()).await?;
-        let pages = all(&self.pages, async |(&page, &has_data)| match stored.page(page) {
-            Some(sums) => Ok::<_, StorageError>((page, sums.clone())),
-            None => {
-                Ok((page, target.compute_checksums(page, if has_data { &written } else { &blank }).await?))
+        let pages = all(&self.pages, async |(&page, &has_data)| {
+            if let Some(sums) = stored.page(page) {
+                return Ok((page, sums.clone()));
             }
+            let sums = target.compute_checksums(page, if has_data { &written } else { &blank }).await?;
+            let is_lost = stored.is_absent(page) && self.has_data_beside_copy(page, sums.clone());
+            if is_lost { Err(Cause::ChecksumsLost) } else { Ok((page, sums)) }
         });
         let pages = pages.await?.into_iter().collect();
         Ok((target, stored, pages))
+    }
+
+    /// An earlier attempt at this round may have copied data without its checksums.
+    fn has_data_beside_copy(&self, page: u64, mut sums: Vec<u32>) -> bool {
+        for (_, bytes) in self.pieces().filter(|(_, bytes)| page_of(bytes.start) == page) {
+            sums[slot_of(bytes.start)..=slot_of(bytes.end - 1)].fill(0);
+        }
+        sums.iter().any(|sum| *sum != 0)
     }
 
     /// On storage without holes, a block that once had data is still allocated.
@@ -173,6 +193,9 @@ impl MergeJob {
         let stored = source.stored_checksums(pieces.iter().map(|bytes| page_of(bytes.start))).await?;
         all(pieces, async |bytes| {
             let (offset, content) = (bytes.start, source.read(bytes).await?);
+            if stored.is_absent(page_of(offset)) && !self.unsummed.contains(&layer) && !is_zero(&content) {
+                return Err(Cause::ChecksumsLost);
+            }
             let stored = stored.page(page_of(offset)).into_iter().flat_map(|sums| &sums[slot_of(offset)..]);
             match stored
                 .zip(Summer::of_layer(layer).sums(offset / BLOCK, &content))

@@ -3,7 +3,7 @@
 pub(super) mod scrub;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
@@ -58,20 +58,22 @@ pub(super) async fn check_data<S: Storage>(
     Ok(())
 }
 
-/// The layers of these volumes whose checksum file is lost, zeroed or damaged. The pool may be in use.
+/// Those of the snapshots that may read a layer whose checksum file is lost, zeroed or damaged, each with one such layer. The pool may be
+/// in use.
 ///
 /// # Errors
 /// When the pool cannot be read.
-pub async fn layers_without_checksums<S: Storage>(
+pub async fn snapshots_without_checksums<S: Storage>(
     pool: &Pool<S>,
-    volumes: &BTreeSet<VolumeId>,
-) -> Result<BTreeSet<Layer>, TermError> {
+    snapshots: &[(VolumeId, Epoch)],
+) -> Result<BTreeMap<(VolumeId, Epoch), Layer>, TermError> {
     let (storage, mut follower) = (&pool.storage, Follower::new(pool, StateReplay::new(pool.id())));
     let mut suspects: Option<BTreeSet<Layer>> = None;
     // A merge that runs meanwhile can look like a loss, so a finding must hold for a later state too.
     for _ in 0..2 {
         follower.advance().await?;
         let (state, mut found) = (follower.replay().state(), BTreeSet::new());
+        let volumes = BTreeSet::from_iter(snapshots.iter().flat_map(|of| lineage(state, *of)).map(|of| of.0));
         let is_wanted = |layer: &Layer| {
             suspects.as_ref().map_or(volumes.contains(&layer.volume), |all| all.contains(layer))
         };
@@ -92,7 +94,15 @@ pub async fn layers_without_checksums<S: Storage>(
             break;
         }
     }
-    Ok(suspects.unwrap_or_default())
+    let (state, lost) = (follower.replay().state(), suspects.unwrap_or_default());
+    let lost_below =
+        |(volume, epoch)| lost.range(Layer::head(volume)..=Layer { volume, epoch }).next().copied();
+    Ok(snapshots.iter().filter_map(|of| Some((*of, lineage(state, *of).find_map(lost_below)?))).collect())
+}
+
+/// A snapshot, and the snapshots that its volume descends from as a clone.
+fn lineage(state: &State, snapshot: (VolumeId, Epoch)) -> impl Iterator<Item = (VolumeId, Epoch)> {
+    std::iter::successors(Some(snapshot), |(volume, _)| state.volume(*volume)?.parent())
 }
 
 /// What may have sums.

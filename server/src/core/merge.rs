@@ -255,7 +255,7 @@ impl ServerCore {
         let plan = self.state.plan_merge(volume, epoch, failed);
         let MergePlan::Copy(merge) = &plan else { return (plan, None) };
         self.state.rehearse(&[Record::MergeBegun(merge.clone())]);
-        let job = MergeJob::new(volume, merge, self.config.low_bytes);
+        let job = MergeJob::new(&self.state, volume, merge, self.config.low_bytes);
         (plan, Some(job))
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use csnap_proto::blob::is_zero;
 use csnap_proto::sums::{PAGE_BYTES, Pages, Summer, list_of, sums_in};
 use csnap_storage::{Result, Storage};
 
@@ -16,6 +17,8 @@ pub(super) struct StoredChecksums {
     /// Those that are intact, and stored by themselves.
     own: Pages,
     lists: BTreeMap<u64, Pages>,
+    /// The pages that are neither intact nor zeros.
+    torn: BTreeSet<u64>,
 }
 
 /// Content for pages of a checksum file.
@@ -28,7 +31,7 @@ impl StoredChecksums {
         summer: Summer,
         numbers: impl Iterator<Item = u64>,
     ) -> Result<Self> {
-        let mut stored = Self { summer, own: Pages::new(), lists: BTreeMap::new() };
+        let mut stored = Self { summer, own: Pages::new(), lists: BTreeMap::new(), torn: BTreeSet::new() };
         let Some(file) = file else { return Ok(stored) };
         let numbers = BTreeSet::from_iter(numbers.flat_map(|number| [list_of(number), number]));
         let read = async |number| {
@@ -37,8 +40,11 @@ impl StoredChecksums {
         for (number, content) in all(numbers, read).await? {
             if summer.may_accuse(number, &content) {
                 stored.own.insert(number, sums_in(&content).collect());
-            } else if number == list_of(number) {
-                stored.lists.extend(summer.listed(number, &content).map(|listed| (number, listed)));
+            } else if let Some(listed) = summer.listed(number, &content).filter(|_| number == list_of(number))
+            {
+                stored.lists.insert(number, listed);
+            } else if !is_zero(&content) {
+                stored.torn.insert(number);
             }
         }
         Ok(stored)
@@ -47,6 +53,11 @@ impl StoredChecksums {
     /// `None` if the page is missing or corrupt.
     pub(super) fn page(&self, number: u64) -> Option<&Vec<u32>> {
         self.own.get(&number).or_else(|| self.lists.get(&list_of(number))?.get(&number))
+    }
+
+    /// Whether a page is missing, and no write that a power cut has torn explains that. Only a page of zeros may be missing.
+    pub(super) fn is_absent(&self, number: u64) -> bool {
+        self.page(number).is_none() && !self.torn.contains(&number) && !self.torn.contains(&list_of(number))
     }
 
     /// The writes that replace the `changed` pages. The second set overwrites lists, so it must wait until the pages that leave those

@@ -44,7 +44,7 @@ impl<'a, S: Storage> LayerFile<'a, S> {
         }
         let sums = match storage.open(&layer.sums_path(), access).await {
             Err(StorageError::NotFound { .. }) if access == Access::Read => None,
-            Err(StorageError::NotFound { .. }) => Some(storage.create(&layer.sums_path()).await?),
+            Err(StorageError::NotFound { .. }) => return Err(Cause::ChecksumsLost),
             sums => Some(sums?),
         };
         Ok(Self { storage, layer, data, sums, length, recorded_length })

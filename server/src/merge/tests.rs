@@ -16,9 +16,14 @@ fn disk() -> SimDisk {
     can.free_space = true;
     disk.set_capabilities(can);
     disk.set_capacity(Some(1 << 30));
+    let (summer, mut sums) = (Summer::of_layer(SOURCE), vec![0; SUMS_PER_PAGE as usize]);
+    sums[..4].copy_from_slice(&summer.sums(0, &[9; SIZE]));
+    let sums = summer.page(0, &sums);
     for (path, content) in [
         (Layer::head(VOLUME).path(), &[0; SIZE][..]),
+        (Layer::head(VOLUME).sums_path(), &[]),
         (VOLUME.written_map_path(), &[]),
+        (SOURCE.sums_path(), &sums),
         (SOURCE.path(), &[9; SIZE]),
         (lengths::path(SOURCE), &[0; SIZE / 512]),
     ] {
@@ -32,7 +37,8 @@ fn copy(disk: &SimDisk, chunk: u64, free_bytes_min: u64) -> Result<(), MergeFail
     let merge =
         Merge { target: Layer::head(VOLUME), runs: vec![(SOURCE.epoch, ChunkRange::one(Chunk(chunk)))] };
     let (pages, ends) = ([(0, true)].into(), vec![(SOURCE, (chunk + 1) * BLOCK)]);
-    let job = MergeJob { merge, chunk: ChunkSize::MIN, size_bytes: SIZE as u64, pages, ends, free_bytes_min };
+    let (chunk, size_bytes, unsummed) = (ChunkSize::MIN, SIZE as u64, BTreeSet::new());
+    let job = MergeJob { merge, chunk, size_bytes, pages, ends, unsummed, free_bytes_min };
     run(job.run(&disk.storage(SimNode(1)), Broken::default()))
 }
 
@@ -61,4 +67,24 @@ fn the_lost_end_of_a_truncated_layer_is_not_copied_as_zeros() {
     run(async { storage.set_len(&storage.open(&SOURCE.path(), Access::ReadWrite).await?, BLOCK).await })
         .expect("the disk is well");
     assert!(matches!(copy(&disk, 3, 0), Err(MergeFailure { layer: SOURCE, cause: Cause::Truncated })));
+}
+
+#[test]
+fn data_whose_checksums_are_lost_gets_no_new_ones() {
+    for (layer, is_removed) in
+        [SOURCE, Layer::head(VOLUME)].into_iter().flat_map(|of| [(of, false), (of, true)])
+    {
+        let disk = disk();
+        copy(&disk, 3, 0).expect("nothing is lost yet");
+        let (storage, path) = (disk.storage(SimNode(1)), layer.sums_path());
+        run(async {
+            match is_removed {
+                true => storage.unlink(&path).await,
+                false => storage.set_len(&storage.open(&path, Access::ReadWrite).await?, 0).await,
+            }
+        })
+        .expect("the disk is well");
+        let failure = copy(&disk, 2, 0).expect_err("the data may be damaged");
+        assert!(matches!(failure.cause, Cause::ChecksumsLost) && failure.layer == layer, "{failure}");
+    }
 }

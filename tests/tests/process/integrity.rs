@@ -251,6 +251,8 @@ fn lost_checksums_are_noticed_by_the_check_the_scrub_and_health() {
     let pool = cluster.data().join("pool");
     let sums = pool.join("head").join(id_of(&cluster, "v")).with_extension("sums");
     wait_until("the head has checksums", || sums.exists());
+    cluster.csnap(&["clone", "v@a", "copy"]);
+    cluster.csnap(&["snapshot", "create", "copy@b"]);
     let intact = std::fs::read(&sums).unwrap();
     let flipped = [&intact[..100], &[!intact[100]], &intact[101..]].concat();
     for damaged in [Some(vec![0; intact.len()]), Some(flipped), Some(intact[..4096].to_vec()), None] {
@@ -259,7 +261,11 @@ fn lost_checksums_are_noticed_by_the_check_the_scrub_and_health() {
             let scrub = cluster.run(&["scrub"]);
             !scrub.status.success() && String::from_utf8_lossy(&scrub.stdout).contains("checksum file")
         });
-        assert!(String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("v@a is damaged"));
+        assert!(String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("v@a"));
+        assert!(
+            !cluster.run(&["snapshot", "verify", "copy@b"]).status.success(),
+            "a clone reads the layer too"
+        );
         cluster.down();
         assert!(
             cluster.refused(1, &["check", "--data", "--pool", path(&pool)]).contains("lost the checksums")
