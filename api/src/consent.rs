@@ -47,6 +47,11 @@ pub enum Loss {
         /// The repository.
         repository: Name,
     },
+    /// Volumes that one schedule snapshots at one instant would be snapshotted apart.
+    CommonInstant {
+        /// All volumes of that schedule.
+        volumes: Vec<Name>,
+    },
     /// The end of a volume would be cut off.
     Bytes {
         /// The volume.
@@ -123,6 +128,9 @@ impl fmt::Display for Loss {
             }
             Self::UnlistedBackups { volume, repository } => {
                 write!(f, "delete any backups of {volume} in {repository} that exceed the new counts")
+            }
+            Self::CommonInstant { volumes } => {
+                write!(f, "stop snapshotting {} at one instant", text::names(volumes))
             }
             Self::Bytes { volume, bytes } => write!(f, "cut the last {} off {volume}", text::size(*bytes)),
             Self::TrashBypassed { volume } => {

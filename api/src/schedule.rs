@@ -19,7 +19,7 @@ use crate::cluster::Cluster;
 use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
 use crate::internal::agents;
-use crate::internal::text::{self, system_time};
+use crate::internal::text::system_time;
 use crate::repo::state::dismiss_wanted;
 use crate::session::Session;
 
@@ -345,7 +345,6 @@ pub(crate) async fn set(
     rule: policy::Rule,
     options: policy::ScheduleOptions,
 ) -> anyhow::Result<Vec<Schedule>> {
-    let before = list(session).await?;
     let request = match scope.clone() {
         // Earlier releases and their pools have only this request.
         policy::Scope::Volumes(volumes) if options == policy::ScheduleOptions::default() => {
@@ -361,24 +360,10 @@ pub(crate) async fn set(
         }
         policy::Scope::Volumes(volumes) => {
             after.retain(|schedule| schedule.volumes.contains(&volumes[0]));
-            tell_of_splits(session, before, &volumes);
             dismiss_wanted(session, &volumes).await?;
         }
     }
     Ok(after)
-}
-
-fn tell_of_splits(session: &Session, before: Vec<Schedule>, volumes: &[Name]) {
-    for schedule in before {
-        let (moved, left): (Vec<_>, Vec<_>) =
-            schedule.volumes.into_iter().partition(|name| volumes.contains(name));
-        if !moved.is_empty() && !left.is_empty() {
-            let left = text::names(&left);
-            session.events.notice(&format!(
-                "the old schedule goes on for {left}, no longer at one instant with these volumes"
-            ));
-        }
-    }
 }
 
 async fn remove(session: &mut Session, mut volumes: Vec<Name>, if_exists: bool) -> anyhow::Result<Vec<Name>> {

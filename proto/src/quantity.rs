@@ -145,6 +145,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         "hourly" => "1h",
         "daily" => "1d",
         "weekly" => "1w",
+        "monthly" => "1mo",
+        "yearly" => "1y",
         _ => text.trim(),
     };
     let mut millis = 0u64;

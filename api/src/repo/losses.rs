@@ -14,14 +14,13 @@ use crate::consent::Loss;
 type RuleOf<'a> = &'a (dyn Fn(&Found<'_>) -> Option<Rule> + Sync);
 
 impl Repository {
-    /// The scheduled backups that the retention `new` would delete, and that each volume's `old` one would keep.
+    /// The scheduled backups that a volume's second retention would delete, and that its first would keep.
     pub(crate) async fn lost_by_retention(
         &self,
-        old: &BTreeMap<Name, Retention>,
-        new: Retention,
+        changes: &BTreeMap<Name, [Retention; 2]>,
     ) -> anyhow::Result<Vec<Loss>> {
-        let before = |it: &Found<'_>| old.get(it.name).map(|old| Rule::Keep(*old));
-        let after = |it: &Found<'_>| old.contains_key(it.name).then_some(Rule::Keep(new));
+        let before = |it: &Found<'_>| changes.get(it.name).map(|[old, _]| Rule::Keep(*old));
+        let after = |it: &Found<'_>| changes.get(it.name).map(|[_, new]| Rule::Keep(*new));
         self.lost_between(&self.history().await?, &before, &after).await
     }
 

@@ -116,8 +116,8 @@ impl Cluster {
     /// Changes the schedule of a pattern, or of up to 1,024 volumes, which are snapshotted together from now on. A volume has at most
     /// one schedule, so each leaves its earlier one, whose settings it brings along.
     ///
-    /// The losses are the snapshots and backups that the old settings would keep and the new ones would delete, and the backups that
-    /// would end without [`ScheduleChange::backup_to`] saying so.
+    /// The losses are the snapshots and backups that the old settings would keep and the new ones would delete, the backups that
+    /// would end without [`ScheduleChange::backup_to`] saying so, and the common instant of a schedule that is named only in part.
     pub async fn change_schedule(
         &self,
         scope: &Scope,
@@ -226,7 +226,7 @@ mod tests {
     fn volumes_join_only_if_the_change_settles_their_differences() {
         let other = (Rule { keep_daily: 1, ..elaborate().0 }, elaborate().1);
         let volumes = [(name("a"), (elaborate(), None)), (name("b"), (other, None))].into();
-        let before = Before { volumes, patterns: [].into() };
+        let before = Before { volumes, patterns: [].into(), groups: Vec::new() };
         let (scope, mut change) =
             (Scope::Volumes(["a", "b", "c"].map(name).into()), ScheduleChange::default());
         assert!(change.applied_to_all(&scope, &before).is_err());

@@ -1,6 +1,7 @@
 //! The snapshots and backups that volumes lose when another schedule begins to apply to them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use csnap_backup::core::Retention;
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
@@ -20,17 +21,21 @@ pub(super) struct Before {
     /// The settings of each scheduled volume, and the pattern that it follows.
     pub(super) volumes: BTreeMap<Name, (Settings, Option<String>)>,
     pub(super) patterns: BTreeMap<String, Settings>,
+    /// The volumes of each schedule that names its volumes.
+    pub(super) groups: Vec<Vec<Name>>,
 }
 
 impl Before {
     pub(super) async fn read(session: &mut Session) -> anyhow::Result<Self> {
-        let mut volumes = BTreeMap::new();
+        let (mut volumes, mut groups) = (BTreeMap::new(), Vec::new());
         for Schedule { volumes: names, rule, options, pattern, .. } in list(session).await? {
+            groups.extend(pattern.is_none().then(|| names.clone()));
             volumes.extend(names.into_iter().map(|name| (name, ((rule, options.clone()), pattern.clone()))));
         }
         let patterns = patterns(session).await?.into_iter();
         Ok(Self {
             volumes,
+            groups,
             patterns: patterns.map(|(text, rule, options)| (text, (rule, options))).collect(),
         })
     }
@@ -65,6 +70,20 @@ fn ended_backups(volume: &str, old: Option<&BackupPlan>, new: Option<&BackupPlan
     let repository = &old?.repository;
     (new.map(|plan| &plan.repository) != Some(repository))
         .then(|| Loss::Backups { volume: volume.to_owned(), repository: repository.clone() })
+}
+
+/// What a plan will keep of the backups that were made once in `old_period`. With a shorter period, new backups soon displace them.
+fn retention_of_earlier(plan: &BackupPlan, rule: Rule, old_period: Duration) -> Retention {
+    let (mut retention, period) = (plan.retention, period_of(plan, rule));
+    if period < old_period {
+        let kept = (period.as_millis() * u128::from(retention.keep)).div_ceil(old_period.as_millis());
+        retention.keep = u32::try_from(kept).expect("it is at most the count");
+    }
+    retention
+}
+
+fn period_of(plan: &BackupPlan, rule: Rule) -> Duration {
+    plan.every.unwrap_or_default().max(rule.every)
 }
 
 /// The snapshots that the new rule would prune, and that the old rules would keep.
@@ -123,7 +142,14 @@ impl Cluster {
         losses.extend(
             volumes.iter().filter_map(|volume| ended_backups(volume.as_str(), before.plan_of(volume), new)),
         );
-        losses.extend(self.lost_backups(session, before, volumes, new).await?);
+        let is_split = |group: &&Vec<Name>| {
+            group.iter().any(|volume| volumes.contains(volume))
+                && !group.iter().all(|volume| volumes.contains(volume))
+        };
+        losses.extend(
+            before.groups.iter().filter(is_split).map(|group| Loss::CommonInstant { volumes: group.clone() }),
+        );
+        losses.extend(self.lost_backups(session, before, volumes, &(rule, options.clone())).await?);
         Ok(losses)
     }
 
@@ -138,9 +164,12 @@ impl Cluster {
         if !matches!(before.volumes.get(from), Some((_, Some(_)))) {
             return Ok(Vec::new());
         }
-        let new = before.pattern_for(to, None).and_then(|pattern| before.patterns[pattern].1.backup.as_ref());
-        let mut losses = Vec::from_iter(ended_backups(from.as_str(), before.plan_of(from), new));
-        losses.extend(self.lost_backups(session, &before, [from.clone()].into(), new).await?);
+        let new = before.pattern_for(to, None).map(|pattern| &before.patterns[pattern]);
+        let plan = new.and_then(|(_, options)| options.backup.as_ref());
+        let mut losses = Vec::from_iter(ended_backups(from.as_str(), before.plan_of(from), plan));
+        if let Some(new) = new {
+            losses.extend(self.lost_backups(session, &before, [from.clone()].into(), new).await?);
+        }
         Ok(losses)
     }
 
@@ -157,47 +186,53 @@ impl Cluster {
             before.patterns.remove(pattern);
         }
         let mut losses = Vec::new();
-        for (pattern, (_, options)) in &before.patterns {
+        for (pattern, settings) in &before.patterns {
             let followers = volumes.iter().filter(|volume| before.pattern_for(volume, None) == Some(pattern));
             let followers = followers.cloned().collect();
-            losses.extend(self.lost_backups(session, &before, followers, options.backup.as_ref()).await?);
+            losses.extend(self.lost_backups(session, &before, followers, settings).await?);
         }
         Ok(losses)
     }
 
-    /// The backups of `volumes` that a plan would delete, and that their present plans would keep.
+    /// The backups of `volumes` that new settings would delete, and that their present plans would keep.
     async fn lost_backups(
         &self,
         session: &mut Session,
         before: &Before,
         volumes: BTreeSet<Name>,
-        plan: Option<&BackupPlan>,
+        (rule, options): &Settings,
     ) -> anyhow::Result<Vec<Loss>> {
-        let Some(plan) = plan.filter(|plan| !plan.retention.keeps_all()) else { return Ok(Vec::new()) };
-        let with_retention = |volume: Name| {
-            let old = before.plan_of(&volume).filter(|old| old.repository == plan.repository);
-            (volume, old.map(|old| old.retention).unwrap_or_default())
+        let Some(plan) = options.backup.as_ref().filter(|plan| !plan.retention.keeps_all()) else {
+            return Ok(Vec::new());
         };
-        let is_stricter = |old: Retention| {
-            old.keeps_all()
-                || std::iter::zip(plan.retention.counts(), old.counts()).any(|(new, old)| new < old)
-        };
-        let old =
-            BTreeMap::from_iter(volumes.into_iter().map(with_retention).filter(|(_, old)| is_stricter(*old)));
-        if old.is_empty() {
+        let retentions =
+            |volume: &Name| match before.plan_of(volume).filter(|old| old.repository == plan.repository) {
+                Some(old) => {
+                    let ((old_rule, _), _) = before.volumes[volume];
+                    [old.retention, retention_of_earlier(plan, *rule, period_of(old, old_rule))]
+                }
+                None => [Retention::default(), plan.retention],
+            };
+        let mut changes =
+            BTreeMap::from_iter(volumes.iter().map(|volume| (volume.clone(), retentions(volume))));
+        changes.retain(|_, [old, new]| {
+            old.keeps_all() || std::iter::zip(new.counts(), old.counts()).any(|(new, old)| new < old)
+        });
+        if changes.is_empty() {
             return Ok(Vec::new());
         }
         let pool = session.pool_toml().await?.id.to_string();
         let listed = async {
             let repository = self.repository(&plan.repository).await?.of_cluster(&pool);
-            repository.lost_by_retention(&old, plan.retention).await
+            repository.lost_by_retention(&changes).await
         };
         Ok(session.during(Box::pin(listed)).await.unwrap_or_else(|error| {
             self.events.notice(&format!(
                 "cannot list the backups of {}: {error:#}",
-                text::names(&Vec::from_iter(old.keys().cloned()))
+                text::names(&Vec::from_iter(changes.keys().cloned()))
             ));
-            old.into_keys()
+            changes
+                .into_keys()
                 .map(|volume| Loss::UnlistedBackups { volume, repository: plan.repository.clone() })
                 .collect()
         }))

@@ -14,7 +14,11 @@ const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
     ("repo remove", "force", &["backups"]),
     ("repo set", "force", &["stored_backup"]),
     ("schedule remove", "force", &["stored_backup", "unlisted_backups"]),
-    ("schedule set", "force", &["snapshot", "backups", "stored_backup", "unlisted_backups"]),
+    (
+        "schedule set",
+        "force",
+        &["snapshot", "backups", "stored_backup", "unlisted_backups", "common_instant"],
+    ),
     ("snapshot create", "force", &["guest_stopped"]),
     ("snapshot delete", "force", &["snapshot", "guest_stopped"]),
     ("snapshot rollback", "force", &["guest_stopped", "guest_overridden"]),

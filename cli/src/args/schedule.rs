@@ -16,7 +16,7 @@ pub(crate) enum Schedule {
     ///
     /// The volumes are snapshotted at one instant, as VOL@auto-DATE-TIME. A volume has at most one schedule. This command changes only
     /// the settings that it is given; a new schedule needs --every and --keep. It needs --force if the new settings would delete snapshots
-    /// or backups that the old ones keep, or would end backups.
+    /// or backups that the old ones keep, would end backups, or would split the volumes of one schedule.
     ///
     /// Intervals, days, weeks and months are those of --zone, and weeks begin on Monday. A snapshot stays while any count covers it, and
     /// while it is attached, cloned or held.

@@ -64,6 +64,16 @@ fn a_shorter_interval_needs_consent_for_the_snapshots_that_it_will_displace() {
 }
 
 #[test]
+fn the_volumes_of_a_schedule_part_only_with_consent() {
+    let cluster = Cluster::start(1);
+    ask(&cluster, "volume create log --size 1M");
+    ask(&cluster, "schedule set demo log --every monthly --keep 2");
+    let parted = json!({ "kind": "common_instant", "volumes": ["demo", "log"] });
+    assert_eq!(losses(&cluster, "schedule set log --keep 3", "--force"), [parted]);
+    assert_eq!(ask(&cluster, "schedule set log demo --keep 3")["losses"], json!([]));
+}
+
+#[test]
 fn backups_end_only_when_that_is_asked_for() {
     let cluster = Cluster::start(1);
     ["nas", "other"].into_iter().for_each(|name| add_repository(&cluster, name));
@@ -102,6 +112,7 @@ fn a_stricter_retention_needs_consent_for_the_backups_that_it_deletes() {
     };
     assert!(lost("schedule set v --backup-keep 1"));
     ask(&cluster, "schedule set v --backup-keep 100");
+    assert!(lost("schedule set v --every 1d"));
     ask(&cluster, "schedule set v* --every 1y --keep 1 --backup-to nas --backup-keep 1");
     assert!(lost("schedule remove v"));
 
