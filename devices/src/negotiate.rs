@@ -32,6 +32,12 @@ const KEEPALIVES: u32 = 3;
 /// Longest reply to an option that is read.
 const REPLY_BYTES_MAX: u32 = 64 << 10;
 
+/// The flags by which the kernel decides which requests to send.
+const KERNEL_REQUESTS: u16 = transmission_flag::SEND_FLUSH
+    | transmission_flag::SEND_FUA
+    | transmission_flag::SEND_TRIM
+    | transmission_flag::SEND_WRITE_ZEROES;
+
 /// What the server says of an export.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Export {
@@ -174,7 +180,7 @@ impl Export {
         let is_read_only = |export: &Self| export.flags & transmission_flag::READ_ONLY != 0;
         is_same
             && is_read_only(self) == is_read_only(other)
-            && other.flags & !self.flags == 0
+            && other.flags & !self.flags & KERNEL_REQUESTS == 0
             && self.block_bytes_min <= other.block_bytes_min
     }
 
@@ -252,6 +258,8 @@ mod tests {
         };
         assert!(newer.replaces(&before));
         assert!(!before.replaces(&newer), "it does not take all that the kernel may send");
+        let fast = Export { flags: before.flags | transmission_flag::SEND_FAST_ZERO, ..before.clone() };
+        assert!(before.replaces(&fast), "the kernel never asks for fast zeroing");
         let others = [
             Export { size_bytes: 1 << 29, ..before.clone() },
             Export { flags: before.flags | transmission_flag::READ_ONLY, ..before.clone() },

@@ -82,7 +82,6 @@ impl Binding {
             disk,
             owner,
             generation: None,
-
             standing: Standing::Active,
             connections: Connections::default(),
         }
@@ -122,7 +121,7 @@ impl Binding {
 
     /// One of the guest's connections has sent a write.
     pub fn on_written(&mut self) {
-        (self.connections.is_in_doubt, self.owner.has_written) = (false, true);
+        (self.connections.is_in_doubt, self.owner.has_written, self.owner.is_waiting) = (false, true, false);
     }
 
     #[must_use]
@@ -165,6 +164,8 @@ impl Binding {
             (_, Consumer::Named(_) | Consumer::Anonymous) if has_others || *is_in_doubt => {
                 match self.owner.access {
                     Access::Movable => self.owner.is_away = true,
+                    // A broken connection does not show that the guest has stopped.
+                    _ if parting == Parting::Dropped => {}
                     _ => self.lapse(),
                 }
             }

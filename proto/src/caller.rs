@@ -19,7 +19,7 @@ pub enum Role {
     Operator,
     /// Any other program that uses locks and keys.
     Client,
-    /// An unprivileged user of a lockd's own host, known by the kernel's word. No certificate has this role.
+    /// A user of a lockd's own host who is neither root nor lockd's user, and is refused. No certificate has this role.
     LocalUser,
 }
 

@@ -150,15 +150,6 @@ impl Volumes {
         Ok(Target { volume, snapshot: None })
     }
 
-    /// Whether FAST_ZERO is a promise that can be kept of such a volume. Chunks of an in-place volume that a snapshot shares are copied
-    /// before they are zeroed. Of a thin one no more than the rest of one at each end of the range, which is little where chunks are small.
-    pub(super) async fn zeroes_fast(&self, head: &Head, chunk: ChunkSize) -> bool {
-        if !matches!(head, Head::Thin { .. }) || chunk.bytes() > CARRIED_BYTES_MAX {
-            return false;
-        }
-        self.punches().await
-    }
-
     /// Probes the pool, unless that was done. The process remembers the result, also for the day when the pool is too full for it.
     pub(super) async fn punches(&self) -> bool {
         let client = self.client.clone();
@@ -175,7 +166,7 @@ impl Volumes {
         match self.ask(request).await? {
             OperatorReply::Volume(volume) => {
                 let identity = Identity { volume: volume.id, snapshot: None };
-                let zeroes_fast = self.zeroes_fast(&volume.head, volume.chunk).await;
+                let zeroes_fast = offers_fast_zero(&volume.head, volume.chunk);
                 let size_bytes = volume.size_bytes;
                 Ok(Found { identity, size_bytes, zeroes_fast })
             }
@@ -254,6 +245,13 @@ pub(super) struct Found {
     pub(super) identity: Identity,
     pub(super) size_bytes: u64,
     pub(super) zeroes_fast: bool,
+}
+
+/// Zeroing an in-place volume first copies the chunks that a snapshot shares. A thin volume copies at most one chunk at each end.
+///
+/// The offer does not depend on a probe of the pool, which fails while the pool is full: a client that reconnects needs the same flags.
+pub(super) fn offers_fast_zero(head: &Head, chunk: ChunkSize) -> bool {
+    matches!(head, Head::Thin { .. }) && chunk.bytes() <= CARRIED_BYTES_MAX
 }
 
 impl Found {

@@ -61,8 +61,8 @@ pub struct Attachment {
     operator: Arc<Mutex<Operator>>,
     bitmaps: bitmaps::Known,
     complaints: std::sync::Mutex<Complaints>,
-    /// FAST_ZERO is a promise that can be kept.
-    zeroes_fast: bool,
+    /// The pool is known to punch holes, which fast zeroing needs.
+    punches: bool,
     /// The logical sector size of the disk.
     pub(super) sector_bytes: u32,
     /// Goes with this, if it is one.
@@ -112,7 +112,7 @@ impl VolumeExport {
         reactor: Option<Arc<Reactor>>,
         operator: Arc<Mutex<Operator>>,
         view: Option<Arc<View>>,
-        zeroes_fast: bool,
+        punches: bool,
         sector_bytes: u32,
         tally: Arc<Tally>,
     ) -> Self {
@@ -127,7 +127,7 @@ impl VolumeExport {
             operator,
             bitmaps,
             complaints,
-            zeroes_fast,
+            punches,
             sector_bytes,
             view,
             tally,
@@ -180,11 +180,6 @@ impl VolumeExport {
         self.behind.geometry()
     }
 
-    /// Whether FAST_ZERO is a promise that can be kept.
-    pub(super) fn zeroes_fast(&self) -> bool {
-        self.zeroes_fast
-    }
-
     async fn volume(&self) -> Result<Held<'_>, RequestError> {
         match &self.behind {
             Behind::Fixed(volume) => Ok(Held::Fixed(volume)),
@@ -204,6 +199,12 @@ impl VolumeExport {
     fn permitted(&self) -> Option<Held<'_>> {
         let is_granted = |permit: &Permit| permit.is_granted_for(self.attachment_number());
         self.held().filter(|_| self.permit.as_ref().is_none_or(is_granted))
+    }
+
+    fn note_read(&self, offset: u64, len: usize) {
+        if let Some(permit) = &self.permit {
+            permit.on_read(offset + len as u64);
+        }
     }
 
     async fn volume_to_change(&self) -> Result<Held<'_>, ExportError> {
@@ -366,6 +367,7 @@ impl Export for VolumeExport {
     }
 
     fn try_read(&self, offset: u64, out: &mut [u8]) -> Attempt {
+        self.note_read(offset, out.len());
         self.attached().map_or(Attempt::WouldBlock, |volume| attempted(volume.try_read(offset, out)))
     }
 
@@ -377,6 +379,7 @@ impl Export for VolumeExport {
 
     async fn read(&self, offset: u64, len: usize) -> Result<Bytes, ExportError> {
         let _request = self.tally.begin_request();
+        self.note_read(offset, len);
         self.told(self.volume().await?.read(offset, len).await)
     }
 
@@ -397,7 +400,7 @@ impl Export for VolumeExport {
     }
 
     async fn write_zeroes(&self, offset: u64, len: u64, how: Zeroing) -> Result<(), ExportError> {
-        if how.fast_only && !(how.may_punch && self.zeroes_fast) {
+        if how.fast_only && !(how.may_punch && self.punches) {
             return Err(ExportError::new(
                 ErrorKind::NotSupported,
                 "fast zeroing is not possible for this range",

@@ -17,7 +17,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing};
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::operate::RefusalKind;
-use csnap_proto::message::volume::Geometry;
 use csnap_proto::{Epoch, Name, RECONNECT, Target, Term};
 use csnap_storage::posix::Backend;
 use tokio::sync::{Notify, OnceCell, watch};
@@ -25,7 +24,9 @@ use tracing::{info, warn};
 
 use super::bindings::Bindings;
 use super::bitmaps;
-use super::lookup::{Found, Identity, Mode, description, not_attached, not_done, with_sectors};
+use super::lookup::{
+    Found, Identity, Mode, description, not_attached, not_done, offers_fast_zero, with_sectors,
+};
 use super::reactors::Reactors;
 use super::scratch;
 use super::stats::{ExportId, Tallies};
@@ -357,21 +358,13 @@ impl Volumes {
                 let reactor =
                     self.reactors.assign(identity.snapshot.is_none()).await.map_err(not_attached)?;
                 let behind = self.open_behind(&reactor, identity, target, mode, loan).await?;
-                let Geometry { head, chunk, .. } = behind.geometry();
-                let zeroes_fast = self.zeroes_fast(head, *chunk).await;
+                let punches = self.punches().await;
                 let (operator, tally) = (
                     Arc::clone(&self.operator),
                     self.tallies.of((identity.volume, identity.snapshot), target),
                 );
-                let export = VolumeExport::new(
-                    behind,
-                    Some(reactor),
-                    operator,
-                    view,
-                    zeroes_fast,
-                    sector_bytes,
-                    tally,
-                );
+                let export =
+                    VolumeExport::new(behind, Some(reactor), operator, view, punches, sector_bytes, tally);
                 if Identity::from(export.geometry()) != identity {
                     let _ = export.release().await; // Nothing was written through it.
                     return Ok(None);
@@ -428,7 +421,7 @@ fn describe(export: &VolumeExport, target: &Target) -> ExportInfo {
     let found = Found {
         identity: export.geometry().into(),
         size_bytes: export.size_bytes(),
-        zeroes_fast: export.zeroes_fast(),
+        zeroes_fast: offers_fast_zero(&export.geometry().head, export.geometry().chunk),
     };
     with_sectors(found.describe(target), export.sector_bytes)
 }

@@ -63,6 +63,8 @@ pub enum Flaw {
     AdmitSecondRemoteGuest,
     /// The source of a migration within one node keeps its connection.
     KeepSupersededGuest,
+    /// A movable guest that has only read counts as the destination of a migration.
+    KeepReaderWaiting,
 }
 
 /// The bindings and the connections of one exporter.

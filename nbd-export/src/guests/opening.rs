@@ -4,6 +4,7 @@
 //! then [`GuestTable::prepare`] and [`GuestTable::establish`].
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use csnap_proto::binding::Standing;
 use csnap_proto::message::label::ObjectId;
@@ -15,6 +16,9 @@ use super::{
     Stage, User, is_durable,
 };
 use crate::export::OpenError;
+
+/// Over vhost-user, the source of a migration reconnects by itself until it exits. Only a QEMU that stays for longer is reported.
+const SOURCE_EXITS_WITHIN: Duration = Duration::from_secs(30);
 
 impl GuestTable {
     /// The guest's record, if this connection may be no reconnection, but a request for the disk that has the name now. If the two disks
@@ -79,7 +83,10 @@ impl GuestTable {
         let returned = self.update(key, |entry| {
             entry.record.binding.on_return().map_err(|_| {
                 let why = entry.record.refusal().unwrap_or_default();
-                entry.on_refused(&why, now);
+                let is_recent = entry.absent_since.is_none_or(|since| now.since(since) < SOURCE_EXITS_WITHIN);
+                if !(peer.front_end == FrontEnd::VhostUser && entry.may_have_migrated() && is_recent) {
+                    entry.on_refused(&why, now);
+                }
                 OpenError::Refused(why)
             })
         });
@@ -97,6 +104,9 @@ impl GuestTable {
     ) -> ConnectionId {
         let mut record = Record::new(key.clone(), disk, self.node.clone(), peer);
         (record.binding.owner.id, record.pool) = (id, pool);
+        record.binding.owner.is_waiting = record.binding.owner.access == Access::Movable
+            && peer.front_end != FrontEnd::KernelDevice
+            && self.features.has(Feature::GuestProtection);
         // A local guest keeps its age, because it may have had the disk from an exporter that kept no bindings.
         if self.features.has(Feature::Owners) && is_durable(key) {
             record.since = now.0;

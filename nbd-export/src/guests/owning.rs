@@ -111,10 +111,12 @@ impl GuestTable {
             BTreeMap::from_iter(guests.map(|(key, entry)| (entry.record.binding.owner.id, key.clone())));
         let mut chores = Vec::new();
         for OwnedDisk { disk, ownership, .. } in disks {
-            for &Owner { id, is_away, .. } in &ownership.owners {
+            for &Owner { id, is_away, is_waiting, .. } in &ownership.owners {
                 let key = unlisted.remove(&id);
                 let binding = key.as_ref().map(|key| &self.entries[key].record.binding);
-                let is_outdated = binding.is_some_and(|binding| binding.owner.is_away != is_away);
+                let is_outdated = binding.is_some_and(|Binding { owner, .. }| {
+                    owner.is_away != is_away || is_waiting && !owner.is_waiting
+                });
                 if let Some(release) = Binding::release(binding, *disk, id) {
                     chores.push(Chore::Release(release));
                 } else if let Some(key) = key {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use csnap_proto::binding::{Binding, Parting, Standing, Void};
 use csnap_proto::message::label::ObjectId;
-use csnap_proto::message::owner::{Consumer, OwnerRequest};
+use csnap_proto::message::owner::{Access, Consumer, Owner, OwnerRequest};
 use csnap_proto::{Name, Time, VolumeId};
 
 use super::{ConnectionId, Effect, Entry, GuestTable, Key, Record};
@@ -24,7 +24,8 @@ impl GuestTable {
         parting: Parting,
         mut open_sockets: BTreeSet<u32>,
     ) -> Option<OwnerRequest> {
-        let (key, socket) = self.connections.get(&id).map(|gone| (gone.key.clone(), gone.socket))?;
+        let gone = self.connections.get(&id)?;
+        let (key, socket, is_local) = (gone.key.clone(), gone.socket, gone.peer.is_some());
         self.forget(id);
         let key = key?;
         let entry = self.entries.get_mut(&key).expect("a connection keeps its entry");
@@ -38,7 +39,18 @@ impl GuestTable {
                 }
                 open_sockets.retain(|open| Some(*open) != socket);
                 binding.connections.sockets = open_sockets;
-                binding.on_parting(parting, is_last)
+                let stays = binding.on_parting(parting, is_last);
+                // No network lies between a local process and the exporter, so that process has dropped the connection itself.
+                let Owner { consumer, access, .. } = &binding.owner;
+                if is_local
+                    && is_last
+                    && parting == Parting::Dropped
+                    && matches!(consumer, Consumer::Named(_))
+                    && *access != Access::Movable
+                {
+                    binding.lapse();
+                }
+                stays
             });
         assert!(stays || is_last, "a binding outlives its connections");
         let binding = &entry.record.binding;

@@ -1,12 +1,20 @@
 //! Tells guests from tools.
 //!
 //! A client is a guest if it uses vhost-user, is a kernel device or a QEMU virtual machine, or has `+reconnect` or `+guest` in its export
-//! name. Every other client is a tool.
+//! name. Every other client is a tool. So is a known local tool with only `+reconnect`, which its user has copied from a guest's options.
 
 use csnap_proto::message::owner::Consumer;
 use csnap_proto::{FORCE, GUEST, Name, RECONNECT, Time};
 
 use super::Key;
+
+/// Programs that copy or inspect a disk, and run no guest.
+const TOOLS: [&str; 4] = ["qemu-img", "nbdcopy", "nbddump", "nbdinfo"];
+
+/// The QEMU of Proxmox VE is called `kvm`, and that of Red Hat `qemu-kvm`.
+pub(super) fn is_machine(program: &str) -> bool {
+    program.starts_with("qemu-system") || ["kvm", "qemu-kvm"].contains(&program)
+}
 
 /// What the kernel says of the other end of a connection.
 #[derive(Clone, Debug, Default)]
@@ -52,10 +60,9 @@ impl Peer {
     #[must_use]
     pub fn role(&self, name: &str) -> Role {
         let suffix = GuestSuffix::split(name).ok().and_then(|(_, suffix)| suffix);
-        // The QEMU of Proxmox VE is called `kvm`, and that of Red Hat `qemu-kvm`.
-        let is_machine =
-            self.program.starts_with("qemu-system") || ["kvm", "qemu-kvm"].contains(&&*self.program);
-        if suffix.is_none() && self.front_end == FrontEnd::Nbd && !is_machine {
+        let is_machine = is_machine(&self.program);
+        let says_guest = suffix.is_some() && (name.contains(GUEST) || !TOOLS.contains(&&*self.program));
+        if !says_guest && self.front_end == FrontEnd::Nbd && !is_machine {
             return Role::Tool { is_forced: name.ends_with(FORCE) };
         }
         let named = suffix.and_then(|suffix| suffix.id).filter(|_| !is_machine).map(Consumer::Named);

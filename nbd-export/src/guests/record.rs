@@ -81,8 +81,16 @@ impl Record {
             Mode::Own => Access::Exclusive,
         };
         let program = peer.program.clone();
-        let owner =
-            Owner { id: GuestId(0), node, consumer, program, access, is_away: false, has_written: false };
+        let owner = Owner {
+            id: GuestId(0),
+            node,
+            consumer,
+            program,
+            access,
+            is_away: false,
+            has_written: false,
+            is_waiting: false,
+        };
         Self {
             binding: Binding::new(disk.id, owner),
             export,

@@ -1,4 +1,4 @@
-//! Decides the first write of each connection to each attachment.
+//! Decides the first write of each connection to each attachment, and notes the read that shows a movable guest to run.
 //!
 //! The steps are [`GuestTable::begin_write`], the attach if the volume is elsewhere, the [`Announcement`] to the server, the wait for
 //! [`GuestTable::may_write`], and [`GuestTable::on_write_granted`].
@@ -7,6 +7,7 @@ use csnap_proto::binding::Void;
 use csnap_proto::message::owner::{Access, OwnedDisk, OwnerRequest, Writer};
 use csnap_proto::{FORCE, Feature, GuestId};
 
+use super::peer::is_machine;
 use super::{ConnectionId, Entry, Flaw, GuestTable, Mode, Stage, User};
 use crate::export::OpenError;
 
@@ -19,7 +20,25 @@ pub struct Announcement {
     served: Vec<GuestId>,
 }
 
+/// Before its guest runs, QEMU reads the partition table, and the header of a LUKS or qcow2 image. They lie within this many bytes.
+const HEADER_BYTES: u64 = 4 << 20;
+
 impl GuestTable {
+    /// If the connection's guest is waiting, a read that ends after this offset must be reported to [`Self::on_guest_runs`].
+    #[must_use]
+    pub fn idle_reads_end(&self, id: ConnectionId) -> Option<u64> {
+        let owner = &self.record(self.connections.get(&id)?.key.as_ref()?)?.binding.owner;
+        let may_be_qemu = is_machine(&owner.program) || self.connections[&id].peer.is_none();
+        owner.is_waiting.then_some(if may_be_qemu { HEADER_BYTES } else { 0 })
+    }
+
+    /// The guest may have cached what it has read, so the first write of a later guest ends its ownership.
+    pub fn on_guest_runs(&mut self, id: ConnectionId) {
+        if let Some(key) = self.key_of(id).filter(|_| !self.breaks(Flaw::KeepReaderWaiting)) {
+            self.update(&key, |entry| entry.record.binding.owner.is_waiting = false);
+        }
+    }
+
     /// A connection is about to write. From now on, a tool without `+force` keeps new guests out.
     ///
     /// # Errors

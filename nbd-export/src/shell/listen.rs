@@ -19,10 +19,11 @@ const BACKLOG: i32 = 1024;
 /// kernel cuts it to its own limit.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
 
-/// A TCP peer that has been silent this long is probed; it is gone after three probes unanswered. There is no limit on
-/// how long a live one may leave replies unread: a paused guest is not a dead one.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// A silent TCP peer is probed this often. A guest that has given its connection up answers with a reset, and can then connect again.
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(3);
+
+/// A peer is gone after a minute of unanswered probes. A live one may leave replies unread for any time, as a paused guest does.
+const KEEPALIVES_MAX: u32 = 19;
 
 /// A bound listener. The file of a unix socket that was made here is removed when it is dropped.
 #[derive(Debug)]
@@ -122,9 +123,8 @@ impl Listener {
             Self::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;
                 stream.set_nodelay(true)?;
-                let keepalive =
-                    TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
-                SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3))?;
+                let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_EVERY).with_interval(KEEPALIVE_EVERY);
+                SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(KEEPALIVES_MAX))?;
                 Ok(Accepted::Tcp(stream))
             }
         }

@@ -69,6 +69,9 @@ pub struct Owner {
     pub is_away: bool,
     /// The guest has written the volume. The destination of a migration has not.
     pub has_written: bool,
+    /// A movable guest that has done no more than open the disk, as the destination of a migration has. Needs
+    /// [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    pub is_waiting: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -89,10 +92,12 @@ enum StoredAccess {
     Multi,
     ReadOnly,
     With { access: Access, is_away: bool, has_written: bool },
+    Waiting { is_away: bool },
 }
 
 impl From<StoredOwner> for Owner {
     fn from(StoredOwner { id, node, consumer, program, access }: StoredOwner) -> Self {
+        let is_waiting = matches!(access, StoredAccess::Waiting { .. });
         let (access, is_away, has_written) = match access {
             StoredAccess::Exclusive => (Access::Exclusive, false, false),
             StoredAccess::Plain => (Access::Plain, false, false),
@@ -100,14 +105,19 @@ impl From<StoredOwner> for Owner {
             StoredAccess::Multi => (Access::Multi, false, false),
             StoredAccess::ReadOnly => (Access::ReadOnly, false, false),
             StoredAccess::With { access, is_away, has_written } => (access, is_away, has_written),
+            StoredAccess::Waiting { is_away } => (Access::Movable, is_away, false),
         };
-        Self { id, node, consumer, program, access, is_away, has_written }
+        Self { id, node, consumer, program, access, is_away, has_written, is_waiting }
     }
 }
 
 impl From<Owner> for StoredOwner {
-    fn from(Owner { id, node, consumer, program, access, is_away, has_written }: Owner) -> Self {
-        Self { id, node, consumer, program, access: StoredAccess::With { access, is_away, has_written } }
+    fn from(Owner { id, node, consumer, program, access, is_away, has_written, is_waiting }: Owner) -> Self {
+        let access = match is_waiting {
+            true => StoredAccess::Waiting { is_away },
+            false => StoredAccess::With { access, is_away, has_written },
+        };
+        Self { id, node, consumer, program, access }
     }
 }
 

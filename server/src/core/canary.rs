@@ -174,6 +174,8 @@ pub enum Flaw {
     HandOverToTool,
     /// The source of a migration stays an owner after the destination has written.
     KeepMigrationSource,
+    /// The first write of a migration's source evicts a destination that was started before it.
+    EvictWaitingGuest,
     /// A rollback changes a guest's disk without consent.
     RollBackWithoutConsent,
     /// A snapshot fences the node of a guest without consent.

@@ -92,7 +92,7 @@ impl ServerCore {
         self.leases.on_node_renewed(&guest.node, self.now);
         let gone = || Refusal::new(RefusalKind::Gone, "the volume or snapshot was deleted");
         let target = self.name_of_disk(disk).ok_or_else(gone)?;
-        self.note_absence(disk, &guest);
+        self.update_owner(disk, &guest);
         let is_owner = self.ownership(disk).has(guest.id);
         let is_stale = known.is_some_and(|known| known != self.ownership(disk).generation);
         if !is_owner && disk.1.is_none() && !is_stale {
@@ -120,11 +120,17 @@ impl ServerCore {
         Ok(OwnerReply::Owned(self.ownership(disk).generation, target))
     }
 
-    /// Records that an owner has gone away or come back.
-    fn note_absence(&mut self, disk: ObjectId, guest: &Owner) {
-        let differs = |owner: &Owner| owner.id == guest.id && owner.is_away != guest.is_away;
-        if let Some(nth) = self.ownership(disk).owners.iter().position(differs) {
-            self.change_ownership(disk, false, |owners| owners[nth].clone_from(guest));
+    /// Records that an owner has gone away, come back, or begun to run.
+    fn update_owner(&mut self, disk: ObjectId, guest: &Owner) {
+        let owners = &self.ownership(disk).owners;
+        let Some(nth) = owners.iter().position(|owner| owner.id == guest.id) else { return };
+        let updated = Owner {
+            has_written: owners[nth].has_written || guest.has_written,
+            is_waiting: owners[nth].is_waiting && guest.is_waiting,
+            ..guest.clone()
+        };
+        if updated != owners[nth] {
+            self.change_ownership(disk, false, |owners| owners[nth] = updated);
             self.evict_superseded(disk.0);
         }
     }
@@ -257,9 +263,13 @@ impl ServerCore {
     }
 
     /// Somebody wants the volume. Evicts the owners on nodes that have neither a session for it nor an exporter that renews them.
+    /// The destination of a migration stays for as long as its source runs.
     pub(super) fn evict_silent_owners(&mut self, volume: VolumeId) {
-        let nodes = self.ownership((volume, None)).owners.iter().map(|owner| owner.node.clone());
-        for node in Vec::from_iter(nodes.filter(|node| self.leases.is_node_silent(node, self.now))) {
+        let owners = &self.ownership((volume, None)).owners;
+        let is_silent = |owner: &Owner| self.leases.is_node_silent(&owner.node, self.now);
+        let has_source = owners.iter().any(|owner| !owner.is_waiting && !is_silent(owner));
+        let goes = |owner: &&Owner| is_silent(owner) && !(has_source && owner.is_waiting && !owner.is_away);
+        for node in Vec::from_iter(owners.iter().filter(goes).map(|owner| owner.node.clone())) {
             self.evict_owners((volume, None), &node);
         }
     }

@@ -28,6 +28,7 @@ fn no_disk_changes_behind_its_guest() {
         "returned after a rename",
         "migrated",
         "migrated within its node",
+        "started before its source",
         "overridden",
         "kept from a tool",
         "spared for lack of consent",
@@ -60,6 +61,7 @@ fn canary_each_rule_of_ownership() {
         (Flaw::FenceForReadingTool, REMOTE_FROM + 7),
         (Flaw::HandOverToTool, 0),
         (Flaw::KeepMigrationSource, 4),
+        (Flaw::EvictWaitingGuest, 28),
         (Flaw::RollBackWithoutConsent, REMOTE_FROM + 1),
         (Flaw::FenceForSnapshot, REMOTE_FROM + 15),
     ] {
@@ -76,6 +78,7 @@ fn canary_each_rule_of_the_exporter() {
         (Flaw::AdmitGuestBesideWritingTool, 111),
         (Flaw::AdmitSecondRemoteGuest, REMOTE_FROM),
         (Flaw::KeepSupersededGuest, 12),
+        (Flaw::KeepReaderWaiting, 7),
     ] {
         expect_caught(Flaws { exporter: Some(flaw), ..Flaws::default() }, first);
     }

@@ -198,6 +198,27 @@ fn a_running_guest_moves_between_hosts_and_no_write_is_lost() {
 }
 
 #[test]
+fn the_destination_may_start_before_the_source_and_a_tool_with_their_export_name_stops_neither() {
+    let cluster = Cluster::start(2);
+    install(&cluster, "vm+shared");
+    let way = cluster.scratch().join("way");
+    let mut destination = Guest::start(&cluster, (2, "vm+shared"), Some(&way));
+    let mut source = Guest::start(&cluster, (1, "vm+shared"), None);
+    source.wait_for(300);
+    let image = cluster.scratch().join("image");
+    std::fs::write(&image, [1; 4096]).unwrap();
+    let uri = format!("nbd+unix:///vm+shared+reconnect?socket={}", path(&cluster.socket(1)));
+    let copy = Command::new("nbdcopy").args([path(&image), &uri]).output().expect("it is installed");
+    assert!(String::from_utf8_lossy(&copy.stderr).contains("not permitted"), "{copy:?}");
+    source.wait_for(300);
+    source.move_to(&way);
+    destination.wait_for(300);
+    destination.ask("stop", &json!({}));
+    drop(destination);
+    check_counts(&mut Nbd::must_open(&cluster.socket(1), "vm+shared"));
+}
+
+#[test]
 fn a_guest_goes_on_when_its_exporter_is_killed() {
     let cluster = Cluster::start(1);
     install(&cluster, "vm");

@@ -584,10 +584,12 @@ fn a_guest_behind_a_proxy_does_not_return_to_a_changed_volume() {
             Command::new("socat").args(["FD:0", &exporter]).stdin(OwnedFd::from(theirs)).spawn().unwrap();
         let refusal = Nbd::negotiate(ours, "demo+reconnect").unwrap().err();
         proxy.wait().unwrap();
-        wait_until_unowned(&cluster, "demo");
         refusal.map(|refusal| refusal.message)
     };
     assert_eq!([connect(), connect()], [None, None]);
+    assert_eq!(Nbd::must_open(&cluster.socket(1), "demo").write(0, &[1; 512]), 1, "the guest may return");
+    std::thread::sleep(csnap_proto::binding::UNSEEN_GUEST_TIMEOUT);
+    wait_until_unowned(&cluster, "demo");
     Guest::start(&cluster, 1, "demo").must("write -P 2 0 4k");
     assert!(connect().unwrap().contains("csnap volume disown demo"));
     csnap(&cluster, "volume disown demo");

@@ -57,6 +57,9 @@ fn writes_wait_through_snapshots_deletes_and_a_handover_until_there_is_space() {
     guest.send(GET_VRING_BASE, &[0], None);
     cluster.csnap(&["node", "restart-exporter", "n1"]);
     assert!(device.try_reply().is_err(), "the device gets no answer, and reconnects");
+    let uri = format!("nbd+unix:///guest?socket={}", cluster.socket(1).display());
+    let offered = std::process::Command::new("nbdinfo").args(["--can", "fast-zero", &uri]).status();
+    assert!(offered.unwrap().success(), "an exporter that cannot probe the pool offers the same requests");
     let mut device = write_as_device(&cluster);
     wait_for_stalls(&cluster, 2);
     disk.give_back("filler");

@@ -39,6 +39,8 @@ pub(in crate::exporter) struct Permit {
     connection: ConnectionId,
     /// The number of the attachment that the connection may write; 0 for none.
     granted_for: AtomicU64,
+    /// A read that ends after this offset shows that a waiting guest runs.
+    idle_reads_end: AtomicU64,
     /// Held by the one request that asks. It has the time of the connection's first refusal.
     asking: Mutex<Option<Instant>>,
 }
@@ -51,7 +53,22 @@ enum Failure {
 
 impl Permit {
     pub(in crate::exporter) fn new(bindings: Arc<Bindings>, connection: ConnectionId) -> Self {
-        Self { bindings, connection, granted_for: AtomicU64::new(0), asking: Mutex::default() }
+        let idle_reads_end =
+            bindings.step(|table| table.idle_reads_end(connection)).unwrap_or(u64::MAX).into();
+        Self {
+            bindings,
+            connection,
+            granted_for: AtomicU64::new(0),
+            idle_reads_end,
+            asking: Mutex::default(),
+        }
+    }
+
+    pub(in crate::exporter) fn on_read(&self, end: u64) {
+        if end > self.idle_reads_end.load(Ordering::Relaxed) {
+            self.idle_reads_end.store(u64::MAX, Ordering::Relaxed);
+            self.bindings.step(|table| table.on_guest_runs(self.connection));
+        }
     }
 
     pub(in crate::exporter) fn is_granted_for(&self, attachment: u64) -> bool {

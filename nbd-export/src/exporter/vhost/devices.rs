@@ -79,6 +79,8 @@ impl Devices {
                     this.serve(Connection { socket: socket.into(), setup: Vec::new() }, export, client)
                 }
                 (Ok(export), Err(_)) => this.volumes.release(export).await,
+                // QEMU asks again every second, and the table of guests has logged the cause.
+                (Err(_), _) if client.state().is_refused_for_good => {}
                 (Err(why), _) => warn!(export = name, "vhost-user connection refused: {why}"),
             }
             drop(expected);

@@ -43,7 +43,8 @@ impl ServerCore {
         Err(Refusal::new(RefusalKind::Busy, reason))
     }
 
-    /// The first write of a movable guest ends its migration: the guests that came before it, or have written, are stale from now on.
+    /// The first write of a movable guest ends its migration: the guests that have written, or came before it and have run, are stale
+    /// from now on. An earlier guest that still waits is a destination that was started before its source.
     fn on_guest_writes(&mut self, volume: VolumeId, id: GuestId) -> Result<(), Refusal> {
         let before = &self.ownership((volume, None)).owners;
         let Some(place) = before.iter().position(|owner| owner.id == id) else {
@@ -51,17 +52,18 @@ impl ServerCore {
         };
         let writer = &before[place];
         let is_former = |nth: usize, owner: &Owner| {
+            let has_run = !owner.is_waiting || self.config.broken.has(Flaw::EvictWaitingGuest);
             migrates(owner)
-                && (nth < place || owner.has_written)
+                && (nth < place && has_run || owner.has_written)
                 && !owner.is_same_guest(writer)
                 && !self.config.broken.has(Flaw::KeepMigrationSource)
         };
         let staying = before.iter().enumerate().filter(|(nth, owner)| !is_former(*nth, owner));
-        let after =
-            Vec::from_iter(staying.map(|(nth, owner)| Owner {
-                has_written: owner.has_written || nth == place,
-                ..owner.clone()
-            }));
+        let after = Vec::from_iter(staying.map(|(nth, owner)| Owner {
+            has_written: owner.has_written || nth == place,
+            is_waiting: owner.is_waiting && nth != place,
+            ..owner.clone()
+        }));
         if writer.access == Access::Movable && after != *before {
             // A former owner on the same node must not return either.
             let raises = !self.config.broken.has(Flaw::KeepGenerationForCoOwner);

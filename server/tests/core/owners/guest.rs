@@ -34,6 +34,8 @@ pub(super) struct Guest {
     pub(super) changed_by: Option<String>,
     /// It has had a fault, or another guest has taken over.
     pub(super) may_be_refused: bool,
+    /// The guests that wrote its volume while it had only opened the disk. It may be their destination, although it started first.
+    pub(super) waited_for: Vec<u64>,
     /// The owners that the server knew to have no connection when this guest started. It is not their destination.
     pub(super) started_beside_absent: Vec<Consumer>,
 }
@@ -102,6 +104,7 @@ impl World {
             wrote_last: false,
             changed_by: None,
             may_be_refused: false,
+            waited_for: Vec::new(),
             started_beside_absent,
         });
         if !self.begin_handshake(self.guests.len() - 1) {
@@ -178,6 +181,10 @@ impl World {
             return;
         }
         self.judge_read(index);
+        if self.table(node, |table| table.idle_reads_end(link.id)).is_some() {
+            self.table(node, |table| table.on_guest_runs(link.id));
+            self.renew(node);
+        }
         self.reached.extend(
             (self.id_of(name) != Some(volume) && self.guests[index].may_be_refused)
                 .then_some("returned after a rename"),
