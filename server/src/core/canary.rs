@@ -176,6 +176,8 @@ pub enum Flaw {
     KeepMigrationSource,
     /// The first write of a migration's source evicts a destination that was started before it.
     EvictWaitingGuest,
+    /// A delete or a receive takes a volume from the guest of a lost node.
+    EvictForDelete,
     /// A rollback changes a guest's disk without consent.
     RollBackWithoutConsent,
     /// A snapshot fences the node of a guest without consent.

@@ -62,6 +62,7 @@ fn canary_each_rule_of_ownership() {
         (Flaw::HandOverToTool, 0),
         (Flaw::KeepMigrationSource, 4),
         (Flaw::EvictWaitingGuest, 28),
+        (Flaw::EvictForDelete, 0),
         (Flaw::RollBackWithoutConsent, REMOTE_FROM + 1),
         (Flaw::FenceForSnapshot, REMOTE_FROM + 15),
     ] {

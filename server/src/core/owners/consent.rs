@@ -24,7 +24,11 @@ impl ServerCore {
             request,
             R::VolumeRollback { .. } | R::VolumeBorrow { .. } | R::VolumeRestore { anew: true, .. }
         );
-        let flaw = if is_rollback { Flaw::RollBackWithoutConsent } else { Flaw::FenceForSnapshot };
+        let flaw = match () {
+            () if is_rollback => Flaw::RollBackWithoutConsent,
+            () if is_snapshot(request) => Flaw::FenceForSnapshot,
+            () => Flaw::EvictForDelete,
+        };
         let is_checked = !wanted.is_empty() || is_rollback || is_snapshot(request);
         if !is_checked || consent == Some(Consent::Given) || self.config.broken.has(flaw) {
             return None;

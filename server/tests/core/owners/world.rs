@@ -120,9 +120,7 @@ impl World {
             (77..79, _) => self.declare_fenced(node),
             (79..81, _) => self.create(volume),
             (81, _) => drop(self.operate(OperatorRequest::VolumeRename { from: name("a"), to: name("b") })),
-            (82, _) => drop(
-                self.operate(OperatorRequest::Policy(PolicyRequest::DeleteKeepingSnapshots(name(volume)))),
-            ),
+            (82, _) => self.delete(volume),
             (83..86, _) => self.roll_back(volume),
             (86, _) => self.fail_over(),
             (87..93, _) => self.pass_seconds(5),
@@ -182,6 +180,12 @@ impl World {
         if consent != Consent::Given {
             self.judge_untouched(id, None, &before, "a snapshot without consent");
         }
+    }
+
+    fn delete(&mut self, volume: &str) {
+        let before = self.id_of(volume).map(|id| (id, self.holdings(id, None)));
+        let _ = self.operate(OperatorRequest::Policy(PolicyRequest::DeleteKeepingSnapshots(name(volume))));
+        before.into_iter().for_each(|(id, before)| self.judge_untouched(id, None, &before, "a delete"));
     }
 
     fn any_consent(&mut self) -> Consent {
