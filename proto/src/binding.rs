@@ -15,7 +15,8 @@ use crate::message::label::ObjectId;
 use crate::message::owner::{Access, Consumer, Owner, OwnerRequest};
 use crate::{Generation, GuestId};
 
-/// How long a disconnected guest stays an owner if its node cannot see whether it runs. A movable one stays without a limit.
+/// How long a guest that has dropped its connection stays an owner if its node cannot see whether it runs. A movable one stays without a
+/// limit.
 pub const UNSEEN_GUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +40,9 @@ pub struct Connections {
     pub sockets: BTreeSet<u32>,
     /// One broke, and none has written since. Over TCP, a later client may then be a tool that uses the guest's id.
     is_in_doubt: bool,
+    /// The guest's end of the last one went away. Otherwise nothing suggests that a guest without a connection has stopped.
+    #[serde(default)]
+    was_dropped: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +120,7 @@ impl Binding {
     pub fn on_connected(&mut self, count: usize, is_new: bool) {
         self.connections.is_in_doubt |= is_new && count <= self.connections.count;
         self.connections.count = self.connections.count.max(count);
-        self.owner.is_away = false;
+        (self.owner.is_away, self.connections.was_dropped) = (false, false);
     }
 
     /// One of the guest's connections has sent a write.
@@ -154,7 +158,8 @@ impl Binding {
         if parting == Parting::Interrupted {
             return true;
         }
-        let Connections { count, sockets, is_in_doubt } = &mut self.connections;
+        let Connections { count, sockets, is_in_doubt, was_dropped } = &mut self.connections;
+        *was_dropped = parting == Parting::Dropped;
         *count = count.saturating_sub(1);
         *is_in_doubt |= parting == Parting::Dropped;
         let has_others = *count > 0 || !sockets.is_empty();
@@ -188,10 +193,14 @@ impl Binding {
     /// still needed.
     #[must_use]
     pub fn on_absence(&mut self, absent: Duration, is_running: Option<bool>) -> bool {
-        if is_running.is_none() && self.owner.access == Access::Movable {
-            self.owner.is_away = true;
-        } else if is_running.is_none() && absent >= UNSEEN_GUEST_TIMEOUT {
-            self.lapse();
+        if is_running.is_none() {
+            let access = self.owner.access;
+            self.owner.is_away = matches!(access, Access::Movable | Access::Exclusive);
+            let stays =
+                access == Access::Movable || access == Access::Exclusive && !self.connections.was_dropped;
+            if !stays && absent >= UNSEEN_GUEST_TIMEOUT {
+                self.lapse();
+            }
         }
         is_running != Some(false)
     }

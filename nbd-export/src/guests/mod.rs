@@ -153,7 +153,7 @@ impl Entry {
 
     /// Every change of a record goes through here, so that its effects follow.
     fn change<T>(&mut self, effects: &mut Vec<Effect>, change: impl FnOnce(&mut Self) -> T) -> T {
-        let before = self.record.clone();
+        let (before, was_unreported) = (self.record.clone(), self.may_have_migrated());
         let result = change(self);
         let (old, new) = (&before.binding, &self.record.binding);
         assert_eq!(old.disk, new.disk, "a binding never changes its disk");
@@ -163,8 +163,10 @@ impl Entry {
         if self.is_established && self.record != before {
             effects.push(Effect::Save(Box::new(self.record.clone())));
         }
+        if (old.standing() != new.standing() || was_unreported) && !self.may_have_migrated() {
+            effects.extend(self.record.refusal().map(Effect::Warn));
+        }
         if old.standing() != new.standing() {
-            effects.extend(self.record.refusal().filter(|_| !self.may_have_migrated()).map(Effect::Warn));
             effects.extend(self.connections.iter().filter(|_| self.must_expel()).copied().map(Effect::Expel));
         }
         if old != new {

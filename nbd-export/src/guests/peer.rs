@@ -1,10 +1,11 @@
 //! Tells guests from tools.
 //!
 //! A client is a guest if it uses vhost-user, is a kernel device or a QEMU virtual machine, or has `+reconnect` or `+guest` in its export
-//! name. Every other client is a tool. So is a known local tool with only `+reconnect`, which its user has copied from a guest's options.
+//! name. Every other client is a tool. So is a known local tool with the export name of a movable guest, unless it has an id: as a
+//! guest, it would be taken for the destination of a migration.
 
 use csnap_proto::message::owner::Consumer;
-use csnap_proto::{FORCE, GUEST, Name, RECONNECT, Time};
+use csnap_proto::{FORCE, GUEST, Name, RECONNECT, SHARED, Time};
 
 use super::Key;
 
@@ -61,7 +62,8 @@ impl Peer {
     pub fn role(&self, name: &str) -> Role {
         let suffix = GuestSuffix::split(name).ok().and_then(|(_, suffix)| suffix);
         let is_machine = is_machine(&self.program);
-        let says_guest = suffix.is_some() && (name.contains(GUEST) || !TOOLS.contains(&&*self.program));
+        let is_copied = name.contains(SHARED) && TOOLS.contains(&&*self.program);
+        let says_guest = suffix.as_ref().is_some_and(|suffix| suffix.id.is_some() || !is_copied);
         if !says_guest && self.front_end == FrontEnd::Nbd && !is_machine {
             return Role::Tool { is_forced: name.ends_with(FORCE) };
         }

@@ -32,7 +32,7 @@ impl GuestTable {
     /// The questions for the server before a tool gets the volume `gets`. If one is refused as `Gone`, call [`Self::bar_tool`].
     ///
     /// # Errors
-    /// The tool was barred earlier.
+    /// The tool was barred earlier, or returns to another volume.
     pub fn check_tool(
         &self,
         peer: &Peer,
@@ -42,6 +42,13 @@ impl GuestTable {
         let Some(record) = self.record(&key_for(peer, name)) else { return Ok(Vec::new()) };
         if let Some(why) = record.refusal() {
             return Err(OpenError::Refused(why));
+        }
+        // Only a local process is known to be the tool whose connection has broken.
+        let had_other = |(exporter, had): &(_, _)| *exporter != self.exporter && *had != gets;
+        if peer.consumer.is_some() && record.tool_of.iter().any(had_other) {
+            return Err(OpenError::Refused(format!(
+                "{name} is another volume since this tool lost its connection; stop the tool"
+            )));
         }
         let earlier = record.tool_of.iter().filter(|_| self.features.has(Feature::Owners));
         Ok(earlier.map(|&(exporter, had)| OwnerRequest::ToolReturns { had, gets, exporter }).collect())

@@ -5,7 +5,7 @@
 
 use csnap_proto::binding::Void;
 use csnap_proto::message::owner::{Access, OwnedDisk, OwnerRequest, Writer};
-use csnap_proto::{FORCE, Feature, GuestId};
+use csnap_proto::{FORCE, Feature, GuestId, SHARED};
 
 use super::peer::is_machine;
 use super::{ConnectionId, Entry, Flaw, GuestTable, Mode, Stage, User};
@@ -50,8 +50,10 @@ impl GuestTable {
             && let Some(guest) = self.guests_of(connection.disk).find(|guest| guest.mode != Mode::Multi)
         {
             return Err(OpenError::Busy(format!(
-                "{} belongs to {}; stop that guest, or add {FORCE} to the export name",
-                guest.target, guest.binding.owner
+                "{0} belongs to {1}; stop that guest, or use the export name {0}{2}{FORCE}",
+                guest.target,
+                guest.binding.owner,
+                if guest.mode == Mode::InTurn { SHARED } else { "" }
             )));
         }
         self.set_writes(id, true);

@@ -65,7 +65,7 @@ pub struct Owner {
     pub program: String,
     /// With whom it shares the disk.
     pub access: Access,
-    /// A movable guest without a connection, whose node cannot see whether it runs.
+    /// A guest without a connection, whose node cannot see whether it runs.
     pub is_away: bool,
     /// The guest has written the volume. The destination of a migration has not.
     pub has_written: bool,
@@ -151,7 +151,7 @@ impl fmt::Display for Owner {
 pub struct Ownership {
     /// 0 for a snapshot, and for a volume that never had an owner.
     pub generation: Generation,
-    /// Oldest first.
+    /// In the order in which they began to run.
     pub owners: Vec<Owner>,
 }
 

@@ -130,7 +130,12 @@ impl ServerCore {
             ..guest.clone()
         };
         if updated != owners[nth] {
-            self.change_ownership(disk, false, |owners| owners[nth] = updated);
+            // The owners are in the order in which they began to run.
+            let place = if owners[nth].is_waiting == updated.is_waiting { nth } else { owners.len() - 1 };
+            self.change_ownership(disk, false, |owners| {
+                owners.remove(nth);
+                owners.insert(place, updated);
+            });
             self.evict_superseded(disk.0);
         }
     }
@@ -191,7 +196,12 @@ impl ServerCore {
             Denial::OwnedBy(owner) | Denial::Away(owner) if owner.is_away => Refusal::new(
                 RefusalKind::Busy,
                 format!(
-                    "{name} belongs to {owner}, which has no connection; to migrate that guest, first let it read the disk; if it has stopped, run csnap volume disown {name} on that node"
+                    "{name} belongs to {owner}, which has no connection; {}if it has stopped, run csnap volume disown {name} on that node",
+                    if owner.access == Access::Movable {
+                        "to migrate that guest, first let it read the disk; "
+                    } else {
+                        ""
+                    }
                 ),
             ),
             Denial::OwnedBy(owner) | Denial::Away(owner) => {

@@ -207,7 +207,7 @@ fn the_destination_may_start_before_the_source_and_a_tool_with_their_export_name
     source.wait_for(300);
     let image = cluster.scratch().join("image");
     std::fs::write(&image, [1; 4096]).unwrap();
-    let uri = format!("nbd+unix:///vm+shared+reconnect?socket={}", path(&cluster.socket(1)));
+    let uri = format!("nbd+unix:///vm+shared+guest?socket={}", path(&cluster.socket(1)));
     let copy = Command::new("nbdcopy").args([path(&image), &uri]).output().expect("it is installed");
     assert!(String::from_utf8_lossy(&copy.stderr).contains("not permitted"), "{copy:?}");
     source.wait_for(300);

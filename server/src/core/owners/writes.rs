@@ -43,8 +43,8 @@ impl ServerCore {
         Err(Refusal::new(RefusalKind::Busy, reason))
     }
 
-    /// The first write of a movable guest ends its migration: the guests that have written, or came before it and have run, are stale
-    /// from now on. An earlier guest that still waits is a destination that was started before its source.
+    /// The first write of a movable guest ends its migration: the guests that have written, or began to run before it, are stale
+    /// from now on. A guest that still waits may be a destination that was started before its source.
     fn on_guest_writes(&mut self, volume: VolumeId, id: GuestId) -> Result<(), Refusal> {
         let before = &self.ownership((volume, None)).owners;
         let Some(place) = before.iter().position(|owner| owner.id == id) else {
@@ -54,7 +54,7 @@ impl ServerCore {
         let is_former = |nth: usize, owner: &Owner| {
             let has_run = !owner.is_waiting || self.config.broken.has(Flaw::EvictWaitingGuest);
             migrates(owner)
-                && (nth < place && has_run || owner.has_written)
+                && ((nth < place || writer.is_waiting) && has_run || owner.has_written)
                 && !owner.is_same_guest(writer)
                 && !self.config.broken.has(Flaw::KeepMigrationSource)
         };
@@ -112,7 +112,8 @@ impl ServerCore {
     /// Evicts each guest that is away, and whose writing another node has taken over: it has migrated, or has a successor.
     pub(super) fn evict_superseded(&mut self, volume: VolumeId) {
         let Some(writer) = self.last_writer(volume) else { return };
-        let stays = |owner: &Owner| !(owner.is_away && owner.has_written && owner.node != writer);
+        let stays =
+            |owner: &Owner| !(migrates(owner) && owner.is_away && owner.has_written && owner.node != writer);
         if !self.ownership((volume, None)).owners.iter().all(stays) {
             self.change_ownership((volume, None), true, |owners| owners.retain(stays));
         }

@@ -34,8 +34,8 @@ pub(super) struct Guest {
     pub(super) changed_by: Option<String>,
     /// It has had a fault, or another guest has taken over.
     pub(super) may_be_refused: bool,
-    /// The guests that wrote its volume while it had only opened the disk. It may be their destination, although it started first.
-    pub(super) waited_for: Vec<u64>,
+    /// A guest that first used its disk later has a higher number here. A device counts from its start.
+    pub(super) began: u64,
     /// The owners that the server knew to have no connection when this guest started. It is not their destination.
     pub(super) started_beside_absent: Vec<Consumer>,
 }
@@ -89,6 +89,7 @@ impl World {
         let started_beside_absent = absent.map(|owner| owner.consumer.clone()).collect();
         let number = self.number();
         self.guests.push(Guest {
+            began: if peer.front_end == FrontEnd::KernelDevice { number } else { u64::MAX },
             number,
             node,
             key,
@@ -104,7 +105,6 @@ impl World {
             wrote_last: false,
             changed_by: None,
             may_be_refused: false,
-            waited_for: Vec::new(),
             started_beside_absent,
         });
         if !self.begin_handshake(self.guests.len() - 1) {
@@ -181,6 +181,7 @@ impl World {
             return;
         }
         self.judge_read(index);
+        self.guests[index].began = self.number().min(self.guests[index].began);
         if self.table(node, |table| table.idle_reads_end(link.id)).is_some() {
             self.table(node, |table| table.on_guest_runs(link.id));
             self.renew(node);

@@ -69,12 +69,10 @@ impl World {
             let is_superseded = writer.is_some_and(|writer| {
                 [guest.access, writer.access] == [Access::Movable; 2]
                     && !guest.is_device()
-                    && (guest.number < writer.number && guest.has_read || guest.has_written)
+                    && (guest.began < writer.began || guest.has_written)
             });
-            let source = writer
-                .map(|writer| writer.number)
-                .filter(|writer| guest.number < *writer && !guest.has_read && self.is_owner(guest));
-            self.reached.extend(source.map(|_| "started before its source"));
+            let is_early = writer.is_some_and(|writer| guest.number < writer.number) && !guest.has_read;
+            self.reached.extend((is_early && self.is_owner(guest)).then_some("started before its source"));
             // The server takes a remote writer without a connection for the source of a migration.
             let is_overtaken = guest.is_remote() && guest.has_written;
             let is_local = writer.is_some_and(|writer| writer.node == guest.node);
@@ -87,7 +85,6 @@ impl World {
             let guest = &mut self.guests[index];
             (guest.may_be_refused, guest.wrote_last) =
                 (guest.may_be_refused || is_superseded || is_overtaken, false);
-            guest.waited_for.extend(source);
             if guest.has_read && !is_excused {
                 guest.changed_by.get_or_insert_with(|| format!("{change:?}"));
             }
@@ -105,8 +102,7 @@ impl World {
         if guest.is_device() {
             return !(guest.wrote_last && self.nodes[guest.node].silent_seconds > LEASE_SECONDS);
         }
-        let is_source = (writer.number < guest.number || guest.waited_for.contains(&writer.number))
-            && !guest.started_beside_absent.contains(&writer.key.0);
+        let is_source = writer.began < guest.began && !guest.started_beside_absent.contains(&writer.key.0);
         !guest.has_written && is_source
             || writer.is_device() && (!guest.has_written || writer.node == guest.node)
     }
