@@ -8,8 +8,8 @@
 //! Nothing is ever overwritten but a certificate that is renewed, which keeps its key, and `ca.pem`, which gains a revocation list.
 
 use std::fs::File;
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -178,13 +178,7 @@ fn create(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
 
 /// Puts a file in the place of one, whole or not at all.
 fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
-    let new = PathBuf::from(format!("{}.new", path.display()));
-    match std::fs::remove_file(&new) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(error).with_context(|| new.display().to_string());
-        }
-        _ => {}
-    }
-    create(&new, text, CERTIFICATE_MODE)?;
-    std::fs::rename(&new, path).with_context(|| format!("cannot write {}", path.display()))
+    let publish = |draft: &File| draft.set_permissions(PermissionsExt::from_mode(CERTIFICATE_MODE));
+    csnap_transport::file::replace_with(path, text, publish)
+        .with_context(|| format!("cannot write {}", path.display()))
 }

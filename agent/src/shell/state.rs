@@ -6,9 +6,9 @@
 //! cannot be written is left to the operator's fence. A file that does not decode counts as none.
 
 use std::fs::File;
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
 
 use anyhow::{Context, bail};
 use csnap_storage::posix::boot_id;
@@ -151,16 +151,8 @@ fn decode(bytes: &[u8]) -> io::Result<StateFile> {
     postcard::from_bytes(body).map_err(io::Error::other)
 }
 
-fn write(path: &PathBuf, boot: String, state: SavedState) -> io::Result<()> {
-    let bytes = encode(&StateFile { boot, state })?;
-    let new = path.with_extension("new");
-    // The session's secret is in it.
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(&bytes)?;
-    file.sync_all()?;
-    std::fs::rename(new, path)?;
-    let dir = path.parent().ok_or_else(|| io::Error::other("the state has no directory"))?;
-    File::open(dir)?.sync_all()
+fn write(path: &Path, boot: String, state: SavedState) -> io::Result<()> {
+    csnap_transport::file::replace(path, encode(&StateFile { boot, state })?)
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -55,10 +54,7 @@ impl Progress {
     }
 
     fn save(&self, state: &Path) -> anyhow::Result<()> {
-        let mut draft = tempfile::NamedTempFile::new_in(state)?;
-        draft.write_all(toml::to_string(self)?.as_bytes())?;
-        draft.as_file().sync_all()?;
-        Ok(draft.persist(state.join(FILE)).map(drop)?)
+        Ok(csnap_transport::file::replace(&state.join(FILE), toml::to_string(self)?)?)
     }
 }
 

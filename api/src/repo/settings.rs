@@ -2,8 +2,8 @@
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -193,15 +193,15 @@ impl Cluster {
             let made = path.parent().map_or(Ok(()), fs::create_dir_all);
             let made = made.and_then(|()| DirBuilder::new().mode(0o700).create(path));
             made.with_context(|| format!("cannot create {}", path.display()))?;
-            self.give_to_daemons(path);
+            self.give_to_daemons(&File::open(path)?);
         }
         Ok(())
     }
 
     /// The agent's user makes the scheduled backups. If this fails, `csnap health` says that it has no access.
-    fn give_to_daemons(&self, path: &Path) {
+    fn give_to_daemons(&self, file: &File) {
         let of_package = || Some(User::from_name("csnap").ok()??.uid.as_raw());
-        let _ = chown(path, self.dir().metadata().ok().map(|dir| dir.uid()).or_else(of_package), None);
+        let _ = fchown(file, self.dir().metadata().ok().map(|dir| dir.uid()).or_else(of_package), None);
     }
 
     async fn save(&self, name: &Name, at: &Location, opened: core::Repository) -> anyhow::Result<Repository> {
@@ -209,13 +209,11 @@ impl Cluster {
             Location::Directory(path) => Location::Directory(std::path::absolute(path)?),
             bucket => bucket.clone(),
         };
-        // Only its owner can read it.
-        let mut draft = tempfile::NamedTempFile::new_in(settings_dir(self.dir()))?;
-        draft.write_all(toml::to_string(&Settings { location, key: opened.key().clone() })?.as_bytes())?;
-        self.give_to_daemons(draft.path());
-        draft.as_file().sync_all()?;
-        draft.persist(self.settings_file(name))?;
-        File::open(settings_dir(self.dir()))?.sync_all()?;
+        let text = toml::to_string(&Settings { location, key: opened.key().clone() })?;
+        csnap_transport::file::replace_with(&self.settings_file(name), text, |draft| {
+            self.give_to_daemons(draft);
+            Ok(())
+        })?;
         let repository = self.handle(name, opened);
         // Another repository may have had the name.
         repository.correct_last_backups(&[]).await;

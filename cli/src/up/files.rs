@@ -2,7 +2,7 @@
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::Context;
@@ -43,14 +43,8 @@ pub(super) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     if std::fs::read_to_string(path).is_ok_and(|found| found == text) {
         return change_mode(path, |mode| mode & !0o077);
     }
-    let new = path.with_extension("new");
-    let draft = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
-    let written =
-        draft.and_then(|mut draft| draft.write_all(text.as_bytes()).and_then(|()| draft.sync_all()));
-    let written = written.and_then(|()| std::fs::rename(&new, path));
-    let written = match written {
+    let written = match csnap_transport::file::replace(path, text) {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            let _ = std::fs::remove_file(&new);
             overwrite(path, text)
                 .map_err(|_| error)
                 .context("the disk is full; free some space, or delete emergency-ballast in the pool")

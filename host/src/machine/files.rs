@@ -1,7 +1,6 @@
 //! The files of an installed host: their text, and how they are written.
 
-use std::fs::{File, Permissions};
-use std::io::Write;
+use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
@@ -290,16 +289,13 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32, group: Option<u32>) -> a
     }
     let write = || {
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-        let (dir, old) = (path.parent().context("it is no file")?, path.metadata().ok());
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        let old = path.metadata().ok();
         // Without a group of their own, the daemons run as the installing user.
         let mode = if mode == DAEMONS && group.is_none() { ADMINISTRATOR } else { mode };
-        fchown(&file, old.as_ref().map(MetadataExt::uid), old.as_ref().map(MetadataExt::gid).or(group))?;
-        file.as_file().set_permissions(old.map_or(Permissions::from_mode(mode), |old| old.permissions()))?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        anyhow::Ok(File::open(dir)?.sync_all()?)
+        csnap_transport::file::replace_with(&path, text, |file| {
+            fchown(file, old.as_ref().map(MetadataExt::uid), old.as_ref().map(MetadataExt::gid).or(group))?;
+            file.set_permissions(old.map_or(Permissions::from_mode(mode), |old| old.permissions()))
+        })
     };
     write().map(|()| true).with_context(|| format!("cannot write {}", path.display()))
 }

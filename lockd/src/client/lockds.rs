@@ -1,8 +1,9 @@
 //! The way to the lockds: where they are, how we prove who we are, and which cluster is ours.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -188,12 +189,8 @@ fn read(path: &Path) -> io::Result<Option<ClusterId>> {
 
 /// Whole or not at all. A few bytes, once in the life of a node.
 fn write(path: &Path, cluster: ClusterId) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
-    writeln!(file, "{cluster}")?;
-    file.sync_all()?;
-    std::fs::rename(&new, path)?;
-    File::open(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?.sync_all()
+    let publish = |draft: &File| draft.set_permissions(PermissionsExt::from_mode(0o644));
+    csnap_transport::file::replace_with(path, format!("{cluster}\n"), publish)
 }
 
 #[cfg(test)]

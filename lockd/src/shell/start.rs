@@ -183,11 +183,11 @@ fn listen(config: &LockdConfig) -> anyhow::Result<Vec<TcpListener>> {
     Ok(listeners)
 }
 
-/// Says where the daemon listens, whole or not at all, and by the file's time that it does. Not synced: after a crash it is written
-/// anew. A full disk must not keep lockd from starting: as a rule the addresses are those of before.
+/// Says where the daemon listens, whole or not at all, and by the file's time that it does.
+/// A full disk must not keep lockd from starting: as a rule the addresses are those of before.
 fn publish(dir: &Path, addresses: &str) -> anyhow::Result<()> {
-    let (path, temporary) = (dir.join(ADDRESS_FILE), dir.join("address.tmp"));
-    let written = match fs::write(&temporary, addresses).and_then(|()| fs::rename(&temporary, &path)) {
+    let path = dir.join(ADDRESS_FILE);
+    let written = match csnap_transport::file::replace(&path, addresses) {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
             if fs::read_to_string(&path).is_ok_and(|known| known == addresses) {
                 touch(&path)
