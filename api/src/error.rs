@@ -275,7 +275,7 @@ fn code_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<Code> {
         (_, _, Some(PoolError::NotAPool), _) | (.., Some(StorageError::NotFound { .. })) => {
             Some(Code::NotFound)
         }
-        (_, Some(RequestError::Media(_)), ..) | (.., Some(_)) => Some(Code::Io),
+        (_, Some(RequestError::Media(_) | RequestError::Process(_)), ..) | (.., Some(_)) => Some(Code::Io),
         _ => None,
     }
 }

@@ -108,6 +108,12 @@ impl StorageError {
         matches!(self, Self::NotFound { .. } | Self::Io { errno: ESTALE, .. })
     }
 
+    /// Whether this process lacks permission, memory or descriptors: EPERM, ENOMEM, EACCES, ENFILE or EMFILE.
+    #[must_use]
+    pub fn is_of_process(&self) -> bool {
+        matches!(self, Self::Io { errno: 1 | 12 | 13 | 23 | 24, .. })
+    }
+
     /// The same, as that of a sync which is about more than the caller's own: that there was no space is no reason to try again.
     #[must_use]
     pub fn of_sync(self) -> Self {

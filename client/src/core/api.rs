@@ -148,6 +148,9 @@ pub enum IoFailure {
     /// The file system is full.
     #[error("no space left")]
     NoSpace,
+    /// This process lacks descriptors, memory or permission. That says nothing about the data.
+    #[error("{0}")]
+    Process(String),
     /// Anything else, with the kernel's words.
     #[error("{0}")]
     Media(String),
@@ -458,6 +461,9 @@ pub enum RequestError {
     /// The medium failed this request, or a sync before it: the attachment is of no use until it is made anew.
     #[error("{0}")]
     Media(String),
+    /// This process lacks descriptors, memory or permission. That says nothing about the data.
+    #[error("{0}")]
+    Process(String),
     /// The session was ended by the server or the operator.
     #[error("the attachment has ended: {0}; attach again")]
     Lost(String),
@@ -492,7 +498,7 @@ impl RequestError {
                 RefusalKind::Invalid => ErrnoClass::Invalid,
                 _ => ErrnoClass::Io,
             },
-            Self::Media(_) | Self::Lost(_) | Self::Released => ErrnoClass::Io,
+            Self::Media(_) | Self::Process(_) | Self::Lost(_) | Self::Released => ErrnoClass::Io,
         }
     }
 }
@@ -501,6 +507,7 @@ impl From<IoFailure> for RequestError {
     fn from(failure: IoFailure) -> Self {
         match failure {
             IoFailure::NoSpace => Self::NoSpace,
+            IoFailure::Process(reason) => Self::Process(reason),
             IoFailure::Media(reason) => Self::Media(reason),
         }
     }

@@ -320,6 +320,12 @@ impl ClientCore {
         self.attached.as_ref().map(|attached| attached.epoch)
     }
 
+    /// Whether no snapshot shares a range of bytes, as far as this client knows. Changing such a range needs no message.
+    pub fn is_known_unique(&mut self, offset: u64, len: u64) -> bool {
+        let range = self.attached.as_ref().map(|attached| attached.geometry.chunk.covering(offset, len));
+        range.is_some_and(|range| self.is_unique(range))
+    }
+
     fn is_unique(&mut self, range: ChunkRange) -> bool {
         self.all_unique
             || match self.layer() {

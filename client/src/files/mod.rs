@@ -238,6 +238,7 @@ impl From<StorageError> for IoFailure {
     fn from(error: StorageError) -> Self {
         match error {
             StorageError::NoSpace { .. } => Self::NoSpace,
+            error if error.is_of_process() => Self::Process(error.to_string()),
             error => Self::Media(error.to_string()),
         }
     }

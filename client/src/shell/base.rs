@@ -87,5 +87,6 @@ impl BaseReader {
 }
 
 fn failure(error: RequestError) -> IoFailure {
-    IoFailure::Media(format!("cannot read the clone's parent snapshot: {error}"))
+    let why = format!("cannot read the clone's parent snapshot: {error}");
+    if matches!(error, RequestError::Process(_)) { IoFailure::Process(why) } else { IoFailure::Media(why) }
 }

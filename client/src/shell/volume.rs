@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -13,6 +14,7 @@ use csnap_proto::message::policy::Limit;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
 use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::Backend;
+use futures_util::future::join_all;
 
 use super::attach::attach;
 use super::config::{ClientConfig, Reactor, Sharing};
@@ -20,14 +22,17 @@ use super::shared::Shared;
 use crate::core::{IoFailure, Op, RequestError, is_whole_blocks};
 use crate::files::{BlockRun, DataFile};
 
-/// Chunks of a thin volume that one question what takes space is about at most: they are on fewer pages than are always kept.
-const THIN_STATUS_CHUNKS_MAX: u64 = 16 * CHUNKS_PER_PAGE;
+/// The chunks of a thin volume in one step of block status. They lie in fewer map ranges than are always cached.
+const THIN_STATUS_CHUNKS: RangeInclusive<u64> = 1..=16 * CHUNKS_PER_PAGE;
 
-/// The fewest chunks of a snapshot that a message asks about: looking at so many costs less than another message.
-const SNAPSHOT_STATUS_CHUNKS_MIN: u64 = 64;
+/// The same for a snapshot, where each step is a message. Looking at 64 chunks costs less than another message.
+const SNAPSHOT_STATUS_CHUNKS: RangeInclusive<u64> = 64..=CHUNKS_PER_MESSAGE_MAX;
 
-/// The most that one question what takes space is about.
-const SNAPSHOT_STATUS_CHUNKS_MAX: u64 = 16 * CHUNKS_PER_MESSAGE_MAX;
+/// One request for block status covers at most this many of the largest steps.
+const STATUS_STEPS_MAX: u64 = 16;
+
+/// A trim takes this many runs of data and holes at a time.
+const DISCARD_RUNS_MAX: usize = 512;
 
 /// Outcome of an operation that must not wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,7 +257,7 @@ impl Volume {
             self.check(offset, len)?;
             return if fua { self.flush().await } else { Ok(()) };
         }
-        self.shared.request(Op::Trim { fua }, offset, len, Bytes::new()).await.map(drop)
+        self.discard(offset, len, fua, |fua| Op::Trim { fua }).await
     }
 
     /// The range reads as zeros afterwards; its space is given back only if `may_punch`.
@@ -266,7 +271,46 @@ impl Volume {
         fua: bool,
         may_punch: bool,
     ) -> Result<(), RequestError> {
-        self.shared.request(Op::WriteZeroes { fua, may_punch }, offset, len, Bytes::new()).await.map(drop)
+        let op = |fua| Op::WriteZeroes { fua, may_punch };
+        match may_punch {
+            true => self.discard(offset, len, fua, op).await,
+            false => self.shared.request(op(fua), offset, len, Bytes::new()).await.map(drop),
+        }
+    }
+
+    /// Trims or zeroes only the chunks that have data. A hole stays as it is, so it needs no copy, no record, and shows in no diff.
+    async fn discard(
+        &self,
+        offset: u64,
+        len: u64,
+        fua: bool,
+        op: impl Fn(bool) -> Op,
+    ) -> Result<(), RequestError> {
+        self.check(offset, len)?;
+        // This node's view of a file's holes may lack the writes of other writers.
+        if self.is_read_only() || self.is_multi() || self.shared.lock().core.is_known_unique(offset, len) {
+            return self.shared.request(op(fua), offset, len, Bytes::new()).await.map(drop);
+        }
+        let (mut at, end, chunk_bytes) = (offset, offset + len, self.geometry.chunk.bytes());
+        while at < end {
+            let (from, mut ranges) = (at, Vec::<Range<u64>>::new());
+            for run in self.block_status(at, end - at, DISCARD_RUNS_MAX).await? {
+                let chunks =
+                    (at - at % chunk_bytes).max(from)..(at + run.len).next_multiple_of(chunk_bytes).min(end);
+                match ranges.last_mut().filter(|last| last.end >= chunks.start) {
+                    _ if run.zero => {}
+                    Some(last) => last.end = chunks.end,
+                    None => ranges.push(chunks),
+                }
+                at += run.len;
+            }
+            at = ranges.last().map_or(at, |last| last.end.max(at));
+            let change = |range: Range<u64>| {
+                self.shared.request(op(false), range.start, range.end - range.start, Bytes::new())
+            };
+            join_all(ranges.into_iter().map(change)).await.into_iter().try_for_each(|done| done.map(drop))?;
+        }
+        if fua { self.flush().await } else { Ok(()) }
     }
 
     /// Everything that completed before is durable when this completes.
@@ -300,17 +344,10 @@ impl Volume {
             return Err(error);
         }
         if self.is_read_only() {
-            return self.snapshot_status(offset, len, runs_max).await;
+            return self.mapped_status(offset, len, runs_max, SNAPSHOT_STATUS_CHUNKS).await;
         }
         if matches!(self.geometry.head, Head::Thin { .. }) {
-            let (len, mut found) =
-                (len.min(THIN_STATUS_CHUNKS_MAX * self.geometry.chunk.bytes()), Vec::new());
-            self.shared
-                .request(Op::Status, offset, len, Bytes::new())
-                .await?
-                .append_runs(&mut found, runs_max);
-            found.truncate(runs_max);
-            return Ok(found);
+            return self.mapped_status(offset, len, runs_max, THIN_STATUS_CHUNKS).await;
         }
         let Some(head) = self.shared.files.head() else { return Ok(vec![BlockRun::new(len, false)]) };
         Ok(head.runs(offset..offset + len, runs_max).await?)
@@ -331,23 +368,25 @@ impl Volume {
         Ok(runs.first().copied().unwrap_or(BlockRun::new(bytes.end - offset, false)))
     }
 
-    /// Asks for as many chunks as runs are wanted, and for more and more until there are enough: of a large hole one would like to
-    /// know much, and each run of what is scattered is looked for once.
-    async fn snapshot_status(
+    /// Looks at as many chunks as runs are wanted, and then at more and more, within `chunks_per_step`. So the cost follows the runs that
+    /// are returned, and a large hole still takes few steps.
+    async fn mapped_status(
         &self,
         offset: u64,
         len: u64,
         runs_max: usize,
+        chunks_per_step: RangeInclusive<u64>,
     ) -> Result<Vec<BlockRun>, RequestError> {
-        let chunk_bytes = self.geometry.chunk.bytes();
-        let end = offset + len.min(SNAPSHOT_STATUS_CHUNKS_MAX * chunk_bytes);
+        let (chunk_bytes, (chunks_min, chunks_max)) =
+            (self.geometry.chunk.bytes(), chunks_per_step.into_inner());
+        let end = offset + len.min(STATUS_STEPS_MAX * chunks_max * chunk_bytes);
         let (mut at, mut all) = (offset, Vec::new());
-        let mut chunks = (runs_max as u64).clamp(SNAPSHOT_STATUS_CHUNKS_MIN, CHUNKS_PER_MESSAGE_MAX);
+        let mut chunks = (runs_max as u64).clamp(chunks_min, chunks_max);
         while at < end && all.len() <= runs_max {
             let len = (end - at).min(chunks * chunk_bytes - at % chunk_bytes);
             let answer = self.shared.request(Op::Status, at, len, Bytes::new()).await?;
             at = if answer.append_runs(&mut all, runs_max) { at + len } else { end };
-            chunks = (4 * chunks).min(CHUNKS_PER_MESSAGE_MAX);
+            chunks = (4 * chunks).min(chunks_max);
         }
         all.truncate(runs_max);
         Ok(all)

@@ -292,7 +292,7 @@ impl VolumeExport {
         {
             self.tally.on_failure(reason);
         }
-        if let Err(RequestError::Media(reason)) = &result {
+        if let Err(RequestError::Media(reason) | RequestError::Process(reason)) = &result {
             self.tally.on_failure(reason);
             let (unsaid, is_said) = self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next();
             if is_said {

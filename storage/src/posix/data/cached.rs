@@ -102,6 +102,10 @@ impl PosixStorage {
                 return Some(buffer.freeze());
             }
         }
+        // A miss cannot be told from a hit there. And on ZFS, the search for holes in a file that is being written commits the whole pool.
+        if cache.always_waits.load(Ordering::Relaxed) {
+            return None;
+        }
         let (wanted, may_have_holes) = (cache.ahead.on_miss(offset, len as u64)?, !data.is_device());
         let fetch = move |file: &PosixFile| {
             ahead::fetch(file.as_file(), may_have_holes, wanted);

@@ -82,7 +82,7 @@ impl Attachment {
                 sim.tally.reached("a write was refused for want of space");
                 sim.was_full
             }
-            RequestError::Media(_) => sim.disks[POOL].faults_struck() > 0,
+            RequestError::Media(_) | RequestError::Process(_) => sim.disks[POOL].faults_struck() > 0,
             RequestError::Refused(refusal) => {
                 refusal.kind == RefusalKind::Media && sim.disks[POOL].faults_struck() > 0
             }
@@ -103,7 +103,7 @@ impl Attachment {
 
     pub(super) fn note_end(&mut self, sim: &mut Sim, error: &RequestError) {
         match error {
-            RequestError::Media(_) => {
+            RequestError::Media(_) | RequestError::Process(_) => {
                 sim.tally.reached("a head's sync failed and poisoned its attachment");
                 // Writes that ended between the failure and its report were never flushed either.
                 if self.is_writer() && !self.is_copy && self.fenced_at.is_none() {
