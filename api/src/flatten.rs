@@ -18,6 +18,7 @@ use crate::event::Events;
 use crate::internal::text;
 use crate::session::{Session, live};
 use crate::sparse;
+use crate::verify::snapshots_without_checksums;
 
 impl Cluster {
     /// Copies the data that a clone shares with its parent, which it then no longer needs. The clone can stay attached, and keeps its
@@ -35,6 +36,16 @@ async fn flatten(session: &mut Session, name: &Name) -> anyhow::Result<()> {
     let request = |is_copied| OperatorRequest::VolumeFlatten { volume: clone.id, is_copied };
     session.done(request(false)).await?;
     let Head::Thin { clone_of: Some(parent), .. } = &clone.head else { bail!("{name} is no longer a clone") };
+    let of = session.snapshot(parent).await?;
+    let lost =
+        session.during(snapshots_without_checksums(config.pool.clone(), vec![(of.volume, of.epoch)])).await?;
+    if let Some(layer) = lost.into_values().next() {
+        let file = layer.sums_path();
+        fail!(
+            Damaged,
+            "the checksum file {file} is lost or damaged, and flattening would hide any damage of {parent}; restore that file from a copy of the pool"
+        );
+    }
     let base = SpareHead::open(&config, &clone).await?;
     let parent = attach(&config, parent).await?;
     let copied = release(&parent, fill_base(session, &parent, &clone, &base).await).await;

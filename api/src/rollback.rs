@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use csnap_client::{ClientConfig, Volume};
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
+use csnap_proto::message::operate::{Attachment, OperatorReply, OperatorRequest, SnapshotInfo};
 use csnap_proto::{Name, RequestToken, Target};
 use time::OffsetDateTime;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
-use crate::consent::Consent;
+use crate::consent::{Consent, Loss};
 use crate::copy::{Before, attach, copy, release};
-use crate::diff;
 use crate::error::{Result, fail};
 use crate::internal::random::draw;
-use crate::internal::text;
+use crate::internal::{agents, text};
 use crate::resize::{check_not_truncated, resize_detached};
-use crate::session::{Session, live, unexpected};
+use crate::session::{OWNERSHIP_ENDS_WITHIN, RETRY_PAUSE, Session, live, unexpected};
+use crate::{diff, owner};
 
 /// An exporter gets ten seconds to suspend its volume, because it syncs first. Time without a server does not count.
 const SUSPEND_ASKS_MAX: u32 = 2000;
@@ -54,14 +54,14 @@ impl RollbackOptions {
         Self { discards_undo, ..self }
     }
 
-    /// Whether the volume may be rolled back while a guest owns it. Such a guest must be reset afterwards.
+    /// Whether the volume may be rolled back while a guest owns it, or a tool has it open. Such a guest must be reset afterwards.
     pub fn consent(self, consent: Consent) -> Self {
         Self { consent, ..self }
     }
 }
 
 impl Cluster {
-    /// Restores a volume to the contents and size of a snapshot. No snapshot is deleted. A volume that a guest owns is refused.
+    /// Restores a volume to the contents and size of a snapshot. No snapshot is deleted. A volume that a guest or a tool uses is refused.
     ///
     /// If the rollback of an in-place volume is cancelled, the volume stays blocked until another rollback completes.
     pub async fn rollback(&self, snapshot: &Target) -> Result<RolledBack> {
@@ -79,10 +79,39 @@ impl Cluster {
         let mut session = self.session().await?;
         let undo = async {
             session.set_consent(options.consent).await?;
+            if options.consent != Consent::Given {
+                check_no_tool(&mut session, snapshot, options.consent).await?;
+            }
             roll_back(&mut session, snapshot, !options.discards_undo).await
         };
         let undo = undo.await;
         Ok(RolledBack { undo: session.finish(undo).await? })
+    }
+}
+
+/// A tool would go on with a mixture of the old contents and the new ones. The server checks only for guests.
+async fn check_no_tool(session: &mut Session, snapshot: &Target, consent: Consent) -> anyhow::Result<()> {
+    session.snapshot(snapshot).await?;
+    let (name, began) = (&snapshot.volume, Instant::now());
+    loop {
+        let volume = session.volume(name).await?;
+        let nodes = agents::status(&session.agent).await?.nodes;
+        let is_exporter = |by: &&Attachment| {
+            nodes.iter().any(|it| it.node == by.node && it.info.export_pid == Some(by.pid))
+        };
+        let exporter = volume.attached.iter().filter(|by| by.snapshot.is_none()).find(is_exporter);
+        let Some(Attachment { node, .. }) = exporter.filter(|_| volume.blocked.is_none()) else {
+            return Ok(());
+        };
+        if !owner::list(session, Some(volume.id)).await?.is_empty() {
+            return Ok(());
+        }
+        // A tool that has just exited keeps the volume attached for a moment.
+        if began.elapsed() >= OWNERSHIP_ENDS_WITHIN {
+            let guest = format!("a tool on node {node}");
+            return Ok(consent.check(vec![Loss::GuestOverridden { volume: name.clone(), guest }])?);
+        }
+        sleep(RETRY_PAUSE).await;
     }
 }
 

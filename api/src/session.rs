@@ -35,13 +35,13 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Between attempts while a lost node is being fenced, or a `+shared` attachment may be ending.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// After its last connection has closed, a `+shared` volume is synced, and then reserved for 3 s.
 const SHARED_USE_ENDS_WITHIN: Duration = Duration::from_secs(8);
 
 /// An exporter gives up the volume of a guest that has exited well within this time.
-const OWNERSHIP_ENDS_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const OWNERSHIP_ENDS_WITHIN: Duration = Duration::from_secs(1);
 
 pub(crate) struct Session {
     instance: Instance,
@@ -181,6 +181,7 @@ impl Session {
     ) -> anyhow::Result<T> {
         tokio::select! {
             done = work => done,
+            never = Box::pin(report_outages(&self.agent, &self.events)) => match never {},
             ended = Box::pin(self.instance.operator().stay()) => match ended? {},
         }
     }
@@ -401,6 +402,22 @@ async fn with_server<T>(
             let why = why_no_server(agent).await.unwrap_or_else(|| "the server is not responding".to_owned());
             let seconds = SERVER_WITHIN.as_secs();
             fail!(Unavailable, "no server available after {seconds} s: {why}; see csnap status and the logs")
+        }
+    }
+}
+
+/// Says once for each outage that the work waits. A failover is too short to be reported.
+async fn report_outages(agent: &Path, events: &Events) -> std::convert::Infallible {
+    let mut looks_in_vain = 0_u32;
+    loop {
+        sleep(EXPLAIN_AFTER).await;
+        let outage = match agents::status(agent).await {
+            Ok(status) => status.vacancy,
+            Err(error) => Some(format!("the agent is not responding: {error:#}")),
+        };
+        looks_in_vain = if outage.is_some() { looks_in_vain.saturating_add(1) } else { 0 };
+        if let Some(why) = outage.filter(|_| looks_in_vain == 3) {
+            events.notice(&format!("waiting for a server: {why}"));
         }
     }
 }

@@ -7,6 +7,7 @@ use csnap_proto::message::policy::{EVERY_MS, PolicyReply, PolicyRequest, TrashIn
 use csnap_proto::{Name, VolumeId};
 
 use crate::cluster::Cluster;
+use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
 use crate::internal::text::system_time;
 use crate::session::{Session, unexpected};
@@ -60,10 +61,20 @@ impl Cluster {
     }
 
     /// Brings a volume back under this name, with its snapshots, its limits and its schedule.
+    ///
+    /// Refused if a pattern that the name matches would delete backups of the volume.
     pub async fn undelete(&self, entry: &TrashEntry, name: &Name) -> Result<Volume> {
+        self.undelete_with(entry, name, Consent::Withheld).await
+    }
+
+    /// As [`Self::undelete`], with consent to the loss of those backups.
+    pub async fn undelete_with(&self, entry: &TrashEntry, name: &Name, consent: Consent) -> Result<Volume> {
         let mut session = self.session().await?;
-        let reply =
-            session.policy(PolicyRequest::Undelete { volume: entry.volume, name: name.clone() }).await;
+        let reply = async {
+            consent.check(self.losses_of_undelete(&mut session, &entry.name, name).await?)?;
+            session.policy(PolicyRequest::Undelete { volume: entry.volume, name: name.clone() }).await
+        };
+        let reply = Box::pin(reply).await;
         let OperatorReply::Volume(volume) = session.finish(reply).await? else {
             return Err(unexpected().into());
         };

@@ -169,7 +169,7 @@ impl Verifier {
 }
 
 /// Only the journal tells a lost checksum file from one that the server has yet to write. Its reader needs a thread of its own.
-async fn snapshots_without_checksums(
+pub(crate) async fn snapshots_without_checksums(
     pool: PathBuf,
     snapshots: Vec<(VolumeId, Epoch)>,
 ) -> anyhow::Result<BTreeMap<(VolumeId, Epoch), Layer>> {
@@ -258,6 +258,9 @@ impl Reader {
             Err(_) if unless_missing(recorded_hash(session, &snapshot, None).await, true)?.is_none() => {
                 (Verdict::Gone, None)
             }
+            Err(error) if !is_of_storage(&error) => {
+                return Err(error.context(format!("cannot verify {}", snapshot.target)));
+            }
             Err(error) => (Verdict::Unreadable(error.into()), None),
         };
         let target = snapshot.target.clone();
@@ -283,6 +286,15 @@ impl Reader {
         }
         Some(tree)
     }
+}
+
+/// Only a failure of the storage marks a snapshot as damaged. A lack of descriptors or permission, or an ended session, does not.
+fn is_of_storage(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| match cause.downcast_ref() {
+        Some(RequestError::Media(_)) => true,
+        Some(RequestError::Refused(refusal)) => refusal.kind == RefusalKind::Media,
+        _ => false,
+    })
 }
 
 async fn judge(

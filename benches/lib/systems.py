@@ -282,7 +282,7 @@ class Csnap(System):
     def revert(self, name):
         """Back to before the volume's only snapshot was made."""
         self.settle()
-        self.csnap("snapshot", "rollback", f"{self.top}@{name}")
+        self.csnap("snapshot", "rollback", "--force", f"{self.top}@{name}")
         rows = json.loads(self.csnap("--json", "snapshot", "list", self.top))
         self.drop_snapshot(*(row["snapshot"] for row in reversed(rows)))
 

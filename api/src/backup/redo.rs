@@ -23,8 +23,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use anyhow::Context;
 use csnap_proto::blob::is_zero;
 use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::file::{Found, Record, Source, has_byte_locks};
@@ -62,12 +64,31 @@ pub(super) fn append(log: &Mutex<File>, image: &File, offset: u64, content: &[u8
     log.lock().unwrap_or_else(PoisonError::into_inner).write_all(&entry)
 }
 
+/// Allocates the space that the log needs in the image, where the file system can. The image's content stays as it is.
+pub(super) fn reserve(image: &File, image_path: &Path, redo: &Redo) -> io::Result<()> {
+    for_each_entry(image_path, redo, |Entry { offset, content, .. }| {
+        let reserved = || fallocate(image, FallocateFlags::KEEP_SIZE, offset, content.len() as u64);
+        match (!is_zero(&content)).then(reserved) {
+            Some(Err(error @ (Errno::NOSPC | Errno::DQUOT))) => Err(error.into()),
+            _ => Ok(()),
+        }
+    })
+}
+
 /// Applies the log to the image, and returns the record that the image then needs. The caller saves it, and then deletes the log.
-pub(super) fn apply(image: &File, image_path: &Path, redo: &Redo, id: String) -> io::Result<Record> {
-    image.set_len(redo.size_bytes)?;
-    for_each_entry(image_path, redo, |entry| put(image, entry.offset, &entry.content))?;
-    image.sync_all()?;
-    Record::of(image, redo.snapshot.clone(), id, redo.source.clone())
+pub(super) fn apply(image: &File, image_path: &Path, redo: &Redo, id: String) -> anyhow::Result<Record> {
+    let applied = || {
+        image.set_len(redo.size_bytes)?;
+        for_each_entry(image_path, redo, |entry| put(image, entry.offset, &entry.content))?;
+        image.sync_all()?;
+        Record::of(image, redo.snapshot.clone(), id, redo.source.clone())
+    };
+    applied().with_context(|| {
+        format!(
+            "the image is incomplete until {} is applied; keep that file, and repeat the command",
+            path(image_path).display()
+        )
+    })
 }
 
 /// Writes a piece, or punches a hole for it if it is zeros.

@@ -74,6 +74,14 @@ impl ScheduleChange {
             Rule { every: self.every.unwrap_or(rule.every), keep, keep_daily, keep_weekly, keep_monthly };
         options.at = TimeOfDay::changed(options.at, self.time, self.zone.clone())?;
         options.freeze = self.freeze.unwrap_or(options.freeze);
+        let is_meant_as_months =
+            |every: &Duration| (1..=12).any(|count| *every == Duration::from_secs(60 * count));
+        if self.backup_every.filter(is_meant_as_months).is_some_and(|every| every < rule.every) {
+            fail!(
+                Invalid,
+                "--backup-every is shorter than --every; for months, write mo, and for every run, 0"
+            );
+        }
         options.backup = self.plan_after(options.backup)?;
         Ok((rule, options))
     }

@@ -153,7 +153,7 @@ impl Cluster {
         Ok(losses)
     }
 
-    /// A volume that follows a pattern gets the backups of the pattern that its new name matches, or none.
+    /// A volume without a schedule of its own gets the backups of the pattern that its new name matches, or none.
     pub(crate) async fn losses_of_rename(
         &self,
         session: &mut Session,
@@ -161,7 +161,7 @@ impl Cluster {
         to: &Name,
     ) -> anyhow::Result<Vec<Loss>> {
         let before = Before::read(session).await?;
-        if !matches!(before.volumes.get(from), Some((_, Some(_)))) {
+        if matches!(before.volumes.get(from), Some((_, None))) {
             return Ok(Vec::new());
         }
         let new = before.pattern_for(to, None).map(|pattern| &before.patterns[pattern]);
@@ -171,6 +171,20 @@ impl Cluster {
             losses.extend(self.lost_backups(session, &before, [from.clone()].into(), new).await?);
         }
         Ok(losses)
+    }
+
+    /// A volume that returns from the trash follows the pattern that its name matches, whose counts then apply to its backups.
+    pub(crate) async fn losses_of_undelete(
+        &self,
+        session: &mut Session,
+        from: &Name,
+        to: &Name,
+    ) -> anyhow::Result<Vec<Loss>> {
+        let mut before = Before::read(session).await?;
+        // No count has applied in the trash, whatever schedule a namesake has.
+        before.volumes.remove(from);
+        let Some(pattern) = before.pattern_for(to, None) else { return Ok(Vec::new()) };
+        self.lost_backups(session, &before, [from.clone()].into(), &before.patterns[pattern]).await
     }
 
     /// Volumes that lose their schedule follow the next pattern that matches, whose counts then apply to their backups.

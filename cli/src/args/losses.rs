@@ -26,6 +26,7 @@ const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
     ("volume delete", "now", &["trash_bypassed"]),
     ("volume rename", "force", &["backups", "stored_backup", "unlisted_backups"]),
     ("volume resize", "force", &["bytes"]),
+    ("volume undelete", "force", &["stored_backup", "unlisted_backups"]),
 ];
 
 /// The commands whose purpose is to delete, end or replace what their arguments name. They destroy nothing else.
@@ -41,7 +42,7 @@ const DESTROY_NOTHING: &str = "
     lock convert, lock run, lockd add, lockd move, lockspace create, lockspace migrate, manpages, node priority, node restart-exporter,
     pool add, pool create, pool upgrade, repo add, repo init, restore, salvage, send, server move, snapshot hold, snapshot priority,
     snapshot rename, store add, store move, store scrub, trash keep, volume create, volume flatten, volume hold, volume limit, volume move,
-    volume readopt, volume undelete";
+    volume readopt";
 
 /// The commands that only read, or record what they have found.
 const READ: &str = "

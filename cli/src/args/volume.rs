@@ -106,6 +106,8 @@ pub(crate) enum Volume {
         /// Give it this name.
         #[arg(long = "as", value_name = "NEW")]
         new_name: Option<Name>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Protect volumes from deletion.
     ///

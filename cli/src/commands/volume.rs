@@ -60,9 +60,14 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
             shown["trashed"] = deleted.trashed.as_ref().map(trash::as_json).into();
             output::done(json, &shown)
         }
-        args::Volume::Undelete { volume, new_name } => {
+        args::Volume::Undelete { volume, new_name, consent } => {
             let entry = trash::find(&cluster.trash().await?, &volume)?;
-            show(json, &cluster.undelete(&entry, new_name.as_ref().unwrap_or(&entry.name)).await?)
+            show(
+                json,
+                &cluster
+                    .undelete_with(&entry, new_name.as_ref().unwrap_or(&entry.name), consent.into())
+                    .await?,
+            )
         }
         args::Volume::Hold { names, owner } => {
             cluster.hold_as(&names.iter().map(live).collect::<Vec<_>>(), &owner.name).await?;

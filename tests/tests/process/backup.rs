@@ -100,7 +100,7 @@ fn a_volume_says_what_it_shares() {
             cluster.csnap(&["clone", "disk@a", "clone"]);
             assert_eq!(shared("clone"), [[0, 2 * M, 1], [2 * M, 2 * M, 0]], "with its parent");
             // What came after that snapshot is nothing to the volume any more.
-            cluster.csnap(&["snapshot", "rollback", "disk@a"]);
+            cluster.csnap(&["snapshot", "rollback", "--force", "disk@a"]);
             wait_until("it shares all with what it was rolled back to", || {
                 shared("disk") == [[0, 2 * M, 1], [2 * M, 2 * M, 0]]
             });

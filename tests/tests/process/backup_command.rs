@@ -190,6 +190,23 @@ fn a_backup_that_is_killed_at_any_step_leaves_a_whole_snapshot() {
 }
 
 #[test]
+fn a_backup_that_does_not_fit_leaves_the_last_one() {
+    let cluster = Cluster::start(1);
+    let (at, image) = (cluster.scratch().join("small"), cluster.scratch().join("small/image"));
+    let _disk = super::disk::Disk::mount(&cluster.scratch().join("disk"), 32 << 20, &at);
+    cluster.csnap(&["volume", "create", "v", "--size", "32M"]);
+    let mut volume = Nbd::must_open(&cluster.socket(1), "v");
+    cluster.csnap(&["snapshot", "create", "v@a"]);
+    cluster.csnap(&["backup", "v@a", path(&image)]);
+    // The redo log fits, but not beside its data in the image.
+    assert_eq!(volume.write(0, &noise(1, 16 << 20)), 0);
+    cluster.csnap(&["snapshot", "create", "v@b"]);
+    assert!(cluster.refused(1, &["backup", "v@b", path(&image)]).contains("keeps its backup of v@a"));
+    assert!(std::fs::read(&image).unwrap() == vec![0; 32 << 20]);
+    cluster.csnap(&["backup", "v@a", path(&image)]);
+}
+
+#[test]
 fn an_image_that_csnap_wrote_is_raw_whatever_its_guest_put_into_it() {
     let mut cluster = Cluster::start(1);
     cluster.csnap(&["volume", "create", "v", "--size", "4M"]);

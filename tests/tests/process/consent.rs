@@ -115,9 +115,27 @@ fn a_stricter_retention_needs_consent_for_the_backups_that_it_deletes() {
     assert!(lost("schedule set v --every 1d"));
     ask(&cluster, "schedule set v* --every 1y --keep 1 --backup-to nas --backup-keep 1");
     assert!(lost("schedule remove v"));
+    ask(&cluster, "volume rename v w");
+    ask(&cluster, "schedule remove w");
+    ask(&cluster, "volume rename w x");
+    ask(&cluster, "volume delete x -r");
+    assert!(lost("volume undelete x --as v"));
+    ask(&cluster, "volume undelete x");
+    assert!(lost("volume rename x v"));
 
     assert!(cluster.refused(2, &words("repo set nas --keep-deleted 6m")).contains("min or mo"));
     assert_eq!(ask(&cluster, "repo set nas --keep-deleted 6mo")["keep_deleted_ms"], 180 * 86_400_000_u64);
+}
+
+#[test]
+fn a_rollback_under_a_tool_needs_consent() {
+    let cluster = Cluster::start(1);
+    ask(&cluster, "snapshot create demo@a");
+    let tool = Nbd::must_open(&cluster.socket(1), "demo");
+    let overridden = json!({ "kind": "guest_overridden", "volume": "demo", "guest": "a tool on node n1" });
+    assert_eq!(losses(&cluster, "snapshot rollback demo@a", "--force"), [overridden]);
+    drop(tool);
+    wait_until("the tool has left", || cluster.run(&["snapshot", "rollback", "demo@a"]).status.success());
 }
 
 #[test]

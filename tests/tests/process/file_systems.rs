@@ -114,7 +114,7 @@ fn file_systems_are_mounted_trimmed_and_there_again() {
         for (export, kept) in [(system.to_owned(), &b"changed"[..]), (again, &content)] {
             if layout == "in-place" && kept.len() > 7 {
                 wait_until("the volume is rolled back", || {
-                    cluster.run(&["snapshot", "rollback", &format!("{system}@a")]).status.success()
+                    cluster.run(&["snapshot", "rollback", "--force", &format!("{system}@a")]).status.success()
                 });
             }
             let mut disk = Mounted::attach(&cluster, &export);

@@ -82,7 +82,7 @@ fn a_scrub_reads_what_snapshots_share_once_and_finds_the_hashes_of_their_images(
         snapshot("written");
         guest("write -z -u 1M 48K");
         // A rollback keeps this in a snapshot.
-        cluster.csnap(&["snapshot", "rollback", &format!("{v}@first")]);
+        cluster.csnap(&["snapshot", "rollback", "--force", &format!("{v}@first")]);
         snapshot("back");
         resize("8M");
         resize("9M");
@@ -266,6 +266,7 @@ fn lost_checksums_are_noticed_by_the_check_the_scrub_and_health() {
             !cluster.run(&["snapshot", "verify", "copy@b"]).status.success(),
             "a clone reads the layer too"
         );
+        assert!(cluster.refused(1, &["volume", "flatten", "copy"]).contains("checksum file"));
         cluster.down();
         assert!(
             cluster.refused(1, &["check", "--data", "--pool", path(&pool)]).contains("lost the checksums")

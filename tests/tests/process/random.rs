@@ -288,7 +288,7 @@ impl Random {
             names.filter(|name| name.starts_with("before-rollback-")).map(str::to_owned).collect()
         };
         let old = before(&self.cluster, &image.name);
-        self.cluster.csnap(&["snapshot", "rollback", &format!("{}@{snapshot}", image.name)]);
+        self.cluster.csnap(&["snapshot", "rollback", "--force", &format!("{}@{snapshot}", image.name)]);
         let new = before(&self.cluster, &image.name).into_iter().find(|name| !old.contains(name));
         let held = std::mem::replace(&mut image.bytes, to.to_vec());
         image.snapshots.insert(new.expect("what it held is kept"), Arc::new(held));

@@ -171,7 +171,7 @@ fn backups_follow_writes_trims_resizes_rollbacks_and_clones() {
                     &cluster,
                     &format!("volume resize {name} --size {}B --force", 512 + 512 * rng.below(20_000)),
                 )),
-                (1 | 2, Some(older)) => drop(csnap(&cluster, &format!("snapshot rollback {older}"))),
+                (1 | 2, Some(older)) => drop(csnap(&cluster, &format!("snapshot rollback --force {older}"))),
                 (3, Some(older)) if volumes.len() < 5 => {
                     volumes.push(format!("clone-{round}-{step}"));
                     csnap(&cluster, &format!("clone {older} clone-{round}-{step}"));

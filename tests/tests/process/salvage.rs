@@ -99,7 +99,7 @@ impl History {
             (5, Some(snapshot)) if self.does(&["clone", &snapshot, &new]) => {
                 drop(self.model.insert(new, self.model[&snapshot].clone()))
             }
-            (6 | 7, Some(snapshot)) if self.does(&["snapshot", "rollback", &snapshot]) => {
+            (6 | 7, Some(snapshot)) if self.does(&["snapshot", "rollback", "--force", &snapshot]) => {
                 let volume = snapshot.split_once('@').expect("a snapshot").0;
                 let before = self.model.insert(volume.to_owned(), self.model[&snapshot].clone());
                 let listed = self.cluster.csnap(&["snapshot", "list", volume]);

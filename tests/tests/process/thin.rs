@@ -43,7 +43,7 @@ fn snapshots_and_clones_keep_what_they_held() {
     same(&cluster, "d", &changed);
     same(&cluster, "v@a", &first);
 
-    cluster.csnap(&["snapshot", "rollback", "v@a"]);
+    cluster.csnap(&["snapshot", "rollback", "--force", "v@a"]);
     same(&cluster, "v", &first);
     // What clones need is deleted all the same: it goes with the last of them.
     let told = cluster.run(&["snapshot", "delete", "v@a"]);
@@ -159,7 +159,7 @@ fn an_image_in_place_has_clones_which_can_do_without_it() {
     }
     done(&["volume", "delete", "golden", "--now"]);
     same(&cluster, "c@s", &changed);
-    cluster.csnap(&["snapshot", "rollback", "c@s"]);
+    cluster.csnap(&["snapshot", "rollback", "--force", "c@s"]);
     same(&cluster, "c", &changed);
     check_pool(cluster);
 }
@@ -184,13 +184,13 @@ fn a_volume_is_rolled_back_under_its_guest() {
     fill(&mut disk, 100..200, 2);
     cluster.csnap(&["snapshot", "create", "v@b"]);
     fill(&mut disk, 150..250, 3);
-    let told = cluster.run(&["snapshot", "rollback", "v@a"]);
+    let told = cluster.run(&["snapshot", "rollback", "--force", "v@a"]);
     let told = String::from_utf8_lossy(&told.stderr).into_owned();
     let (_, kept) = told.rsplit_once("csnap snapshot rollback ").expect("how it is undone");
     holds(&mut disk, 0..300, 1);
     fill(&mut disk, 0..150, 4);
     for (to, expected) in [(kept.trim(), [1, 2, 3, 3, 1]), ("v@b", [1, 2, 2, 1, 1]), ("v@a", [1; 5])] {
-        cluster.csnap(&["snapshot", "rollback", to]);
+        cluster.csnap(&["snapshot", "rollback", "--force", to]);
         for (fifty, stamp) in (1..).zip(expected) {
             holds(&mut disk, fifty * 50..fifty * 50 + 50, stamp);
         }
@@ -243,7 +243,7 @@ fn a_volume_is_rolled_back_and_forth_while_fio_writes() {
         .spawn()
         .expect("fio is installed by ./test");
     for (snapshot, image) in images.iter().cycle().take(6) {
-        cluster.csnap(&["snapshot", "rollback", snapshot]);
+        cluster.csnap(&["snapshot", "rollback", "--force", snapshot]);
         wait_until("fio has written since", || {
             let found = disk.read(0, 2 * HALF).expect("a read");
             assert!(found[HALF..] == image[HALF..], "the second half is not that of {snapshot}");
@@ -347,10 +347,10 @@ fn snapshots_hold_what_was_data_and_no_holes() {
         ["own_bytes", "shared_bytes"].map(|key| shown[key].as_u64().expect("a number"))
     };
     assert_eq!(["v@a", "v@b", "v@c"].map(holds), [[0, MIB], [4 * MIB, MIB], [0, 0]]);
-    cluster.csnap(&["snapshot", "rollback", "v@c"]);
+    cluster.csnap(&["snapshot", "rollback", "--force", "v@c"]);
     let most = &json(&cluster, &["du", "v", "--why"])[0]["held_by"][0];
     assert!(most["oldest"].to_string().contains("before-rollback") && most["bytes"] == 16 * MIB, "{most}");
-    cluster.csnap(&["snapshot", "rollback", "v@b"]);
+    cluster.csnap(&["snapshot", "rollback", "--force", "v@b"]);
     assert_eq!(holds("v@b"), [0, 0], "it is the volume's again");
     check_pool(cluster);
 }

@@ -83,7 +83,7 @@ fn interrupt_rollback(cluster: &Cluster, to: &str) {
     };
     assert!(!is_back(), "there is something to copy");
     let mut command = Command::new(binary());
-    command.arg("--dir").arg(cluster.data()).args(["snapshot", "rollback", to]);
+    command.arg("--dir").arg(cluster.data()).args(["snapshot", "rollback", "--force", to]);
     let mut rollback = command.stderr(Stdio::null()).spawn().expect("the binary starts");
     let blocked =
         || json(cluster, &["volume", "show", "v"])["blocked"].as_str().unwrap_or_default().to_owned();
@@ -111,12 +111,12 @@ fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_o
     guest.send(READ, 128 * MIB - BLOCK, 4096, &[]);
     signal(cluster.server().pid, "KILL");
     assert!(Nbd::open(&cluster.socket(1), "v").is_err());
-    let line = cluster.refused(1, &["snapshot", "rollback", "v@small"]);
+    let line = cluster.refused(1, &["snapshot", "rollback", "--force", "v@small"]);
     assert!(line.contains("its size would change"), "{line}");
     assert!(!guest.has_answer(), "half of it is of no use");
     let exporter = cluster.pid("n2", "export_pid");
     signal(exporter, "STOP");
-    cluster.csnap(&["snapshot", "rollback", "v@good"]);
+    cluster.csnap(&["snapshot", "rollback", "--force", "v@good"]);
     signal(cluster.server().pid, "KILL");
     let refused = Nbd::open(&cluster.socket(1), "v").map(drop).expect_err("it is still the guest's");
     assert!(refused.message.contains("suspended for a rollback"), "{}", refused.message);
@@ -127,7 +127,7 @@ fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_o
     assert_eq!(guest.write(0, &[7; 4096]), 0);
     let snapshots = cluster.csnap(&["snapshot", "list", "v"]);
     let kept = snapshots.split_whitespace().find(|word| word.starts_with("v@before-rollback-"));
-    let told = cluster.run(&["snapshot", "rollback", kept.expect("what it held is kept")]);
+    let told = cluster.run(&["snapshot", "rollback", "--force", kept.expect("what it held is kept")]);
     let told = String::from_utf8_lossy(&told.stderr);
     assert_eq!(guest.read(128 * MIB - BLOCK, 4096), Ok(last_block(&second)));
     let (_, undo) = told.trim().rsplit_once("csnap snapshot rollback ").expect("how it is undone");
@@ -137,7 +137,7 @@ fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_o
     interrupt_rollback(&cluster, "v@good");
     guest.send(READ, 0, 4096, &[]);
     drop(guest);
-    cluster.csnap(&["snapshot", "rollback", "v@good"]);
+    cluster.csnap(&["snapshot", "rollback", "--force", "v@good"]);
     wait_until("another node may have it", || Nbd::open(&cluster.socket(1), "v").is_ok());
     File::options().write(true).open(&first).and_then(|image| image.set_len(129 * MIB)).expect("ours");
     same(&cluster, "v", &first);
@@ -160,7 +160,7 @@ fn a_volume_is_rolled_back_also_when_the_command_dies_half_way() {
     assert_eq!(refused.code, ERR_POLICY);
     assert!(refused.message.contains("csnap snapshot rollback v@good"), "{}", refused.message);
 
-    cluster.csnap(&["snapshot", "rollback", "v@good"]);
+    cluster.csnap(&["snapshot", "rollback", "--force", "v@good"]);
     same(&cluster, "v", &first);
     same(&cluster, "v@good", &first);
     let snapshots = cluster.csnap(&["snapshot", "list", "v"]);
@@ -170,7 +170,7 @@ fn a_volume_is_rolled_back_also_when_the_command_dies_half_way() {
     same(&cluster, kept[0], &second);
     // On a terminal it shows how far it is.
     let command = format!(
-        "TERM=xterm {} --dir {} snapshot rollback {}",
+        "TERM=xterm {} --dir {} snapshot rollback --force {}",
         path(&binary()),
         path(&cluster.data()),
         kept[0]
@@ -223,7 +223,7 @@ fn no_command_fills_the_lost_end_of_a_truncated_volume_with_zeros() {
         let line = cluster.refused(1, &["volume", "resize", "v", "--size", size, "--force"]);
         assert!(line.contains("has 1048576 bytes, not 3145728"), "{line}");
     }
-    assert!(cluster.refused(1, &["snapshot", "rollback", "v@a"]).contains("has 1048576 bytes"));
+    assert!(cluster.refused(1, &["snapshot", "rollback", "--force", "v@a"]).contains("has 1048576 bytes"));
     assert_eq!(json(&cluster, &["volume", "show", "v"])["blocked"], Value::Null);
     let file = std::fs::File::options().write(true).open(head).unwrap();
     assert_eq!(file.metadata().unwrap().len(), MIB);
@@ -258,7 +258,7 @@ fn a_volume_grows_and_shrinks_and_its_snapshots_do_not() {
     let read = |export: &str| Nbd::must_open(&socket, export).read(8 * MIB - BLOCK, BLOCK as usize);
     assert_eq!(read("v").expect("a read"), [0; BLOCK as usize], "what was cut off does not come back");
     assert_eq!(read("v@a").expect("a read"), [5; BLOCK as usize], "but in the snapshot");
-    cluster.csnap(&["snapshot", "rollback", "v@a"]);
+    cluster.csnap(&["snapshot", "rollback", "--force", "v@a"]);
     assert_eq!((size("v"), read("v").expect("a read")), (8 * MIB, vec![5; BLOCK as usize]));
 }
 
@@ -373,7 +373,7 @@ fn a_volume_is_sent_to_another_pool_and_then_what_changed() {
     here.csnap(&["snapshot", "create", "v@c"]);
     let refused = receive(&there, "w", &sent(&here, "v@b..c")).expect_err("it was written");
     assert!(refused.contains("csnap snapshot rollback w@b"), "{refused}");
-    there.csnap(&["snapshot", "rollback", "w@b"]);
+    there.csnap(&["snapshot", "rollback", "--force", "w@b"]);
     receive(&there, "w", &sent(&here, "v@b..c")).expect("received");
     there.csnap(&["snapshot", "rename", "w@b", "a-not"]);
     there.csnap(&["volume", "create", "x", "--size", "80M"]);
