@@ -36,6 +36,7 @@ impl ServerCore {
         self.run_schedules();
         self.advance_freezes();
         self.expire_trash();
+        self.fence_earlier_servers();
         self.watch_space();
         self.reclaim.on_tick(self.now);
         self.holes.on_tick();

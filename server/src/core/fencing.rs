@@ -1,7 +1,8 @@
 //! Ends the sessions of processes that cannot end them themselves: dead ones, and those of lost nodes.
 //!
 //! A session whose lease has expired keeps its volume until somebody asks for that. Then its process is fenced by the storage, or its node
-//! is powered off, if either is possible. The lease only decides when to try. What ends a session is the confirmation.
+//! is powered off, if either is possible. The lease only decides when to try. What ends a session is the confirmation. Earlier servers
+//! are fenced unasked, where the storage can do so.
 //!
 //! Invariant: on storage that can fence, no session with I/O and no older term ends, other than by a release, before its process is
 //! fenced and this server has learnt of that. Even a dead process has writes on their way there.
@@ -54,6 +55,8 @@ enum Cause {
     Declared(RequestKey, Name),
     /// These volumes of this node are wanted.
     Lost(Name, BTreeSet<VolumeId>),
+    /// Earlier servers keep space from being reclaimed.
+    EarlierServers,
 }
 
 impl ServerCore {
@@ -97,6 +100,20 @@ impl ServerCore {
             if self.lost_nodes.may_begin(&node, self.now) {
                 self.fence_lost(node, volume, asker);
             }
+        }
+    }
+
+    /// At each tick. An earlier server holds back all reclaiming until it is known to be unable to write. If its agent has not reported
+    /// its end within a lease, the storage is told to refuse it. A server serves no guest's data, so that stops no guest.
+    pub(super) fn fence_earlier_servers(&mut self) {
+        if !self.capabilities.fence || self.draining || self.now < self.began.after(self.config.client_lease)
+        {
+            return;
+        }
+        let terms = Vec::from_iter(self.state.older_terms());
+        if !terms.is_empty() && self.lost_nodes.may_fence_servers(self.now) {
+            let (processes, causes) = (BTreeSet::new(), vec![Cause::EarlierServers]);
+            self.fence_by_storage(Fence { processes, terms, fate: Fate::Lost, causes, layers: Vec::new() });
         }
     }
 
@@ -358,6 +375,7 @@ impl ServerCore {
                 self.answer(key, Ok(done));
             }
             (Cause::Request(key) | Cause::Declared(key, _), result) => self.answer(key, result),
+            (Cause::EarlierServers, _) => self.lost_nodes.on_servers_tried(self.now),
             (Cause::Lost(node, _), Ok(_)) => {
                 self.lost_nodes.end(&node, None, self.now);
                 self.log(Actor::Fencing, "node fence", node.to_string());

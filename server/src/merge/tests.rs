@@ -16,7 +16,7 @@ fn disk() -> SimDisk {
     can.free_space = true;
     disk.set_capabilities(can);
     disk.set_capacity(Some(1 << 30));
-    let (summer, mut sums) = (Summer::of_layer(SOURCE), vec![0; SUMS_PER_PAGE as usize]);
+    let (summer, mut sums) = (Summer::of_layer(SOURCE), vec![0; 1023]);
     sums[..4].copy_from_slice(&summer.sums(0, &[9; SIZE]));
     let sums = summer.page(0, &sums);
     for (path, content) in [

@@ -411,7 +411,10 @@ async fn carry_out<S: Storage>(
             Some(TaskDone::Failed(Refusal::new(RefusalKind::Busy, "another server has taken over")))
         }
         Task::Fence { runs, fate: Fate::Lost, .. } => {
-            tracing::warn!(processes = runs.len(), "fencing the processes of a lost node");
+            tracing::warn!(
+                processes = runs.len(),
+                "fencing the processes of a lost node, or earlier servers"
+            );
             None
         }
         _ => None,

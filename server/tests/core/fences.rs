@@ -127,6 +127,28 @@ fn a_fenced_node_gives_up_what_its_older_servers_held() {
     desk.check();
 }
 
+#[test]
+fn the_storage_refuses_an_earlier_server_unasked_and_no_client_with_it() {
+    let mut state = Desk::with_writer().core.state().clone();
+    state.apply(&Record::TermBegin { term: Term(2), node: name("n2") }).expect("a later term");
+    let (mut desk, mut capabilities) = (Desk::over(Term(3), state), csnap_storage::Capabilities::ALL);
+    capabilities.fence = true;
+    desk.core.set_capabilities(capabilities);
+    desk.held.tasks = true;
+    let mut fences = Vec::new();
+    for second in 1..=30 {
+        desk.pass(Duration::from_secs(1));
+        for output in std::mem::take(&mut desk.waiting) {
+            if let Output::Start { task, what: Task::Fence { runs, .. } } = output {
+                fences.push((second >= 15, runs));
+                desk.give(Input::TaskEnded { task, done: csnap_server::core::TaskDone::Done });
+            }
+        }
+    }
+    assert_eq!(fences, [(true, Vec::from([Term(1), Term(2)].map(csnap_server::core::run_of)))]);
+    assert_eq!(desk.core.state().older_terms().count(), 0);
+}
+
 /// The seconds from the end of a stall of a minute, in which the writer on n2 left, until its node is powered off.
 fn seconds_until_fenced(mut desk: Desk, is_frozen: bool) -> Option<u64> {
     desk.core.set_fence_agents([name("n2")].into());

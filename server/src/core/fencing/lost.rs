@@ -17,6 +17,9 @@ pub(in crate::core) struct LostNodes {
     failed: BTreeMap<Name, (String, Time)>,
     /// When each node first asked for a volume of a lost process of its own.
     back: BTreeMap<Name, BTreeMap<InstanceId, Time>>,
+    is_fencing_servers: bool,
+    /// When earlier servers may next be fenced.
+    servers_retry_at: Time,
 }
 
 impl LostNodes {
@@ -46,6 +49,15 @@ impl LostNodes {
 
     pub(super) fn may_begin(&self, node: &Name, now: Time) -> bool {
         !self.is_under_way(node) && self.failed.get(node).is_none_or(|(_, retry_at)| *retry_at <= now)
+    }
+
+    /// If so, the attempt counts as begun.
+    pub(super) fn may_fence_servers(&mut self, now: Time) -> bool {
+        self.servers_retry_at <= now && !std::mem::replace(&mut self.is_fencing_servers, true)
+    }
+
+    pub(super) fn on_servers_tried(&mut self, now: Time) {
+        (self.is_fencing_servers, self.servers_retry_at) = (false, now.after(RETRY_AFTER));
     }
 
     pub(super) fn begin(&mut self, node: Name) {

@@ -355,8 +355,11 @@ impl World {
         self.desk.held.tasks = false;
         let input = match output {
             Output::Start { task, what: Task::Fence { runs, fate, .. } } => {
+                let servers =
+                    Vec::from_iter(self.desk.core.state().older_terms().map(csnap_server::core::run_of));
                 is_lost = fate == Fate::Lost;
-                self.fenced.extend(runs.into_iter().filter(|_| is_lost).map(InstanceId));
+                self.fenced
+                    .extend(runs.into_iter().filter(|run| is_lost && !servers.contains(run)).map(InstanceId));
                 Some(Input::TaskEnded { task, done: TaskDone::Done })
             }
             output => self.desk.carry_out(output),
