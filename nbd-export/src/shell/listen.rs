@@ -68,7 +68,11 @@ impl Listener {
                 let address = listener.local_addr()?;
                 let path = address.as_pathname().ok_or_else(|| unfit("a unix socket without a path"))?;
                 if std::fs::metadata(path)?.permissions().mode() & 0o002 != 0 {
-                    std::fs::set_permissions(path, std::fs::Permissions::from_mode(unix::MODE))?;
+                    std::fs::set_permissions(path, std::fs::Permissions::from_mode(unix::MODE)).map_err(
+                        |_| {
+                            unfit("a socket that every user can open; set SocketMode=0660 in the socket unit")
+                        },
+                    )?;
                 }
                 check_listens(&listener)?;
                 listener.set_nonblocking(true)?;

@@ -102,6 +102,17 @@ pub(crate) async fn unmount(device: Option<&Path>, point: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Ends the copies of a former mount in other mount namespaces, such as that of a pod with a host path of `/`. They keep the device busy,
+/// and Linux drops them only when the mount point is removed. The empty directory is then made again, because the kubelet owns it.
+pub(crate) fn drop_copies(point: &Path) -> Result<()> {
+    let Ok(old) = point.metadata() else { return Ok(()) };
+    if std::fs::remove_dir(point).is_err() {
+        return Ok(());
+    }
+    let made = std::fs::create_dir(point).and_then(|()| std::fs::set_permissions(point, old.permissions()));
+    made.map_err(io("create", point))
+}
+
 /// Returns the program's output if it exits with one of the `accepted` statuses.
 pub(crate) async fn run(command: &mut Command, accepted: &[i32]) -> Result<String> {
     let program = command.as_std().get_program().to_owned();

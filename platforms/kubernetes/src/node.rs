@@ -100,6 +100,7 @@ impl Driver {
 
     pub(crate) async fn unstage(&self, device: &Device, staging: &Path) -> Result<()> {
         mounts::unmount(Some(&device.path), staging).await?;
+        mounts::drop_copies(staging)?;
         self.detach(device).await
     }
 

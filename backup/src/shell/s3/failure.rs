@@ -7,6 +7,9 @@ use object_store::RetryError;
 use super::answers::BadAnswer;
 use crate::ErrorKind;
 
+/// MinIO reports a disk that fills up during a request as an internal error. Backblaze B2 reports its storage cap as denied access.
+const FULL_MESSAGES: [&str; 2] = ["no space left on device", "storage cap exceeded"];
+
 /// Why one request failed. The server's own text is left out, because it may repeat a key.
 pub(super) enum Failure {
     Answer { status: u16, code: String },
@@ -18,8 +21,7 @@ impl From<object_store::Error> for Failure {
     fn from(error: object_store::Error) -> Self {
         let answer = causes(&error).find_map(|cause| cause.downcast_ref::<RetryError>());
         if let Some((answer, status)) = answer.and_then(|answer| Some((answer, answer.status()?))) {
-            // MinIO reports a disk that fills up during a request as an internal error.
-            if answer.body().is_some_and(|body| body.contains("no space left on device")) {
+            if answer.body().is_some_and(|body| FULL_MESSAGES.iter().any(|message| body.contains(message))) {
                 return Self::Answer { status: status.as_u16(), code: "StorageFull".to_owned() };
             }
             let code = answer.body().and_then(|body| body.split_once("<Code>")).unwrap_or_default().1;
