@@ -4,6 +4,7 @@ mod exporters;
 mod limits;
 mod merging;
 mod pools;
+mod space;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,11 +14,11 @@ use std::time::Duration;
 
 use csnap_proto::Name;
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
-use csnap_store::message::{MemberView, Replica, Role};
+use csnap_store::message::{Replica, Role};
 
 use self::exporters::{exporter, guests};
 use crate::cluster::Cluster;
-use crate::error::one_line;
+use crate::error::{Code, code_of, one_line};
 use crate::internal::exporters::{FAILURE_SECONDS, is_fenced};
 use crate::internal::{stores, text};
 use crate::observation::{Observation, Site};
@@ -30,12 +31,8 @@ use crate::volume::Volume;
 const FAILOVER_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
-/// A pool is nearly full with less than this share of its space, or fewer than this many bytes, free.
-const FREE_PERCENT_MIN: u64 = 10;
+/// A pool or a replica's disk is nearly full with fewer than this many bytes free.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-
-/// With less than this free, Ceph and the stores refuse rewrites too.
-const FULL_BELOW_BYTES: u64 = 1 << 20;
 
 /// Clocks may differ by this much. They date snapshots and certificates.
 const CLOCK_SECONDS_MAX: i64 = 5;
@@ -43,6 +40,7 @@ const CLOCK_SECONDS_MAX: i64 = 5;
 const DAY_SECONDS: i64 = 86_400;
 const CERTIFICATE_DAYS_MIN: i64 = 30;
 
+const UNKNOWN_CURE: &str = "run sudo csnap health";
 const FENCED_CURE: &str = "stop that node's guests, and send its exporter SIGTERM";
 
 /// How bad a problem is. The number is the exit status of `csnap health`.
@@ -55,16 +53,19 @@ pub enum Severity {
     Warning = 1,
     /// Guests are not served.
     Down = 2,
+    /// This user may not ask the daemons, so nothing was checked.
+    Unknown = 3,
 }
 
 impl Severity {
-    /// `ok`, `warning` or `down`.
+    /// `ok`, `warning`, `down` or `unknown`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::Warning => "warning",
             Self::Down => "down",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -108,6 +109,12 @@ pub struct Health {
 }
 
 impl Health {
+    /// For a cluster of which no daemon could be asked.
+    fn unreached(severity: Severity, message: String, cure: &str) -> Self {
+        let problem = Problem { check: "server", severity, message, cure: cure.to_owned(), pool: None };
+        Self { problems: vec![problem], survivable_losses: 0, backups: Vec::new(), verifications: Vec::new() }
+    }
+
     /// The severity of the worst problem.
     #[must_use]
     pub fn severity(&self) -> Severity {
@@ -136,7 +143,7 @@ const CHECKS: [(&str, Check); 21] = [
     ("nodes", nodes),
     ("exporter", exporter),
     ("writers", writers),
-    ("space", space),
+    ("space", space::space),
     ("damage", damage),
     ("schedules", schedules),
     ("versions", versions),
@@ -166,21 +173,10 @@ impl Cluster {
     pub async fn health(&self) -> Health {
         let site = match Site::under(self.dir()) {
             Ok(site) => site,
-            Err(error) => {
-                let (message, cure) = (one_line(&error), "start the agent".to_owned());
-                return Health {
-                    problems: vec![Problem {
-                        check: "server",
-                        severity: Severity::Down,
-                        message,
-                        cure,
-                        pool: None,
-                    }],
-                    survivable_losses: 0,
-                    backups: Vec::new(),
-                    verifications: Vec::new(),
-                };
+            Err(error) if code_of(&error) == Code::Denied => {
+                return Health::unreached(Severity::Unknown, one_line(&error), UNKNOWN_CURE);
             }
+            Err(error) => return Health::unreached(Severity::Down, one_line(&error), "start the agent"),
         };
         let until = tokio::time::Instant::now() + FAILOVER_WITHIN;
         loop {
@@ -203,6 +199,9 @@ impl Cluster {
 #[doc(hidden)]
 impl Observation {
     pub fn health(&self) -> Health {
+        if let Some(denial) = &self.status.daemons.denial {
+            return Health::unreached(Severity::Unknown, denial.clone(), UNKNOWN_CURE);
+        }
         let found = CHECKS.into_iter().flat_map(|(check, find)| {
             find(self).into_iter().map(move |(severity, message, cure)| Problem {
                 check,
@@ -451,37 +450,6 @@ fn writers(seen: &Observation) -> Vec<Finding> {
         Some(warning(format!("the writer of {} on node {} is lost", volume.name, lost.node), cure))
     };
     seen.status.volumes.iter().flatten().filter_map(finding).collect()
-}
-
-fn space(seen: &Observation) -> Vec<Finding> {
-    let Some(pool) = &seen.status.pool else { return Vec::new() };
-    let Some(free) = pool.free_bytes else {
-        let message = "Ceph's monitors or its manager do not answer, or the Ceph pool was renamed, so free space is unknown, and attaching and failover may wait";
-        return Vec::from_iter(seen.is_on_ceph.then(|| warning(message, "run ceph status")));
-    };
-    if free < FULL_BELOW_BYTES && (seen.is_on_ceph || seen.status.daemons.stores.is_some()) {
-        let cure = cure_of_absent_small_disk(seen)
-            .unwrap_or_else(|| "add space, or delete volumes or snapshots; see csnap du --why".to_owned());
-        return vec![(Severity::Down, "the pool is full, and all writes fail".to_owned(), cure)];
-    }
-    let is_low = free < FREE_BYTES_MIN.max(free.saturating_add(pool.used_bytes) / 100 * FREE_PERCENT_MIN);
-    let message =
-        format!("the pool is nearly full: {} free, {} used", text::size(free), text::size(pool.used_bytes));
-    Vec::from_iter(is_low.then(|| warning(message, "add space, or delete snapshots; see csnap du --why")))
-}
-
-/// A pool that is full while every running replica has room is held to what an absent one can take.
-fn cure_of_absent_small_disk(seen: &Observation) -> Option<String> {
-    let members = seen.status.daemons.stores.as_ref()?.members();
-    let (away, running): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.role == Role::Away);
-    let has_room =
-        running.iter().filter_map(|it| it.replica.as_ref()).all(|it| it.free_bytes >= FREE_BYTES_MIN);
-    let last_free =
-        |member: &MemberView| Some(member.replica.as_ref().filter(|it| it.failure.is_none())?.free_bytes);
-    let (_, node) = away.into_iter().filter_map(|member| Some((last_free(member)?, &member.node))).min()?;
-    has_room.then(|| {
-        format!("only the replica of {node}, which is away, would have no room; remove or replace it, or delete volumes or snapshots")
-    })
 }
 
 fn damage(seen: &Observation) -> Vec<Finding> {

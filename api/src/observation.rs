@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use crate::error::unless_missing;
 use crate::internal::agents::{self, AgentSocket};
+use crate::internal::file_system::FileSystem;
 use crate::internal::hosts::Hosts;
 use crate::internal::installed::Installed;
 use crate::internal::stores::Stores;
@@ -39,7 +40,7 @@ pub struct Site {
     lockds: Option<Lockds>,
     stores: Option<Stores>,
     certificates: BTreeSet<PathBuf>,
-    is_on_ceph: bool,
+    pool: Option<PathBuf>,
 }
 
 /// Whoever did not answer is left out.
@@ -55,6 +56,7 @@ pub struct Observation {
     pub certificates: BTreeMap<PathBuf, Result<i64, String>>,
     pub(crate) now: i64,
     pub(crate) is_on_ceph: bool,
+    pub(crate) file_system: Option<FileSystem>,
 }
 
 pub struct LocalNode {
@@ -96,7 +98,7 @@ impl Site {
             lockds,
             stores: Stores::under(dir),
             certificates: certificates_in(&dirs),
-            is_on_ceph: dirs.iter().filter_map(pool_in).any(|key| rados::Address::of(&key.pool).is_some()),
+            pool: dirs.iter().find_map(pool_in).map(|key| key.pool),
         })
     }
 
@@ -110,7 +112,7 @@ impl Site {
             lockds: (!config.lockd.is_empty()).then(|| Lockds::new(config.lockd.clone(), tls)),
             stores: Stores::of_pool(&config.pool),
             certificates,
-            is_on_ceph: rados::Address::of(&config.pool).is_some(),
+            pool: Some(config.pool.clone()),
         })
     }
 
@@ -128,7 +130,9 @@ impl Site {
     pub async fn observe(&self) -> Observation {
         let lockds = async { group::gather_any(self.lockds.as_ref()?).await };
         let stores = async { Some(self.stores.as_ref()?.survey().await) };
-        let (mut status, lockds, stores) = tokio::join!(Status::of_agents(&self.agents), lockds, stores);
+        let file_system = async { FileSystem::of(self.pool.as_ref()?).await };
+        let (mut status, lockds, stores, file_system) =
+            tokio::join!(Status::of_agents(&self.agents), lockds, stores, file_system);
         (status.daemons.lockds, status.daemons.stores) = (lockds, stores);
         let asked: Vec<_> =
             status.daemons.agents.iter().map(|(name, socket)| ask_node(name, socket)).collect();
@@ -154,7 +158,8 @@ impl Site {
             merge_backlog: BTreeMap::new(),
             certificates,
             now,
-            is_on_ceph: self.is_on_ceph,
+            is_on_ceph: self.pool.as_ref().is_some_and(|pool| rados::Address::of(pool).is_some()),
+            file_system,
         };
         // A server that does not answer leaves `pool` empty, which the views report.
         let _ = timeout(SERVER_WITHIN, seen.ask_server()).await;

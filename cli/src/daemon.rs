@@ -265,7 +265,7 @@ fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
     });
     let file = daemon.config.clone();
     csnap_storage::replicated::use_locator(move || {
-        let keys: toml::Table = std::fs::read_to_string(&file).ok()?.parse().ok()?;
+        let keys: toml::Table = csnap_host::machine::config::read(&file).ok()?.parse().ok()?;
         csnap_storage::replicated::Address::of(keys.get("pool")?.as_str()?.as_ref())?.ok()
     });
     Ok((config, hosts))
@@ -274,8 +274,7 @@ fn begin(daemon: &Daemon) -> anyhow::Result<(NodeConfig, Hosts)> {
 /// The configuration with numeric addresses, and the host names that were in it.
 fn read(daemon: &Daemon) -> anyhow::Result<(String, Hosts)> {
     start(daemon)?;
-    let text =
-        std::fs::read_to_string(&daemon.config).with_context(|| daemon.config.display().to_string())?;
+    let text = csnap_host::machine::config::read(&daemon.config)?;
     let mut hosts = daemon.resolved.clone().unwrap_or_default();
     Ok((hosts.resolve_in(&text, &daemon.config)?, hosts))
 }

@@ -19,6 +19,9 @@ use std::process::ExitCode;
 
 use args::{AttachUse, Cli, Cluster, Command, LockdUse, ServerUse};
 
+/// The status that a shell reports for a program that SIGPIPE has ended.
+const KILLED_BY_SIGPIPE: u8 = 141;
+
 fn main() -> ExitCode {
     // The test build unwinds, and would go on without a task that panicked. It must end as the release build does.
     if cfg!(panic = "unwind") {
@@ -37,6 +40,9 @@ fn main() -> ExitCode {
     let json = cli.json;
     run(cli).or_else(|error| output::dry_run(json, error).map(|()| ExitCode::SUCCESS)).unwrap_or_else(
         |error| {
+            if error.is::<output::Closed>() {
+                return ExitCode::from(KILLED_BY_SIGPIPE);
+            }
             output::error(json, &error);
             ExitCode::from(1)
         },

@@ -120,21 +120,33 @@ pub(crate) fn json(value: &serde_json::Value) -> anyhow::Result<()> {
     print(&format!("{value}\n"))
 }
 
-/// Text as it is. A reader that went away (a closed pipe) is an error, told on stderr, not a panic.
+/// The reader of standard output has exited, as `head` does when it has read enough.
+#[derive(Debug)]
+pub(crate) struct Closed;
+
+impl std::fmt::Display for Closed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("standard output was closed")
+    }
+}
+
+/// Text as it is.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
+    write(text.as_bytes())
+}
+
+fn write(bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes())?;
-    Ok(out.flush()?)
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(anyhow::Error::msg(Closed)),
+        written => Ok(written?),
+    }
 }
 
 /// Bytes as they are; on a terminal, on a line of their own.
 pub(crate) fn bytes(bytes: &[u8]) -> anyhow::Result<()> {
-    let mut out = std::io::stdout().lock();
-    out.write_all(bytes)?;
-    if out.is_terminal() && !bytes.ends_with(b"\n") {
-        out.write_all(b"\n")?;
-    }
-    Ok(out.flush()?)
+    write(bytes)?;
+    if std::io::stdout().is_terminal() && !bytes.ends_with(b"\n") { write(b"\n") } else { Ok(()) }
 }
 
 /// Rows under their headings, in columns as wide as they need.

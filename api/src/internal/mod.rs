@@ -7,6 +7,7 @@ pub mod binary;
 pub mod devices;
 mod diagnosis;
 pub mod exporters;
+pub(crate) mod file_system;
 pub mod group;
 pub mod hosts;
 pub mod installed;

@@ -30,7 +30,7 @@ pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
         )?;
     }
     // On standard error, because scripts compare the output with "ok".
-    if !json && std::io::stderr().is_terminal() && health.severity() != Severity::Down {
+    if !json && std::io::stderr().is_terminal() && health.severity() < Severity::Down {
         output::note(format_args!("the cluster {}", losses(health.survivable_losses)));
     }
     if let Some(LastBackup { volume, repository, taken, .. }) =

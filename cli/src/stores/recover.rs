@@ -73,8 +73,7 @@ async fn expect_no_leader(stores: &Stores) -> anyhow::Result<Survey> {
 fn find_config(dir: &Path, node: &Name, file: Option<PathBuf>) -> anyhow::Result<StoreConfig> {
     let parse = |file: &Path, text: &str| StoreConfig::parse(&Hosts::default().resolve_in(text, file)?, file);
     if let Some(file) = file {
-        let config =
-            parse(&file, &std::fs::read_to_string(&file).with_context(|| file.display().to_string())?)?;
+        let config = parse(&file, &csnap_host::machine::config::read(&file)?)?;
         if config.node != *node {
             fail!(Invalid, "{} is the configuration of {}, not of {node}", file.display(), config.node);
         }

@@ -139,7 +139,11 @@ fn row(name: PoolName, status: Option<&Status>) -> Row {
     let stores = status.and_then(|status| status.daemons.stores.as_ref());
     Row {
         name,
-        state: if space.is_some() { "serving" } else { "down" },
+        state: match status {
+            _ if space.is_some() => "serving",
+            Some(status) if status.daemons.denial.is_some() => "unknown",
+            _ => "down",
+        },
         location: None,
         replicas: stores
             .iter()
