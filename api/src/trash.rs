@@ -71,7 +71,7 @@ impl Cluster {
     pub async fn undelete_with(&self, entry: &TrashEntry, name: &Name, consent: Consent) -> Result<Volume> {
         let mut session = self.session().await?;
         let reply = async {
-            consent.check(self.losses_of_undelete(&mut session, &entry.name, name).await?)?;
+            consent.check(self.losses_of_undelete(&mut session, (&entry.name, entry.volume), name).await?)?;
             session.policy(PolicyRequest::Undelete { volume: entry.volume, name: name.clone() }).await
         };
         let reply = Box::pin(reply).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use csnap::internal::stores::{Stores, use_certificate_under};
 use csnap::observation::Site;
-use csnap::{BackupOptions, Cluster, ReceiveOptions, SendOptions};
+use csnap::{BackupOptions, Cluster, Reason, ReceiveOptions, SendOptions};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -45,9 +45,22 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<Ex
         | Command::Status { .. }
         | Command::Store(_)
         | Command::Repo(_) => block_on(dispatch(cluster, json, command))?,
-        _ => block_on(explained(dir, dispatch(cluster, json, command)))?,
+        _ => block_on(explained(dir, dispatch(cluster, json, command)))
+            .map_err(|error| name_other_pools(cluster, error))?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// A volume that this pool lacks may be in another.
+fn name_other_pools(cluster: &Cluster, error: anyhow::Error) -> anyhow::Error {
+    let is_absent =
+        error.downcast_ref::<csnap::Error>().is_some_and(|error| error.reason() == Some(Reason::Absent));
+    let own = cluster.pool_name();
+    let others = Vec::from_iter(cluster.pools().iter().map(Cluster::pool_name).filter(|name| *name != own));
+    if !is_absent || others.is_empty() {
+        return error;
+    }
+    error.context(format!("in the pool {own} (for another, add --pool-name {})", others.join(" or ")))
 }
 
 /// Until it is done, or Ctrl-C.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use csnap_backup::core::expiry::Rule;
 use csnap_backup::core::history::{Found, History};
 use csnap_backup::core::{RepositoryPolicy, Retention};
-use csnap_proto::Name;
+use csnap_proto::VolumeId;
 
 use super::handle::{Repository, target_of};
 use super::properties::local_ms;
@@ -17,10 +17,14 @@ impl Repository {
     /// The scheduled backups that a volume's second retention would delete, and that its first would keep.
     pub(crate) async fn lost_by_retention(
         &self,
-        changes: &BTreeMap<Name, [Retention; 2]>,
+        pool: &str,
+        changes: &BTreeMap<VolumeId, [Retention; 2]>,
     ) -> anyhow::Result<Vec<Loss>> {
-        let before = |it: &Found<'_>| changes.get(it.name).map(|[old, _]| Rule::Keep(*old));
-        let after = |it: &Found<'_>| changes.get(it.name).map(|[_, new]| Rule::Keep(*new));
+        // A backup may know its volume by an earlier name, or by one that another volume has now.
+        let change_of =
+            |it: &Found<'_>| changes.get(&VolumeId(it.volume.id)).filter(|_| it.volume.cluster == pool);
+        let before = |it: &Found<'_>| change_of(it).map(|[old, _]| Rule::Keep(*old));
+        let after = |it: &Found<'_>| change_of(it).map(|[_, new]| Rule::Keep(*new));
         self.lost_between(&self.history().await?, &before, &after).await
     }
 

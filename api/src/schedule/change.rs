@@ -234,7 +234,7 @@ mod tests {
     fn volumes_join_only_if_the_change_settles_their_differences() {
         let other = (Rule { keep_daily: 1, ..elaborate().0 }, elaborate().1);
         let volumes = [(name("a"), (elaborate(), None)), (name("b"), (other, None))].into();
-        let before = Before { volumes, patterns: [].into(), groups: Vec::new() };
+        let before = Before { volumes, patterns: [].into(), groups: Vec::new(), ids: [].into() };
         let (scope, mut change) =
             (Scope::Volumes(["a", "b", "c"].map(name).into()), ScheduleChange::default());
         assert!(change.applied_to_all(&scope, &before).is_err());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use csnap_backup::core::Retention;
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
-use csnap_proto::{Name, Target};
+use csnap_proto::{Name, Target, VolumeId};
 use wildmatch::WildMatch;
 
 use super::{BackupPlan, Rule, Schedule, ScheduleOptions, Scope, list, patterns, pruned_by};
@@ -23,6 +23,7 @@ pub(super) struct Before {
     pub(super) patterns: BTreeMap<String, Settings>,
     /// The volumes of each schedule that names its volumes.
     pub(super) groups: Vec<Vec<Name>>,
+    pub(super) ids: BTreeMap<Name, VolumeId>,
 }
 
 impl Before {
@@ -36,6 +37,7 @@ impl Before {
         Ok(Self {
             volumes,
             groups,
+            ids: session.volumes().await?.into_iter().map(|volume| (volume.name, volume.id)).collect(),
             patterns: patterns.map(|(text, rule, options)| (text, (rule, options))).collect(),
         })
     }
@@ -48,16 +50,16 @@ impl Before {
     }
 
     /// The volumes whose schedule a change in this scope sets.
-    async fn affected(&self, session: &mut Session, scope: &Scope) -> anyhow::Result<BTreeSet<Name>> {
+    fn affected(&self, scope: &Scope) -> BTreeSet<Name> {
         let pattern = match scope {
-            Scope::Volumes(volumes) => return Ok(volumes.iter().cloned().collect()),
+            Scope::Volumes(volumes) => return volumes.iter().cloned().collect(),
             Scope::Pattern(pattern) => pattern,
         };
-        let follows = |name: &Name| {
-            !matches!(self.volumes.get(name), Some((_, None)))
+        let follows = |name: &&Name| {
+            !matches!(self.volumes.get(*name), Some((_, None)))
                 && self.pattern_for(name, Some(pattern)) == Some(pattern)
         };
-        Ok(session.volumes().await?.into_iter().map(|volume| volume.name).filter(follows).collect())
+        self.ids.keys().filter(follows).cloned().collect()
     }
 
     fn plan_of(&self, volume: &Name) -> Option<&BackupPlan> {
@@ -129,7 +131,7 @@ impl Cluster {
         rule: Rule,
         options: &ScheduleOptions,
     ) -> anyhow::Result<Vec<Loss>> {
-        let (volumes, new) = (before.affected(session, scope).await?, options.backup.as_ref());
+        let (volumes, new) = (before.affected(scope), options.backup.as_ref());
         let mut old_rules: Vec<(Rule, Vec<Name>)> = Vec::new();
         for (volume, ((old, _), _)) in before.volumes.iter().filter(|(volume, _)| volumes.contains(volume)) {
             match old_rules.iter_mut().find(|(rule, _)| rule == old) {
@@ -177,12 +179,13 @@ impl Cluster {
     pub(crate) async fn losses_of_undelete(
         &self,
         session: &mut Session,
-        from: &Name,
+        (from, id): (&Name, VolumeId),
         to: &Name,
     ) -> anyhow::Result<Vec<Loss>> {
         let mut before = Before::read(session).await?;
         // No count has applied in the trash, whatever schedule a namesake has.
         before.volumes.remove(from);
+        before.ids.insert(from.clone(), id);
         let Some(pattern) = before.pattern_for(to, None) else { return Ok(Vec::new()) };
         self.lost_backups(session, &before, [from.clone()].into(), &before.patterns[pattern]).await
     }
@@ -194,7 +197,7 @@ impl Cluster {
         scope: &Scope,
     ) -> anyhow::Result<Vec<Loss>> {
         let mut before = Before::read(session).await?;
-        let mut volumes = before.affected(session, scope).await?;
+        let mut volumes = before.affected(scope);
         volumes.retain(|volume| before.volumes.contains_key(volume));
         if let Scope::Pattern(pattern) = scope {
             before.patterns.remove(pattern);
@@ -238,7 +241,8 @@ impl Cluster {
         let pool = session.pool_toml().await?.id.to_string();
         let listed = async {
             let repository = self.repository(&plan.repository).await?.of_cluster(&pool);
-            repository.lost_by_retention(&changes).await
+            let by_id = changes.iter().filter_map(|(name, change)| Some((*before.ids.get(name)?, *change)));
+            repository.lost_by_retention(&pool, &by_id.collect()).await
         };
         Ok(session.during(Box::pin(listed)).await.unwrap_or_else(|error| {
             self.events.notice(&format!(

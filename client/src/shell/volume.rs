@@ -293,10 +293,10 @@ impl Volume {
         }
         let (mut at, end, chunk_bytes) = (offset, offset + len, self.geometry.chunk.bytes());
         while at < end {
-            let (from, mut ranges) = (at, Vec::<Range<u64>>::new());
+            let mut ranges = Vec::<Range<u64>>::new();
             for run in self.block_status(at, end - at, DISCARD_RUNS_MAX).await? {
-                let chunks =
-                    (at - at % chunk_bytes).max(from)..(at + run.len).next_multiple_of(chunk_bytes).min(end);
+                let chunks = (at - at % chunk_bytes).max(offset)
+                    ..(at + run.len).next_multiple_of(chunk_bytes).min(end);
                 match ranges.last_mut().filter(|last| last.end >= chunks.start) {
                     _ if run.zero => {}
                     Some(last) => last.end = chunks.end,

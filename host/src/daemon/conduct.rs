@@ -47,8 +47,13 @@ async fn advance(host: &Daemon) -> anyhow::Result<Vec<String>> {
         Ok(())
     })?;
     let record = host.own_record()?;
+    let cure = match record.recovery_in_progress() {
+        Some(_) => "",
+        None => " (if their majority is lost for good, run csnap cluster recover)",
+    };
     let leaderless = record.services().into_iter().filter(|service| !groups.contains_key(service));
-    let mut waits: Vec<_> = leaderless.map(|service| format!("the {service}s have no leader (if their majority is lost for good, run csnap cluster recover)")).collect();
+    let mut waits: Vec<_> =
+        leaderless.map(|service| format!("the {service}s have no leader{cure}")).collect();
     if groups.contains_key(&Service::Lockd) {
         waits.extend(groups::create_lockspaces(&host.tls, &record).await.err().as_ref().map(one_line));
     }

@@ -13,7 +13,7 @@ impl Record {
         let Self { binding, target, .. } = self;
         let Standing::Void(why) = binding.standing() else { return None };
         let why = if self.is_tool() {
-            "was changed after this node was fenced".to_owned()
+            "was replaced, or changed after this node was fenced".to_owned()
         } else if self.mode == Mode::Scratch {
             "has lost its writable view while its guest was away".to_owned()
         } else if self.mode == Mode::InTurn && *why == Void::Changed {

@@ -34,7 +34,7 @@ impl GuestTable {
     /// # Errors
     /// The tool was barred earlier, or returns to another volume.
     pub fn check_tool(
-        &self,
+        &mut self,
         peer: &Peer,
         name: &str,
         gets: VolumeId,
@@ -46,15 +46,13 @@ impl GuestTable {
         // Only a local process is known to be the tool whose connection has broken.
         let had_other = |(exporter, had): &(_, _)| *exporter != self.exporter && *had != gets;
         if peer.consumer.is_some() && record.tool_of.iter().any(had_other) {
-            return Err(OpenError::Refused(format!(
-                "{name} is another volume since this tool lost its connection; stop the tool"
-            )));
+            return Err(self.bar_tool(peer, name));
         }
         let earlier = record.tool_of.iter().filter(|_| self.features.has(Feature::Owners));
         Ok(earlier.map(|&(exporter, had)| OwnerRequest::ToolReturns { had, gets, exporter }).collect())
     }
 
-    /// The tool's volume has changed since its exporter was fenced. Returns the refusal.
+    /// The tool's volume was replaced, or has changed since its exporter was fenced. Returns the refusal.
     pub fn bar_tool(&mut self, peer: &Peer, name: &str) -> OpenError {
         self.void(&key_for(peer, name), Void::Changed)
     }

@@ -15,10 +15,7 @@ fn trims_and_zeroes_change_only_the_chunks_that_have_data() {
         ("c", "in-place", TRIM),
         ("d", "in-place", WRITE_ZEROES),
     ] {
-        ask(
-            &cluster,
-            &format!("volume create {name} --size 2G --layout {layout} --chunk {CHUNK_BYTES}"),
-        );
+        ask(&cluster, &format!("volume create {name} --size 2G --layout {layout} --chunk {CHUNK_BYTES}"));
         let mut disk = Nbd::must_open(&cluster.socket(1), name);
         // More runs than one step takes, and one in the chunk at each end of the range.
         let offsets = Vec::from_iter((0..600).map(|nth| nth * 2 * CHUNK_BYTES + 4096).chain([1 << 30]));
