@@ -62,7 +62,7 @@ impl Cluster {
 
     /// Brings a volume back under this name, with its snapshots, its limits and its schedule.
     ///
-    /// Refused if a pattern that the name matches would delete backups of the volume.
+    /// Refused if a pattern that a new name matches would delete backups of the volume.
     pub async fn undelete(&self, entry: &TrashEntry, name: &Name) -> Result<Volume> {
         self.undelete_with(entry, name, Consent::Withheld).await
     }

@@ -317,7 +317,8 @@ pub(crate) enum Command {
     },
     /// Report each problem of the cluster on one line, with its cure.
     ///
-    /// Covers all pools. Exits with status 0 when all is well, 1 on a warning, and 2 when service is down.
+    /// Covers all pools. Exits with status 0 when all is well, 1 on a warning, 2 when service is down, and 3 when
+    /// this user may not ask the daemons.
     Health,
     /// Print the metrics of the cluster and of this host, in Prometheus's text format.
     Metrics,

@@ -248,16 +248,11 @@ impl Job<'_> {
             (self.id.clone(), self.snapshot.target().to_string(), self.snapshot.size_bytes());
         let source = Some(self.source.clone());
         let finish = move |file: &File, path: &Path| {
+            redo::check_fits(file, log.file())
+                .with_context(|| format!("the image keeps its backup of {}", record.snapshot))?;
             let log_bytes = publish(log, &redo::path(path))?.metadata()?.len();
             let redo = Redo { snapshot, size_bytes, source, log_bytes };
-            let earlier = (record.snapshot.clone(), record.id.clone(), record.source.clone());
             Record { unfinished: Some(id.clone()), redo: Some(redo.clone()), ..record }.save(file, path)?;
-            if let Err(error) = redo::reserve(file, path, &redo) {
-                // Only the image's times have changed. The log goes first, because the record needs space.
-                redo::remove(path)?;
-                Record::of(file, earlier.0.clone(), earlier.1, earlier.2)?.save(file, path)?;
-                return Err(error).context(format!("the image keeps its backup of {}", earlier.0));
-            }
             let done = redo::apply(file, path, &redo, id)?;
             ensure!(is_at(file, path) && done.size_bytes == size_bytes, TAKEN_AWAY);
             done.save(file, path)?;

@@ -25,7 +25,7 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context;
 use csnap_proto::blob::is_zero;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -64,15 +64,16 @@ pub(super) fn append(log: &Mutex<File>, image: &File, offset: u64, content: &[u8
     log.lock().unwrap_or_else(PoisonError::into_inner).write_all(&entry)
 }
 
-/// Allocates the space that the log needs in the image, where the file system can. The image's content stays as it is.
-pub(super) fn reserve(image: &File, image_path: &Path, redo: &Redo) -> io::Result<()> {
-    for_each_entry(image_path, redo, |Entry { offset, content, .. }| {
-        let reserved = || fallocate(image, FallocateFlags::KEEP_SIZE, offset, content.len() as u64);
-        match (!is_zero(&content)).then(reserved) {
-            Some(Err(error @ (Errno::NOSPC | Errno::DQUOT))) => Err(error.into()),
-            _ => Ok(()),
-        }
-    })
+/// Refuses a log that the file system may have no room to apply. On copy-on-write file systems, an overwrite takes new space too.
+pub(super) fn check_fits(image: &File, log: &File) -> io::Result<()> {
+    log.sync_all()?;
+    let (space, needed) = (fstatvfs(image)?, log.metadata()?.len());
+    let is_reported = space.f_blocks > 0;
+    if is_reported && space.f_bavail.saturating_mul(space.f_frsize) < needed {
+        Err(Errno::NOSPC.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Applies the log to the image, and returns the record that the image then needs. The caller saves it, and then deletes the log.

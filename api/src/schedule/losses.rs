@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::consent::Loss;
 use crate::internal::text::{self, system_time};
 use crate::session::Session;
+use crate::trash;
 
 pub(super) type Settings = (Rule, ScheduleOptions);
 
@@ -39,6 +40,23 @@ impl Before {
             groups,
             ids: session.volumes().await?.into_iter().map(|volume| (volume.name, volume.id)).collect(),
             patterns: patterns.map(|(text, rule, options)| (text, (rule, options))).collect(),
+        })
+    }
+
+    /// The same for the volumes in the trash, as if each had returned under its name, and followed its pattern.
+    async fn of_trash(&self, session: &mut Session) -> anyhow::Result<Self> {
+        let ids = BTreeMap::from_iter(
+            trash::list(session).await?.into_iter().map(|entry| (entry.name, entry.volume)),
+        );
+        let followed = |name: &Name| {
+            let pattern = self.pattern_for(name, None)?;
+            Some((name.clone(), (self.patterns[pattern].clone(), Some(pattern.clone()))))
+        };
+        Ok(Self {
+            volumes: ids.keys().filter_map(followed).collect(),
+            patterns: self.patterns.clone(),
+            groups: Vec::new(),
+            ids,
         })
     }
 
@@ -151,7 +169,12 @@ impl Cluster {
         losses.extend(
             before.groups.iter().filter(is_split).map(|group| Loss::CommonInstant { volumes: group.clone() }),
         );
-        losses.extend(self.lost_backups(session, before, volumes, &(rule, options.clone())).await?);
+        let settings = (rule, options.clone());
+        losses.extend(self.lost_backups(session, before, volumes, &settings).await?);
+        if let Scope::Pattern(_) = scope {
+            let trash = before.of_trash(session).await?;
+            losses.extend(self.lost_backups(session, &trash, trash.affected(scope), &settings).await?);
+        }
         Ok(losses)
     }
 
@@ -175,13 +198,17 @@ impl Cluster {
         Ok(losses)
     }
 
-    /// A volume that returns from the trash follows the pattern that its name matches, whose counts then apply to its backups.
+    /// A volume that returns from the trash under a new name may follow another pattern, whose counts then apply to its backups. Under
+    /// its old name it loses nothing more, because a change of a pattern counts the volumes in the trash.
     pub(crate) async fn losses_of_undelete(
         &self,
         session: &mut Session,
         (from, id): (&Name, VolumeId),
         to: &Name,
     ) -> anyhow::Result<Vec<Loss>> {
+        if from == to {
+            return Ok(Vec::new());
+        }
         let mut before = Before::read(session).await?;
         // No count has applied in the trash, whatever schedule a namesake has.
         before.volumes.remove(from);

@@ -107,8 +107,8 @@ pub(crate) enum Snapshot {
     /// Restore a volume to the contents and size of a snapshot.
     ///
     /// No snapshot is deleted. The previous contents are kept in a new snapshot named before-rollback-TIME;
-    /// roll back to that snapshot to undo. A volume that a guest owns needs --force, and the guest must be
-    /// reset afterwards.
+    /// roll back to that snapshot to undo. A volume that a guest owns or a tool has open needs --force, and a guest
+    /// must be reset afterwards.
     Rollback {
         /// Snapshot to roll back to, as VOL@SNAP.
         #[arg(value_parser = value::snapshot)]

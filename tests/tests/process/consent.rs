@@ -120,6 +120,7 @@ fn a_stricter_retention_needs_consent_for_the_backups_that_it_deletes() {
     ask(&cluster, "volume rename w x");
     ask(&cluster, "volume delete x -r");
     assert!(lost("volume undelete x --as v"));
+    assert!(lost("schedule set x* --every 1y --keep 1 --backup-to nas --backup-keep 1"));
     ask(&cluster, "volume undelete x");
     assert!(lost("volume rename x v"));
 
