@@ -25,7 +25,7 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context;
 use csnap_proto::blob::is_zero;
-use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs, syncfs};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +66,8 @@ pub(super) fn append(log: &Mutex<File>, image: &File, offset: u64, content: &[u8
 
 /// Refuses a log that the file system may have no room to apply. On copy-on-write file systems, an overwrite takes new space too.
 pub(super) fn check_fits(image: &File, log: &File) -> io::Result<()> {
-    log.sync_all()?;
+    // btrfs counts the log as free space until the whole file system is synced.
+    syncfs(log)?;
     let (space, needed) = (fstatvfs(image)?, log.metadata()?.len());
     let is_reported = space.f_blocks > 0;
     if is_reported && space.f_bavail.saturating_mul(space.f_frsize) < needed {

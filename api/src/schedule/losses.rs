@@ -24,7 +24,8 @@ pub(super) struct Before {
     pub(super) patterns: BTreeMap<String, Settings>,
     /// The volumes of each schedule that names its volumes.
     pub(super) groups: Vec<Vec<Name>>,
-    pub(super) ids: BTreeMap<Name, VolumeId>,
+    /// In the trash, several volumes can have one name.
+    pub(super) ids: BTreeMap<Name, Vec<VolumeId>>,
 }
 
 impl Before {
@@ -38,16 +39,17 @@ impl Before {
         Ok(Self {
             volumes,
             groups,
-            ids: session.volumes().await?.into_iter().map(|volume| (volume.name, volume.id)).collect(),
+            ids: session.volumes().await?.into_iter().map(|volume| (volume.name, vec![volume.id])).collect(),
             patterns: patterns.map(|(text, rule, options)| (text, (rule, options))).collect(),
         })
     }
 
     /// The same for the volumes in the trash, as if each had returned under its name, and followed its pattern.
     async fn of_trash(&self, session: &mut Session) -> anyhow::Result<Self> {
-        let ids = BTreeMap::from_iter(
-            trash::list(session).await?.into_iter().map(|entry| (entry.name, entry.volume)),
-        );
+        let mut ids = BTreeMap::<Name, Vec<VolumeId>>::new();
+        for entry in trash::list(session).await? {
+            ids.entry(entry.name).or_default().push(entry.volume);
+        }
         let followed = |name: &Name| {
             let pattern = self.pattern_for(name, None)?;
             Some((name.clone(), (self.patterns[pattern].clone(), Some(pattern.clone()))))
@@ -212,7 +214,7 @@ impl Cluster {
         let mut before = Before::read(session).await?;
         // No count has applied in the trash, whatever schedule a namesake has.
         before.volumes.remove(from);
-        before.ids.insert(from.clone(), id);
+        before.ids.insert(from.clone(), vec![id]);
         let Some(pattern) = before.pattern_for(to, None) else { return Ok(Vec::new()) };
         self.lost_backups(session, &before, [from.clone()].into(), &before.patterns[pattern]).await
     }
@@ -223,7 +225,22 @@ impl Cluster {
         session: &mut Session,
         scope: &Scope,
     ) -> anyhow::Result<Vec<Loss>> {
-        let mut before = Before::read(session).await?;
+        let before = Before::read(session).await?;
+        let mut losses = Vec::new();
+        if let Scope::Pattern(_) = scope {
+            let trash = before.of_trash(session).await?;
+            losses = self.lost_to_next_patterns(session, trash, scope).await?;
+        }
+        losses.extend(self.lost_to_next_patterns(session, before, scope).await?);
+        Ok(losses)
+    }
+
+    async fn lost_to_next_patterns(
+        &self,
+        session: &mut Session,
+        mut before: Before,
+        scope: &Scope,
+    ) -> anyhow::Result<Vec<Loss>> {
         let mut volumes = before.affected(scope);
         volumes.retain(|volume| before.volumes.contains_key(volume));
         if let Scope::Pattern(pattern) = scope {
@@ -268,8 +285,10 @@ impl Cluster {
         let pool = session.pool_toml().await?.id.to_string();
         let listed = async {
             let repository = self.repository(&plan.repository).await?.of_cluster(&pool);
-            let by_id = changes.iter().filter_map(|(name, change)| Some((*before.ids.get(name)?, *change)));
-            repository.lost_by_retention(&pool, &by_id.collect()).await
+            let ids = before.ids.iter().filter_map(|(name, ids)| Some((ids, *changes.get(name)?)));
+            let by_id = ids.flat_map(|(ids, change)| ids.iter().map(move |id| (*id, change)));
+            let by_id = BTreeMap::from_iter(by_id);
+            repository.lost_by_retention(&pool, &by_id).await
         };
         Ok(session.during(Box::pin(listed)).await.unwrap_or_else(|error| {
             self.events.notice(&format!(

@@ -30,6 +30,7 @@ use csnap_proto::{Features, InstanceId, Name, Time};
 pub use self::owning::Chore;
 pub use self::peer::{FrontEnd, GuestSuffix, Peer, Role};
 pub use self::record::{Disk, Key, Mode, PoolIdentity, Record, is_durable};
+pub use self::tools::tool_key;
 pub use self::writing::Announcement;
 use crate::export::OpenError;
 

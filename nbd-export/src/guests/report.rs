@@ -22,6 +22,7 @@ impl Record {
             why.to_string()
         };
         let cure = match binding.owner.consumer {
+            Consumer::Process { .. } if self.is_tool() => "stop that tool".to_owned(),
             Consumer::Process { .. } => "power that guest off".to_owned(),
             Consumer::Device(_) => "unmount and detach it".to_owned(),
             Consumer::Named(_) => "stop that guest, and start it with a new id".to_owned(),

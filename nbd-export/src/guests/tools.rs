@@ -18,7 +18,8 @@ const RECONNECTING_PROGRAMS: [&str; 3] = ["qemu", "nbd-client", "nbdkit"];
 const EXPORTERS_MAX: usize = 16;
 
 /// `name` is the export's canonical name. No export name has a space, so no guest has this key.
-fn key_for(peer: &Peer, name: &str) -> Key {
+#[must_use]
+pub fn tool_key(peer: &Peer, name: &str) -> Key {
     (peer.consumer.clone().unwrap_or(Consumer::Anonymous), format!("tool {name}"))
 }
 
@@ -39,7 +40,7 @@ impl GuestTable {
         name: &str,
         gets: VolumeId,
     ) -> Result<Vec<OwnerRequest>, OpenError> {
-        let Some(record) = self.record(&key_for(peer, name)) else { return Ok(Vec::new()) };
+        let Some(record) = self.record(&tool_key(peer, name)) else { return Ok(Vec::new()) };
         if let Some(why) = record.refusal() {
             return Err(OpenError::Refused(why));
         }
@@ -54,20 +55,28 @@ impl GuestTable {
 
     /// The tool's volume was replaced, or has changed since its exporter was fenced. Returns the refusal.
     pub fn bar_tool(&mut self, peer: &Peer, name: &str) -> OpenError {
-        self.void(&key_for(peer, name), Void::Changed)
+        self.void(&tool_key(peer, name), Void::Changed)
     }
 
     /// Gives a tool a binding if it can reconnect. The tool is served even if the file cannot be written, because it may be needed to make
     /// space.
-    pub fn bind_tool(&mut self, id: ConnectionId, peer: &Peer, name: &str, disk: Disk, now: Time) {
+    pub fn bind_tool(
+        &mut self,
+        id: ConnectionId,
+        peer: &Peer,
+        name: &str,
+        (disk, size_bytes): (Disk, u64),
+        now: Time,
+    ) {
         let may_reconnect = peer.consumer.is_none()
             || RECONNECTING_PROGRAMS.iter().any(|program| peer.program.starts_with(program));
         if !may_reconnect || disk.id.1.is_some() || matches!(disk.mode, Mode::Scratch | Mode::Multi) {
             return;
         }
-        let (key, current) = (key_for(peer, name), (self.exporter, disk.id.0));
+        let (key, current) = (tool_key(peer, name), (self.exporter, disk.id.0));
         let mut record = Record::new(key.clone(), disk, self.node.clone(), peer);
         record.binding.lapse();
+        record.size_bytes = size_bytes;
         let mut earlier = self.record(&key).map(|known| known.tool_of.clone()).unwrap_or_default();
         earlier.retain(|of| *of != current);
         record.tool_of = earlier.split_off(earlier.len().saturating_sub(EXPORTERS_MAX));

@@ -121,7 +121,15 @@ fn a_stricter_retention_needs_consent_for_the_backups_that_it_deletes() {
     ask(&cluster, "volume delete x -r");
     assert!(lost("volume undelete x --as v"));
     assert!(lost("schedule set x* --every 1y --keep 1 --backup-to nas --backup-keep 1"));
-    ask(&cluster, "volume undelete x");
+    ask(&cluster, "schedule set x* --every 1y --keep 1 --backup-to nas");
+    ask(&cluster, "schedule set * --every 1y --keep 1 --backup-to nas --backup-keep 1");
+    ask(&cluster, "volume create x --size 1M");
+    ask(&cluster, "volume delete x -r");
+    assert!(lost("schedule remove x*"), "it is the older of two namesakes");
+    ask(&cluster, "schedule remove *");
+    ask(&cluster, "schedule remove x*");
+    let older = ask(&cluster, "trash list")[0]["id"].as_str().expect("an id").to_owned();
+    ask(&cluster, &format!("volume undelete {older}"));
     assert!(lost("volume rename x v"));
 
     assert!(cluster.refused(2, &words("repo set nas --keep-deleted 6m")).contains("min or mo"));

@@ -406,6 +406,7 @@ fn one_fence_serves_a_group_snapshot_and_bars_only_a_tool_whose_volume_has_chang
     signal(agent, "CONT");
     for barred in [&mut tool, &mut replaced] {
         barred.send("write -f -P 9 0 4k");
+        assert!(barred.until_prompt().contains("Input/output error"));
         barred.expect_in_health(&cluster, "was fenced");
     }
     bystander.must("read -P 1 0 4k");

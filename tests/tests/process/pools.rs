@@ -101,16 +101,20 @@ fn a_pool_that_another_cluster_serves_is_refused() {
 }
 
 #[test]
-fn the_server_of_a_removed_host_is_fenced_in_a_replicated_pool() {
+fn the_server_of_a_lost_host_is_fenced_unasked_in_a_replicated_pool() {
     let hosts = Hosts::new("fenced");
     hosts.must("n1", "cluster init --replicated /replica --out ca n1=10.77.0.1 n2=10.77.0.2 n3=10.77.0.3");
     ["n1", "n2", "n3"].into_iter().for_each(|host| hosts.install(host));
     hosts.wait_for_nodes("n1", 3);
+    hosts.must("n1", "volume create v --size 4M");
     hosts.must("n1", "server move n3");
     hosts.network.cut("n3", Cut::Both);
-    wait_until("n3 is removed", || hosts.csnap("n1", "cluster remove n3").is_ok());
-    wait_until("n3 is fenced", || hosts.csnap("n1", "history").is_ok_and(|it| it.contains("node fence")));
+    wait_until("v is deleted", || hosts.csnap("n1", "volume delete v --now --if-exists").is_ok());
+    wait_until("no earlier server holds space", || {
+        hosts.csnap("n1", "status").is_ok_and(|it| it.contains(" used") && !it.contains("confirmed dead"))
+    });
     assert!(hosts.csnap("n1", "node fence n3 --fenced").unwrap_err().contains("nothing to fence"));
+    wait_until("n3 is removed", || hosts.csnap("n1", "cluster remove n3").is_ok());
 }
 
 #[test]

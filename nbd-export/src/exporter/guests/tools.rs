@@ -5,10 +5,10 @@ use std::sync::Arc;
 use csnap_proto::FORCE;
 
 use super::{Attached, Guests};
-use crate::export::{ExportInfo, Exports, OpenError};
+use crate::export::{Export, ExportInfo, Exports, OpenError};
 use crate::exporter::lookup::Identity;
 use crate::exporter::volume::VolumeExport;
-use crate::guests::{Disk, Mode};
+use crate::guests::{Disk, Mode, tool_key};
 use crate::shell::age;
 use crate::shell::client::{Client, Ticket};
 
@@ -27,7 +27,10 @@ impl Guests {
             info.name += FORCE;
         }
         // After the attach, so that no other node can write between the check and the tool's requests.
-        self.check_tool(&info.name, export).await?;
+        self.check_tool(&info.name, export).await.inspect_err(|_| {
+            let client = Client::current();
+            client.state().dead_disk = self.dead_disk(&tool_key(&client.peer, &info.name));
+        })?;
         Client::current().state().ticket = Some(self.bind_tool(&info.name, export, is_forced));
         Ok(attached.opened.take().expect("it was just attached"))
     }
@@ -58,7 +61,7 @@ impl Guests {
         let peer = &Client::current().peer;
         let connection = self.bindings().step(|table| {
             let connection = table.add_tool(disk.id, peer, is_forced);
-            table.bind_tool(connection, peer, name, disk, age::now());
+            table.bind_tool(connection, peer, name, (disk, export.size_bytes()), age::now());
             connection
         });
         self.bindings().ticket(connection)

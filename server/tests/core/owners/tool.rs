@@ -94,7 +94,7 @@ impl World {
         checked.inspect_err(|_| self.table(node, |table| table.forget(id)))?;
         let mode = if access == Access::Movable { Mode::InTurn } else { Mode::Own };
         let disk = Disk { id: (volume, None), target: target(command.volume), mode };
-        self.table(node, |table| table.bind_tool(id, &peer, &export, disk, now));
+        self.table(node, |table| table.bind_tool(id, &peer, &export, (disk, 1 << 20), now));
         let exporter = self.nodes[node].exporter.expect("the node is well");
         Ok(Tool { command, volume, exporter, link: id.into(), is_fenced: false, is_overtaken: false })
     }
