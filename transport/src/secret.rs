@@ -2,11 +2,12 @@
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::unistd::{Group, User};
 
-/// Refuses a regular file that other users can read or write. `path` only names the file in the error.
+/// Refuses a regular file that other users can read or write. No other user can reach a file below a private directory, such as
+/// `/root`, whatever the file's own mode is.
 ///
 /// The file's group may have access if root owns the file, because that is how root hands a secret to a daemon. It may also have access
 /// if it is the owner's personal group.
@@ -21,8 +22,20 @@ pub fn check_private(path: &Path, file: &Metadata) -> Result<(), String> {
         () if file.mode() & 0o007 != 0 => ("every local user", "o"),
         () => return Ok(()),
     };
+    if is_below_private_directory(path, file) {
+        return Ok(());
+    }
     let path = path.display();
     Err(format!("{path} holds a secret, but {who} can read or write the file; run chmod {classes}= {path}"))
+}
+
+/// A second hard link could lie in any directory.
+fn is_below_private_directory(path: &Path, file: &Metadata) -> bool {
+    let is_private = |dir: Metadata| dir.mode() & 0o011 == 0 && [0, file.uid()].contains(&dir.uid());
+    let is_same =
+        |path: &PathBuf| path.metadata().is_ok_and(|it| (it.dev(), it.ino()) == (file.dev(), file.ino()));
+    let path = path.canonicalize().ok().filter(|path| file.nlink() == 1 && is_same(path));
+    path.is_some_and(|path| path.ancestors().skip(1).any(|dir| dir.metadata().is_ok_and(is_private)))
 }
 
 /// Whether the file's group has its owner's name, and no further members.
@@ -37,6 +50,23 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, chown};
 
     use super::*;
+
+    #[test]
+    fn a_private_directory_protects_its_files() {
+        let dir = tempfile::tempdir_in("/tmp").expect("a directory");
+        let path = dir.path().join("passphrase");
+        std::fs::write(&path, "secret").expect("there is space");
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).expect("a file of this test");
+        for (mode, is_private) in [(0o700, true), (0o711, false), (0o750, false)] {
+            std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(mode))
+                .expect("a directory of this test");
+            assert_eq!(
+                check_private(&path, &path.metadata().expect("it exists")).is_ok(),
+                is_private,
+                "{mode:o}"
+            );
+        }
+    }
 
     #[test]
     fn only_root_may_share_a_secret_with_a_group() {

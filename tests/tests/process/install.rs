@@ -230,6 +230,10 @@ fn a_secret_is_taken_neither_from_an_argument_nor_from_a_file_that_others_can_re
     let hosts = Hosts::new("secret");
     hosts.must("n1", "cluster init --pool pool --out ca n1=10.77.0.1");
     let refuses = |line: &str, file: &PathBuf| {
+        file.ancestors()
+            .skip(1)
+            .take_while(|dir| dir.starts_with(hosts.root("")))
+            .for_each(|dir| set_mode(dir, 0o755));
         set_mode(file, 0o644);
         let error = hosts.csnap("n1", line).unwrap_err();
         assert!(error.contains("holds a secret") && error.contains("chmod o="), "{line}: {error}");
