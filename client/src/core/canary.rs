@@ -39,17 +39,20 @@ pub enum Canary {
     KeepPlacesOverRecall,
     /// Go on with the unique bits of a volume that got larger.
     KeepUniqueOverGrowth,
+    /// Go on writing after the process was stopped for longer than its lease.
+    IgnoreStall,
 }
 
 impl Canary {
     /// Every one, with the name that a command line knows it by.
     #[cfg(feature = "canary")]
-    pub const ALL: [(&'static str, Self); 16] = [
+    pub const ALL: [(&'static str, Self); 17] = [
         ("complete-read-at-message-2", Self::CompleteReadAtMessage2),
         ("confirm-broken-mark", Self::ConfirmBrokenMark),
         ("finish-elsewhere", Self::FinishElsewhere),
         ("keep-freed-places", Self::KeepFreedPlaces),
         ("keep-unique-over-growth", Self::KeepUniqueOverGrowth),
+        ("ignore-stall", Self::IgnoreStall),
         ("upload-nothing", Self::UploadNothing),
         ("advice-without-drain", Self::AdviceWithoutDrain),
         ("advice-not-anew", Self::AdviceNotAnew),

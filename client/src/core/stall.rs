@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use csnap_proto::Time;
 
-use super::{ClientCore, Op, Output, Request};
+use super::{Canary, ClientCore, Op, Output, Request};
 
 impl ClientCore {
     /// The shortest stall that must be reported. The server counts the lease from the last renewal, which precedes the stall.
@@ -19,7 +19,12 @@ impl ClientCore {
     }
 
     pub(super) fn on_stalled(&mut self, now: Time, out: &mut Vec<Output>) {
-        if self.is_writer() && self.attached.is_some() && self.end.is_none() && !self.release.begun() {
+        if self.is_writer()
+            && self.attached.is_some()
+            && self.end.is_none()
+            && !self.release.begun()
+            && !self.config.canaries.has(Canary::IgnoreStall)
+        {
             self.held_after_stall.get_or_insert_default();
             // An answer that waits in the old socket may have been sent before the session ended.
             self.break_off(now, "this process was stopped, and its session may have ended", out);

@@ -179,11 +179,27 @@ fn a_release_waits_for_what_came_before_syncs_and_is_sent_again() {
 
 #[test]
 fn after_a_stall_nothing_is_read_or_written_until_a_server_confirms_the_session() {
+    check_stall(&Canaries::default());
+}
+
+#[cfg(feature = "canary")]
+#[test]
+#[should_panic(expected = "the volume may have a successor")]
+fn canary_ignore_a_stall() {
+    check_stall(&Canaries::of(&[Canary::IgnoreStall]));
+}
+
+fn check_stall(canaries: &Canaries) {
     for is_fenced in [false, true] {
         let mut rig = writer(true);
+        rig.core.config.canaries.clone_from(canaries);
         let out = rig.step(Input::Stalled);
+        assert_eq!(
+            [rig.write(3, 1), rig.request(Op::Read, 3, 1)],
+            [[], []],
+            "the volume may have a successor"
+        );
         assert!(out.iter().any(|output| matches!(output, Output::Disconnect { .. })), "{out:?}");
-        assert_eq!([rig.write(3, 1), rig.request(Op::Read, 3, 1)], [[], []]);
         rig.after(20);
         if is_fenced {
             let id = rig.connect();
