@@ -18,6 +18,7 @@ use crate::session::Session;
 pub struct Cluster {
     dir: PathBuf,
     pub(crate) events: Events,
+    pub(crate) keeps_repositories_to_host: bool,
 }
 
 impl Cluster {
@@ -36,7 +37,7 @@ impl Cluster {
         lockds::trust_owners(&dir);
         crate::internal::installed::use_relays_under(&dir);
         stores::use_certificate_under(&dir, |why| tracing::warn!("{why}"));
-        Self { dir, events: Events::default() }
+        Self { dir, events: Events::default(), keeps_repositories_to_host: false }
     }
 
     /// The cluster that the `csnap` command uses by default: `$CSNAP_DIR`, or else `./csnap-data` unless it is another user's, or else this host's installed node.
@@ -76,7 +77,7 @@ impl Cluster {
     }
 
     pub(crate) fn at(&self, dir: PathBuf) -> Self {
-        Self { dir, events: self.events.clone() }
+        Self { dir, ..self.clone() }
     }
 
     /// A session on the node of the first agent that answers. It finds the server through any agent.

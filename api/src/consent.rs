@@ -105,6 +105,17 @@ pub enum Loss {
         /// The pool's name.
         pool: String,
     },
+    /// A pool would lose much of its free space, because it has only as much as its smallest replica.
+    Space {
+        /// The pool's name.
+        pool: String,
+        /// The host of the new replica.
+        node: Name,
+        /// The pool's free space now.
+        free_bytes: u64,
+        /// Its free space with the new replica.
+        left_bytes: u64,
+    },
     /// The locks and keys of `csnap lock` and `csnap kv` would be forgotten.
     Locks,
 }
@@ -145,6 +156,13 @@ impl fmt::Display for Loss {
             Self::Host { node } => write!(f, "remove the host {node}, and release its volumes"),
             Self::GuestsOfPool { pool } => write!(f, "stop every guest of the pool {pool}"),
             Self::Pool { pool } => write!(f, "give up the pool {pool}, with any volumes that it has"),
+            Self::Space { pool, node, free_bytes, left_bytes } => {
+                let [from, to] = [free_bytes, left_bytes].map(|bytes| text::size(*bytes));
+                write!(
+                    f,
+                    "shrink the free space of the pool {pool} from {from} to {to}, to fit the smaller disk of {node}"
+                )
+            }
             Self::Locks => write!(f, "forget all locks and keys"),
         }
     }

@@ -101,15 +101,6 @@ pub(crate) async fn differs(one: &Volume, other: &Volume, ranges: &[(u64, u64)])
     Ok(differs.load(Ordering::Relaxed))
 }
 
-/// Zeroes the pieces that do not read as zeros already.
-pub(crate) async fn clear(volume: &Volume, ranges: &[(u64, u64)]) -> anyhow::Result<()> {
-    let zeros = Bytes::from(vec![0; usize::try_from(PIECE_BYTES)?]);
-    for (offset, len) in pieces(ranges) {
-        put(volume, offset, zeros.slice(..len), Before::Anything).await?;
-    }
-    Ok(())
-}
-
 /// Zeroes a range without reading it.
 pub(crate) async fn zero(volume: &Volume, range: Range<u64>) -> anyhow::Result<()> {
     for offset in range.clone().step_by(usize::try_from(ZERO_BYTES)?) {

@@ -131,6 +131,10 @@ pub(crate) async fn create(
             ChunkSize::from_bytes(pool.chunk_bytes).context("pool.toml has an invalid chunk_bytes")?
         }
     };
+    if matches!(source, Source::Import | Source::ImportThin | Source::Scratch { .. }) {
+        // A hidden volume ends with this session. The server learns of a killed process at once only if the agent watches it.
+        session.attach_config().await?;
+    }
     let creation = Creation::Volume { name: name.clone(), size_bytes, chunk, source };
     let own = sector::label_for(options.sector_bytes, size_bytes)?;
     let request = label::request_with(session, creation, &options.labels, own).await?;

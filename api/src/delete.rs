@@ -7,6 +7,7 @@ use csnap_proto::limits::{SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
 use csnap_proto::message::label::SECTOR;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest, TrashInfo};
+use csnap_proto::message::volume::Head;
 use csnap_proto::{Feature, Name, Target};
 
 use crate::cluster::Cluster;
@@ -104,6 +105,11 @@ impl Cluster {
         let mut session = self.session().await?;
         if options.consent == Consent::Given {
             session.set_consent(Consent::Given).await?;
+        }
+        // Only an in-place volume receives a stream in a clone, which would keep the volume's space.
+        let is_in_place = session.volume(name).await.is_ok_and(|it| !matches!(it.head, Head::Thin { .. }));
+        if is_in_place && options.recursive && options.consent != Consent::DryRun {
+            self.discard_drafts_of(&mut session, name).await?;
         }
         let deleted = if options.keep_snapshots {
             delete_keeping_snapshots(&mut session, name, options).await
@@ -231,8 +237,11 @@ async fn delete_volume(
     }
     if options.recursive {
         // The newest go first, so that none is deferred for a rollback that only newer ones need.
-        let snapshots =
-            session.snapshots(Some(name)).await?.into_iter().rev().filter(|snapshot| !snapshot.is_deleted());
+        let Some(snapshots) = unless_missing(session.snapshots(Some(name)).await, true)? else {
+            // The server has purged a volume whose rollback or receive was interrupted.
+            return Ok(Deleted { targets: vec![live(name)], ..deleted });
+        };
+        let snapshots = snapshots.into_iter().rev().filter(|snapshot| !snapshot.is_deleted());
         let snapshots: Vec<_> = snapshots.map(|snapshot| snapshot.target).collect();
         deleted = delete_each(session, &snapshots, false, true)
             .await

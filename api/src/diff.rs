@@ -1,16 +1,17 @@
 //! The ranges that were written between two snapshots, or since one.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use anyhow::ensure;
 use csnap_client::{Changed, Diff, Volume};
 use csnap_proto::message::operate::{OperatorReply, VolumeInfo};
 use csnap_proto::message::volume::Head;
-use csnap_proto::{RequestToken, Target};
+use csnap_proto::{Epoch, Name, RequestToken, Target};
 
 use crate::cluster::Cluster;
-use crate::error::Result;
-use crate::session::{Session, expect_snapshot, unexpected};
+use crate::error::{Result, unless_missing};
+use crate::session::{Session, expect_snapshot, live, unexpected};
 
 /// The result of [`Cluster::diff`].
 #[derive(Clone, Debug)]
@@ -60,6 +61,24 @@ impl Cluster {
         let (Changed { of, ranges }, is_complete) = session.finish(changed).await?;
         let ranges = ranges.into_iter().map(|(offset, length)| offset..offset + length).collect();
         Ok(Changes { size_bytes: of.size_bytes, ranges, is_complete })
+    }
+
+    /// For each of these volumes, the [epoch](crate::Snapshot::epoch) of the snapshot that its present content continues from. That is
+    /// the newest snapshot, unless a thin volume was rolled back since. A volume without such a snapshot is left out.
+    pub async fn bases(&self, volumes: &[Name]) -> Result<BTreeMap<Name, u64>> {
+        let mut session = self.session().await?;
+        let bases = async {
+            let mut bases = BTreeMap::new();
+            for volume in volumes {
+                let reply = session.request(Diff::new(live(volume), live(volume)).request()).await;
+                if let Some(OperatorReply::Changes(page)) = unless_missing(reply, true)? {
+                    bases.extend((page.from != Epoch::BEFORE_ALL).then(|| (volume.clone(), page.from.0)));
+                }
+            }
+            Ok(bases)
+        };
+        let bases = bases.await;
+        session.finish(bases).await
     }
 }
 

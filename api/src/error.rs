@@ -242,7 +242,7 @@ fn code_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<Code> {
         return Some(match kind {
             RefusalKind::NotFound | RefusalKind::Gone => Code::NotFound,
             RefusalKind::Exists => Code::Exists,
-            RefusalKind::Busy => Code::Busy,
+            RefusalKind::Busy | RefusalKind::Later => Code::Busy,
             RefusalKind::NoSpace => Code::NoSpace,
             RefusalKind::Invalid => Code::Invalid,
             RefusalKind::TimedOut => Code::TimedOut,

@@ -1,30 +1,32 @@
 //! Judges a cluster: what is wrong, and the cure for each problem.
 
 mod exporters;
+mod hosts;
 mod limits;
 mod merging;
 mod pools;
+mod replicas;
 mod space;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use csnap_proto::Name;
-use csnap_storage::replicated::protocol::REPLICAS_MAX;
-use csnap_store::message::{Replica, Role};
+use csnap_proto::message::label::{DRAFT, DRAFT_OF, RESTORED};
 
 use self::exporters::{exporter, guests};
 use crate::cluster::Cluster;
 use crate::error::{Code, code_of, one_line};
 use crate::internal::exporters::{FAILURE_SECONDS, is_fenced};
-use crate::internal::{stores, text};
+use crate::internal::installed::command_for;
+use crate::internal::{Cure, text};
 use crate::observation::{Observation, Site};
+use crate::relocate::is_in_transit;
 use crate::repo::{self, LastBackup, LastVerification};
 use crate::schedule::Schedule;
-use crate::status::{Agent, Node};
+use crate::status::{Agent, NodeState};
 use crate::volume::Volume;
 
 /// A cluster without a server gets this long to finish a failover before it counts as down.
@@ -34,13 +36,6 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// A pool or a replica's disk is nearly full with fewer than this many bytes free.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// Clocks may differ by this much. They date snapshots and certificates.
-const CLOCK_SECONDS_MAX: i64 = 5;
-
-const DAY_SECONDS: i64 = 86_400;
-const CERTIFICATE_DAYS_MIN: i64 = 30;
-
-const UNKNOWN_CURE: &str = "run sudo csnap health";
 const FENCED_CURE: &str = "stop that node's guests, and send its exporter SIGTERM";
 
 /// How bad a problem is. The number is the exit status of `csnap health`.
@@ -82,8 +77,20 @@ pub struct Problem {
     pub message: String,
     /// What to do.
     pub cure: String,
+    /// The command that the cure ends with, for a shell. Read the cure first: it may say on which host to run it, and when not to.
+    pub command: Option<String>,
     /// In the [health of all pools](Cluster::health_of_all_pools): the pool that has the problem, unless that is the first.
     pub pool: Option<String>,
+    /// The problem is that this host is lost, and the host holds no volume of the pool. A further pool need not repeat that.
+    idle_host: Option<Name>,
+}
+
+impl Problem {
+    /// `csnap` is how a command for the problem's pool begins.
+    fn new(check: &'static str, (severity, message, cure): Finding, csnap: &str) -> Self {
+        let (cure, command) = cure.render(csnap);
+        Self { check, severity, message, cure, command, pool: None, idle_host: None }
+    }
 }
 
 impl fmt::Display for Problem {
@@ -106,13 +113,15 @@ pub struct Health {
     pub verifications: Vec<LastVerification>,
     /// See [`Status::survivable_losses`](crate::Status::survivable_losses). Of several pools, the least.
     pub survivable_losses: usize,
+    lost_hosts: Vec<Name>,
 }
 
 impl Health {
     /// For a cluster of which no daemon could be asked.
-    fn unreached(severity: Severity, message: String, cure: &str) -> Self {
-        let problem = Problem { check: "server", severity, message, cure: cure.to_owned(), pool: None };
-        Self { problems: vec![problem], survivable_losses: 0, backups: Vec::new(), verifications: Vec::new() }
+    fn unreached(finding: Finding, csnap: &str) -> Self {
+        let problem = Problem::new("server", finding, csnap);
+        let (backups, verifications, lost_hosts) = Default::default();
+        Self { problems: vec![problem], survivable_losses: 0, backups, verifications, lost_hosts }
     }
 
     /// The severity of the worst problem.
@@ -128,33 +137,34 @@ impl Health {
 }
 
 /// What a check finds: the severity, what is wrong, and the cure.
-type Finding = (Severity, String, String);
+type Finding = (Severity, String, Cure);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 21] = [
+const CHECKS: [(&str, Check); 22] = [
     // First, because an expired certificate is the cause of whatever else is down.
-    ("certificates", certificates),
-    ("links", links),
-    ("replicas", replicas),
+    ("certificates", hosts::certificates),
+    ("links", hosts::links),
+    ("replicas", replicas::replicas),
     ("server", server),
-    ("standby", standby),
-    ("quorum", quorum),
-    ("nodes", nodes),
+    ("standby", hosts::standby),
+    ("quorum", hosts::quorum),
+    ("nodes", hosts::nodes),
     ("exporter", exporter),
     ("writers", writers),
     ("space", space::space),
     ("damage", damage),
     ("schedules", schedules),
     ("versions", versions),
-    ("members", members),
-    ("clocks", clocks),
+    ("members", hosts::members),
+    ("clocks", hosts::clocks),
     ("freeze", freeze),
     ("devices", devices),
     ("backups", backups),
     ("guests", guests),
     ("merging", merging::merging),
     ("limits", limits::limits),
+    ("unfinished", unfinished),
 ];
 
 impl Cluster {
@@ -173,23 +183,31 @@ impl Cluster {
     pub async fn health(&self) -> Health {
         let site = match Site::under(self.dir()) {
             Ok(site) => site,
-            Err(error) if code_of(&error) == Code::Denied => {
-                return Health::unreached(Severity::Unknown, one_line(&error), UNKNOWN_CURE);
+            Err(error) => {
+                let csnap = command_for(self.dir());
+                let finding = match code_of(&error) {
+                    Code::Denied => denied(one_line(&error), &csnap),
+                    _ => down(one_line(&error), "start the agent"),
+                };
+                return Health::unreached(finding, &csnap);
             }
-            Err(error) => return Health::unreached(Severity::Down, one_line(&error), "start the agent"),
         };
+        site.observe_after_failover().await.health()
+    }
+}
+
+#[doc(hidden)]
+impl Site {
+    /// Gives a failover time to finish, so that a pause is not taken for an outage.
+    pub async fn observe_after_failover(&self) -> Observation {
         let until = tokio::time::Instant::now() + FAILOVER_WITHIN;
         loop {
-            let seen = site.observe().await;
-            let has_stores =
-                seen.status.daemons.stores.as_ref().is_none_or(|stores| stores.outage().is_none());
-            if (seen.status.pool.is_some()
-                && has_stores
-                && seen.local.iter().all(|node| !node.is_exporter_silent))
-                || seen.local.is_empty()
-                || tokio::time::Instant::now() >= until
-            {
-                return seen.health();
+            let seen = self.observe().await;
+            let is_serving = seen.status.pool.is_some()
+                && seen.status.daemons.stores.as_ref().is_none_or(|stores| stores.outage().is_none())
+                && seen.local.iter().all(|node| !node.is_exporter_silent);
+            if is_serving || seen.local.is_empty() || tokio::time::Instant::now() >= until {
+                return seen;
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
@@ -198,23 +216,31 @@ impl Cluster {
 
 #[doc(hidden)]
 impl Observation {
+    /// What is wrong with the scheduled backups of each volume.
+    pub fn backup_troubles(&self) -> BTreeMap<Name, String> {
+        let volumes = self.status.volumes.as_deref().unwrap_or_default();
+        repo::health::by_volume(&self.schedules, volumes, self.status.daemons.hosts.repositories.as_ref())
+    }
+
     pub fn health(&self) -> Health {
         if let Some(denial) = &self.status.daemons.denial {
-            return Health::unreached(Severity::Unknown, denial.clone(), UNKNOWN_CURE);
+            return Health::unreached(denied(denial.clone(), &self.csnap), &self.csnap);
         }
         let found = CHECKS.into_iter().flat_map(|(check, find)| {
-            find(self).into_iter().map(move |(severity, message, cure)| Problem {
-                check,
-                severity,
-                message,
-                cure,
-                pool: None,
-            })
+            find(self).into_iter().map(move |finding| Problem::new(check, finding, &self.csnap))
         });
-        let mut problems: Vec<Problem> = found.collect();
+        let lost = self.lost_hosts().map(|host| {
+            let (finding, is_idle) = hosts::lost_host(self, host);
+            Problem {
+                idle_host: is_idle.then(|| host.clone()),
+                ..Problem::new("nodes", finding, &self.csnap)
+            }
+        });
+        let mut problems: Vec<Problem> = lost.chain(found).collect();
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
         Health {
             problems,
+            lost_hosts: self.lost_hosts().cloned().collect(),
             survivable_losses: self.status.survivable_losses(),
             backups: self.status.volumes.iter().flatten().flat_map(Volume::last_backups).collect(),
             verifications: repo::health::verifications(
@@ -225,229 +251,122 @@ impl Observation {
     }
 }
 
-fn warning(message: impl Into<String>, cure: impl Into<String>) -> Finding {
+impl Observation {
+    fn agent_of(&self, name: &Name) -> Option<&Agent> {
+        self.status
+            .nodes
+            .iter()
+            .find(|node| node.name == *name && node.state == NodeState::Up)?
+            .agent
+            .as_ref()
+    }
+
+    /// The systemd unit of one of this pool's daemons.
+    fn unit(&self, daemon: &str) -> String {
+        let instance = if self.pool_name.is_first() { String::new() } else { format!("@{}", self.pool_name) };
+        format!("csnap-{daemon}{instance}")
+    }
+}
+
+fn warning(message: impl Into<String>, cure: impl Into<Cure>) -> Finding {
     (Severity::Warning, message.into(), cure.into())
 }
 
+fn down(message: impl Into<String>, cure: impl Into<Cure>) -> Finding {
+    (Severity::Down, message.into(), cure.into())
+}
+
+fn denied(message: String, csnap: &str) -> Finding {
+    (Severity::Unknown, message, Cure::program("run", format!("sudo {csnap} health")))
+}
+
 fn server(seen: &Observation) -> Vec<Finding> {
-    let (message, cure) = match &seen.status.server.reason {
-        Some(why) => (format!("no server: {why}"), "see the agents' logs"),
-        None if seen.status.pool.is_none() => (
-            "the server does not answer".to_owned(),
-            "check its node's storage, or run csnap server move NODE",
-        ),
-        None => return Vec::new(),
-    };
-    vec![(Severity::Down, message, cure.to_owned())]
-}
-
-fn links(seen: &Observation) -> Vec<Finding> {
-    let finding = |[one, other]: &[Name; 2]| {
-        warning(
-            format!("the link between {one} and {other} is down, and another host relays their traffic"),
-            "repair the network between the two hosts",
-        )
-    };
-    seen.status.daemons.hosts.links_down.iter().map(finding).collect()
-}
-
-fn standby(seen: &Observation) -> Vec<Finding> {
-    let (Some(node), Some(address)) = (&seen.status.server.node, &seen.status.server.address) else {
-        return Vec::new();
-    };
-    // A cluster of one host, or one node whose server no other host can reach, was never meant to have a standby.
-    let is_alone = seen.status.nodes.len() == 1
-        && (seen.status.daemons.hosts.members.len() == 1
-            || address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback()));
-    let cure = "start another node's agent, and give it a priority above 0";
-    let is_lacking = !is_alone && seen.status.standbys().next().is_none();
-    Vec::from_iter(is_lacking.then(|| warning(format!("no standby can take over from {node}"), cure)))
-}
-
-fn quorum(seen: &Observation) -> Vec<Finding> {
-    let lost = "lockd has no quorum, so no server can take over";
-    let restore = if seen.status.daemons.hosts.authority.is_some() {
-        "start a majority of the lockds, or all of them in a new cluster; if their hosts are lost for good, run csnap cluster recover"
-    } else {
-        "start a majority of the lockds, or all of them in a new cluster; see csnap lockd show"
-    };
-    Vec::from_iter(match &seen.status.daemons.lockds {
-        Some(lockds) if lockds.leader().is_none() || 2 * lockds.voters().0 <= lockds.voters().1 => {
-            Some(warning(format!("{lost}: {}", lockds.summary()), restore))
-        }
-        Some(lockds) if lockds.voters().0 < lockds.voters().1 => Some(warning(
-            format!("a lockd is down: {}", lockds.summary()),
-            if seen.status.daemons.hosts.authority.is_some() {
-                "start it, or run csnap cluster replace NODE --with OTHER"
-            } else {
-                "start it, or run csnap lockd remove NODE"
-            },
+    Vec::from_iter(match (&seen.status.server.reason, seen.status.standbys().next()) {
+        _ if seen.has_store_outage() && !seen.local.is_empty() => None,
+        (Some(_), _) if seen.local.is_empty() && seen.has_members() => Some(down(
+            "this host's agent does not answer, so nothing is known of the cluster",
+            Cure::program("run", format!("systemctl restart {}", seen.unit("agent"))),
         )),
-        None if seen.status.daemons.lockd.is_none() && !seen.local.is_empty() => Some(warning(lost, restore)),
-        _ => None,
+        (Some(why), _) => Some(down(format!("no server: {why}"), "see the agents' logs")),
+        (None, _) if seen.status.pool.is_some() => None,
+        (None, Some(standby)) => Some(down(
+            "the server does not answer",
+            Cure::csnap("check its node's storage, or run", format!("server move {standby}")),
+        )),
+        (None, None) => Some(down("the server does not answer", "check its node's storage")),
     })
-}
-
-fn replicas(seen: &Observation) -> Vec<Finding> {
-    let Some(survey) = &seen.status.daemons.stores else { return Vec::new() };
-    let recover =
-        if seen.status.daemons.hosts.authority.is_some() { "cluster recover" } else { "store recover" };
-    let outage = survey
-        .outage()
-        .map(|why| (Severity::Down, format!("{why}; guests wait"), survey.outage_cure(recover)));
-    let mut found = Vec::from_iter(outage);
-    if (1..3).contains(&survey.members().len()) && seen.status.nodes.len() >= 3 {
-        found.push(warning(
-            "with fewer than 3 replicas, the loss of one can stop all guests",
-            if seen.status.daemons.hosts.authority.is_some() {
-                "mount a disk on further hosts, and run csnap cluster set-replicas 3"
-            } else {
-                "add one with csnap store add"
-            },
-        ));
-    }
-    let (replicas, lockds) =
-        (survey.members().len(), seen.status.daemons.lockds.as_ref().map(|it| it.voters().1));
-    if let Some(lockds) = lockds.filter(|lockds| replicas >= 5 && (1..5).contains(lockds)) {
-        found.push(warning(
-            format!("{replicas} replicas survive the loss of two hosts, but {lockds} lockds do not"),
-            if seen.status.daemons.hosts.authority.is_some() {
-                "run csnap cluster set-replicas 5"
-            } else {
-                "add more with csnap lockd add"
-            },
-        ));
-    }
-    let running = survey.members().iter().filter(|member| member.role != Role::Away);
-    let running: Vec<_> = running.filter_map(|member| member.replica.as_ref()).collect();
-    if running.iter().any(|replica| replica.quorum != running[0].quorum) {
-        let setting = |replica: &&Replica| match replica.quorum {
-            1 => format!("{} majority", replica.node),
-            REPLICAS_MAX => format!("{} all", replica.node),
-            count => format!("{} {count}", replica.node),
-        };
-        let settings = running.iter().map(setting).collect::<Vec<_>>().join(", ");
-        found.push(warning(
-            format!(
-                "the stores have different `quorum` settings ({settings}), and only the leader's applies"
-            ),
-            "set the same value in every store.toml, and restart the stores one at a time",
-        ));
-    }
-    // A replica that is away limits the pool's free space too.
-    let known = survey.members().iter().filter_map(|member| member.replica.as_ref());
-    for Replica { node, free_bytes, .. } in
-        known.filter(|replica| replica.failure.is_none() && replica.free_bytes < FREE_BYTES_MIN)
-    {
-        found.push(warning(
-            format!("the disk of {node}'s replica is nearly full: {} free", text::size(*free_bytes)),
-            "free space on that file system, or enlarge it",
-        ));
-    }
-    for member in survey.members() {
-        let node = &member.node;
-        found.extend(survey.diagnose(member).map(|diagnosis| {
-            let detail = diagnosis.detail.map(|detail| format!(": {detail}")).unwrap_or_default();
-            warning(
-                format!("the replica of {node} is {}{detail}", stores::word_for(member.role)),
-                cure_of_lost_host(seen, node).filter(|_| member.role == Role::Away).unwrap_or(diagnosis.cure),
-            )
-        }));
-        if member.replica.as_ref().is_some_and(|replica| replica.lost_blocks > 0) {
-            found.push(warning(
-                format!("the replica of {node} has found blocks that no replica has intact"),
-                "run csnap store scrub",
-            ));
-        }
-    }
-    found
-}
-
-/// `None` unless neither the agent nor the host daemon answers.
-fn cure_of_lost_host(seen: &Observation, name: &Name) -> Option<String> {
-    let is_lost = seen.status.daemons.hosts.silent.iter().any(|(silent, _)| silent == name)
-        && seen.status.nodes.iter().all(|node| node.name != *name || node.agent.is_none());
-    is_lost.then(|| format!("start the host, or run csnap cluster remove {name}"))
-}
-
-fn nodes(seen: &Observation) -> Vec<Finding> {
-    let finding = |Node { name, agent }: &Node| match agent {
-        None => Some(warning(
-            format!("node {name} is down"),
-            cure_of_lost_host(seen, name).unwrap_or_else(|| "start its agent".to_owned()),
-        )),
-        Some(agent) => {
-            Some(warning(format!("node {name}: {}", agent.trouble.as_ref()?), "see its agent's log"))
-        }
-    };
-    seen.status.nodes.iter().filter(|_| !seen.local.is_empty()).filter_map(finding).collect()
-}
-
-fn members(seen: &Observation) -> Vec<Finding> {
-    let hosts = &seen.status.daemons.hosts;
-    let silent = hosts.silent.iter().filter(|(name, _)| agent_of(seen, name).is_some()).map(|(name, why)| {
-        warning(
-            format!("the host daemon of {name} does not answer: {why}"),
-            "start csnap-host there, and open port 7004",
-        )
-    });
-    silent.chain(hosts.warnings.iter().map(|(message, cure)| warning(message, cure))).collect()
-}
-
-fn clocks(seen: &Observation) -> Vec<Finding> {
-    let finding = |(name, ahead): &(Name, i64)| {
-        let direction = if *ahead > 0 { "ahead of" } else { "behind" };
-        warning(
-            format!("the clock of {name} is {} s {direction} this host's", ahead.abs()),
-            "synchronise the clocks, with chrony for example",
-        )
-    };
-    seen.status
-        .daemons
-        .hosts
-        .clocks
-        .iter()
-        .filter(|(_, ahead)| ahead.abs() > CLOCK_SECONDS_MAX)
-        .map(finding)
-        .collect()
 }
 
 fn freeze(seen: &Observation) -> Vec<Finding> {
     let finding = |(volume, file): &(String, PathBuf)| {
         warning(
             format!("the hook failed to thaw the guest of {volume}, which may still be frozen"),
-            format!("thaw it, and delete {}", file.display()),
+            Cure::program("thaw it, and run", format!("rm {}", text::quoted(&file.to_string_lossy()))),
         )
     };
     seen.local.iter().flat_map(|node| &node.failed_thaws).map(finding).collect()
 }
 
 fn devices(seen: &Observation) -> Vec<Finding> {
-    let finding =
-        |trouble: &String| (Severity::Down, trouble.clone(), "see systemctl status csnap-devices".to_owned());
-    seen.local.iter().flat_map(|node| &node.device_troubles).map(finding).collect()
+    let cure = Cure::program("see", format!("systemctl status {}", seen.unit("devices")));
+    seen.local
+        .iter()
+        .flat_map(|node| &node.device_troubles)
+        .map(|trouble| down(trouble, cure.clone()))
+        .collect()
 }
 
-fn agent_of<'a>(seen: &'a Observation, name: &Name) -> Option<&'a Agent> {
-    seen.status.nodes.iter().find(|node| node.name == *name)?.agent.as_ref()
-}
-
+/// One problem for each node, however many volumes it holds.
 fn writers(seen: &Observation) -> Vec<Finding> {
-    let finding = |volume: &Volume| {
-        let lost = volume.writers().find(|writer| !writer.is_present)?;
-        let is_running = agent_of(seen, &lost.node).is_some_and(|agent| agent.exporter_pid == Some(lost.pid));
+    let mut held = BTreeMap::<(&Name, bool), Vec<Name>>::new();
+    for volume in seen.status.volumes.iter().flatten() {
+        if let Some(lost) = volume.writers().find(|writer| !writer.is_present && !seen.is_lost(&writer.node))
+        {
+            let is_running =
+                seen.agent_of(&lost.node).is_some_and(|agent| agent.exporter_pid == Some(lost.pid));
+            held.entry((&lost.node, is_running)).or_default().push(volume.name.clone());
+        }
+    }
+    let finding = |((node, is_running), volumes): ((&Name, bool), Vec<Name>)| {
         let first = if is_running {
             "its exporter still runs, so check the volume's disk if this lasts for a minute"
         } else {
             "start that node's agent"
         };
-        let cure = match seen.status.daemons.hosts.links_down.iter().find(|ends| ends.contains(&lost.node)) {
+        let cure = match seen.status.daemons.hosts.links_down.iter().find(|ends| ends.contains(node)) {
             Some([one, other]) => {
-                format!("that host still runs, so repair the link between {one} and {other}")
+                format!("that host still runs, so repair the link between {one} and {other}").into()
             }
-            None => format!("{first}, or power the node off and run csnap node fence {} --fenced", lost.node),
+            None => Cure::csnap(
+                format!("{first}, or power the node off and run"),
+                format!("node fence {node} --fenced"),
+            ),
         };
-        Some(warning(format!("the writer of {} on node {} is lost", volume.name, lost.node), cure))
+        warning(format!("the writer of {} on node {node} is lost", text::names(&volumes)), cure)
+    };
+    held.into_iter().map(finding).collect()
+}
+
+/// The drafts that no command fills any more. They take space until somebody finishes or deletes them.
+fn unfinished(seen: &Observation) -> Vec<Finding> {
+    let finding = |Volume { name, labels, attachments, .. }: &Volume| {
+        let wanted = labels.get(DRAFT_OF).filter(|_| labels.contains_key(DRAFT) && attachments.is_empty())?;
+        let (what, again) = match labels.get(RESTORED).and_then(|it| repo::source_of(it)) {
+            Some((id, _)) => (
+                format!("restore of {wanted} from the backup {id}"),
+                "restore that backup in the same way again",
+            ),
+            None if is_in_transit(name) => (format!("move of {wanted} to this pool"), "repeat the move"),
+            None => (format!("receive of {wanted}"), "send or resume the stream"),
+        };
+        // A move may have renamed its source, and only the move gives that its name back.
+        let cure = match is_in_transit(name) {
+            true => again.into(),
+            false => {
+                Cure::csnap(format!("{again}, or run"), format!("volume delete {name} --recursive --now"))
+            }
+        };
+        Some(warning(format!("the {what} is unfinished"), cure))
     };
     seen.status.volumes.iter().flatten().filter_map(finding).collect()
 }
@@ -474,44 +393,16 @@ fn damage(seen: &Observation) -> Vec<Finding> {
                         "a request to {} on node {} failed {seconds} s ago: {why}",
                         export.target, node.name
                     ),
-                    if is_fenced(export) { FENCED_CURE } else { "check the storage, and run csnap scrub" },
+                    if is_fenced(export) {
+                        FENCED_CURE.into()
+                    } else {
+                        Cure::csnap("check the storage, and run", "scrub")
+                    },
                 ));
             }
         }
     }
     found
-}
-
-fn certificates(seen: &Observation) -> Vec<Finding> {
-    let authority = seen.status.daemons.hosts.authority.as_ref();
-    let renew = match authority {
-        Some((node, _)) => &format!(
-            "check the clock, and start csnap-host here and on {node}, which renews the hosts' certificates"
-        ),
-        None => "renew it with csnap cert ROLE NAME --renew, and copy it here",
-    };
-    // The authority renews with a third of the lifetime left.
-    let soon =
-        authority.map_or(i64::MAX, |(_, lifetime)| lifetime / 6).min(CERTIFICATE_DAYS_MIN * DAY_SECONDS);
-    let finding = |(file, expiry): (&PathBuf, &Result<i64, String>)| match expiry
-        .as_ref()
-        .map(|expiry| expiry - seen.now)
-    {
-        Err(why) => Some(warning(why, "restore the certificate")),
-        Ok(..0) => {
-            let severity = if seen.status.pool.is_none() { Severity::Down } else { Severity::Warning };
-            Some((
-                severity,
-                format!("{} has expired, so new connections are refused", file.display()),
-                renew.to_owned(),
-            ))
-        }
-        Ok(left) if left < soon => {
-            Some(warning(format!("{} expires in {} days", file.display(), left / DAY_SECONDS), renew))
-        }
-        Ok(_) => None,
-    };
-    seen.certificates.iter().filter_map(finding).collect()
 }
 
 fn schedules(seen: &Observation) -> Vec<Finding> {
@@ -532,12 +423,19 @@ fn schedules(seen: &Observation) -> Vec<Finding> {
             "check the hook and the guest's agent",
         ))
     };
-    seen.schedules.iter().filter_map(|of| finding(of).or_else(|| unfrozen(of))).collect()
+    let waits_for_lost_host = |of: &&Schedule| {
+        let volumes = seen.status.volumes.iter().flatten().filter(|volume| of.volumes.contains(&volume.name));
+        volumes.flat_map(Volume::writers).any(|writer| seen.is_lost(&writer.node))
+    };
+    let schedules =
+        seen.schedules.iter().filter(|of| of.missed_because.is_none() || !waits_for_lost_host(of));
+    schedules.filter_map(|of| finding(of).or_else(|| unfrozen(of))).collect()
 }
 
 fn backups(seen: &Observation) -> Vec<Finding> {
     let volumes = seen.status.volumes.as_deref().unwrap_or_default();
-    let troubles = repo::health::troubles(&seen.schedules, volumes).into_iter();
+    let known = seen.status.daemons.hosts.repositories.as_ref();
+    let troubles = repo::health::troubles(&seen.schedules, volumes, known).into_iter();
     troubles.map(|(message, cure)| warning(message, cure)).collect()
 }
 
@@ -551,7 +449,7 @@ fn versions(seen: &Observation) -> Vec<Finding> {
             found.insert(warning(format!("the agent of {} is of an older release", node.name), finish));
             continue;
         };
-        let restart = |node| format!("run csnap node restart-exporter {node}");
+        let restart = |node| Cure::csnap("run", format!("node restart-exporter {node}"));
         for (other, features, details) in others {
             if (features.agent, &details.version) != (own_features.agent, &own.version) {
                 let (first, second) = (other.min(&node.name), other.max(&node.name));
@@ -563,7 +461,7 @@ fn versions(seen: &Observation) -> Vec<Finding> {
                 ));
             }
         }
-        let agent = agent_of(seen, &node.name);
+        let agent = seen.agent_of(&node.name);
         if own_features.exporter != own_features.agent
             || node.exporter.as_ref().is_some_and(|exporter| exporter.version != own.version)
         {

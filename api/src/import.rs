@@ -13,6 +13,7 @@ use csnap_client::{ClientConfig, Volume as Attached};
 use csnap_proto::message::label::SECTOR_BYTES_DEFAULT;
 use csnap_proto::message::operate::{self, OperatorRequest, VolumeInfo};
 use csnap_proto::{Name, Target};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
 use crate::backup;
@@ -27,6 +28,9 @@ use crate::resize::resize_detached;
 use crate::session::{Session, expect_snapshot, live};
 use crate::volume::{Layout, Volume};
 use crate::{label, sector, sparse};
+
+/// The parts of an image may be as small as a block.
+const WRITES_AT_ONCE: usize = 32;
 
 /// The contents of a new volume.
 #[derive(Debug)]
@@ -302,9 +306,9 @@ async fn write_while_it_fits(
         let next = if first.is_some() { first.take() } else { queue.recv().await };
         match next {
             Some(batch) if batch.end <= volume.size_bytes() => {
-                for (offset, piece) in batch.pieces {
-                    volume.write(offset, piece, false).await?;
-                }
+                let writes =
+                    stream::iter(batch.pieces).map(|(offset, piece)| volume.write(offset, piece, false));
+                writes.buffer_unordered(WRITES_AT_ONCE).try_collect::<()>().await?;
                 progress.inspect(|progress| progress.advance_to(batch.end));
             }
             beyond => return Ok(volume.sync().await.map(|()| beyond)?),

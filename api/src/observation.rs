@@ -23,7 +23,7 @@ use crate::error::unless_missing;
 use crate::internal::agents::{self, AgentSocket};
 use crate::internal::file_system::FileSystem;
 use crate::internal::hosts::Hosts;
-use crate::internal::installed::Installed;
+use crate::internal::installed::{Installed, command_for};
 use crate::internal::stores::Stores;
 use crate::internal::{PoolName, devices, group, lockds};
 use crate::schedule::{self, Schedule};
@@ -41,6 +41,8 @@ pub struct Site {
     stores: Option<Stores>,
     certificates: BTreeSet<PathBuf>,
     pool: Option<PathBuf>,
+    /// Where the agents' sockets are.
+    dir: PathBuf,
 }
 
 /// Whoever did not answer is left out.
@@ -57,6 +59,9 @@ pub struct Observation {
     pub(crate) now: i64,
     pub(crate) is_on_ceph: bool,
     pub(crate) file_system: Option<FileSystem>,
+    /// How a command for this pool begins.
+    pub(crate) csnap: String,
+    pub(crate) pool_name: PoolName,
 }
 
 pub struct LocalNode {
@@ -99,6 +104,7 @@ impl Site {
             stores: Stores::under(dir),
             certificates: certificates_in(&dirs),
             pool: dirs.iter().find_map(pool_in).map(|key| key.pool),
+            dir: dir.to_owned(),
         })
     }
 
@@ -113,6 +119,7 @@ impl Site {
             stores: Stores::of_pool(&config.pool),
             certificates,
             pool: Some(config.pool.clone()),
+            dir: config.agent_sock.parent().unwrap_or(file).to_owned(),
         })
     }
 
@@ -133,7 +140,7 @@ impl Site {
         let file_system = async { FileSystem::of(self.pool.as_ref()?).await };
         let (mut status, lockds, stores, file_system) =
             tokio::join!(Status::of_agents(&self.agents), lockds, stores, file_system);
-        (status.daemons.lockds, status.daemons.stores) = (lockds, stores);
+        status.add_groups(lockds, stores);
         let asked: Vec<_> =
             status.daemons.agents.iter().map(|(name, socket)| ask_node(name, socket)).collect();
         let mut certificates = self.certificates.clone();
@@ -160,9 +167,12 @@ impl Site {
             now,
             is_on_ceph: self.pool.as_ref().is_some_and(|pool| rados::Address::of(pool).is_some()),
             file_system,
+            csnap: command_for(&self.dir),
+            pool_name: Installed::running_in(&self.dir).map(|node| node.pool).unwrap_or_default(),
         };
         // A server that does not answer leaves `pool` empty, which the views report.
         let _ = timeout(SERVER_WITHIN, seen.ask_server()).await;
+        seen.status.doubt_silent_server();
         seen
     }
 }

@@ -1,10 +1,13 @@
 //! Moves a detached volume to another pool.
 //!
-//! The snapshots are streamed one by one into a volume with a *transit name*, and the live content follows as a *marker* snapshot.
-//! Meanwhile the source stays usable. It then gets the transit name too, so that nobody can attach it, and is compared with its copy.
+//! The snapshots are copied one by one into a [`Draft`] with a *transit name*, each against its own parent, and the live content follows
+//! as a *marker* snapshot. Meanwhile the source stays usable. It then gets the transit name too, so that nobody can attach it, and is
+//! compared with its copy.
 //!
 //! Invariant: the source is deleted only after a copy with all its snapshots and its last write has the volume's name. The names and the
 //! snapshots' tokens are the only state, so a second call goes on from any point.
+
+mod transfer;
 
 use std::collections::BTreeMap;
 
@@ -16,16 +19,16 @@ use csnap_server::core::TRANSIT_PREFIX;
 
 use crate::consent::Consent;
 use crate::error::{Code, Reason, Result, code_of, fail};
-use crate::internal::text;
-use crate::session::live;
+use crate::session::{Session, live};
+use crate::staging::Draft;
 use crate::{
-    Cluster, DeleteOptions, HistoryEntry, Layout, ReceiveOptions, Schedule, Scope, SendOptions, Snapshot,
-    SnapshotRange, Volume, diff, label, schedule,
+    Cluster, DeleteOptions, HistoryEntry, Schedule, Scope, Snapshot, SnapshotRange, Volume, diff, label,
+    schedule,
 };
 
 const MARKER: &str = "csnap-move-";
 
-/// After [`KEEP`]: the source's schedule must not prune the snapshot, because it is being sent or is the base of the next.
+/// After [`KEEP`]: an interrupted move of release 0.4 has kept the snapshot from being pruned.
 const PIN: &str = "move";
 
 /// A schedule may take or prune a snapshot between the copy and the comparison.
@@ -35,16 +38,23 @@ const PASSES_MAX: usize = 3;
 struct Known(Snapshot, RequestToken);
 
 impl Known {
-    fn name(&self) -> &str {
-        self.0.target.snapshot.as_ref().map_or("", Name::as_str)
+    /// Its name in the copy. A deleted snapshot that is still a branch point travels as a marker, and so is deleted there too.
+    fn name(&self) -> Name {
+        match &self.0.target.snapshot {
+            Some(name) if !self.0.is_deleted => name.clone(),
+            _ => Name::new(format!("{MARKER}base-{}", self.0.epoch)).expect("it is a name"),
+        }
     }
 
     fn is_marker(&self) -> bool {
-        self.name().starts_with(MARKER)
+        let name = self.name();
+        name.as_str()
+            .strip_prefix(MARKER)
+            .is_some_and(|rest| rest.trim_start_matches("base-").parse::<u64>().is_ok())
     }
 
     fn find_in<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
-        all.iter().find(|other| (other.name(), other.1) == (self.name(), self.1))
+        all.iter().find(|other| other.1 == self.1 && other.name() == self.name())
     }
 }
 
@@ -115,15 +125,6 @@ impl Cluster {
         session.finish(set).await
     }
 
-    /// Returns whether the snapshot still exists.
-    async fn pin(&self, snapshot: &Target, is_pinned: bool) -> Result<bool> {
-        let pinned = async {
-            self.set_labels(snapshot, vec![(format!("{KEEP}{PIN}"), is_pinned.then(String::new))]).await?;
-            self.snapshot(snapshot).await
-        };
-        Ok(if_present(pinned.await)?.is_some())
-    }
-
     async fn schedule_of(&self, volume: &Name) -> Result<Option<Schedule>> {
         Ok(self.schedules().await?.into_iter().find(|it| it.volumes.contains(volume)))
     }
@@ -141,11 +142,17 @@ impl Cluster {
 
     /// Oldest first; none if the volume does not exist.
     async fn known_snapshots(&self, volume: &Name) -> Result<Vec<Known>> {
+        let mut all = self.snapshot_tree(volume).await?;
+        all.retain(|it| !it.0.is_deleted);
+        Ok(all)
+    }
+
+    /// The same with the deleted snapshots that others still depend on.
+    async fn snapshot_tree(&self, volume: &Name) -> Result<Vec<Known>> {
         if self.find_volume(volume).await?.is_none() {
             return Ok(Vec::new());
         }
         let (mut all, mut session) = (self.snapshots(Some(volume)).await?, self.session().await?);
-        all.retain(|snapshot| !snapshot.is_deleted);
         all.sort_by_key(|snapshot| snapshot.epoch);
         let known = async {
             let mut known = Vec::new();
@@ -160,9 +167,10 @@ impl Cluster {
     }
 
     async fn delete_known(&self, snapshots: impl IntoIterator<Item = Known>) -> Result<()> {
+        let quiet = self.clone().on_event(|_| {});
         for Known(snapshot, _) in snapshots {
             let range = SnapshotRange::single(&snapshot.target)?;
-            if_present(self.delete_snapshots(&[range], &DeleteOptions::new()).await)?;
+            if_present(quiet.delete_snapshots(&[range], &DeleteOptions::new()).await)?;
         }
         Ok(())
     }
@@ -170,23 +178,12 @@ impl Cluster {
     async fn delete_markers(&self, volume: &Name) -> Result<()> {
         self.delete_known(self.known_snapshots(volume).await?.into_iter().filter(Known::is_marker)).await
     }
-
-    /// Whatever holds it.
-    async fn discard(&self, volume: &Name) -> Result<()> {
-        for (target, owners) in self.holds().await?.into_iter().filter(|(held, _)| held.volume == *volume) {
-            for owner in owners {
-                self.release_hold_as(std::slice::from_ref(&target), &owner).await?;
-            }
-        }
-        self.delete_volume(volume, &DeleteOptions::new().recursive(true).now(true).if_exists(true))
-            .await
-            .map(drop)
-    }
 }
 
 impl Move<'_> {
     async fn run(&self) -> anyhow::Result<()> {
         let Self { from, to, name, transit } = self;
+        from.discard(&self.replaced()).await?;
         if from.find_volume(transit).await?.is_some() {
             let (left, arrived) = (from.known_snapshots(transit).await?, to.known_snapshots(name).await?);
             if left.iter().rfind(|it| it.is_marker()).is_some_and(|marker| marker.find_in(&arrived).is_some())
@@ -198,44 +195,56 @@ impl Move<'_> {
         }
         match (from.find_volume(name).await?, to.find_volume(name).await?) {
             (None, Some(_)) => return self.finish().await,
+            (None, None) if to.find_volume(transit).await?.is_some() => {
+                to.discard(transit).await?;
+                fail!(
+                    NotFound,
+                    "volume {name} no longer exists, so its unfinished copy in the pool {} was deleted",
+                    to.pool_name()
+                )
+            }
             (Some(_), Some(_)) => {
                 fail!(Exists, "the pool {} has a volume {name} too; rename one of them", to.pool_name())
             }
             _ => self.check_is_unused(name).await?,
         }
-        Box::pin(self.check_fits()).await?;
-        // A server of an older release refuses this, before anything is copied.
-        from.scheduled_snapshots(name).await?;
         if let Some(backups) = from.schedule_of(name).await?.and_then(|schedule| schedule.options.backup) {
             to.repository_location(&backups.repository)
                 .with_context(|| format!("cannot move the schedule of {name} on this host"))?;
         }
+        let mut session = to.session().await?;
+        let moved = Box::pin(self.copy_and_switch(&mut session)).await;
+        session.close().await;
+        match moved {
+            Ok(()) => self.finish().await,
+            // The copy must not keep the other pool full.
+            Err(error) if code_of(&error) == Code::NoSpace && from.find_volume(name).await?.is_some() => {
+                to.discard(transit).await?;
+                from.delete_markers(name).await?;
+                Err(error.context(format!("{name} was not moved to the pool {}", to.pool_name())))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Ends when the copy has the volume's name. `session` is in the other pool.
+    async fn copy_and_switch(&self, session: &mut Session) -> anyhow::Result<()> {
+        let Self { from, name, transit, .. } = self;
         for _ in 0..PASSES_MAX {
-            match Box::pin(self.copy()).await {
-                // The copy must not keep the other pool full.
-                Err(error) if code_of(&error) == Code::NoSpace => {
-                    to.discard(transit).await?;
-                    from.delete_markers(name).await?;
-                    fail!(NoSpace, "{name} was not moved, because the pool {} is full", to.pool_name());
+            let draft: Option<Draft> = match Box::pin(self.transfer(session)).await {
+                Err(error) if code_of(&error) != Code::NoSpace => {
+                    return Err(error.context(format!("{name} was not moved; repeat the command")));
                 }
-                copied => copied.with_context(|| format!("{name} was not moved; repeat the command"))?,
-            }
+                copied => copied?,
+            };
+            let Some(draft) = draft else { continue };
             from.rename_volume_with(name, transit, Consent::Given).await?;
-            match self.prepare_switch().await {
-                Ok(true) => {
-                    to.rename_volume_with(transit, name, Consent::Given)
-                        .await
-                        .context("repeat the command")?;
-                    return self.finish().await;
-                }
-                Ok(false) => from.rename_volume_with(transit, name, Consent::Given).await?,
-                Err(error) => {
-                    return Err(from
-                        .rename_volume_with(transit, name, Consent::Given)
-                        .await
-                        .map_or_else(Into::into, |()| error));
-                }
+            let is_equal = self.prepare_switch().await;
+            if matches!(is_equal, Ok(true)) {
+                return draft.publish(session).await.context("repeat the command");
             }
+            from.rename_volume_with(transit, name, Consent::Given).await?;
+            is_equal?;
         }
         fail!(
             Busy,
@@ -259,67 +268,6 @@ impl Move<'_> {
         Ok(self.from.check_unreserved(now_called).await?)
     }
 
-    /// A clone may still not fit, because it gets a copy of what it shares.
-    async fn check_fits(&self) -> anyhow::Result<()> {
-        let Self { from, to, name, transit } = self;
-        let mut needed = from.volume_with_usage(name).await?.used_bytes.unwrap_or(0);
-        if to.find_volume(transit).await?.is_some() {
-            needed = needed.saturating_sub(to.volume_with_usage(transit).await?.used_bytes.unwrap_or(0));
-        }
-        match to.status().await?.pool.and_then(|pool| pool.free_bytes) {
-            Some(free) if free < needed => fail!(
-                NoSpace,
-                "{name} needs {} in the pool {}, which has {} free",
-                text::size(needed),
-                to.pool_name(),
-                text::size(free)
-            ),
-            _ => Ok(()),
-        }
-    }
-
-    /// Sends the snapshots that the copy lacks, and a new marker.
-    async fn copy(&self) -> anyhow::Result<()> {
-        let Self { from, to, name, transit } = self;
-        let volume = from.volume(name).await?;
-        from.create_snapshots(&[format!("{name}@{MARKER}{}", volume.epoch).parse()?]).await?;
-        let (all, copied) = (from.known_snapshots(name).await?, to.known_snapshots(transit).await?);
-        let mut count = all.iter().take_while(|it| it.find_in(&copied).is_some()).count();
-        // An increment needs the snapshot that the copy has received last.
-        let last = copied.iter().rfind(|it| it.0.labels.contains_key(RECEIVED) || it.find_in(&all).is_some());
-        if last.is_none_or(|last| last.find_in(&all[..count]).is_none()) {
-            to.discard(transit).await?;
-            count = 0;
-        }
-        let options = if volume.layout == Layout::Thin {
-            ReceiveOptions::new().layout(Layout::Thin)
-        } else {
-            ReceiveOptions::new()
-        };
-        let mut base = all[..count].last().map(|known| &known.0.target);
-        for Known(snapshot, _) in &all[count..] {
-            if !from.pin(&snapshot.target, true).await? {
-                continue;
-            }
-            let range = SnapshotRange::since(base, &snapshot.target);
-            let ((reader, writer), plain) = (std::io::pipe()?, SendOptions::new());
-            match tokio::join!(
-                Box::pin(from.send(&range, writer, &plain)),
-                Box::pin(to.receive(transit, reader, &options))
-            ) {
-                // A sender that fails leaves an empty or truncated stream, and a receiver that fails a broken pipe.
-                (Err(error), Err(effect)) if matches!(effect.code(), Code::Damaged | Code::Invalid) => {
-                    return Err(error.into());
-                }
-                (sent, received) => received.map(drop).and(sent)?,
-            }
-            if let Some(older) = base.replace(&snapshot.target) {
-                from.pin(older, false).await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Gives the copy the source's properties. Returns false if the source has changed since it was copied.
     async fn prepare_switch(&self) -> anyhow::Result<bool> {
         let Self { from, to, transit, .. } = self;
@@ -335,7 +283,7 @@ impl Move<'_> {
         if !marker.is_marker() || !since.ranges.is_empty() || since.size_bytes != marker.0.size_bytes {
             return Ok(false);
         }
-        // The source's schedule has pruned these, or one of the destination has taken them.
+        // The source's schedule has pruned these.
         copied.retain(|it| it.find_in(&all).is_none());
         to.delete_known(copied).await?;
         for Known(snapshot, _) in all.iter().filter(|it| !it.is_marker()) {
@@ -386,14 +334,19 @@ impl Move<'_> {
         };
         let portable = labels.iter().filter(|(key, _)| is_portable(key));
         let mut changes = Vec::from_iter(portable.map(|(key, value)| (key.clone(), Some(value.clone()))));
-        changes.extend((!labels.contains_key(RECEIVED)).then(|| (RECEIVED.to_owned(), None)));
         changes.extend(also);
         self.to.set_labels(target, changes).await
     }
 
+    /// The source's name while it is being deleted. That takes several steps, and the first deletes its marker.
+    fn replaced(&self) -> Name {
+        Name::new(format!("{}-done", self.transit)).expect("a transit name is short")
+    }
+
     /// The copy's marker is the proof that the source may go, so it goes last.
     async fn finish(&self) -> anyhow::Result<()> {
-        self.from.discard(&self.transit).await?;
+        if_present(self.from.rename_volume_with(&self.transit, &self.replaced(), Consent::Given).await)?;
+        self.from.discard(&self.replaced()).await?;
         Ok(self.to.delete_markers(self.name).await?)
     }
 }

@@ -180,7 +180,7 @@ async fn roll_back_in_place(
         if volume.blocked.is_none() {
             check_space(session, target).await?;
         }
-        let (Blocked { kept, .. }, is_suspended) = suspend_and_block(session, &snapshot).await?;
+        let (kept, is_suspended) = suspend_and_block(session, &snapshot).await?;
         if is_suspended {
             session.events.waiting(&format!(
                 "guest I/O to {name} is suspended until the rollback finishes; if this command is interrupted, run it again"
@@ -200,8 +200,11 @@ async fn roll_back_in_place(
     release(&snapshot, undo.await).await
 }
 
-/// Blocks the volume of an open snapshot. Also returns whether an exporter has suspended a guest for that.
-async fn suspend_and_block(session: &mut Session, to: &Volume) -> anyhow::Result<(Blocked, bool)> {
+/// As [`block`]. Also returns whether an exporter has suspended a guest for that.
+async fn suspend_and_block(
+    session: &mut Session,
+    to: &Volume,
+) -> anyhow::Result<(Option<SnapshotInfo>, bool)> {
     let target = to.target();
     let (mut asks, mut refused) = (0, None);
     loop {
@@ -220,7 +223,7 @@ async fn suspend_and_block(session: &mut Session, to: &Volume) -> anyhow::Result
                 if let Some(error) = refused {
                     return Err(error);
                 }
-                match block(session, to, true).await {
+                match block(session, to).await {
                     Ok(blocked) => return Ok((blocked, reply == OperatorReply::Lent)),
                     // A new server may have returned the volume to the exporter, which is then asked again.
                     Err(error) => refused = Some(error),
@@ -231,27 +234,20 @@ async fn suspend_and_block(session: &mut Session, to: &Volume) -> anyhow::Result
     }
 }
 
-/// A volume that only this session may attach.
-pub(crate) struct Blocked {
-    /// The snapshot of its previous contents, unless that was deleted.
-    pub(crate) kept: Option<SnapshotInfo>,
-    /// An interrupted operation had blocked it already, and may have changed part of it.
-    pub(crate) resumed: bool,
-}
-
-/// Blocks the volume of an open snapshot. With `anew`, even if an interrupted rollback was to another snapshot.
-pub(crate) async fn block(session: &mut Session, to: &Volume, anew: bool) -> anyhow::Result<Blocked> {
+/// Blocks the volume of an open snapshot for all other sessions, even if an interrupted rollback was to another snapshot. Returns the
+/// snapshot of its previous contents, if there is one.
+async fn block(session: &mut Session, to: &Volume) -> anyhow::Result<Option<SnapshotInfo>> {
     let geometry = to.geometry();
     let target = geometry.target.clone();
     let identity = (geometry.volume, geometry.snapshot.context("a snapshot has an epoch")?);
     let (keep, token) = (undo_name(OffsetDateTime::now_utc())?, RequestToken(draw()?));
-    let request = OperatorRequest::VolumeRestore { target, identity, anew, keep: keep.clone(), token };
-    let kept = match session.request(request).await? {
-        OperatorReply::Snapshot(kept) => Some(kept),
-        _ => None,
-    };
-    let is_new = kept.as_ref().is_some_and(|kept| kept.target.snapshot.as_ref() == Some(&keep));
-    Ok(Blocked { kept, resumed: !is_new })
+    match session
+        .request(OperatorRequest::VolumeRestore { target, identity, anew: true, keep, token })
+        .await?
+    {
+        OperatorReply::Snapshot(kept) => Ok(Some(kept)),
+        _ => Ok(None),
+    }
 }
 
 /// The undo snapshot takes at most as much space as the rollback writes.

@@ -215,13 +215,6 @@ impl SnapshotRange {
         Ok(Self { volume: snapshot.volume.clone(), readings })
     }
 
-    /// The changes from one snapshot of a volume to another, or else all of `newer`.
-    pub(crate) fn since(older: Option<&Target>, newer: &Target) -> Self {
-        let called = |target: &Target| target.snapshot.clone().map(Which::Called);
-        let readings = Vec::from_iter(called(newer).map(|newer| (older.and_then(called), newer)));
-        Self { volume: newer.volume.clone(), readings }
-    }
-
     /// If this range begins at a time or a date: the snapshots from that instant on, up to the end of the range, oldest first.
     pub(crate) async fn since_time(&self, session: &mut Session) -> anyhow::Result<Option<Vec<Target>>> {
         let [(Some(older @ (Which::By(..) | Which::Date(..))), newer)] =

@@ -55,6 +55,8 @@ pub struct Daemons {
     pub denial: Option<String>,
     pub clients: Vec<(Name, ClientReport)>,
     pub creates: Option<CreateTimes>,
+    /// The nodes that have a directory on this host.
+    local: Vec<Name>,
 }
 
 /// Whether a server answers.
@@ -105,8 +107,34 @@ pub struct Server {
 pub struct Node {
     /// Its name.
     pub name: Name,
-    /// `None` while the node is down.
+    /// Whether its agent runs.
+    pub state: NodeState,
+    /// What its agent has last reported. `None` while the node is down.
     pub agent: Option<Agent>,
+}
+
+/// Whether the agent of a node runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NodeState {
+    /// It answers, or the lock service has its lease.
+    Up,
+    /// It does not answer, or its lease has expired.
+    Down,
+    /// It is on another host, and this host has no lock service to ask.
+    Unknown,
+}
+
+impl NodeState {
+    /// `up`, `down` or `unknown`.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+        }
+    }
 }
 
 /// The agent of a node that is up.
@@ -154,12 +182,13 @@ impl Cluster {
         let stores = async { Some(Stores::under(self.dir())?.survey().await) };
         let (status, lockds, stores) = tokio::join!(self.node_status(), lockds, stores);
         let mut status = status?;
-        (status.daemons.lockds, status.daemons.stores) = (lockds, stores);
+        status.add_groups(lockds, stores);
         if status.server.state == ServerState::Serving {
             let asking = async { status.ask_server().await?.finish(Ok(())).await };
             // Without an answer, the pool stays unknown.
             let _ = tokio::time::timeout(Status::SERVER_WITHIN, asking).await;
         }
+        status.doubt_silent_server();
         Ok(status)
     }
 
@@ -189,7 +218,8 @@ impl Status {
     /// The nodes whose server could take over now.
     pub fn standbys(&self) -> impl Iterator<Item = &Name> {
         let is_ready = |node: &&Node| {
-            node.agent.as_ref().is_some_and(|agent| agent.is_standby_ready && agent.priority > 0)
+            node.state == NodeState::Up
+                && node.agent.as_ref().is_some_and(|agent| agent.is_standby_ready && agent.priority > 0)
         };
         self.nodes
             .iter()
@@ -242,12 +272,43 @@ impl Status {
         daemons.hosts =
             sockets.iter().find_map(|socket| HostSummary::read(socket.path.parent()?)).unwrap_or_default();
         let nodes = nodes(sockets, &daemons.hosts.members, &statuses);
-        Self {
-            server: server(newest_server(&statuses), &nodes, vacancy),
-            nodes,
-            pool: None,
-            volumes: None,
-            daemons,
+        daemons.local = sockets.iter().filter_map(|socket| socket.node.clone()).collect();
+        let server = server(newest_server(&statuses), &nodes, vacancy);
+        let mut status = Self { server, nodes, pool: None, volumes: None, daemons };
+        if status.daemons.lockd.is_none() {
+            status.doubt_other_hosts();
+        }
+        status
+    }
+
+    pub(crate) fn add_groups(&mut self, lockds: Option<group::Gathered>, stores: Option<Survey>) {
+        if lockds.as_ref().is_some_and(|lockds| 2 * lockds.voters().0 <= lockds.voters().1) {
+            self.doubt_other_hosts();
+        }
+        (self.daemons.lockds, self.daemons.stores) = (lockds, stores);
+    }
+
+    /// Without the lock service, an agent's list of nodes is old. Only the nodes that were asked directly are known.
+    fn doubt_other_hosts(&mut self) {
+        let Daemons { agents, local, hosts, denial, .. } = &self.daemons;
+        for node in self.nodes.iter_mut().filter(|node| agents.iter().all(|(name, _)| *name != node.name)) {
+            let is_silent =
+                local.contains(&node.name) || hosts.silent.iter().any(|(name, _)| *name == node.name);
+            node.state = if is_silent && denial.is_none() { NodeState::Down } else { NodeState::Unknown };
+            node.agent.take_if(|_| is_silent);
+        }
+    }
+
+    /// A server that has not answered counts as serving only while its agent is known to run.
+    pub(crate) fn doubt_silent_server(&mut self) {
+        let is_up =
+            |name: &Name| self.nodes.iter().any(|node| node.name == *name && node.state == NodeState::Up);
+        if self.server.state == ServerState::Serving
+            && self.pool.is_none()
+            && let Some(node) = self.server.node.as_ref().filter(|node| !is_up(node))
+        {
+            let why = format!("the server on {node} does not answer, and no other has been elected");
+            self.server = server(None, &[], Some(why));
         }
     }
 
@@ -292,8 +353,11 @@ fn nodes(sockets: &[AgentSocket], members: &[Name], statuses: &[AgentStatus]) ->
         is_standby_ready: info.standby_ready,
         trouble: info.trouble.clone(),
     };
-    let mut nodes: Vec<_> =
-        all.into_iter().map(|(name, info)| Node { name: name.clone(), agent: info.map(agent) }).collect();
+    let node = |(name, info): (&Name, Option<&NodeInfo>)| {
+        let state = if info.is_some() { NodeState::Up } else { NodeState::Down };
+        Node { name: name.clone(), state, agent: info.map(agent) }
+    };
+    let mut nodes: Vec<_> = all.into_iter().map(node).collect();
     nodes.sort_by_key(|node| node.name.as_str().len());
     nodes
 }

@@ -334,16 +334,19 @@ async fn hash(
     if (volume.geometry().volume, volume.geometry().snapshot) != (snapshot.volume, Some(snapshot.epoch)) {
         return release(&volume, Ok(None)).await;
     }
-    let (holes, events) =
-        (sparse::holes_worth_finding(session, &volume, &tree.unknown()).await, session.events.clone());
-    release(&volume, session.during(read_unknown(&volume, &holes, tree, read_bytes, &events)).await).await?;
+    let read = async {
+        let (data, events) =
+            (sparse::data_in(session, &volume, &tree.unknown()).await?, session.events.clone());
+        session.during(read_unknown(&volume, &sparse::joined(data), tree, read_bytes, &events)).await
+    };
+    release(&volume, read.await).await?;
     Ok(Some(ContentHash(tree.root().expect("all of it was read"))))
 }
 
-/// The `holes` are not read. They must still be hashed, because the hash of zeros depends on their offset.
+/// Holes, which lie between `data`, are not read. They must still be hashed, because the hash of zeros depends on their offset.
 async fn read_unknown(
     volume: &Volume,
-    holes: &[(u64, u64)],
+    data: &[(u64, u64)],
     tree: &mut HashTree,
     read_bytes: &mut u64,
     events: &Events,
@@ -352,7 +355,7 @@ async fn read_unknown(
     let progress = events.progress(total(&unknown));
     let zeros = &Bytes::from(vec![0; usize::try_from(PIECE_BYTES)?]);
     let read = |(offset, len): (u64, usize)| async move {
-        if without(&[(offset, len as u64)], holes).is_empty() {
+        if without(&[(offset, len as u64)], data) == [(offset, len as u64)] {
             return Ok((offset, zeros.slice(..len)));
         }
         anyhow::Ok((

@@ -194,7 +194,10 @@ fn answer(script: &Script, frame: &Frame<ToServer>) -> Option<FromServer> {
     let epoch = Epoch(script.epoch.load(Ordering::SeqCst));
     let all_unique = !script.snapshots.load(Ordering::SeqCst);
     Some(match &frame.message {
-        ToServer::QueryMap { .. } | ToServer::Commit { .. } | ToServer::MergeFollowed(_) => {
+        ToServer::QueryMap { .. }
+        | ToServer::QueryUnmapped { .. }
+        | ToServer::Commit { .. }
+        | ToServer::MergeFollowed(_) => {
             unreachable!("no volume is thin here")
         }
         ToServer::EndSnapshotRead { .. } | ToServer::UploadReadLock { .. } | ToServer::UploadDone => {

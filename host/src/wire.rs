@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap::Code;
-use csnap::internal::{PoolName, code_of, one_line};
+use csnap::internal::{PoolName, RepositorySummary, SharedRepository, code_of, one_line};
 use csnap_proto::{Name, Role};
 use csnap_transport::Unreached;
 use csnap_transport::certificate::{Certificate, Roots};
@@ -91,6 +91,12 @@ pub(crate) enum Request {
     Refresh(Name),
     /// Without a certificate, for a host whose own have expired and that cannot find the others. It installs those that fit.
     Offer(Vec<Certificate>),
+    /// The sender's state of a repository's name. → The host's, after it has merged the two.
+    MergeRepository(Name, Box<SharedRepository>),
+    /// For the authority. → The [`Shrinkage`]s that the change would cause.
+    Preview(Change),
+    /// → The free space that a new replica of this pool would offer on the host.
+    Room(PoolName),
 }
 
 impl Request {
@@ -100,10 +106,11 @@ impl Request {
             Self::TakeAuthority { .. }
             | Self::Change(_)
             | Self::Check(_)
+            | Self::Preview(_)
             | Self::Prepare(_)
             | Self::Recover { .. }
             | Self::Join { .. } => Duration::from_secs(40),
-            Self::CheckPool { .. } => Duration::from_secs(20),
+            Self::CheckPool { .. } | Self::Room(_) => Duration::from_secs(20),
             _ => CONNECT_WITHIN,
         }
     }
@@ -127,6 +134,17 @@ pub(crate) struct Report {
     pub(crate) troubles: Vec<String>,
     /// The pairs of hosts that it relays between.
     pub(crate) links_down: BTreeSet<[Name; 2]>,
+    pub(crate) repositories: Option<BTreeMap<Name, RepositorySummary>>,
+}
+
+/// A pool has only as much space as its smallest replica.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Shrinkage {
+    pub(crate) pool: PoolName,
+    /// The host of the new replica.
+    pub(crate) node: Name,
+    /// The pool's free space before and after.
+    pub(crate) free_bytes: [u64; 2],
 }
 
 /// What a host knows of the cluster.

@@ -34,6 +34,8 @@ pub enum Feature {
     MergedLayers = 10,
     /// Exporters tell the server which guest or tool attaches and writes a volume.
     GuestProtection = 11,
+    /// Servers undo an interrupted receive, and clients wait while a receiver makes way for them.
+    Staging = 12,
 }
 
 impl Feature {
@@ -50,6 +52,7 @@ impl Feature {
         Self::LengthRecords,
         Self::MergedLayers,
         Self::GuestProtection,
+        Self::Staging,
     ];
 
     /// Its name in `pool.toml`.
@@ -68,6 +71,7 @@ impl Feature {
             Self::LengthRecords => "length-records",
             Self::MergedLayers => "merged-layers",
             Self::GuestProtection => "guest-protection",
+            Self::Staging => "staging",
         }
     }
 

@@ -74,7 +74,7 @@ impl MergeFailure {
             Cause::ChecksumsLost => {
                 "restore the layer's .sums file from a copy of the pool, or copy the volume to a new one"
             }
-            _ => "restore the volume from a backup; csnap check --data lists all damage",
+            _ => "restore the volume from a backup; to list all damage, run csnap check --data",
         };
         Stall { cause: self.to_string(), cure: cure.to_owned() }
     }

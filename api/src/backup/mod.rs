@@ -216,7 +216,9 @@ impl Job<'_> {
                 let is_later = record.source.as_ref().is_some_and(|source| source.epoch > self.source.epoch);
                 match () {
                     () if !exists && !is_own => {
-                        format!("it is the backup of {name}, which is of another volume")
+                        format!(
+                            "it is the backup of {name}, which belonged to another volume, or to an earlier one of this name"
+                        )
                     }
                     () if !exists && is_later => {
                         format!("it is the backup of the later snapshot {name}, which is gone")

@@ -6,7 +6,8 @@ use csnap_nbd_export::exporter::Stall;
 use csnap_proto::Name;
 use csnap_proto::message::local::ExporterTrouble;
 
-use super::{FENCED_CURE, Finding, Severity, warning};
+use super::{FENCED_CURE, Finding, Severity, down, warning};
+use crate::internal::Cure;
 use crate::internal::exporters::WAIT_SECONDS_MAX;
 use crate::observation::Observation;
 
@@ -15,16 +16,17 @@ const UNRESPONSIVE_CURE: &str =
 
 pub(super) fn exporter(seen: &Observation) -> Vec<Finding> {
     let up: Vec<_> =
-        seen.status.nodes.iter().filter_map(|node| Some((&node.name, node.agent.as_ref()?))).collect();
+        seen.status.nodes.iter().filter_map(|node| Some((&node.name, seen.agent_of(&node.name)?))).collect();
     let without: Vec<_> = up.iter().filter(|(_, agent)| agent.nbd_uris.is_empty()).collect();
     let severity = if without.len() == up.len() { Severity::Down } else { Severity::Warning };
     without
         .iter()
-        .map(|(node, _)| (severity, format!("node {node} has no exporter"), "see its agent's log".to_owned()))
-        .chain(seen.local.iter().filter(|node| node.is_exporter_silent).map(|node| {
-            let cure = UNRESPONSIVE_CURE;
-            (Severity::Down, format!("the exporter of {} does not answer", node.name), cure.to_owned())
-        }))
+        .map(|(node, _)| (severity, format!("node {node} has no exporter"), "see its agent's log".into()))
+        .chain(
+            seen.local.iter().filter(|node| node.is_exporter_silent).map(|node| {
+                down(format!("the exporter of {} does not answer", node.name), UNRESPONSIVE_CURE)
+            }),
+        )
         .chain(hung_requests(seen))
         .chain(stalls(seen))
         .chain(reported_exporters(seen))
@@ -35,6 +37,7 @@ pub(super) fn exporter(seen: &Observation) -> Vec<Finding> {
 fn reported_exporters(seen: &Observation) -> BTreeSet<Finding> {
     let finding = |(node, trouble): &(Name, ExporterTrouble)| {
         let local = seen.local.iter().find(|local| local.name == *node);
+        seen.agent_of(node)?;
         Some(match trouble {
             ExporterTrouble::Unresponsive if local.is_none_or(|local| !local.is_exporter_silent) => {
                 warning(format!("the exporter of {node} does not answer"), UNRESPONSIVE_CURE)
@@ -42,11 +45,11 @@ fn reported_exporters(seen: &Observation) -> BTreeSet<Finding> {
             ExporterTrouble::Fenced if local.is_none() => {
                 warning(format!("the exporter of {node} is fenced"), FENCED_CURE)
             }
-            ExporterTrouble::RequestHangs(target) if local.is_none() => warning(
+            ExporterTrouble::RequestHangs(target) if local.is_none() && !seen.has_store_outage() => warning(
                 format!(
                     "a request to {target} on node {node} has been waiting for over {WAIT_SECONDS_MAX} s"
                 ),
-                format!("run csnap health on {node}"),
+                Cure::csnap(format!("on {node}, run"), "health"),
             ),
             _ => return None,
         })
@@ -55,15 +58,17 @@ fn reported_exporters(seen: &Observation) -> BTreeSet<Finding> {
 }
 
 fn hung_requests(seen: &Observation) -> Vec<Finding> {
-    let cure =
-        if seen.is_on_ceph { "run ceph health detail" } else { "check the storage, and see csnap status" };
+    let cure = match seen.is_on_ceph {
+        true => Cure::program("run", "ceph health detail"),
+        false => Cure::csnap("check the storage, and see", "status"),
+    };
     let mut found = Vec::new();
-    for node in &seen.local {
+    for node in seen.local.iter().filter(|_| !seen.has_store_outage()) {
         for (target, seconds) in node.longest_waits.iter().filter(|(_, seconds)| *seconds >= WAIT_SECONDS_MAX)
         {
             found.push(warning(
                 format!("a request to {target} on node {} has been waiting for {seconds} s", node.name),
-                cure,
+                cure.clone(),
             ));
         }
     }
@@ -79,17 +84,16 @@ pub(super) fn guests(seen: &Observation) -> Vec<Finding> {
         )
     });
     let refused = seen.local.iter().flat_map(|node| &node.refused_guests);
-    contested.chain(refused.map(|why| warning(why, "see csnap history"))).collect()
+    contested.chain(refused.map(|why| warning(why, Cure::csnap("see", "history")))).collect()
 }
 
 /// The guests of this host whose requests get no answer for a known reason.
 fn stalls(seen: &Observation) -> impl Iterator<Item = Finding> {
     let all = seen.local.iter().flat_map(|node| node.stalls.iter().map(|stall| (&node.name, stall)));
     all.filter_map(|(node, (target, stall))| match stall {
-        Stall::NoSpace => Some((
-            Severity::Down,
+        Stall::NoSpace => Some(down(
             format!("writes to {target} on node {node} wait for free space"),
-            "add space, or delete volumes or snapshots; see csnap du --why".to_owned(),
+            super::space::make_space(),
         )),
         // Only a warning, because one guest can cause this by itself.
         Stall::FailedQueue(why) => Some(warning(

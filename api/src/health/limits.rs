@@ -3,6 +3,7 @@
 use csnap_proto::limits::{CONNECTIONS_MAX, SESSIONS_MAX};
 
 use super::{Finding, warning};
+use crate::internal::Cure;
 use crate::observation::Observation;
 
 /// The rest leaves time to act.
@@ -16,20 +17,24 @@ pub(super) fn limits(seen: &Observation) -> Vec<Finding> {
         (
             "files",
             upkeep.map(|upkeep| upkeep.files),
-            "delete snapshots or volumes; at the limit, writes after a snapshot fail",
+            "delete snapshots or volumes; at the limit, writes after a snapshot fail".into(),
         ),
         (
             "processes that use its stores",
             upkeep.map(|upkeep| upkeep.sessions),
-            "stop programs that use the pool; at the limit, an idle one is fenced",
+            "stop programs that use the pool; at the limit, an idle one is fenced".into(),
         ),
-        ("connected attachments", Some((connected, CONNECTIONS_MAX)), "detach volumes"),
-        ("attachments", Some((attachments().count(), SESSIONS_MAX)), "fence lost nodes; see csnap status"),
+        ("connected attachments", Some((connected, CONNECTIONS_MAX)), "detach volumes".into()),
+        (
+            "attachments",
+            Some((attachments().count(), SESSIONS_MAX)),
+            Cure::csnap("fence lost nodes; see", "status"),
+        ),
     ];
     counts.into_iter().filter_map(|(what, count, cure)| if_near(what, count?, cure)).collect()
 }
 
-fn if_near(what: &str, (count, limit): (usize, usize), cure: &str) -> Option<Finding> {
+fn if_near(what: &str, (count, limit): (usize, usize), cure: Cure) -> Option<Finding> {
     (count.saturating_mul(100) >= limit.saturating_mul(WARN_PERCENT))
         .then(|| warning(format!("the pool has {count} {what}, and the limit is {limit}"), cure))
 }
@@ -38,7 +43,8 @@ fn if_near(what: &str, (count, limit): (usize, usize), cure: &str) -> Option<Fin
 mod tests {
     #[test]
     fn the_warning_begins_at_four_fifths_and_names_the_limit() {
-        let message = |count| super::if_near("files", (count, 200_000), "").map(|(_, message, _)| message);
+        let message =
+            |count| super::if_near("files", (count, 200_000), "".into()).map(|(_, message, _)| message);
         assert_eq!(message(159_999), None);
         assert_eq!(message(160_000).unwrap(), "the pool has 160000 files, and the limit is 200000");
     }

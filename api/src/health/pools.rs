@@ -2,10 +2,10 @@
 
 use futures_util::future::join_all;
 
-use super::{Health, Problem, Severity};
+use super::{Health, Problem, warning};
 use crate::cluster::Cluster;
-use crate::internal::PoolName;
-use crate::internal::installed::Installed;
+use crate::internal::installed::{Installed, command_for};
+use crate::internal::{Cure, PoolName};
 
 /// These checks are about what all pools share.
 const OF_THE_HOSTS: [&str; 5] = ["certificates", "links", "quorum", "members", "clocks"];
@@ -14,18 +14,28 @@ impl Cluster {
     /// As [`Self::health`], for all [pools](Self::pools) at once. A problem of a further pool names that pool.
     pub async fn health_of_all_pools(&self) -> Health {
         let pools = self.pools();
-        let mut each = pools.iter().zip(join_all(pools.iter().map(|pool| Box::pin(pool.health()))).await);
+        let each = join_all(pools.iter().map(|pool| Box::pin(pool.health()))).await;
+        self.combine_health(pools.iter().map(Self::own_pool).zip(each))
+    }
+
+    /// `each` begins with the first pool.
+    #[doc(hidden)]
+    pub fn combine_health(&self, mut each: impl Iterator<Item = (PoolName, Health)>) -> Health {
         let (_, mut all) = each.next().expect("there is a first pool");
-        for (pool, health) in each {
-            all.add(pool.own_pool(), health);
+        for (pool, mut health) in each {
+            health
+                .problems
+                .retain(|it| it.idle_host.as_ref().is_none_or(|host| !all.lost_hosts.contains(host)));
+            all.add(pool, health);
         }
         if let Some(host) = Installed::running_in(self.dir()) {
-            all.problems.extend(host.further_pools(false).map(|pool| Problem {
-                check: "server",
-                severity: Severity::Warning,
-                message: format!("pool {pool}: it is still being added, or has lost all its replicas"),
-                cure: "see csnap pool list".to_owned(),
-                pool: Some(pool.to_string()),
+            all.problems.extend(host.further_pools(false).map(|pool| {
+                let message = format!("pool {pool}: it is still being added, or has lost all its replicas");
+                let finding = warning(message, Cure::csnap("see", "pool list"));
+                Problem {
+                    pool: Some(pool.to_string()),
+                    ..Problem::new("server", finding, &command_for(&host.host().run))
+                }
             }));
         }
         all.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
@@ -34,21 +44,15 @@ impl Cluster {
 }
 
 impl Health {
-    fn add(&mut self, pool: PoolName, Self { problems, backups, verifications, survivable_losses }: Self) {
+    fn add(
+        &mut self,
+        pool: PoolName,
+        Self { problems, backups, verifications, survivable_losses, .. }: Self,
+    ) {
         for problem in problems {
-            let is_known = problem.check == "nodes" && self.problems.contains(&problem);
-            if !is_known && !OF_THE_HOSTS.contains(&problem.check) {
-                let option = if problem.cure.contains("csnap ") {
-                    format!(", with{}", pool.option())
-                } else {
-                    String::new()
-                };
-                self.problems.push(Problem {
-                    message: format!("pool {pool}: {}", problem.message),
-                    cure: problem.cure + &option,
-                    pool: Some(pool.to_string()),
-                    ..problem
-                });
+            if !OF_THE_HOSTS.contains(&problem.check) {
+                let message = format!("pool {pool}: {}", problem.message);
+                self.problems.push(Problem { message, pool: Some(pool.to_string()), ..problem });
             }
         }
         self.backups.extend(backups);

@@ -4,7 +4,7 @@ use csnap_store::message::{MemberView, Role};
 
 use super::{FREE_BYTES_MIN, Finding, Severity, warning};
 use crate::internal::file_system::FileSystem;
-use crate::internal::text;
+use crate::internal::{Cure, text};
 use crate::observation::Observation;
 
 /// A pool is nearly full with less than this share of its space free.
@@ -33,7 +33,7 @@ fn file_system(FileSystem { mount_point, is_read_only, inodes }: &FileSystem) ->
         return Some((
             Severity::Down,
             message,
-            "see dmesg for the cause, repair the file system, and mount it again".to_owned(),
+            "see dmesg for the cause, repair the file system, and mount it again".into(),
         ));
     }
     let (free, all) = inodes.filter(|(free, all)| *free < FREE_INODES_MIN.min(all / 10))?;
@@ -42,24 +42,33 @@ fn file_system(FileSystem { mount_point, is_read_only, inodes }: &FileSystem) ->
         _ => (Severity::Warning, "and each snapshot needs some"),
     };
     let message = format!("the pool's file system at {at} has {free} of {all} inodes free, {harm}");
-    Some((severity, message, "delete snapshots or other files there, or enlarge the file system".to_owned()))
+    Some((severity, message, "delete snapshots or other files there, or enlarge the file system".into()))
 }
 
 fn free_bytes(seen: &Observation) -> Vec<Finding> {
     let Some(pool) = &seen.status.pool else { return Vec::new() };
     let Some(free) = pool.free_bytes else {
         let message = "Ceph's monitors or its manager do not answer, or the Ceph pool was renamed, so free space is unknown, and attaching and failover may wait";
-        return Vec::from_iter(seen.is_on_ceph.then(|| warning(message, "run ceph status")));
+        return Vec::from_iter(
+            seen.is_on_ceph.then(|| warning(message, Cure::program("run", "ceph status"))),
+        );
     };
     if free < FULL_BELOW_BYTES && (seen.is_on_ceph || seen.status.daemons.stores.is_some()) {
-        let cure = cure_of_absent_small_disk(seen)
-            .unwrap_or_else(|| "add space, or delete volumes or snapshots; see csnap du --why".to_owned());
+        let cure = cure_of_absent_small_disk(seen).map_or_else(make_space, Cure::from);
         return vec![(Severity::Down, "the pool is full, and all writes fail".to_owned(), cure)];
+    }
+    if free < FULL_BELOW_BYTES {
+        let message = "the pool is full, and writes that need new space fail";
+        return vec![(Severity::Down, message.to_owned(), make_space())];
     }
     let is_low = free < FREE_BYTES_MIN.max(free.saturating_add(pool.used_bytes) / 100 * FREE_PERCENT_MIN);
     let message =
         format!("the pool is nearly full: {} free, {} used", text::size(free), text::size(pool.used_bytes));
-    Vec::from_iter(is_low.then(|| warning(message, "add space, or delete snapshots; see csnap du --why")))
+    Vec::from_iter(is_low.then(|| warning(message, make_space())))
+}
+
+pub(super) fn make_space() -> Cure {
+    Cure::csnap("add space, or delete volumes or snapshots; see", "du --why")
 }
 
 /// A pool that is full while every running replica has room is held to what an absent one can take.

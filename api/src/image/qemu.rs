@@ -97,7 +97,9 @@ impl Container {
         let operator = Operator::new(config.source.clone(), config.node.clone(), config.instance)?;
         let (ours, theirs) = UnixStream::pair()?;
         let theirs = theirs.into_std()?;
-        let arguments = (["convert", "-n", "--target-is-zero"], ["--target-image-opts", TARGET]);
+        // Without -W, qemu-img waits for each write before it sends the next.
+        let arguments =
+            (["convert", "-n", "--target-is-zero", "-W", "-m", "16"], ["--target-image-opts", TARGET]);
         let convert = self.run_with_output(&arguments.0, &arguments.1, OwnedFd::from(theirs).into());
         let (converted, ()) = tokio::join!(convert, serve_volume(volume.clone(), operator, ours));
         self.stdout(converted?)?;

@@ -1,6 +1,8 @@
 //! Raw images, and fixed VHDs, which are raw but for a footer.
 
-use std::io::Read;
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{bail, ensure};
@@ -19,9 +21,17 @@ const PIECES_UNKNOWN: usize = 64;
 /// Bytes that a batch spans at most, however many are zeros, so that progress moves.
 const SPAN_BYTES_MAX: u64 = 1 << 30;
 
+/// Zeros are looked for in aligned blocks of this length.
+const HOLE_BYTES: usize = 4 << 10;
+
+/// Fewer zeros in a row are written all the same, so that an ordinary image does not fall into many small extents.
+const HOLE_BYTES_MIN: usize = 16 << 10;
+
 /// A raw image that is read from start to end.
 pub(crate) struct Raw {
     reader: Box<dyn Read + Send>,
+    /// What `reader` reads, unless that is a stream.
+    file: Option<File>,
     rules: Rules,
     /// The length of the disk, and the format, once the end of the image was seen.
     pub(crate) whole: Option<(u64, Format)>,
@@ -58,15 +68,19 @@ impl Raw {
         let rules =
             Rules { head: source.head.clone(), format, named: format_in_name(path), as_it_is, events };
         let whole = source.tail()?.map(|(tail, length)| rules.judge(&tail, length)).transpose()?;
-        let mut reader = source.into_reader();
-        Ok(Self { next: read_piece(&mut reader)?, reader, rules, whole, offset: 0 })
+        let (file, mut reader) = (source.file()?, source.into_reader());
+        Ok(Self { next: read_piece(&mut reader)?, reader, file, rules, whole, offset: 0 })
     }
 
     /// `None` at the end.
     pub(crate) fn next_batch(&mut self) -> anyhow::Result<Option<Batch>> {
         let (mut pieces, start) = (Vec::new(), self.offset);
-        let most = if self.whole.is_some() { PIECES_KNOWN } else { PIECES_UNKNOWN };
-        while !self.next.is_empty() && pieces.len() < most && self.offset - start < SPAN_BYTES_MAX {
+        let mut left = if self.whole.is_some() { PIECES_KNOWN } else { PIECES_UNKNOWN };
+        while !self.next.is_empty() && left > 0 && self.offset - start < SPAN_BYTES_MAX {
+            let has_data = !is_zero(&self.next);
+            if !has_data {
+                self.skip_hole()?;
+            }
             let mut piece = std::mem::replace(&mut self.next, read_piece(&mut self.reader)?);
             if self.next.is_empty() {
                 let length = self.disk_length(&piece)?;
@@ -74,11 +88,29 @@ impl Raw {
             }
             let offset = self.offset;
             self.offset += piece.len() as u64;
-            if !is_zero(&piece) {
-                pieces.push((offset, piece.into()));
+            if has_data {
+                let piece = Bytes::from(piece);
+                pieces.extend(
+                    data_in(&piece).into_iter().map(|data| (offset + data.start as u64, piece.slice(data))),
+                );
+                left -= 1;
             }
         }
         Ok((self.offset > start).then_some(Batch { pieces, end: self.offset }))
+    }
+
+    /// Moves the piece of zeros that is held back to the end of the file's hole. The file's last piece is always read.
+    fn skip_hole(&mut self) -> std::io::Result<()> {
+        let (Some(file), Some((length, _))) = (&mut self.file, self.whole) else { return Ok(()) };
+        let position = file.stream_position()?;
+        let data = match rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(position)) {
+            Err(rustix::io::Errno::NXIO) => length,
+            found => found.unwrap_or(position),
+        };
+        let skipped = data.min(length.saturating_sub(1)).saturating_sub(position) / PIECE_BYTES * PIECE_BYTES;
+        file.seek(SeekFrom::Start(position + skipped))?;
+        self.offset += skipped;
+        Ok(())
     }
 
     fn disk_length(&mut self, last_piece: &[u8]) -> anyhow::Result<u64> {
@@ -93,6 +125,20 @@ impl Raw {
         ensure!(read == length + footer, "the image changed size while it was being read");
         Ok(length)
     }
+}
+
+/// The parts of `piece` between its long runs of zeros.
+fn data_in(piece: &[u8]) -> Vec<Range<usize>> {
+    let mut parts: Vec<Range<usize>> = Vec::new();
+    for (at, block) in
+        (0..).step_by(HOLE_BYTES).zip(piece.chunks(HOLE_BYTES)).filter(|(_, block)| !is_zero(block))
+    {
+        match parts.last_mut().filter(|last| at - last.end < HOLE_BYTES_MIN) {
+            Some(last) => last.end = at + block.len(),
+            None => parts.push(at..at + block.len()),
+        }
+    }
+    parts
 }
 
 fn read_piece(reader: &mut impl Read) -> std::io::Result<Vec<u8>> {

@@ -65,6 +65,12 @@ impl Source {
         Ok(signature::kind(&self.head, &self.tail()?.unwrap_or_default().0))
     }
 
+    /// Another handle on the file, which shares its position with [`Self::into_reader`].
+    pub(super) fn file(&self) -> std::io::Result<Option<File>> {
+        let Rest::File(file, _) = &self.rest else { return Ok(None) };
+        file.try_clone().map(Some)
+    }
+
     pub(super) fn into_reader(self) -> Box<dyn Read + Send> {
         match self.rest {
             Rest::File(file, _) => Box::new(Cursor::new(self.head).chain(file)),

@@ -31,14 +31,14 @@ pub(crate) const WHO_MAY: &str = "run the command as root, or as the user of the
 
 /// A node's agent, up or not.
 #[derive(Clone, Debug)]
-pub(crate) struct AgentSocket {
+pub struct AgentSocket {
     pub path: PathBuf,
     /// Name of the node, if its directory says so.
     pub node: Option<Name>,
 }
 
 /// Every agent's socket under `dir`, in node order, up or not. `dir` may also be one node's own directory.
-pub(crate) fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
+pub fn find(dir: &Path) -> anyhow::Result<Vec<AgentSocket>> {
     let entries = std::fs::read_dir(dir).map_err(|error| {
         let cure = if error.kind() == ErrorKind::PermissionDenied { WHO_MAY } else { &cure_for_absence(dir) };
         Error::new(code_for(cure), format!("cannot read {}: {error}; {cure}", dir.display()))

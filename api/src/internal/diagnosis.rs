@@ -3,7 +3,7 @@
 use csnap_store::message::{Condition, MemberView, OF_ANOTHER_POOL, Role};
 
 use super::stores::{Contact, Survey};
-use super::text;
+use super::{Cure, text};
 
 const WIPE: &str = "stop its store, remove everything in its directory, including .replica, and start it";
 
@@ -11,7 +11,7 @@ const WIPE: &str = "stop its store, remove everything in its directory, includin
 pub(crate) struct Diagnosis {
     /// What there is to say besides its state.
     pub(crate) detail: Option<String>,
-    pub(crate) cure: String,
+    pub(crate) cure: Cure,
 }
 
 /// Why a replica takes no part.
@@ -41,6 +41,15 @@ impl Survey {
     /// `None` unless its store answers.
     fn condition(&self, member: &MemberView) -> Option<&Condition> {
         if let Contact::Answers(condition) = self.contact(member) { Some(condition) } else { None }
+    }
+
+    pub(crate) fn answers(&self, member: &MemberView) -> bool {
+        matches!(self.contact(member), Contact::Answers(_) | Contact::Refuses(_))
+    }
+
+    /// Whether nothing listens at the store's address.
+    pub(crate) fn is_stopped_or_hung(&self, member: &MemberView) -> bool {
+        matches!(self.contact(member), Contact::Down | Contact::Silent)
     }
 
     fn names_where(&self, holds: impl Fn(&MemberView) -> bool) -> String {
@@ -103,41 +112,39 @@ impl Survey {
     }
 
     /// What ends an outage. `recover` is the command of last resort.
-    pub(crate) fn outage_cure(&self, recover: &str) -> String {
+    pub(crate) fn outage_cure(&self, recover: &str) -> Cure {
         let down = self.names_where(|member| matches!(self.contact(member), Contact::Down));
         let is_lacking = |member| {
             self.is_incomplete(member) || self.condition(member).is_some_and(|own| own.reason().is_some())
         };
         let may_need_recovery = self.leader().is_none() && !self.is_new();
+        let or_recover = |advice: String| Cure::csnap(advice + ", see", format!("{recover} --help"));
+        let network = "check the stores' hosts and the network between them";
         match (self.0.is_ok(), down.is_empty()) {
             (false, _) if self.1.is_empty() => {
-                "see `pool` in agent.toml, and `replicas` in store.toml".to_owned()
+                "see `pool` in agent.toml, and `replicas` in store.toml".into()
             }
             (false, _) if self.1.values().all(|contact| matches!(contact, Contact::Down)) => {
-                "start the stores".to_owned()
+                "start the stores".into()
             }
-            (false, _) => "check the stores' hosts and logs".to_owned(),
-            (true, true) if self.unreachable_leader().is_some() => {
-                "repair the network; until then, run csnap store move NODE on a host that reaches the leader"
-                    .to_owned()
+            (false, _) => "check the stores' hosts and logs".into(),
+            (true, true)
+                if self.unreachable_leader().is_some()
+                    && self.members().iter().filter(|member| !self.answers(member)).count() == 1
+                    && let Some(near) = self.members().iter().find(|member| self.answers(member)) =>
+            {
+                let advice = "repair the network; until then, on a host that reaches the leader, run";
+                Cure::csnap(advice, format!("store move {}", near.node))
             }
             (true, false) if may_need_recovery => {
-                format!(
-                    "start the store on {down}; if those replicas are lost for good, see csnap {recover} --help"
-                )
+                or_recover(format!("start the store on {down}; if those replicas are lost for good"))
             }
-            (true, false) => format!("start the store on {down}; see csnap store show"),
-            (true, true) if may_need_recovery && self.members().iter().any(is_lacking) => {
-                format!(
-                    "see csnap store show; if no majority can be complete again, see csnap {recover} --help"
-                )
-            }
-            (true, true) if may_need_recovery => format!(
-                "check the stores' hosts and the network between them; see csnap store show, and if they are lost for good, csnap {recover} --help"
+            (true, false) => Cure::csnap(format!("start the store on {down}; see"), "store show"),
+            (true, true) if may_need_recovery && self.members().iter().any(is_lacking) => or_recover(
+                "start or repair the other replicas; if no majority can be complete again".to_owned(),
             ),
-            (true, true) => {
-                "check the stores' hosts and the network between them; see csnap store show".to_owned()
-            }
+            (true, true) if may_need_recovery => or_recover(format!("{network}; if they are lost for good")),
+            (true, true) => Cure::csnap(format!("{network}; see"), "store show"),
         }
     }
 
@@ -145,16 +152,22 @@ impl Survey {
     pub(crate) fn diagnose(&self, member: &MemberView) -> Option<Diagnosis> {
         let replica = member.replica.as_ref();
         let failure = replica.and_then(|replica| replica.failure.as_deref());
-        let or_remove = if self.leader().is_some() { ", or run csnap store remove NODE" } else { "" };
+        let or_remove = |advice: &str| match self.leader() {
+            Some(_) => Cure::csnap(
+                format!("{advice}; if it is lost for good, run"),
+                format!("store remove {}", member.node),
+            ),
+            None => advice.into(),
+        };
         let found =
-            |detail: &str, cure: &str| Diagnosis { detail: Some(detail.to_owned()), cure: cure.to_owned() };
+            |detail: &str, cure: &str| Diagnosis { detail: Some(detail.to_owned()), cure: cure.into() };
         Some(match (member.role, self.contact(member)) {
             (Role::Leader | Role::Follower, _) => return None,
-            (_, Contact::Down) => Diagnosis { detail: None, cure: format!("start its store{or_remove}") },
-            (_, Contact::Silent) => found(
-                "its store does not answer",
-                &format!("check its host, and restart its store if it hangs{or_remove}"),
-            ),
+            (_, Contact::Down) => Diagnosis { detail: None, cure: or_remove("start its store") },
+            (_, Contact::Silent) => Diagnosis {
+                detail: Some("its store does not answer".to_owned()),
+                cure: or_remove("check its host, and restart its store if it hangs"),
+            },
             (_, Contact::Refuses(why)) if Failure::of(why) == Failure::OtherPool => {
                 found(why, &format!("check `dir` in its store.toml; to replace that replica, {WIPE}"))
             }
@@ -180,23 +193,26 @@ impl Survey {
                 Some((_, why)) => found(why, "free space on its disk, or replace the disk"),
                 None => found(
                     "its store runs, but the others do not hear it",
-                    "check the network between the stores, and their logs",
+                    "check the network between the stores, including its MTU, and their logs",
                 ),
             },
             (Role::Resyncing, _)
                 if replica.is_some_and(|replica| replica.resync.is_some() || replica.agreed == 0) =>
             {
                 let cure = if self.leader().is_some() {
-                    "wait; csnap store show has the progress"
+                    Cure::csnap("wait; for the progress, run", "store show")
                 } else {
-                    "it goes on once there is a leader"
+                    "it goes on once there is a leader".into()
                 };
-                Diagnosis { detail: progress(member), cure: cure.to_owned() }
+                Diagnosis { detail: progress(member), cure }
             }
-            (Role::Resyncing, _) => found(
-                "it lags behind the leader",
-                "if the lag in csnap store show does not fall, check its disk and its network to the leader",
-            ),
+            (Role::Resyncing, _) => Diagnosis {
+                detail: Some("it lags behind the leader".to_owned()),
+                cure: Cure::csnap(
+                    "check its disk and its network to the leader, unless the lag falls in",
+                    "store show",
+                ),
+            },
         })
     }
 

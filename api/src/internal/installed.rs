@@ -9,7 +9,7 @@ use std::time::Duration;
 use csnap_proto::Name;
 use serde::{Deserialize, Serialize};
 
-use super::PoolName;
+use super::{Cure, PoolName};
 use crate::error::fail;
 
 /// The directory of `csnap up` and `csnap cert`, unless another is given.
@@ -126,7 +126,11 @@ pub struct HostSummary {
     /// The members whose clock is ahead of this host's, in seconds.
     pub clocks: Vec<(Name, i64)>,
     /// Further problems, each with its cure.
-    pub warnings: Vec<(String, String)>,
+    pub problems: Vec<(String, Cure)>,
+    /// The backup repositories that some running member has, if all of those have said.
+    pub repositories: Option<BTreeSet<Name>>,
+    /// The names that stand for different repositories on different hosts.
+    pub ambiguous_repositories: BTreeSet<Name>,
     /// The host that renews certificates, and their lifetime in seconds.
     pub authority: Option<(Name, i64)>,
     /// The host daemons of the other members, those that answer first.
@@ -142,7 +146,7 @@ impl HostSummary {
 
     /// `None` unless `dir` has the sockets of a member of a cluster.
     pub(crate) fn read(dir: &Path) -> Option<Self> {
-        const STALE_AFTER: Duration = Duration::from_secs(60);
+        const STALE_AFTER: Duration = Duration::from_secs(15);
         let file = Installed::running_in(dir).filter(|node| node.record_file().exists())?.summary_file();
         let summary = Self::load(&file);
         let written = file.metadata().and_then(|metadata| metadata.modified());
@@ -150,9 +154,10 @@ impl HostSummary {
             return Some(summary);
         }
         let message = "the host daemon does not run here, so this host gets no new certificates or members";
-        let warnings = vec![(message.to_owned(), "run systemctl restart csnap-host".to_owned())];
+        let problems = vec![(message.to_owned(), Cure::program("run", "systemctl restart csnap-host"))];
         Some(Self {
-            warnings,
+            problems,
+            repositories: None,
             silent: Vec::new(),
             clocks: Vec::new(),
             links_down: BTreeSet::new(),
@@ -192,6 +197,9 @@ pub fn default_dir() -> PathBuf {
 
 /// The beginning of a command that finds the agents in `dir`, for a shell in any directory.
 pub fn command_for(dir: &Path) -> String {
+    if let Some(further) = Installed::running_in(dir).filter(|it| !it.pool.is_first()) {
+        return command_for(&further.host().run) + &further.pool.option();
+    }
     if dir == Installed::under(Path::new("/")).run {
         return "csnap".to_owned();
     }

@@ -4,6 +4,7 @@
 
 pub mod agents;
 pub mod binary;
+mod cure;
 pub mod devices;
 mod diagnosis;
 pub mod exporters;
@@ -25,6 +26,8 @@ pub mod text;
 
 pub use csnap_storage::posix::mounts;
 
+pub use self::cure::Cure;
 pub use self::pool_name::PoolName;
 pub use crate::backup::record_as_raw;
 pub use crate::error::{code_of, fail, one_line};
+pub use crate::repo::sharing::{RepositorySummary, SharedRepository};

@@ -119,7 +119,7 @@ impl Repository {
 
     /// By the repository's id, because its name may differ between hosts.
     fn key_of_last_id(&self) -> String {
-        format!("{}{:.16}", state::LAST_ID, self.core.key().id())
+        state::last_id_key(self.core.key())
     }
 
     async fn store(&self, session: &mut Session, record: &Record, pace: &Pace) -> anyhow::Result<BackedUp> {

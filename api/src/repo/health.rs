@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use csnap_proto::message::label::{DRAFT, DRAFT_OF, RESTORED};
+use csnap_proto::message::label::DRAFT;
 use csnap_proto::{Name, WallMillis};
 
-use super::properties::source_of;
 use super::state::{Check, FAILURE, OWN_SCHEDULE, UPKEEP, WANTED};
+use crate::internal::Cure;
 use crate::internal::text::{self, system_time};
 use crate::schedule::Schedule;
 use crate::volume::Volume;
@@ -18,7 +18,7 @@ const GRACE: Duration = Duration::from_secs(300);
 const VERIFICATION_OVERDUE_AFTER: Duration = Duration::from_secs(7 * 86_400);
 
 /// A message and its cure.
-type Trouble = (String, String);
+type Trouble = (String, Cure);
 
 /// The last verification of a repository that a schedule uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,38 +63,68 @@ pub(crate) fn verifications(schedules: &[Schedule], volumes: &[Volume]) -> Vec<L
     newest.into_iter().map(describe).collect()
 }
 
-pub(crate) fn troubles(schedules: &[Schedule], volumes: &[Volume]) -> Vec<Trouble> {
-    let mut all = Vec::from_iter(schedules.iter().filter_map(|schedule| of_schedule(schedule, volumes)));
+/// `known` are the repositories that some running host has, if the cluster knows its hosts.
+pub(crate) fn troubles(
+    schedules: &[Schedule],
+    volumes: &[Volume],
+    known: Option<&BTreeSet<Name>>,
+) -> Vec<Trouble> {
+    let mut missing = BTreeSet::from_iter(backed_up(schedules, volumes).map(|(_, repository)| repository));
+    missing.retain(|repository| known.is_some_and(|known| !known.contains(repository)));
+    let mut all = Vec::from_iter(missing.iter().copied().map(of_missing));
+    let served = schedules.iter().filter(|it| !missing.iter().any(|repository| it.backs_up_to(repository)));
+    all.extend(served.filter_map(|schedule| of_schedule(schedule, volumes)));
     let upkeep = backed_up(schedules, volumes)
         .filter_map(|(volume, repository)| Some((repository, volume.labels.get(UPKEEP)?)));
     for (repository, why) in BTreeMap::from_iter(upkeep) {
-        all.push((format!("in {repository}, {why}"), "it is retried by itself".to_owned()));
+        all.push((format!("in {repository}, {why}"), "it is retried by itself".into()));
     }
     for LastVerification { repository, time, trouble } in verifications(schedules, volumes) {
         let is_overdue = time.elapsed().is_ok_and(|age| age > VERIFICATION_OVERDUE_AFTER);
         let trouble = trouble.or_else(|| {
             is_overdue.then(|| format!("the last verification of {repository} is {} old", text::age(time)))
         });
-        all.extend(trouble.map(|trouble| (trouble, format!("run csnap repo verify {repository} --quick"))));
+        all.extend(
+            trouble.map(|trouble| (trouble, Cure::csnap("run", format!("repo verify {repository} --quick")))),
+        );
     }
     let safe = BTreeSet::from_iter(backed_up(schedules, volumes).map(|(volume, _)| &volume.name));
     all.extend(volumes.iter().filter_map(|volume| of_restored(volume, volumes, safe.contains(&volume.name))));
     all
 }
 
+/// The troubles that keep a volume from having a good scheduled backup.
+pub(crate) fn by_volume(
+    schedules: &[Schedule],
+    volumes: &[Volume],
+    known: Option<&BTreeSet<Name>>,
+) -> BTreeMap<Name, String> {
+    let (verified, mut all) = (verifications(schedules, volumes), BTreeMap::new());
+    for (schedule, plan) in schedules.iter().filter_map(|it| Some((it, it.options.backup.as_ref()?))) {
+        let missing =
+            known.filter(|known| !known.contains(&plan.repository)).map(|_| of_missing(&plan.repository));
+        let damage = || verified.iter().find(|last| last.repository == plan.repository)?.trouble.clone();
+        let trouble =
+            missing.or_else(|| of_schedule(schedule, volumes)).map(|(message, _)| message).or_else(damage);
+        all.extend(schedule.volumes.iter().cloned().zip(trouble.into_iter().cycle()));
+    }
+    all
+}
+
+fn of_missing(repository: &Name) -> Trouble {
+    (
+        format!("no running host has the repository {repository}, so its scheduled backups are not made"),
+        Cure::csnap("start a host that has it, or add it again; see", "repo add --help"),
+    )
+}
+
 fn of_restored(
-    Volume { name, labels, attachments, owners, .. }: &Volume,
+    Volume { name, labels, owners, .. }: &Volume,
     volumes: &[Volume],
     is_backed_up: bool,
 ) -> Option<Trouble> {
     if labels.contains_key(DRAFT) {
-        let (wanted, (id, _)) = (labels.get(DRAFT_OF)?, source_of(labels.get(RESTORED)?)?);
-        let cure = format!(
-            "restore that backup in the same way again, or run csnap volume delete {name} --recursive --now"
-        );
-        return attachments
-            .is_empty()
-            .then(|| (format!("the restore of {wanted} from the backup {id} is unfinished"), cure));
+        return None;
     }
     let wanted = labels.get(WANTED).filter(|wanted| !is_backed_up || wanted.ends_with(OWN_SCHEDULE))?;
     let original: Name = wanted.trim_end_matches(OWN_SCHEDULE).parse().ok()?;
@@ -104,10 +134,15 @@ fn of_restored(
         "is no longer backed up"
     };
     // A copy beside its original is only for inspection, unless a guest runs on it.
-    (original == *name || find(volumes, &original).is_none() || !owners.is_empty()).then(|| (
-        format!("{name} was restored from scheduled backups, and {lack}"),
-        format!("run csnap schedule set {name} with --backup-to, or accept that with csnap schedule remove {name}"),
-    ))
+    (original == *name || find(volumes, &original).is_none() || !owners.is_empty()).then(|| {
+        (
+            format!("{name} was restored from scheduled backups, and {lack}"),
+            Cure::csnap(
+                "give it a schedule with --backup-to, or to accept that, run",
+                format!("schedule remove {name}"),
+            ),
+        )
+    })
 }
 
 fn of_schedule(schedule: &Schedule, volumes: &[Volume]) -> Option<Trouble> {
@@ -128,11 +163,19 @@ fn of_schedule(schedule: &Schedule, volumes: &[Volume]) -> Option<Trouble> {
     if let Some(why) = members.iter().find_map(|volume| volume.labels.get(FAILURE)) {
         return Some((
             format!("{state}, and {why}"),
-            running.unwrap_or("it is retried by itself".to_owned()),
+            running.unwrap_or("it is retried by itself".to_owned()).into(),
         ));
     }
     let overdue_after = 2 * plan.every.unwrap_or_default().max(schedule.rule.every) + GRACE;
-    let cure = running.unwrap_or(format!("wait if csnap schedule list shows other backups running; otherwise check that a node that is up has {repository} in csnap repo list"));
+    let cure = running.map_or_else(
+        || {
+            Cure::csnap(
+                format!("check that a node that is up has {repository}, unless other backups are running in"),
+                "schedule list",
+            )
+        },
+        Cure::from,
+    );
     // A time in the future is that of a wrong clock, and must not silence the warning.
     let is_overdue = |taken: SystemTime| {
         taken.elapsed().map_or_else(

@@ -1,6 +1,6 @@
 //! Repositories of backups. The crate `csnap-backup` has their format and their protocol; this module joins them to a cluster.
 //!
-//! - `settings`: the repositories that a host knows; `handle`: one that is open, and its upkeep; `catalog`: finding and forgetting;
+//! - `settings`: the repositories that a host knows; `sharing`: passing those on; `handle`: one that is open, and its upkeep; `catalog`: finding and forgetting;
 //! - `backup`, with `source`, `pace`, `properties` and `census`; `runner`: scheduled backups; `state`: what volumes remember of them;
 //! - `restore`: into a cluster, with `plan`, `fill` and `reschedule`; `image`: into a file; `serve`: over NBD; all three set `pins`;
 //! - `health`.
@@ -22,6 +22,7 @@ mod restore;
 pub mod runner;
 mod serve;
 mod settings;
+pub(crate) mod sharing;
 mod source;
 pub(crate) mod state;
 
@@ -29,6 +30,7 @@ pub use self::backup::BackedUp;
 pub use self::catalog::{StoredBackup, StoredSnapshot};
 pub use self::handle::{Repository, RepositoryCheck};
 pub use self::health::LastVerification;
+pub(crate) use self::properties::source_of;
 pub use self::restore::{RestoreAllOptions, RestoreOptions, Restored};
 pub use self::settings::Location;
 pub use self::state::{LastBackup, RunningBackup};

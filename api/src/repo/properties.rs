@@ -88,7 +88,7 @@ pub(super) fn source_text(found: Found<'_>) -> String {
     format!("{}/{}", found.id, found.image.volume_id)
 }
 
-pub(super) fn source_of(text: &str) -> Option<(BackupId, u64)> {
+pub(crate) fn source_of(text: &str) -> Option<(BackupId, u64)> {
     let (backup, volume) = text.split_once('/')?;
     BackupId::parse(backup).zip(volume.parse().ok())
 }

@@ -10,7 +10,7 @@ use csnap_proto::{Name, Target};
 
 use super::catalog::{check_one_cluster, find, matching};
 use super::census::View;
-use super::fill::{Present, has_drafts};
+use super::fill::Present;
 use super::handle::{Repository, target_of};
 use super::plan::{Chain, Planner};
 use super::properties::{Properties, source_of, source_text};
@@ -108,7 +108,6 @@ impl Restored {
 struct Destination {
     pool: String,
     view: View,
-    has_drafts: bool,
 }
 
 impl Destination {
@@ -184,14 +183,7 @@ impl Repository {
             repository: &self.name,
             events: &self.cluster.events,
         };
-        if !destination.has_drafts {
-            self.cluster
-                .events
-                .notice("warning: until the nodes and the pool are upgraded, clones may become full copies");
-        }
-        let chains = planner.plan(&options.patterns, |name| {
-            destination.has_drafts && destination.view.volume(name).is_none()
-        })?;
+        let chains = planner.plan(&options.patterns, |name| destination.view.volume(name).is_none())?;
         self.tell_of_breaks(&all, &chains);
         let ids = Vec::from_iter(
             chains.iter().flat_map(|chain| &chain.images).map(|it| it.id).filter(|_| !options.dry_run),
@@ -216,7 +208,7 @@ impl Repository {
     fn tell_of_breaks(&self, all: &[Found<'_>], chains: &[Chain<'_>]) {
         for [last, _] in breaks(all) {
             if chains.iter().map(Chain::newest).any(|it| it.volume == last.volume && it.id > last.id) {
-                self.cluster.events.notice(&format!("warning: the pool was put back from a copy; the writes to {} that this undid are in the backup {}", last.name, last.id));
+                self.cluster.events.notice(&format!("warning: the pool was put back from an older copy; the writes to {} that were lost then are in the backup {}", last.name, last.id));
             }
         }
     }
@@ -225,7 +217,7 @@ impl Repository {
     async fn destination(&self, origin: &str) -> anyhow::Result<(Destination, Inventory)> {
         let mut session = self.cluster.session().await?;
         let (view, pool) = (View::take(&mut session).await?, session.pool_toml().await?.id.to_string());
-        let destination = Destination { pool, view, has_drafts: has_drafts(&mut session).await? };
+        let destination = Destination { pool, view };
         let inventory = self.inventory(&mut session, origin).await;
         Ok((destination, session.finish(inventory).await?))
     }

@@ -25,9 +25,10 @@ use self::agenda::{Agenda, Job, Look};
 use self::watch::Watch;
 use super::handle::Repository;
 use super::pace::Pace;
-use super::state::{FAILURE, PROGRESS};
+use super::state::{FAILURE, PROGRESS, last_id_key};
 use crate::cluster::Cluster;
 use crate::error::{Code, code_of};
+use crate::internal::installed::HostSummary;
 use crate::internal::random::draw;
 use crate::label;
 use crate::session::Session;
@@ -122,9 +123,24 @@ impl Runner {
         session.require_extended_policies().await?;
         let (repository, runner) = (self.name.clone(), self.id);
         let turn = |renews| PolicyRequest::BackupTurn { repository: repository.clone(), runner, renews };
+        let mut unreached_since = None;
         loop {
             let (look, mut pause) = self.look(&mut session).await?;
-            if !self.agenda.due(&look).is_empty() && session.policy(turn(false)).await.is_ok() {
+            let due = self.agenda.due(&look);
+            let mut wants_turn = !due.is_empty() && !self.is_namesake(&mut session).await?;
+            // A host that has never reached the repository may lack its disk. It reports that only if no other host makes the backup.
+            if wants_turn
+                && !self.cluster.has_opened(&self.name)
+                && session.during(self.open()).await.is_err()
+            {
+                let has_backup = due.iter().any(|job| matches!(job, Job::Backup(_)));
+                unreached_since = has_backup.then(|| unreached_since.unwrap_or_else(Instant::now));
+                wants_turn = unreached_since.is_some_and(|since| since.elapsed() > PROBE_WITHIN);
+                pause = PROBE_EVERY;
+            } else {
+                unreached_since = None;
+            }
+            if wants_turn && session.policy(turn(false)).await.is_ok() {
                 let mut own = self.cluster.session().await?;
                 let keep_turn = async {
                     while own.policy(turn(true)).await.is_ok() {
@@ -139,6 +155,17 @@ impl Runner {
             }
             session.pause(pause).await?;
         }
+    }
+
+    /// Whether another host means another repository by the name, and the pool has no backup in this host's.
+    async fn is_namesake(&self, session: &mut Session) -> anyhow::Result<bool> {
+        if HostSummary::read(self.cluster.dir())
+            .is_none_or(|hosts| !hosts.ambiguous_repositories.contains(&self.name))
+        {
+            return Ok(false);
+        }
+        let key = last_id_key(&self.cluster.settings(&self.name)?.key);
+        Ok(label::list(session, false).await?.values().all(|labels| !labels.contains_key(&key)))
     }
 
     /// Also returns the pause until the next look.

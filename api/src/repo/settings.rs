@@ -57,14 +57,20 @@ impl Location {
 }
 
 /// The content of `repos/NAME.toml`.
-#[derive(Serialize, Deserialize)]
-struct Settings {
-    location: Location,
-    key: Key,
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Settings {
+    /// When it was changed, if it is [shared](super::sharing) with the other hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) changed_ms: Option<u64>,
+    /// The operator has asked to keep it on this host. Without this and without a time, it is of release 0.4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    this_host: bool,
+    pub(super) location: Location,
+    pub(super) key: Key,
 }
 
 impl Cluster {
-    /// Creates a repository in an empty location, and adds it to this host. Without a passphrase, it is not encrypted.
+    /// Creates a repository in an empty location, and adds it to the cluster. Without a passphrase, it is not encrypted.
     pub async fn create_repository(
         &self,
         name: &Name,
@@ -86,7 +92,7 @@ impl Cluster {
         Ok(created.await.with_context(|| format!("cannot create the repository {name} in {at}"))?)
     }
 
-    /// Adds an existing repository to this host, or updates its location and its access key. The host keeps the repository's key, and
+    /// Adds an existing repository to the cluster, or updates its location and its access key. Each host keeps the repository's key, and
     /// not the passphrase.
     pub async fn add_repository(
         &self,
@@ -105,13 +111,24 @@ impl Cluster {
         Ok(added.await.with_context(|| format!("cannot add the repository {name} in {at}"))?)
     }
 
-    /// Removes a repository and its key from this host. Its backups stay.
+    /// With `true`, the repositories that this handle creates or adds stay on this host, as for an access key that may delete.
+    #[must_use]
+    pub fn keep_repositories_to_host(self, keeps_repositories_to_host: bool) -> Self {
+        let mut handle = self;
+        handle.keeps_repositories_to_host = keeps_repositories_to_host;
+        handle
+    }
+
+    /// Removes a repository and its key from the cluster, or from this host if it is the host's own. Its backups stay.
     pub fn remove_repository(&self, name: &Name) -> Result<()> {
-        let path = self.settings_file(name);
-        if let Ok(settings) = self.settings(name) {
-            let _ = fs::remove_dir_all(self.cache_dir(&settings.key));
+        match self.settings(name).ok().filter(|settings| settings.changed_ms.is_some()) {
+            Some(shared) => {
+                drop(self.add_removals(name, [(shared.key.id(), self.next_change_ms(name))].into())?)
+            }
+            None if self.settings_file(name).exists() => self.remove_settings(name)?,
+            None => drop(self.settings(name)?),
         }
-        Ok(fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?)
+        Ok(())
     }
 
     /// The names of this host's repositories, sorted.
@@ -126,7 +143,7 @@ impl Cluster {
 
     /// Opens one of this host's repositories. The cluster need not run.
     pub async fn repository(&self, name: &Name) -> Result<Repository> {
-        let Settings { location, key } = self.settings(name)?;
+        let Settings { location, key, .. } = self.settings(name)?;
         let opened = core::Repository::open(location.store()?, Arc::new(System), key).await;
         let opened = opened.with_context(|| format!("cannot open the repository {name} in {location}"))?;
         Ok(self.handle(name, opened))
@@ -142,6 +159,11 @@ impl Cluster {
         Repository::new(self.clone(), name.clone(), opened.with_cache(Arc::new(CacheDirectory::new(cache))))
     }
 
+    /// Whether this host has ever reached the repository.
+    pub(super) fn has_opened(&self, name: &Name) -> bool {
+        self.settings(name).is_ok_and(|settings| self.cache_dir(&settings.key).exists())
+    }
+
     /// Whether a schedule uses the repository, or has ever done so. The backups of its last volume must still expire.
     pub(super) fn remember_schedule(&self, name: &Name, is_used: bool) -> bool {
         let Ok(settings) = self.settings(name) else { return is_used };
@@ -152,17 +174,17 @@ impl Cluster {
         is_used || mark.exists()
     }
 
-    fn cache_dir(&self, key: &Key) -> PathBuf {
+    pub(super) fn cache_dir(&self, key: &Key) -> PathBuf {
         let dir =
             Installed::running_in(self.dir()).map_or_else(|| settings_dir(self.dir()), |node| node.state);
         dir.join("backup-cache").join(key.id())
     }
 
-    fn settings_file(&self, name: &Name) -> PathBuf {
+    pub(super) fn settings_file(&self, name: &Name) -> PathBuf {
         settings_dir(self.dir()).join(format!("{name}.toml"))
     }
 
-    fn settings(&self, name: &Name) -> anyhow::Result<Settings> {
+    pub(super) fn settings(&self, name: &Name) -> anyhow::Result<Settings> {
         let path = self.settings_file(name);
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -204,16 +226,28 @@ impl Cluster {
         let _ = fchown(file, self.dir().metadata().ok().map(|dir| dir.uid()).or_else(of_package), None);
     }
 
+    pub(super) fn write_settings(&self, name: &Name, settings: &Settings) -> anyhow::Result<()> {
+        self.write_for_daemons(&self.settings_file(name), toml::to_string(settings)?)
+    }
+
+    pub(super) fn write_for_daemons(&self, file: &Path, text: String) -> anyhow::Result<()> {
+        self.make_directory(&settings_dir(self.dir()))?;
+        Ok(csnap_transport::file::replace_with(file, text, |draft| {
+            self.give_to_daemons(draft);
+            Ok(())
+        })?)
+    }
+
     async fn save(&self, name: &Name, at: &Location, opened: core::Repository) -> anyhow::Result<Repository> {
         let location = match at {
             Location::Directory(path) => Location::Directory(std::path::absolute(path)?),
             bucket => bucket.clone(),
         };
-        let text = toml::to_string(&Settings { location, key: opened.key().clone() })?;
-        csnap_transport::file::replace_with(&self.settings_file(name), text, |draft| {
-            self.give_to_daemons(draft);
-            Ok(())
-        })?;
+        // A forgotten option must not give an administrator's access key to all hosts.
+        let this_host =
+            self.keeps_repositories_to_host || self.settings(name).is_ok_and(|known| known.this_host);
+        let changed_ms = (!this_host).then(|| self.next_change_ms(name));
+        self.write_settings(name, &Settings { changed_ms, this_host, location, key: opened.key().clone() })?;
         let repository = self.handle(name, opened);
         // Another repository may have had the name.
         repository.correct_last_backups(&[]).await;
@@ -231,11 +265,15 @@ fn settings_dir(dir: &Path) -> PathBuf {
 }
 
 pub(super) fn names(dir: &Path) -> anyhow::Result<Vec<Name>> {
+    names_ending_in(dir, ".toml")
+}
+
+pub(super) fn names_ending_in(dir: &Path, end: &str) -> anyhow::Result<Vec<Name>> {
     let dir = settings_dir(dir);
     let files = fs::read_dir(&dir).with_context(|| format!("cannot read {}", dir.display()));
     let files = unless_missing(files, true)?.into_iter().flatten().flatten();
     let mut names: Vec<_> =
-        files.filter_map(|file| Name::new(file.file_name().to_str()?.strip_suffix(".toml")?).ok()).collect();
+        files.filter_map(|file| Name::new(file.file_name().to_str()?.strip_suffix(end)?).ok()).collect();
     names.sort();
     Ok(names)
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use csnap_backup::Host;
 use csnap_backup::core::history::{History, VolumeKey};
-use csnap_backup::format::{BackupId, Image};
+use csnap_backup::format::{BackupId, Image, Key};
 use csnap_backup::shell::System;
 use csnap_proto::message::policy::TEXT_BYTES_MAX;
 use csnap_proto::{Name, VolumeId, WallMillis};
@@ -23,8 +23,10 @@ use crate::{base, label};
 /// With a repository's name: when the newest snapshot that it has was taken, in milliseconds since 1970.
 pub(super) const LAST: &str = "csnap/backup/";
 
-/// With a repository's id: the id of the last backup there. A copy of the pool has an older one.
-pub(super) const LAST_ID: &str = "csnap/backup-id/";
+/// The label with the id of the last backup in a repository. A copy of the pool has an older one.
+pub(super) fn last_id_key(repository: &Key) -> String {
+    format!("csnap/backup-id/{:.16}", repository.id())
+}
 
 /// The repository and the time of the last run of the schedule that was backed up.
 pub(super) const LAST_RUN: &str = "csnap/backup-run";
@@ -213,8 +215,8 @@ impl Cluster {
         tokio::time::timeout(CLUSTER_WITHIN, Box::pin(reach)).await.ok()?.ok()
     }
 
-    /// Removes a repository from this host, and [releases its bases](Self::release_bases). The losses are the scheduled backups to
-    /// the repository, which end unless another host has it.
+    /// Removes a repository, and [releases its bases](Self::release_bases). The other hosts follow, unless the settings were this host's
+    /// own. The losses are the scheduled backups to the repository.
     pub async fn remove_repository_with(&self, repository: &Name, consent: Consent) -> crate::Result<()> {
         let mut losses = Vec::new();
         if let Some((mut session, view, _)) = self.glance().await {

@@ -24,10 +24,7 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn run(&self, socket: &str) -> Result<()> {
-        let mut disk = Blkio::new("virtio-blk-vhost-user")?;
-        disk.set_str("path", socket)?;
-        disk.connect()?;
-        let mut queue = disk.start()?.queues.pop().context("the device has no queue")?;
+        let (mut disk, mut queue) = connect(socket)?;
         let memory = disk.alloc_mem_region(self.depth * BLOCK)?;
         disk.map_mem_region(&memory)?;
         let buffer = |slot: usize| (memory.addr + slot * BLOCK) as *mut u8;
@@ -76,6 +73,28 @@ impl Load {
         println!(r#"{{"requests": {requests}, "seconds": {seconds}, "p999_us": {tail_us}}}"#);
         Ok(())
     }
+}
+
+fn connect(socket: &str) -> Result<(Blkio, Blkioq)> {
+    let mut disk = Blkio::new("virtio-blk-vhost-user")?;
+    disk.set_str("path", socket)?;
+    disk.connect()?;
+    let queue = disk.start()?.queues.pop().context("the device has no queue")?;
+    Ok((disk, queue))
+}
+
+/// Trims or zeroes the whole disk, in the largest requests that the device takes, and flushes.
+pub(crate) fn discard_all(socket: &str, zeroes: bool) -> Result<()> {
+    let (disk, mut queue) = connect(socket)?;
+    let limit = if zeroes { "max-write-zeroes-len" } else { "max-discard-len" };
+    let (size, step) = (disk.get_u64("capacity")?, disk.get_u64(limit)?);
+    for offset in (0..size).step_by(usize::try_from(step)?) {
+        let send = if zeroes { Blkioq::write_zeroes } else { Blkioq::discard };
+        send(&mut queue, offset, step.min(size - offset), 0, ReqFlags::empty());
+        wait(&mut queue)?;
+    }
+    queue.flush(0, ReqFlags::empty());
+    wait(&mut queue).map(drop)
 }
 
 /// Notices a server that moves no data, and lets a lazy one open its disk.

@@ -1,4 +1,4 @@
-//! Both ends of a virtqueue, for `benches/compare --guest`.
+//! Both ends of a virtqueue, for `benches/compare --guest` and `benches/bulk`.
 
 #![allow(unsafe_code, reason = "buffers that the kernel or another process fills")]
 #![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "it measures real time, and prints it")]
@@ -7,7 +7,8 @@ mod bare;
 mod load;
 
 const USAGE: &str = "usage: csnap-virtqueue serve SOCKET FILE
-       csnap-virtqueue read|write|write-flush SOCKET DEPTH SECONDS [once]";
+       csnap-virtqueue read|write|write-flush SOCKET DEPTH SECONDS [once]
+       csnap-virtqueue trim|zeroes SOCKET";
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -23,6 +24,7 @@ fn main() -> anyhow::Result<()> {
             };
             load.run(socket)
         }
+        [kind @ ("trim" | "zeroes"), socket] => load::discard_all(socket, kind == "zeroes"),
         _ => anyhow::bail!(USAGE),
     }
 }

@@ -100,6 +100,8 @@ pub(crate) enum Cluster {
         /// The host that takes them over.
         #[arg(long, value_name = "NEW")]
         with: Name,
+        #[command(flatten)]
+        consent: super::consent::Consent,
     },
     /// Set the number of a pool's replicas, and of the lockds with it.
     ///
@@ -110,6 +112,8 @@ pub(crate) enum Cluster {
         /// The hosts that gain or lose a replica, separated by commas. By default, csnap chooses.
         #[arg(long, value_name = "NODES", value_delimiter = ',')]
         hosts: Vec<Name>,
+        #[command(flatten)]
+        consent: super::consent::Consent,
     },
     /// Tell whether a host can be rebooted, and move the servers and leaders off it.
     ///
@@ -159,8 +163,10 @@ pub(crate) enum Cluster {
     /// the first problem. A second run goes on from there.
     Upgrade,
     /// Keep an installed node's daemons running, where there is no systemd.
-    #[command(hide = true)]
-    Supervise { root: PathBuf },
+    Supervise {
+        /// The directory that the node is installed under, usually /.
+        root: PathBuf,
+    },
     /// Wait until this host can serve guests (run by systemd at boot).
     #[command(hide = true)]
     WaitOnline,

@@ -10,6 +10,8 @@ use super::Cli;
 const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
     ("backup", "force", &["file"]),
     ("cluster recover", "yes", &["host", "replica", "guests_of_pool", "locks"]),
+    ("cluster replace", "force", &["space"]),
+    ("cluster set-replicas", "force", &["space"]),
     ("pool remove", "force", &["pool"]),
     ("repo remove", "force", &["backups"]),
     ("repo set", "force", &["stored_backup"]),
@@ -31,7 +33,7 @@ const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
 
 /// The commands whose purpose is to delete, end or replace what their arguments name. They destroy nothing else.
 const DESTROY_WHAT_THEY_NAME: &str = "
-    cert revoke, cluster remove, cluster replace, cluster set-replicas, detach, kv delete, kv put, lock break, lock release, lockd remove,
+    cert revoke, cluster remove, detach, kv delete, kv put, lock break, lock release, lockd remove,
     lockspace abort, lockspace activate, lockspace discard, node fence, receive, repo forget, repo passphrase, repo prune,
     snapshot label, snapshot release, store remove, trash empty, volume disown, volume label, volume release";
 

@@ -11,12 +11,12 @@ use super::value::{self, count};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Repo {
-    /// Create a repository in an empty location, and add it to this host.
+    /// Create a repository in an empty location, and add it to the cluster.
     ///
     /// It is encrypted. Without the passphrase, nobody can restore after the hosts are lost. For S3, the access key comes from
     /// `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, or is asked for.
     Init(Access),
-    /// Add an existing repository to this host, or update its location or access key.
+    /// Add an existing repository to the cluster, or update its location or access key.
     Add(Access),
     /// List this host's repositories.
     #[command(visible_alias = "ls")]
@@ -56,7 +56,7 @@ pub(crate) enum Repo {
         #[arg(long, value_name = "PATH")]
         socket: PathBuf,
     },
-    /// Take backups off the list. All others stay whole, and `prune` frees the space.
+    /// Remove backups from the repository's list. All others stay restorable, and `prune` frees the space.
     Forget {
         #[command(flatten)]
         repository: Named,
@@ -82,7 +82,7 @@ pub(crate) enum Repo {
     },
     /// Check every object, and name each backup that damage affects.
     ///
-    /// Exits with status 1 if anything is damaged or missing. The next backups store that data again.
+    /// Exits with status 1 if anything is damaged or missing. In that case, the next backups store the affected data again.
     Verify {
         /// The repository.
         name: Name,
@@ -98,9 +98,9 @@ pub(crate) enum Repo {
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
     },
-    /// Remove a repository and its key from this host. Its backups stay.
+    /// Remove a repository and its key from the cluster. Its backups stay.
     ///
-    /// Needs --force while a schedule backs up to the repository, because those backups end unless another host has it.
+    /// Needs --force while a schedule backs up to the repository, because those backups end. A repository that was added with --this-host is removed from this host only.
     #[command(visible_alias = "rm")]
     Remove {
         /// The repository.
@@ -131,7 +131,7 @@ pub(crate) struct Named {
 
 #[derive(Debug, Args)]
 pub(crate) struct Access {
-    /// Its name on this host; at most 40 characters.
+    /// Its name; at most 40 characters.
     pub(crate) name: Name,
     /// `s3://BUCKET/PREFIX`, or a directory.
     pub(crate) location: String,
@@ -159,6 +159,9 @@ pub(crate) struct Access {
     /// The repository has no passphrase, and anyone with access can read it.
     #[arg(long, conflicts_with = "passphrase_file")]
     pub(crate) no_encryption: bool,
+    /// Keep these settings to this host, and never replace them with the cluster's. Use it for an access key that may delete.
+    #[arg(long)]
+    pub(crate) this_host: bool,
 }
 
 #[derive(Debug, Args)]

@@ -52,8 +52,8 @@ pub(crate) enum Volume {
     },
     /// Rename a volume.
     ///
-    /// Existing attachments are unaffected. New connections, including reconnections, must use the new name. The command needs
-    /// --force if the volume would leave the pattern that makes its backups.
+    /// Running guests and kernel devices keep the volume, even if they reconnect under the old name. New clients must use the new
+    /// name. The command needs --force if the volume would leave the pattern that makes its backups.
     Rename {
         /// Current name.
         from: Name,
@@ -111,7 +111,7 @@ pub(crate) enum Volume {
     },
     /// Protect volumes from deletion.
     ///
-    /// A held volume can still be written, resized and rolled back. Its snapshots are not held.
+    /// A held volume can still be written, grown and rolled back, but not shrunk. Its snapshots are not held.
     Hold {
         /// Volumes to hold.
         #[arg(required = true)]

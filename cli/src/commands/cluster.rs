@@ -38,8 +38,8 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
             )
         }
         Cluster::Show => show::run(dir).await.map(|members| (json!(members), table(&members)))?,
-        Cluster::Replace { old, with } => {
-            let (has, stays) = members::replace(dir, &old, &with).await?;
+        Cluster::Replace { old, with, consent } => {
+            let (has, stays) = members::replace(dir, &old, &with, consent.into()).await?;
             let next = stays.then(|| format!("; if {old} is to go, run csnap cluster remove {old}"));
             (
                 json!({ "replaced": old, "with": with }),
@@ -61,9 +61,9 @@ pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Res
             let node = members::set_authority(dir, directory.as_deref()).await?;
             (json!({ "authority": node }), format!("{node} has the authority"))
         }
-        Cluster::SetReplicas { count, hosts } => {
+        Cluster::SetReplicas { count, hosts, consent } => {
             let lack = if hosts.is_empty() { "there are" } else { "--hosts names" };
-            let [replicas, lockds] = members::set_replicas(dir, count, hosts).await?;
+            let [replicas, lockds] = members::set_replicas(dir, count, hosts, consent.into()).await?;
             if replicas.len() < count && !replicas.is_empty() || lockds.len() < count {
                 output::note(format_args!("{lack} too few hosts for {count}; those that join get the rest"));
             }

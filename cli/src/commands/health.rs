@@ -11,7 +11,7 @@ use crate::output;
 
 pub(crate) fn show(json: bool, health: &Health) -> anyhow::Result<ExitCode> {
     if json {
-        let problem = |Problem { check, severity, message, cure, pool, .. }: &Problem| json!({ "check": check, "pool": pool.as_deref().unwrap_or("default"), "severity": severity.as_str(), "message": message, "cure": cure });
+        let problem = |Problem { check, severity, message, cure, command, pool, .. }: &Problem| json!({ "check": check, "pool": pool.as_deref().unwrap_or("default"), "severity": severity.as_str(), "message": message, "cure": cure, "command": command });
         let problems: Value = health.problems.iter().map(problem).collect();
         let mut shown = json!({ "status": health.severity().as_str(), "problems": problems });
         shown["survivable_host_losses"] = health.survivable_losses.into();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use csnap::internal::text::{exact_utc, size};
-use csnap::{Cluster, Name, Target};
+use csnap::{Cluster, Name, Snapshot, Target};
 use serde_json::json;
 
 use crate::output;
@@ -15,7 +15,14 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, root: Option<Name>) -> an
     if let Some(name) = &root {
         cluster.volume(name).await?;
     }
-    let (volumes, snapshots) = (cluster.volumes().await?, cluster.snapshots(None).await?);
+    let (volumes, mut snapshots) = (cluster.volumes().await?, BTreeMap::<Name, Vec<Snapshot>>::new());
+    for snapshot in cluster.snapshots(None).await? {
+        snapshots.entry(snapshot.target.volume.clone()).or_default().push(snapshot);
+    }
+    let with_choice =
+        snapshots.iter().filter(|(_, all)| all.len() > 1 && !json).map(|(name, _)| name.clone());
+    let bases = cluster.bases(&Vec::from_iter(with_choice)).await?;
+    let history = cluster.clone().on_event(|_| {}).history().await?;
 
     let mut children: BTreeMap<Option<Target>, Vec<Entry>> = BTreeMap::new();
     for volume in &volumes {
@@ -28,10 +35,15 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, root: Option<Name>) -> an
             );
             children.entry(parent.filter(|_| !is_root)).or_default().push(entry);
         }
-    }
-    for snapshot in snapshots {
-        let volume = Target { volume: snapshot.target.volume.clone(), snapshot: None };
-        children.entry(Some(volume)).or_default().push((snapshot.target, exact_utc(snapshot.created)));
+        let own = snapshots.remove(&volume.name).unwrap_or_default();
+        let newest = own.iter().map(|snapshot| snapshot.epoch).max();
+        let base = Snapshot::rolled_back_to(&own, &history).map(|base| base.epoch);
+        let base = base.or(bases.get(&volume.name).copied()).filter(|base| Some(*base) != newest);
+        let entries = own.into_iter().map(|Snapshot { target, created, epoch, .. }| {
+            let mark = if Some(epoch) == base { "  (the volume continues from here)" } else { "" };
+            (target, format!("{}{mark}", exact_utc(created)))
+        });
+        children.insert(Some(Target { volume: volume.name.clone(), snapshot: None }), entries.collect());
     }
 
     let lines = walk(&children);

@@ -9,6 +9,7 @@ use csnap::{
     BackedUp, Cluster, Location, Name, Pruned, Repository, RepositoryPolicy, RestoreAllOptions,
     RestoreOptions, Restored, Retention, Selector, StoredBackup, StoredSnapshot, Target,
 };
+use csnap_host::commands::repositories::share;
 use serde_json::{Value, json};
 
 use super::secrets;
@@ -79,6 +80,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
         }
         Repo::Remove { name, consent } => {
             cluster.remove_repository_with(&name, consent.into()).await?;
+            share(cluster.dir()).await;
             output::done(json, &json!({ "removed": name }))
         }
     }
@@ -104,11 +106,13 @@ async fn add(cluster: &Cluster, json: bool, access: &Access, is_new: bool) -> an
     let passphrase = (!access.no_encryption)
         .then(|| secrets::passphrase(access.passphrase_file.as_deref(), is_new))
         .transpose()?;
+    let cluster = cluster.clone().keep_repositories_to_host(access.this_host);
     if is_new {
         cluster.create_repository(name, &location, passphrase.as_deref()).await?;
     } else {
         cluster.add_repository(name, &location, passphrase.as_deref()).await?;
     }
+    share(cluster.dir()).await;
     if is_new && passphrase.is_some() {
         output::note(
             "keep the passphrase away from this cluster: after its loss, nothing can be restored without it",

@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use csnap::internal::text::size;
-use csnap::{Agent, Cluster, Name, Node, Server, Status, Volume};
+use csnap::{Agent, Cluster, Name, Node, NodeState, Server, Status, Volume};
 use csnap_proto::message::local::ClientReport;
 use serde_json::{Value, json};
 
@@ -77,7 +77,7 @@ pub(crate) fn nodes_json(status: &Status) -> Value {
         let agent = node.agent.as_ref();
         json!({
             "id": node.name,
-            "state": if agent.is_some() { "up" } else { "down" },
+            "state": node.state.as_str(),
             "priority": agent.map(|agent| agent.priority),
             "priority_auto": agent.is_some_and(|agent| agent.is_priority_auto),
             "standby_ready": agent.map(|agent| agent.is_standby_ready),
@@ -159,11 +159,12 @@ pub(crate) fn server_line(server: &Server) -> String {
 
 /// The table of nodes, and a line for each node whose server keeps failing.
 pub(crate) fn nodes_text(status: &Status) -> String {
-    let row = |Node { name, agent, .. }: &Node| {
+    let row = |Node { name, state, agent, .. }: &Node| {
+        let agent = agent.as_ref().filter(|_| *state == NodeState::Up).cloned();
         let number = |get: fn(&Agent) -> Option<u32>| {
             agent.as_ref().and_then(get).map_or("-".to_owned(), |number| number.to_string())
         };
-        let server = match agent {
+        let server = match &agent {
             None => "-",
             Some(_) if status.server.node.as_ref() == Some(name) => status.server.state.as_str(),
             Some(agent) if agent.is_standby_ready => "standby",
@@ -172,7 +173,7 @@ pub(crate) fn nodes_text(status: &Status) -> String {
         let is_auto = agent.as_ref().is_some_and(|agent| agent.is_priority_auto);
         vec![
             name.to_string(),
-            if agent.is_some() { "up" } else { "down" }.to_owned(),
+            state.as_str().to_owned(),
             number(|agent| Some(agent.priority)) + if is_auto { "(auto)" } else { "" },
             server.to_owned(),
             number(|agent| Some(agent.pid)),

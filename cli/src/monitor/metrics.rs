@@ -62,9 +62,16 @@ impl Families {
         if let Some(term) = status.server.term {
             self.gauge("server_term", "The server's term, which grows with each takeover.", &[], term as f64);
         }
-        for Node { name: node, agent, .. } in &status.nodes {
+        for Node { name: node, state, agent, .. } in
+            status.nodes.iter().filter(|node| node.state != csnap::NodeState::Unknown)
+        {
             let labels = &[("node", node.as_str())];
-            self.gauge("node_up", "Whether the node's agent is up.", labels, flag(agent.is_some()));
+            self.gauge(
+                "node_up",
+                "Whether the node's agent is up.",
+                labels,
+                flag(*state == csnap::NodeState::Up),
+            );
             self.gauge(
                 "node_serving",
                 "Whether the node has the server.",

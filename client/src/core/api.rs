@@ -72,6 +72,8 @@ pub enum Op {
     },
     /// What of the range takes space. Of a snapshot or a thin volume, which no file knows.
     Status,
+    /// The same for as much of a long range as was never written since snapshots exist. It may fail where [`Self::Status`] would not.
+    Survey,
     /// Everything that completed before it is durable when it completes.
     Flush,
     /// The attachment ends: drained, synced, given back. No request may follow.

@@ -41,18 +41,24 @@ pub enum Canary {
     KeepUniqueOverGrowth,
     /// Go on writing after the process was stopped for longer than its lease.
     IgnoreStall,
+    /// Survey chunks whose copy-up the server has not recorded yet.
+    SurveyOverUncommitted,
+    /// Trust a survey without asking the server again.
+    SurveyOnce,
 }
 
 impl Canary {
     /// Every one, with the name that a command line knows it by.
     #[cfg(feature = "canary")]
-    pub const ALL: [(&'static str, Self); 17] = [
+    pub const ALL: [(&'static str, Self); 19] = [
         ("complete-read-at-message-2", Self::CompleteReadAtMessage2),
         ("confirm-broken-mark", Self::ConfirmBrokenMark),
         ("finish-elsewhere", Self::FinishElsewhere),
         ("keep-freed-places", Self::KeepFreedPlaces),
         ("keep-unique-over-growth", Self::KeepUniqueOverGrowth),
         ("ignore-stall", Self::IgnoreStall),
+        ("survey-over-uncommitted", Self::SurveyOverUncommitted),
+        ("survey-once", Self::SurveyOnce),
         ("upload-nothing", Self::UploadNothing),
         ("advice-without-drain", Self::AdviceWithoutDrain),
         ("advice-not-anew", Self::AdviceNotAnew),

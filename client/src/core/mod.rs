@@ -11,6 +11,7 @@
 //! - `drain`: stopping for a snapshot create; `presync`, `brake`: what keeps that stop short; `syncs`: flushes;
 //! - `reads`: the four-message read; `locks`: the three-message read; `known`: places that are kept; `forget`: store locations
 //!   that are about to be reused; `merges`: chunks that move to another layer;
+//! - `survey`: block status of long unwritten ranges;
 //! - `release`: the orderly end.
 //!
 //! *Architecture Invariants*: a write is issued only to chunks that are unique in the current epoch, and never between an
@@ -43,6 +44,7 @@ mod reads;
 mod release;
 mod session;
 mod stall;
+mod survey;
 mod syncs;
 #[cfg(test)]
 mod tests;
@@ -64,6 +66,7 @@ use presync::PreSync;
 use reads::{PieceIo, Reads};
 use release::Releasing;
 use session::{FirstRequest, Link, Renewal};
+use survey::{Survey, Surveys};
 use syncs::{SyncFor, Syncs};
 use writeback::Writeback;
 use writes::{Grant, Write, Writes};
@@ -107,6 +110,7 @@ pub struct ClientCore {
     reads: Reads,
     forgets: Forgets,
     merges: merges::Merges,
+    surveys: Surveys,
     release: Releasing,
     /// The server put a query off: none is sent until then.
     put_off_until: Option<Time>,
@@ -138,6 +142,7 @@ enum Pending {
         pieces_left: usize,
         failed: Option<RequestError>,
     },
+    Survey(Survey),
     Write(Write),
     /// A flush, or a write with FUA that is on the head.
     Flush,
@@ -153,6 +158,7 @@ enum IoFor {
     /// Of these chunks.
     Raise(RequestKey, ChunkRange),
     Piece(PieceIo),
+    Survey(RequestKey),
     Write(RequestKey),
     Sync(SyncFor),
     Writeback,
@@ -203,6 +209,7 @@ impl ClientCore {
             reads,
             forgets: Forgets::default(),
             merges: merges::Merges::default(),
+            surveys: Surveys::default(),
             release: Releasing::No,
             put_off_until: None,
             held_after_stall: None,
@@ -351,6 +358,7 @@ impl ClientCore {
                 let error = RequestError::Invalid("a head that is a file says itself what of it takes space");
                 out.push(Output::Complete { request: key, result: Err(error) });
             }
+            Op::Survey => self.begin_survey(request, out),
             Op::Read => self.read_head(request, out),
             Op::Write { .. } | Op::Trim { .. } | Op::WriteZeroes { .. } => self.begin_write(request, out),
             Op::Flush if self.is_writer() => self.begin_flush(key, out),
@@ -366,7 +374,7 @@ impl ClientCore {
         }
         let changes = match request.op {
             Op::Release => return Ok(()),
-            Op::Read | Op::Status | Op::Flush => false,
+            Op::Read | Op::Status | Op::Survey | Op::Flush => false,
             Op::Write { .. } | Op::Trim { .. } | Op::WriteZeroes { .. } => true,
         };
         if let Some(end) = &self.end {
@@ -416,6 +424,7 @@ impl ClientCore {
             IoFor::Located(key, since) => self.on_located_done(key, since, result, out),
             IoFor::Raise(key, range) => self.on_raised(key, range, result, out),
             IoFor::Piece(piece) => self.on_piece_done(piece, result, out),
+            IoFor::Survey(key) => self.on_surveyed(key, result, out),
             IoFor::Write(key) => self.on_write_done(key, result, out),
             IoFor::Sync(sync) => self.on_sync_done(now, io, sync, result, out),
             IoFor::Writeback => self.on_writeback_done(now, result, out),
@@ -494,6 +503,7 @@ impl ClientCore {
                 Pending::HeadRead
                 | Pending::Located(_)
                 | Pending::SnapshotRead { .. }
+                | Pending::Survey(_)
                 | Pending::Write(_)
                 | Pending::Flush,
             ) => Err(end.clone()),
@@ -516,6 +526,7 @@ impl ClientCore {
         }
         self.fail_unread(&error, out);
         self.fail_located(&error, out);
+        self.fail_surveys(out);
     }
 
     fn frame(&mut self, message: ToServer) -> Frame<ToServer> {
@@ -565,7 +576,12 @@ impl ClientCore {
             }
             FromServer::Released => self.release.on_released(id),
             FromServer::Refused(refusal) => self.on_refused(now, id, refusal, out),
-            FromServer::Map { extents } => self.on_map(now, id, &extents, out),
+            FromServer::Map { extents } => {
+                if !self.on_unmapped(id, extents.first().copied(), out) {
+                    self.on_map(now, id, &extents, out);
+                }
+            }
+            FromServer::AnswersUnmapped => self.surveys.are_answered = true,
             FromServer::Committed => self.on_committed(id, out),
             FromServer::SnapshotGone => self.fail(session::snapshot_gone(), out),
             FromServer::Wanted => out.push(Output::Wanted),

@@ -7,9 +7,8 @@
 use std::time::Duration;
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
-use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::volume::{Forget, FromServer, Head, Identify, IdentifyOk, ToServer};
+use csnap_proto::message::volume::{ASKS_UNMAPPED, Forget, FromServer, Head, Identify, IdentifyOk, ToServer};
 use csnap_proto::{Epoch, Frame, RequestId, Term, Time};
 
 use super::ahead::Logs;
@@ -185,7 +184,7 @@ impl ClientCore {
             attach: self.config.attach.clone(),
             cached_epoch: self.epoch(),
         };
-        let frame = Frame { term: FOLLOWS_MERGES, ..self.frame(ToServer::Identify(identify)) };
+        let frame = Frame { term: ASKS_UNMAPPED, ..self.frame(ToServer::Identify(identify)) };
         let deadline = now.after(self.lease() / 2);
         self.link = Link::Identifying { conn, term, id: frame.id, deadline };
         out.push(Output::Send { conn, frame });
@@ -225,6 +224,7 @@ impl ClientCore {
         }
         self.release.on_broken();
         self.merges.on_broken();
+        self.fail_surveys(out);
     }
 
     fn pause(&mut self, now: Time, suspect: Term) {
@@ -422,6 +422,7 @@ impl ClientCore {
         if self.on_query_refused(now, id, &refusal, out)
             || self.on_layers_refused(now, id, &refusal, out)
             || self.on_read_refused(now, id, &refusal, out)
+            || self.on_unmapped(id, None, out)
             || self.release.on_refused(id, &refusal)
         {
             return;

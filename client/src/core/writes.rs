@@ -74,7 +74,7 @@ impl Write {
     fn fua(&self) -> bool {
         match self.request.op {
             Op::Write { fua } | Op::Trim { fua } | Op::WriteZeroes { fua, .. } => fua,
-            Op::Read | Op::Status | Op::Flush | Op::Release => false,
+            Op::Read | Op::Status | Op::Survey | Op::Flush | Op::Release => false,
         }
     }
 
@@ -331,7 +331,7 @@ impl ClientCore {
         let io = match op {
             Op::Trim { .. } => IoOp::HeadPunch { request: key, offset, len },
             Op::WriteZeroes { may_punch, .. } => IoOp::HeadZero { request: key, offset, len, may_punch },
-            Op::Read | Op::Status | Op::Write { .. } | Op::Flush | Op::Release => {
+            Op::Read | Op::Status | Op::Survey | Op::Write { .. } | Op::Flush | Op::Release => {
                 IoOp::HeadWrite { request: key, offset, len }
             }
         };

@@ -292,37 +292,63 @@ impl<S: VolumeStorage> ClosedFile<S> {
 
     /// As [`DataFile::runs`], of a layer. A hole where data once was counts as data, so that a copy reads it and finds the damage.
     pub(super) async fn runs(&self, bytes: Range<u64>, most: usize) -> Result<Vec<BlockRun>, IoFailure> {
-        let (mut at, mut runs) = (bytes.start, self.data.runs(bytes, most).await?);
+        let (mut at, runs) = (bytes.start, self.data.runs(bytes, most).await?);
         let Some((sums, _)) = self.find_sums().await else { return Ok(runs) };
-        // Otherwise the checksum file shows no holes either, and all of it would be read.
-        if self.data.reports_holes().await {
-            let mut sums = Checksums::new(&self.storage, sums, 0, self.summer);
-            for run in &mut runs {
-                let blocks = at.div_ceil(BLOCK)..(at + run.len).div_ceil(BLOCK);
-                if run.hole && were_zeros(&mut sums, blocks).await != Ok(true) {
-                    *run = BlockRun::new(run.len, false);
-                }
-                at += run.len;
-            }
+        // Then the checksum file shows no holes either, and all of it would be read.
+        if !self.data.reports_holes().await {
+            return Ok(runs);
         }
-        Ok(runs)
+        let mut history = History { sums: Checksums::new(&self.storage, sums, 0, self.summer), page: None };
+        let mut exact = Vec::with_capacity(runs.len());
+        for run in runs {
+            let end = at + run.len;
+            let lost = match run.hole {
+                true => history.once_had_data(at.div_ceil(BLOCK)..end.div_ceil(BLOCK)).await.ok(),
+                false => None,
+            };
+            for blocks in lost.iter().flatten() {
+                let data = blocks.start * BLOCK..end.min(blocks.end * BLOCK);
+                BlockRun::new(data.start - at, true).append_to(&mut exact);
+                BlockRun::new(data.end - data.start, false).append_to(&mut exact);
+                at = data.end;
+            }
+            BlockRun::new(end - at, lost.is_some()).append_to(&mut exact);
+            at = end;
+        }
+        exact.truncate(most);
+        Ok(exact)
     }
 }
 
-/// Whether all these blocks have the checksum of zeros.
-async fn were_zeros<S: VolumeStorage>(
-    sums: &mut Checksums<'_, S>,
-    mut blocks: Range<u64>,
-) -> Result<bool, StorageError> {
-    while !blocks.is_empty() {
-        let (page, from) = place_of(blocks.start);
-        let end = blocks.end.min((page + 1) * SUMS_PER_PAGE);
-        let len = as_len(end - blocks.start) * size_of::<u32>();
-        if !is_zero(&sums.page(page).await?[from..][..len]) {
-            return Ok(false);
+/// A layer's checksums, as evidence of what its holes once were.
+struct History<'a, S: VolumeStorage> {
+    sums: Checksums<'a, S>,
+    /// The page that was read last, with its number.
+    page: Option<(u64, Vec<u8>)>,
+}
+
+impl<S: VolumeStorage> History<'_, S> {
+    /// The runs among `blocks` whose checksum is not that of zeros.
+    async fn once_had_data(&mut self, mut blocks: Range<u64>) -> Result<Vec<Range<u64>>, StorageError> {
+        let mut found: Vec<Range<u64>> = Vec::new();
+        while !blocks.is_empty() {
+            let (number, from) = place_of(blocks.start);
+            let end = blocks.end.min((number + 1) * SUMS_PER_PAGE);
+            let page = match self.page.take().filter(|(last, _)| *last == number) {
+                Some((_, page)) => page,
+                None => self.sums.page(number).await?,
+            };
+            let sums = (blocks.start..end).zip(page[from..].chunks_exact(size_of::<u32>()));
+            for (block, _) in sums.filter(|(_, sum)| !is_zero(sum)) {
+                match found.last_mut().filter(|last| last.end == block) {
+                    Some(last) => last.end += 1,
+                    None => found.push(block..block + 1),
+                }
+            }
+            self.page = Some((number, page));
+            let next = if end < blocks.end { self.sums.next_page(number + 1).await? } else { None };
+            blocks.start = next.map_or(blocks.end, |next| next * SUMS_PER_PAGE);
         }
-        let next = if end < blocks.end { sums.next_page(page + 1).await? } else { None };
-        blocks.start = next.map_or(blocks.end, |next| next * SUMS_PER_PAGE);
+        Ok(found)
     }
-    Ok(true)
 }

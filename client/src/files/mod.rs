@@ -35,6 +35,7 @@ pub use self::merge::merge_reads;
 pub(crate) use self::perform::RUNS_MAX;
 pub use self::perform::{Found, Host, Job};
 pub use self::runs::BlockRun;
+pub(crate) use self::runs::RunList;
 pub use self::verified::Verified;
 use crate::core::{IoFailure, RequestError};
 

@@ -141,7 +141,7 @@ impl<S: VolumeStorage> Files<S> {
                 Found::Data(Box::pin(host.read_base(base, offset..offset + len)).await?)
             }
             IoOp::Runs { place, offset, len, .. } => {
-                Found::Runs(Box::pin(self.runs(target, place, offset..offset + len, host)).await?)
+                Found::Runs(Box::pin(self.runs(target, place, span, offset..offset + len, host)).await?)
             }
             _ => {
                 Box::pin(self.change(target, op, data, ahead, host)).await?;
@@ -281,6 +281,7 @@ impl<S: VolumeStorage> Files<S> {
         &self,
         target: &Target<S>,
         place: Place,
+        span: Option<&Span>,
         bytes: Range<u64>,
         host: &impl Host,
     ) -> Result<Vec<BlockRun>, IoFailure> {
@@ -289,20 +290,11 @@ impl<S: VolumeStorage> Files<S> {
                 Ok(vec![BlockRun::new(bytes.end - bytes.start, place == Place::Zero)])
             }
             Place::Origin => self.file(target).await?.runs_of_unchanged(bytes, RUNS_MAX).await,
-            Place::Layer(layer) => self.closed.get(FileId::Layer(layer)).await?.runs(bytes, RUNS_MAX).await,
+            Place::Layer(layer) => {
+                merge::runs(&*self.closed.get(FileId::Layer(layer)).await?, span, bytes).await
+            }
             Place::Base(base) => host.base_runs(base, bytes).await,
         }
-    }
-
-    /// Also sees merges that this attachment has yet to hear of.
-    pub(crate) async fn runs_in_layer(
-        &self,
-        layer: Layer,
-        bytes: Range<u64>,
-        most: usize,
-    ) -> Result<Vec<BlockRun>, IoFailure> {
-        self.storage.expect_changes_of_others();
-        self.closed.get(FileId::Layer(layer)).await?.runs(bytes, most).await
     }
 
     /// Fills `out` from the cache with the bytes at `offset` of the volume, which lie in `place`; `false` if that would wait. Of the

@@ -33,6 +33,52 @@ impl BlockRun {
     }
 }
 
+/// Consecutive runs, in which any range can be looked up.
+#[derive(Debug, Default)]
+pub(crate) struct RunList {
+    start: u64,
+    /// Each run with its end.
+    runs: Vec<(BlockRun, u64)>,
+}
+
+impl RunList {
+    pub(crate) fn new(start: u64, runs: Vec<BlockRun>) -> Self {
+        let with_end = |end: &mut u64, run: BlockRun| {
+            *end += run.len;
+            Some((run, *end))
+        };
+        Self { start, runs: runs.into_iter().scan(start, with_end).collect() }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.runs.len()
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.runs.last().map_or(self.start, |(_, end)| *end)
+    }
+
+    /// At most `most` runs of `bytes`, which begin within the list, as far as the list goes.
+    pub(crate) fn slice(&self, bytes: Range<u64>, most: usize) -> Vec<BlockRun> {
+        let runs = &self.runs[self.runs.partition_point(|(_, end)| *end <= bytes.start)..];
+        let cut = |&(run, end): &(BlockRun, u64)| {
+            let len = end.min(bytes.end).saturating_sub((end - run.len).max(bytes.start));
+            (len > 0).then_some(BlockRun { len, ..run })
+        };
+        runs.iter().map_while(cut).take(most).collect()
+    }
+
+    /// The same, but only if the list has the whole answer before `limit`.
+    pub(crate) fn get(&self, bytes: Range<u64>, most: usize, limit: u64) -> Option<Vec<BlockRun>> {
+        let end = bytes.end.min(limit).min(self.end());
+        let mut runs =
+            (bytes.start >= self.start).then(|| self.slice(bytes.start..end, most.saturating_add(1)))?;
+        let is_whole = end == bytes.end || runs.len() > most;
+        runs.truncate(most);
+        is_whole.then_some(runs)
+    }
+}
+
 /// At most `most` runs from the start of `bytes`, as far as `extents` go.
 pub(super) fn runs_of(bytes: Range<u64>, most: usize, extents: Vec<Range<u64>>) -> Vec<BlockRun> {
     let (mut runs, mut at) = (Vec::new(), bytes.start);

@@ -50,13 +50,18 @@ impl Answer {
         whole.freeze()
     }
 
-    /// Appends the block status from the start of the range, and stops soon after `all` has `most` runs. Returns whether the runs
-    /// cover the whole range.
-    pub(super) fn append_runs(self, all: &mut Vec<BlockRun>, most: usize) -> bool {
-        self.parts.into_values().all(|(len, found)| {
+    /// Appends the block status from the start of the range, and stops soon after `all` has `most` runs. Returns the bytes appended.
+    pub(super) fn append_runs(self, all: &mut Vec<BlockRun>, most: usize) -> u64 {
+        let mut covered = 0;
+        for (len, found) in self.parts.into_values() {
             let Found::Runs(runs) = found else { unreachable!("block status finds runs, not {found:?}") };
             runs.iter().for_each(|run| run.append_to(all));
-            runs.iter().map(|run| run.len).sum::<u64>() == len && all.len() <= most
-        })
+            let of_part = runs.iter().map(|run| run.len).sum::<u64>();
+            covered += of_part;
+            if of_part < len || all.len() > most {
+                break;
+            }
+        }
+        covered
     }
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use csnap_proto::limits::CONNECTIONS_MAX;
+use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::owner::Obstacle;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
 use csnap_proto::{Descriptors, InstanceId, Secret, SessionId, Target, VolumeId, redo};
@@ -23,8 +24,8 @@ use crate::files::{Caches, Files, Verified};
 /// Pause between attempts at the lock of a head that another process still holds.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Pause between attempts while a fence is under way. The server gives up on a fence in time.
-const FENCE_PAUSE: Duration = Duration::from_millis(100);
+/// Pause between attempts while a fence is under way, or a receiver makes way. The server gives up on both in time.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A layer has its data and its checksums open.
 const DESCRIPTORS_PER_LAYER: usize = 2;
@@ -47,7 +48,7 @@ impl Drop for Unreleased {
     }
 }
 
-/// Attaches, and waits while a lost holder of the volume is being fenced.
+/// Attaches, and waits while a lost holder of the volume is being fenced, or a receiver makes way.
 pub(super) async fn attach(
     reactor: &Reactor,
     config: ClientConfig,
@@ -57,9 +58,10 @@ pub(super) async fn attach(
     loop {
         match attach_once(reactor, config.clone(), target.clone(), attach.clone()).await {
             Err(RequestError::Refused(refusal))
-                if Obstacle::from_text_of(&refusal) == Some(Obstacle::Fencing) =>
+                if refusal.kind == RefusalKind::Later
+                    || Obstacle::from_text_of(&refusal) == Some(Obstacle::Fencing) =>
             {
-                tokio::time::sleep(FENCE_PAUSE).await
+                tokio::time::sleep(RETRY_PAUSE).await
             }
             attached => return attached,
         }

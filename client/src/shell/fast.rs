@@ -2,7 +2,7 @@
 //!
 //! Invariant: the core's [`StopFast`](crate::core::IoOp::StopFast) is done only when no fast write is running, and none begins after it.
 
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 
 use csnap_proto::message::volume::Head;
 
@@ -35,6 +35,8 @@ impl FastPath {
 impl State {
     pub(super) fn stop_fast(&mut self, io: IoId) {
         (self.fast.all_unique, self.fast.stop) = (None, Some(io));
+        // The stop may be for a rollback.
+        self.lookahead.forget();
         self.check_stopped();
     }
 
@@ -57,12 +59,13 @@ impl Shared {
         state.fast.running += 1;
         drop(state);
         let written = self.files.written().map_or(Ok(false), |file| file.try_write(offset, data));
-        self.leave_fast(if written == Ok(true) { len } else { 0 });
+        let mut state = self.lock();
+        state.lookahead.on_changed(offset..offset + len);
+        self.leave_fast(state, if written == Ok(true) { len } else { 0 });
         written
     }
 
-    fn leave_fast(self: &Arc<Self>, written_bytes: u64) {
-        let mut state = self.lock();
+    fn leave_fast(self: &Arc<Self>, mut state: MutexGuard<'_, State>, written_bytes: u64) {
         state.fast.running -= 1;
         state.fast.unreported_bytes += written_bytes;
         if written_bytes > 0 {
@@ -101,7 +104,7 @@ impl Shared {
         }
         let is_read = self.files.written().is_some_and(|file| file.try_read(offset, out));
         if holds_layer {
-            self.leave_fast(0);
+            self.leave_fast(self.lock(), 0);
         }
         is_read
     }

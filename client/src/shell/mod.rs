@@ -2,7 +2,7 @@
 //!
 //! - [`Volume`]: what exporters and the command line use; `config`, `attach`: how it is opened;
 //! - `shared`: the core behind its mutex, and carrying out what it says; `fast`: what bypasses the core; `answer`: what a request
-//!   found; `room`: how much may be under way;
+//!   found; `room`: how much may be under way; `status`: block status;
 //! - [`SpareHead`]: what operators' commands do to a head beside its writer;
 //! - `base`: the in-place snapshot below a clone; `redo`, `mark`: what the agent must know if this process dies;
 //! - `driver`: the task that owns the connection; `link`: connected sockets from the agent; `access`: their authentication;
@@ -25,6 +25,7 @@ mod redo;
 mod room;
 mod shared;
 mod spare;
+mod status;
 mod volume;
 
 pub use config::{ClientConfig, Reactor, Sharing};

@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind};
 use csnap_proto::message::owner::{Consent, Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
@@ -206,6 +206,10 @@ impl Operator {
         loop {
             match self.ask(&message).await? {
                 Some(FromServer::Operated(reply)) => return Ok(reply),
+                Some(FromServer::Refused(refusal)) if refusal.kind == RefusalKind::Later => {
+                    tokio::time::sleep(super::attach::RETRY_PAUSE).await;
+                    continue;
+                }
                 Some(FromServer::Refused(refusal)) => return Err(refusal.into()),
                 Some(_) | None => self.line = None,
             }

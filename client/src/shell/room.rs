@@ -37,7 +37,7 @@ impl Room {
     pub(super) async fn enter(&self, op: Op, bytes: usize) -> Place {
         let room = match op {
             Op::Write { .. } | Op::Trim { .. } | Op::WriteZeroes { .. } => &self.changes,
-            Op::Read | Op::Status | Op::Flush | Op::Release => &self.others,
+            Op::Read | Op::Status | Op::Survey | Op::Flush | Op::Release => &self.others,
         };
         let bytes = u32::try_from(bytes.clamp(REQUEST_BYTES, HELD_BYTES_MAX)).expect("there are not so many");
         Arc::clone(room).acquire_many_owned(bytes).await.expect("it is never closed")

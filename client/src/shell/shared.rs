@@ -24,6 +24,7 @@ use super::fast::FastPath;
 use super::mark::Mark;
 use super::redo::Redo;
 use super::room::{self, Room};
+use super::status::Lookahead;
 use crate::core::{
     ClientCore, ConnId, Input, IoFailure, IoId, IoOp, Op, Output, Request, RequestError, RequestKey,
 };
@@ -59,6 +60,7 @@ pub(super) struct State {
     waiters: BTreeMap<RequestKey, Waiter>,
     last_key: RequestKey,
     pub(super) fast: FastPath,
+    pub(super) lookahead: Lookahead,
     pub(super) mark: Option<Mark>,
     /// The connection that counts, with what is to be sent on it.
     pub(super) conn: Option<(ConnId, BytesMut)>,
@@ -80,6 +82,8 @@ pub(super) struct State {
 
 /// The caller's side of a request.
 struct Waiter {
+    /// The bytes that the request changes.
+    changes: Option<Range<u64>>,
     data: Bytes,
     answer: Answer,
     done: oneshot::Sender<Done>,
@@ -107,6 +111,7 @@ impl Shared {
             waiters: BTreeMap::new(),
             last_key: RequestKey(0),
             fast: FastPath::default(),
+            lookahead: Lookahead::default(),
             mark: None,
             conn: None,
             wanted: None,
@@ -200,6 +205,7 @@ impl Shared {
             Output::Complete { request, result } => {
                 let waiter = state.waiters.remove(&request).expect("a request waits until it completes");
                 state.update_mark(result.is_ok());
+                waiter.changes.into_iter().for_each(|bytes| state.lookahead.on_changed(bytes));
                 // The caller may have given up; what was done stays done.
                 let _ = waiter.done.send(result.map(|()| waiter.answer));
             }
@@ -232,6 +238,7 @@ impl Shared {
             Output::Grown { size_bytes } => self.set_size(size_bytes),
             Output::Ended(error) => self.on_ended(state, error),
             Output::PlacesForgotten => {
+                state.lookahead.forget();
                 self.files.close_unwritten();
                 let shared = self.clone();
                 self.runtime.spawn(async move { drop(shared.base.take().await) });
@@ -330,7 +337,9 @@ impl Shared {
         let mut state = self.lock();
         let key = RequestKey(state.last_key.0 + 1);
         state.last_key = key;
-        state.waiters.insert(key, Waiter { data, answer: Answer::default(), done, _place: place });
+        let is_change = matches!(op, Op::Write { .. } | Op::Trim { .. } | Op::WriteZeroes { .. });
+        let changes = is_change.then(|| offset..offset.saturating_add(len));
+        state.waiters.insert(key, Waiter { changes, data, answer: Answer::default(), done, _place: place });
         state.step(Input::Request(Request { key, op, offset, len }));
         self.proceed(state);
         receiver

@@ -2,16 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use csnap_proto::Layer;
 use csnap_proto::Target;
-use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE};
 use csnap_proto::message::policy::Limit;
-use csnap_proto::message::volume::{Attach, Geometry, Head};
+use csnap_proto::message::volume::{Attach, Geometry};
 use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::Backend;
 use futures_util::future::join_all;
@@ -21,15 +19,6 @@ use super::config::{ClientConfig, Reactor, Sharing};
 use super::shared::Shared;
 use crate::core::{IoFailure, Op, RequestError, is_whole_blocks};
 use crate::files::{BlockRun, DataFile};
-
-/// The chunks of a thin volume in one step of block status. They lie in fewer map ranges than are always cached.
-const THIN_STATUS_CHUNKS: RangeInclusive<u64> = 1..=16 * CHUNKS_PER_PAGE;
-
-/// The same for a snapshot, where each step is a message. Looking at 64 chunks costs less than another message.
-const SNAPSHOT_STATUS_CHUNKS: RangeInclusive<u64> = 64..=CHUNKS_PER_MESSAGE_MAX;
-
-/// One request for block status covers at most this many of the largest steps.
-const STATUS_STEPS_MAX: u64 = 16;
 
 /// A trim takes this many runs of data and holes at a time.
 const DISCARD_RUNS_MAX: usize = 512;
@@ -343,53 +332,7 @@ impl Volume {
         if let Some(error) = self.ended() {
             return Err(error);
         }
-        if self.is_read_only() {
-            return self.mapped_status(offset, len, runs_max, SNAPSHOT_STATUS_CHUNKS).await;
-        }
-        if matches!(self.geometry.head, Head::Thin { .. }) {
-            return self.mapped_status(offset, len, runs_max, THIN_STATUS_CHUNKS).await;
-        }
-        let Some(head) = self.shared.files.head() else { return Ok(vec![BlockRun::new(len, false)]) };
-        Ok(head.runs(offset..offset + len, runs_max).await?)
-    }
-
-    /// The run at `offset` in the head file, whichever chunks lie there now. Not for a clone, whose head is not in use.
-    #[doc(hidden)]
-    pub async fn first_run_in_head(&self, offset: u64) -> Result<BlockRun, RequestError> {
-        self.check(offset, 1)?;
-        let bytes = offset..self.size_bytes();
-        let runs = match (&self.geometry.head, self.shared.files.head()) {
-            (Head::Thin { .. }, _) => {
-                self.shared.files.runs_in_layer(Layer::head(self.geometry.volume), bytes.clone(), 1).await?
-            }
-            (_, Some(head)) => head.runs(bytes.clone(), 1).await?,
-            (_, None) => Vec::new(),
-        };
-        Ok(runs.first().copied().unwrap_or(BlockRun::new(bytes.end - offset, false)))
-    }
-
-    /// Looks at as many chunks as runs are wanted, and then at more and more, within `chunks_per_step`. So the cost follows the runs that
-    /// are returned, and a large hole still takes few steps.
-    async fn mapped_status(
-        &self,
-        offset: u64,
-        len: u64,
-        runs_max: usize,
-        chunks_per_step: RangeInclusive<u64>,
-    ) -> Result<Vec<BlockRun>, RequestError> {
-        let (chunk_bytes, (chunks_min, chunks_max)) =
-            (self.geometry.chunk.bytes(), chunks_per_step.into_inner());
-        let end = offset + len.min(STATUS_STEPS_MAX * chunks_max * chunk_bytes);
-        let (mut at, mut all) = (offset, Vec::new());
-        let mut chunks = (runs_max as u64).clamp(chunks_min, chunks_max);
-        while at < end && all.len() <= runs_max {
-            let len = (end - at).min(chunks * chunk_bytes - at % chunk_bytes);
-            let answer = self.shared.request(Op::Status, at, len, Bytes::new()).await?;
-            at = if answer.append_runs(&mut all, runs_max) { at + len } else { end };
-            chunks = (4 * chunks).min(chunks_max);
-        }
-        all.truncate(runs_max);
-        Ok(all)
+        self.shared.block_status(&self.geometry, offset..offset + len, runs_max).await
     }
 
     /// Makes room for a volume that is to be larger: its head is as long as that afterwards, and reads as zeros there. The

@@ -52,7 +52,9 @@ pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> 
     check_not_another_node(&bundle, &layout)?;
     let services = Vec::from_iter(addresses.services());
     if services.contains(&Service::STORE) {
-        replica_dir::check_is_own(&manager.dir_of(Service::STORE, bundle.cluster.replica_dir.as_deref()))?;
+        let dir = manager.dir_of(Service::STORE, bundle.cluster.replica_dir.as_deref());
+        replica_dir::check_is_own(&dir)?;
+        replica_dir::check_reserves_space(&dir)?;
     }
     prepare_host(&bundle.host, &bundle.cluster, &manager).await?;
     if !files::config(&layout, "agent").exists() {

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::Context;
-use csnap::Cluster;
 use csnap::internal::installed::Installed;
 use csnap::internal::process::notice;
-use csnap::internal::{agents, fail, one_line};
+use csnap::internal::{PoolName, agents, fail, one_line};
+use csnap::{Cluster, Consent};
 use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Roots, new_key, public_key};
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,17 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
         .into_iter()
         .chain(further.map(|pool| Change::FillPool(pool, host.name.clone())))
     {
-        if let Err(error) = local.ask_authority::<()>(&Request::Change(fill.clone())).await {
+        if let Err(refusal) = local.check_space(&fill, Consent::Withheld).await {
+            let pool = if let Change::FillPool(pool, _) = fill { pool } else { PoolName::FIRST };
+            let losses = Vec::from_iter(csnap::Error::from(refusal).losses().iter().map(ToString::to_string));
+            notice(format_args!(
+                "warning: {} gets no replica, because that would {}; to accept this, run csnap{} cluster set-replicas {} --force",
+                host.name,
+                losses.join(", and "),
+                pool.option(),
+                record.live_pool(pool)?.replicas
+            ));
+        } else if let Err(error) = local.ask_authority::<()>(&Request::Change(fill.clone())).await {
             notice(format_args!(
                 "warning: the cluster still has too few lockds or replicas: {}; then repeat this command",
                 one_line(&error)
@@ -108,6 +118,7 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
         }
         record = local.wait_and_name_blocked_ports(&fill).await?;
     }
+    super::repositories::share(&layout.run).await;
     reach::wait_until_serving(&Cluster::new(&layout.run)).await;
     let dirs = record.services().into_iter().filter_map(|service| manager.dir_in(&record, service).ok());
     for dir in dirs {

@@ -7,7 +7,7 @@ use anyhow::Context;
 use csnap::internal::installed::Installed;
 use csnap::internal::process::notice;
 use csnap::internal::{fail, lockds};
-use csnap::{Cluster, ServerState};
+use csnap::{Cluster, Consent, Loss, ServerState};
 use csnap_proto::Name;
 use csnap_transport::Tls;
 use serde::de::DeserializeOwned;
@@ -18,7 +18,7 @@ use crate::core::changes::Change;
 use crate::core::host::Host;
 use crate::core::record::{Record, State, Version};
 use crate::machine::files;
-use crate::wire::{Client, Overview, Report, Request, Silence, Unanswered};
+use crate::wire::{Client, Overview, Report, Request, Shrinkage, Silence, Unanswered};
 
 /// A host daemon that is restarting is back within this.
 const BACK_WITHIN: Duration = Duration::from_secs(10);
@@ -66,12 +66,13 @@ impl Local {
         }
     }
 
+    pub(super) fn own_host(&self) -> Host {
+        let address = files::loopback_address(&self.layout).unwrap_or([127, 0, 0, 1].into()).to_string();
+        Host { name: self.node.clone(), address }
+    }
+
     pub(super) async fn ask_own<T: DeserializeOwned>(&self, request: &Request) -> anyhow::Result<T> {
-        let own = Host {
-            name: self.node.clone(),
-            address: files::loopback_address(&self.layout).unwrap_or([127, 0, 0, 1].into()).to_string(),
-        };
-        patiently(async || self.client.ask(&own, request).await).await
+        patiently(async || self.client.ask(&self.own_host(), request).await).await
     }
 
     pub(super) async fn ask_authority<T: DeserializeOwned>(&self, request: &Request) -> anyhow::Result<T> {
@@ -85,7 +86,7 @@ impl Local {
             Err(error) if Silence::of(&error).is_some_and(|why| why != Silence::Refused) => {
                 fail!(
                     Unavailable,
-                    "{error:#}; that host has the authority, so start it, run csnap cluster set-address there if it has a new one, or run csnap cluster set-authority here"
+                    "{error:#}; this change needs that host, because it has the cluster's certificate authority. Start the host; if its address has changed, run csnap cluster set-address there; if it is lost, run csnap cluster set-authority here"
                 )
             }
             answer => answer,
@@ -99,6 +100,27 @@ impl Local {
             && patiently(async || self.client.ask::<Version>(&authority, &Request::Version).await)
                 .await
                 .is_err())
+    }
+
+    /// Checks that a change gives no pool a replica that is much smaller than the others.
+    pub(super) async fn check_space(&self, change: &Change, consent: Consent) -> anyhow::Result<()> {
+        let found: Vec<Shrinkage> = match consent {
+            Consent::Given => Vec::new(),
+            Consent::DryRun => self.ask_authority(&Request::Preview(change.clone())).await?,
+            // The change itself fails with the same error, unless the authority is too old for a preview.
+            Consent::Withheld => {
+                let authority = self.record().and_then(|record| record.host(&record.authority))?;
+                let host = if authority.name == self.node { self.own_host() } else { authority };
+                self.client.ask(&host, &Request::Preview(change.clone())).await.unwrap_or_default()
+            }
+        };
+        let loss = |Shrinkage { pool, node, free_bytes: [free_bytes, left_bytes] }| Loss::Space {
+            pool: pool.to_string(),
+            node,
+            free_bytes,
+            left_bytes,
+        };
+        Ok(consent.check(found.into_iter().map(loss).collect())?)
     }
 
     /// Asks for a change, and waits for it.

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::Cluster;
 use csnap::internal::process::notice;
 use csnap::internal::random::draw;
 use csnap::internal::{PoolName, fail, one_line, scrub};
+use csnap::{Cluster, Consent};
 use csnap_proto::Name;
 use csnap_transport::certificate::Roots;
 
@@ -49,9 +49,11 @@ pub async fn token(dir: &Path, host: Host, seconds: i64) -> anyhow::Result<(Stri
 }
 
 /// Returns what `new` then has, in words, and whether `old` is still a member.
-pub async fn replace(dir: &Path, old: &Name, new: &Name) -> anyhow::Result<(String, bool)> {
-    let record =
-        without(dir, old).await?.change(&Change::Replace { old: old.clone(), new: new.clone() }).await?;
+pub async fn replace(dir: &Path, old: &Name, new: &Name, consent: Consent) -> anyhow::Result<(String, bool)> {
+    let change = Change::Replace { old: old.clone(), new: new.clone() };
+    let local = if consent == Consent::DryRun { Local::new(dir)? } else { without(dir, old).await? };
+    local.check_space(&change, consent).await?;
+    let record = local.change(&change).await?;
     let has = duties(record.member(new).context("the replacement was given up")?);
     Ok((has, record.members.contains_key(old)))
 }
@@ -82,7 +84,7 @@ pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
         let [had, left] = [&before, &record].map(|record| record.keepers(service).len());
         if left < had.min(VOTERS) {
             notice(format_args!(
-                "with {left} of {VOTERS} {service}s left, the loss of a host can stop all guests; let a host join, or run csnap cluster replace {name} --with OTHER"
+                "with {left} of {VOTERS} {service}s left, the loss of a host can stop all guests; let a host join, or if another member has a disk, run csnap cluster set-replicas {VOTERS}"
             ));
         }
     }
@@ -117,9 +119,16 @@ pub async fn set_address(dir: &Path, host: &Host) -> anyhow::Result<()> {
 }
 
 /// Returns the hosts that then have a replica, and those that run lockd.
-pub async fn set_replicas(dir: &Path, count: usize, hosts: Vec<Name>) -> anyhow::Result<[Vec<Name>; 2]> {
+pub async fn set_replicas(
+    dir: &Path,
+    count: usize,
+    hosts: Vec<Name>,
+    consent: Consent,
+) -> anyhow::Result<[Vec<Name>; 2]> {
     let (local, pool) = (Local::new(dir)?, Cluster::new(dir).own_pool());
-    let record = local.change(&Change::SetReplicas { pool, count, hosts }).await?;
+    let change = Change::SetReplicas { pool, count, hosts };
+    local.check_space(&change, consent).await?;
+    let record = local.change(&change).await?;
     Ok([Service::Store(pool), Service::Lockd].map(|service| record.keepers(service)))
 }
 

@@ -10,6 +10,7 @@ pub mod pools;
 mod reach;
 pub mod reboot;
 pub mod recover;
+pub mod repositories;
 pub mod show;
 pub mod traffic;
 pub mod upgrade;

@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 
 use csnap::internal::PoolName;
 use csnap_proto::{Name, Role};
+use futures_util::future::join_all;
 use serde::Serialize;
 
 use super::local::Local;
 use crate::ca;
+use crate::core::host::Host;
 use crate::core::record::{Duty, Member, State, newest};
 use crate::core::service::Service;
 use crate::wire::{Overview, Report, Request};
@@ -40,12 +42,19 @@ pub struct Row {
 pub async fn run(dir: &Path) -> anyhow::Result<Members> {
     let local = Local::new(dir)?;
     let authority = local.record().and_then(|record| record.host(&record.authority))?;
-    let Overview { record, reports, progress } = match local.client.ask(&authority, &Request::Overview).await
-    {
+    let Overview { record, progress, .. } = match local.client.ask(&authority, &Request::Overview).await {
         Ok(overview) => overview,
         Err(_) => local.ask_own(&Request::Overview).await?,
     };
-    let report = |name| reports.get(name).and_then(|report| report.as_ref().ok());
+    // The overview's reports can be some seconds old, so each host is asked now.
+    let ask = async |host: Host| {
+        let at = if host.name == local.node { local.own_host() } else { host };
+        Some((at.name.clone(), local.client.ask::<Report>(&at, &Request::Report).await.ok()?))
+    };
+    let reports = BTreeMap::from_iter(
+        join_all(record.hosts(|_| true).into_iter().map(ask)).await.into_iter().flatten(),
+    );
+    let report = |name| reports.get(name);
     let members = record.members.iter().map(|(name, member)| row(name, member, report(name))).collect();
     Ok(Members { authority: record.authority, authority_dir: record.authority_dir, members, progress })
 }

@@ -18,7 +18,7 @@ use crate::core::record::{Duty, Phase, Record, State};
 use crate::core::service::Service;
 use crate::core::steps::Groups;
 use crate::machine::files;
-use crate::wire::{Request, Silence};
+use crate::wire::{Request, Shrinkage, Silence};
 use crate::{ca, groups};
 
 /// How long a pool's server gets to list its volumes.
@@ -27,13 +27,38 @@ const LISTS_WITHIN: Duration = Duration::from_secs(10);
 /// How long a daemon can take to notice a new certificate.
 const RELOADS_WITHIN: Duration = Duration::from_millis(1500);
 
-pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> anyhow::Result<()> {
+/// A new replica needs consent if it leaves its pool less than this share of the free space.
+const FREE_PERCENT_KEPT_MIN: u64 = 75;
+
+/// Tries a change, and finds the new replicas that are much smaller than their pool.
+pub(super) async fn preview(host: &Daemon, change: &Change) -> anyhow::Result<Vec<Shrinkage>> {
+    let (before, after) = (host.own_record()?, admit(host, change, true).await?);
+    let mut found = Vec::new();
+    for service in before.services().into_iter().filter(|service| *service != Service::Lockd) {
+        let pool = service.pool();
+        for node in after.keepers(service).into_iter().filter(|node| !before.keepers(service).contains(node))
+        {
+            let status = Box::pin(Cluster::new(host.layout.of_pool(pool).run).status()).await;
+            // A pool that is down may need this very replica, and a host of an earlier release cannot tell.
+            if let Some(free_bytes) = status.ok().and_then(|status| status.pool?.free_bytes)
+                && let Ok(room) = host.ask::<u64>(&after.host(&node)?, &Request::Room(pool)).await
+                && room < free_bytes / 100 * FREE_PERCENT_KEPT_MIN
+            {
+                found.push(Shrinkage { pool, node, free_bytes: [free_bytes, room] });
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the record as the change leaves it.
+pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> anyhow::Result<Record> {
     host.own_record()?;
     host.has_asked_all().await;
     if files::is_customised(&host.layout) {
         fail!(
             Invalid,
-            "this cluster has its own ports or uses etcd, so its members are changed with csnap lockd and csnap store"
+            "this cluster does not use the default ports, or uses etcd, so its members are changed with csnap lockd and csnap store"
         );
     }
     let known = host.own_record()?;
@@ -74,7 +99,7 @@ pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> any
     }
     let lockd_keys = check_hosts(host, &before, &after).await?;
     if is_trial {
-        return Ok(());
+        return Ok(after);
     }
     let directory = Directory::open(&before.authority_dir)?;
     host.change(|record| {
@@ -88,7 +113,8 @@ pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> any
         }
         change.apply(record, &seen, ca::seconds())?;
         lockd_keys.iter().try_for_each(|(name, key)| directory.certify(record, name, Role::Lockd, key))
-    })
+    })?;
+    Ok(after)
 }
 
 /// Asks the hosts that a change affects. Returns the public key of each new lockd.

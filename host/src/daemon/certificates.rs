@@ -30,7 +30,7 @@ pub(super) fn apply(host: &Daemon, record: &Record) -> anyhow::Result<()> {
     install(host, offered)?;
     ensure!(
         host.certificates().iter().all(|own| roots.accept(own) || own.principal.caller.role == Role::Lockd),
-        "its own are from another CA than the authority's; run csnap cluster set-authority with that CA's directory"
+        "this host's certificates were issued by another CA than the authority's; run csnap cluster set-authority with the directory of the CA that issued them"
     );
     // What the operator has added to the file stays until the record's text changes.
     let (present, last) = (files::text(&file), file.with_added_extension("applied"));

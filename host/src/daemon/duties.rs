@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csnap::internal::fail;
+use csnap::internal::{PoolName, fail};
 use csnap_proto::Role;
 use csnap_transport::certificate::{new_key, public_key};
 
@@ -92,6 +92,13 @@ pub(super) async fn prepare(host: &Daemon, service: Service) -> anyhow::Result<O
         })?;
     }
     Ok(None)
+}
+
+/// What the pool would have free on this host, once a new replica here is complete.
+pub(super) async fn room_for_replica(host: &Daemon, pool: PoolName) -> anyhow::Result<u64> {
+    let dir = host.manager.dir_in(&*host.record()?, Service::Store(pool))?;
+    ensure!(!replica_dir::has_replica(&dir), "the former replica takes an unknown part of the disk");
+    replica_dir::room_bytes(&dir, data_bytes(host, Service::Store(pool)).await.unwrap_or(0))
 }
 
 /// Whether `dir` has a replica that may hold the only copy of some writes.

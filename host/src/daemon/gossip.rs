@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
+use csnap::internal::Cure;
 use csnap::internal::installed::HostSummary;
 use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Certificate, Roots};
@@ -14,8 +15,8 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
-use super::certificates;
 use super::state::{Daemon, TICK};
+use super::{certificates, repositories};
 use crate::ca;
 use crate::core::host::Host;
 use crate::core::record::{Member, Record, State, Version, newest};
@@ -124,6 +125,11 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
             }
         }
     }
+    if let Some(theirs) = report.as_ref().ok().and_then(|report| report.repositories.as_ref())
+        && host.record().is_ok_and(|record| record.member(&other.name).is_ok_and(|it| !it.is_dismissed()))
+    {
+        host.note("save a repository", repositories::exchange(host, other, theirs).await);
+    }
     if host.record().ok().is_none_or(|record| record.host(&other.name).is_ok_and(|still| still == *other)) {
         host.reports
             .borrow_mut()
@@ -180,53 +186,66 @@ fn summary(
     let members: Vec<_> = record.members.iter().filter(is_expected).map(|(name, _)| name.clone()).collect();
     let silent: Vec<_> =
         members.iter().filter_map(|name| Some((name.clone(), reports.get(name)?.clone().err()?))).collect();
-    let warning = |message: String, cure: &str| (message, cure.to_owned());
     let troubles = reports.values().flatten().flat_map(|report| report.troubles.clone());
-    let mut warnings: Vec<_> =
-        troubles.map(|trouble| warning(trouble, "the host daemon keeps trying")).collect();
+    let mut problems: Vec<(String, Cure)> =
+        troubles.map(|trouble| (trouble, "the host daemon keeps trying".into())).collect();
     for Host { name, .. } in record.hosts(Member::is_changing) {
-        warnings.push(warning(format!("a change of {name} is in progress"), "see csnap cluster show"));
+        problems.push((format!("a change of {name} is in progress"), Cure::csnap("see", "cluster show")));
     }
     let has_lost_a_host = !record.removed.is_empty() && record.members.len() > 2;
     for service in record.services().into_iter().filter(|_| has_lost_a_host) {
         if record.keepers(service).len() == 2 {
-            warnings.push(warning(
+            problems.push((
                 format!("only two {service}s are left, which cannot survive every loss of a host"),
-                "let a host join, or run csnap cluster replace REMOVED --with OTHER",
+                Cure::csnap(
+                    "let a host join, or if another member has a disk, run",
+                    format!("{} cluster set-replicas 3", service.pool().option()).trim_start(),
+                ),
             ));
         }
     }
     if members.len() == 2 && record.keepers(Service::STORE).len() == 1 && !record.is_changing() {
-        let cure = "mount a disk or create the replica's directory on the other, and run csnap cluster set-replicas 3";
-        warnings.push(warning("only one of the two hosts has a replica".to_owned(), cure));
+        let cure = Cure::csnap(
+            "mount a disk or create the replica's directory on the other, and run",
+            "cluster set-replicas 3",
+        );
+        problems.push(("only one of the two hosts has a replica".to_owned(), cure));
     }
     if members.len() > 2 && record.keepers(Service::Lockd).len() == 1 && !record.is_changing() {
         let message = "only one host runs lockd, so its loss stops all pools";
-        warnings.push(warning(message.to_owned(), "start all hosts, and run csnap cluster set-replicas 3"));
+        problems
+            .push((message.to_owned(), Cure::csnap("start all hosts, and run", "cluster set-replicas 3")));
     }
     // A peer that refuses a certificate, or is refused, looks like one that is down.
     for (name, why) in silent.iter().filter(|(name, _)| host.is_refused.borrow().get(name) == Some(&true)) {
-        let cure = "compare the clocks, and start the authority's host; a removed host must join again with csnap cluster token";
-        warnings.push(warning(format!("no connection to {name}: {why}"), cure));
+        let cure = "compare the clocks, and start the authority's host; a removed host must join again with a new token".into();
+        problems.push((format!("no connection to {name}: {why}"), cure));
     }
     if authority_away.as_secs()
         > AUTHORITY_AWAY_SECONDS_MAX.min(record.certificate_seconds.unsigned_abs() / 6)
     {
-        warnings.push(warning(
+        problems.push((
             format!("the authority on {authority} is away, so no certificate is renewed"),
-            "start that host, or run csnap cluster set-authority on another",
+            Cure::csnap("start that host, or run", "cluster set-authority"),
         ));
     }
     let clocks = members.iter().filter_map(|name| Some((name.clone(), *clocks.get(name)?))).collect();
     let mut others = Vec::from_iter(host.addresses.borrow().clone());
     others.sort_by_key(|(name, _)| !host.answers(name));
+    let has_asked_all = members.iter().all(|name| reports.contains_key(name));
+    let census =
+        repositories::Census::of(reports.iter().filter_map(|(name, it)| Some((name, it.as_ref().ok()?))));
+    let (ambiguous_repositories, ambiguities): (_, Vec<_>) = census.ambiguities().unzip();
+    problems.extend(ambiguities);
     HostSummary {
         members,
         relays: others.into_iter().map(|(_, ip)| (ip, HOST_PORT).into()).collect(),
         links_down: reports.values().flatten().flat_map(|report| report.links_down.clone()).collect(),
         silent,
         clocks,
-        warnings,
+        problems,
+        repositories: census.names().filter(|_| has_asked_all),
+        ambiguous_repositories,
         authority: Some((authority.clone(), record.certificate_seconds)),
     }
 }

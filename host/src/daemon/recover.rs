@@ -30,7 +30,10 @@ pub(super) async fn plan_or_begin(
     dir: &Path,
 ) -> anyhow::Result<Recovery> {
     if files::is_customised(&host.layout) {
-        fail!(Invalid, "this cluster has its own ports or uses etcd; see csnap store recover --help");
+        fail!(
+            Invalid,
+            "this cluster does not use the default ports, or uses etcd; see csnap store recover --help"
+        );
     }
     gossip::exchange_patiently(host, &host.record()?.hosts(|_| true)).await;
     host.check_is_not_superseded()?;

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::rc::Rc;
 
 use anyhow::Context;
+use csnap::Cluster;
 use csnap::internal::installed::Installed;
 use csnap::internal::{binary, fail};
 use csnap_proto::Role;
@@ -13,7 +14,7 @@ use serde_json::{Value, to_value};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use super::admit::admit;
+use super::admit::{admit, preview};
 use super::state::{Daemon, TICK};
 use super::{authority, certificates, duties, gossip, pools, recover, relay};
 use crate::authority::roots;
@@ -140,7 +141,14 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
         Request::TakeAuthority { dir, is_install } => {
             Box::pin(authority::take(host, dir, is_install)).await.map(done)
         }
-        Request::Change(change) => Box::pin(admit(host, &change, false)).await.map(done),
-        Request::Check(change) => Box::pin(admit(host, &change, true)).await.map(done),
+        Request::Change(change) => Box::pin(admit(host, &change, false)).await.map(|_| Value::Null),
+        Request::Check(change) => Box::pin(admit(host, &change, true)).await.map(|_| Value::Null),
+        Request::Preview(change) => Ok(to_value(Box::pin(preview(host, &change)).await?)?),
+        Request::Room(pool) => Ok(Box::pin(duties::room_for_replica(host, pool)).await?.into()),
+        Request::MergeRepository(name, shared) => {
+            let cluster = Cluster::new(&host.layout.run);
+            host.note("save a repository", cluster.adopt_repository(&name, *shared));
+            Ok(to_value(cluster.shared_repository(&name))?)
+        }
     }
 }

@@ -204,6 +204,7 @@ impl Daemon {
             seconds: ca::seconds(),
             certificates: self.certificates(),
             settings: self.settings(),
+            repositories: super::repositories::of_this_host(self),
             links_down: self.relay.links_down(),
             troubles: self.troubles.borrow().values().cloned().collect(),
         }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use csnap::internal::fail;
 use csnap::internal::installed::Installed;
-use csnap_storage::posix::{PosixOptions, PosixStorage};
+use csnap_storage::posix::{PosixOptions, PosixStorage, probe};
 use csnap_store::disk::{follows_recovery, term_of};
 use csnap_store::state::PRIVATE;
 use rustix::fs::{XattrFlags, getxattr, setxattr};
@@ -122,14 +122,40 @@ pub(crate) fn check_prepared(config: &Path, dir: &Path) -> anyhow::Result<()> {
             dir.display()
         );
     }
-    check_mounted(config, dir)
+    check_mounted(config, dir)?;
+    check_reserves_space(dir)
+}
+
+/// A store's journal and ballast must be able to reserve space, or else other files can stop the store for good.
+pub(crate) fn check_reserves_space(dir: &Path) -> anyhow::Result<()> {
+    let existing =
+        dir.ancestors().find_map(|path| std::fs::File::open(path).ok()).filter(|_| !has_replica(dir));
+    if existing.is_some_and(|it| probe::capabilities(it, false).is_ok_and(|can| !can.reserve)) {
+        fail!(
+            Invalid,
+            "the file system of {} cannot reserve space, which a replica needs; use ext4 or XFS, in a ZFS pool on a zvol",
+            dir.display()
+        );
+    }
+    Ok(())
+}
+
+fn free_mib(dir: &Path) -> anyhow::Result<u64> {
+    let space =
+        rustix::fs::statvfs(mount_point(dir)).with_context(|| format!("cannot measure {}", dir.display()))?;
+    Ok(space.f_bavail.saturating_mul(space.f_frsize) >> 20)
+}
+
+/// The space that guests could use in a new replica, beside so much data.
+pub(crate) fn room_bytes(dir: &Path, data_bytes: u64) -> anyhow::Result<u64> {
+    let free_mib = free_mib(dir)?;
+    Ok((free_mib.saturating_sub(JOURNAL_MIB.min(free_mib / 2) + RESERVED_MIB) << 20)
+        .saturating_sub(data_bytes))
 }
 
 /// Refuses a disk that a new store would fill, perhaps at the expense of another pool.
 pub(crate) fn check_has_room(dir: &Path, data_bytes: u64) -> anyhow::Result<()> {
-    let space =
-        rustix::fs::statvfs(mount_point(dir)).with_context(|| format!("cannot measure {}", dir.display()))?;
-    let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
+    let free_mib = free_mib(dir)?;
     let beside_journal = RESERVED_MIB + (data_bytes >> 20);
     let needed_mib = NEW_STORE_MIB.max(beside_journal + beside_journal.min(JOURNAL_MIB));
     if free_mib < needed_mib {

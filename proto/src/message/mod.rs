@@ -7,6 +7,7 @@ pub mod merge;
 pub mod operate;
 pub mod owner;
 pub mod policy;
+pub mod staging;
 pub mod volume;
 
 /// Which conversation, and in which direction. A socket carries one pair; anything else on it is an error.

@@ -11,6 +11,7 @@ use crate::ids::{Epoch, InstanceId, Name, RequestToken, SessionId, Target, Term,
 use crate::limits::{LOOKED_AT_MAX, PATH_BYTES_MAX, SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
 use crate::message::owner::OwnerRequest;
 use crate::message::policy::PolicyRequest;
+use crate::message::staging::StagingRequest;
 use crate::message::volume::check_ranges;
 use crate::units::{ChunkRange, ChunkSize, WallMillis};
 
@@ -339,8 +340,7 @@ pub enum OperatorRequest {
     Policy(PolicyRequest),
     /// About the guests that own disks. → [`OperatorReply::Owner`], or [`OperatorReply::Done`].
     Owner(OwnerRequest),
-    /// The ranges in which any chunk has an entry in the map, a page at a time. → [`OperatorReply::Mapped`]. Only for a server that
-    /// knows [`Feature::Owners`](crate::Feature::Owners).
+    /// The ranges in which any chunk has an entry in the map, a page at a time. → [`OperatorReply::Mapped`]. Only 0.4 sends it.
     Mapped {
         /// Whose map.
         volume: VolumeId,
@@ -353,6 +353,8 @@ pub enum OperatorRequest {
         /// The first layer to count.
         from: crate::Layer,
     },
+    /// About the data that a receive or a move brings in.
+    Staging(StagingRequest),
 }
 
 /// What a server does to the test file of an [`OperatorRequest::Probe`], in blocks of 4 KiB.

@@ -338,6 +338,12 @@ pub enum ToServer {
     },
     /// Confirms the [`FromServer::Merged`] of this volume: no I/O uses the old locations. Has no answer.
     MergeFollowed(VolumeId),
+    /// Which of these chunks, from the first on, have no entry in the map of the attached volume or of an ancestor? Only after
+    /// [`FromServer::AnswersUnmapped`]. → [`FromServer::Map`], with the place that they share, or with no extent.
+    QueryUnmapped {
+        /// Of any length.
+        range: ChunkRange,
+    },
 }
 
 /// Server to client or operator.
@@ -433,6 +439,8 @@ pub enum FromServer {
     Obstacle(Obstacle),
     /// Unasked: chunks of the attached volume, or of an ancestor, have moved. → [`ToServer::MergeFollowed`].
     Merged(Merge),
+    /// Unasked, to a client that has identified with [`ASKS_UNMAPPED`]: this server knows [`ToServer::QueryUnmapped`].
+    AnswersUnmapped,
 }
 
 pub(super) fn check_ranges(ranges: &[ChunkRange]) -> Result<(), &'static str> {
@@ -459,6 +467,7 @@ impl Message for ToServer {
             | Self::QueryMap { ranges }
             | Self::UploadReadLock { ranges, .. }
             | Self::Commit { raised: ranges, .. } => check_ranges(ranges),
+            Self::QueryUnmapped { range } => check_runs(&[*range]),
             Self::Operate { request, .. } => request.check(),
             Self::Identify(Identify { attach: Attach::Owned { owners, .. }, .. })
                 if owners.len() > GUESTS_MAX =>
@@ -526,6 +535,7 @@ impl ToServer {
             Self::Presyncing { .. } => "Presyncing",
             Self::Presynced { .. } => "Presynced",
             Self::MergeFollowed(_) => "MergeFollowed",
+            Self::QueryUnmapped { .. } => "QueryUnmapped",
         }
     }
 
@@ -576,10 +586,14 @@ impl FromServer {
             Self::Claimed(_) => "Claimed",
             Self::Recall(_) => "Recall",
             Self::Merged(_) => "Merged",
+            Self::AnswersUnmapped => "AnswersUnmapped",
         }
     }
 }
 
 /// A server's term as the header of its frames carries it; operators and clients send 0, or
-/// [`FOLLOWS_MERGES`](super::merge::FOLLOWS_MERGES).
+/// [`FOLLOWS_MERGES`](super::merge::FOLLOWS_MERGES) or [`ASKS_UNMAPPED`] with their [`Identify`].
 pub const NO_TERM: Term = Term(0);
+
+/// The term of the [`Identify`] frame of a client that follows merges, and also understands [`FromServer::AnswersUnmapped`].
+pub const ASKS_UNMAPPED: Term = Term(2);

@@ -52,6 +52,7 @@ impl ServerCore {
         if self.draining || !(self.ticks.is_slice_due() || self.pipeline.is_idle()) {
             return;
         }
+        self.tidy_staging();
         self.remove_doomed();
         self.purge_slice();
         self.prune_slice();

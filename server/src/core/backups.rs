@@ -1,6 +1,6 @@
 //! The server's part in backups and restores, which is to act on their labels.
 //!
-//! Invariant: nobody but its restore can write a draft, and it gets no other name until it is complete.
+//! Invariant: nobody but the process that fills a draft can write it, and it gets no other name until it is complete.
 
 use std::collections::BTreeMap;
 
@@ -108,9 +108,9 @@ impl ServerCore {
     }
 }
 
-fn unfinished() -> Refusal {
+pub(super) fn unfinished() -> Refusal {
     Refusal::new(
         RefusalKind::Busy,
-        "the volume is an unfinished restore; run csnap restore again, or delete it",
+        "the volume is an unfinished restore, receive or move; repeat that command, or delete the volume",
     )
 }

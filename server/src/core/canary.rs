@@ -182,6 +182,10 @@ pub enum Flaw {
     RollBackWithoutConsent,
     /// A snapshot fences the node of a guest without consent.
     FenceForSnapshot,
+    /// A receive reserves a volume that was written since its base, so an undo discards those writes.
+    StageOverWrites,
+    /// An interrupted receive frees its volume with part of the stream in it.
+    FreeWithoutUndo,
 }
 
 /// The one rule that this server breaks: none, outside tests.

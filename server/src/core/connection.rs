@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use csnap_proto::limits::{CONNECTIONS_MAX, HANDSHAKE_MS_MAX};
 use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::operate::RefusalKind;
-use csnap_proto::message::volume::ToServer;
+use csnap_proto::message::volume::{ASKS_UNMAPPED, ToServer};
 use csnap_proto::{Frame, FreeBatchId, InstanceId, Name, RequestId, Secret, SessionId, Time};
 
 use super::{CloseReason, Config, ConnId, Out, Output, ServerCore};
@@ -38,6 +38,7 @@ pub(super) struct Connection {
     /// `None` counts as withheld. Such a peer gets a refusal in place of the list of losses.
     pub(super) consent: Option<csnap_proto::message::owner::Consent>,
     pub(super) follows_merges: bool,
+    pub(super) asks_unmapped: bool,
     pub(super) heard: Time,
     /// Highest batch of freed locations that it was told to forget.
     pub(super) told: FreeBatchId,
@@ -132,6 +133,7 @@ impl ServerCore {
             wants_obstacles: false,
             consent: None,
             follows_merges: false,
+            asks_unmapped: false,
             heard: self.now,
             told: FreeBatchId(0),
         };
@@ -198,6 +200,7 @@ impl ServerCore {
         }
         let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.follows_merges |= frame.term >= FOLLOWS_MERGES;
+        connection.asks_unmapped |= frame.term >= ASKS_UNMAPPED;
         let id = frame.id;
         if id == RequestId(0) {
             // Unnumbered requests would not count against the limit of unanswered ones.
@@ -221,6 +224,7 @@ impl ServerCore {
             (Some(_), ToServer::Renew { forgotten }) => self.on_renew(conn, id, forgotten),
             (Some(_), ToServer::Release) => self.on_release(conn, id),
             (Some(_), ToServer::QueryMap { ranges }) => self.on_query_map(conn, id, &ranges),
+            (Some(_), ToServer::QueryUnmapped { range }) => self.on_query_unmapped(conn, id, range),
             (Some(_), ToServer::Commit { epoch, raised }) => self.on_commit(conn, id, epoch, raised),
             (Some(_), ToServer::Claim(claim, mode)) => self.on_claim(conn, claim, mode),
             (Some(_), ToServer::Unclaim(claim)) => self.on_unclaim(conn, claim),

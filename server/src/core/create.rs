@@ -29,6 +29,7 @@ use super::canary::Canary;
 use super::operate::{Purpose, RequestKey};
 use super::owners::Act;
 use super::paging::Work;
+use super::staging::check_not_reserved;
 use super::timing::CreateClock;
 use super::{ByVolume, ConnId, ServerCore, Task, TaskDone};
 use crate::state::{Record, Restoring};
@@ -97,6 +98,7 @@ impl ServerCore {
             let Some(name) = target.snapshot.clone() else {
                 return Err(Refusal::new(RefusalKind::Invalid, "a snapshot is named VOLUME@SNAPSHOT"));
             };
+            check_not_reserved(&name)?;
             if self.creates.has(volume.id, token) {
                 let refusal = Refusal::new(RefusalKind::Busy, format!("{target} is already being created"));
                 return Err(refusal);

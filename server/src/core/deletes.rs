@@ -56,7 +56,7 @@ impl ServerCore {
         self.check_free(id)?;
         self.check_not_doomed(id)?;
         self.check_not_held(id, None)?;
-        if volume.restoring.is_some() {
+        if volume.restoring.is_some() && !self.is_interrupted(volume) {
             return Err(self.restoring(volume));
         }
         if self.creates.are_wanted(id) {
@@ -107,12 +107,14 @@ impl ServerCore {
     pub(super) fn kept_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = Epoch> {
         self.state
             .snapshots(volume)
+            .filter(|snapshot| !snapshot.is_partial())
             .map(|snapshot| snapshot.epoch)
             .filter(move |epoch| !self.state.is_doomed(volume, *epoch))
     }
 
     /// A volume that has snapshots is removed with the last of them.
     pub(super) fn remove_or_defer_volume(&mut self, name: &Name, id: VolumeId) -> OperatorReply {
+        self.unblock_for_delete(id);
         if self.state.snapshot_count(id) == 0 {
             self.record(Record::VolumeDelete { volume: id });
             return OperatorReply::Done;
@@ -137,7 +139,7 @@ impl ServerCore {
     }
 
     pub(super) fn delete_snapshot(&mut self, target: &Target, force: bool) -> Result<OperatorReply, Refusal> {
-        let (volume, epoch) = self.snapshot_id(target)?;
+        let (volume, epoch) = self.any_snapshot_id(target)?;
         self.check_not_trashed(volume)?;
         self.check_not_held(volume, Some(epoch))?;
         if !force {
@@ -195,7 +197,7 @@ impl ServerCore {
         let (mut done, mut cost, mut renamed) = (0, 0, Vec::new());
         let mut delete_some = || {
             for target in targets {
-                let (volume, epoch) = self.snapshot_id(target)?;
+                let (volume, epoch) = self.any_snapshot_id(target)?;
                 cost += self.state.cost_of_delete(volume, epoch);
                 if done > 0 && cost > COST_PER_REQUEST_MAX {
                     break;
@@ -221,7 +223,7 @@ impl ServerCore {
     pub(super) fn rehearse_deletes(&self, targets: &[Target]) {
         let (mut rehearsal, mut cost) = (self.state.rehearsal(), 0);
         for (done, (volume, epoch)) in
-            targets.iter().map_while(|target| self.snapshot_id(target).ok()).enumerate()
+            targets.iter().map_while(|target| self.any_snapshot_id(target).ok()).enumerate()
         {
             cost += rehearsal.of(volume).cost_of_delete(volume, epoch);
             if done > 0 && cost > COST_PER_REQUEST_MAX {

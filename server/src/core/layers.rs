@@ -6,7 +6,7 @@
 //! Who relies on it: `client`'s core, which keeps to the same rules from the other side.
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
-use csnap_proto::message::volume::FromServer;
+use csnap_proto::message::volume::{Extent, FromServer};
 use csnap_proto::{ChunkRange, Epoch, InstanceId, RequestId, VolumeId};
 
 use super::{ConnId, ServerCore};
@@ -29,6 +29,20 @@ impl ServerCore {
         }
         let extents = ranges.iter().flat_map(|range| self.state.head_map(volume, *range)).collect();
         self.send(conn, id, FromServer::Map { extents });
+    }
+
+    pub(super) fn on_query_unmapped(&mut self, conn: ConnId, id: RequestId, range: ChunkRange) {
+        let extents = self.unmapped(conn, range).into_iter().collect();
+        self.send(conn, id, FromServer::Map { extents });
+    }
+
+    /// The start of `range` that has no entry in any map, in the volume or snapshot that this connection has attached.
+    pub(super) fn unmapped(&self, conn: ConnId, range: ChunkRange) -> Option<Extent> {
+        let attached = self.connections.peer(conn)?.attached;
+        match attached.snapshot() {
+            Some((volume, epoch)) => self.state.unmapped(volume, Some(epoch), range),
+            None => self.state.unmapped(attached.writes()?, None, range),
+        }
     }
 
     pub(super) fn on_commit(&mut self, conn: ConnId, id: RequestId, epoch: Epoch, raised: Vec<ChunkRange>) {

@@ -60,6 +60,7 @@ mod rollback;
 mod schedules;
 mod session;
 mod show;
+mod staging;
 mod sums;
 mod throttle;
 mod ticks;
@@ -162,6 +163,7 @@ pub struct ServerCore {
     in_turn: InTurn,
     contests: owners::Contests,
     borrowed: Borrowed,
+    staging: staging::Staging,
     grants: Grants,
     marks: Marks<ConnId>,
     locks: Locks,
@@ -216,6 +218,7 @@ impl ServerCore {
             in_turn: InTurn::default(),
             contests: owners::Contests::default(),
             borrowed: Borrowed::default(),
+            staging: staging::Staging::default(),
             grants: Grants::default(),
             marks: Marks::default(),
             locks,

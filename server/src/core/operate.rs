@@ -14,6 +14,7 @@ use csnap_proto::message::operate::{
 };
 use csnap_proto::message::owner::{Consent, Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
+use csnap_proto::message::staging::StagingRequest;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{
     ChunkSize, Epoch, Feature, Features, Name, RequestId, Sequence, SessionId, Target, VolumeId,
@@ -24,6 +25,7 @@ use super::create::Then;
 use super::fencing::Fence;
 use super::history::Intent;
 use super::schedules::SCHEDULER;
+use super::staging::check_not_reserved;
 use super::{ConnId, Out, Output, ServerCore, Task, TaskDone, TaskId};
 use crate::state::{Attached, Origin, Record, Session};
 
@@ -153,6 +155,7 @@ fn volumes_wanted(request: &OperatorRequest) -> Vec<&Name> {
         R::SnapshotCreate { target, .. }
         | R::VolumeBorrow { target }
         | R::VolumeRestore { target, .. }
+        | R::Staging(StagingRequest::Begin { base: target, .. })
         | R::VolumeRollback { target, .. } => vec![&target.volume],
         R::VolumeDelete { name }
         | R::Policy(
@@ -207,12 +210,22 @@ impl ServerCore {
             is_snapshot: is_snapshot(&request),
             consent: self.connections.get(conn).and_then(|connection| connection.consent),
         };
+        let again = self.config.broken.breaks(Canary::ApplyTwice);
+        let stored = self.state.result(key.session, sequence).cloned().filter(|_| !again);
+        let interrupts = !matches!(request, OperatorRequest::Staging(_));
+        if stored.is_none()
+            && let Err(refusal) = route
+                .contended
+                .iter()
+                .try_for_each(|it| self.check_not_receiving(*it, peer.instance, interrupts))
+        {
+            return self.reply(route, Err(refusal));
+        }
         if let OperatorRequest::Owner(request) = request {
             let result = self.on_owner_request(conn, &peer, request);
             return self.reply(route, result);
         }
-        let again = self.config.broken.breaks(Canary::ApplyTwice);
-        if let Some(stored) = self.state.result(key.session, sequence).cloned().filter(|_| !again) {
+        if let Some(stored) = stored {
             return self.reply(route, stored);
         }
         if self.operations.in_hand.insert(key, route.clone()).is_some() && !again {
@@ -253,7 +266,9 @@ impl ServerCore {
     fn contended(&self, request: &OperatorRequest, wanted: &[VolumeId]) -> Vec<VolumeId> {
         use OperatorRequest as R;
         match request {
-            R::Owner(OwnerRequest::Own { disk: (volume, None), .. }) => vec![*volume],
+            R::Owner(OwnerRequest::Own { disk: (volume, None), .. }) | R::VolumeGrow { volume, .. } => {
+                vec![*volume]
+            }
             R::VolumeRename { from: name, .. }
             | R::VolumeResize { name, .. }
             | R::VolumeReadopt { name, .. } => Vec::from_iter(self.volume_id(name)),
@@ -324,6 +339,7 @@ impl ServerCore {
                 return self.create_frozen(key, targets, token);
             }
             R::Policy(PolicyRequest::AwaitFreeze(held)) => return self.on_await_freeze(key, held),
+            R::Staging(request) => self.on_staging(key, &request),
             R::Policy(request) => self.on_policy(key, request),
             query => {
                 self.pause_merges_for(&query);
@@ -601,6 +617,7 @@ impl ServerCore {
     fn rename_snapshot(&mut self, target: &Target, to: Name) -> Result<OperatorReply, Refusal> {
         let (volume, epoch) = self.snapshot_id(target)?;
         self.check_not_trashed(volume)?;
+        check_not_reserved(&to)?;
         if self.state.snapshot_by_name(volume, &to).is_some() {
             let reason = format!("{}@{to} exists; choose another name", target.volume);
             return Err(Refusal::new(RefusalKind::Exists, reason));
@@ -645,7 +662,13 @@ impl ServerCore {
         self.state.volume_by_name(name).map(|v| v.id).ok_or_else(|| self.no_volume(name))
     }
 
-    pub(super) fn snapshot_id(&self, target: &Target) -> Result<(VolumeId, csnap_proto::Epoch), Refusal> {
+    pub(super) fn snapshot_id(&self, target: &Target) -> Result<(VolumeId, Epoch), Refusal> {
+        let id = self.any_snapshot_id(target)?;
+        target.snapshot.iter().try_for_each(check_not_reserved).map(|()| id)
+    }
+
+    /// Also of parked data, which can be shown and deleted by its name.
+    pub(super) fn any_snapshot_id(&self, target: &Target) -> Result<(VolumeId, Epoch), Refusal> {
         let volume = self.volume_id(&target.volume)?;
         let Some(name) = &target.snapshot else {
             return Err(Refusal::new(RefusalKind::Invalid, "a snapshot is named VOLUME@SNAPSHOT"));

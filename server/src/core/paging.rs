@@ -85,6 +85,7 @@ impl ServerCore {
             (ToServer::QueryMap { ranges }, Some(volume), _) => {
                 ranges.iter().for_each(|range| drop(self.state.head_map(volume, *range)))
             }
+            (ToServer::QueryUnmapped { range }, ..) => drop(self.unmapped(conn, *range)),
             (ToServer::QuerySnapshotRead { ranges, .. }, _, Some((volume, epoch))) => {
                 ranges.iter().for_each(|range| drop(self.state.locate(volume, epoch, *range)));
             }
@@ -108,7 +109,7 @@ impl ServerCore {
         use OperatorRequest as R;
         // A request that is sent again is answered with the snapshot that it made.
         let describe = |target: &Target| {
-            drop(self.snapshot_id(target).map(|(volume, epoch)| self.state.own_bytes(volume, epoch)))
+            drop(self.any_snapshot_id(target).map(|(volume, epoch)| self.state.own_bytes(volume, epoch)))
         };
         let kept_by = |name: &Name| {
             self.state.volume_by_name(name).and_then(|volume| Some((volume.id, volume.restoring?.kept)))
@@ -143,6 +144,7 @@ impl ServerCore {
             R::Policy(PolicyRequest::Undelete { volume, .. }) => {
                 let _ = self.state.volume(*volume).map(|of| self.state.store_bytes(of.id));
             }
+            R::Staging(request) => self.rehearse_staging(request),
             R::Policy(request) => drop(self.list_policies(request)),
             R::Redo { volume, epoch, raised, .. } => self.rehearse_copy_up(*volume, *epoch, raised),
             request => drop(self.query(request)),

@@ -229,16 +229,38 @@ impl ServerCore {
     pub(super) fn restoring(&self, volume: &Volume) -> Refusal {
         let to = volume.restoring.and_then(|restoring| self.state.snapshot(volume.id, restoring.to));
         let to = to.map_or_else(|| volume.name.to_string(), |to| format!("{}@{}", volume.name, to.name));
-        let reason = match self.restorer_of(volume) {
-            Some(by) => {
-                format!("{} is being rolled back to {to} on node {} (pid {})", volume.name, by.node, by.pid)
+        let (name, is_receive) = (&volume.name, volume.restoring.is_some_and(Restoring::is_receive));
+        let reason = match (self.restorer_of(volume), is_receive) {
+            (Some(by), true) => format!("{name} is receiving a stream on node {} (pid {})", by.node, by.pid),
+            (Some(by), false) => {
+                format!("{name} is being rolled back to {to} on node {} (pid {})", by.node, by.pid)
             }
-            None => format!(
-                "a rollback or receive of {} was interrupted; run it again, or csnap snapshot rollback {to}",
-                volume.name
+            (None, true) => format!(
+                "a receive of {name} was interrupted; send the stream again, or run csnap snapshot rollback {to}"
             ),
+            (None, false) => {
+                format!("a rollback of {name} was interrupted; run csnap snapshot rollback {to}")
+            }
         };
         Refusal::new(RefusalKind::Busy, reason)
+    }
+
+    /// Whether the volume is blocked for a process that has ended, or that is absent and has nothing attached.
+    pub(super) fn is_interrupted(&self, volume: &Volume) -> bool {
+        let is_absent = |by: &Session| {
+            self.connections.of_session(by.id).is_none()
+                && self.ticks.is_absent_for(by.id, self.config.client_lease, self.now)
+        };
+        volume.restoring.is_some()
+            && self.state.writer_of(volume.id).is_none()
+            && self.restorer_of(volume).is_none_or(is_absent)
+    }
+
+    /// In the step after which nobody can attach the volume any more, so that its snapshots can be deleted.
+    pub(super) fn unblock_for_delete(&mut self, volume: VolumeId) {
+        if self.state.volume(volume).is_some_and(|of| of.restoring.is_some()) {
+            self.record(Record::VolumeRestore { volume, restoring: None });
+        }
     }
 
     fn restorer_of(&self, volume: &Volume) -> Option<&Session> {

@@ -44,14 +44,20 @@ impl ServerCore {
         if !of.is_settled(to) || of.restoring.is_some() {
             return Ok(false);
         }
-        if !of.may_roll_back() {
-            let reason = format!(
-                "{name} has reached the limit on rollbacks; delete snapshots taken before earlier rollbacks"
-            );
-            return Err(Refusal::new(RefusalKind::Invalid, reason));
-        }
+        Self::check_rollbacks_left(of, 1)?;
         self.check_owners((of.id, None), Act::RollBack)?;
         self.check_size_stays(of, to).map(|()| true)
+    }
+
+    pub(super) fn check_rollbacks_left(of: &Volume, needed: usize) -> Result<(), Refusal> {
+        if of.rollbacks_left() >= needed {
+            return Ok(());
+        }
+        let reason = format!(
+            "{} has reached the limit on rollbacks; delete snapshots taken before earlier rollbacks",
+            of.name
+        );
+        Err(Refusal::new(RefusalKind::Invalid, reason))
     }
 
     /// Refuses where the volume would get another size under a guest.

@@ -48,6 +48,7 @@ impl ServerCore {
         let tool = self.tool_attach(&identify);
         let owned = self
             .resolve_owned(&mut identify)
+            .and_then(|()| self.make_receiver_park(&identify))
             .and_then(|()| tool.map_or(Ok(()), |tool| self.make_way_for_tool(tool, &identify.node)));
         let is_owned = owned.is_ok();
         if let Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name) = &identify.attach
@@ -67,8 +68,9 @@ impl ServerCore {
                     Some(tool) => self.refusal_for_tool(tool, &identify.node, refusal),
                     None => refusal,
                 };
-                let asks_often =
-                    matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_)) || tool.is_some();
+                let asks_often = matches!(identify.attach, Attach::InTurn(_) | Attach::Lent(_))
+                    || tool.is_some()
+                    || refusal.kind == RefusalKind::Later;
                 let reason = (!asks_often).then_some(CloseReason::Refused);
                 if refusal.kind != RefusalKind::Denied && self.over.check(&identify).is_ok() {
                     if is_owned {
@@ -110,6 +112,18 @@ impl ServerCore {
         }
         self.welcome(conn, id, attached);
         self.repeat_recalls(identify.session);
+    }
+
+    fn make_receiver_park(&mut self, identify: &Identify) -> Result<(), Refusal> {
+        let (Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name)) = &identify.attach else {
+            return Ok(());
+        };
+        match self.volume_id(name) {
+            Ok(volume) if self.state.session(identify.session).is_none() => {
+                self.check_not_receiving(volume, identify.instance, true)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether the session may come, and what it has attached.
@@ -322,6 +336,9 @@ impl ServerCore {
         let advice_follows = answer.advice_follows;
         let gone = attached.snapshot().is_some() && answer.geometry.is_none();
         self.send(conn, id, FromServer::IdentifyOk(answer));
+        if self.connections.get(conn).is_some_and(|connection| connection.asks_unmapped) {
+            self.send(conn, RequestId(0), FromServer::AnswersUnmapped);
+        }
         attached.writes().into_iter().for_each(|volume| self.tell_limit(conn, volume));
         match attached.writes() {
             Some(volume) if advice_follows => self.advise_newcomer(volume, conn),

@@ -10,6 +10,7 @@ use csnap_proto::message::volume::Head;
 use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
 use serde::Serialize;
 
+use super::backups::unfinished;
 use super::loans::why_lent;
 use super::operate::{REPLY_BYTES_MAX, RequestKey};
 use super::{ServerCore, TaskDone};
@@ -65,7 +66,7 @@ impl ServerCore {
             }
             R::SnapshotList { volume, after } => self.list_snapshots(volume.clone(), after.clone()),
             R::SnapshotShow { target } => {
-                self.snapshot_id(target).map(|(v, e)| OperatorReply::Snapshot(self.snapshot_info(v, e)))
+                self.any_snapshot_id(target).map(|(v, e)| OperatorReply::Snapshot(self.snapshot_info(v, e)))
             }
             R::Diff { from, to, after } => self.diff(from, to, *after),
             R::Mapped { volume, after } => match self.state.mapped(*volume, *after) {
@@ -156,14 +157,15 @@ impl ServerCore {
         let lost = self.state.writers_of(id).find(|w| self.connections.of_session(w.id).is_none());
         let lost = lost.map(|w| {
             format!(
-                "the writer on node {} (pid {}) is lost; start that node's agent, or power the node off and \
-                 run csnap node fence NODE --fenced",
+                "the writer on node {0} (pid {1}) is lost; start that node's agent, or power the node off and \
+                 run csnap node fence {0} --fenced",
                 w.node, w.pid
             )
         });
         let blocked = lost.or_else(|| volume.restoring.map(|_| self.restoring(volume).reason));
         let lent = self.state.lender_of(id).map(|lender| why_lent(volume, lender));
         let blocked = blocked.into_iter().chain(lent).reduce(|why, lent| format!("{why}; {lent}"));
+        let blocked = blocked.or_else(|| self.writer_of_draft(id).map(|_| unfinished().reason));
         let blocked = blocked.or_else(|| self.why_withheld(id));
         let blocked = blocked.or_else(|| self.check_not_doomed(id).err().map(|refusal| refusal.reason));
         VolumeInfo {
@@ -173,7 +175,7 @@ impl ServerCore {
             chunk: volume.chunk,
             head: self.head_of(volume),
             created: volume.created,
-            snapshots: self.state.snapshot_count(id) as u64,
+            snapshots: volume.listed_snapshots() as u64,
             epoch: volume.epoch,
             store_bytes: self.state.store_bytes(id),
             attached,
@@ -311,7 +313,7 @@ impl ServerCore {
         };
         for (Volume { id: volume, .. }, from) in begun.into_iter().chain(others).filter(wanted) {
             let volume = *volume;
-            for snapshot in self.state.snapshots_from(volume, from) {
+            for snapshot in self.state.snapshots_from(volume, from).filter(|it| !it.is_partial()) {
                 if !page.take(self.snapshot_info(volume, snapshot.epoch)) {
                     return Ok(OperatorReply::Snapshots { rows: page.rows, more: true });
                 }

@@ -51,6 +51,10 @@ impl Ticks {
         self.is_slice_due = !is_finished;
     }
 
+    pub(super) fn is_absent_for(&self, operator: SessionId, time: Duration, now: Time) -> bool {
+        self.absent_operators.get(&operator).is_some_and(|since| since.after(time) <= now)
+    }
+
     /// Takes the operators that are `absent` now, and returns those that have been so for too long.
     pub(super) fn overdue_operators(&mut self, absent: BTreeSet<SessionId>, now: Time) -> Vec<SessionId> {
         self.absent_operators.retain(|id, _| absent.contains(id));

@@ -78,10 +78,12 @@ impl ServerCore {
         recursive: bool,
         bypass: bool,
     ) -> Result<Option<TrashInfo>, Refusal> {
-        if !self.goes_to_trash(name, recursive, bypass)? {
+        let (is_kept, id) = (self.goes_to_trash(name, recursive, bypass)?, self.volume_id(name)?);
+        // A half-written volume must not become free while its snapshots are deleted one by one, so the server purges it.
+        if !is_kept && self.state.volume(id).is_some_and(|of| of.restoring.is_none()) {
             return Ok(None);
         }
-        let (id, period_ms) = (self.volume_id(name)?, Some(self.trash_period_ms()));
+        let period_ms = is_kept.then(|| self.trash_period_ms());
         let trashed = Trashed { name: name.clone(), deleted: self.clock(), period_ms };
         self.record_clock();
         self.record(Record::VolumeRename { volume: id, name: self.name_of_deleted(name, id) });
@@ -160,7 +162,9 @@ impl ServerCore {
 
     /// In the background: deletes at most one snapshot or volume.
     pub(super) fn purge_slice(&mut self) {
-        match self.next_to_purge() {
+        let next = self.next_to_purge();
+        next.into_iter().for_each(|(volume, _)| self.unblock_for_delete(volume));
+        match next {
             Some((volume, Some(epoch))) => {
                 let target = self.target(volume, epoch).expect("just found");
                 if self.has_pages_for(Work::Purge, || self.rehearse_deletes(std::slice::from_ref(&target))) {

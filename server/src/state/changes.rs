@@ -20,7 +20,9 @@ impl State {
         let volume = self.volume(volume)?;
         let older = |at: &Epoch| volume.snapshots.youngest_before(*at);
         // Some may be on a way that was left by a rollback.
-        std::iter::successors(older(&epoch), older).find(|at| volume.lineage.sees(epoch, *at))
+        let is_whole = |at: Epoch| volume.snapshots.get(at).is_some_and(|it| !it.is_partial());
+        std::iter::successors(older(&epoch), older)
+            .find(|at| volume.lineage.sees(epoch, *at) && is_whole(*at))
     }
 
     /// The map ranges that have any birth, and where to look on. In every epoch, all other chunks are in the head file or inherited.

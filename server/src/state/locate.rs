@@ -5,7 +5,7 @@
 
 use csnap_proto::ids::{Epoch, VolumeId};
 use csnap_proto::message::volume::{Base, Extent, Place};
-use csnap_proto::units::{Chunk, ChunkRange};
+use csnap_proto::units::{Chunk, ChunkRange, Layer};
 
 use super::map::push_extent;
 use super::record::Kept;
@@ -40,6 +40,21 @@ impl State {
         };
         let inside = clip(range, volume.chunks());
         inside.map_or_else(Vec::new, |range| self.locate_layered(volume, volume.epoch, range))
+    }
+
+    /// The first chunks of `range` that have no entry in the map of the volume or of an ancestor, and where they lie in a snapshot, or
+    /// else in the live thin volume. The cost does not depend on their number.
+    #[must_use]
+    pub fn unmapped(&self, id: VolumeId, snapshot: Option<Epoch>, range: ChunkRange) -> Option<Extent> {
+        let volume = self.volume(id)?;
+        let ancestry = std::iter::successors(Some(volume), |clone| self.volume(clone.parent()?.0));
+        let end = ancestry.filter_map(|volume| volume.map.first_head_from(range.first)).min();
+        let range = clip(range, end.map_or(u64::MAX, |end| end.0))?;
+        match snapshot {
+            Some(epoch) => self.locate(id, epoch, range).first().copied(),
+            None if volume.is_layered() => self.head_map(id, range).first().copied(),
+            None => Some(Extent { range, place: Place::Layer(Layer::head(id)) }),
+        }
     }
 
     /// Where the chunks of `range` lay at the end of an epoch.

@@ -144,6 +144,11 @@ impl ChunkMap {
         is_news
     }
 
+    /// The first chunk from this one on whose head has a birth.
+    pub(super) fn first_head_from(&self, chunk: Chunk) -> Option<Chunk> {
+        self.heads.from(chunk).next().map(|(chunk, _)| chunk)
+    }
+
     /// The first chunk from that one on that has versions, and where its oldest is kept.
     pub(super) fn first_version_from(&self, chunk: Chunk) -> Option<(Chunk, Kept)> {
         self.versions.from((chunk, Epoch::BEFORE_ALL)).next().map(|((chunk, _), kept)| (chunk, kept))

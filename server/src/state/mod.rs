@@ -44,6 +44,7 @@ mod reap;
 mod record;
 mod session;
 mod space;
+mod staging;
 mod stretches;
 #[cfg(test)]
 mod tests;

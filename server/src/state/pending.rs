@@ -19,10 +19,12 @@ pub(super) enum Chore {
     Sum,
     /// It is being imported: to be published, or deleted.
     Import,
+    /// It is reserved for a receive or a rollback, or has parked data.
+    Staging,
 }
 
 impl Chore {
-    pub(super) const ALL: [Self; 4] = [Self::Reap, Self::Bury, Self::Sum, Self::Import];
+    pub(super) const ALL: [Self; 5] = [Self::Reap, Self::Bury, Self::Sum, Self::Import, Self::Staging];
 }
 
 /// The volumes of each [`Chore`].
@@ -43,6 +45,7 @@ impl Volume {
             Chore::Bury => layers.is_some_and(|layers| layers.dead.layers().next().is_some()),
             Chore::Sum => !self.deleted && layers.is_some_and(|layers| !layers.unsummed.is_empty()),
             Chore::Import => !self.deleted && self.importer.is_some(),
+            Chore::Staging => self.restoring.is_some() || self.parked().is_some(),
         }
     }
 }

@@ -79,6 +79,10 @@ impl Snapshots {
         self.live.range(epoch..).map(|(_, snapshot)| snapshot)
     }
 
+    pub(super) fn names_from(&self, first: &Name) -> impl Iterator<Item = &Name> {
+        self.names.range(first..).map(|(name, _)| name)
+    }
+
     pub(super) fn youngest(&self) -> Option<Epoch> {
         self.live.last_key_value().map(|(epoch, _)| *epoch)
     }
@@ -333,10 +337,10 @@ impl Volume {
         self.lineage.under == Some(writer)
     }
 
-    /// Whether it may be rolled back: not where each look-up would go through too much of that.
+    /// How many more rollbacks it can take. Each one makes lookups slower.
     #[must_use]
-    pub fn may_roll_back(&self) -> bool {
-        self.lineage.rollbacks().count() < ROLLBACKS_MAX
+    pub fn rollbacks_left(&self) -> usize {
+        ROLLBACKS_MAX - self.lineage.rollbacks().count()
     }
 
     /// Whether what it holds, or a snapshot of it does, goes on from that snapshot.

@@ -26,6 +26,7 @@ mod restores;
 mod rollbacks;
 mod schedules;
 mod sessions;
+mod staging;
 mod together;
 mod trash;
 mod words;

@@ -49,6 +49,20 @@ fn place_of(desk: &mut Desk, chunk: u64) -> Place {
 }
 
 #[test]
+fn an_unmapped_run_ends_at_the_first_chunk_with_an_entry() {
+    let (mut desk, volume) = with_thin();
+    snapshot(&mut desk, 2, "t@a");
+    raise(&mut desk, 2, 7);
+    let mut unmapped =
+        |first| match desk.ask(ConnId(2), ToServer::QueryUnmapped { range: range(first, 1 << 40) }) {
+            FromServer::Map { extents } => extents.first().map(|run| (run.range, run.place)),
+            other => panic!("{other:?}"),
+        };
+    let head = Place::Layer(Layer::head(volume));
+    assert_eq!([2, 7, 8].map(&mut unmapped), [Some((range(2, 5), head)), None, Some((range(8, 56), head))]);
+}
+
+#[test]
 fn a_writer_drains_goes_on_and_finds_what_was_there() {
     let (mut desk, volume) = with_thin();
     snapshot(&mut desk, 2, "t@a");

@@ -183,6 +183,12 @@ impl Store {
         let faster: Vec<_> =
             self.other_well_voters().filter(|id| self.heard_of(*id).is_some_and(is_faster)).collect();
         if 2 * faster.len() > self.state.members.voters().count() {
+            if self.raft.raft.lead_transferee.is_none() {
+                let what = if stuck_ticks > STUCK_TICKS { "a journal write" } else { "applying the journal" };
+                self.note(format!(
+                    "this replica hands the lead over, because {what} has held clients up for 2 s"
+                ));
+            }
             self.hand_over_to(faster);
         }
     }

@@ -1,6 +1,6 @@
 //! The space that a replica gives up when other files fill its disk.
 //!
-//! It is taken back as early as possible, but one segment short until the disk has room for guests again. So its length records across
+//! It is taken as early as possible, also in part, but at least one segment short until the disk has room for guests again. So its length records across
 //! restarts that the disk is overfilled.
 
 use csnap_storage::VolumeStorage;
@@ -13,6 +13,9 @@ const SEGMENTS: u64 = 16;
 
 /// An overfilled disk counts again once so many segments are free beside the whole ballast.
 pub(crate) const COUNTS_AGAIN_SEGMENTS: u64 = 40;
+
+/// A short ballast leaves this much free, which is between the level at which it is given up and its own whole length.
+const LEFT_FREE_SEGMENTS: u64 = 12;
 
 /// 0 if there is none.
 pub(super) async fn len<S: VolumeStorage>(storage: &S) -> Result<u64> {
@@ -33,10 +36,9 @@ impl<S: VolumeStorage> Disk<S> {
             0
         } else if free_bytes.saturating_add(held) >= whole + COUNTS_AGAIN_SEGMENTS * segment {
             whole
-        } else if held == 0 && free_bytes > 2 * whole {
-            whole - segment
         } else {
-            held
+            let spare = free_bytes.saturating_add(held).saturating_sub(LEFT_FREE_SEGMENTS * segment);
+            (spare - spare % segment).min(whole - segment).max(held)
         };
         if wanted == held {
             return Ok(free_bytes);

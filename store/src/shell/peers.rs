@@ -28,6 +28,11 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 const DIAL_AGAIN: Duration = Duration::from_millis(50);
 
+/// Larger than a jumbo frame.
+static PROBE: [u8; 12 << 10] = [0; _];
+
+const PROBE_EVERY: Duration = Duration::from_millis(500);
+
 type Queued = (Frames, OwnedSemaphorePermit);
 
 struct Peer {
@@ -96,6 +101,14 @@ impl Peers {
     }
 }
 
+/// A message that every store ignores, because it has no sender. Heartbeats wait behind it in the stream. So a link that cannot carry
+/// writes, such as one with a wrong MTU, carries no heartbeats either, and the stores treat it as down.
+fn probe(version: u8) -> Frames {
+    let mut frames = Frames::new(version);
+    frames.push(&Envelope { group: 0, from: 0, body: Body::State(bytes::Bytes::from_static(&PROBE)) });
+    frames
+}
+
 /// Ends when the queue is dropped.
 async fn carry(
     to: SocketAddr,
@@ -112,7 +125,12 @@ async fn carry(
                     while queue.try_recv().is_ok() {}
                 }
                 let write = async {
+                    let mut probe_at = Instant::now();
                     while let Some((frames, _room)) = queue.recv().await {
+                        if Instant::now() >= probe_at {
+                            probe_at = Instant::now() + PROBE_EVERY;
+                            writer.write_frames(probe(writer.version()), PATIENCE).await.ok()?;
+                        }
                         writer.write_frames(frames, PATIENCE).await.ok()?;
                     }
                     Some(())

@@ -199,12 +199,14 @@ fn restarting_the_store_of_such_a_disk_does_not_fill_the_pool() {
 
 #[test]
 fn a_store_that_starts_on_a_nearly_full_disk_gets_its_ballast() {
-    let disk = SimDisk::new(1);
-    disk.set_capacity(Some(60 * SEGMENT));
-    let mut group = Group::on(vec![disk]);
-    let file = group.new_file();
-    group.leave_free(0);
-    group.must(Change::Write { file, offset: 0, is_urgent: true, data: vec![1; 4096].into() });
+    for segments in [30, 60] {
+        let disk = SimDisk::new(1);
+        disk.set_capacity(Some(segments * SEGMENT));
+        let mut group = Group::on(vec![disk]);
+        let file = group.new_file();
+        group.leave_free(0);
+        group.must(Change::Write { file, offset: 0, is_urgent: true, data: vec![1; 4096].into() });
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use csnap_client::Diff;
 use csnap_client::core::Op;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo, Source};
+use csnap_proto::message::staging::StagingRequest;
 use csnap_proto::{ChunkSize, Name, RequestToken, Target};
 use csnap_server::state::State;
 use csnap_storage::sim::SimDisk;
@@ -170,11 +171,10 @@ impl World {
         self.sender.follows = false;
         let (name, begin) = match &stream.since {
             Some(Received { snapshot, .. }) => {
-                let (target, identity) = (snapshot.target.clone(), (snapshot.volume, snapshot.epoch));
-                let (keep, token) = (self.new_name(), RequestToken(self.sim.draw()));
+                let (base, identity) = (snapshot.target.clone(), (snapshot.volume, snapshot.epoch));
                 (
-                    target.volume.clone(),
-                    OperatorRequest::VolumeRestore { target, identity, anew: false, keep, token },
+                    base.volume.clone(),
+                    OperatorRequest::Staging(StagingRequest::Begin { base, identity, in_place: true }),
                 )
             }
             None => {
@@ -283,8 +283,8 @@ impl World {
                 self.sender.follows = true;
             }
             (OperatorRequest::VolumeDelete { .. }, Ok(_)) => self.sim.tally.reached("a volume was deleted"),
-            (_, Ok(_)) => {}
-            (_, Err(_)) => {
+            (_, Ok(reply)) if reply != OperatorReply::Written => {}
+            _ => {
                 self.sender.follows = false;
                 return None;
             }

@@ -155,7 +155,7 @@ fn a_new_kind_of_record_waits_for_pool_upgrade() {
     cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
     assert!(cluster.refused(1, &["volume", "readopt", "v"]).contains("\"readopt\"; run csnap pool upgrade"));
     assert!(std::fs::read(&settings).unwrap() == before, "the last release can still open the pool");
-    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 9);
+    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 10);
     assert!(cluster.data().join("pool/length").is_dir());
     cluster.csnap(&["volume", "readopt", "v"]);
     assert!(cluster.csnap(&["pool", "upgrade"]).contains("already"));

@@ -1,5 +1,8 @@
-//! Trims and zeroes cost the data that they touch, not the size of their range.
+//! Trims, zeroes, block status and imports cost the data that they touch, not the size of their range.
 
+use std::os::unix::fs::FileExt;
+
+use super::clients::{must, path};
 use super::cluster::Cluster;
 use super::nbd::{Nbd, TRIM, WRITE_ZEROES};
 use super::scripts::ask;
@@ -41,4 +44,40 @@ fn trims_and_zeroes_change_only_the_chunks_that_have_data() {
             ask(&cluster, &format!("diff {name}@full {name}@empty"))["changed_bytes"].as_u64().unwrap();
         assert!((599..=601).contains(&(changed / CHUNK_BYTES)), "{name}: {changed}");
     }
+}
+
+/// The offset and length of each extent of data.
+fn data_of(cluster: &Cluster, export: &str) -> Vec<(u64, u64)> {
+    let map = must("qemu-img", &["map", "--output=json", "-f", "raw", &cluster.uri(1, export)]);
+    let map: Vec<serde_json::Value> = serde_json::from_str(&map).expect("it is a map");
+    let data = map.iter().filter(|extent| extent["zero"] == false);
+    data.map(|extent| {
+        (extent["start"].as_u64().expect("it is a map"), extent["length"].as_u64().expect("it is a map"))
+    })
+    .collect()
+}
+
+#[test]
+fn a_terabyte_of_holes_costs_few_messages_and_hides_no_write() {
+    let cluster = Cluster::start(1);
+    let image = std::fs::File::create(cluster.scratch().join("image")).unwrap();
+    let (imported, written) = ([(4096, 4096), (64 << 10, 4096), (700 << 30, 4096)], (300 << 30, 4096));
+    image.set_len(1 << 40).unwrap();
+    imported.iter().for_each(|(offset, _)| image.write_all_at(&[7; 4096], *offset).unwrap());
+    ask(&cluster, &format!("volume create v --chunk 4K --from {}", path(&cluster.scratch().join("image"))));
+    ask(&cluster, "snapshot create v@a");
+    assert_eq!(data_of(&cluster, "v@a"), imported);
+
+    let mut disk = Nbd::must_open(&cluster.socket(1), "v");
+    assert_eq!(data_of(&cluster, "v"), imported);
+    assert_eq!(disk.write(written.0, &[8; 4096]), 0);
+    assert_eq!(data_of(&cluster, "v"), [imported[0], imported[1], written, imported[2]]);
+    for gib in 0..1024 {
+        disk.send(TRIM, gib << 30, 1 << 30, &[]);
+        assert_eq!(disk.reply().1, 0);
+    }
+    assert_eq!((disk.flush(), data_of(&cluster, "v")), (0, vec![]));
+    assert_eq!(ask(&cluster, "diff v@a v")["changed_bytes"], 4 * 4096);
+    let messages: u64 = cluster.messages("n1", "v").values().sum();
+    assert!(messages < 2000, "{messages} messages");
 }

@@ -145,7 +145,7 @@ fn a_cancelled_import_leaves_nothing_and_no_other_operation_can_open_it() {
 }
 
 #[test]
-fn a_volume_that_one_operation_is_restoring_is_refused_to_the_others_of_its_process() {
+fn a_rollback_by_the_receiving_process_sees_nothing_of_the_stream() {
     let (cluster, runtime) = (Cluster::start(1), Runtime::new().unwrap());
     let (library, file) = (csnap::Cluster::new(cluster.data()), cluster.scratch().join("stream"));
     let send = |range: &str| {
@@ -170,16 +170,11 @@ fn a_volume_that_one_operation_is_restoring_is_refused_to_the_others_of_its_proc
     feed.write_all(&send("v@a..b")[..3 << 20]).unwrap();
     let is_attached = || runtime.block_on(library.volume(&name("w"))).unwrap().writers().count() > 0;
     wait_until("the stream is being written", is_attached);
-    let refusal = runtime.block_on(library.rollback(&target("w@a"))).unwrap_err();
-    assert!(
-        refusal.code() == Code::Busy && refusal.to_string().contains("is being rolled back"),
-        "{refusal}"
-    );
+    let undo = runtime.block_on(library.rollback(&target("w@a"))).unwrap().undo.unwrap();
+    assert!(data::content(&cluster, &undo.to_string()) == vec![1; 8 << 20]);
 
     receive.abort();
     wait_until("the volume is released", || !is_attached());
-    assert_eq!(runtime.block_on(library.open(&target("w"))).unwrap_err().code(), Code::Busy);
-    wait_until("it can be rolled back", || runtime.block_on(library.rollback(&target("w@a"))).is_ok());
     assert!(data::content(&cluster, "w") == vec![1; 8 << 20]);
     drop(feed);
 }

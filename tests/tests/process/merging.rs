@@ -119,7 +119,7 @@ fn a_volume_that_has_aged_without_the_feature_is_merged_after_pool_upgrade() {
     assert_eq!((layers(&cluster).len(), backlog(&cluster)), (40, 39));
     assert!(cluster.csnap(&["metrics"]).contains("csnap_volume_unmerged_layers{volume=\"v\"} 39"));
     assert!(cluster.csnap(&["du"]).contains("LAYERS TO MERGE"));
-    assert!(health(&cluster).contains("run csnap pool upgrade"));
+    assert!(health(&cluster).contains(&format!("run csnap --dir {} pool upgrade", cluster.data().display())));
     cluster.csnap(&["pool", "upgrade"]);
     wait_until("only the open layer is left", || layers(&cluster).len() == 1);
     guest.check();

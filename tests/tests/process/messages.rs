@@ -11,9 +11,10 @@ use super::nbd::Nbd;
 const CHUNK: u64 = 4096;
 
 /// What belongs to the session, to time and to snapshots, and to no request.
-const APART: [&str; 9] = [
+const APART: [&str; 10] = [
     "Identify",
     "IdentifyOk",
+    "AnswersUnmapped",
     "Renew",
     "Renewed",
     "SnapshotAdvice",

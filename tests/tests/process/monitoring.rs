@@ -57,7 +57,11 @@ fn health_follows_the_loss_of_nodes() {
     ask(&cluster, "schedule set demo --every 1s --keep 1");
     expect_health(&cluster, &["standby", "nodes", "writers", "schedules"]);
     let text = String::from_utf8(cluster.run(&["health"]).stdout).unwrap();
-    assert!(text.lines().any(|line| line.starts_with("WARNING writers") && line.ends_with("csnap node fence n3 --fenced")), "{text}");
+    assert!(
+        text.lines()
+            .any(|line| line.starts_with("WARNING writers") && line.ends_with(" node fence n3 --fenced")),
+        "{text}"
+    );
     lost.into_iter().for_each(|pid| signal(pid, "CONT"));
     expect_health(&cluster, &[]);
 

@@ -412,7 +412,7 @@ fn replicas_are_added_and_removed_under_a_guest() {
     let frozen = pid(&member(&cluster, 3));
     signal(frozen, "STOP");
     wait_until("it is away", || csnap(&cluster, "store show").contains("writes need 3 of 3"));
-    assert!(health(&cluster).contains("or run csnap store remove"));
+    assert!(health(&cluster).contains(" store remove "));
     let stalled = guest.writes();
     assert!(cluster.refused(1, &words("store remove n2")).contains("no majority"));
     assert_eq!(guest.writes(), stalled, "a write was answered without all replicas");

@@ -145,6 +145,8 @@ fn the_only_replica_of_a_pool_is_neither_offered_for_emptying_nor_replaced_by_an
 #[test]
 fn a_host_that_joins_after_a_recovery_keeps_the_writes_that_only_it_has() {
     let hosts = two_hosts("aside");
+    // Of two replicas, the leader has the only vote, and either may win the first election.
+    wait_until("n1 leads", || hosts.csnap("n1", "store move n1").is_ok());
     hosts.must("n1", "volume create v --size 1M");
     hosts.must("n1", "store scrub");
     hosts.stop(&["n2"]);

@@ -354,8 +354,8 @@ fn a_volume_is_sent_to_another_pool_and_then_what_changed() {
     damaged[middle] ^= 1;
     std::fs::write(&cut, damaged).expect("a file");
     let refused = receive(&there, "w", &cut).expect_err("a byte is another");
-    assert!(refused.contains("damaged") && refused.contains("rollback w@a"), "{refused}");
-    assert_eq!(Nbd::open(&there.socket(1), "w").map(drop).expect_err("half changed").code, ERR_POLICY);
+    assert!(refused.contains("damaged") && refused.contains("w is unchanged"), "{refused}");
+    same(&there, "w", &image);
     receive(&there, "w", &changes).expect("received");
     let back = here.scratch().join("b");
     must("nbdcopy", &[&here.uri(1, "v@b"), path(&back)]);

@@ -123,6 +123,12 @@ impl Layers {
         }
     }
 
+    /// The start of `range`, up to the first chunk whose copy-up the server may not have recorded.
+    pub(super) fn before_uncommitted(&self, range: ChunkRange) -> ChunkRange {
+        let end = self.unsaid.meeting(range).next().map_or(range.end(), |copied| copied.first);
+        ChunkRange { count: end.0.saturating_sub(range.first.0), ..range }
+    }
+
     /// The volume got larger.
     pub(super) fn grow(&mut self, size_bytes: u64) {
         self.size_bytes = size_bytes;

@@ -13,6 +13,7 @@ mod random_reads;
 mod random_writes;
 mod reads;
 mod sessions;
+mod surveys;
 mod writes;
 
 const CHUNK: u64 = 4096;

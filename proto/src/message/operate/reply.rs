@@ -275,6 +275,10 @@ pub enum OperatorReply {
     Mapped(Vec<ChunkRange>, Option<BirthCursor>),
     /// Answer to an [`OperatorRequest::MergeBacklog`], and where to continue.
     MergeBacklog(Vec<crate::message::merge::Backlog>, Option<crate::Layer>),
+    /// Nothing was done, because the volume was written since the snapshot.
+    Written,
+    /// The volume continues from its parked data.
+    Resumed,
 }
 
 impl OperatorReply {
@@ -307,6 +311,8 @@ pub enum RefusalKind {
     Gone,
     /// The storage reported an error.
     Media,
+    /// A receiver is making way. The client asks again, and the server ends that within seconds. It is never stored as a result.
+    Later,
 }
 
 /// A request that is not done.

@@ -19,7 +19,7 @@ const NOTABLE_LAYERS_MIN: usize = 32;
 fn lack_of_feature(layers: usize) -> Option<Stall> {
     (layers >= NOTABLE_LAYERS_MIN).then(|| Stall {
         cause: "the pool is of an earlier release".to_owned(),
-        cure: "run csnap pool upgrade; earlier releases then refuse the pool".to_owned(),
+        cure: "earlier releases refuse an upgraded pool; to upgrade it, run csnap pool upgrade".to_owned(),
     })
 }
 

@@ -21,6 +21,7 @@ pub(in crate::core) enum Work {
     Snapshot(RequestKey),
     DeferredDelete,
     Prune,
+    Staging,
     Purge,
     Reclaim,
     Punch,
@@ -135,9 +136,13 @@ impl PageWaits {
 }
 
 fn is_query(message: &ToServer) -> bool {
-    use ToServer::{FinishSnapshotRead, QueryMap, QuerySnapshotRead, QueryWrite};
+    use ToServer::{FinishSnapshotRead, QueryMap, QuerySnapshotRead, QueryUnmapped, QueryWrite};
     matches!(
         message,
-        QueryWrite { .. } | QueryMap { .. } | QuerySnapshotRead { .. } | FinishSnapshotRead { .. }
+        QueryWrite { .. }
+            | QueryMap { .. }
+            | QueryUnmapped { .. }
+            | QuerySnapshotRead { .. }
+            | FinishSnapshotRead { .. }
     )
 }

@@ -176,7 +176,7 @@ impl Pool {
     fn roll_back(&mut self, volume: usize, nth: usize) {
         let (Some(to), id) = (self.nth(volume, nth), self.volumes[volume].id) else { return };
         let of = self.world.state.volume(id).expect("lives");
-        if !of.is_settled(to) || !of.may_roll_back() || of.is_doomed() {
+        if !of.is_settled(to) || of.rollbacks_left() == 0 || of.is_doomed() {
             return;
         }
         self.snapshot(volume);

@@ -187,9 +187,12 @@ impl VolumeStorage for PosixStorage {
     }
 
     async fn extend(&self, file: &PosixFile, len: u64) -> Result<()> {
+        // `fallocate` never shrinks a file. But ZFS, which only pretends to reserve, leaves such a length out of its intent log.
+        let reserves = self.capabilities().reserve;
         let extend = move |file: &PosixFile| {
             let is_done = uncached::size(file.fd())? >= len
-                || perform::is_supported(fs::fallocate(file.fd(), FallocateFlags::empty(), len - 1, 1))?;
+                || reserves
+                    && perform::is_supported(fs::fallocate(file.fd(), FallocateFlags::empty(), len - 1, 1))?;
             if is_done { Ok(()) } else { fs::ftruncate(file.fd(), len) }
         };
         file.blocking("extend", extend).await
