@@ -4,13 +4,15 @@ import base64
 import json
 import socket
 import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from harness import TIMEOUT_SECONDS, Harness
 
 PORT = 9515
-TAB, ENTER = "\ue004", "\ue007"
+TAB, ENTER, LEFT = "\ue004", "\ue007", "\ue012"
 
 
 class Browser:
@@ -51,6 +53,16 @@ class Browser:
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         for command, parameters in [("setDeviceMetricsOverride", metrics), ("setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})]:
             self.call("/goog/cdp/execute", {"cmd": f"Emulation.{command}", "params": parameters})
+
+    @contextmanager
+    def hidden(self) -> Iterator[Callable[[], str]]:
+        """Puts another tab in front. Gives a function that reads the title of the hidden one."""
+        own = self.call("/window")
+        self.value("document.addEventListener('visibilitychange', () => window.wasHidden ||= document.hidden)")
+        self.call("/window", {"handle": self.call("/window/new", {"type": "tab"})["handle"]})
+        yield lambda: str(self.call("/goog/cdp/execute", {"cmd": "Target.getTargetInfo", "params": {"targetId": own}})["targetInfo"]["title"])
+        self.call("/window", {"handle": own})
+        assert self.value("window.wasHidden")
 
     def screenshot(self, file: Path) -> None:
         file.write_bytes(base64.b64decode(self.call("/screenshot")))

@@ -1,22 +1,28 @@
-// Follows the address, fetches the data of its page every two seconds, and keeps the last when that fails.
+// Follows the address, fetches the data of its page after each look at the cluster, and keeps the last when that fails.
 
+import { forgetChoices } from "./commands.js";
 import { badge, h, patch } from "./dom.js";
 import { overviewPage } from "./overview.js";
 import { ago } from "./format.js";
-import { volumePage } from "./volume.js";
+import { missingVolumePage, volumePage } from "./volume.js";
 import { addressWith, volumesPage } from "./volumes.js";
 
-const EVERY_MS = 2000;
+const RETRY_AFTER_MS = 2000;
 const ANSWER_WITHIN_MS = 8000;
-const STALE_AFTER_MS = 20_000;
 
 /** @type {Record<Severity, string>} */
-const STATES = { down: "Service is down", warning: "Needs attention", ok: "Healthy" };
+const STATES = { down: "Service is down", unknown: "Unknown", warning: "Needs attention", ok: "Healthy" };
 
 const [header, notices, main] = ["header", "#notices", "main"].map((selector) => /** @type {HTMLElement} */ (document.querySelector(selector)));
 
+/** @typedef {{ title: string, draw: (overview: Overview) => Child }} Page */
+
 /** @type {{ overview: Overview, receivedAt: number } | null} */
 let last = null;
+/** @type {Page} */
+let page = { title: "", draw: () => null };
+/** Why the data is not fresh. */
+let trouble = "";
 let round = 0;
 let shownPage = "";
 
@@ -37,81 +43,116 @@ async function get(path) {
 }
 
 function route() {
-  const [page, query = ""] = location.hash.slice(1).split("?");
-  return { page: ["volumes", "volume"].includes(page) ? page : "", query: new URLSearchParams(query) };
+  const [kind, text = ""] = location.hash.slice(1).split("?");
+  const query = new URLSearchParams(text);
+  return { kind, query, identity: kind === "volume" ? `${query.get("pool")}/${query.get("id") ?? query.get("name")}` : `#${kind}` };
 }
 
-/** @type {(page: string, query: URLSearchParams, overview: Overview) => Promise<Child>} */
-async function content(page, query, overview) {
+/** @type {Page} */
+const WRONG_ADDRESS = {
+  title: "Wrong address",
+  draw: () => [h("h1", {}, "There is no such page"), h("p", {}, "Go to the ", h("a", { href: "#" }, "overview"), ", or to the ", h("a", { href: "#volumes" }, "volumes"), ".")],
+};
+
+/** @type {(kind: string, query: URLSearchParams) => Promise<Page>} */
+async function load(kind, query) {
   try {
-    if (page === "volumes") return volumesPage(await get(`volumes?${query}`), query, overview);
-    return page === "volume" ? volumePage(await get(`volume?${query}`), overview) : overviewPage(overview);
+    if (kind === "volumes") {
+      const data = /** @type {VolumePage} */ (await get(`volumes?${query}`));
+      return { title: "Volumes", draw: (overview) => volumesPage(data, route().query, overview) };
+    }
+    if (kind === "volume") {
+      const volume = /** @type {Volume} */ (await get(`volume?${query}`));
+      if (!query.has("id") && `${route().query}` === `${query}`) {
+        history.replaceState(history.state, "", `#volume?${new URLSearchParams({ pool: volume.pool, id: volume.id, name: volume.name })}`);
+      }
+      return { title: volume.name, draw: (overview) => volumePage(volume, query.get("name"), overview) };
+    }
+    return kind === "" ? { title: "Overview", draw: overviewPage } : WRONG_ADDRESS;
   } catch (error) {
-    if (error instanceof Refusal) return h("p.notice.warning", {}, error.message);
-    throw error;
+    if (!(error instanceof Refusal && [400, 404, 409].includes(error.status))) throw error;
+    if (error.status === 400) return WRONG_ADDRESS;
+    return { title: query.get("name") ?? "", draw: (overview) => missingVolumePage(error.message, error.status === 404, query, overview) };
   }
 }
 
-/** @type {(page: string, trouble: string | null) => void} */
-function showFrame(page, trouble) {
-  const pools = last?.overview.pools ?? [];
-  const now = last ? last.overview.now_ms + performance.now() - last.receivedAt : 0;
-  const severity = /** @type {Severity[]} */ (Object.keys(STATES)).find((it) => pools.some((pool) => pool.severity === it));
-  const state = severity && !trouble ? STATES[severity] : "Unknown";
-  document.title = `${state} · csnap`;
+/** @type {(overview: Overview | null) => (string | false)[]} */
+function warnings(overview) {
+  if (trouble) return [`${trouble} ${last && overview ? `This page is from ${ago(last.overview.now_ms, overview.now_ms)}.` : ""}`];
+  return (overview?.pools ?? []).map(({ name, is_current, is_answering, content, looked_ms }) => {
+    const now = overview?.now_ms ?? 0;
+    if (is_answering) return !is_current && now - looked_ms > 5000 && `What is shown of the pool ${name} is from ${ago(looked_ms, now)}.`;
+    return `The server of the pool ${name} does not answer. ${content ? `Its space and volumes are shown as of ${ago(content.known_ms, now)}.` : "Its volumes are not known."}`;
+  });
+}
+
+function draw() {
+  const overview = last && { ...last.overview, now_ms: last.overview.now_ms + performance.now() - last.receivedAt, is_stale: trouble !== "" };
+  const severity = trouble ? "unknown" : overview?.health?.severity;
+  const [state, { kind }] = [severity ? STATES[severity] : "Looking…", route()];
+  document.title = [state, page.title, "csnap"].filter(Boolean).join(" · ");
   /** @type {(href: string, title: string, isCurrent: boolean) => Element} */
   const link = (href, title, isCurrent) => h("a", { href, "aria-current": isCurrent && "page" }, title);
   patch(header, [
     h("span.brand", {}, h("img", { src: "icon.svg", alt: "" }), "csnap"),
-    h("nav", { "aria-label": "Main" }, link("#", "Overview", page === ""), link("#volumes", "Volumes", page !== "")),
-    h("span", { role: "status" }, badge(state, trouble ? "plain" : severity)),
+    h("nav", { "aria-label": "Main" }, link("#", "Overview", kind === ""), link("#volumes", "Volumes", kind.startsWith("volume"))),
+    h("span", { role: "status" }, badge(state, severity)),
   ]);
-  /** @type {(pool: Pool) => string | false} */
-  const age = ({ name, is_answering, content: known, looked_ms }) =>
-    is_answering
-      ? now - looked_ms > STALE_AFTER_MS && `What is shown of the pool ${name} is from ${ago(looked_ms, now)}.`
-      : `The server of the pool ${name} does not answer. ${known ? `Its space and volumes are shown as of ${ago(known.known_ms, now)}.` : "Its volumes are not known."}`;
-  const texts = trouble ? [`${trouble} ${last ? `This page is from ${ago(last.overview.now_ms, now)}.` : ""}`] : pools.map(age);
+  const texts = warnings(overview);
   // A screen reader should not read the age out again every two seconds.
   notices.ariaLive = texts.some(Boolean) && notices.childElementCount > 0 ? "off" : "polite";
   patch(notices, texts.map((text) => text && h("p.notice.warning", {}, text)));
+  document.body.classList.toggle("stale", trouble !== "");
+  patch(main, overview && page.draw(overview));
 }
 
-async function refresh() {
-  const [own, { page, query }] = [++round, route()];
-  let trouble = null;
-  try {
-    /** @type {Overview} */
-    const overview = await get("overview");
-    last = { overview, receivedAt: performance.now() };
-    const next = await content(page, query, overview);
-    if (own !== round) return;
-    const identity = page === "volume" ? location.hash : `/${page}`;
-    if (identity !== shownPage) main.replaceChildren();
-    patch(main, next);
-    if (identity !== shownPage && shownPage) {
-      main.focus({ preventScroll: true });
-      scrollTo(0, 0);
-    }
-    shownPage = identity;
-  } catch (error) {
-    trouble = error instanceof Refusal && error.status === 403 ? "The token has changed; open the address that csnap web has printed." : "csnap web does not answer.";
+/** @type {(hasNavigated: boolean) => void} */
+function show(hasNavigated) {
+  const { identity, query } = route();
+  const [isNew, scroll] = [identity !== shownPage, history.state?.scroll];
+  if (isNew) {
+    main.replaceChildren();
+    forgetChoices();
   }
-  if (own !== round) return;
-  showFrame(page, trouble);
-  setTimeout(() => own === round && !document.hidden && refresh(), EVERY_MS);
+  draw();
+  if (isNew && shownPage) main.focus({ preventScroll: true });
+  if (isNew || (hasNavigated && scroll !== undefined)) scrollTo(0, scroll ?? 0);
+  const search = main.querySelector("input[type=search]");
+  if (hasNavigated && search instanceof HTMLInputElement) search.value = query.get("search") ?? "";
+  shownPage = identity;
 }
 
-addEventListener("hashchange", refresh);
-document.addEventListener("visibilitychange", refresh);
+async function follow(hasNavigated = false) {
+  for (const own = ++round; own === round; hasNavigated = false) {
+    const { kind, query, identity } = route();
+    try {
+      const overview = /** @type {Overview} */ (await get("overview"));
+      const [receivedAt, next] = [performance.now(), await load(kind, query)];
+      if (own !== round) return;
+      [last, page, trouble] = [{ overview, receivedAt }, next, ""];
+      show(hasNavigated);
+      await get("next");
+    } catch (error) {
+      if (own !== round) return;
+      trouble = error instanceof Refusal && error.status === 403 ? "The token has changed; open the address that csnap web has printed." : "csnap web does not answer.";
+      if (hasNavigated && identity !== shownPage) page = { title: "", draw: (overview) => (kind === "" ? overviewPage(overview) : null) };
+      show(hasNavigated);
+      await new Promise((resolve) => setTimeout(resolve, RETRY_AFTER_MS));
+    }
+  }
+}
+
+// The browser would restore the position before the page's data has arrived.
+history.scrollRestoration = "manual";
+for (const event of ["click", "scrollend"]) {
+  addEventListener(event, () => route().identity === shownPage && history.replaceState({ scroll: scrollY }, ""), { capture: true });
+}
+addEventListener("hashchange", () => follow(true));
+addEventListener("redraw", draw);
 addEventListener("input", ({ target }) => {
-  if (target instanceof HTMLInputElement) location.replace(addressWith(route().query, { search: target.value }));
+  if (!(target instanceof HTMLInputElement && target.type === "search")) return;
+  history.replaceState(null, "", addressWith(route().query, { search: target.value }));
+  follow();
 });
-addEventListener("click", async ({ target }) => {
-  if (!(target instanceof HTMLButtonElement && target.dataset.copy)) return;
-  // If the browser refuses, the user can copy the selection.
-  getSelection()?.selectAllChildren(target.previousElementSibling ?? target);
-  await navigator.clipboard.writeText(target.dataset.copy);
-  target.textContent = "Copied";
-});
-refresh();
+draw();
+follow();

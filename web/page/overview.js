@@ -1,7 +1,8 @@
 // The first page: health, rates, pools, hosts, and work in the background.
 
-import { chart } from "./chart.js";
-import { badge, card, command, faint, h, headings, table, volumeLink } from "./dom.js";
+import { chart, shownSample } from "./chart.js";
+import { choiceField, command, nameField } from "./commands.js";
+import { badge, card, faint, h, headings, table, volumeLink } from "./dom.js";
 import { ago, counted, latency, number, size } from "./format.js";
 
 /** @type {Record<string, string>} */
@@ -12,44 +13,56 @@ export function overviewPage(overview) {
   const { pools } = overview;
   return [
     h("h1.unseen", {}, "Overview"),
-    health(pools),
+    health(overview),
     charts(overview),
     h("div.grid", {}, pools.map((pool) => poolCard(pool, overview.now_ms))),
     hosts(pools),
     work(pools),
-    pools[0] &&
-      card(
-        "Commands",
-        command("Create a volume", `${pools[0].command} volume create NAME --size 20G`),
-        command("See what takes the space", `${pools[0].command} du`),
-        command("See who changed what", `${pools[0].command} history`),
-      ),
+    pools.length > 0 && commands(pools),
   ];
 }
 
 /** @type {(pools: Pool[]) => Element} */
-function health(pools) {
-  if (pools.length === 0) return card("Health", faint("Looking at the cluster…"));
-  /** @type {Map<string, Element>} */
-  const problems = new Map();
-  for (const severity of ["down", "warning"]) {
-    for (const pool of pools) {
-      for (const { message, cure } of pool.problems.filter((problem) => problem.severity === severity)) {
-        const isOwn = pools.some((other) => other.problems.every((problem) => problem.message !== message));
-        const text = isOwn ? `Pool ${pool.name}: ${message}` : message;
-        problems.set(text, h("li", {}, badge(severity, severity), h("div", {}, h("b", {}, text), h("div.faint", {}, cure))));
-      }
-    }
+function commands(pools) {
+  const csnap = choiceField("Pool", "csnap", pools.map((pool) => [pool.command, pool.name]), pools[0].command);
+  const name = nameField("Name", "NAME");
+  const gibibytes = choiceField("Size", "SIZE", ["1G", "10G", "20G", "50G", "100G", "500G", "1T"].map((it) => [it, it]), "20G");
+  return card(
+    "Commands",
+    pools.length > 1 && csnap.element,
+    command("Create a volume", [csnap, " volume create ", name, " --size ", gibibytes], name, gibibytes),
+    command("See what takes the space", [csnap, " du"]),
+    command("See who changed what", [csnap, " history"]),
+  );
+}
+
+/** @type {(overview: Overview) => Element} */
+function health({ health: verdict, pools, is_stale }) {
+  if (!verdict || is_stale) return card("Health", faint(is_stale ? "Not known." : "Looking at the cluster…"));
+  const problems = verdict.problems.map(({ severity, message, advice, command: line }) =>
+    h("li", { "data-key": line ?? "" }, badge(severity, severity), h("div", {}, h("b", {}, message), line ? command(advice, [line]) : h("div", {}, advice))),
+  );
+  if (verdict.severity === "down" && pools.every((pool) => !pool.has_agent)) {
+    const cure = pools[0].command === "csnap" ? command("start it with", ["systemctl start csnap-agent"]) : h("div", {}, "Start the cluster again.");
+    const stopped = h("li", {}, badge("down", "down"), h("div", {}, h("b", {}, "csnap is stopped on this host, or its agent is frozen"), cure));
+    return card("Health", h("ul.problems", {}, stopped), h("details", {}, h("summary", {}, "Details"), h("ul.problems", {}, problems)));
   }
-  if (problems.size > 0) return card("Health", h("ul.problems", {}, [...problems.values()]));
-  const losses = Math.min(...pools.map((pool) => pool.survivable_losses));
+  if (problems.length > 0) return card("Health", h("ul.problems", {}, problems));
+  const losses = verdict.survivable_losses;
   const margin = losses > 0 ? `The cluster survives the loss of any ${losses === 1 ? "one host" : `${losses} hosts`}.` : "The failure of one host can stop the cluster.";
   return card("Health", h("p", {}, h("b", {}, "Guests are served, and no check finds a problem."), " ", faint(margin)));
 }
 
 /** @type {(overview: Overview) => Child} */
 function charts(overview) {
-  const unmeasured = (overview.pools[0]?.hosts ?? []).filter((host) => host.is_up && !overview.measured.includes(host.name));
+  const sample = shownSample(overview);
+  const others = (overview.pools[0]?.hosts ?? []).map((host) => host.name).filter((name) => !overview.asked.includes(name));
+  const unmeasured = sample ? [...sample.unmeasured, ...others] : [];
+  /** @type {import("./chart.js").Series[]} */
+  const waits = [
+    { name: "Mean", of: (rate) => (rate.requests > 0 ? rate.micros / rate.requests : null) },
+    { name: "Oldest unanswered", of: (rate) => rate.waiting_seconds * 1e6 || null },
+  ];
   return [
     h(
       "div.grid",
@@ -62,19 +75,19 @@ function charts(overview) {
         (bytes) => `${size(bytes)}/s`,
         1024,
       ),
-      chart("Latency", overview, [{ name: "Mean", of: (rate) => (rate.requests > 0 ? rate.micros / rate.requests : 0) }], latency),
+      chart("Latency", overview, waits, latency),
     ),
-    h("p.faint", { hidden: unmeasured.length === 0 }, `The rates lack the guests of ${unmeasured.map((host) => host.name).join(", ")}.`),
+    h("p.faint", { hidden: unmeasured.length === 0 }, `The guests of ${unmeasured.join(", ")} are not measured.`),
   ];
 }
 
 /** @type {(pool: Pool, now: number) => Element} */
-function poolCard({ name, severity, content, replicas, is_answering }, now) {
+function poolCard({ name, severity, content, replicas, is_answering, is_current }, now) {
   const total = content && content.free_bytes !== null && content.used_bytes + content.free_bytes;
   return h(
-    "section.card",
+    is_current ? "section.card" : "section.card.stale",
     { "aria-label": `Pool ${name}` },
-    h("div.spread", {}, h("h2", {}, `Pool ${name}`), badge(severity, severity)),
+    h("div.spread", {}, h("h2", {}, `Pool ${name}`), is_current ? badge(severity, severity) : badge("looking…")),
     content
       ? [
           h("p.spread", {}, h("span", {}, h("b.large", {}, size(content.used_bytes)), " used"), h("span", {}, h("b", {}, size(content.free_bytes)), " free")),
@@ -94,14 +107,14 @@ function hosts(pools) {
     const lines = pools.filter(role).map((pool) => h("div", {}, pools.length > 1 && faint(`${pool.name}: `), role(pool)));
     return h("td", {}, lines.length > 0 ? lines : faint("–"));
   };
-  const rows = (pools[0]?.hosts ?? []).map(({ name, is_up, lockd, has_authority }) => {
+  const rows = (pools[0]?.hosts ?? []).map(({ name, state, lockd, has_authority }) => {
     /** @type {(pool: Pool) => Host | undefined} */
     const own = (pool) => pool.hosts.find((host) => host.name === name);
     return h(
-      "tr",
+      pools[0].is_current ? "tr" : "tr.stale",
       {},
       h("th", { scope: "row" }, name, has_authority && [" ", badge("authority")]),
-      h("td", {}, is_up ? badge("up", "ok") : badge("down", "down")),
+      h("td", {}, state === "unknown" ? badge(state) : badge(state, state === "up" ? "ok" : "down")),
       inEachPool((pool) => own(pool)?.server),
       inEachPool((pool) => pool.replicas.find((replica) => replica.node === name)?.state),
       h("td", {}, lockd ?? faint("–")),
@@ -123,11 +136,11 @@ function work(pools) {
     );
   const tasks = pools.flatMap(({ name, replicas, content, is_answering }) => [
     ...replicas.flatMap(({ node, refill }) => (refill ? [bar(`Refilling the replica of ${node} in the pool ${name}`, refill)] : [])),
-    ...(content && is_answering ? content.backups.map((backup) => bar(["Backing up ", volumeLink(name, backup.volume)], backup)) : []),
+    ...(content && is_answering ? content.backups.map((backup) => bar(["Backing up ", volumeLink(name, backup)], backup)) : []),
     ...(content && is_answering && content.unmerged_layers > 0
       ? [h("p.spread.task", {}, `Merging the layers of deleted snapshots in the pool ${name}`, faint(`${counted(content.unmerged_layers, "layer")} left`))]
       : []),
   ]);
-  const isKnown = pools.length > 0 && pools.every((pool) => pool.is_answering);
-  return card("In the background", tasks.length > 0 ? tasks : faint(isKnown ? "No refill, merge or backup is running." : "Not known while a pool is down."));
+  const isKnown = pools.length > 0 && pools.every((pool) => pool.is_answering && pool.is_current);
+  return card("In the background", tasks.length > 0 ? tasks : faint(isKnown ? "No refill, merge or backup is running." : "Not known until every pool answers."));
 }

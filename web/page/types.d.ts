@@ -1,18 +1,28 @@
 // What the server sends. Times are milliseconds since 1970, by its clock.
 
-type Severity = "ok" | "warning" | "down";
+type Severity = "ok" | "warning" | "down" | "unknown";
 
 /** In a second. */
-interface Rate { reads: number; writes: number; read_bytes: number; written_bytes: number; requests: number; micros: number }
+interface Rate { reads: number; writes: number; read_bytes: number; written_bytes: number; requests: number; micros: number; waiting_seconds: number }
+
+interface Sample { time_ms: number; rate: Rate | null; unmeasured: string[] }
 
 interface Progress { done_bytes: number; total_bytes: number }
 
 interface Overview {
   now_ms: number;
+  /** Null while the last look is too old to tell. */
+  health: {
+    severity: Severity;
+    problems: { severity: Severity; message: string; advice: string; command: string | null }[];
+    survivable_losses: number;
+  } | null;
   pools: Pool[];
-  history: [number, Rate | null][];
-  /** The hosts that the rates cover. */
-  measured: string[];
+  history: Sample[];
+  /** The hosts that are asked for their rates. */
+  asked: string[];
+  /** Set by the page: `csnap web` no longer answers. */
+  is_stale: boolean;
 }
 
 interface Pool {
@@ -20,11 +30,11 @@ interface Pool {
   /** The beginning of a command for this pool. */
   command: string;
   looked_ms: number;
+  is_current: boolean;
   severity: Severity;
-  problems: { severity: Severity; message: string; cure: string }[];
-  survivable_losses: number;
   hosts: Host[];
   replicas: { node: string; state: string; detail: string | null; refill: Progress | null }[];
+  has_agent: boolean;
   is_answering: boolean;
   /** The server's last answer. */
   content: {
@@ -35,35 +45,54 @@ interface Pool {
     volumes: number;
     snapshots: number;
     unmerged_layers: number;
-    backups: (Progress & { volume: string })[];
+    backups: (Progress & { id: string; name: string })[];
   } | null;
 }
 
-interface Host { name: string; is_up: boolean; server: string | null; lockd: string | null; has_authority: boolean; attached: number }
+interface Host { name: string; state: "up" | "down" | "unknown"; server: string | null; lockd: string | null; has_authority: boolean; attached: number }
 
 interface VolumeRow {
   pool: string;
+  id: string;
   name: string;
+  labels: Record<string, string>;
   owner: string;
   size_bytes: number;
   used_bytes: number | null;
   snapshots: number;
   blocked: string | null;
+  /** Null if it is not measured. */
   rate: Rate | null;
   backup_ms: number | null;
+  backup_trouble: string | null;
 }
 
 interface VolumePage { total: number; matches: number; page: number; pages: number; rows: VolumeRow[] }
 
-interface Snapshot { name: string; created_ms: number; own_bytes: number; is_held: boolean; is_deleted: boolean; labels: Record<string, string> }
+interface Snapshot { name: string; created_ms: number; own_bytes: number; held_by: string[]; is_deleted: boolean; is_base: boolean; labels: Record<string, string> }
+
+interface Member {
+  id: string;
+  name: string;
+  parent: { name: string; snapshot: string } | null;
+  used_bytes: number | null;
+  snapshots: number;
+  list: { known_ms: number; left_out: number; rows: Snapshot[] } | null;
+}
+
+interface Retention { keep: number; keep_daily: number; keep_weekly: number; keep_monthly: number }
 
 interface Schedule {
   volumes: number;
-  every_seconds: number;
-  keep: Record<string, number>;
+  pattern: string | null;
+  every: string;
+  at: string | null;
+  keep: Retention;
+  freezes: boolean;
+  unfrozen_because: string | null;
   next_ms: number;
   missed_because: string | null;
-  repository: string | null;
+  backup: { repository: string; every: string; keep: Retention } | null;
 }
 
 interface Volume extends VolumeRow {
@@ -71,14 +100,18 @@ interface Volume extends VolumeRow {
   created_ms: number;
   snapshot_bytes: number;
   limits: { iops: number | null; bytes_per_second: number | null } | null;
-  labels: Record<string, string>;
-  backups: { repository: string; taken_ms: number }[];
-  schedules: Schedule[];
+  held_by?: string[] | null;
+  schedule: Schedule | null;
+  /** Those that the volume is backed up to. */
+  repositories: { name: string; last_ms: number | null; failure: string | null; backups: { selector: string; snapshot: string; taken_ms: number }[] }[];
+  /** Those that this host has. */
+  known_repositories: string[];
   /** The nearest first. */
-  ancestors: { volume: string; snapshot: string }[];
-  clones: { name: string; volume: string; snapshot: string; used_bytes: number | null }[];
-  snapshot_list?: { known_ms: number; rows: Snapshot[] };
-  history?: { time_ms: number; by: string; action: string; object: string }[];
+  ancestors: { id: string | null; name: string; snapshot: string }[];
+  /** The volume, and then its descendants. */
+  family: Member[];
+  clones_left_out: number;
+  history?: { known_ms: number; rows: { time_ms: number; by: string; action: string; object: string }[] };
 }
 
 type Child = Node | string | number | false | null | undefined | Child[];

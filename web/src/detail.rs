@@ -1,197 +1,178 @@
-//! The page of one volume. Its snapshots and the history are fetched only while somebody looks, and once for all who do.
+//! The page of one volume. `page/types.d.ts` describes it.
+//!
+//! A page follows the volume's id. Each part that is fetched for it has the time of its own answer.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::rc::Rc;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
+use csnap::internal::text::interval;
 use csnap::internal::{PoolName, fail};
-use csnap::{Actor, HistoryEntry, Name, Schedule, Snapshot, Target, Volume};
+use csnap::{Cluster, HistoryEntry, Holds, Name, Retention, Schedule, StoredBackup, Target, Volume};
+use futures_util::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
 
+use crate::cache::Cache;
+use crate::family::{self, LISTED_MAX, Snapshots};
 use crate::volumes::Row;
 use crate::watch::{Content, Watch};
-use crate::{millis, now_ms};
+use crate::{history, millis};
 
-const FRESH_FOR: Duration = Duration::from_secs(4);
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-const CACHED_MAX: usize = 64;
-
-/// The page names the command that lists the rest.
-const SNAPSHOTS_SHOWN: usize = 200;
-const RELATIVES_SHOWN: usize = 200;
-const HISTORY_SHOWN: usize = 30;
+const BACKUPS_SHOWN: usize = 200;
 
 #[derive(Deserialize)]
 pub(crate) struct Query {
+    #[serde(default)]
     pool: PoolName,
-    name: Name,
+    /// Without it, the name decides.
+    id: Option<String>,
+    name: String,
+    /// No old snapshot is left out.
+    #[serde(default)]
+    all: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Details {
-    /// By the volume's id.
-    snapshots: Cache<(PoolName, String), Vec<Snapshot>>,
-    history: Cache<PoolName, Vec<HistoryEntry>>,
+    /// By the volume's id, its epoch and its number of snapshots, so that a list that is known to be outdated is never shown.
+    snapshots: Cache<(PoolName, String, u64, u64), Snapshots, 4>,
+    log: Cache<PoolName, (Vec<HistoryEntry>, Holds), 2>,
+    /// By the repository, the volume's id and name, and the time of its last backup there. A request to S3 costs money.
+    backups: Cache<(PoolName, Name, String, Option<u64>), Vec<StoredBackup>, 20>,
 }
 
-struct Cache<K, T>(RefCell<BTreeMap<K, Rc<Mutex<Entry<T>>>>>);
-
-struct Entry<T> {
-    asked: Option<Instant>,
-    /// The last answer, and its time since 1970.
-    answer: Option<(u64, Rc<T>)>,
+/// What the page needs of the last look at the pool.
+struct Subject {
+    page: Value,
+    /// The volume is the first.
+    family: Vec<Volume>,
+    repositories: BTreeSet<Name>,
+    pool_id: String,
+    known_ms: u64,
+    is_answering: bool,
 }
 
-impl<K, T> Default for Cache<K, T> {
-    fn default() -> Self {
-        Self(RefCell::default())
-    }
-}
-
-impl<K: Ord, T> Cache<K, T> {
-    /// After a failure, and without `fetch`, returns the answer before.
-    async fn get(
-        &self,
-        key: K,
-        fetch: Option<impl Future<Output = csnap::Result<T>>>,
-    ) -> Option<(u64, Rc<T>)> {
-        let entry = {
-            let mut entries = self.0.borrow_mut();
-            if entries.len() >= CACHED_MAX && !entries.contains_key(&key) {
-                entries.retain(|_, entry| entry.try_lock().map_or(true, |entry| entry.is_fresh()));
-            }
-            Rc::clone(
-                entries
-                    .entry(key)
-                    .or_insert_with(|| Rc::new(Mutex::new(Entry { asked: None, answer: None }))),
-            )
-        };
-        let mut entry = entry.lock().await;
-        if let Some(fetch) = fetch.filter(|_| !entry.is_fresh()) {
-            if let Ok(Ok(answer)) = timeout(ANSWER_WITHIN, Box::pin(fetch)).await {
-                entry.answer = Some((now_ms(), Rc::new(answer)));
-            }
-            entry.asked = Some(Instant::now());
-        }
-        entry.answer.clone()
-    }
-}
-
-impl<T> Entry<T> {
-    fn is_fresh(&self) -> bool {
-        self.asked.is_some_and(|asked| asked.elapsed() < FRESH_FOR)
-    }
-}
-
-pub(crate) async fn of(watch: &Watch, Query { pool, name }: &Query) -> anyhow::Result<Value> {
-    let (mut page, id, is_answering) = {
-        let known = watch.known();
-        let found = known
-            .pools
-            .get(pool)
-            .and_then(|it| Some((it, it.content.as_ref()?, it.content.as_ref()?.volumes.get(name)?)));
-        let Some((of_pool, content, volume)) = found else {
-            fail!(NotFound, "no volume {name} is known in the pool {pool}")
-        };
-        let page = properties(Row::new(&known, *pool, volume).to_json(), volume, content);
-        (page, volume.id.clone(), of_pool.seen.as_ref().is_some_and(|seen| seen.status.pool.is_some()))
+pub(crate) async fn of(watch: &Watch, query: &Query) -> anyhow::Result<Value> {
+    let (subject, details, pool) = (Subject::find(watch, query)?, &watch.details, query.pool);
+    let (cluster, volume) = (watch.cluster.pool(pool.as_str())?, &subject.family[0]);
+    let list = async |member: &Volume| {
+        let key = (pool, member.id.clone(), member.epoch, member.snapshots);
+        let fetch = subject.is_answering.then(|| Snapshots::fetch(&cluster, member));
+        Some((member.id.clone(), details.snapshots.get(key, fetch).await.answer?))
     };
-    let cluster = watch.cluster.pool(pool.as_str())?;
-    let (snapshots, history) = tokio::join!(
-        watch.details.snapshots.get((*pool, id), is_answering.then(|| cluster.snapshots(Some(name)))),
-        watch.details.history.get(*pool, is_answering.then(|| cluster.history())),
+    let log = async || anyhow::Ok((cluster.history().await?, cluster.holds().await?));
+    let (lists, log, repositories) = tokio::join!(
+        join_all(subject.family.iter().filter(|it| it.snapshots > 0).take(LISTED_MAX).map(list)),
+        details.log.get(pool, subject.is_answering.then(log)),
+        join_all(subject.repositories.iter().map(|name| subject.repository_json(details, &cluster, name))),
     );
-    if let Some((known_ms, snapshots)) = snapshots {
-        let newest = &snapshots[snapshots.len().saturating_sub(SNAPSHOTS_SHOWN)..];
-        page["snapshot_list"] =
-            json!({ "known_ms": known_ms, "rows": newest.iter().map(snapshot_json).collect::<Value>() });
-    }
-    if let Some((_, history)) = history {
-        let names_it = |entry: &&HistoryEntry| {
-            entry.object.split([' ', ',']).any(|word| word.split('@').next() == Some(name.as_str()))
-        };
+    let (lists, mut page) = (BTreeMap::from_iter(lists.into_iter().flatten()), subject.page.clone());
+    let entries = log.answer.as_ref().map_or(&[][..], |(_, log)| &log.0);
+    let member = |it: &Volume| {
+        let list = lists
+            .get(&it.id)
+            .map(|(known_ms, all)| all.to_json(*known_ms, (&subject.family, entries), query.all));
+        family::member_json(it, list.as_ref())
+    };
+    page["family"] = subject.family.iter().map(member).collect();
+    page["repositories"] = repositories.into();
+    if let Some((known_ms, log)) = log.answer {
         page["history"] =
-            history.iter().rev().filter(names_it).take(HISTORY_SHOWN).map(history_json).collect();
+            json!({ "known_ms": known_ms, "rows": history::of(volume, &log.0, subject.known_ms) });
+        page["held_by"] = json!(log.1.get(&Target { volume: volume.name.clone(), snapshot: None }));
     }
     Ok(page)
 }
 
+impl Subject {
+    fn find(watch: &Watch, Query { pool, id, name, .. }: &Query) -> anyhow::Result<Self> {
+        let known = watch.known();
+        let Some((of_pool, content)) = known.pools.get(pool).and_then(|it| Some((it, it.content.as_ref()?)))
+        else {
+            fail!(Unavailable, "The volumes of the pool {pool} are not known.");
+        };
+        let is_wanted = |it: &&Volume| id.as_ref().map_or(it.name.as_str() == name, |id| it.id == *id);
+        let Some(volume) = content.volumes.values().find(is_wanted) else {
+            match id {
+                Some(_) => fail!(
+                    NotFound,
+                    "The volume that was called {name} has been deleted, or moved to another pool."
+                ),
+                None => fail!(NotFound, "The pool {pool} has no volume {name}."),
+            }
+        };
+        let (family, clones_left_out) = family::members(volume, content);
+        let mut page = properties(Row::new(&known, (*pool, content), volume).to_json(), volume, content);
+        page["clones_left_out"] = clones_left_out.into();
+        let planned = schedule_of(volume, content).and_then(|it| Some(it.options.backup.clone()?.repository));
+        let repositories = volume.last_backups().map(|last| last.repository).chain(planned).collect();
+        page["known_repositories"] = json!(watch.cluster.repositories().unwrap_or_default());
+        let (pool_id, known_ms, is_answering) =
+            (content.space.id.clone(), content.known_ms, of_pool.is_answering());
+        Ok(Self { page, family, repositories, pool_id, known_ms, is_answering })
+    }
+
+    async fn repository_json(&self, details: &Details, cluster: &Cluster, name: &Name) -> Value {
+        let volume = &self.family[0];
+        let last_ms =
+            volume.last_backups().find(|last| last.repository == *name).map(|last| millis(last.taken));
+        let fetch = async { Ok(cluster.repository(name).await?.backups().await?) };
+        let found = details
+            .backups
+            .get(
+                (cluster.own_pool(), name.clone(), format!("{} {}", volume.id, volume.name), last_ms),
+                Some(fetch),
+            )
+            .await;
+        let row = |backup: &StoredBackup| {
+            // An older one is that of a deleted volume with the same name.
+            let own = backup
+                .snapshots
+                .iter()
+                .find(|it| it.volume == volume.name && backup.finished >= volume.created)?;
+            let selector = format!("{}/{}", backup.id, own.target);
+            Some(
+                json!({ "selector": selector, "snapshot": own.target.snapshot, "taken_ms": millis(own.created) }),
+            )
+        };
+        let backups =
+            found.answer.iter().flat_map(|(_, all)| all.iter().rev()).filter(|it| it.cluster == self.pool_id);
+        let backups = Vec::from_iter(backups.filter_map(row).take(BACKUPS_SHOWN));
+        json!({ "name": name, "last_ms": last_ms, "failure": found.failure, "backups": backups })
+    }
+}
+
+fn schedule_of<'a>(volume: &Volume, content: &'a Content) -> Option<&'a Schedule> {
+    content.schedules.iter().find(|it| it.volumes.contains(&volume.name))
+}
+
 fn properties(mut page: Value, volume: &Volume, content: &Content) -> Value {
-    let parent_of = |target: &&Target| content.volumes.get(&target.volume)?.clone_of.as_ref();
-    let ancestors = std::iter::successors(volume.clone_of.as_ref(), parent_of).take(RELATIVES_SHOWN);
-    let backups = volume
-        .last_backups()
-        .map(|last| json!({ "repository": last.repository, "taken_ms": millis(last.taken) }));
     page["layout"] = volume.layout.as_str().into();
     page["created_ms"] = millis(volume.created).into();
     page["snapshot_bytes"] = volume.snapshot_bytes.into();
     page["limits"] =
         json!(volume.limits.map(|it| json!({ "iops": it.iops, "bytes_per_second": it.bytes_per_second })));
-    page["labels"] = json!(volume.labels);
-    page["backups"] = backups.collect();
-    page["schedules"] =
-        content.schedules.iter().filter(|it| it.volumes.contains(&volume.name)).map(schedule_json).collect();
-    page["ancestors"] =
-        ancestors.map(|target| json!({ "volume": target.volume, "snapshot": target.snapshot })).collect();
-    page["clones"] = clones(volume, content).into();
+    page["schedule"] = schedule_of(volume, content).map(schedule_json).into();
+    page["ancestors"] = family::ancestors(volume, content);
     page
 }
 
-/// Breadth first, so that the nearest are shown.
-fn clones(volume: &Volume, content: &Content) -> Vec<Value> {
-    let mut children = BTreeMap::<&Name, Vec<&Volume>>::new();
-    for clone in content.volumes.values() {
-        clone.clone_of.iter().for_each(|parent| children.entry(&parent.volume).or_default().push(clone));
-    }
-    let (mut family, mut next) = (vec![volume], 0);
-    while next < family.len() && family.len() <= RELATIVES_SHOWN {
-        family.extend(children.remove(&family[next].name).unwrap_or_default());
-        next += 1;
-    }
-    let row = |clone: &Volume| {
-        let parent = clone.clone_of.as_ref()?;
-        Some(
-            json!({ "name": clone.name, "volume": parent.volume, "snapshot": parent.snapshot, "used_bytes": clone.used_bytes }),
-        )
-    };
-    family.into_iter().skip(1).take(RELATIVES_SHOWN).filter_map(row).collect()
-}
-
-fn snapshot_json(
-    Snapshot { target, created, own_bytes, is_held, is_deleted, labels, .. }: &Snapshot,
-) -> Value {
-    json!({
-        "name": target.snapshot,
-        "created_ms": millis(*created),
-        "own_bytes": own_bytes,
-        "is_held": is_held,
-        "is_deleted": is_deleted,
-        "labels": labels,
-    })
-}
-
-fn schedule_json(Schedule { volumes, rule, next_run, missed_because, options, .. }: &Schedule) -> Value {
+fn schedule_json(schedule: &Schedule) -> Value {
+    let Schedule { volumes, rule, next_run, missed_because, options, pattern, unfrozen_because, .. } =
+        schedule;
+    let backup = options.backup.as_ref().map(|plan| {
+        let every = interval(plan.every.unwrap_or_default().max(rule.every));
+        json!({ "repository": plan.repository, "every": every, "keep": plan.retention })
+    });
     json!({
         "volumes": volumes.len(),
-        "every_seconds": rule.every.as_secs(),
-        "keep": { "last": rule.keep, "daily": rule.keep_daily, "weekly": rule.keep_weekly, "monthly": rule.keep_monthly },
+        "pattern": pattern,
+        "every": interval(rule.every),
+        "at": options.at.as_ref().map(ToString::to_string),
+        "keep": Retention::new([rule.keep, rule.keep_daily, rule.keep_weekly, rule.keep_monthly]),
+        "freezes": options.freeze,
+        "unfrozen_because": unfrozen_because,
         "next_ms": millis(*next_run),
         "missed_because": missed_because,
-        "repository": options.backup.as_ref().map(|plan| &plan.repository),
+        "backup": backup,
     })
-}
-
-fn history_json(entry: &HistoryEntry) -> Value {
-    let by = match &entry.actor {
-        Actor::Operator { user: Some(user), node, .. } => format!("{user} on {node}"),
-        Actor::Operator { node, .. } => format!("on {node}"),
-        Actor::Schedule => "schedule".to_owned(),
-        Actor::FullPool => "full pool".to_owned(),
-        _ => "automatic".to_owned(),
-    };
-    json!({ "time_ms": millis(entry.time), "by": by, "action": entry.action, "object": entry.object })
 }

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
+use csnap::Code;
 use csnap::internal::{code_of, one_line};
 use futures_util::{StreamExt, stream};
 use http_body_util::Full;
@@ -40,7 +41,7 @@ macro_rules! files {
     ($($name:literal)*) => { [$((concat!("/", $name), include_str!(concat!("../page/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 10] = files!["index.html" "icon.svg" "style.css" "app.js" "chart.js" "dom.js" "format.js" "overview.js" "volume.js" "volumes.js"];
+const FILES: [(&str, &str); 12] = files!["index.html" "icon.svg" "style.css" "app.js" "chart.js" "commands.js" "dom.js" "family.js" "format.js" "overview.js" "volume.js" "volumes.js"];
 
 pub(crate) async fn serve(listener: TcpListener, access: &Access, watch: &Watch) -> Infallible {
     let accepted = stream::unfold((), |()| async { Some((listener.accept().await, ())) });
@@ -83,25 +84,31 @@ async fn answer(
     let response =
         HEADERS.into_iter().fold(Response::builder(), |response, (name, value)| response.header(name, value));
     let (status, kind, body): (_, _, Bytes) = match access.admit(uri.path()) {
-        None => {
-            (StatusCode::FORBIDDEN, "text/plain", "Open the address that csnap web has printed.\n".into())
-        }
+        None => (StatusCode::FORBIDDEN, "text/html", include_str!("../page/wrong-address.html").into()),
         Some(_) if ![Method::GET, Method::HEAD].contains(method) => {
             (StatusCode::METHOD_NOT_ALLOWED, "text/plain", "The dashboard changes nothing.\n".into())
         }
         Some("") => {
             return response
                 .status(StatusCode::FOUND)
-                .header(LOCATION, format!("{}/", uri.path()))
+                // It is relative, because a proxy may serve the dashboard below a path of its own.
+                .header(LOCATION, format!(".{}/", uri.path()))
                 .body(Full::default());
         }
         Some(path) if let Some((kind, text)) = file(path) => (StatusCode::OK, kind, text.into()),
         Some(path) => match data(path, uri.query().unwrap_or_default(), watch).await {
-            Ok(json) => (StatusCode::OK, "application/json", json.into()),
-            Err(error) if code_of(&error) == csnap::Code::NotFound => {
-                (StatusCode::NOT_FOUND, "text/plain", one_line(&error).into())
+            Ok(Some(json)) => (StatusCode::OK, "application/json", json.into()),
+            Ok(None) => {
+                (StatusCode::NOT_FOUND, "text/html", include_str!("../page/wrong-address.html").into())
             }
-            Err(error) => (StatusCode::BAD_REQUEST, "text/plain", one_line(&error).into()),
+            Err(error) => {
+                let status = match code_of(&error) {
+                    Code::NotFound => StatusCode::NOT_FOUND,
+                    Code::Unavailable => StatusCode::CONFLICT,
+                    _ => StatusCode::BAD_REQUEST,
+                };
+                (status, "text/plain", one_line(&error).into())
+            }
         },
     };
     response.status(status).header(CONTENT_TYPE, format!("{kind}; charset=utf-8")).body(Full::new(body))
@@ -119,14 +126,17 @@ fn file(path: &str) -> Option<(&'static str, &'static str)> {
     Some((kind, text))
 }
 
-async fn data(path: &str, query: &str, watch: &Watch) -> anyhow::Result<Vec<u8>> {
+async fn data(path: &str, query: &str, watch: &Watch) -> anyhow::Result<Option<Vec<u8>>> {
     watch.note_viewer();
-    Ok(match path {
-        "/data/overview" => serde_json::to_vec(&overview::of(&watch.known())),
-        "/data/volumes" => {
-            serde_json::to_vec(&volumes::page(&watch.known(), &serde_urlencoded::from_str(query)?))
+    let value = match path {
+        "/data/next" => {
+            watch.next_look().await;
+            serde_json::Value::Null
         }
-        "/data/volume" => serde_json::to_vec(&detail::of(watch, &serde_urlencoded::from_str(query)?).await?),
-        _ => csnap::internal::fail!(NotFound, "there is no such page"),
-    }?)
+        "/data/overview" => overview::of(watch),
+        "/data/volumes" => volumes::page(&watch.known(), &serde_urlencoded::from_str(query)?),
+        "/data/volume" => Box::pin(detail::of(watch, &serde_urlencoded::from_str(query)?)).await?,
+        _ => return Ok(None),
+    };
+    Ok(Some(serde_json::to_vec(&value)?))
 }

@@ -8,7 +8,10 @@
 #![allow(missing_docs, reason = "it is no API")]
 
 mod access;
+mod cache;
 mod detail;
+mod family;
+mod history;
 mod http;
 mod overview;
 mod rates;

@@ -2,24 +2,44 @@
 
 use csnap::internal::PoolName;
 use csnap::internal::stores::word_for;
-use csnap::{Node, Status};
+use csnap::{Health, Node, Problem, Status};
 use serde_json::{Value, json};
 
 use crate::now_ms;
-use crate::watch::{Content, Known, Pool};
+use crate::watch::{Content, Pool, Watch};
 
-pub(crate) fn of(known: &Known) -> Value {
+pub(crate) fn of(watch: &Watch) -> Value {
+    let known = watch.known();
+    let current = || known.pools.iter().filter(|(_, pool)| watch.is_current(pool));
+    // The first pool has the problems of the hosts. Another pool's `ok` is not that of the cluster until all have been seen.
+    let has_first = current().next().is_some_and(|(name, _)| *name == watch.cluster.pools()[0].own_pool());
+    let health = has_first
+        .then(|| watch.cluster.combine_health(current().map(|(name, pool)| (*name, pool.health.clone()))))
+        .filter(|health| !health.problems.is_empty() || current().count() == watch.cluster.pools().len());
     json!({
         "now_ms": now_ms(),
-        "pools": known.pools.iter().map(|(name, pool)| pool_json(*name, pool)).collect::<Value>(),
+        "health": health.as_ref().map(health_json),
+        "pools": known.pools.iter().map(|(name, pool)| pool_json(*name, pool, watch.is_current(pool))).collect::<Value>(),
         "history": known.rates.history,
-        "measured": known.rates.nodes(),
+        "asked": known.rates.asked,
     })
 }
 
-fn pool_json(name: PoolName, Pool { command, looked_ms, health, seen, content }: &Pool) -> Value {
+fn health_json(health: &Health) -> Value {
+    let problem = |Problem { severity, message, cure, command, .. }: &Problem| {
+        let advice = command.as_deref().and_then(|command| cure.strip_suffix(command)).unwrap_or(cure);
+        json!({ "severity": severity.as_str(), "message": message, "advice": advice.trim_end(), "command": command })
+    };
+    json!({
+        "severity": health.severity().as_str(),
+        "problems": health.problems.iter().map(problem).collect::<Value>(),
+        "survivable_losses": health.survivable_losses,
+    })
+}
+
+fn pool_json(name: PoolName, pool: &Pool, is_current: bool) -> Value {
+    let Pool { command, looked_ms, health, seen, content, .. } = pool;
     let status = seen.as_ref().map(|seen| &seen.status);
-    let problem = |it: &csnap::Problem| json!({ "severity": it.severity.as_str(), "message": it.message, "cure": it.cure });
     let hosts = status
         .into_iter()
         .flat_map(|status| status.nodes.iter().map(|node| host(status, node, content.as_ref())));
@@ -27,18 +47,18 @@ fn pool_json(name: PoolName, Pool { command, looked_ms, health, seen, content }:
         "name": name,
         "command": command,
         "looked_ms": looked_ms,
+        "is_current": is_current,
         "severity": health.severity().as_str(),
-        "problems": health.problems.iter().map(problem).collect::<Value>(),
-        "survivable_losses": health.survivable_losses,
         "hosts": hosts.collect::<Value>(),
         "replicas": status.map(replicas).unwrap_or_default(),
-        "is_answering": status.is_some_and(|status| status.pool.is_some()),
+        "has_agent": seen.as_ref().is_some_and(|seen| !seen.local.is_empty()),
+        "is_answering": pool.is_answering(),
         "content": content.as_ref().map(content_json),
     })
 }
 
-fn host(status: &Status, Node { name, agent, .. }: &Node, content: Option<&Content>) -> Value {
-    let server = match agent {
+fn host(status: &Status, Node { name, state, agent, .. }: &Node, content: Option<&Content>) -> Value {
+    let server = match agent.as_ref().filter(|_| *state == csnap::NodeState::Up) {
         Some(_) if status.server.node.as_ref() == Some(name) => Some(status.server.state.as_str()),
         Some(agent) if agent.is_standby_ready => Some("standby"),
         _ => None,
@@ -53,7 +73,7 @@ fn host(status: &Status, Node { name, agent, .. }: &Node, content: Option<&Conte
     let volumes = content.into_iter().flat_map(|content| content.volumes.values());
     json!({
         "name": name,
-        "is_up": agent.is_some(),
+        "state": state.as_str(),
         "server": server,
         "lockd": lockd,
         "has_authority": status.daemons.hosts.authority.as_ref().is_some_and(|(host, _)| host == name),
@@ -78,7 +98,7 @@ fn replicas(status: &Status) -> Vec<Value> {
 fn content_json(Content { known_ms, space, volumes, unmerged_layers, .. }: &Content) -> Value {
     let backups = volumes.values().filter_map(|volume| {
         let running = volume.running_backup()?;
-        Some(json!({ "volume": volume.name, "done_bytes": running.done_bytes, "total_bytes": running.total_bytes }))
+        Some(json!({ "id": volume.id, "name": volume.name, "done_bytes": running.done_bytes, "total_bytes": running.total_bytes }))
     });
     json!({
         "known_ms": known_ms,

@@ -1,22 +1,25 @@
 //! The table of volumes. It is searched and sorted here, so a browser gets only one page of it.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
-use csnap::Volume;
+use alphanumeric_sort::compare_str;
 use csnap::internal::PoolName;
+use csnap::{Labels, Volume};
+use csnap_proto::message::label::RESERVED;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::millis;
 use crate::rates::Rate;
-use crate::watch::Known;
+use crate::watch::{Content, Known};
 
 const PAGE_ROWS: usize = 50;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Query {
-    /// Every word must be part of the name, the pool, an owner or a label.
+    /// Every word must match. See [`Row::matches`].
     search: String,
     sort: Column,
     descending: bool,
@@ -44,32 +47,47 @@ pub(crate) struct Row<'a> {
     owner: String,
     rate: Option<Rate>,
     backup_ms: Option<u64>,
+    backup_trouble: Option<&'a String>,
+}
+
+/// Without those that csnap keeps for itself.
+pub(crate) fn users_labels(labels: &Labels) -> BTreeMap<&String, &String> {
+    labels.iter().filter(|(key, _)| !key.starts_with(RESERVED)).collect()
 }
 
 impl<'a> Row<'a> {
-    pub(crate) fn new(known: &Known, pool: PoolName, volume: &'a Volume) -> Self {
+    pub(crate) fn new(known: &Known, (pool, content): (PoolName, &'a Content), volume: &'a Volume) -> Self {
         let mut owners = Vec::from_iter(volume.owners.iter().map(ToString::to_string));
         if owners.is_empty() {
             owners.extend(volume.writers().map(|writer| format!("attached on {}", writer.node)));
         }
         let backup_ms = volume.last_backups().map(|last| millis(last.taken)).max();
-        Self { pool, volume, owner: owners.join(", "), rate: known.rates.of(pool, &volume.name), backup_ms }
+        let (rate, backup_trouble) =
+            (known.rates.of(pool, volume), content.backup_troubles.get(&volume.name));
+        Self { pool, volume, owner: owners.join(", "), rate, backup_ms, backup_trouble }
     }
 
-    fn matches(&self, words: &[String]) -> bool {
-        if words.is_empty() {
-            return true;
+    /// `KEY=VALUE` is a whole label, and `KEY=` any label with that key. Another word is a pool's name, or part of what the row shows.
+    fn matches(&self, word: &str) -> bool {
+        let mut labels = users_labels(&self.volume.labels)
+            .into_iter()
+            .map(|(key, value)| (key.to_lowercase(), value.to_lowercase()));
+        match word.split_once('=') {
+            Some(wanted) => labels.any(|(key, value)| key == wanted.0 && ["", &value].contains(&wanted.1)),
+            None => {
+                self.pool.as_str() == word
+                    || [self.volume.name.as_str(), &self.owner]
+                        .iter()
+                        .any(|text| text.to_lowercase().contains(word))
+                    || labels.any(|(key, value)| key.contains(word) || value.contains(word))
+            }
         }
-        let labels: String =
-            self.volume.labels.iter().map(|(key, value)| format!(" {key}={value}")).collect();
-        let text = format!("{} {} {}{labels}", self.volume.name, self.pool, self.owner).to_lowercase();
-        words.iter().all(|word| text.contains(word))
     }
 
     fn compare(&self, other: &Self, column: Column) -> Ordering {
         let [own, others] = [self, other].map(|row| row.rate.unwrap_or_default());
         match column {
-            Column::Name => self.volume.name.cmp(&other.volume.name),
+            Column::Name => self.compare_names(other),
             Column::Pool => self.pool.cmp(&other.pool),
             Column::Owner => {
                 (self.owner.is_empty(), &self.owner).cmp(&(other.owner.is_empty(), &other.owner))
@@ -81,15 +99,22 @@ impl<'a> Row<'a> {
             Column::Throughput => {
                 (own.read_bytes + own.written_bytes).total_cmp(&(others.read_bytes + others.written_bytes))
             }
-            // By age, and a volume without a backup is the oldest.
-            Column::Backup => other.backup_ms.cmp(&self.backup_ms),
+            // By age. A volume without a backup is the oldest, except for one whose backups fail.
+            Column::Backup => (other.backup_trouble.is_none(), other.backup_ms)
+                .cmp(&(self.backup_trouble.is_none(), self.backup_ms)),
         }
+    }
+
+    fn compare_names(&self, other: &Self) -> Ordering {
+        compare_str(self.volume.name.as_str(), other.volume.name.as_str())
     }
 
     pub(crate) fn to_json(&self) -> Value {
         json!({
             "pool": self.pool,
+            "id": self.volume.id,
             "name": self.volume.name,
+            "labels": users_labels(&self.volume.labels),
             "owner": self.owner,
             "size_bytes": self.volume.size_bytes,
             "used_bytes": self.volume.used_bytes,
@@ -97,19 +122,22 @@ impl<'a> Row<'a> {
             "blocked": self.volume.blocked,
             "rate": self.rate,
             "backup_ms": self.backup_ms,
+            "backup_trouble": self.backup_trouble,
         })
     }
 }
 
 pub(crate) fn page(known: &Known, query: &Query) -> Value {
     let contents = known.pools.iter().filter_map(|(name, pool)| Some((*name, pool.content.as_ref()?)));
-    let mut rows = Vec::from_iter(
-        contents
-            .flat_map(|(pool, content)| content.volumes.values().map(move |it| Row::new(known, pool, it))),
-    );
+    let mut rows = Vec::from_iter(contents.flat_map(|(pool, content)| {
+        content.volumes.values().map(move |it| Row::new(known, (pool, content), it))
+    }));
     let (total, words) = (rows.len(), Vec::from_iter(query.search.split_whitespace().map(str::to_lowercase)));
-    rows.retain(|row| row.matches(&words));
-    rows.sort_by(|a, b| if query.descending { b.compare(a, query.sort) } else { a.compare(b, query.sort) });
+    rows.retain(|row| words.iter().all(|word| row.matches(word)));
+    rows.sort_by(|a, b| {
+        let order = if query.descending { b.compare(a, query.sort) } else { a.compare(b, query.sort) };
+        order.then_with(|| a.compare_names(b))
+    });
     let pages = rows.len().div_ceil(PAGE_ROWS).max(1);
     let page = query.page.min(pages - 1);
     let shown: Value = rows.iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).map(Row::to_json).collect();

@@ -41,12 +41,10 @@ fn only_the_token_gets_an_answer_and_it_changes_nothing() {
         &format!("{token}0/"),
         &format!("/{token}/"),
     ] {
-        assert_eq!(
-            curl(&[&format!("{origin}/{wrong}")]),
-            "Open the address that csnap web has printed.\n403",
-            "{wrong}"
-        );
+        let page = curl(&[&format!("{origin}/{wrong}")]);
+        assert!(page.contains("no dashboard at this address") && page.ends_with("403"), "{wrong}: {page}");
     }
+    assert!(curl(&["--head", url.trim_end_matches('/')]).contains(&format!("location: ./{token}/\r")));
     assert!(curl(&["--request", "POST", &format!("{url}data/volumes")]).ends_with("405"));
     assert!(curl(&[&format!("{url}../Cargo.toml")]).ends_with("404"));
     assert!(curl(&[&format!("{url}data/volumes?page=-1")]).ends_with("400"));
