@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use csnap_nbd_export::exporter::opened_names;
+use csnap_exporter::opened_names;
 use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::message::policy::{
     FREEZE_SECONDS_MAX, FROZEN_SECONDS_MAX, PolicyReply, PolicyRequest, TEXT_BYTES_MAX,

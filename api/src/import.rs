@@ -227,7 +227,7 @@ impl<'a> Import<'a> {
             Content::Container(container) => {
                 let inspected = container.inspect().await?;
                 let volume = self.create_hidden(inspected.size_bytes).await?;
-                release(&volume, self.session.during(container.convert(&volume, &self.config)).await).await?;
+                release(&volume, self.session.during(container.convert(&volume)).await).await?;
                 (container.format, inspected.snapshots)
             }
         };

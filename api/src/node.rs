@@ -121,8 +121,7 @@ impl Cluster {
         let mut volumes: Vec<_> = self.volumes().await?.into_iter().map(|volume| volume.name).collect();
         volumes.extend(self.trash().await.into_iter().flatten().map(|entry| entry.name));
         let (agent, status) = agents::any(self.dir()).await?;
-        let asked =
-            csnap_nbd_export::exporter::vhost_user_socket(&agent, sharing.export_name(target), volumes);
+        let asked = csnap_exporter::vhost_user_socket(&agent, sharing.export_name(target), volumes);
         match tokio::time::timeout(SOCKET_WITHIN, asked).await {
             Ok(Ok(socket)) => Ok(socket),
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::Other => fail!(Io, "{error}"),

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use csnap_agent::NodeConfig;
+use csnap_exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls, stats};
 use csnap_lockd::client::Lockds;
-use csnap_nbd_export::exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls, stats};
 use csnap_proto::message::local::{AgentDetails, ExporterTrouble, FromAgent, ToAgent};
 use csnap_proto::message::merge::Backlog;
 use csnap_proto::message::policy::Marked;
@@ -292,7 +292,7 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
 }
 
 async fn refused_guests(agent: &Path) -> Vec<String> {
-    let asking = csnap_nbd_export::exporter::refused_guests(agent);
+    let asking = csnap_exporter::refused_guests(agent);
     timeout(agents::ANSWER_WITHIN, asking).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 

@@ -96,7 +96,7 @@ impl Cluster {
         let mut session = self.session().await?;
         let guests = async {
             let volume = unless_missing(session.volume(name).await, true)?.map(|volume| volume.id);
-            let asking = csnap_nbd_export::exporter::disown(&session.agent, name.clone(), volume);
+            let asking = csnap_exporter::disown(&session.agent, name.clone(), volume);
             let guests = timeout(agents::LAST_RESORT_WITHIN, asking).await.ok().and_then(std::io::Result::ok);
             let guests = guests.with_context(|| {
                 format!("the exporter of {} does not answer, or is of an older release", session.node)

@@ -14,10 +14,10 @@ use csnap::internal::{agents, binary, exporters, pool};
 use csnap::observation::Site;
 use csnap_agent::shell::{Installation, Programs};
 use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
+use csnap_exporter::ExportConfig;
 use csnap_host::machine::child::ERRORS_TO_STDOUT;
 use csnap_host::machine::config::{check_at_start, local_access};
 use csnap_lockd::shell::LockdConfig;
-use csnap_nbd_export::ExportConfig;
 use csnap_nbd_export::shell::Stop;
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, ToAgent};
 use csnap_server::shell::{FenceAgent, ServerAccess, ServerConfig};
@@ -229,7 +229,7 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
 
 fn run_exporter(config: NodeConfig, takes_over: bool) -> anyhow::Result<()> {
     let (local, backend) = (local_access(&config)?, backend(config.io));
-    let runtime = csnap_nbd_export::runtime().context("cannot start")?;
+    let runtime = csnap_exporter::runtime().context("cannot start")?;
     let pool_shared = runtime.block_on(pool::open(&config.pool))?.toml.shared;
     let unique_cache_bytes = usize::try_from(config.unique_cache_bytes).context("unique_cache_bytes")?;
     let config = ExportConfig {
@@ -249,7 +249,7 @@ fn run_exporter(config: NodeConfig, takes_over: bool) -> anyhow::Result<()> {
         if takes_over {
             pool::require_policies(&config.agent_sock).await?;
         }
-        csnap_nbd_export::run_boxed(config, local, backend, takes_over, Box::pin(exporter_stop()?)).await
+        csnap_exporter::run_boxed(config, local, backend, takes_over, Box::pin(exporter_stop()?)).await
     });
     runtime.shutdown_background();
     result

@@ -213,7 +213,9 @@ pub trait Export: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), ExportError>> + Send;
 
     /// The range will be read soon; a hint.
-    fn cache(&self, offset: u64, len: u64) -> impl Future<Output = Result<(), ExportError>> + Send;
+    fn cache(&self, _offset: u64, _len: u64) -> impl Future<Output = Result<(), ExportError>> + Send {
+        async { Ok(()) }
+    }
 
     /// Allocation state from `offset` on: at least one extent, at most `extents_max`, the last may reach beyond `len`
     /// and all together may end before it.
@@ -224,22 +226,27 @@ pub trait Export: Send + Sync + 'static {
         extents_max: usize,
     ) -> impl Future<Output = Result<Vec<BlockExtent>, ExportError>> + Send;
 
-    /// What a bitmap of [`Exports::bitmaps`] says from `offset` on, in extents as those of [`Self::block_status`].
+    /// What a bitmap of [`Exports::bitmaps`] says from `offset` on, in extents as those of [`Self::block_status`]. By default,
+    /// everything has changed.
     fn changed(
         &self,
-        bitmap: &Bitmap,
+        _bitmap: &Bitmap,
         offset: u64,
         len: u64,
         extents_max: usize,
-    ) -> impl Future<Output = Result<Vec<ChangedExtent>, ExportError>> + Send;
+    ) -> impl Future<Output = Result<Vec<ChangedExtent>, ExportError>> + Send {
+        self.changed_last(offset, len, extents_max)
+    }
 
     /// What was written since the last snapshot before it, in the same way: what was not is that snapshot's as well.
     fn changed_last(
         &self,
-        offset: u64,
+        _offset: u64,
         len: u64,
-        extents_max: usize,
-    ) -> impl Future<Output = Result<Vec<ChangedExtent>, ExportError>> + Send;
+        _extents_max: usize,
+    ) -> impl Future<Output = Result<Vec<ChangedExtent>, ExportError>> + Send {
+        async move { Ok(vec![ChangedExtent { len, changed: true }]) }
+    }
 }
 
 /// Everything that clients can ask for by name. Its futures may be dropped halfway, when a client goes away.

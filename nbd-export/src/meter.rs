@@ -13,9 +13,12 @@ const BOUNDS_MICROS: [u64; 11] =
 /// The kinds of request that are counted apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "connections count"))]
-pub(crate) enum Operation {
+pub enum Operation {
+    /// Reads.
     Read,
+    /// Writes.
     Write,
+    /// Flushes.
     Flush,
     /// Trims and zeroings.
     Discard,
@@ -30,8 +33,9 @@ const NAMES: [&str; 5] = ["read", "write", "flush", "discard", "other"];
 #[derive(Debug, Default)]
 pub struct Meter {
     counters: [Counters; NAMES.len()],
+    /// Why requests get no answer at present.
     #[cfg(feature = "shell")]
-    pub(crate) stalls: crate::stall::Stalls,
+    pub stalls: crate::stall::Stalls,
 }
 
 #[derive(Debug, Default)]
@@ -62,7 +66,7 @@ pub struct Counts {
 impl Meter {
     /// `bytes` is `None` for a request that failed.
     #[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "connections count"))]
-    pub(crate) fn count(&self, operation: Operation, bytes: Option<u64>, latency: Duration) {
+    pub fn count(&self, operation: Operation, bytes: Option<u64>, latency: Duration) {
         let counters = &self.counters[operation as usize];
         let micros = u64::try_from((latency.as_nanos() + 500) / 1000).unwrap_or(u64::MAX);
         bytes.map_or_else(

@@ -17,18 +17,19 @@ pub enum Stall {
 
 /// The stalls of one export.
 #[derive(Debug, Default)]
-pub(crate) struct Stalls(Mutex<Vec<Weak<Stall>>>);
+pub struct Stalls(Mutex<Vec<Weak<Stall>>>);
 
 impl Stalls {
     /// The stall is listed until the result is dropped.
-    pub(crate) fn begin(&self, stall: Stall) -> Arc<Stall> {
+    pub fn begin(&self, stall: Stall) -> Arc<Stall> {
         let (stall, mut all) = (Arc::new(stall), self.0.lock().unwrap_or_else(PoisonError::into_inner));
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&stall));
         stall
     }
 
-    pub(crate) fn list(&self) -> BTreeSet<Stall> {
+    /// The stalls in progress.
+    pub fn list(&self) -> BTreeSet<Stall> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect()
     }

@@ -29,6 +29,7 @@ pub mod adoption;
 #[doc(hidden)]
 pub mod binding;
 pub mod blob;
+pub mod buffer;
 pub mod caller;
 pub mod descriptors;
 pub mod features;

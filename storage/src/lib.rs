@@ -20,7 +20,6 @@ use std::future::Future;
 
 use bytes::Bytes;
 
-mod buffer;
 mod capabilities;
 pub mod checksums;
 #[cfg(feature = "shell")]
@@ -48,14 +47,14 @@ mod volume;
 mod wait;
 pub mod written;
 
-pub use buffer::AlignedBuffer;
 pub use capabilities::{Capabilities, FREE_BYTES_UNKNOWN};
+pub use csnap_proto::buffer::AlignedBuffer;
 pub use give_back::give_back;
 pub use volume::{NO_MORE_DATA, Run, VolumeStorage, Writer, zeros};
 
 /// The unit of journal, gate and store I/O: every offset and length that is written is a multiple of it, so that direct
 /// I/O works on every device, bytes.
-pub const BLOCK_BYTES: usize = 4096;
+pub const BLOCK_BYTES: usize = csnap_proto::buffer::BLOCK_BYTES;
 
 /// Whether a storage that cannot reserve space takes writes to this file even when it is full. The server's terms lie there, without
 /// which nothing could be deleted. A term's draft of a layer's checksums can wait, and guests decide its size.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use csnap_nbd_export::exporter::Stall;
+use csnap_exporter::Stall;
 use csnap_proto::Name;
 use csnap_proto::message::local::ExporterTrouble;
 

@@ -10,6 +10,7 @@ mod qemu;
 mod raw;
 mod signature;
 mod source;
+mod target;
 mod unpack;
 
 use std::fs::File;

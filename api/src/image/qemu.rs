@@ -8,16 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use csnap_client::{ClientConfig, Operator, Volume};
-use csnap_nbd_export::exporter::serve_volume;
+use csnap_client::Volume;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::process::Command;
 
-use super::headers;
 use super::limits::{NOT_FOUND, limited};
 use super::signature::Format;
+use super::{headers, target};
 
 /// qemu-img gets the open file as its standard input, so it reads the very file whose header was checked, whatever that is called.
 const IMAGE: &str = "/dev/stdin";
@@ -93,15 +92,14 @@ impl Container {
     }
 
     /// Writes the disk into the new, empty `volume`; durable when it returns.
-    pub(crate) async fn convert(&self, volume: &Arc<Volume>, config: &ClientConfig) -> anyhow::Result<()> {
-        let operator = Operator::new(config.source.clone(), config.node.clone(), config.instance)?;
+    pub(crate) async fn convert(&self, volume: &Arc<Volume>) -> anyhow::Result<()> {
         let (ours, theirs) = UnixStream::pair()?;
         let theirs = theirs.into_std()?;
         // Without -W, qemu-img waits for each write before it sends the next.
         let arguments =
             (["convert", "-n", "--target-is-zero", "-W", "-m", "16"], ["--target-image-opts", TARGET]);
         let convert = self.run_with_output(&arguments.0, &arguments.1, OwnedFd::from(theirs).into());
-        let (converted, ()) = tokio::join!(convert, serve_volume(volume.clone(), operator, ours));
+        let (converted, ()) = tokio::join!(convert, target::serve(volume.clone(), ours));
         self.stdout(converted?)?;
         volume.sync().await.context("writing the volume")
     }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use csnap_nbd_export::exporter::{ExportStats, longest_waits};
+use csnap_exporter::{ExportStats, longest_waits};
 use csnap_proto::message::local::{ExporterTrouble, ToAgent};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -11,8 +11,8 @@ use csnap_backup::core::{Cache, Reader};
 use csnap_backup::format::{BackupId, Image};
 use csnap_nbd_export::shell::{Listener, serve};
 use csnap_nbd_export::{
-    Attempt, Bitmap, Bitmaps, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, ExportInfo,
-    Exports, Listed, OpenError, Zeroing,
+    Attempt, Bitmap, Bitmaps, BlockExtent, ErrorKind, Export, ExportError, ExportInfo, Exports, Listed,
+    OpenError, Zeroing,
 };
 use futures_util::future::select;
 use tokio::sync::Mutex;
@@ -158,24 +158,6 @@ impl Export for Served {
         let extents = self.reader.extents(&self.cache, offset).await.map_err(|error| self.failed(&error))?;
         let extent = |(len, has_data): (u64, bool)| BlockExtent { len, hole: !has_data, zero: !has_data };
         Ok(extents.into_iter().take(extents_max).map(extent).collect())
-    }
-
-    async fn changed(
-        &self,
-        _: &Bitmap,
-        offset: u64,
-        len: u64,
-        most: usize,
-    ) -> Result<Vec<ChangedExtent>, ExportError> {
-        self.changed_last(offset, len, most).await
-    }
-
-    async fn changed_last(&self, _: u64, len: u64, _: usize) -> Result<Vec<ChangedExtent>, ExportError> {
-        Ok(vec![ChangedExtent { len, changed: true }])
-    }
-
-    async fn cache(&self, _: u64, _: u64) -> Result<(), ExportError> {
-        Ok(())
     }
 
     async fn flush(&self) -> Result<(), ExportError> {

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use csnap::internal::PoolName;
 use csnap::{Cluster, Sharing, Target};
-use csnap_nbd_export::exporter::serial_number;
+use csnap_exporter::serial_number;
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::label::SECTOR_BYTES_DEFAULT;
 use csnap_proto::{Epoch, VolumeId};

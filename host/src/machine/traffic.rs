@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use csnap::internal::agents::ANSWER_WITHIN;
-use csnap_nbd_export::exporter::{longest_waits, relabel, stats};
+use csnap_exporter::{longest_waits, relabel, stats};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

@@ -15,7 +15,7 @@ use tracing::{Instrument, debug, info, warn};
 
 use super::Stopped;
 use super::client::Client;
-pub(crate) use super::connection::Buffered;
+pub use super::connection::Buffered;
 use super::connection::{Connection, End};
 use super::listen::Stream;
 use super::moderated::Moderated;
@@ -33,7 +33,7 @@ const RECONNECTS_WITHIN: Duration = Duration::from_secs(2);
 
 /// What a connection has negotiated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Agreed {
+pub struct Agreed {
     /// The export's name.
     pub(super) name: String,
     terms: Terms,
@@ -45,10 +45,13 @@ pub(crate) struct Agreed {
 
 /// A connection between two requests: every earlier one is answered.
 #[derive(Debug)]
-pub(crate) struct Parked {
-    pub(crate) socket: OwnedFd,
-    pub(crate) agreed: Agreed,
-    pub(crate) buffered: Buffered,
+pub struct Parked {
+    /// The client's socket.
+    pub socket: OwnedFd,
+    /// The result of the handshake.
+    pub agreed: Agreed,
+    /// Bytes that were received but not handled, or not yet sent.
+    pub buffered: Buffered,
 }
 
 /// A connection that is ready for requests, less its socket.

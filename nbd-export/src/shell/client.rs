@@ -1,4 +1,4 @@
-//! Who is at the other end of the connection that the current task serves. Not part of the API.
+//! Who is at the other end of the connection that the current task serves.
 //!
 //! The peer of a unix socket is a process. The keeper of kernel devices connects on their behalf, and says so in the abstract name of its
 //! socket: `csnap-client-since-TIME-UNIQUE-DEVICE`. Exporters of older releases read only the time.
@@ -20,8 +20,7 @@ use tokio::sync::watch;
 
 use super::dead_disk::DeadDisk;
 use crate::core::wire::option_reply;
-pub(crate) use crate::guests::FrontEnd;
-use crate::guests::{ConnectionId, Peer};
+use crate::peer::{ConnectionId, FrontEnd, Peer};
 
 /// The option reply by which a keeper learns that its device must never reconnect. It is NBD's `ERR_PLATFORM`.
 pub const REFUSED_FOR_GOOD: u32 = option_reply::ERROR | 4;
@@ -55,25 +54,30 @@ tokio::task_local! {
 
 /// The client of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Client {
-    pub(crate) peer: Peer,
+pub struct Client {
+    /// What the kernel says of the client.
+    pub peer: Peer,
     state: Mutex<State>,
 }
 
 /// The table that lists the connections of guests and tools.
-pub(crate) trait Connections: std::fmt::Debug + Send + Sync {
+pub trait Connections: std::fmt::Debug + Send + Sync {
     /// The exporter closes the connection so that its guest reconnects.
     fn expect_reconnection(&self, connection: ConnectionId);
 
+    /// Removes a connection that has ended.
     fn forget(&self, connection: ConnectionId);
 }
 
 /// Keeps a connection in its table until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Ticket {
-    pub(crate) connection: ConnectionId,
-    pub(crate) is_expelled: watch::Receiver<bool>,
-    pub(crate) table: Arc<dyn Connections>,
+pub struct Ticket {
+    /// The connection's id in the table.
+    pub connection: ConnectionId,
+    /// Becomes true when the guest loses its disk to another.
+    pub is_expelled: watch::Receiver<bool>,
+    /// The table that lists the connection.
+    pub table: Arc<dyn Connections>,
 }
 
 impl Drop for Ticket {
@@ -82,19 +86,23 @@ impl Drop for Ticket {
     }
 }
 
+/// What changes during a connection.
 #[derive(Debug, Default)]
-pub(crate) struct State {
-    pub(crate) ticket: Option<Ticket>,
+pub struct State {
+    /// Set while the connection is in a table.
+    pub ticket: Option<Ticket>,
 
-    pub(crate) parting: Parting,
+    /// How the connection ended.
+    pub parting: Parting,
     /// Trying again will not help.
-    pub(crate) is_refused_for_good: bool,
+    pub is_refused_for_good: bool,
     /// Served in place of the refusal.
-    pub(crate) dead_disk: Option<DeadDisk>,
+    pub dead_disk: Option<DeadDisk>,
 }
 
 impl Client {
-    pub(crate) fn of_socket(socket: &tokio::net::UnixStream, front_end: FrontEnd) -> Self {
+    /// Identifies the peer of a unix socket.
+    pub fn of_socket(socket: &tokio::net::UnixStream, front_end: FrontEnd) -> Self {
         let mut client = Peer { front_end, ..Peer::default() };
         if let Some(pid) = socket.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0) {
             let Stat { program, started, .. } = Stat::of(pid.cast_unsigned()).unwrap_or_default();
@@ -117,19 +125,22 @@ impl Client {
     }
 
     /// Outside [`Self::scope`], nothing is known of the client.
-    pub(crate) fn current() -> Arc<Self> {
+    pub fn current() -> Arc<Self> {
         CLIENT.try_get().unwrap_or_default()
     }
 
-    pub(crate) fn scope<F: Future>(self: Arc<Self>, serving: F) -> impl Future<Output = F::Output> {
+    /// Runs `serving` with this client as [`Self::current`].
+    pub fn scope<F: Future>(self: Arc<Self>, serving: F) -> impl Future<Output = F::Output> {
         CLIENT.scope(self, serving)
     }
 
-    pub(crate) fn sync_scope<T>(self: Arc<Self>, serving: impl FnOnce() -> T) -> T {
+    /// As [`Self::scope`], for code that does not wait.
+    pub fn sync_scope<T>(self: Arc<Self>, serving: impl FnOnce() -> T) -> T {
         CLIENT.sync_scope(self, serving)
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    /// Locks the connection's state.
+    pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -138,14 +149,14 @@ impl Client {
     }
 
     /// The connection is over, and its export is about to be released.
-    pub(crate) fn on_parting(&self, parting: Parting) {
+    pub fn on_parting(&self, parting: Parting) {
         let mut state = self.state();
         state.parting = parting;
         state.ticket.take_if(|_| parting == Parting::Interrupted);
     }
 
     /// Returns when the guest has lost its disk to another. The connection must then be dropped without further answers.
-    pub(crate) async fn expelled(&self) {
+    pub async fn expelled(&self) {
         let flag = self.state().ticket.as_ref().map(|ticket| ticket.is_expelled.clone());
         if let Some(mut flag) = flag
             && flag.wait_for(|is_expelled| *is_expelled).await.is_ok()
@@ -177,7 +188,7 @@ impl Stat {
 }
 
 /// `None` for a consumer that this host cannot see. In doubt, a local one counts as running.
-pub(crate) fn is_running(consumer: &Consumer) -> Option<bool> {
+pub fn is_running(consumer: &Consumer) -> Option<bool> {
     match *consumer {
         Consumer::Process { pid, started } => Some(match Stat::of(pid) {
             Some(now) => !now.is_zombie && (now.started == started || started == 0),

@@ -33,7 +33,7 @@ use tokio::time::timeout;
 use self::bodies::Bodies;
 use self::credit::Credit;
 use self::pace::Pace;
-pub(crate) use self::pause::Buffered;
+pub use self::pause::Buffered;
 use self::write::{Parts, Receiving};
 use super::listen::Stream;
 use super::space::SpaceWait;

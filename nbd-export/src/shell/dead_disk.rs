@@ -15,10 +15,13 @@ use crate::core::request::{Header, Verdict, turn_away};
 use crate::core::window::Window;
 use crate::export::ExportInfo;
 
+/// An export that fails every request.
 #[derive(Debug)]
-pub(crate) struct DeadDisk {
-    pub(crate) info: ExportInfo,
-    pub(crate) why: String,
+pub struct DeadDisk {
+    /// What the handshake tells the client.
+    pub info: ExportInfo,
+    /// The message of each error.
+    pub why: String,
 }
 
 impl DeadDisk {

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, watch};
 use tracing::{Instrument, info, info_span, warn};
 
 use super::attend::{Kind, MODERATED, Opened, Parked, TCP, UNIX, attend};
-use super::client::{Client, FrontEnd};
+use super::client::Client;
 use super::listen::{Accepted, Stream};
 use super::moderated::Moderated;
 use super::negotiate::{Negotiated, negotiate};
@@ -24,6 +24,7 @@ use crate::core::handshake::{Handshake, Security};
 use crate::core::limits::{CONNECTIONS_MAX, HANDSHAKE_INPUT_BYTES};
 use crate::core::window::Window;
 use crate::export::Exports;
+use crate::peer::FrontEnd;
 
 /// The connections that have a task.
 #[derive(Debug, Default)]
@@ -40,7 +41,7 @@ impl Census {
 }
 
 /// One connection's entry in the census.
-pub(crate) struct Counted {
+pub struct Counted {
     census: watch::Sender<Census>,
     is_parkable: bool,
 }
@@ -63,7 +64,7 @@ impl Drop for Counted {
 }
 
 /// What connections come to.
-pub(crate) struct Door<X: Exports, V> {
+pub struct Door<X: Exports, V> {
     exports: Arc<X>,
     guard: Option<Guard<V>>,
     tcp_users: Option<Vec<u32>>,
@@ -138,11 +139,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
     }
 
     /// Serves a parked connection again. `export` is attached for it already.
-    pub(crate) fn resume(
-        self: &Arc<Self>,
-        Parked { socket, agreed, buffered }: Parked,
-        export: Arc<X::Export>,
-    ) {
+    pub fn resume(self: &Arc<Self>, Parked { socket, agreed, buffered }: Parked, export: Arc<X::Export>) {
         let (door, counted) = (Arc::clone(self), self.expect_connections());
         let slot = Arc::clone(&self.slots).try_acquire_owned();
         let stream = match rustix::net::sockopt::socket_domain(&socket) {
@@ -167,7 +164,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
     }
 
     /// A pause or a stop waits while the result lives.
-    pub(crate) fn expect_connections(&self) -> Counted {
+    pub fn expect_connections(&self) -> Counted {
         Counted::new(&self.census, true)
     }
 

@@ -10,12 +10,11 @@
 //! *all replies with one write*: that, and not handing a cache hit to another thread, is where the speed comes from.
 
 pub mod age;
-pub(crate) mod attend;
-#[doc(hidden)]
+pub mod attend;
 pub mod client;
 pub mod connection;
-pub(crate) mod dead_disk;
-pub(crate) mod door;
+pub mod dead_disk;
+pub mod door;
 pub mod listen;
 mod moderated;
 pub mod negotiate;
@@ -23,7 +22,7 @@ mod polling;
 mod seats;
 mod secure;
 pub mod serve;
-pub(crate) mod space;
+pub mod space;
 mod unix;
 pub mod work;
 

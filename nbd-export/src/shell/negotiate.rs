@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::Stopped;
-use super::client::{Client, FrontEnd, REFUSED_FOR_GOOD};
+use super::client::{Client, REFUSED_FOR_GOOD};
 use super::dead_disk::DeadDisk;
 use super::listen::Stream;
 use crate::core::context::Context;
@@ -19,6 +19,7 @@ use crate::core::request::Terms;
 use crate::core::window::Window;
 use crate::core::{option_reply, wire};
 use crate::export::{ExportInfo, Exports};
+use crate::peer::FrontEnd;
 
 /// Why a connection has no export.
 #[derive(Debug, thiserror::Error)]

@@ -50,10 +50,10 @@ pub async fn serve_one<X: Exports>(mut stream: impl Stream, exports: &X, mut sto
 /// A connection did not come to rest.
 #[derive(Debug, thiserror::Error)]
 #[error("a connection still has requests in flight; see csnap health, and try again")]
-pub(crate) struct StillBusy;
+pub struct StillBusy;
 
 /// Listeners and their connections. Dropping it ends them at once.
-pub(crate) struct Server<X: Exports, V> {
+pub struct Server<X: Exports, V> {
     listeners: Vec<Arc<Listener>>,
     door: Arc<Door<X, V>>,
     loops: JoinSet<()>,
@@ -62,7 +62,7 @@ pub(crate) struct Server<X: Exports, V> {
 
 impl<X: Exports, V: Exports> Server<X, V> {
     /// If `tcp_users` is given, only they, root and our own user may use loopback TCP without TLS.
-    pub(crate) fn new(
+    pub fn new(
         listeners: Vec<Listener>,
         exports: Arc<X>,
         guard: Option<Guard<V>>,
@@ -78,16 +78,18 @@ impl<X: Exports, V: Exports> Server<X, V> {
         }
     }
 
-    pub(crate) fn listeners(&self) -> impl Iterator<Item = &Listener> {
+    /// The listening sockets.
+    pub fn listeners(&self) -> impl Iterator<Item = &Listener> {
         self.listeners.iter().map(Arc::as_ref)
     }
 
-    pub(crate) fn door(&self) -> Arc<Door<X, V>> {
+    /// The admission control that all listeners share.
+    pub fn door(&self) -> Arc<Door<X, V>> {
         Arc::clone(&self.door)
     }
 
     /// Starts to accept connections.
-    pub(crate) fn accept(&mut self) {
+    pub fn accept(&mut self) {
         assert!(self.loops.is_empty(), "it accepts already");
         for listener in &self.listeners {
             self.loops.spawn(accept(Arc::clone(listener), self.door()));
@@ -96,7 +98,7 @@ impl<X: Exports, V: Exports> Server<X, V> {
 
     /// Stops accepting, closes TLS connections, and parks all others. After an error it serves as before; otherwise the caller goes on with
     /// [`Self::unpause`] or [`Self::abandon`].
-    pub(crate) async fn pause(&mut self) -> Result<Vec<(Parked, Arc<X::Export>)>, StillBusy> {
+    pub async fn pause(&mut self) -> Result<Vec<(Parked, Arc<X::Export>)>, StillBusy> {
         self.loops.shutdown().await;
         self.wait_for(HANDSHAKE_GRACE, |census| census.unparkable == 0).await;
         self.door.evict.send_replace(Some(Stop::Restart));
@@ -113,7 +115,7 @@ impl<X: Exports, V: Exports> Server<X, V> {
     }
 
     /// Lets connections run again.
-    pub(crate) fn unpause(&self) {
+    pub fn unpause(&self) {
         self.door.evict.send_replace(None);
         self.door.pause.send_replace(false);
     }
@@ -123,12 +125,12 @@ impl<X: Exports, V: Exports> Server<X, V> {
     }
 
     /// The listeners are another process's now, so their socket files must stay.
-    pub(crate) fn abandon(&mut self) {
+    pub fn abandon(&mut self) {
         std::mem::forget(std::mem::take(&mut self.listeners));
     }
 
     /// Finishes what clients were promised. What cannot be finished in time (no server serves, say) is left behind.
-    pub(crate) async fn stop(mut self, how: Stop) {
+    pub async fn stop(mut self, how: Stop) {
         self.loops.shutdown().await;
         self.listeners.clear();
         self.door.evict.send_replace(Some(how));

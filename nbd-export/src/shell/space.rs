@@ -18,7 +18,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(100);
 
 /// The waiting requests of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct SpaceWait {
+pub struct SpaceWait {
     /// Requests take turns, so that a deep queue causes no more attempts than one request.
     turn: Mutex<()>,
     /// Of an NBD client. A connection with full buffers does not read, and would not notice that its client is gone.
@@ -35,7 +35,8 @@ impl SpaceWait {
         Ok(Some(Self { turn: Mutex::default(), socket: Some(socket.try_clone_to_owned()?) }))
     }
 
-    pub(crate) fn is_waiting(&self) -> bool {
+    /// Whether a write waits for free space.
+    pub fn is_waiting(&self) -> bool {
         self.turn.try_lock().is_err()
     }
 
@@ -47,7 +48,7 @@ impl SpaceWait {
 }
 
 /// Repeats `attempt` while it fails for lack of space, if the connection is one that waits.
-pub(crate) async fn retry<T, F: Future<Output = Result<T, ExportError>>>(
+pub async fn retry<T, F: Future<Output = Result<T, ExportError>>>(
     space: Option<&SpaceWait>,
     export: &impl Export,
     attempt: impl Fn() -> F,

@@ -269,7 +269,7 @@ async fn status<E: Export>(
 }
 
 /// Trims or zeroes a range; at the first failure the rest is left.
-pub(crate) async fn change_in_parts<E: Export>(
+pub async fn change_in_parts<E: Export>(
     export: &E,
     space: Option<&SpaceWait>,
     change: Change,

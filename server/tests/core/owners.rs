@@ -73,7 +73,7 @@ fn canary_each_rule_of_ownership() {
 #[cfg(feature = "canary")]
 #[test]
 fn canary_each_rule_of_the_exporter() {
-    use csnap_nbd_export::guests::Flaw;
+    use csnap_exporter::guests::Flaw;
     for (flaw, first) in [
         (Flaw::ForceEveryTool, 0),
         (Flaw::AdmitGuestBesideWritingTool, 111),

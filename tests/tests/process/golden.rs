@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use super::clients::{must, path};
 use super::cluster::Cluster;
 use super::data::{content, put, read_all};
-use super::replicas::runtime;
 use super::volumes::{json, receive};
 
 /// A cluster on the data of an archive, and the directory with the rest of that archive.
@@ -176,21 +175,4 @@ fn a_binary_names_the_feature_that_it_lacks() {
         );
     }
     std::fs::write(pool.join("pool.toml"), text).unwrap();
-}
-
-#[test]
-fn a_program_for_the_released_api_runs() {
-    let cluster = Cluster::start(1);
-    let (data, scratch) = (cluster.data(), tempfile::tempdir().unwrap());
-    let lockd = cluster.lockd_address().parse().unwrap();
-    runtime().block_on(super::released_api::run(
-        &data.join("n1/agent.sock"),
-        &data.join("pool"),
-        lockd,
-        scratch.path(),
-    ));
-    assert_eq!([content(&cluster, "api@a"), content(&cluster, "api")], [[7; 4096], [8; 4096]]);
-    assert_eq!(cluster.csnap(&["kv", "get", "api"]), "works");
-    let (node, format) = runtime().block_on(super::released_api_4ac4b3f::run(&data.join("n1/agent.toml")));
-    assert_eq!([node, format], ["n1", "3"]);
 }

@@ -76,8 +76,6 @@ mod pools;
 mod quiet;
 mod random;
 mod readers;
-mod released_api;
-mod released_api_4ac4b3f;
 mod replicas;
 mod replicated;
 mod replicated_damage;

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use csnap_nbd_export::exporter::serial_number;
+use csnap_exporter::serial_number;
 use csnap_proto::VolumeId;
 
 use super::cluster::{Cluster, wait_until};

@@ -24,11 +24,11 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// What a connection at rest has in memory.
 #[derive(Debug, Default)]
-pub(crate) struct Buffered {
+pub struct Buffered {
     /// What has arrived of the next requests.
-    pub(crate) input: Vec<u8>,
+    pub input: Vec<u8>,
     /// Replies that the socket has not taken.
-    pub(crate) output: Vec<u8>,
+    pub output: Vec<u8>,
 }
 
 impl<S: Stream, E: Export> Connection<S, E> {

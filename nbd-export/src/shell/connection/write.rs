@@ -2,7 +2,7 @@
 //!
 //! Invariant: a large write is answered once, when its whole payload has arrived and no part of it waits.
 
-use csnap_storage::AlignedBuffer;
+use csnap_proto::buffer::AlignedBuffer;
 
 use super::Connection;
 use crate::core::form::Tag;

@@ -1,6 +1,6 @@
 //! Guests, which start, migrate, lose their connections and return. Anything can happen between the steps of a handshake.
 
-use csnap_nbd_export::guests::{Disk, FrontEnd, Key, Mode, Peer, PoolIdentity, Role};
+use csnap_exporter::guests::{Disk, FrontEnd, Key, Mode, Peer, PoolIdentity, Role};
 use csnap_proto::binding::Parting;
 use csnap_proto::message::owner::{Access, Consumer};
 use csnap_proto::{GuestId, VolumeId};
@@ -68,7 +68,7 @@ impl World {
             }
             _ => (process, "+reconnect".to_owned()),
         };
-        let Role::Guest(key) = peer.role(&format!("{volume}{shared}{suffix}")) else {
+        let Role::Guest(key) = Role::of(&peer, &format!("{volume}{shared}{suffix}")) else {
             panic!("{peer:?} is a guest")
         };
         self.start_as(node, (key, peer), volume, access);

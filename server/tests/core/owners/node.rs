@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use csnap_nbd_export::guests::{Chore, ConnectionId, Effect, GuestTable, Key, Record};
+use csnap_exporter::guests::{Chore, ConnectionId, Effect, GuestTable, Key, Record};
 use csnap_proto::binding::Parting;
 use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, OwnerReply, OwnerRequest};

@@ -1,6 +1,6 @@
 //! A client that is no guest. It reads or writes, and may stay connected and reconnect.
 
-use csnap_nbd_export::guests::{Disk, Mode, Peer};
+use csnap_exporter::guests::{Disk, Mode, Peer};
 use csnap_proto::binding::Parting;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::owner::Access;

@@ -42,7 +42,7 @@ const EXPORTER_CLOCK_RATE: u64 = 5;
 pub(super) struct Flaws {
     pub(super) server: Broken,
     #[cfg(feature = "canary")]
-    pub(super) exporter: Option<csnap_nbd_export::guests::Flaw>,
+    pub(super) exporter: Option<csnap_exporter::guests::Flaw>,
 }
 
 pub(super) struct World {

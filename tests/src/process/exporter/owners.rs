@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use csnap_client::core::RequestError;
-use csnap_nbd_export::guests::{
+use csnap_exporter::guests::{
     Announcement, Chore, ConnectionId, Disk, GuestTable, Key, Mode, Peer, PoolIdentity,
 };
 use csnap_proto::binding::Parting;

@@ -1,0 +1,96 @@
+//! The new volume of an import, as an NBD export for qemu-img to write.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use csnap_client::{RequestError, Volume};
+use csnap_nbd_export::shell::serve::serve_one;
+use csnap_nbd_export::{
+    Attempt, Bitmap, Bitmaps, BlockExtent, ErrorKind, Export, ExportError, ExportInfo, Exports, Listed,
+    OpenError, Zeroing,
+};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+
+/// Serves `volume` under every export name, until the client disconnects. The volume stays attached.
+pub(super) async fn serve(volume: Arc<Volume>, stream: UnixStream) {
+    let (_never, stopped) = watch::channel(None);
+    serve_one(stream, &Target(volume), stopped).await;
+}
+
+struct Target(Arc<Volume>);
+
+fn failed(error: RequestError) -> ExportError {
+    let kind =
+        if error.errno() == csnap_client::ErrnoClass::NoSpace { ErrorKind::NoSpace } else { ErrorKind::Io };
+    ExportError::new(kind, error.to_string())
+}
+
+impl Exports for Target {
+    type Export = Self;
+
+    async fn list(&self) -> Result<Vec<Listed>, OpenError> {
+        Ok(Vec::new())
+    }
+
+    async fn info(&self, name: &str) -> Result<ExportInfo, OpenError> {
+        Ok(ExportInfo {
+            name: name.to_owned(),
+            description: String::new(),
+            size_bytes: self.size_bytes(),
+            read_only: false,
+            block_min: 1,
+            block_preferred: 4096,
+            multi_conn: false,
+            fast_zero: false,
+        })
+    }
+
+    async fn bitmaps(&self, _: &str, _: &Bitmaps) -> Result<Vec<Bitmap>, OpenError> {
+        Ok(Vec::new())
+    }
+
+    async fn open(&self, name: &str) -> Result<(ExportInfo, Arc<Self>), OpenError> {
+        Ok((self.info(name).await?, Arc::new(Self(self.0.clone()))))
+    }
+
+    async fn release(&self, _: Arc<Self>) {}
+}
+
+impl Export for Target {
+    fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
+
+    fn try_read(&self, _: u64, _: &mut [u8]) -> Attempt {
+        Attempt::WouldBlock
+    }
+
+    fn try_write(&self, _: u64, _: &[u8]) -> Attempt {
+        Attempt::WouldBlock
+    }
+
+    async fn read(&self, offset: u64, len: usize) -> Result<Bytes, ExportError> {
+        self.0.read(offset, len).await.map_err(failed)
+    }
+
+    async fn write(&self, offset: u64, data: Bytes) -> Result<(), ExportError> {
+        self.0.write(offset, data, false).await.map_err(failed)
+    }
+
+    async fn flush(&self) -> Result<(), ExportError> {
+        self.0.flush().await.map_err(failed)
+    }
+
+    async fn trim(&self, offset: u64, len: u64) -> Result<(), ExportError> {
+        self.0.trim(offset, len, false).await.map_err(failed)
+    }
+
+    async fn write_zeroes(&self, offset: u64, len: u64, how: Zeroing) -> Result<(), ExportError> {
+        self.0.write_zeroes(offset, len, false, how.may_punch).await.map_err(failed)
+    }
+
+    async fn block_status(&self, _: u64, len: u64, _: usize) -> Result<Vec<BlockExtent>, ExportError> {
+        Ok(vec![BlockExtent { len, hole: false, zero: false }])
+    }
+}

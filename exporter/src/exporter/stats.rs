@@ -1,0 +1,221 @@
+//! The exporter's counters, by export. They outlive a detach, so that a short job shows in the next scrape.
+//!
+//! The exporter hears of no rename and no delete. A reader of the counters looks the exports up, and tells it with [`relabel`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use csnap_proto::{Epoch, Name, Target, VolumeId};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::control::{Line, Request};
+use csnap_nbd_export::meter::{Counts, Meter};
+use csnap_nbd_export::stall::Stall;
+
+/// Counters of detached exports that are kept; the newest stay.
+const DETACHED_MAX: usize = 256;
+
+/// What an exporter has counted since it started.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExporterStats {
+    /// The version of its binary.
+    pub version: String,
+    /// Its exports, attached or not.
+    pub exports: Vec<ExportStats>,
+}
+
+/// What it has counted for one volume or snapshot.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExportStats {
+    /// By its last known name.
+    pub target: Target,
+    /// Whether it is attached now.
+    pub is_attached: bool,
+    /// For each kind of request.
+    pub counts: Vec<Counts>,
+    /// How many seconds ago the storage last failed a request, and why.
+    pub last_failure: Option<(u64, String)>,
+}
+
+/// Asks the exporter of the node whose agent listens at `agent_sock`.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn stats(agent_sock: &Path) -> io::Result<ExporterStats> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::Stats).await?;
+    line.receive().await
+}
+
+/// Asks the same exporter for the exports that have unanswered requests, each with the age of its oldest request in seconds.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn longest_waits(agent_sock: &Path) -> io::Result<Vec<(Target, u64)>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::LongestWaits).await?;
+    line.receive().await
+}
+
+/// Asks the same exporter for the exports whose requests get no answer for a known reason.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn stalls(agent_sock: &Path) -> io::Result<Vec<(Target, Stall)>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::Stalls).await?;
+    line.receive().await
+}
+
+/// A volume, or one of its snapshots.
+pub type ExportId = (VolumeId, Option<Epoch>);
+
+/// Tells the same exporter the new names of exports, or `None` for deleted ones. Returns all exports that it then has counters for.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn relabel(
+    agent_sock: &Path,
+    changes: Vec<(ExportId, Option<Target>)>,
+) -> io::Result<Vec<(ExportId, Target)>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::Relabel(changes)).await?;
+    line.receive().await
+}
+
+/// Asks the same exporter for the names by which its clients have opened the attached volumes, whatever those are called now.
+///
+/// # Errors
+/// No exporter runs, or it is of an older release.
+pub async fn opened_names(agent_sock: &Path) -> io::Result<BTreeMap<ExportId, BTreeSet<Name>>> {
+    let mut line = Line::connect(agent_sock).await?;
+    line.send(&Request::OpenedNames).await?;
+    line.receive::<Vec<_>>().await.map(BTreeMap::from_iter)
+}
+
+/// The counters of one export.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    pub(super) meter: Meter,
+    last_failure: Mutex<Option<(Instant, String)>>,
+    /// When each request in progress began, oldest first.
+    in_progress: Mutex<VecDeque<Instant>>,
+}
+
+/// Lists a request as in progress until it is dropped.
+pub(super) struct InProgress<'a>(&'a Tally, Instant);
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        let mut all = self.0.in_progress();
+        if let Ok(index) = all.binary_search(&self.1) {
+            all.remove(index);
+        }
+    }
+}
+
+impl Tally {
+    fn in_progress(&self) -> MutexGuard<'_, VecDeque<Instant>> {
+        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn begin_request(&self) -> InProgress<'_> {
+        // The time is read under the lock, which keeps the list sorted.
+        let mut all = self.in_progress();
+        let now = Instant::now();
+        all.push_back(now);
+        InProgress(self, now)
+    }
+
+    pub(super) fn on_failure(&self, reason: &str) {
+        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((Instant::now(), reason.to_owned()));
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    id: ExportId,
+    target: Target,
+    tally: Arc<Tally>,
+}
+
+impl Entry {
+    fn is_attached(&self) -> bool {
+        Arc::strong_count(&self.tally) > 1
+    }
+}
+
+/// By the time of the last attach.
+#[derive(Debug, Default)]
+pub(super) struct Tallies(Mutex<VecDeque<Entry>>);
+
+impl Tallies {
+    fn all(&self) -> MutexGuard<'_, VecDeque<Entry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The export counts as attached while the caller holds the result.
+    pub(super) fn of(&self, id: ExportId, target: &Target) -> Arc<Tally> {
+        let mut all = self.all();
+        let known = all.iter().position(|entry| entry.id == id).and_then(|index| all.remove(index));
+        let tally = known.map(|entry| entry.tally).unwrap_or_default();
+        while all.iter().filter(|entry| !entry.is_attached()).count() > DETACHED_MAX {
+            let oldest = all.iter().position(|entry| !entry.is_attached());
+            oldest.and_then(|index| all.remove(index));
+        }
+        all.push_back(Entry { id, target: target.clone(), tally: Arc::clone(&tally) });
+        tally
+    }
+
+    /// An attached export keeps its counters even if no list shows it, like a writable view.
+    pub(super) fn relabel(&self, changes: Vec<(ExportId, Option<Target>)>) -> Vec<(ExportId, Target)> {
+        let (mut all, mut changes) = (self.all(), BTreeMap::from_iter(changes));
+        all.retain_mut(|entry| match changes.remove(&entry.id) {
+            Some(Some(target)) => {
+                entry.target = target;
+                true
+            }
+            Some(None) => entry.is_attached(),
+            None => true,
+        });
+        all.iter().map(|entry| (entry.id, entry.target.clone())).collect()
+    }
+
+    pub(super) fn longest_waits(&self) -> Vec<(Target, u64)> {
+        let longest = |Entry { target, tally, .. }: &Entry| {
+            let began = *tally.in_progress().front()?;
+            Some((target.clone(), began.elapsed().as_secs()))
+        };
+        self.all().iter().filter_map(longest).collect()
+    }
+
+    pub(super) fn stalls(&self) -> Vec<(Target, Stall)> {
+        self.all()
+            .iter()
+            .flat_map(|entry| std::iter::repeat(entry.target.clone()).zip(entry.tally.meter.stalls.list()))
+            .collect()
+    }
+
+    /// Of exports with the same name, only the newest is shown.
+    pub(super) fn read(&self) -> ExporterStats {
+        let read = |entry: &Entry| {
+            let failure = entry.tally.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            ExportStats {
+                target: entry.target.clone(),
+                is_attached: entry.is_attached(),
+                counts: entry.tally.meter.read(),
+                last_failure: failure.map(|(at, reason)| (at.elapsed().as_secs(), reason)),
+            }
+        };
+        let by_name: BTreeMap<_, _> =
+            self.all().iter().map(|entry| (entry.target.clone(), read(entry))).collect();
+        ExporterStats {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            exports: by_name.into_values().collect(),
+        }
+    }
+}
