@@ -158,7 +158,7 @@ pub(crate) fn server(daemon: &Daemon) -> anyhow::Result<()> {
         listen: config.server_listen,
         backend: backend(config.io),
         client_lease: Duration::from_millis(config.client_lease_ms),
-        drain_patience: DRAIN_PATIENCE,
+        drain_timeout: DRAIN_PATIENCE,
         map_cache_bytes: config.map_cache_bytes,
         on_full: match config.on_full {
             OnFull::Enospc => csnap_server::core::OnFull::Enospc,

@@ -18,7 +18,7 @@ use futures_util::{StreamExt, stream};
 
 use self::checksums::StoredChecksums;
 use self::file::LayerFile;
-use crate::core::canary::{Broken, Flaw};
+use crate::core::canary::{Broken, Canary};
 use crate::extents::Extents;
 use crate::state::{State, Volume};
 
@@ -226,7 +226,7 @@ impl MergeJob {
         for writes in stored.replace(pages).into_iter().filter(|writes| !writes.is_empty()) {
             target.store_checksums(writes).await?;
         }
-        if broken.has(Flaw::SwitchBeforeSync) { Ok(()) } else { target.sync().await }
+        if broken.breaks(Canary::SwitchBeforeSync) { Ok(()) } else { target.sync().await }
     }
 }
 

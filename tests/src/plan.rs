@@ -298,7 +298,7 @@ pub struct Plan {
     /// Lease of client sessions.
     pub client_lease: Duration,
     /// How long a create waits for the writer.
-    pub drain_patience: Duration,
+    pub drain_timeout: Duration,
     /// The pool.
     pub pool: PoolToml,
     /// Whether the pool has been upgraded to merge layers.
@@ -415,7 +415,7 @@ impl Plan {
             canaries: Canaries::default(),
             follow_every: [50_000, 100_000, 200_000, 400_000][rng.index(4)],
             client_lease: Duration::from_millis(1500 + rng.below(5000)),
-            drain_patience: Duration::from_millis(500 + rng.below(3000)),
+            drain_timeout: Duration::from_millis(500 + rng.below(3000)),
             pool,
             unique_cache_bytes: [0, 1 << 10, 64 << 20][rng.index(3)],
             writeback_bytes: [0, 64 << 10, 64 << 20][rng.index(3)],
@@ -476,7 +476,7 @@ impl Plan {
         plan.priorities = vec![100; 3];
         plan.weather = Weather { delay: 100, jitter: 50, loss: 0.0 };
         plan.client_lease = Duration::from_millis(1500);
-        plan.drain_patience = Duration::from_secs(3);
+        plan.drain_timeout = Duration::from_secs(3);
         plan.unique_cache_bytes = 64 << 20;
         plan.slow = Slow::default();
         plan.drift_ppm = 0;

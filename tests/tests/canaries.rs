@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use csnap_client::core::{Canaries as ClientCanaries, Canary as ClientCanary};
-use csnap_server::core::canary::{Broken, Canary as CoreCanary, Flaw};
+use csnap_server::core::canary::{Broken, Canary as CoreCanary};
 use csnap_server::term::canary::{Canaries as TermCanaries, Canary as TermCanary};
 use csnap_storage::sim::{Caching, OperationKind};
 use csnap_tests::campaign;
@@ -22,10 +22,6 @@ fn term(canary: TermCanary) -> Canaries {
 
 fn core(canary: CoreCanary) -> Canaries {
     Canaries { core: Broken::rule(canary), ..Canaries::default() }
-}
-
-fn flaw(flaw: Flaw) -> Canaries {
-    Canaries { core: Broken::flaw(flaw), ..Canaries::default() }
 }
 
 fn client(canary: ClientCanary) -> Canaries {
@@ -496,7 +492,7 @@ fn canary_share_an_earlier_sync() {
 
 #[test]
 fn canary_remove_a_merged_layer_before_the_recall() {
-    is_caught(1, "remove before the recall", &flaw(Flaw::RemoveBeforeRecall), |plan| {
+    is_caught(1, "remove before the recall", &core(CoreCanary::RemoveBeforeRecall), |plan| {
         slow_reads(busy(plan, &[], 1).merging())
     });
 }

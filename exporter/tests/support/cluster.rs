@@ -212,7 +212,7 @@ impl Cluster {
             listen: "127.0.0.1:0".parse().expect("an address"),
             backend: Backend::Threads,
             client_lease: Duration::from_secs(15),
-            drain_patience: Duration::from_secs(5),
+            drain_timeout: Duration::from_secs(5),
             map_cache_bytes: 64 << 20,
             low_bytes: 0,
             on_full: csnap_server::core::OnFull::Enospc,

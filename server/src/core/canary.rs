@@ -4,6 +4,7 @@
 
 /// A rule to break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(feature = "canary", derive(serde::Deserialize))]
 pub enum Canary {
     /// Take a writer that comes back during a create for drained.
     NotDrainedAnew,
@@ -73,53 +74,6 @@ pub enum Canary {
     FreeBeforeFence,
     /// Let a lease expire while this server cannot answer.
     ExpireDuringStall,
-}
-
-impl Canary {
-    /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 34] = [
-        (Self::NotDrainedAnew, "not-drained-anew"),
-        (Self::SkipDrain, "skip-drain"),
-        (Self::GrantBeforeCopy, "grant-before-copy"),
-        (Self::BelieveOldCopy, "believe-old-copy"),
-        (Self::ConfirmBrokenMark, "confirm-broken-mark"),
-        (Self::ConfirmElsewhere, "confirm-elsewhere"),
-        (Self::GrantLocked, "grant-locked"),
-        (Self::SkipUpload, "skip-upload"),
-        (Self::ClaimWithoutRecall, "claim-without-recall"),
-        (Self::SkipReclaim, "skip-reclaim"),
-        (Self::DrainOneOfSeveral, "drain-one-of-several"),
-        (Self::ResumedCountsAsDrained, "resumed-counts-as-drained"),
-        (Self::ResizeOverRollback, "resize-over-rollback"),
-        (Self::FlattenUntold, "flatten-untold"),
-        (Self::ApplyTwice, "apply-twice"),
-        (Self::ReuseHeldSpace, "reuse-held-space"),
-        (Self::FreeBeforeRecord, "free-before-record"),
-        (Self::RemoveBeforeRecord, "remove-before-record"),
-        (Self::BuryBeforeRecord, "bury-before-record"),
-        (Self::LeavePunchUnsynced, "leave-punch-unsynced"),
-        (Self::SumBeforeRecord, "sum-before-record"),
-        (Self::LeaveHeadUnsynced, "leave-head-unsynced"),
-        (Self::LeaveHeadUnnamed, "leave-head-unnamed"),
-        (Self::LeaveRemovalUnsynced, "leave-removal-unsynced"),
-        (Self::LeaveArenaUnnamed, "leave-arena-unnamed"),
-        (Self::LeaveCopyUnsynced, "leave-copy-unsynced"),
-        (Self::UnlinkArenaUnrecorded, "unlink-arena-unrecorded"),
-        (Self::SkipHeadSync, "skip-head-sync"),
-        (Self::TrustUnauthenticated, "trust-unauthenticated"),
-        (Self::ForgetRun, "forget-run"),
-        (Self::PruneByCountAlone, "prune-by-count-alone"),
-        (Self::PruneOpenOrHeld, "prune-open-or-held"),
-        (Self::FreeBeforeFence, "free-before-fence"),
-        (Self::ExpireDuringStall, "expire-during-stall"),
-    ];
-}
-
-/// Further rules to break. [`Canary`] is released, and cannot gain variants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "canary", derive(serde::Deserialize))]
-#[non_exhaustive]
-pub enum Flaw {
     /// Bring back a volume whose snapshots are being purged.
     UndeleteWhilePurging,
     /// Move a volume to the trash of a pool that is so low that the trash is emptied at once.
@@ -193,8 +147,6 @@ pub enum Flaw {
 pub struct Broken {
     #[cfg(feature = "canary")]
     rule: Option<Canary>,
-    #[cfg(feature = "canary")]
-    flaw: Option<Flaw>,
 }
 
 impl Broken {
@@ -202,25 +154,7 @@ impl Broken {
     #[cfg(feature = "canary")]
     #[must_use]
     pub fn rule(rule: Canary) -> Self {
-        Self { rule: Some(rule), flaw: None }
-    }
-
-    /// Breaks this one.
-    #[cfg(feature = "canary")]
-    #[must_use]
-    pub fn flaw(flaw: Flaw) -> Self {
-        Self { rule: None, flaw: Some(flaw) }
-    }
-
-    #[cfg(feature = "canary")]
-    pub(crate) fn has(self, flaw: Flaw) -> bool {
-        self.flaw == Some(flaw)
-    }
-
-    #[cfg(not(feature = "canary"))]
-    #[allow(clippy::unused_self, reason = "only tests break rules")]
-    pub(crate) fn has(self, _: Flaw) -> bool {
-        false
+        Self { rule: Some(rule) }
     }
 
     /// Whether to break `rule`.

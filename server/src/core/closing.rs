@@ -1,15 +1,15 @@
-//! Why the server closes a connection of its own accord: a line in its log, and nothing that the peer is told.
+//! The reasons for which the server closes a connection. They are logged, and not sent to the peer.
 
-/// Why a connection is closed. Where nothing is wrong (a session was given back, or the server drains) there is none.
+/// Why a connection is closed. An orderly close, after a release or during a drain, has no reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
-    /// [`csnap_proto::limits::CONNECTIONS_MAX`], or what the process may have open.
+    /// [`csnap_proto::limits::CONNECTIONS_MAX`] or the process's file limit is reached.
     #[error("there are too many connections")]
     TooMany,
     /// No Identify within [`csnap_proto::limits::HANDSHAKE_MS_MAX`].
     #[error("handshake timed out")]
     Unidentified,
-    /// Nothing was heard for the lease. Its session stays.
+    /// The client was silent for a whole lease. Its session stays.
     #[error("the client's lease expired")]
     Silent,
     /// A request with id 0, which would not count against the limit of unanswered ones.
@@ -21,10 +21,10 @@ pub enum CloseReason {
     /// A second Identify.
     #[error("the client sent Identify twice")]
     IdentifiedTwice,
-    /// It spoke of read locks that it cannot have.
+    /// The client referred to read locks that it cannot hold.
     #[error("the client referred to read locks that it cannot hold")]
     Locks,
-    /// It is not one of several writers, asked twice for a claim, or for more than [`csnap_proto::limits::CLAIMS_MAX`].
+    /// The client is no multi-writer, asked twice for a claim, or exceeded [`csnap_proto::limits::CLAIMS_MAX`].
     #[error("the client referred to claims that it cannot hold")]
     Claims,
     /// Its Identify was answered with a refusal.
@@ -33,13 +33,13 @@ pub enum CloseReason {
     /// The session came on a newer connection.
     #[error("the session was resumed on another connection")]
     Superseded,
-    /// The session was ended: its process is dead, or an operator said so.
+    /// The session was ended, because its process is dead or fenced.
     #[error("the session was ended")]
     SessionEnded,
-    /// What it leaves unread grew beyond what is kept for it.
+    /// The client's unread replies exceed the buffer.
     #[error("the client is not reading its replies")]
     Unread,
-    /// It speaks something else.
+    /// The client sent a malformed frame.
     #[error("protocol error: {0}")]
     Garbled(csnap_proto::FrameError),
     /// Its credentials are wrong, or it has none and needs them.

@@ -8,7 +8,7 @@ use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_proto::{ChunkRange, Features, Frame, Layer, Name, StoreExtent, Target, Term, VolumeId};
 use csnap_storage::Identity;
 
-use super::closing::CloseReason;
+use super::CloseReason;
 use crate::extents::Extents;
 use crate::state::{Burial, LayerVersions, Move, Origin, PageRead, State};
 
@@ -37,7 +37,7 @@ number! {
     TaskId
 }
 
-/// Moves of one copy-out: the head's content goes to the store.
+/// One copy-out: chunks of a live volume that are copied to arenas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyOut {
     /// Whose head.
@@ -48,7 +48,7 @@ pub struct CopyOut {
     pub chunk_bytes: u64,
     /// Bytes of the volume; what lies beyond reads as zeros.
     pub size_bytes: u64,
-    /// Each run of chunks with the place that was reserved for it, of the same length.
+    /// Each run of chunks, with the arena space that was reserved for it.
     pub moves: Vec<(ChunkRange, StoreExtent)>,
 }
 
@@ -85,11 +85,11 @@ pub enum Task {
         /// What is written now goes there, if it is a thin volume's. Perhaps there is none yet.
         layer: Option<Layer>,
     },
-    /// Ask the file system what is free, and what the heads take.
+    /// Measure the free space, and the space of each volume's files.
     Measure,
-    /// Ask it only what is free.
+    /// Measure only the free space.
     MeasureFree,
-    /// Ask it which versions take no space.
+    /// Find the versions that take no space.
     FindHoles {
         /// Of these.
         among: Vec<LayerVersions>,
@@ -179,7 +179,7 @@ pub enum TaskDone {
     Holes(Vec<LayerVersions>),
     /// A head was opened, and its sync failed: nothing is known of what was written to it since the last good one.
     SyncFailed {
-        /// What the medium said.
+        /// The storage's error.
         reason: String,
     },
     /// It failed, and changed nothing.
@@ -241,7 +241,7 @@ pub enum Input {
         /// Why not, if so.
         failed: Option<String>,
     },
-    /// Room was made in the store, or could not be.
+    /// An arena has grown, or has failed to.
     ArenaGrown {
         /// Where.
         extent: StoreExtent,
@@ -265,21 +265,21 @@ pub enum Input {
         /// Of which volume.
         volume: VolumeId,
     },
-    /// Dead places of a layer were given back to the file system.
+    /// Dead ranges of a layer were punched, or the layer was removed.
     Buried {
         /// What was done.
         burial: Burial,
         /// Why it was not, if so.
         failed: Option<String>,
     },
-    /// A closed layer has sums, or is gone.
+    /// A closed layer has checksums, or was removed.
     Summed {
         /// Which.
         layer: Layer,
         /// Why it has none, if so.
         failed: Option<String>,
     },
-    /// Servers of older terms are dead, with their I/O returned: somebody saw it.
+    /// The servers of earlier terms are confirmed dead, and their I/O has finished.
     TermsDead {
         /// Which.
         terms: Vec<Term>,
@@ -395,31 +395,31 @@ pub enum Output {
         volume: VolumeId,
         /// What it may have beside its head.
         layers: Vec<Layer>,
-        /// Somebody has a snapshot of it open, which was deleted by force: the files only lose their names.
+        /// A client still reads a snapshot that was deleted by force, so the files are only unlinked.
         is_read: bool,
         /// As of [`Output::Bury`].
         gently_above: Option<u64>,
     },
-    /// Give dead places of a layer back to the file system, report [`Input::Buried`].
+    /// Punch dead ranges of a layer or remove it, and report [`Input::Buried`].
     Bury {
         /// What to do.
         burial: Burial,
-        /// While the pool has more bytes free than this, guests come first; none if there are no guests.
+        /// The work is throttled while the pool has more free bytes than this. `None` if there are no guests.
         gently_above: Option<u64>,
     },
-    /// Put sums beside a closed layer, report [`Input::Summed`].
+    /// Compute the checksums of a closed layer, and report [`Input::Summed`].
     Sum {
         /// Which.
         layer: Layer,
     },
-    /// Tell people that the pool is about to be full, or is no more.
+    /// Log that the pool is low on space, or no longer is.
     Space {
         /// What is free, bytes.
         free_bytes: u64,
         /// Less than there should be.
         is_low: bool,
     },
-    /// Tell people that a snapshot was given up, because the pool is full.
+    /// Log that a snapshot was dropped, because the pool is full.
     Dropped {
         /// Which.
         snapshot: Target,
@@ -448,7 +448,7 @@ pub enum Output {
 /// Why a server ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// The gate is closed: a successor reigns.
+    /// The gate is closed, because a successor has taken over.
     Deposed,
     /// Drained for a hand-over.
     Drained,

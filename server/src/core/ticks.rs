@@ -1,17 +1,13 @@
-//! When the core does its periodic work, and which operators' sessions it has given up on.
+//! When the core does its periodic work.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use csnap_proto::{SessionId, Time};
+use csnap_proto::Time;
 
-/// How often the core looks around when nothing happens.
+/// The interval of periodic work.
 pub(super) const TICK: Duration = Duration::from_millis(50);
 
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
-
-/// An absent operator's session is kept this long for a resend.
-const OPERATOR_KEPT_FOR: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub(super) struct Ticks {
@@ -19,8 +15,6 @@ pub(super) struct Ticks {
     next_sweep: Time,
     /// A tick has passed since the last slice of background work, so one is due even under load.
     is_slice_due: bool,
-    /// Since when each operator has been absent.
-    absent_operators: BTreeMap<SessionId, Time>,
 }
 
 impl Ticks {
@@ -49,21 +43,5 @@ impl Ticks {
     /// A slice that waits for pages is not finished, and stays due.
     pub(super) fn on_slice(&mut self, is_finished: bool) {
         self.is_slice_due = !is_finished;
-    }
-
-    pub(super) fn is_absent_for(&self, operator: SessionId, time: Duration, now: Time) -> bool {
-        self.absent_operators.get(&operator).is_some_and(|since| since.after(time) <= now)
-    }
-
-    /// Takes the operators that are `absent` now, and returns those that have been so for too long.
-    pub(super) fn overdue_operators(&mut self, absent: BTreeSet<SessionId>, now: Time) -> Vec<SessionId> {
-        self.absent_operators.retain(|id, _| absent.contains(id));
-        for id in absent {
-            self.absent_operators.entry(id).or_insert(now);
-        }
-        self.absent_operators
-            .extract_if(.., |_, since| since.after(OPERATOR_KEPT_FOR) <= now)
-            .map(|(id, _)| id)
-            .collect()
     }
 }

@@ -57,7 +57,7 @@ pub struct ServerConfig {
     /// A client that is silent for so long is counted absent.
     pub client_lease: Duration,
     /// How long a snapshot create waits for the writer to drain.
-    pub drain_patience: Duration,
+    pub drain_timeout: Duration,
     /// What happens where there is no space.
     pub on_full: OnFull,
     /// Free space of the pool below which people are told, and snapshots may go, bytes.
@@ -172,7 +172,7 @@ async fn serve_pool(
     };
     let core = CoreConfig {
         client_lease: config.client_lease,
-        drain_patience: config.drain_patience,
+        drain_timeout: config.drain_timeout,
         on_full: config.on_full,
         low_bytes: config.low_bytes,
         #[cfg(feature = "canary")]
@@ -239,5 +239,5 @@ fn wall() -> WallMillis {
 #[cfg(feature = "canary")]
 fn flaw_from_environment() -> crate::core::canary::Broken {
     let flaw = |name| toml::Value::String(name).try_into().expect("CSNAP_FLAW names a flaw");
-    std::env::var("CSNAP_FLAW").map(flaw).map(crate::core::canary::Broken::flaw).unwrap_or_default()
+    std::env::var("CSNAP_FLAW").map(flaw).map(crate::core::canary::Broken::rule).unwrap_or_default()
 }

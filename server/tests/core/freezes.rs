@@ -59,7 +59,7 @@ fn a_thaw_before_the_snapshot_is_reported() {
 #[test]
 #[cfg(feature = "canary")]
 fn canary_trust_old_freeze() {
-    assert_eq!(create_frozen(Broken::flaw(csnap_server::core::canary::Flaw::TrustOldFreeze), true), None);
+    assert_eq!(create_frozen(Broken::rule(csnap_server::core::canary::Canary::TrustOldFreeze), true), None);
 }
 
 /// The node that held the volume has let go, and the guest's node has not noticed yet.
@@ -88,5 +88,5 @@ fn a_freeze_waits_until_a_shared_volume_has_a_node_or_is_free() {
 #[test]
 #[cfg(feature = "canary")]
 fn canary_freeze_between_nodes() {
-    assert!(is_created_between_nodes(Broken::flaw(csnap_server::core::canary::Flaw::FreezeBetweenNodes)));
+    assert!(is_created_between_nodes(Broken::rule(csnap_server::core::canary::Canary::FreezeBetweenNodes)));
 }

@@ -41,7 +41,7 @@ fn a_late_release_leaves_the_next_reservation_alone() {
 #[test]
 #[cfg(feature = "canary")]
 fn canary_ignore_label_condition() {
-    assert_eq!(last_holder(Broken::flaw(csnap_server::core::canary::Flaw::IgnoreLabelCondition)), None);
+    assert_eq!(last_holder(Broken::rule(csnap_server::core::canary::Canary::IgnoreLabelCondition)), None);
 }
 
 fn is_reserved_after_a_fence(broken: Broken) -> bool {
@@ -68,5 +68,7 @@ fn a_fence_ends_the_reservation() {
 #[test]
 #[cfg(feature = "canary")]
 fn canary_keep_stale_reservation() {
-    assert!(is_reserved_after_a_fence(Broken::flaw(csnap_server::core::canary::Flaw::KeepStaleReservation)));
+    assert!(is_reserved_after_a_fence(Broken::rule(
+        csnap_server::core::canary::Canary::KeepStaleReservation
+    )));
 }

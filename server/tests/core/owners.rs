@@ -41,32 +41,32 @@ fn no_disk_changes_behind_its_guest() {
 #[cfg(feature = "canary")]
 #[test]
 fn canary_each_rule_of_ownership() {
-    use csnap_server::core::canary::{Broken, Flaw};
+    use csnap_server::core::canary::{Broken, Canary};
     for (flaw, first) in [
-        (Flaw::AdmitStaleGuest, 3),
-        (Flaw::AdmitSecondGuest, 2),
-        (Flaw::AttachBehindOwner, REMOTE_FROM + 153),
-        (Flaw::ChangeBehindOwner, 12),
-        (Flaw::AttachForFormerOwner, 4),
-        (Flaw::KeepGenerationForNewGuest, REMOTE_FROM + 1),
-        (Flaw::KeepGenerationForTool, REMOTE_FROM + 41),
-        (Flaw::KeepGenerationOverRollback, REMOTE_FROM + 1),
-        (Flaw::KeepGenerationOverEviction, DEVICES_FROM + 75),
-        (Flaw::FenceForSchedule, REMOTE_FROM + 3),
-        (Flaw::KeepGenerationForCoOwner, 4),
-        (Flaw::MigrateFromSilentNode, DEVICES_FROM + 150),
-        (Flaw::AdmitFencedTool, 92),
-        (Flaw::AdmitToolAfterOwnersWrite, 92),
-        (Flaw::JoinAbsentGuest, REMOTE_FROM + 24),
-        (Flaw::FenceForReadingTool, REMOTE_FROM + 7),
-        (Flaw::HandOverToTool, 0),
-        (Flaw::KeepMigrationSource, 4),
-        (Flaw::EvictWaitingGuest, 28),
-        (Flaw::EvictForDelete, 0),
-        (Flaw::RollBackWithoutConsent, REMOTE_FROM + 1),
-        (Flaw::FenceForSnapshot, REMOTE_FROM + 15),
+        (Canary::AdmitStaleGuest, 3),
+        (Canary::AdmitSecondGuest, 2),
+        (Canary::AttachBehindOwner, REMOTE_FROM + 153),
+        (Canary::ChangeBehindOwner, 12),
+        (Canary::AttachForFormerOwner, 4),
+        (Canary::KeepGenerationForNewGuest, REMOTE_FROM + 1),
+        (Canary::KeepGenerationForTool, REMOTE_FROM + 41),
+        (Canary::KeepGenerationOverRollback, REMOTE_FROM + 1),
+        (Canary::KeepGenerationOverEviction, DEVICES_FROM + 75),
+        (Canary::FenceForSchedule, REMOTE_FROM + 3),
+        (Canary::KeepGenerationForCoOwner, 4),
+        (Canary::MigrateFromSilentNode, DEVICES_FROM + 150),
+        (Canary::AdmitFencedTool, 92),
+        (Canary::AdmitToolAfterOwnersWrite, 92),
+        (Canary::JoinAbsentGuest, REMOTE_FROM + 24),
+        (Canary::FenceForReadingTool, REMOTE_FROM + 7),
+        (Canary::HandOverToTool, 0),
+        (Canary::KeepMigrationSource, 4),
+        (Canary::EvictWaitingGuest, 28),
+        (Canary::EvictForDelete, 0),
+        (Canary::RollBackWithoutConsent, REMOTE_FROM + 1),
+        (Canary::FenceForSnapshot, REMOTE_FROM + 15),
     ] {
-        expect_caught(Flaws { server: Broken::flaw(flaw), exporter: None }, first);
+        expect_caught(Flaws { server: Broken::rule(flaw), exporter: None }, first);
     }
 }
 

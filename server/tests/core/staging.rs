@@ -75,7 +75,7 @@ fn the_next_server_undoes_the_stream_of_a_receiver_that_is_gone() {
 #[test]
 #[should_panic(expected = "a guest finds half a stream")]
 fn canary_free_without_undo() {
-    end_the_receiver(Broken::flaw(csnap_server::core::canary::Flaw::FreeWithoutUndo));
+    end_the_receiver(Broken::rule(csnap_server::core::canary::Canary::FreeWithoutUndo));
 }
 
 fn begin_after_a_write(broken: Broken) {
@@ -95,7 +95,7 @@ fn a_volume_that_was_written_since_its_base_is_not_reserved() {
 #[test]
 #[should_panic(expected = "an undo would lose the write")]
 fn canary_stage_over_writes() {
-    begin_after_a_write(Broken::flaw(csnap_server::core::canary::Flaw::StageOverWrites));
+    begin_after_a_write(Broken::rule(csnap_server::core::canary::Canary::StageOverWrites));
 }
 
 #[test]

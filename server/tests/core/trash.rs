@@ -82,7 +82,7 @@ fn a_volume_comes_back_whole_or_not_at_all() {
 #[cfg(feature = "canary")]
 #[should_panic(expected = "it came back without a snapshot")]
 fn canary_undelete_while_purging() {
-    undelete_halfway_through_a_purge(Broken::flaw(csnap_server::core::canary::Flaw::UndeleteWhilePurging));
+    undelete_halfway_through_a_purge(Broken::rule(csnap_server::core::canary::Canary::UndeleteWhilePurging));
 }
 
 fn delete_in_a_low_pool(broken: Broken) {
@@ -110,5 +110,5 @@ fn a_delete_that_the_trash_would_not_keep_is_refused() {
 #[cfg(feature = "canary")]
 #[should_panic(expected = "a plain delete was final")]
 fn canary_trash_in_low_pool() {
-    delete_in_a_low_pool(Broken::flaw(csnap_server::core::canary::Flaw::TrashInLowPool));
+    delete_in_a_low_pool(Broken::rule(csnap_server::core::canary::Canary::TrashInLowPool));
 }

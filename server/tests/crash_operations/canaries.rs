@@ -1,6 +1,6 @@
 //! Each ordering of operations, broken on purpose: the exploration must notice.
 
-use csnap_server::core::canary::{Broken as BrokenCore, Canary, Flaw};
+use csnap_server::core::canary::{Broken as BrokenCore, Canary};
 use csnap_server::term::canary::{Canaries, Canary as TermCanary};
 
 use crate::explore::{Options, Seen, explore};
@@ -74,15 +74,15 @@ fn a_frozen_server_that_breaks_a_rule_is_noticed() {
     }
 }
 
-fn flawed(flaw: Flaw) -> Broken {
-    Broken { core: BrokenCore::flaw(flaw), ..Broken::default() }
+fn flawed(flaw: Canary) -> Broken {
+    Broken { core: BrokenCore::rule(flaw), ..Broken::default() }
 }
 
 #[test]
 fn a_merge_that_switches_before_its_sync_is_noticed() {
     let options = Options {
         history: merging,
-        broken: flawed(Flaw::SwitchBeforeSync),
+        broken: flawed(Canary::SwitchBeforeSync),
         states: 2,
         interrupted: u64::MAX,
     };
@@ -91,10 +91,10 @@ fn a_merge_that_switches_before_its_sync_is_noticed() {
 
 #[test]
 fn a_late_punch_under_a_merge_is_noticed() {
-    println!("{}", crate::late::punch(&flawed(Flaw::MergeBesideOlderServer)).expect_err("it is noticed"));
+    println!("{}", crate::late::punch(&flawed(Canary::MergeBesideOlderServer)).expect_err("it is noticed"));
 }
 
 #[test]
 fn a_late_copy_under_a_merge_is_noticed() {
-    println!("{}", crate::late::copy(&flawed(Flaw::MergeBesideOlderServer)).expect_err("it is noticed"));
+    println!("{}", crate::late::copy(&flawed(Canary::MergeBesideOlderServer)).expect_err("it is noticed"));
 }

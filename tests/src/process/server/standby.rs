@@ -82,7 +82,7 @@ impl ServerProc {
         let config = Config {
             node: node_name(self.host),
             client_lease: sim.plan.client_lease,
-            drain_patience: sim.plan.drain_patience,
+            drain_timeout: sim.plan.drain_timeout,
             on_full: OnFull::Enospc,
             low_bytes: 0,
             // Small, so that takeovers come in between.

@@ -1,0 +1,102 @@
+//! What operators have set to happen or not to happen: schedules, retention, freezes, holds, labels, limits and the trash.
+//!
+//! This part takes and deletes snapshots through [`Operations`], as an operator's request does.
+//!
+//! Invariants:
+//! - A run's snapshots and the record that it has run are in one batch. A schedule has at most one run in progress.
+//! - Pruning deletes only snapshots that a schedule has stamped, and that are not held, open, cloned or needed by a backup.
+//! - The wall clock never shortens the life of a snapshot, or a volume's time in the trash.
+//! - A volume in the trash has no writer and no hold. It loses no snapshot before its purge is recorded, and never returns after that.
+//! - A node has one freeze at a time.
+
+mod backups;
+mod freeze;
+mod holds;
+mod labels;
+mod patterns;
+mod requests;
+mod retention;
+mod scheduler;
+mod schedules;
+mod trash;
+
+use csnap_proto::message::operate::{OperatorReply, Refusal};
+use csnap_proto::{Name, Target};
+
+use self::freeze::Freezes;
+pub use self::patterns::TRANSIT_PREFIX;
+use self::patterns::is_transit;
+use self::scheduler::Scheduler;
+use self::schedules::SCHEDULER;
+use super::access::Access;
+use super::operations::Operations;
+use super::turn::{RequestKey, Turn};
+use crate::state::Record;
+
+pub(super) struct Policy {
+    scheduler: Scheduler,
+    freezes: Freezes,
+}
+
+impl Policy {
+    pub(super) fn new(turn: &Turn) -> Self {
+        Self {
+            scheduler: Scheduler::new(turn.state().policies().clock(), turn.now(), turn.wall()),
+            freezes: Freezes::default(),
+        }
+    }
+
+    pub(super) fn check_invariants(&self) {
+        self.freezes.check_invariants();
+    }
+
+    /// Sees the result of every request first. Returns what to tell the operator, or `None` if a schedule made the request.
+    pub(super) fn on_answered(
+        &mut self,
+        turn: &mut Turn,
+        access: &Access,
+        operations: &mut Operations,
+        key: RequestKey,
+        result: Result<OperatorReply, Refusal>,
+    ) -> Option<Result<OperatorReply, Refusal>> {
+        let result = self.end_freeze(turn, access, operations, key, result);
+        if key.session != SCHEDULER {
+            return Some(result);
+        }
+        self.end_run(turn, key.sequence.0, result.err());
+        None
+    }
+
+    /// A volume's name decides which pattern applies to it, and a draft is complete when it gets its name.
+    pub(super) fn rename_volume(
+        &mut self,
+        turn: &mut Turn,
+        access: &Access,
+        operations: &Operations,
+        from: &Name,
+        to: Name,
+    ) -> Result<OperatorReply, Refusal> {
+        let volume = operations.check_rename(turn, access, from, &to)?;
+        self.end_draft(turn, volume)?;
+        // The next tick would no longer know which pattern applies.
+        if is_transit(&to) {
+            self.follow_patterns(turn);
+        }
+        turn.record(Record::VolumeRename { volume, name: to });
+        self.leave_outdated_pattern(turn, volume);
+        Ok(OperatorReply::Done)
+    }
+
+    /// No schedule takes over a snapshot that an operator has renamed.
+    pub(super) fn keep_renamed_snapshot(
+        &self,
+        turn: &mut Turn,
+        operations: &Operations,
+        target: &Target,
+        to: Name,
+    ) -> Result<OperatorReply, Refusal> {
+        let (volume, epoch) = operations.rename_snapshot(turn, target, to)?;
+        self.withhold_from_schedule(turn, volume, epoch);
+        Ok(OperatorReply::Done)
+    }
+}
