@@ -9,7 +9,6 @@ use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::internal::pool;
 use crate::internal::text::system_time;
-use crate::{Snapshot, Target};
 
 /// One change to the pool.
 #[derive(Clone, Debug)]
@@ -62,20 +61,6 @@ impl Cluster {
             self.events.notice("this pool keeps no history yet; run csnap pool upgrade");
         }
         Ok(session.finish(events).await?.into_iter().map(entry).collect())
-    }
-}
-
-impl Snapshot {
-    /// Of all snapshots of one volume, the one that the volume was rolled back to after the newest was taken, as far as the history tells.
-    /// [`Cluster::bases`] cannot know that of an in-place volume, whose rollback is a copy.
-    #[must_use]
-    pub fn rolled_back_to<'a>(all: &'a [Self], history: &[HistoryEntry]) -> Option<&'a Self> {
-        let newest = all.iter().max_by_key(|snapshot| snapshot.epoch)?;
-        let since = history.iter().rev().take_while(|entry| entry.time >= newest.created);
-        let mut targets =
-            since.filter(|entry| entry.action == "snapshot rollback").flat_map(|entry| entry.object.parse());
-        let target: Target = targets.find(|target: &Target| target.volume == newest.target.volume)?;
-        all.iter().find(|snapshot| snapshot.target == target)
     }
 }
 

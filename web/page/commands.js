@@ -25,7 +25,7 @@ export function nameField(label, placeholder) {
 
 /**
  * The first default stays chosen, so that a refresh changes no command.
- * @type {(label: string, placeholder: string, options: [value: string, title: string][], preferred: string | undefined) => Field}
+ * @type {(label: string, placeholder: string, options: [value: string, title: string][], preferred?: string) => Field}
  */
 export function choiceField(label, placeholder, options, preferred) {
   if (!choices.has(label) && preferred !== undefined) choices.set(label, preferred);

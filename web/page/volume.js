@@ -43,15 +43,14 @@ export function missingVolumePage(why, isGone, query, overview) {
 /** @type {(volume: Volume, csnap: string) => Child} */
 function commands({ name, family, schedule, repositories, known_repositories }, csnap) {
   const rows = (family[0].list?.rows ?? []).filter((row) => !row.is_deleted).reverse();
-  // If the base of an in-place volume is not known, the newest snapshot may have the contents that a rollback has discarded.
-  const base = rows.find((row, nth) => row.is_base && !(nth === 0 && row.name.startsWith("before-rollback-")));
-  const snapshot = choiceField("Snapshot", "SNAPSHOT", rows.map((row) => [row.name, `${row.name}, ${moment(row.created_ms)}`]), base?.name);
+  // No snapshot or backup is preselected: after a rollback, the newest one may hold the discarded contents.
+  const snapshot = choiceField("Snapshot", "SNAPSHOT", rows.map((row) => [row.name, `${row.name}, ${moment(row.created_ms)}`]));
   const preferred = [...repositories.map((it) => it.name), ...known_repositories].find((it) => known_repositories.includes(it));
   const repository = choiceField("Repository", "REPOSITORY", known_repositories.map((it) => [it, it]), preferred);
   const stored = repositories
     .flatMap((it) => it.backups.map((backup) => ({ ...backup, words: `${backup.selector} --repo ${it.name}`, title: `${backup.snapshot}, ${moment(backup.taken_ms)}, in ${it.name}` })))
     .sort((a, b) => b.taken_ms - a.taken_ms);
-  const backup = choiceField("Backup", "BACKUP", stored.map((it) => [it.words, it.title]), stored[0]?.words);
+  const backup = choiceField("Backup", "BACKUP", stored.map((it) => [it.words, it.title]));
   const [taken, clone, restored] = ["Name of the snapshot", "Name of the clone", "Name of the new volume"].map((label) => nameField(label, "NAME"));
   return [
     command("Give it to a QEMU guest", [`${csnap} qemu ${name}`]),

@@ -66,11 +66,10 @@ pub(crate) async fn of(watch: &Watch, query: &Query) -> anyhow::Result<Value> {
         join_all(subject.repositories.iter().map(|name| subject.repository_json(details, &cluster, name))),
     );
     let (lists, mut page) = (BTreeMap::from_iter(lists.into_iter().flatten()), subject.page.clone());
-    let entries = log.answer.as_ref().map_or(&[][..], |(_, log)| &log.0);
     let member = |it: &Volume| {
         let list = lists
             .get(&it.id)
-            .map(|(known_ms, all)| all.to_json(*known_ms, (&subject.family, entries), query.all));
+            .map(|(known_ms, all)| all.to_json(*known_ms, &subject.family, query.all));
         family::member_json(it, list.as_ref())
     };
     page["family"] = subject.family.iter().map(member).collect();
@@ -124,11 +123,7 @@ impl Subject {
             )
             .await;
         let row = |backup: &StoredBackup| {
-            // An older one is that of a deleted volume with the same name.
-            let own = backup
-                .snapshots
-                .iter()
-                .find(|it| it.volume == volume.name && backup.finished >= volume.created)?;
+            let own = backup.snapshots.iter().find(|it| it.volume_id == volume.id)?;
             let selector = format!("{}/{}", backup.id, own.target);
             Some(
                 json!({ "selector": selector, "snapshot": own.target.snapshot, "taken_ms": millis(own.created) }),

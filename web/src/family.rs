@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
-use csnap::{Cluster, HistoryEntry, Name, Snapshot, Target, Volume};
+use csnap::{Cluster, Name, Snapshot, Target, Volume};
 use serde_json::{Value, json};
 
 use crate::millis;
@@ -38,17 +38,16 @@ impl Snapshots {
     pub(crate) fn to_json(
         &self,
         known_ms: u64,
-        (family, history): (&[Volume], &[HistoryEntry]),
+        family: &[Volume],
         shows_all: bool,
     ) -> Value {
-        let base = Snapshot::rolled_back_to(&self.all, history).map(|base| base.epoch).or(self.base);
         let cloned = BTreeSet::from_iter(family.iter().filter_map(|volume| volume.clone_of.as_ref()));
         let is_shown = |(nth, it): &(usize, &Snapshot)| {
             shows_all
                 || nth + SNAPSHOTS_SHOWN >= self.all.len()
                 || it.is_held
                 || cloned.contains(&it.target)
-                || Some(it.epoch) == base
+                || Some(it.epoch) == self.base
         };
         let row = |(_, it): (usize, &Snapshot)| {
             json!({
@@ -57,7 +56,7 @@ impl Snapshots {
                 "own_bytes": it.own_bytes,
                 "held_by": it.held_by,
                 "is_deleted": it.is_deleted,
-                "is_base": Some(it.epoch) == base,
+                "is_base": Some(it.epoch) == self.base,
                 "labels": users_labels(&it.labels),
             })
         };

@@ -42,6 +42,8 @@ pub struct StoredSnapshot {
     pub target: Target,
     /// The last known name of its volume.
     pub volume: Name,
+    /// The [id](crate::Volume::id) of its volume, which no rename changes.
+    pub volume_id: String,
     /// When it was taken.
     pub created: SystemTime,
     /// The size that the volume had.
@@ -53,6 +55,7 @@ impl StoredBackup {
         let snapshot = |image: &Image| StoredSnapshot {
             target: target_of(image),
             volume: image.volume.clone(),
+            volume_id: csnap_proto::VolumeId(image.volume_id).file_name(),
             created: system_time(WallMillis(image.taken_ms)),
             size_bytes: image.size_bytes,
         };

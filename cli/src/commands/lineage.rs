@@ -22,7 +22,6 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, root: Option<Name>) -> an
     let with_choice =
         snapshots.iter().filter(|(_, all)| all.len() > 1 && !json).map(|(name, _)| name.clone());
     let bases = cluster.bases(&Vec::from_iter(with_choice)).await?;
-    let history = cluster.clone().on_event(|_| {}).history().await?;
 
     let mut children: BTreeMap<Option<Target>, Vec<Entry>> = BTreeMap::new();
     for volume in &volumes {
@@ -37,8 +36,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, root: Option<Name>) -> an
         }
         let own = snapshots.remove(&volume.name).unwrap_or_default();
         let newest = own.iter().map(|snapshot| snapshot.epoch).max();
-        let base = Snapshot::rolled_back_to(&own, &history).map(|base| base.epoch);
-        let base = base.or(bases.get(&volume.name).copied()).filter(|base| Some(*base) != newest);
+        let base = bases.get(&volume.name).copied().filter(|base| Some(*base) != newest);
         let entries = own.into_iter().map(|Snapshot { target, created, epoch, .. }| {
             let mark = if Some(epoch) == base { "  (the volume continues from here)" } else { "" };
             (target, format!("{}{mark}", exact_utc(created)))
