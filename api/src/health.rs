@@ -351,7 +351,10 @@ fn writers(seen: &Observation) -> Vec<Finding> {
 fn unfinished(seen: &Observation) -> Vec<Finding> {
     let finding = |Volume { name, labels, attachments, .. }: &Volume| {
         if is_in_transit(name) && !labels.contains_key(DRAFT) && attachments.is_empty() {
-            return Some(warning(format!("an unfinished move has left the volume {name}"), "repeat the move"));
+            return Some(warning(
+                format!("an unfinished move has left the volume {name}"),
+                "repeat the move",
+            ));
         }
         let wanted = labels.get(DRAFT_OF).filter(|_| labels.contains_key(DRAFT) && attachments.is_empty())?;
         let (what, again) = match labels.get(RESTORED).and_then(|it| repo::source_of(it)) {

@@ -32,7 +32,7 @@ use crate::monitor::endpoint;
 use crate::supervisor;
 
 /// How long a snapshot create waits for the writer to drain.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Between looks whether the node has a repository, and before a runner of backups is started again.
 const RUNNER_PAUSE: Duration = Duration::from_secs(2);
@@ -86,7 +86,7 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
         .name("csnap-scrubs".into())
         .spawn(move || keep_running(&scrubber, SCRUBBER_PAUSE, || true))?;
     block_on(async {
-        csnap_agent::shell::run_as(installation, config, programs, ready_until(shutdown()?)).await
+        csnap_agent::shell::run(installation, config, programs, ready_until(shutdown()?)).await
     })
 }
 
@@ -158,7 +158,7 @@ pub(crate) fn server(daemon: &Daemon) -> anyhow::Result<()> {
         listen: config.server_listen,
         backend: backend(config.io),
         client_lease: Duration::from_millis(config.client_lease_ms),
-        drain_timeout: DRAIN_PATIENCE,
+        drain_timeout: DRAIN_TIMEOUT,
         map_cache_bytes: config.map_cache_bytes,
         on_full: match config.on_full {
             OnFull::Enospc => csnap_server::core::OnFull::Enospc,
@@ -166,7 +166,7 @@ pub(crate) fn server(daemon: &Daemon) -> anyhow::Result<()> {
         },
         low_bytes: config.full_below_bytes,
     };
-    block_on(async { csnap_server::shell::run_boxed(config, access, Box::pin(shutdown()?)).await })
+    block_on(async { csnap_server::shell::run(config, access, Box::pin(shutdown()?)).await })
 }
 
 fn backend(io: Io) -> Backend {

@@ -1,10 +1,14 @@
 //! Feature flags: what a pool may contain, and what a binary understands.
 //!
-//! A new kind of record or file, or a new demand on peers, is a [`Feature`]. Servers use it only in a pool that lists it. A pool
-//! gains features at creation and by `csnap pool upgrade`, and never loses one. A binary refuses a pool that lists a feature unknown
-//! to it, and names that feature.
+//! A new kind of record or file, or a new demand on peers, is a [`Feature`]. A pool never loses one, and a binary refuses a pool that
+//! lists a feature unknown to it. Every server adds the [baseline](Features::BASELINE) when it takes over, so no code asks for those
+//! features. `csnap pool upgrade` adds the newer ones.
 
 use serde::{Deserialize, Serialize};
+
+/// What to tell the operator of a peer or a running pool that lacks the [baseline](Features::BASELINE).
+pub const UPGRADE_STEP: &str =
+    "upgrade every host to csnap 0.4 and run csnap pool upgrade, before you upgrade further";
 
 /// One feature. The number is its bit in messages, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +100,9 @@ impl Features {
     /// Those that every new pool has, and that an upgrade enables.
     pub const STANDARD: Self = Self(Self::KNOWN.0 & !Self::CHOSEN_AT_CREATION.0);
 
+    /// The standard features of 0.4, which is the oldest release that a running cluster can upgrade from.
+    pub const BASELINE: Self = Self(Self::STANDARD.0 & ((2 << Feature::MergedLayers as u8) - 1));
+
     const CHOSEN_AT_CREATION: Self = Self(
         1 << Feature::WrittenRegionMaps as u8
             | 1 << Feature::TrashByDefault as u8
@@ -106,6 +113,12 @@ impl Features {
     #[must_use]
     pub fn has(self, feature: Feature) -> bool {
         self.0 & 1 << feature as u8 != 0
+    }
+
+    /// Whether every feature of `other` is in the set.
+    #[must_use]
+    pub fn contains(self, other: Self) -> bool {
+        other.without(self).is_empty()
     }
 
     /// Whether the set is empty.

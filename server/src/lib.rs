@@ -8,6 +8,7 @@
 //! - [`extents`]: where a sparse file holds data;
 //! - [`origin`]: adopted origins; `sidefile`: small files beside the journal;
 //! - [`check`]: the offline verifier; [`salvage`]: reads a pool without its journal, from the `catalogue`;
+//! - `migrate`: pools of earlier releases;
 //! - `shell`: the daemon.
 //!
 //! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
@@ -25,6 +26,8 @@ pub mod extents;
 mod instant;
 mod measure;
 pub mod merge;
+#[cfg_attr(not(feature = "shell"), allow(dead_code, reason = "the shell migrates at a takeover"))]
+mod migrate;
 pub mod origin;
 pub mod pages;
 pub mod replay;

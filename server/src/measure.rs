@@ -37,7 +37,7 @@ pub(crate) async fn measure<S: Storage>(storage: &S) -> Result<TaskDone, Storage
             *totals.entry(volume).or_default() += bytes;
         }
     }
-    Ok(TaskDone::FilesMeasured { free_bytes: storage.free_bytes().await?, heads, others })
+    Ok(TaskDone::Measured { free_bytes: storage.free_bytes().await?, heads, others })
 }
 
 async fn allocated_bytes<S: Storage>(

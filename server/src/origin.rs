@@ -112,7 +112,7 @@ async fn identity_now<S: Storage>(storage: &S, path: &str) -> Option<Identity> {
     Some(storage.stat_file(&storage.open_origin(path).await.ok()?).await.ok()?.identity)
 }
 
-pub(crate) async fn inspect<S: Storage>(storage: &S, path: String) -> Result<TaskDone> {
+async fn inspect<S: Storage>(storage: &S, path: String) -> Result<TaskDone> {
     let stat = storage.stat_file(&storage.open_origin(&path).await?).await?;
     let in_pool = is_in_pool(storage, stat.identity).await?;
     let (size_bytes, Identity { device, inode }) = (stat.size_bytes, stat.identity);

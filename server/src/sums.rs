@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::ops::Range;
 
 use csnap_proto::sums::{BLOCK_BYTES, COVERED_BYTES, PAGE_BYTES, Pages, SUMS_PER_PAGE, Summer, list_of};
-use csnap_proto::{Feature, Features, Layer, Term};
+use csnap_proto::{Layer, Term};
 use csnap_storage::{Access, Storage, StorageError, lengths};
 
 use crate::extents::Extents;
@@ -107,7 +107,7 @@ pub(crate) async fn sum_layer<S: Storage>(
     storage: &S,
     layer: Layer,
     extents: &Extents,
-    features: Features,
+
     naming: &Naming,
     is_open: impl AsyncFnOnce() -> bool,
     pause: impl AsyncFn(),
@@ -133,7 +133,7 @@ pub(crate) async fn sum_layer<S: Storage>(
     let heads = storage.open_dir(names::HEADS).await?;
     remove(storage, &draft).await?;
     let named = async {
-        write_sums(storage, layer, &content, extents, features, &draft, &pause).await?;
+        write_sums(storage, layer, &content, extents, &draft, &pause).await?;
         if !is_open().await {
             return Err(SumError::Deposed);
         }
@@ -151,7 +151,7 @@ async fn write_sums<S: Storage>(
     layer: Layer,
     content: &S::File,
     extents: &Extents,
-    features: Features,
+
     draft: &str,
     pause: &impl AsyncFn(),
 ) -> Result<(), StorageError> {
@@ -184,9 +184,7 @@ async fn write_sums<S: Storage>(
             write_group(std::mem::take(&mut group)).await?;
         }
         match sums_within(storage, content, summer, blocks, extents, &on_read).await {
-            // An earlier release would not verify blocks by a list.
-            Ok(found) if features.has(Feature::MergedLayers) => drop(group.insert(page, found)),
-            Ok(found) => write(page, summer.page(page, &found)).await?,
+            Ok(found) => drop(group.insert(page, found)),
             Err(StorageError::Io { .. }) if unread < UNREAD_PAGES_MAX => {
                 unread += 1;
                 write(page, vec![0xff; PAGE_BYTES]).await?;
@@ -282,8 +280,7 @@ mod tests {
 
     async fn sum_all(storage: &impl Storage) -> Result<(), SumError> {
         let naming = Naming::new(Term(1));
-        sum_layer(storage, LAYER, &Extents::all(), Features::STANDARD, &naming, async || true, async || ())
-            .await
+        sum_layer(storage, LAYER, &Extents::all(), &naming, async || true, async || ()).await
     }
 
     #[test]
@@ -317,16 +314,7 @@ mod tests {
             storage.set_len(&layer, 64 << 30).await?;
             storage.write(&layer, at, data.to_vec().into()).await?;
             let extents = std::iter::once(at..at + 16384).collect();
-            sum_layer(
-                &storage,
-                LAYER,
-                &extents,
-                Features::NONE,
-                &Naming::new(Term(1)),
-                async || true,
-                async || (),
-            )
-            .await
+            sum_layer(&storage, LAYER, &extents, &Naming::new(Term(1)), async || true, async || ()).await
         })
         .expect("the disk is well");
         assert!(disk.operations() < 30, "{} operations", disk.operations());
@@ -387,9 +375,7 @@ mod tests {
         let (own, later) = (Naming::new(Term(1)), Naming::new(remover));
         let sum = async {
             let is_open = async || gate::reads_open(&first, Term(1)).await.expect("the disk is well");
-            let summed =
-                sum_layer(&first, LAYER, &Extents::all(), Features::STANDARD, &own, is_open, async || ())
-                    .await;
+            let summed = sum_layer(&first, LAYER, &Extents::all(), &own, is_open, async || ()).await;
             assert!(summed.is_ok() || remover > Term(1), "{summed:?}");
         };
         let remove = async {

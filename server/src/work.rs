@@ -11,7 +11,7 @@ use std::rc::Rc;
 use csnap_proto::limits::CHUNK_BYTES_MIN;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::sums::SUMMED_ARENA_BYTES;
-use csnap_proto::{Features, Layer, StoreExtent, Term, VolumeId};
+use csnap_proto::{Layer, StoreExtent, Term, VolumeId};
 use csnap_storage::{Access, Capabilities, Fate, Run, Storage, StorageError};
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
@@ -24,12 +24,12 @@ use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone, run_of};
 use crate::extents::Extents;
 use crate::merge::{MergeFailure, MergeJob};
-use crate::sidefile::Draft;
+use crate::migrate;
 use crate::state::{LayerVersions, OpenPages, Origin, State};
 use crate::sums::{Naming, remove, sum_layer};
 use crate::term::checkpoint::Written;
 use crate::term::wait::Turns;
-use crate::term::{Fatal, Journal, Pause, Pool, Position, names, pages};
+use crate::term::{Fatal, Journal, Pause, Pool, Position, pages};
 use crate::{coherence, measure, origin};
 
 /// What Linux says of a length beyond what the file system takes.
@@ -379,7 +379,6 @@ impl<S: Storage> Workbench<S> {
                 &self.storage,
                 layer,
                 &extents.unwrap_or_else(Extents::all),
-                self.pool.toml.features,
                 &self.naming,
                 is_open,
                 pause,
@@ -392,12 +391,16 @@ impl<S: Storage> Workbench<S> {
     async fn perform(&self, task: Task) -> TaskDone {
         let done = match task {
             Task::CreateHead { volume, size_bytes } => self.create_head(volume, size_bytes).await,
-            Task::InspectOrigin { path } => origin::inspect(&self.storage, path).await,
+
             Task::Adopt(adopt) => {
                 self.files.close_head(adopt.volume);
                 origin::adopt(&self.storage, self.journal.term(), adopt, &self.path).await
             }
-            Task::EnableFeatures(features) => self.enable_features(features).await,
+            Task::EnableFeatures(features) => {
+                migrate::add_features(&self.storage, self.journal.term(), features)
+                    .await
+                    .map(|()| TaskDone::Done)
+            }
             Task::SyncHead { volume, origin, layer } => self.sync_head(volume, &origin, layer).await,
             Task::Measure => measure::measure(&self.storage).await,
             Task::Probe { id, step } => coherence::perform(&self.storage, id, step).await,
@@ -484,18 +487,6 @@ impl<S: Storage> Workbench<S> {
         let synced = self.storage.sync(&file).await;
         Ok(synced
             .map_or_else(|error| TaskDone::SyncFailed { reason: error.to_string() }, |()| TaskDone::Done))
-    }
-
-    async fn enable_features(&self, features: Features) -> Result<TaskDone, StorageError> {
-        let (root, toml) = (self.storage.open_dir(names::ROOT).await?, self.pool.toml.clone().with(features));
-        if features.has(csnap_proto::Feature::LengthRecords) {
-            crate::sidefile::directory(&self.storage, csnap_storage::lengths::DIRECTORY).await?;
-        }
-        Draft::begin(&self.storage, names::POOL_TOML, self.journal.term())
-            .await?
-            .replace(toml.to_text().into())
-            .await?;
-        self.storage.sync_dir(&root).await.map(|()| TaskDone::Done)
     }
 }
 

@@ -8,15 +8,13 @@
 //!
 //! A proof is a BLAKE3 MAC, keyed with the pool's secret, of the side, both challenges and the server's address. The address keeps a
 //! process that took over a dead server's port from relaying the handshake to the live server.
-//!
-//! The hello is a valid frame. A server that predates authentication answers it with a refusal, by which the client recognises it. A
-//! client that predates authentication sends another first frame, and the server decides what such a peer may do.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
+use csnap_proto::features::UPGRADE_STEP;
 use csnap_proto::message::volume::{NO_TERM, ToServer};
 use csnap_proto::{Frame, FreeBatchId, Name, RequestId, Role, frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -79,32 +77,22 @@ pub enum Credentials {
     Secret(PoolSecret),
 }
 
-/// A connection that a server accepted.
-#[derive(Debug)]
-pub enum Admitted {
-    /// The client has proved who it is.
-    Authenticated(Stream),
-    /// The client did not try to. These bytes of its first frame were read.
-    Unauthenticated(TcpStream, Vec<u8>),
-}
-
 /// The server's side. The caller bounds the time.
 ///
 /// # Errors
 /// [`Unreached::Refused`] if the client's credentials are wrong.
-pub async fn admit(mut stream: TcpStream, own: &Credentials) -> Result<Admitted, Unreached> {
-    let mut first = Vec::with_capacity(HELLO.len());
-    while first.len() < HELLO.len() {
-        let missing = (HELLO.len() - first.len()) as u64;
-        if (&mut stream).take(missing).read_buf(&mut first).await? == 0 || !HELLO.starts_with(&first) {
-            return Ok(Admitted::Unauthenticated(stream, first));
-        }
+pub async fn admit(mut stream: TcpStream, own: &Credentials) -> Result<Stream, Unreached> {
+    let mut hello = vec![0; HELLO.len()];
+    stream.read_exact(&mut hello).await?;
+    if hello != *HELLO {
+        return Err(Unreached::Refused(format!(
+            "it sent no credentials; if it is an old csnap, {UPGRADE_STEP}"
+        )));
     }
-    let stream = match own {
-        Credentials::Tls(tls) => admit_by_tls(stream, tls).await?,
-        Credentials::Secret(secret) => admit_by_secret(stream, secret).await?,
-    };
-    Ok(Admitted::Authenticated(stream))
+    match own {
+        Credentials::Tls(tls) => admit_by_tls(stream, tls).await,
+        Credentials::Secret(secret) => admit_by_secret(stream, secret).await,
+    }
 }
 
 async fn admit_by_tls(mut stream: TcpStream, tls: &Tls) -> Result<Stream, Unreached> {
@@ -143,20 +131,24 @@ pub struct Greeted {
     challenge: Option<Challenge>,
 }
 
-/// The client's first step. `None` if the server predates authentication; it has then closed this connection.
+/// The client's first step.
 ///
 /// # Errors
 /// The peer is gone, or is no server.
-pub async fn greet(mut stream: TcpStream) -> Result<Option<Greeted>, Unreached> {
+pub async fn greet(mut stream: TcpStream) -> Result<Greeted, Unreached> {
     stream.write_all(&HELLO).await?;
     let [magic @ .., method]: [u8; 5] = read(&mut stream).await?;
     let challenge = match (magic, method) {
         (GREETING, BY_TLS) => None,
         (GREETING, BY_SECRET) => Some(read(&mut stream).await?),
-        _ if HELLO.starts_with(&magic) => return Ok(None),
-        _ => return Err(Unreached::Refused("the peer is not a csnap server".to_owned())),
+
+        _ => {
+            return Err(Unreached::Refused(format!(
+                "the peer is no csnap server, or an old one; in that case, {UPGRADE_STEP}"
+            )));
+        }
     };
-    Ok(Some(Greeted { stream, challenge }))
+    Ok(Greeted { stream, challenge })
 }
 
 impl Greeted {
@@ -240,9 +232,9 @@ mod tests {
     /// Whether the client, and the server, accept the other.
     async fn accepted(client: TcpStream, server: TcpStream, secrets: [&str; 2]) -> [bool; 2] {
         let [of_client, of_server] = secrets.map(secret);
-        let client = async { greet(client).await?.unwrap().prove(&of_client, None).await };
+        let client = async { greet(client).await?.prove(&of_client, None).await };
         let (client, server) = tokio::join!(client, admit(server, &of_server));
-        [client.is_ok(), matches!(server, Ok(Admitted::Authenticated(_)))]
+        [client.is_ok(), server.is_ok()]
     }
 
     #[tokio::test]
@@ -267,7 +259,7 @@ mod tests {
             .write_all(&[&GREETING[..], &[BY_SECRET], &[0; 32], &[ACCEPTED], &[0; 32]].concat())
             .await
             .unwrap();
-        let proved = greet(client).await.unwrap().unwrap().prove(&secret("a"), None).await;
+        let proved = greet(client).await.unwrap().prove(&secret("a"), None).await;
         assert!(matches!(proved, Err(Unreached::Refused(_))));
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use csnap_proto::{Caller, Name, Principal, Role};
 use csnap_transport::certificate::{Certificate, Roots};
-use csnap_transport::handshake::{self, Admitted, Credentials};
+use csnap_transport::handshake::{self, Credentials};
 use csnap_transport::issue::{Authority, Issued, Validity, make_authority};
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached, is_tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -242,15 +242,10 @@ async fn shake_hands(server: Tls, client: Tls, node: &str) -> [bool; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let near = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("it listens");
     let (far, server) = (listener.accept().await.expect("accepts").0, Credentials::Tls(server));
-    let prove = async {
-        handshake::greet(near)
-            .await?
-            .expect("it authenticates")
-            .prove(&Credentials::Tls(client), Some(&name(node)))
-            .await
-    };
+    let prove =
+        async { handshake::greet(near).await?.prove(&Credentials::Tls(client), Some(&name(node))).await };
     let (proved, admitted) = tokio::join!(prove, handshake::admit(far, &server));
-    [proved.is_ok(), matches!(admitted, Ok(Admitted::Authenticated(_)))]
+    [proved.is_ok(), admitted.is_ok()]
 }
 
 #[tokio::test]

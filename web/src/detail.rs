@@ -67,9 +67,8 @@ pub(crate) async fn of(watch: &Watch, query: &Query) -> anyhow::Result<Value> {
     );
     let (lists, mut page) = (BTreeMap::from_iter(lists.into_iter().flatten()), subject.page.clone());
     let member = |it: &Volume| {
-        let list = lists
-            .get(&it.id)
-            .map(|(known_ms, all)| all.to_json(*known_ms, &subject.family, query.all));
+        let list =
+            lists.get(&it.id).map(|(known_ms, all)| all.to_json(*known_ms, &subject.family, query.all));
         family::member_json(it, list.as_ref())
     };
     page["family"] = subject.family.iter().map(member).collect();

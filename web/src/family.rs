@@ -35,12 +35,7 @@ impl Snapshots {
     }
 
     /// Old snapshots are left out, unless they are held, cloned, or the base.
-    pub(crate) fn to_json(
-        &self,
-        known_ms: u64,
-        family: &[Volume],
-        shows_all: bool,
-    ) -> Value {
+    pub(crate) fn to_json(&self, known_ms: u64, family: &[Volume], shows_all: bool) -> Value {
         let cloned = BTreeSet::from_iter(family.iter().filter_map(|volume| volume.clone_of.as_ref()));
         let is_shown = |(nth, it): &(usize, &Snapshot)| {
             shows_all

@@ -105,7 +105,6 @@ impl AgentCore {
             }
             (Role::Exporter, ToAgent::ExporterReport { clients }) => {
                 if self.exporter.on_report(conn, clients) {
-                    self.watchdog.on_report();
                     self.statuses_until = now;
                 }
             }

@@ -197,12 +197,6 @@ impl AgentCore {
         self.client.hint()
     }
 
-    /// Whether another node's agent predates feature flags, or the nodes are not known.
-    #[must_use]
-    pub fn may_have_older_node(&self) -> bool {
-        !self.members.known || self.members.features().any(|(_, features)| features.agent.is_empty())
-    }
-
     #[cfg(test)]
     fn known_term(&self) -> Option<Term> {
         self.known.as_ref().map(|known| known.term)

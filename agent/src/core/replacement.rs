@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use csnap_proto::Time;
 use csnap_proto::message::local::WishKind;
-use csnap_proto::{Feature, Time};
 
 use super::{AgentCore, Output, Process};
 
@@ -98,8 +98,6 @@ impl AgentCore {
             Some(Attempt { request: wish.number, successor: None, deadline, failure: None });
         if self.exporter.conn().is_none() || self.stopping.is_some() {
             self.replacement.end(Err("no exporter is running; see csnap status".to_owned()), out);
-        } else if !self.node_features().exporter.has(Feature::Policies) {
-            self.replacement.end(Err("it is of an older release, and cannot hand over its connections; send it SIGTERM instead".to_owned()), out);
         } else {
             out.push(Output::SpawnSuccessor);
         }

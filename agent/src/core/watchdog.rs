@@ -32,8 +32,6 @@ pub(super) struct Watchdog {
     process: Option<Process>,
     /// The connection with an unanswered ping.
     pinged: Option<ConnId>,
-    /// An exporter of an older release ignores pings, and is judged by its reports.
-    answers_pings: bool,
     silent_checks: u32,
     frozen_checks: u32,
     pub(super) observed: Option<ExporterTrouble>,
@@ -48,17 +46,6 @@ impl Watchdog {
     }
 
     pub(super) fn on_pong(&mut self) {
-        self.answers_pings = true;
-        self.on_answer();
-    }
-
-    pub(super) fn on_report(&mut self) {
-        if !self.answers_pings {
-            self.on_answer();
-        }
-    }
-
-    fn on_answer(&mut self) {
         (self.pinged, self.silent_checks, self.frozen_checks) = (None, 0, 0);
     }
 
@@ -72,13 +59,13 @@ impl Watchdog {
         if let Some(conn) = conn.filter(|conn| self.pinged != Some(*conn)) {
             self.pinged = Some(conn);
             out.push(Output::tell(conn, FromAgent::Ping));
-            out.extend((!self.answers_pings).then(|| Output::tell(conn, FromAgent::ReportPlease)));
+
             return;
         }
         let activity = look(process);
         // It starts or stops, and cannot be asked.
         if conn.is_none() && activity != Activity::Stopped {
-            return self.on_answer();
+            return self.on_pong();
         }
         self.silent_checks += 1;
         self.frozen_checks += u32::from(activity != Activity::Busy);
@@ -136,14 +123,5 @@ mod tests {
             }
         };
         assert_eq!(verdict(CONN, Activity::Stopped, rarely), (false, false));
-    }
-
-    #[test]
-    fn reports_count_as_answers_only_from_an_older_exporter() {
-        assert_eq!(verdict(CONN, Activity::Asleep, |watchdog, _| watchdog.on_report()), (false, false));
-        let one_pong = |watchdog: &mut Watchdog, check| {
-            if check == 0 { watchdog.on_pong() } else { watchdog.on_report() }
-        };
-        assert_eq!(verdict(CONN, Activity::Asleep, one_pong), (true, true));
     }
 }

@@ -142,15 +142,7 @@ impl Peer<'_> {
         match self.caller.operate(&mut self.call, OperatorRequest::Probe { id: self.id, step }).await {
             Ok(Ok(OperatorReply::Probed(found))) => Ok(found),
             Ok(Err(refusal)) if refusal.kind != RefusalKind::Busy => Err(Stop::Skipped(refusal.reason)),
-            // An older server hangs up at a request that it does not know, and lives on.
-            Err(_) if step == ProbeStep::Create && self.lives().await => {
-                Err(Stop::Skipped("its server is of an older release".to_owned()))
-            }
             _ => Err(Stop::Interrupted),
         }
-    }
-
-    async fn lives(&self) -> bool {
-        self.caller.call(self.tcp).await.is_ok_and(|call| call.term == self.call.term)
     }
 }

@@ -5,14 +5,12 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, FromAgent, TlsFiles};
 use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError};
 use csnap_transport::handshake::{self, Credentials, PoolSecret, SECRET_FILE};
-use csnap_transport::listener::{self, Also};
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -33,10 +31,6 @@ pub(super) struct Dialer {
     tls: Option<(Tls, TlsConfig)>,
     /// Read when a server first asks for it, and again after a server has rejected it.
     secret: tokio::sync::Mutex<Option<PoolSecret>>,
-    /// The pool had no feature flags when the agent started.
-    pub(super) is_pool_old: AtomicBool,
-    /// Another node's agent predates authentication, or the nodes are not known.
-    pub(super) may_be_older_node: AtomicBool,
     /// Why the last handshake was refused.
     refusal: Mutex<Option<String>>,
     events: Events,
@@ -44,13 +38,8 @@ pub(super) struct Dialer {
 
 impl Dialer {
     pub(super) fn new(pool: PathBuf, tls: Option<(Tls, TlsConfig)>, events: Events) -> Self {
-        let (secret, is_pool_old, may_be_older_node, refusal) = Default::default();
-        Self { pool, tls, secret, is_pool_old, may_be_older_node, refusal, events }
-    }
-
-    /// A server that cannot authenticate is believed only during a rolling upgrade; otherwise anyone could pose as one.
-    fn allows_older_server(&self) -> bool {
-        self.is_pool_old.load(Ordering::Relaxed) && self.may_be_older_node.load(Ordering::Relaxed)
+        let (secret, refusal) = Default::default();
+        Self { pool, tls, secret, refusal, events }
     }
 
     /// What a client must know about the sockets of [`Self::for_client`].
@@ -61,10 +50,7 @@ impl Dialer {
             cert: text(&tls.cert),
             key: text(&tls.key),
         };
-        FromAgent::ServerAccess {
-            tls: self.tls.as_ref().map(files),
-            allows_older_server: self.allows_older_server(),
-        }
+        FromAgent::ServerAccess { tls: self.tls.as_ref().map(files), unused: false }
     }
 
     pub(super) async fn for_client(&self, tcp: &str) -> Result<TcpStream, Unreached> {
@@ -92,15 +78,7 @@ impl Dialer {
     }
 
     async fn shake_hands(&self, tcp: &str) -> Result<Stream, Unreached> {
-        match handshake::greet(self.dial(tcp).await?).await? {
-            Some(greeted) => greeted.prove(&self.credentials().await?, None).await,
-            None if self.allows_older_server() => {
-                let stream = self.dial(tcp).await?;
-                listener::check(&stream, Also::NoOne).await?;
-                Ok(Stream::Tcp(stream))
-            }
-            None => Err(Unreached::Away("the server is of an older release".to_owned())),
-        }
+        handshake::greet(self.dial(tcp).await?).await?.prove(&self.credentials().await?, None).await
     }
 
     async fn credentials(&self) -> Result<Credentials, Unreached> {

@@ -27,7 +27,6 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -97,16 +96,6 @@ fn draw_identity() -> anyhow::Result<Identity> {
     Ok(Identity { session: SessionId(draw()?), secret: Secret(draw()?) })
 }
 
-/// Runs the node's agent until `shutdown`, then ends in an orderly way: the server drains, the lock is given back, the
-/// exporter stays. Fails when another agent runs on the same state, or the socket cannot be had.
-pub async fn run(
-    config: NodeConfig,
-    programs: Programs,
-    shutdown: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
-    run_as(Installation::default(), config, programs, shutdown).await
-}
-
 /// What an installed host knows of a pool besides its configuration.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -117,8 +106,9 @@ pub struct Installation {
     pub pool_id: Option<String>,
 }
 
-/// As [`run`], on an installed host.
-pub async fn run_as(
+/// Runs the node's agent until `shutdown`, then ends in an orderly way: the server drains, the lock is given back, the
+/// exporter stays. Fails when another agent runs on the same state, or the socket cannot be had.
+pub async fn run(
     Installation { lockspace, pool_id }: Installation,
     config: NodeConfig,
     programs: Programs,
@@ -126,7 +116,7 @@ pub async fn run_as(
 ) -> anyhow::Result<()> {
     let (events, mut inbox) = mpsc::channel(EVENTS_MAX);
     let mut agent = Agent::start(&config, programs, events.clone())?;
-    tokio::spawn(probe::run(config.pool.clone(), pool_id, agent.dialer.clone(), events));
+    tokio::spawn(probe::run(config.pool.clone(), pool_id, events));
     if let Some(space) = lockspace {
         agent.core = agent.core.in_lockspace(space);
     }
@@ -300,7 +290,7 @@ impl Agent {
         inputs.extend(self.lockd.take_inputs());
         while let Some(input) = inputs.pop_front() {
             self.core.step(now(), input, &mut outputs);
-            self.dialer.may_be_older_node.store(self.core.may_have_older_node(), Ordering::Relaxed);
+
             for output in outputs.drain(..) {
                 inputs.extend(self.carry_out(output)?);
                 inputs.extend(self.lockd.take_inputs());

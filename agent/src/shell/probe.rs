@@ -1,15 +1,12 @@
 //! Probes the pool's file system when the agent starts, and again for as long as it is refused.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use csnap_storage::pool::is_directory;
 use csnap_storage::posix::probe::{Verdict, probe};
 use tracing::{error, info, warn};
 
-use super::dialer::Dialer;
 use super::{Event, Events};
 use crate::core::{Input, PoolProbe};
 
@@ -19,10 +16,10 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Wait before a file system that was refused is probed again: it may have been mounted anew.
 const PROBE_AGAIN: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(pool: PathBuf, id: Option<String>, dialer: Arc<Dialer>, events: Events) {
+pub(super) async fn run(pool: PathBuf, id: Option<String>, events: Events) {
     let mut last = PoolProbe::Begun;
     while !matches!(last, PoolProbe::Accepted { .. }) {
-        let Some(result) = probe_once(&pool, id.as_deref(), &dialer).await else {
+        let Some(result) = probe_once(&pool, id.as_deref()).await else {
             tokio::time::sleep(LOOK_AGAIN).await;
             continue;
         };
@@ -37,7 +34,7 @@ pub(super) async fn run(pool: PathBuf, id: Option<String>, dialer: Arc<Dialer>, 
     }
 }
 
-async fn probe_once(pool: &Path, id: Option<&str>, dialer: &Dialer) -> Option<PoolProbe> {
+async fn probe_once(pool: &Path, id: Option<&str>) -> Option<PoolProbe> {
     let settings = super::pool::settings(pool).await?;
     if id.is_some() && id != settings.get("id")?.as_str() {
         return Some(PoolProbe::Refused(format!(
@@ -45,7 +42,7 @@ async fn probe_once(pool: &Path, id: Option<&str>, dialer: &Dialer) -> Option<Po
             pool.display()
         )));
     }
-    dialer.is_pool_old.store(!settings.contains_key("features"), Ordering::Relaxed);
+
     let shared = settings.get("shared")?.as_bool()?;
     if !is_directory(pool) {
         // `pool create` has tested it, and it has no mount options that could differ here.

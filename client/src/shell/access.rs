@@ -6,7 +6,7 @@ use std::time::Duration;
 use csnap_proto::message::local::TlsFiles;
 use csnap_proto::{Name, Term};
 use csnap_transport::handshake::{self, Credentials};
-use csnap_transport::listener::{self, Also};
+
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -34,28 +34,19 @@ pub(super) fn certificate(files: TlsFiles) -> Result<Credentials, LinkError> {
     Ok(Credentials::Tls(tls))
 }
 
-/// Does the handshake with the server of `node` and `term`. `None` if that server predates authentication.
+/// Does the handshake with the server of `node` and `term`.
 pub(super) async fn authenticate(
     socket: TcpStream,
     credentials: &Credentials,
     (node, term): (&Name, Term),
     mut serves: watch::Receiver<Term>,
-) -> Result<Option<Stream>, LinkError> {
-    let handshake = async {
-        let Some(greeted) = handshake::greet(socket).await? else { return Ok(None) };
-        greeted.prove(credentials, Some(node)).await.map(Some)
-    };
+) -> Result<Stream, LinkError> {
+    let handshake = async { handshake::greet(socket).await?.prove(credentials, Some(node)).await };
     let done = tokio::select! {
         done = tokio::time::timeout(HANDSHAKE_WITHIN, handshake) => done.map_err(std::io::Error::from)?,
         error = superseded(&mut serves, term) => return Err(error.into()),
     };
     done.map_err(link_error)
-}
-
-/// For a server that proves nothing. On this host, a trusted user must run it.
-pub(super) async fn unauthenticated(socket: TcpStream) -> Result<Stream, LinkError> {
-    listener::check(&socket, Also::NoOne).await.map_err(link_error)?;
-    Ok(Stream::Tcp(socket))
 }
 
 fn link_error(error: Unreached) -> LinkError {

@@ -61,10 +61,8 @@ impl ClientConfig {
     /// With defaults for everything that has one.
     #[must_use]
     pub fn new(source: ServerSource, pool: PathBuf, node: Name, instance: InstanceId) -> Self {
-        let redo = match &source {
-            ServerSource::Agents(agents) => agents.last().map(|agent| redo::directory(agent)),
-            ServerSource::Address { .. } | ServerSource::Authenticated { .. } => None,
-        };
+        let ServerSource::Agents(agents) = &source;
+        let redo = agents.last().map(|agent| redo::directory(agent));
         Self {
             source,
             serves: watch::channel(Term(0)).1,

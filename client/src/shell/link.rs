@@ -3,7 +3,7 @@
 //! by asking again.
 
 use std::io::{self, IoSliceMut};
-use std::net::SocketAddr;
+
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,9 +13,9 @@ use csnap_proto::frame;
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{Frame, FrameDecoder, FrameError, Name, RequestId, Term};
 use csnap_transport::Stream;
-use csnap_transport::handshake::Credentials;
+
+use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags};
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
@@ -38,27 +38,6 @@ const READ_BYTES: usize = 4096;
 pub enum ServerSource {
     /// Unix sockets of agents, all asked at once: one that is cut off from the server, or frozen, holds nobody up.
     Agents(Vec<PathBuf>),
-    /// A server at a known address, of a known node and term. The connection is not authenticated, so it can only attach, and only
-    /// in a pool that was not upgraded.
-    Address {
-        /// Where it listens.
-        address: SocketAddr,
-        /// Its node.
-        node: Name,
-        /// Its term.
-        term: Term,
-    },
-    /// The same with credentials.
-    Authenticated {
-        /// Where it listens.
-        address: SocketAddr,
-        /// Its node.
-        node: Name,
-        /// Its term.
-        term: Term,
-        /// A node's or an operator's certificate, or the pool's secret.
-        credentials: Credentials,
-    },
 }
 
 /// Why there is no connected socket yet.
@@ -97,21 +76,10 @@ impl ServerSource {
         serves: &watch::Receiver<Term>,
         mut note: impl FnMut(&LinkError),
     ) -> Connected {
-        let mut has_warned = false;
+        let (Self::Agents(agents), mut has_warned) = (self, false);
         loop {
-            let mut attempts: FuturesUnordered<_> = match self {
-                Self::Agents(agents) => {
-                    agents.iter().map(|agent| through(agent, suspect, serves).left_future()).collect()
-                }
-                Self::Address { address, node, term } => {
-                    [directly(*address, node, *term, None, serves).right_future()].into_iter().collect()
-                }
-                Self::Authenticated { address, node, term, credentials } => {
-                    [directly(*address, node, *term, Some(credentials), serves).right_future()]
-                        .into_iter()
-                        .collect()
-                }
-            };
+            let mut attempts: FuturesUnordered<_> =
+                agents.iter().map(|agent| through(agent, suspect, serves)).collect();
             while let Some(attempt) = attempts.next().await {
                 match attempt {
                     Ok(connected) => return connected,
@@ -128,55 +96,28 @@ impl ServerSource {
     }
 }
 
-async fn directly(
-    address: SocketAddr,
-    node: &Name,
-    term: Term,
-    credentials: Option<&Credentials>,
-    serves: &watch::Receiver<Term>,
-) -> Result<Connected, LinkError> {
-    let socket = TcpStream::connect(address).await?;
-    set_options(&socket);
-    let stream = match credentials {
-        Some(credentials) => access::authenticate(socket, credentials, (node, term), serves.clone())
-            .await?
-            .ok_or_else(older_server)?,
-        None => access::unauthenticated(socket).await?,
-    };
-    Ok(Connected { stream, node: node.clone(), term })
-}
-
 /// Gets a connection through one agent, which answers as soon as there is a server.
 async fn through(
     agent: &Path,
     suspect: Term,
     serves: &watch::Receiver<Term>,
 ) -> Result<Connected, LinkError> {
-    // An older agent hangs up at the question, and so does one that dies. This connection is made first, so that it then dies too.
+    // This connection is made first, so that both answers come from one run of the agent, and so from one configuration.
     let first = UnixStream::connect(agent).await?;
-    let (tls, allows_older_server) = match ask(UnixStream::connect(agent).await?, ToAgent::ServerAccess).await
-    {
-        Ok((FromAgent::ServerAccess { tls, allows_older_server }, _)) => (tls, allows_older_server),
-        _ => (None, false),
+    let (FromAgent::ServerAccess { tls, .. }, _) =
+        ask(UnixStream::connect(agent).await?, ToAgent::ServerAccess).await?
+    else {
+        return Err(LinkError::NoSocket);
     };
     let credentials = tls.map(access::certificate).transpose()?;
     let (socket, node, term) = need_server(first, suspect).await?;
-    let Some(credentials) = credentials else {
-        return Ok(Connected { stream: Stream::Tcp(socket), node, term });
-    };
-    match Box::pin(access::authenticate(socket, &credentials, (&node, term), serves.clone())).await? {
-        Some(stream) => Ok(Connected { stream, node, term }),
-        None if allows_older_server => {
-            let (socket, _, again) = need_server(UnixStream::connect(agent).await?, Term(0)).await?;
-            let stream = access::unauthenticated(socket).await?;
-            (again == term).then_some(Connected { stream, node, term }).ok_or_else(older_server)
+    let stream = match credentials {
+        Some(credentials) => {
+            Box::pin(access::authenticate(socket, &credentials, (&node, term), serves.clone())).await?
         }
-        None => Err(older_server()),
-    }
-}
-
-fn older_server() -> LinkError {
-    io::Error::other("the server is of an older release").into()
+        None => Stream::Tcp(socket),
+    };
+    Ok(Connected { stream, node, term })
 }
 
 async fn need_server(agent: UnixStream, suspect: Term) -> Result<(TcpStream, Name, Term), LinkError> {

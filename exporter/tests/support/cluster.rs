@@ -80,7 +80,7 @@ impl Agent {
                 }
                 ToAgent::ExporterReport { clients } => self.with(|known| known.reports = clients),
                 ToAgent::ServerAccess => {
-                    say(&mut stream, id, FromAgent::ServerAccess { tls: None, allows_older_server: false })
+                    say(&mut stream, id, FromAgent::ServerAccess { tls: None, unused: false })
                 }
                 ToAgent::ExporterSupports(_) => say(&mut stream, id, FromAgent::Done),
                 _ => {}
@@ -222,7 +222,7 @@ impl Cluster {
                 tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             let shutdown = async { drop(stopped.await) };
             runtime
-                .block_on(Box::pin(csnap_server::shell::run(config, shutdown)))
+                .block_on(csnap_server::shell::run(config, <_>::default(), Box::pin(shutdown)))
                 .expect("the server ends well");
         }));
     }

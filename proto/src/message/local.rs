@@ -388,8 +388,8 @@ pub enum FromAgent {
     ServerAccess {
         /// The client does the handshake with this certificate. Without one, the agent has authenticated the socket.
         tls: Option<TlsFiles>,
-        /// A rolling upgrade is under way: a server that cannot authenticate may be used.
-        allows_older_server: bool,
+        /// Always false. Release 0.4 expects the field.
+        unused: bool,
     },
     /// Answer to [`ToAgent::Supported`].
     Supported(Vec<(Name, NodeFeatures)>),

@@ -6,8 +6,8 @@ use super::volume::check_ranges;
 use crate::ids::{Epoch, Term, VolumeId};
 use crate::units::{ChunkRange, Layer};
 
-/// A client that understands [`Merged`](super::volume::FromServer::Merged) sends at least this as the term of its `Identify` frame.
-/// Older servers ignore that field, whereas they would close the connection at an unknown message.
+/// Since 0.4, a client that attaches sends at least this as the term of its `Identify` frame. The server admits no older client,
+/// because that would not understand [`Merged`](super::volume::FromServer::Merged).
 pub const FOLLOWS_MERGES: Term = Term(1);
 
 /// Chunks that move to another layer of their volume, at the same offsets.

@@ -27,3 +27,7 @@ pub enum Family {
     /// Agent to child, exporter or command line ([`local::FromAgent`]).
     FromAgent = 6,
 }
+
+/// The content of a retired variant, which therefore cannot be decoded.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Never {}

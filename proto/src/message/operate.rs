@@ -249,11 +249,8 @@ pub enum OperatorRequest {
         /// Which, at most [`SNAPSHOTS_PER_CREATE_MAX`].
         targets: Vec<Target>,
     },
-    /// As earlier commands ask for the first page of [`Self::SpaceHeldFrom`]. → [`OperatorReply::Held`].
-    SpaceHeld {
-        /// The volume.
-        name: Name,
-    },
+    /// Keeps the number of a request that no supported release sends.
+    Retired(super::Never),
     /// What a snapshot holds, by its hash. → [`OperatorReply::Hash`], with the one that is known.
     SnapshotHash {
         /// Of which volume.
@@ -424,7 +421,6 @@ impl OperatorRequest {
                 | Self::SnapshotShow { .. }
                 | Self::SnapshotPriority { priority: None, .. }
                 | Self::SnapshotsWeigh { .. }
-                | Self::SpaceHeld { .. }
                 | Self::SpaceHeldFrom { .. }
                 | Self::SpaceUnreclaimable { .. }
                 | Self::Probe { .. }

@@ -356,12 +356,6 @@ mod tests {
 
     #[test]
     fn every_change_of_a_layer_is_named_where_there_is_evidence() {
-        // The checksums of the far block are in the first page's list, or in a page of their own.
-        damage_is_named(Features::STANDARD, 0);
-        damage_is_named(Features::NONE, 1);
-    }
-
-    fn damage_is_named(features: Features, found_without_first_page: usize) {
         let disk = SimDisk::new(1);
         disk.put_file(&names::gate(Term(1)), &[]).expect("a fresh disk");
         let storage = disk.storage(SimNode(1));
@@ -373,7 +367,7 @@ mod tests {
                 storage.write(&layer, block * BLOCK, vec![9; BLOCK_BYTES].into()).await?;
             }
             let naming = Naming::new(Term(1));
-            sum_layer(&storage, LAYER, &Extents::all(), features, &naming, async || true, async || ())
+            sum_layer(&storage, LAYER, &Extents::all(), &naming, async || true, async || ())
                 .await
                 .expect("the disk is well");
             change(&storage, &LAYER.path(), 6 * SUMS_PER_PAGE * BLOCK).await?;
@@ -389,7 +383,7 @@ mod tests {
             storage.punch(&layer, far * BLOCK, BLOCK).await?;
             assert_eq!(checked(&storage).await?, (vec![at(8192, 5), at(4096, far)], 1));
             change(&storage, &LAYER.sums_path(), 0).await?;
-            assert_eq!(checked(&storage).await?, (vec![at(4096, far); found_without_first_page], 1));
+            assert_eq!(checked(&storage).await?, (vec![], 1));
             Ok::<_, StorageError>(())
         })
         .expect("the disk is well");

@@ -62,8 +62,6 @@ pub enum Canary {
     UnlinkArenaUnrecorded,
     /// Make a snapshot of a head that nobody synced.
     SkipHeadSync,
-    /// Serve a connection that has not authenticated.
-    TrustUnauthenticated,
     /// Take a schedule's snapshots without recording that it has run.
     ForgetRun,
     /// Prune a snapshot as soon as enough newer ones exist, however little time has passed.
@@ -84,8 +82,6 @@ pub enum Canary {
     FreezeBetweenNodes,
     /// A label is changed although its condition does not hold, so one node can end another's reservation.
     IgnoreLabelCondition,
-    /// A kernel device may reconnect after its node was fenced, or its volume was rolled back without it.
-    KeepStaleReservation,
     /// A former owner returns although its generation is over.
     AdmitStaleGuest,
     /// A guest becomes an owner beside one that excludes it.

@@ -71,11 +71,6 @@ pub enum Task {
         /// Its size.
         size_bytes: u64,
     },
-    /// Inspect an origin. The core starts [`Task::Adopt`] instead; this variant remains for programs that name it.
-    InspectOrigin {
-        /// Absolute path.
-        path: String,
-    },
     /// Make durable what was written to a head that nobody has open.
     SyncHead {
         /// Its id.
@@ -103,7 +98,7 @@ pub enum Task {
     },
     /// Check an origin and tie it to this copy of the pool. → [`TaskDone::Inspected`].
     Adopt(Adopt),
-    /// Write `pool.toml` with these features.
+    /// Add these features to `pool.toml`.
     EnableFeatures(Features),
     /// Has the storage fence processes, and learns of that. → [`TaskDone::Done`].
     Fence {
@@ -168,13 +163,6 @@ pub enum TaskDone {
         /// Bytes.
         bytes: u64,
     },
-    /// Space.
-    Measured {
-        /// Free in the file system, bytes.
-        free_bytes: u64,
-        /// Taken by heads and layers, bytes.
-        heads_bytes: u64,
-    },
     /// Versions that take no space.
     Holes(Vec<LayerVersions>),
     /// A head was opened, and its sync failed: nothing is known of what was written to it since the last good one.
@@ -184,8 +172,8 @@ pub enum TaskDone {
     },
     /// It failed, and changed nothing.
     Failed(Refusal),
-    /// As [`Self::Measured`], with each head on its own.
-    FilesMeasured {
+    /// The result of [`Task::Measure`].
+    Measured {
         /// Free in the file system, bytes.
         free_bytes: u64,
         /// Bytes that each head takes.
@@ -200,7 +188,7 @@ pub enum TaskDone {
 /// What happened.
 #[derive(Debug)]
 pub enum Input {
-    /// A connection came in that is authenticated already.
+    /// A connection came in. The shell passes on no frame before the client has authenticated.
     Accepted {
         /// Its number.
         conn: ConnId,
@@ -303,16 +291,6 @@ pub enum Input {
         volume: VolumeId,
         /// For people.
         reason: String,
-    },
-    /// A connection came in that has yet to authenticate.
-    AcceptedUnauthenticated {
-        /// Its number.
-        conn: ConnId,
-    },
-    /// It has done so.
-    Authenticated {
-        /// Its number.
-        conn: ConnId,
     },
     /// An [`Output::ReadPage`] ended.
     PageRead,

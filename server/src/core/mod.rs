@@ -36,7 +36,7 @@ use std::ops::Range;
 use csnap_proto::message::operate::OperatorRequest;
 use csnap_proto::message::policy::{Actor, PolicyRequest};
 use csnap_proto::message::volume::{FromServer, Identify, ToServer};
-use csnap_proto::{Epoch, Features, Frame, Layer, Name, RequestId, Term, Time, VolumeId, WallMillis};
+use csnap_proto::{Epoch, Frame, Layer, Name, RequestId, Term, Time, VolumeId, WallMillis};
 use csnap_storage::Capabilities;
 
 use self::access::Access;
@@ -93,11 +93,6 @@ impl ServerCore {
     /// Tells the core what the pool's storage can do. Until then it assumes everything.
     pub fn set_capabilities(&mut self, capabilities: Capabilities) {
         self.turn.set_capabilities(capabilities);
-    }
-
-    /// Tells the core which features the pool has. Until then it assumes none.
-    pub fn set_features(&mut self, features: Features) {
-        self.turn.add_features(features);
     }
 
     /// Tells the core which nodes it can have [powered off](Task::PowerOff).
@@ -210,7 +205,7 @@ impl ServerCore {
     /// Whether no layer is being merged or waits to be.
     #[must_use]
     pub fn is_all_merged(&self) -> bool {
-        self.space.is_all_merged(&self.turn)
+        self.space.is_all_merged()
     }
 
     /// The epochs of a volume whose chunks a merge is moving.
@@ -257,7 +252,7 @@ impl ServerCore {
             Input::Frame { conn, frame: Frame { message: ToServer::Operate { request, .. }, .. } } => {
                 let is_operator =
                     self.access.peer(*conn).is_some_and(|peer| peer.attached == Attached::Operator);
-                if is_operator && self.access.check_may_operate(&self.turn, *conn, request).is_ok() {
+                if is_operator {
                     self.operations.rehearse_request(
                         &self.turn,
                         &self.access,
@@ -295,9 +290,7 @@ impl ServerCore {
         match input {
             _ if self.turn.is_exiting() => {}
             Input::PageRead => self.turn.pages().on_page_read(),
-            Input::Accepted { conn } => self.access.on_accepted(&self.turn, conn, true, out),
-            Input::AcceptedUnauthenticated { conn } => self.access.on_accepted(&self.turn, conn, false, out),
-            Input::Authenticated { conn } => self.access.on_authenticated(conn),
+            Input::Accepted { conn } => self.access.on_accepted(&self.turn, conn, out),
             Input::Closed { conn } => self.on_closed(conn),
             Input::Frame { conn, frame } => self.on_frame(conn, frame, out),
             Input::Appended { batch } => self.turn.on_appended(batch, out),

@@ -14,8 +14,8 @@ use csnap_proto::Frame;
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::limits::{FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use csnap_proto::message::volume::{FromServer, ToServer};
-use csnap_transport::handshake::{self, Admitted, Credentials};
-use csnap_transport::{ReadHalf, Stream, Unreached, WriteHalf, frames};
+use csnap_transport::handshake::{self, Credentials};
+use csnap_transport::{ReadHalf, Unreached, WriteHalf, frames};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -85,22 +85,14 @@ impl Connection {
         let writer = spawn_local(send_all(write, outgoing.clone()));
         let (queue, inputs) = (outgoing.clone(), events.clone());
         let receive = async move {
-            let mut decoder = FrameDecoder::of_a_stranger();
             let stream = match handshake::admit(stream, &credentials).await {
-                Ok(Admitted::Authenticated(stream)) => {
-                    let _ = inputs.send(Input::Authenticated { conn }).await;
-                    stream
-                }
-                Ok(Admitted::Unauthenticated(stream, first)) => {
-                    decoder.buffer().extend_from_slice(&first);
-                    Stream::Tcp(stream)
-                }
+                Ok(stream) => stream,
                 Err(Unreached::Refused(why)) => return Err(CloseReason::Unauthenticated(why)),
                 Err(Unreached::Away(_)) => return Ok(()),
             };
             let (read, write) = stream.into_split();
             let _ = ready.send(write);
-            receive(read, decoder, queue, conn, inputs).await
+            receive(read, FrameDecoder::of_a_stranger(), queue, conn, inputs).await
         };
         let reader = spawn_local(async move {
             if let Err(reason) = receive.await {

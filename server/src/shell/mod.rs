@@ -23,7 +23,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap_proto::{Features, Name, Time, WallMillis};
+use csnap_proto::{Name, Time, WallMillis};
 use csnap_storage::pool::{Location, PoolStorage};
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use futures_util::future::LocalBoxFuture;
@@ -34,6 +34,7 @@ pub use self::access::ServerAccess;
 use self::link::{Link, Order};
 pub use self::power::FenceAgent;
 use crate::core::{Config as CoreConfig, OnFull};
+use crate::migrate;
 use crate::replay::StateReplay;
 use crate::state::MapMemory;
 use crate::term::{Corrupt, Pool, PoolError, TermError, open_pool};
@@ -66,41 +67,25 @@ pub struct ServerConfig {
     pub map_cache_bytes: u64,
 }
 
-/// Runs until there is nothing more to do: drained, deposed, told to stop, or the agent is gone.
+/// Runs until the server is drained, deposed or told to stop, or its agent is gone. It fails if the storage fails, the pool cannot be
+/// used, or the agent cannot be reached.
 ///
-/// # Errors
-/// When storage fails, the pool cannot be used, or the agent cannot be reached.
-pub async fn run(config: ServerConfig, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
-    run_with(config, ServerAccess::default(), shutdown).await
-}
-
-/// As [`run`], with a certificate or limits on origins.
-///
-/// # Errors
-/// Those of [`run`].
-pub async fn run_with(
-    config: ServerConfig,
-    access: ServerAccess,
-    shutdown: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
-    let local = tokio::task::LocalSet::new();
-    let all = async {
-        tokio::select! {
-            result = serve_node(&config, &access) => result,
-            () = shutdown => Ok(()),
-        }
-    };
-    local.run_until(all).await
-}
-
-/// As [`run_with`], but compiled with this crate's optimisation. The body of an `async fn` is compiled with that of the crate that awaits it.
-#[doc(hidden)]
-pub fn run_boxed(
+/// The future is boxed so that it is compiled here, with this crate's optimisation, and not in the crate that awaits it.
+#[must_use]
+pub fn run(
     config: ServerConfig,
     access: ServerAccess,
     shutdown: LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    Box::pin(run_with(config, access, shutdown))
+    Box::pin(async move {
+        let serve = async {
+            tokio::select! {
+                result = serve_node(&config, &access) => result,
+                () = shutdown => Ok(()),
+            }
+        };
+        tokio::task::LocalSet::new().run_until(serve).await
+    })
 }
 
 async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Result<()> {
@@ -136,7 +121,7 @@ async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Res
 async fn serve_pool(
     config: &ServerConfig,
     access: &ServerAccess,
-    mut pool: Pool<PoolStorage>,
+    pool: Pool<PoolStorage>,
     listener: TcpListener,
     mut link: Link,
     orders: mpsc::UnboundedReceiver<Order>,
@@ -155,10 +140,7 @@ async fn serve_pool(
     let replay = StateReplay::within(memory, pool.id());
     let anointed = Box::pin(standby::stand_by(&pool, replay, &listener, &mut link, orders)).await?;
     let Some((taken, orders)) = anointed else { return Ok(()) };
-    if !Features::STANDARD.without(pool.toml.features).is_empty() {
-        // It may have been upgraded while this server stood by.
-        pool.toml = open_pool(&pool.storage).await?.toml;
-    }
+    migrate::at_takeover(&pool, taken.journal.term()).await.context("cannot upgrade the pool")?;
     let credentials = match credentials {
         Some(credentials) => credentials,
         None => access::create_secret(&pool, taken.journal.term()).await?,

@@ -70,7 +70,7 @@ pub(super) async fn serve<S: Storage>(
     let term = journal.term();
     journal.look_for_pile().await?;
     let mut core = ServerCore::new(term, config, state, now(), wall());
-    core.set_features(pool.toml.features);
+
     core.enable_merging();
     core.set_fence_agents(site.access.fence_agents.keys().cloned().collect());
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);
@@ -234,7 +234,7 @@ impl<S: Storage> Server<S> {
         ) {
             Ok(connection) => {
                 self.connections.insert(conn, connection);
-                Some(Input::AcceptedUnauthenticated { conn })
+                Some(Input::Accepted { conn })
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot set up a connection");

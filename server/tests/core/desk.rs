@@ -125,8 +125,12 @@ impl Desk {
             Output::Start { task, what } => {
                 let done = match what {
                     Task::MeasureFree => TaskDone::Free { bytes: self.held.free_bytes.unwrap_or(1 << 30) },
-                    Task::Measure => TaskDone::Measured { free_bytes: 1 << 30, heads_bytes: 0 },
-                    Task::InspectOrigin { path } | Task::Adopt(csnap_server::core::Adopt { path, .. }) => {
+                    Task::Measure => TaskDone::Measured {
+                        free_bytes: 1 << 30,
+                        heads: BTreeMap::new(),
+                        others: BTreeMap::new(),
+                    },
+                    Task::Adopt(csnap_server::core::Adopt { path, .. }) => {
                         let inode = task.0;
                         TaskDone::Inspected { path, size_bytes: 1 << 20, device: 1, inode, in_pool: false }
                     }
@@ -211,7 +215,10 @@ impl Desk {
     pub(crate) fn say(&mut self, conn: ConnId, message: ToServer) -> RequestId {
         self.last_request += 1;
         let id = RequestId(self.last_request);
-        self.give(Input::Frame { conn, frame: Frame { id, term: Term(0), message } });
+        self.give(Input::Frame {
+            conn,
+            frame: Frame { id, term: csnap_proto::message::merge::FOLLOWS_MERGES, message },
+        });
         id
     }
 
@@ -309,7 +316,10 @@ impl Desk {
         };
         let asked = self.sent.iter().rev().find(|(to, frame)| *to == ConnId(conn) && advice(frame));
         let id = asked.expect("an Advice").1.id;
-        self.give(Input::Frame { conn: ConnId(conn), frame: Frame { id, term: Term(0), message } });
+        self.give(Input::Frame {
+            conn: ConnId(conn),
+            frame: Frame { id, term: csnap_proto::message::merge::FOLLOWS_MERGES, message },
+        });
     }
 
     pub(crate) fn write(&mut self, first: u64, count: u64) -> FromServer {

@@ -18,7 +18,6 @@ fn create_frozen(broken: Broken, agent_restarts: bool) -> Option<RefusalKind> {
     let mut desk =
         Desk::with(Config { broken, ..Config::of(name("n1")) }, Term(1), State::new(PoolId([7; 16])))
             .and_writer();
-    desk.core.set_features(Features::STANDARD);
     let awaits = |held| OperatorRequest::Policy(PolicyRequest::AwaitFreeze(held));
     desk.connect(3, 3, Attach::Operator);
     let create = desk.start(
@@ -67,7 +66,6 @@ fn is_created_between_nodes(broken: Broken) -> bool {
     let mut desk =
         Desk::with(Config { broken, ..Config::of(name("n1")) }, Term(1), State::new(PoolId([7; 16])))
             .and_writer();
-    desk.core.set_features(Features::STANDARD);
     desk.ask(ConnId(2), ToServer::Release);
     desk.connect(3, 3, Attach::InTurn(name("v")));
     desk.ask(ConnId(3), ToServer::Release);

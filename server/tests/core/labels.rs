@@ -1,4 +1,4 @@
-//! The label that reserves a volume for a kernel device.
+//! Labels that are changed on a condition.
 
 use csnap_proto::message::label::RESERVATION;
 use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest};
@@ -17,7 +17,6 @@ fn last_holder(broken: Broken) -> Option<String> {
     let mut desk =
         Desk::with(Config { broken, ..Config::of(name("n1")) }, Term(1), State::new(PoolId([7; 16])))
             .and_writer();
-    desk.core.set_features(Features::STANDARD);
     let (of, mut holder) = ((desk.volume_named("v"), None), None);
     let label = |node: Option<&str>| ("node".to_owned(), node.map(str::to_owned));
     for (sequence, (old, new)) in
@@ -42,33 +41,4 @@ fn a_late_release_leaves_the_next_reservation_alone() {
 #[cfg(feature = "canary")]
 fn canary_ignore_label_condition() {
     assert_eq!(last_holder(Broken::rule(csnap_server::core::canary::Canary::IgnoreLabelCondition)), None);
-}
-
-fn is_reserved_after_a_fence(broken: Broken) -> bool {
-    let mut desk =
-        Desk::with(Config { broken, ..Config::of(name("n1")) }, Term(1), State::new(PoolId([7; 16])))
-            .and_writer();
-    desk.core.set_features(Features::STANDARD);
-    let shown = desk.operate(1, 2, OperatorRequest::VolumeShow { name: name("v") });
-    let FromServer::Operated(OperatorReply::Volume(volume)) = shown else { panic!("{shown:?}") };
-    let label = |changes| {
-        OperatorRequest::Policy(PolicyRequest::Label { of: (volume.id, None), changes, only_if: None })
-    };
-    let writer = &volume.attached[0];
-    let reserved = desk.operate(1, 3, label(vec![(RESERVATION.to_owned(), Some(writer.node.to_string()))]));
-    desk.operate(1, 4, OperatorRequest::Fence { whom: Fenced::Session(writer.session) });
-    desk.operate(1, 5, label(Vec::new())) == reserved
-}
-
-#[test]
-fn a_fence_ends_the_reservation() {
-    assert!(!is_reserved_after_a_fence(Broken::default()));
-}
-
-#[test]
-#[cfg(feature = "canary")]
-fn canary_keep_stale_reservation() {
-    assert!(is_reserved_after_a_fence(Broken::rule(
-        csnap_server::core::canary::Canary::KeepStaleReservation
-    )));
 }

@@ -49,7 +49,7 @@ fn status(desk: &mut Desk, head_bytes: u64) -> ServerStatus {
     let heads = BTreeMap::from([(desk.volume_named("v"), head_bytes)]);
     desk.give(Input::TaskEnded {
         task,
-        done: TaskDone::FilesMeasured { free_bytes: 0, heads, others: Default::default() },
+        done: TaskDone::Measured { free_bytes: 0, heads, others: Default::default() },
     });
     let Some(FromServer::Operated(OperatorReply::Status(status))) = desk.answer_to(id) else {
         panic!("no status")

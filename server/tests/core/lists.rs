@@ -85,9 +85,14 @@ fn space_is_told_by_the_snapshots_that_hold_it_together() {
         }
     }
     desk.write(0, 3);
-    let reply = desk.operate(1, 5, OperatorRequest::SpaceHeld { name: name("v") });
-    let FromServer::Operated(OperatorReply::Held(rows)) = reply else { panic!("{reply:?}") };
-    let rows: Vec<_> = rows
+    let reply = desk.operate(
+        1,
+        5,
+        OperatorRequest::SpaceHeldFrom { name: name("v"), from: Epoch::FIRST, with: None },
+    );
+    let FromServer::Operated(OperatorReply::HeldPage(page)) = reply else { panic!("{reply:?}") };
+    let rows: Vec<_> = page
+        .rows
         .iter()
         .map(|held| (held.oldest.as_str(), held.youngest.as_str(), held.snapshots, held.bytes >> 12))
         .collect();

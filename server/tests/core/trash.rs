@@ -18,7 +18,6 @@ fn with_trash(broken: Broken) -> (Desk, VolumeId) {
     let config =
         Config { broken, on_full: OnFull::DropSnapshots, low_bytes: 1 << 20, ..Config::of(name("n1")) };
     let mut desk = Desk::with(config, Term(1), State::new(PoolId([7; 16]))).and_writer();
-    desk.core.set_features(Features::KNOWN);
     desk.snapshot(2, "a");
     desk.write(0, 8);
     desk.operate(1, 3, create_volume("t"));

@@ -106,7 +106,6 @@ impl Server {
         // Small slices, so that crashes come in between.
         let config = Config { reap_slice_versions: 2, broken: broken.core, ..Config::of(node) };
         let mut core = ServerCore::new(term, config, taken.replay.into_state(), Time(0), WallMillis(0));
-        core.set_features(Feature::MergedLayers.into());
         core.enable_merging();
         let mut server = Self {
             core,

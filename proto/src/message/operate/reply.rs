@@ -243,8 +243,8 @@ pub enum OperatorReply {
     Priority(i8),
     /// So much space.
     Bytes(u64),
-    /// The largest first, at most [`HELD_ROWS_MAX`].
-    Held(Vec<HeldSpace>),
+    /// Keeps the number of a reply that no supported release asks for.
+    Retired(crate::message::Never),
     /// What a snapshot holds, if somebody ever looked.
     Hash(Option<ContentHash>),
     /// What is called otherwise now, each with its new name.

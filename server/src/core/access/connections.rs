@@ -9,7 +9,7 @@ use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::owner::Consent;
 use csnap_proto::message::policy::Actor;
-use csnap_proto::message::volume::{ASKS_UNMAPPED, ToServer};
+use csnap_proto::message::volume::{ASKS_UNMAPPED, Attach, ToServer};
 use csnap_proto::{
     Epoch, Frame, FreeBatchId, InstanceId, Name, RequestId, Secret, SessionId, Time, VolumeId,
 };
@@ -36,13 +36,13 @@ pub(crate) struct Peer {
 pub(super) struct Connection {
     /// `None` until the client has identified.
     pub(super) peer: Option<Peer>,
-    pub(super) is_authenticated: bool,
+
     /// The user name that an operator gave, for the history.
     pub(super) user: Option<String>,
     pub(super) wants_obstacles: bool,
     /// `None` counts as withheld. Such a peer gets a refusal in place of the list of losses.
     pub(super) consent: Option<Consent>,
-    pub(super) follows_merges: bool,
+
     pub(super) asks_unmapped: bool,
     pub(super) heard: Time,
     /// The highest batch of freed locations that the client was told to forget.
@@ -92,12 +92,6 @@ impl Connections {
         Some(connection)
     }
 
-    /// A client that has a volume or snapshot attached without having authenticated.
-    pub(super) fn unauthenticated_attachment(&self) -> Option<&Peer> {
-        let mut peers = self.all.values().filter(|c| !c.is_authenticated).filter_map(|c| c.peer.as_ref());
-        peers.find(|peer| peer.attached != Attached::Operator)
-    }
-
     pub(super) fn check_invariants(&self) {
         assert!(self.all.len() <= CONNECTIONS_MAX, "connections are bounded");
         let identified = self.all.values().filter(|connection| connection.peer.is_some());
@@ -130,13 +124,7 @@ impl Connections {
 }
 
 impl Access {
-    pub(crate) fn on_accepted(
-        &mut self,
-        turn: &Turn,
-        conn: ConnId,
-        is_authenticated: bool,
-        out: &mut Vec<Output>,
-    ) {
+    pub(crate) fn on_accepted(&mut self, turn: &Turn, conn: ConnId, out: &mut Vec<Output>) {
         let full = self.connections.all.len() >= CONNECTIONS_MAX;
         if turn.is_draining() || full {
             // A client that a draining server turns away asks the next server.
@@ -145,22 +133,16 @@ impl Access {
         }
         let connection = Connection {
             peer: None,
-            is_authenticated,
+
             user: None,
             wants_obstacles: false,
             consent: None,
-            follows_merges: false,
+
             asks_unmapped: false,
             heard: turn.now(),
             told: FreeBatchId(0),
         };
         assert!(self.connections.all.insert(conn, connection).is_none(), "the shell never reuses a number");
-    }
-
-    pub(crate) fn on_authenticated(&mut self, conn: ConnId) {
-        if let Some(connection) = self.connections.get_mut(conn) {
-            connection.is_authenticated = true;
-        }
     }
 
     /// Any frame renews the lease, also one that has to wait for a page of the map.
@@ -176,17 +158,24 @@ impl Access {
         let Some(connection) = self.connections.get_mut(conn).filter(|_| !turn.is_draining()) else {
             return false;
         };
-        connection.follows_merges |= frame.term >= FOLLOWS_MERGES;
+
         connection.asks_unmapped |= frame.term >= ASKS_UNMAPPED;
         if frame.id == RequestId(0) {
             // Unnumbered requests would not count against the limit of unanswered ones.
             turn.disconnect(conn, Some(CloseReason::Unnumbered));
             return false;
         }
-        let reason = match (connection.peer.is_some(), matches!(frame.message, ToServer::Identify(_))) {
-            (false, false) => CloseReason::NotIdentified,
-            (true, true) => CloseReason::IdentifiedTwice,
-            _ => return true,
+        let reason = match (connection.peer.is_some(), &frame.message) {
+            (false, ToServer::Identify(identify))
+                if identify.attach != Attach::Operator && frame.term < FOLLOWS_MERGES =>
+            {
+                // A refusal would fail the guest's requests. Without one, the guest waits until its exporter is upgraded.
+                turn.disconnect(conn, Some(CloseReason::TooOld));
+                return false;
+            }
+            (true, ToServer::Identify(_)) => CloseReason::IdentifiedTwice,
+            (false, ToServer::Identify(_)) | (true, _) => return true,
+            (false, _) => CloseReason::NotIdentified,
         };
         turn.refuse(
             conn,
@@ -264,12 +253,6 @@ impl Access {
             node: peer.node.clone(),
             pid: peer.pid,
         })
-    }
-
-    /// The connection of a session, if the client understands merges.
-    pub(crate) fn follower(&self, session: SessionId) -> Option<ConnId> {
-        let conn = self.connection_of(session)?;
-        self.connections.get(conn)?.follows_merges.then_some(conn)
     }
 
     /// The volume that the session of this connection writes.

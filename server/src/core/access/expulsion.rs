@@ -70,7 +70,6 @@ impl Access {
         if let Some((Attached::Writer(volume) | Attached::Multi(volume) | Attached::Lender(volume), node)) =
             lost
         {
-            turn.end_reservation(volume, Some(&node));
             self.record_fence(turn, session);
             self.expulsion.push_front(Step::Evict(volume, node));
         }

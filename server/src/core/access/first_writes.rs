@@ -5,7 +5,7 @@
 
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::owner::{Access as AccessMode, Owner, OwnerReply, Writer};
-use csnap_proto::{FORCE, Feature, Generation, GuestId, InstanceId, Name, SessionId, VolumeId};
+use csnap_proto::{FORCE, Generation, GuestId, InstanceId, Name, SessionId, VolumeId};
 
 use super::Access;
 use super::connections::Peer;
@@ -148,8 +148,7 @@ impl Access {
         };
         // Each volume that is taken from a node fences its process anew.
         let is_new = turn.state().policies().past_fence(process, volume).is_none();
-        if turn.features().has(Feature::Owners) && is_new && self.name_of_disk(turn, (volume, None)).is_some()
-        {
+        if is_new && self.name_of_disk(turn, (volume, None)).is_some() {
             turn.split_batch();
             if !self.may_be_remembered(turn, volume) {
                 self.change_ownership(turn, (volume, None), true, |_| {});

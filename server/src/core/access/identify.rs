@@ -33,11 +33,6 @@ impl Access {
         id: RequestId,
         mut identify: Identify,
     ) -> Option<Admitted> {
-        if let Err(refusal) = self.check_may_identify(turn, conn) {
-            turn.send(conn, id, FromServer::Refused(refusal));
-            turn.disconnect(conn, Some(CloseReason::Unauthenticated("it sent no credentials".to_owned())));
-            return None;
-        }
         // An owner has already evicted the silent guests, when it became an owner.
         let (newcomer, announces_writes) = match &identify.attach {
             Attach::Owned { access, owners, .. } => {

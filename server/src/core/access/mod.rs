@@ -8,7 +8,6 @@
 //! - A disk's generation never falls, and rises before anyone can change the disk behind a former owner.
 //! - The steps of a confirmed fence all run before the next input.
 
-mod authentication;
 mod connections;
 mod consent;
 mod contests;

@@ -13,7 +13,7 @@ use csnap_proto::message::owner::{
 };
 use csnap_proto::message::policy::Actor;
 use csnap_proto::message::volume::{Attach, Identify};
-use csnap_proto::{Feature, Generation, GuestId, Name, Target, VolumeId};
+use csnap_proto::{Generation, GuestId, Name, Target, VolumeId};
 
 use super::Access;
 use super::connections::Peer;
@@ -83,7 +83,6 @@ impl Access {
         guest: Owner,
         known: Option<Generation>,
     ) -> Result<OwnerReply, Refusal> {
-        turn.require(Feature::Owners)?;
         self.leases.on_node_renewed(&guest.node, turn.now());
         let gone = || Refusal::new(RefusalKind::Gone, "the volume or snapshot was deleted");
         let target = self.name_of_disk(turn, disk).ok_or_else(gone)?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use csnap_proto::limits::SESSIONS_MAX;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::{Forget, FromServer};
-use csnap_proto::{Epoch, Feature, FreeBatchId, MULTI, RequestId, SHARED, SessionId, VolumeId};
+use csnap_proto::{Epoch, FreeBatchId, MULTI, RequestId, SHARED, SessionId, VolumeId};
 
 use super::Access;
 use super::connections::Peer;
@@ -46,7 +46,6 @@ impl Access {
     pub(super) fn inherit_session(&self, turn: &mut Turn, peer: &Peer) {
         let is_another_process = |known: &Session| known.instance != peer.instance && known.node == peer.node;
         if peer.attached.may_be_inherited()
-            && turn.features().has(Feature::Policies)
             && turn.state().session(peer.session).is_some_and(is_another_process)
         {
             turn.record(Record::SessionInherited {

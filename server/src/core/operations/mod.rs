@@ -67,7 +67,7 @@ enum Awaited {
     CreateVolume { key: RequestKey, volume: NewVolume },
     AdoptVolume { key: RequestKey, volume: NewVolume },
     Readopt { key: RequestKey, volume: VolumeId },
-    Upgrade { key: RequestKey, features: Features },
+    Upgrade { key: RequestKey },
     Status { key: RequestKey },
     Probe { key: RequestKey },
 }
@@ -108,26 +108,19 @@ impl Operations {
                 let result = self.finish_readopt(turn, access, data, volume, done);
                 turn.answer(key, result);
             }
-            Awaited::Upgrade { key, features } => match done {
+            Awaited::Upgrade { key } => match done {
                 TaskDone::Failed(refusal) => turn.answer(key, Err(refusal)),
-                _ => {
-                    turn.add_features(features);
-                    turn.answer(key, Ok(OperatorReply::Done));
-                }
+                _ => turn.answer(key, Ok(OperatorReply::Done)),
             },
         }
     }
 
-    fn on_upgrade(&mut self, turn: &mut Turn, access: &Access, key: RequestKey, wanted: Features) {
+    fn on_upgrade(&mut self, turn: &mut Turn, key: RequestKey, wanted: Features) {
         if !wanted.without(Features::STANDARD).is_empty() {
             let reason = format!("the server on node {} is too old; upgrade csnap there", turn.config().node);
             return turn.answer(key, Err(Refusal::new(RefusalKind::Invalid, reason)));
         }
-        if let Err(refusal) = access.check_attachments_authenticated() {
-            return turn.answer(key, Err(refusal));
-        }
-        let features = turn.features().with(wanted);
-        self.await_task(turn, Awaited::Upgrade { key, features }, Task::EnableFeatures(features));
+        self.await_task(turn, Awaited::Upgrade { key }, Task::EnableFeatures(wanted));
     }
 
     pub(super) fn check_invariants(&self) {
@@ -197,7 +190,7 @@ impl Operations {
                 return self.create_snapshots(turn, access, data, key, &[target], token, then);
             }
             R::VolumeReadopt { name, path } => return self.on_readopt(turn, access, key, &name, path),
-            R::PoolUpgrade(features) => return self.on_upgrade(turn, access, key, features),
+            R::PoolUpgrade(features) => return self.on_upgrade(turn, key, features),
             R::VolumeRestored { name, forget } => {
                 self.on_volume_restored(turn, access, data, key, &name, forget)
             }

@@ -2,7 +2,7 @@
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
-use csnap_proto::{Feature, Name, VolumeId};
+use csnap_proto::{Name, VolumeId};
 use csnap_storage::Identity;
 
 use super::{Awaited, Operations};
@@ -102,7 +102,6 @@ fn adopted(turn: &Turn, volume: VolumeId, done: TaskDone) -> Result<(Origin, u64
 }
 
 fn check_readopt(turn: &Turn, access: &Access, volume: VolumeId) -> Result<(), Refusal> {
-    turn.require(Feature::Readopt)?;
     let gone = || Refusal::new(RefusalKind::NotFound, "the volume no longer exists");
     let of = turn.state().volume(volume).ok_or_else(gone)?;
     if of.origin == Origin::Pool {

@@ -9,7 +9,7 @@ use csnap_proto::message::owner::{Consent, Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::staging::StagingRequest;
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Feature, Name, RequestId, Sequence, VolumeId};
+use csnap_proto::{Name, RequestId, Sequence, VolumeId};
 
 use super::Operations;
 use crate::core::ConnId;
@@ -77,15 +77,9 @@ impl Operations {
             turn.refuse(conn, id, RefusalKind::Invalid, "this request needs an operator session");
             return None;
         }
-        if let Err(refusal) = access.check_may_operate(turn, conn, &request) {
-            turn.send(conn, id, FromServer::Refused(refusal));
-            return None;
-        }
         let key = RequestKey { session: peer.session, sequence };
         let (request, labels) = match request {
-            OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels))
-                if turn.features().has(Feature::ExtendedPolicies) =>
-            {
+            OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels)) => {
                 (creation.into_plain(), Some(labels))
             }
             request => (request, None),

@@ -51,7 +51,7 @@ impl Operations {
             access.check_owners(turn, (volume, None), Act::Replace)?;
         }
         access.on_content_replaced(turn, volume);
-        turn.end_reservation(volume, None);
+
         turn.record(Record::VolumeResize { volume, size_bytes });
         Ok(OperatorReply::Done)
     }

@@ -51,9 +51,6 @@ impl Operations {
             },
             R::MergeBacklog { from } => Ok(space.merge_backlog(turn, access, *from)),
             R::SnapshotsWeigh { targets } => self.weigh(turn, space, targets),
-            R::SpaceHeld { name } => {
-                held_by_snapshots(turn, name, Epoch::FIRST, None).map(|page| OperatorReply::Held(page.rows))
-            }
             R::SpaceHeldFrom { name, from, with } => {
                 held_by_snapshots(turn, name, *from, *with).map(OperatorReply::HeldPage)
             }
@@ -171,10 +168,7 @@ impl Operations {
 
     pub(super) fn answer_status(&self, turn: &mut Turn, space: &mut Space, key: RequestKey, done: TaskDone) {
         let result = match done {
-            TaskDone::Measured { free_bytes, heads_bytes } => {
-                Ok(self.status(turn, space, free_bytes, heads_bytes))
-            }
-            TaskDone::FilesMeasured { free_bytes, heads, others } => {
+            TaskDone::Measured { free_bytes, heads, others } => {
                 let heads_bytes = space.on_files_measured(turn, heads, others);
                 Ok(self.status(turn, space, free_bytes, heads_bytes))
             }

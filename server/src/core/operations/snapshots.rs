@@ -160,9 +160,6 @@ impl Operations {
             let token = identity(volume, token, then);
             if matches!(then, Then::RollBack { .. } | Then::Block { .. }) {
                 access.on_content_replaced(turn, volume);
-                if turn.state().holder_of(volume).is_none() {
-                    turn.end_reservation(volume, None);
-                }
             }
             if matches!(then, Then::Flatten) {
                 turn.record(Record::VolumeFlattened { volume });

@@ -116,7 +116,7 @@ impl Operations {
             "no snapshot is pending when a volume is reserved"
         );
         access.on_content_replaced(turn, volume);
-        turn.end_reservation(volume, None);
+
         access.on_receive_begun(volume);
         turn.record(Record::VolumeRestore { volume, restoring: Some(Restoring::receive(base, key.session)) });
         Ok(OperatorReply::Done)

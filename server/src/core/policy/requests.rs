@@ -7,7 +7,7 @@ use csnap_proto::message::policy::{
     Limit, Marked, Marks, PolicyReply, PolicyRequest, ScheduleOptions, Scope, Usage,
 };
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Epoch, Feature, Name, RequestId, VolumeId};
+use csnap_proto::{Epoch, Name, RequestId, VolumeId};
 
 use super::{Policy, retention};
 use crate::core::ConnId;
@@ -29,10 +29,6 @@ impl Policy {
         key: RequestKey,
         request: PolicyRequest,
     ) -> Result<OperatorReply, Refusal> {
-        // A pool without the feature has no trash, so that request only checks there.
-        if request.is_mutating() && !matches!(request, PolicyRequest::Trash { .. }) {
-            turn.require(if request.is_extended() { Feature::ExtendedPolicies } else { Feature::Policies })?;
-        }
         match request {
             PolicyRequest::Introduce { user } => access.set_user(key.session, user),
             PolicyRequest::ScheduleSet { volumes, rule } => {

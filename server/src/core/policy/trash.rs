@@ -7,7 +7,7 @@ use std::ops::Bound;
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::policy::{Actor, TrashInfo};
-use csnap_proto::{Feature, Name, VolumeId, WallMillis};
+use csnap_proto::{Name, VolumeId, WallMillis};
 
 use super::Policy;
 use crate::core::access::Access;
@@ -22,8 +22,7 @@ const DEFAULT_PERIOD_MS: u64 = 86_400_000;
 
 impl Policy {
     pub(super) fn trash_period_ms(&self, turn: &Turn) -> u64 {
-        let default = if turn.features().has(Feature::ExtendedPolicies) { DEFAULT_PERIOD_MS } else { 0 };
-        turn.state().policies().trash_period_ms().unwrap_or(default)
+        turn.state().policies().trash_period_ms().unwrap_or(DEFAULT_PERIOD_MS)
     }
 
     /// Whether a delete moves a volume to the trash. Refused if the trash is on and cannot keep the volume, unless it is bypassed.

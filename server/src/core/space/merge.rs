@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use csnap_proto::message::merge::{Merge, Stall};
 use csnap_proto::message::operate::{BirthCursor, OperatorRequest};
-use csnap_proto::{Epoch, Feature, Layer, Time, VolumeId};
+use csnap_proto::{Epoch, Layer, Time, VolumeId};
 
 use super::Space;
 use super::merge_queue::Queue;
@@ -107,9 +107,9 @@ impl Space {
 
     /// Whether no layer is being merged or waits for that.
 
-    pub(crate) fn is_all_merged(&self, turn: &Turn) -> bool {
+    pub(crate) fn is_all_merged(&self) -> bool {
         let Merging { queue, recalls, round, .. } = &self.merging;
-        !self.merges(turn) || (queue.is_empty() && recalls.is_empty() && round.is_none())
+        !self.merging.is_enabled || (queue.is_empty() && recalls.is_empty() && round.is_none())
     }
 
     /// The group of a volume whose chunks are moving. The catalogue has no indexes of its layers, so only the first round makes the
@@ -132,13 +132,9 @@ impl Space {
             .for_each(|volume| self.end_flux(turn, volume));
     }
 
-    pub(super) fn merges(&self, turn: &Turn) -> bool {
-        self.merging.is_enabled && turn.features().has(Feature::MergedLayers)
-    }
-
     /// Whether a merge is about to fill dead ranges of the volume, or to empty their layers.
-    pub(super) fn will_merge(&self, turn: &Turn, volume: VolumeId) -> bool {
-        self.merges(turn) && self.merging.queue.is_moving(volume)
+    pub(super) fn will_merge(&self, volume: VolumeId) -> bool {
+        self.merging.is_enabled && self.merging.queue.is_moving(volume)
     }
 
     /// Keeps merges from restarting a client's [`Walk`] again and again.
@@ -154,7 +150,7 @@ impl Space {
     }
 
     pub(super) fn merge_layers(&mut self, turn: &mut Turn, access: &Access) {
-        if !self.merges(turn) {
+        if !self.merging.is_enabled {
             return;
         }
         self.switch_map(turn, access);
@@ -263,8 +259,8 @@ impl Space {
             return Some(self.stall_by(access, reader, "still has a deleted snapshot open"));
         }
         let sessions = turn.state().sessions_through(volume.id);
-        let deaf = sessions.into_iter().find(|session| access.follower(session.id).is_none())?;
-        Some(self.stall_by(access, deaf, "is of an older release"))
+        let absent = sessions.into_iter().find(|session| access.connection_of(session.id).is_none())?;
+        Some(self.stall_by(access, absent, "is not connected"))
     }
 
     pub(super) fn stall_by(

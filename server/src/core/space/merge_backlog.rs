@@ -15,16 +15,6 @@ const LAYERS_PER_PAGE: usize = 2048;
 /// Each row may carry two sentences.
 const ROWS_PER_PAGE: usize = 64;
 
-/// In a pool that was not upgraded, fewer surplus layers of a volume are not worth a warning.
-const NOTABLE_LAYERS_MIN: usize = 32;
-
-fn lack_of_feature(layers: usize) -> Option<Stall> {
-    (layers >= NOTABLE_LAYERS_MIN).then(|| Stall {
-        cause: "the pool is of an earlier release".to_owned(),
-        cure: "earlier releases refuse an upgraded pool; to upgrade it, run csnap pool upgrade".to_owned(),
-    })
-}
-
 impl Space {
     pub(crate) fn merge_backlog(&self, turn: &Turn, access: &Access, from: Layer) -> OperatorReply {
         let (mut rows, mut left) = (Vec::new(), LAYERS_PER_PAGE);
@@ -40,11 +30,7 @@ impl Space {
             });
             let layers = surplus.by_ref().take(left).count();
             left -= layers;
-            let stall = if self.merges(turn) {
-                self.lasting_stall(turn, access, id, entry)
-            } else {
-                lack_of_feature(layers)
-            };
+            let stall = self.lasting_stall(turn, access, id, entry);
             rows.push(Backlog { volume: id, layers: layers as u64, stall });
             if let Some(next) = surplus.next() {
                 return OperatorReply::MergeBacklog(rows, Some(next));

@@ -66,7 +66,7 @@ impl Space {
 }
 
 fn send_recall(turn: &mut Turn, access: &Access, session: SessionId, volume: VolumeId) {
-    if let Some(conn) = access.follower(session)
+    if let Some(conn) = access.connection_of(session)
         && let Some(merge) = turn.state().volume(volume).and_then(Volume::recall)
     {
         turn.send(conn, RequestId(0), FromServer::Merged(merge.clone()));

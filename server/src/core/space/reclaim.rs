@@ -87,7 +87,7 @@ impl Space {
             return None;
         }
         let found = turn.attempt(Work::Punch, || self.next_burial(turn, PUNCH_SLICE_EXTENTS))?;
-        if found.is_none() && !(turn.capabilities().punch && self.is_all_merged(turn)) {
+        if found.is_none() && !(turn.capabilities().punch && self.is_all_merged()) {
             self.reclaim.pause_layer_search(turn.now().after(TICK));
         }
         found
@@ -99,7 +99,7 @@ impl Space {
         let (can_wait, after) = (self.can_dead_space_wait(turn), self.reclaim.last_volume());
         turn.state().next_burial_of(after, runs, &spared, |volume| match turn.capabilities().punch {
             // A merge that overwrites small ranges in place keeps their file contiguous.
-            true if can_wait && self.will_merge(turn, volume) => GENTLE_PUNCH_BYTES,
+            true if can_wait && self.will_merge(volume) => GENTLE_PUNCH_BYTES,
             true => 0,
             false => u64::MAX,
         })

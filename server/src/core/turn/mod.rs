@@ -18,13 +18,11 @@ mod tasks;
 
 use std::ops::Range;
 
-use csnap_proto::message::label::{Labels, RESERVATION};
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::policy::{Actor, Event, OBJECT_BYTES_MAX};
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{
-    ChunkRange, Epoch, Feature, Features, Frame, Name, RequestId, Sequence, SessionId, StoreExtent, Term,
-    Time, VolumeId, WallMillis,
+    ChunkRange, Epoch, Frame, RequestId, Sequence, SessionId, StoreExtent, Term, Time, VolumeId, WallMillis,
 };
 use csnap_storage::Capabilities;
 
@@ -70,7 +68,7 @@ pub(super) struct Turn {
     term: Term,
     config: Config,
     capabilities: Capabilities,
-    features: Features,
+
     began: Time,
     now: Time,
     wall: WallMillis,
@@ -92,7 +90,7 @@ impl Turn {
             term,
             config,
             capabilities: Capabilities::ALL,
-            features: Features::NONE,
+
             began: now,
             now,
             wall,
@@ -128,14 +126,6 @@ impl Turn {
 
     pub(super) fn set_capabilities(&mut self, capabilities: Capabilities) {
         self.capabilities = capabilities;
-    }
-
-    pub(super) fn features(&self) -> Features {
-        self.features
-    }
-
-    pub(super) fn add_features(&mut self, features: Features) {
-        self.features = self.features.with(features);
     }
 
     /// When this server took over.
@@ -323,37 +313,11 @@ impl Turn {
         self.exiting
     }
 
+    /// Adds an entry to the pool's history.
     pub(super) fn log(&mut self, actor: Actor, action: &str, object: String) {
-        debug_assert!(object.len() <= OBJECT_BYTES_MAX, "it has at most three names");
-        if self.features.has(Feature::Policies) {
-            let number = self.state.policies().last_event() + 1;
-            self.record(Record::Policy(PolicyRecord::Event(Event {
-                number,
-                at: self.wall,
-                actor,
-                action: action.to_owned(),
-                object,
-            })));
-        }
-    }
-
-    /// Refuses what would write a record that an older server cannot read.
-    pub(super) fn require(&self, feature: Feature) -> Result<(), Refusal> {
-        if self.features.has(feature) {
-            return Ok(());
-        }
-        let reason = format!("the pool lacks the feature \"{}\"; run csnap pool upgrade", feature.name());
-        Err(Refusal::new(RefusalKind::Invalid, reason))
-    }
-
-    /// Keeps the kernel device of this node, or of any, from ever reconnecting to the volume.
-    pub(super) fn end_reservation(&mut self, volume: VolumeId, of: Option<&Name>) {
-        let Some(labels) = self.state.policies().labels().get(&(volume, None)) else { return };
-        let mut labels = Labels::clone(labels);
-        let ends =
-            labels.remove(RESERVATION).is_some_and(|holder| of.is_none_or(|node| node.as_str() == holder));
-        if ends && !self.breaks(Canary::KeepStaleReservation) {
-            self.record(Record::Policy(PolicyRecord::Labelled((volume, None), labels)));
-        }
+        debug_assert!(object.len() <= OBJECT_BYTES_MAX, "an entry has at most three names");
+        let number = self.state.policies().last_event() + 1;
+        let event = Event { number, at: self.wall, actor, action: action.to_owned(), object };
+        self.record(Record::Policy(PolicyRecord::Event(event)));
     }
 }

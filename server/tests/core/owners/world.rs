@@ -390,7 +390,6 @@ fn serve(term: Term, state: State, broken: Broken) -> Desk {
     let (mut desk, mut capabilities) = (Desk::with(config, term, state), Capabilities::ALL);
     capabilities.fence = true;
     desk.core.set_capabilities(capabilities);
-    desk.core.set_features(Features::STANDARD);
     desk.held.tasks = true;
     desk
 }

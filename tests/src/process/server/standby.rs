@@ -92,13 +92,6 @@ impl ServerProc {
         };
         let wall = WallMillis(sim.now() / 1000);
         let mut core = ServerCore::new(term, config, state, sim.clock(self.host), wall);
-        let features = [
-            (Feature::MergedLayers, sim.plan.merges),
-            (Feature::Owners, sim.plan.has_owners),
-            (Feature::GuestProtection, sim.plan.has_owners),
-        ];
-        let enabled = features.into_iter().filter(|(_, is_enabled)| *is_enabled).map(|(feature, _)| feature);
-        core.set_features(enabled.fold(Features::NONE, Features::with));
         if sim.plan.merges {
             core.enable_merging();
         }
