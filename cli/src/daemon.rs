@@ -246,10 +246,7 @@ fn run_exporter(config: NodeConfig, takes_over: bool) -> anyhow::Result<()> {
         locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
     };
     let result = runtime.block_on(async {
-        if takes_over {
-            pool::require_policies(&config.agent_sock).await?;
-        }
-        csnap_exporter::run_boxed(config, local, backend, takes_over, Box::pin(exporter_stop()?)).await
+        csnap_exporter::run(config, local, backend, takes_over, Box::pin(exporter_stop()?)).await
     });
     runtime.shutdown_background();
     result

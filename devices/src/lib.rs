@@ -68,10 +68,7 @@ pub async fn attach(
 /// Whether this process has `CAP_SYS_ADMIN`; where that is not known, the kernel will say.
 fn may_configure_devices() -> bool {
     const CAP_SYS_ADMIN: u64 = 1 << 21;
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    effective.is_none_or(|capabilities| capabilities & CAP_SYS_ADMIN != 0)
+    csnap_transport::procfs::own_mask("CapEff").is_none_or(|capabilities| capabilities & CAP_SYS_ADMIN != 0)
 }
 
 /// Disconnects the device at a path, or that of a volume or snapshot. Returns its path.

@@ -29,6 +29,8 @@ mod complaints;
 mod config;
 pub mod config_file;
 #[cfg(feature = "shell")]
+pub mod descriptors;
+#[cfg(feature = "shell")]
 mod explain;
 #[cfg(feature = "shell")]
 pub mod file;
@@ -51,6 +53,8 @@ pub mod netlink;
 mod pem;
 #[cfg(feature = "shell")]
 mod port;
+#[cfg(feature = "shell")]
+pub mod procfs;
 #[cfg(feature = "shell")]
 pub mod relay;
 #[cfg(feature = "shell")]

@@ -1,13 +1,10 @@
 //! Messages on the socket. The crate `vhost` has their types; its own server blocks, and cannot pass to another process.
 
-use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recv, recvmsg, sendmsg,
-};
+use csnap_transport::descriptors;
+use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::UnixStream;
 use vhost::vhost_user::message::{MAX_MSG_SIZE, VhostUserHeaderFlag};
@@ -16,8 +13,6 @@ use vm_memory::ByteValued;
 use crate::disk::{Error, Result, require};
 
 const VERSION: u32 = 1;
-const FILES_MAX: usize = 32;
-
 /// One message of the vhost-user protocol.
 #[derive(Debug)]
 pub struct Message {
@@ -76,30 +71,17 @@ impl Message {
             [header.as_flattened(), &self.body].concat(),
             Vec::from_iter(self.files.iter().map(AsFd::as_fd)),
         );
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
-        let mut ancillary = SendAncillaryBuffer::new(&mut space);
-        assert!(files.is_empty() || ancillary.push(SendAncillaryMessage::ScmRights(&files)));
-        let sent = sendmsg(
-            socket,
-            &[IoSlice::new(&bytes)],
-            &mut ancillary,
-            SendFlags::NOSIGNAL | SendFlags::DONTWAIT,
-        );
-        require(sent.map_err(io::Error::from)? == bytes.len(), "the hypervisor does not read its messages")
+        require(
+            descriptors::send(socket, &bytes, &files)? == bytes.len(),
+            "the hypervisor does not read its messages",
+        )
     }
 }
 
 fn receive_files(socket: &UnixStream, into: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
-    let (mut ancillary, mut files) = (RecvAncillaryBuffer::new(&mut space), Vec::new());
-    let received = recvmsg(socket, &mut [IoSliceMut::new(into)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
-    for message in ancillary.drain() {
-        if let RecvAncillaryMessage::ScmRights(more) = message {
-            files.extend(more);
-        }
-    }
-    if received.flags.contains(ReturnFlags::CTRUNC) {
+    let received = descriptors::receive(socket, into)?;
+    if received.is_incomplete {
         return Err(io::Error::other("a file descriptor did not arrive; check the limit on open files"));
     }
-    Ok((received.bytes, files))
+    Ok((received.bytes, received.descriptors))
 }

@@ -92,7 +92,7 @@ async fn test(caller: &mut Caller, pool: &Path, tcp: &str) -> Result<(), Stop> {
     let storage = super::pool::open(pool, true).await?;
     let id = u64::from_le_bytes(*draw().map_err(|_| Stop::Interrupted)?.first_chunk().expect("16 bytes"));
     let call = caller.call(tcp).await.map_err(|_| Stop::Interrupted)?;
-    let mut peer = Peer { caller, call, tcp, id };
+    let mut peer = Peer { caller, call, id };
     for _ in 0..FILES {
         let result = take_turns(&storage, &mut peer).await;
         let _ = storage.unlink(&ProbeStep::path(peer.id)).await;
@@ -133,7 +133,7 @@ async fn read(storage: &PoolStorage, file: &PoolFile, block: u8) -> Result<Optio
 struct Peer<'a> {
     caller: &'a mut Caller,
     call: Call,
-    tcp: &'a str,
+
     id: u64,
 }
 

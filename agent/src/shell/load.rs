@@ -48,16 +48,8 @@ fn host_ticks(stat: &str, is_allowed: impl Fn(usize) -> bool) -> Ticks {
     sum
 }
 
-/// Fields 14 and 15 of `proc_pid_stat(5)`.
 fn process_ticks(pid: u32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(')')?
-        .1
-        .split_ascii_whitespace()
-        .skip(11)
-        .take(2)
-        .map(|field| field.parse::<u64>().ok())
-        .sum()
+    Some(csnap_transport::procfs::Stat::of(pid).ok()??.ticks)
 }
 
 #[cfg(test)]

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use csnap_transport::procfs::Stat;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -25,46 +25,18 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// When a process started, clock ticks since boot. None if it is gone, or if the kernel does not say.
 pub(super) fn start_of(pid: u32) -> Option<u64> {
-    look(pid).ok().flatten().filter(|looked| !looked.ended).map(|looked| looked.started)
+    Stat::of(pid).ok().flatten().filter(|stat| !stat.has_ended).map(|stat| stat.started)
 }
 
 /// The same of a child that was not reaped yet, ended or not.
 fn start_of_child(pid: u32) -> Option<u64> {
-    look(pid).ok().flatten().map(|looked| looked.started)
+    Stat::of(pid).ok().flatten().map(|stat| stat.started)
 }
 
 /// Whether exactly this process may still run: what cannot be looked at is not gone.
 pub(super) fn is_alive(process: Process) -> bool {
-    let it = |looked: Looked| looked.started == process.started && !looked.ended;
-    look(process.pid).map_or(true, |looked| looked.is_some_and(it))
-}
-
-/// What the kernel says of a process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Looked {
-    started: u64,
-    ended: bool,
-}
-
-fn look(pid: u32) -> io::Result<Option<Looked>> {
-    match std::fs::read_to_string(format!("/proc/{pid}/stat")) {
-        Ok(stat) => Ok(looked_in(&stat)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        // It ended between opening and reading.
-        Err(error) if error.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// The start is field 22 of a `stat`. A process whose first thread has ended shows as a zombie although others may still
-/// be in a system call, with I/O on its way: it has ended when no other thread (field 20) is left.
-fn looked_in(stat: &str) -> Option<Looked> {
-    // The second field is the program's name in parentheses, and may itself hold anything.
-    let after_name = stat.rsplit_once(')')?.1;
-    let fields: Vec<&str> = after_name.split_ascii_whitespace().collect();
-    let (state, threads, started) = (*fields.first()?, *fields.get(17)?, *fields.get(19)?);
-    let ended = matches!(state, "Z" | "X") && threads.parse::<u32>().is_ok_and(|threads| threads <= 1);
-    Some(Looked { started: started.parse().ok()?, ended })
+    let it = |stat: Stat| stat.started == process.started && !stat.has_ended;
+    Stat::of(process.pid).map_or(true, |stat| stat.is_some_and(it))
 }
 
 /// A descriptor of exactly this process, if it still runs.
@@ -184,26 +156,6 @@ fn wait_until_readable(fd: &OwnedFd) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_process_is_gone_only_when_its_last_thread_is() {
-        let stat = |name: &str, state: &str, threads: u32| {
-            format!("7 ({name}) {state} 1 7 7 0 -1 4194560 9 0 0 0 1 2 0 0 20 0 {threads} 0 4242 0 0\n")
-        };
-        for (name, state, threads, gone) in [
-            ("csnap", "S", 4, false),
-            ("csnap", "D", 1, false),
-            ("csnap", "Z", 2, false),
-            ("csnap", "Z", 1, true),
-            ("csnap", "Z", 0, true),
-            ("csnap", "X", 0, true),
-            ("a) Z 1 (b", "R", 1, false),
-        ] {
-            let expected = Some(Looked { started: 4242, ended: gone });
-            assert_eq!(looked_in(&stat(name, state, threads)), expected, "{name} {state} {threads}");
-        }
-        assert_eq!((looked_in(""), looked_in("7 (csnap) S 1")), (None, None));
-    }
 
     #[test]
     fn a_child_that_ended_at_once_is_still_told_from_others() {

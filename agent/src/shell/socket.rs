@@ -1,7 +1,6 @@
 //! The agent's unix socket: who may speak, frames in, frames and sockets out.
 
-use std::io::{self, IoSlice};
-use std::mem::MaybeUninit;
+use std::io::{self};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +12,6 @@ use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, HANDSHAKE_MS_MAX};
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{Descriptors, Frame, RequestId, Term};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use rustix::process::{Resource, getrlimit};
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
@@ -207,12 +205,7 @@ async fn write(
 
 /// Sends the first bytes with the socket beside them; the receiver gets both or neither.
 fn send_beside(stream: &UnixStream, bytes: &[u8], socket: &TcpStream) -> io::Result<usize> {
-    let fds = [socket.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    assert!(ancillary.push(SendAncillaryMessage::ScmRights(&fds)), "the buffer is made for one descriptor");
-    let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
-    Ok(rustix::net::sendmsg(stream, &[IoSlice::new(bytes)], &mut ancillary, flags)?)
+    csnap_transport::descriptors::send(stream, bytes, &[socket.as_fd()])
 }
 
 #[cfg(test)]

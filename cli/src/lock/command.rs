@@ -4,8 +4,7 @@
 //! although the keeper is killed, or frozen; and in turn the keeper kills the whole group when the guard is.
 
 use std::ffi::OsString;
-use std::io::{IoSlice, IsTerminal};
-use std::mem::MaybeUninit;
+use std::io::IsTerminal;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
@@ -14,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap_proto::Time;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::SendFlags;
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, getpgrp, kill_process_group, pidfd_open, waitid,
 };
@@ -64,16 +63,11 @@ impl Command {
 
     /// The first word to the guard, with our stdin, which is the command's.
     fn hand_over(&self, confirmed_at: Time) -> anyhow::Result<()> {
-        let stdin = std::io::stdin();
-        let fds = [stdin.as_fd()];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut ancillary = SendAncillaryBuffer::new(&mut space);
-        assert!(
-            ancillary.push(SendAncillaryMessage::ScmRights(&fds)),
-            "the buffer is made for one descriptor"
-        );
-        let bytes = confirmed_at.0.to_le_bytes();
-        rustix::net::sendmsg(&self.control, &[IoSlice::new(&bytes)], &mut ancillary, SendFlags::NOSIGNAL)?;
+        csnap_transport::descriptors::send(
+            &self.control,
+            &confirmed_at.0.to_le_bytes(),
+            &[std::io::stdin().as_fd()],
+        )?;
         Ok(())
     }
 

@@ -7,8 +7,6 @@
 //! (`exec`), but what it had started may not.
 
 use std::ffi::OsString;
-use std::io::IoSliceMut;
-use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Stdio;
@@ -18,7 +16,6 @@ use anyhow::{Context, bail};
 use csnap_lockd::client::shell::now;
 use csnap_lockd::client::{Duty, Tenure};
 use csnap_proto::Time;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, kill_current_process_group, waitpid};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::io::AsyncReadExt;
@@ -96,17 +93,9 @@ pub(super) async fn guard(guard: Guard) -> anyhow::Result<u8> {
 /// The first word, and the stdin that travels beside it.
 fn first_word(control: &OwnedFd) -> anyhow::Result<(Time, OwnedFd)> {
     let mut word = [0; WORD_BYTES];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let mut slices = [IoSliceMut::new(&mut word)];
-    let received = rustix::net::recvmsg(control, &mut slices, &mut ancillary, RecvFlags::CMSG_CLOEXEC);
+    let received = csnap_transport::descriptors::receive(control, &mut word);
     let received = received.context("this internal command can only be started by csnap lock run")?;
-    let mut sent = ancillary.drain().filter_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(fds) => Some(fds),
-        _ => None,
-    });
-    let stdin = sent.next().and_then(|mut fds| fds.next());
-    match (received.bytes, stdin) {
+    match (received.bytes, received.descriptors.into_iter().next()) {
         (WORD_BYTES, Some(stdin)) => Ok((Time(u64::from_le_bytes(word)), stdin)),
         _ => bail!("the parent csnap process exited before it sent instructions"),
     }

@@ -57,7 +57,5 @@ impl Interrupts {
 
 /// The signals that this process ignores, a bit each, from the lowest for signal 1.
 fn ignored() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
+    csnap_transport::procfs::own_mask("SigIgn").unwrap_or(0)
 }

@@ -2,7 +2,7 @@
 //! socket, beside a message. A connection to the agent lives for one such question, so an agent that was replaced is found
 //! by asking again.
 
-use std::io::{self, IoSliceMut};
+use std::io::{self};
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,6 @@ use csnap_transport::Stream;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags};
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
@@ -162,23 +161,12 @@ async fn send_all(stream: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Bytes, and the socket that travelled beside them, if one did. More than one is not taken: the kernel closes the rest.
+/// Bytes, and the socket that travelled beside them, if one did.
 fn receive(stream: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     let mut bytes = vec![0; READ_BYTES];
-    let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let mut slices = [IoSliceMut::new(&mut bytes)];
-    let received = rustix::net::recvmsg(stream, &mut slices, &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
-    if received.flags.contains(ReturnFlags::TRUNC) {
-        return Err(io::Error::from(io::ErrorKind::InvalidData));
-    }
-    let mut sockets = ancillary.drain().filter_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(sockets) => Some(sockets),
-        _ => None,
-    });
-    let socket = sockets.next().and_then(|mut sockets| sockets.next());
+    let received = csnap_transport::descriptors::receive(stream, &mut bytes)?;
     bytes.truncate(received.bytes);
-    Ok((bytes, socket))
+    Ok((bytes, received.descriptors.into_iter().next()))
 }
 
 fn adopt(socket: OwnedFd) -> io::Result<TcpStream> {

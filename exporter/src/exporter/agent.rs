@@ -52,7 +52,7 @@ async fn converse_once(
     volumes: &Volumes,
 ) -> io::Result<std::convert::Infallible> {
     let mut stream = UnixStream::connect(agent).await?;
-    // On a connection of its own, because an older agent hangs up at this message.
+
     let _ = ask(agent, ToAgent::ExporterSupports(Features::KNOWN)).await;
     debug!("found the agent");
     let mut decoder = FrameDecoder::default();

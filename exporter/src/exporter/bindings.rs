@@ -27,8 +27,7 @@ use csnap_nbd_export::shell::client::{Connections, Ticket, is_running};
 pub(super) struct Bindings {
     state: Mutex<State>,
     files: OnceLock<Files>,
-    /// Set before the table learns that the pool records owners.
-    pub(super) announcer: OnceLock<Announcer>,
+    announcer: Announcer,
     /// The server's record of the node's owners may be out of date.
     pub(super) changed: Notify,
 }
@@ -41,10 +40,10 @@ struct State {
 }
 
 impl Bindings {
-    pub(super) fn new(client: &ClientConfig) -> Self {
+    pub(super) fn new(client: &ClientConfig, announcer: Announcer) -> Self {
         let table = GuestTable::new(client.node.clone(), client.instance);
         let state = Mutex::new(State { table, expel: BTreeMap::new() });
-        Self { state, files: OnceLock::new(), announcer: OnceLock::new(), changed: Notify::new() }
+        Self { state, files: OnceLock::new(), announcer, changed: Notify::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -157,10 +156,10 @@ impl Bindings {
             Sharing::InTurn => Access::Movable,
             Sharing::Multi => Access::Multi,
         };
-        let request = self.step(|table| table.attach_request(disk.0, access, is_handshake));
-        let Some(request) = request.filter(|_| disk.1.is_none()) else {
+        if disk.1.is_some() {
             return Volume::open_on(reactor, config, target).await;
-        };
+        }
+        let request = self.step(|table| table.attach_request(disk.0, access, is_handshake));
         let volume = Volume::open_as(reactor, config, target, request.clone()).await?;
         if self.step(|table| table.covers_all_guests(&request)) {
             return Ok(volume);

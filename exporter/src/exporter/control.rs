@@ -3,17 +3,13 @@
 //! A message is two lengths (32 bits, little-endian), that much JSON, and that many raw bytes. A descriptor may travel with the lengths.
 //! The two ends may be of different releases, so a new field needs a default, and none may change its meaning.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io::{self};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use csnap_proto::{Name, VolumeId};
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags,
-};
+use csnap_transport::descriptors;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
@@ -165,17 +161,7 @@ impl Line {
         let json = serde_json::to_vec(message)?;
         let length = |part: &[u8]| u32::try_from(part.len()).map(u32::to_le_bytes).map_err(io::Error::other);
         let bytes = [&length(&json)?[..], &length(raw)?, &json, raw].concat();
-        let send = || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut ancillary = SendAncillaryBuffer::new(&mut space);
-            if descriptor.is_some() {
-                assert!(
-                    ancillary.push(SendAncillaryMessage::ScmRights(descriptor.as_slice())),
-                    "there is room for one"
-                );
-            }
-            Ok(rustix::net::sendmsg(&self.0, &[IoSlice::new(&bytes)], &mut ancillary, SendFlags::NOSIGNAL)?)
-        };
+        let send = || descriptors::send(&self.0, &bytes, descriptor.as_slice());
         let sent = self.0.async_io(Interest::WRITABLE, send).await?;
         self.0.write_all(&bytes[sent..]).await
     }
@@ -188,18 +174,9 @@ impl Line {
         &mut self,
     ) -> io::Result<(T, Vec<u8>, Option<OwnedFd>)> {
         let mut lengths = [[0; 4]; 2];
-        let receive = || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-            let into = &mut [IoSliceMut::new(lengths.as_flattened_mut())];
-            let count = rustix::net::recvmsg(&self.0, into, &mut ancillary, RecvFlags::CMSG_CLOEXEC)?.bytes;
-            let descriptor = ancillary.drain().find_map(|message| match message {
-                RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
-                _ => None,
-            });
-            Ok((count, descriptor))
-        };
-        let (count, descriptor) = self.0.async_io(Interest::READABLE, receive).await?;
+        let receive = || descriptors::receive(&self.0, lengths.as_flattened_mut());
+        let received = self.0.async_io(Interest::READABLE, receive).await?;
+        let (count, descriptor) = (received.bytes, received.descriptors.into_iter().next());
         self.0.read_exact(&mut lengths.as_flattened_mut()[count..]).await?;
         let lengths = lengths.map(|length| u32::from_le_bytes(length) as usize);
         if lengths.iter().any(|length| *length > PART_BYTES_MAX) {

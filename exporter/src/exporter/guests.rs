@@ -16,13 +16,13 @@ use csnap_client::OperatorError;
 use csnap_proto::binding::Void;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Consumer, Obstacle, OwnerReply, OwnerRequest};
-use csnap_proto::{Feature, GuestId, Target, Time};
+use csnap_proto::{GuestId, Target, Time};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
-use self::pool::Pool;
-use super::bindings::{Announcer, Bindings, Permit};
+pub(super) use self::pool::Pool;
+use super::bindings::{Bindings, Permit};
 use super::lookup::{Identity, not_done, unexpected};
 use super::name::ExportName;
 use super::volume::VolumeExport;
@@ -103,17 +103,9 @@ impl Guests {
         let pool = Box::pin(Pool::read(&self.volumes.client)).await;
         let pool =
             pool.map_err(|error| OpenError::Refused(format!("cannot read the pool's settings: {error}")))?;
-        if pool.features().has(Feature::Owners) {
-            // Before any guest can become an owner.
-            self.bindings().announcer.get_or_init(|| Announcer {
-                operator: Arc::clone(&self.volumes.operator),
-                runtime: Handle::current(),
-            });
-            self.bindings().step(|table| table.add_features(pool.features()));
-            // Without owners, a successor would let a fenced guest overwrite its replacement.
-            if self.pool.set(pool.clone()).is_ok() && self.exits_when_fenced {
-                csnap_storage::fenced::exit_with(exit_fenced);
-            }
+        self.bindings().step(|table| table.add_features(pool.features()));
+        if self.pool.set(pool.clone()).is_ok() && self.exits_when_fenced {
+            csnap_storage::fenced::exit_with(exit_fenced);
         }
         Ok(pool)
     }
@@ -160,9 +152,6 @@ impl Guests {
         // A writable view is hidden from everyone else, and ends with its last connection.
         if record.mode == Mode::Scratch {
             return Ok(record.target);
-        }
-        if !pool.features().has(Feature::Owners) {
-            return Ok(self.volumes.name_of(record.binding.disk.into(), &record.target).await?);
         }
         match self.ask(record.binding.request()).await {
             Ok(OperatorReply::Owner(OwnerReply::Owned(generation, target))) => {

@@ -46,6 +46,7 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap_client::{ClientConfig, Operator, ServerSource};
 use csnap_proto::access::Grant;
+use csnap_proto::features::{Features, UPGRADE_STEP};
 use csnap_proto::{InstanceId, Name};
 use csnap_storage::posix::Backend;
 use csnap_transport::{Tls, TlsConfig};
@@ -126,20 +127,7 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build()
 }
 
-/// Serves until `shutdown`; then finishes what clients were promised, gives the volumes back, and returns. To be run on
-/// [`runtime`].
-///
-/// # Errors
-/// When a socket cannot be had: another exporter runs, or the path or address is taken.
-pub async fn run(config: ExportConfig, shutdown: impl Future<Output = Stop>) -> anyhow::Result<()> {
-    run_with(config, LocalAccess::default(), Backend::Auto, shutdown).await
-}
-
-/// As [`run`], with limits on local users, and a choice of how I/O reaches the kernel.
-///
-/// # Errors
-/// Those of [`run`], and a group that the socket cannot be given.
-pub async fn run_with(
+async fn start(
     config: ExportConfig,
     local: LocalAccess,
     backend: Backend,
@@ -181,10 +169,12 @@ pub async fn run_with(
     Ok(())
 }
 
-/// As [`run_with`] or [`take_over`], but compiled with this crate's optimisation. The body of an `async fn` is compiled with that of the
-/// crate that awaits it.
-#[doc(hidden)]
-pub fn run_boxed(
+/// Serves until `shutdown`, then finishes the requests in flight and releases the volumes. It must run on [`runtime`]. It fails if a
+/// socket is taken, or if it `takes_over` and cannot; the running exporter then serves on.
+///
+/// The future is boxed so that it is compiled here, with this crate's optimisation, and not in the crate that awaits it.
+#[must_use]
+pub fn run(
     config: ExportConfig,
     local: LocalAccess,
     backend: Backend,
@@ -194,16 +184,12 @@ pub fn run_boxed(
     if takes_over {
         Box::pin(take_over(config, local, backend, shutdown))
     } else {
-        Box::pin(run_with(config, local, backend, shutdown))
+        Box::pin(start(config, local, backend, shutdown))
     }
 }
 
-/// As [`run_with`], in place of the node's running exporter, whose sockets, connections and volumes this one gets. The pool must have
-/// [`Feature::Policies`](csnap_proto::Feature::Policies).
-///
-/// # Errors
-/// The takeover failed, and the running exporter serves on.
-pub async fn take_over(
+/// Takes the sockets, connections and volumes of the node's running exporter.
+async fn take_over(
     config: ExportConfig,
     local: LocalAccess,
     backend: Backend,
@@ -217,6 +203,11 @@ pub async fn take_over(
         .await
         .ok()
         .context("no server is available; see csnap status")??;
+    let features = guests::Pool::read(&volumes.client).await?.features();
+    anyhow::ensure!(
+        features.contains(Features::BASELINE),
+        "the pool is of a release before 0.4; {UPGRADE_STEP}"
+    );
     let (offer, sockets) = Offer::receive(&config.agent_sock).await?;
     let mut running = Running::new(&config, local, tls, volumes, sockets)?;
     offer.accept(&mut running).await?;

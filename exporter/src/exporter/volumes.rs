@@ -22,6 +22,7 @@ use csnap_storage::posix::Backend;
 use tokio::sync::{Notify, OnceCell, watch};
 use tracing::{info, warn};
 
+use super::bindings::Announcer;
 use super::bindings::Bindings;
 use super::bitmaps;
 use super::lookup::{
@@ -89,12 +90,15 @@ impl Volumes {
 
     pub(super) fn with_backend(client: ClientConfig, operator: Operator, backend: Backend) -> Self {
         let (serves, told) = watch::channel(Term(0));
+        let operator = Arc::new(tokio::sync::Mutex::new(operator.told_by(told.clone())));
+        let announcer =
+            Announcer { operator: Arc::clone(&operator), runtime: tokio::runtime::Handle::current() };
         Self {
             reactors: Reactors::new(backend, client.shared),
             punches: OnceCell::new(),
-            bindings: Arc::new(Bindings::new(&client)),
-            client: ClientConfig { serves: told.clone(), ..client },
-            operator: Arc::new(tokio::sync::Mutex::new(operator.told_by(told))),
+            bindings: Arc::new(Bindings::new(&client, announcer)),
+            client: ClientConfig { serves: told, ..client },
+            operator,
             serves,
             slots: Mutex::default(),
             attached: Mutex::default(),

@@ -108,7 +108,7 @@ impl GuestTable {
             && peer.front_end != FrontEnd::KernelDevice
             && self.features.has(Feature::GuestProtection);
         // A local guest keeps its age, because it may have had the disk from an exporter that kept no bindings.
-        if self.features.has(Feature::Owners) && is_durable(key) {
+        if is_durable(key) {
             record.since = now.0;
         }
         self.entries.entry(key.clone()).or_insert_with(|| Entry::new(record, false, now));

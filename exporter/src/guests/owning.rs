@@ -51,25 +51,23 @@ impl GuestTable {
         }
     }
 
-    /// How to attach a volume: for all its guests on this node, or else for its tools. `None` if the pool records no owners.
+    /// How to attach a volume: for all its guests on this node, or else for its tools.
     #[must_use]
-    pub fn attach_request(&self, volume: VolumeId, access: Access, is_handshake: bool) -> Option<Attach> {
+    pub fn attach_request(&self, volume: VolumeId, access: Access, is_handshake: bool) -> Attach {
         let owners = self.users_of((volume, None));
-        if owners.is_empty() && !self.features.has(Feature::Owners) {
-            return None;
-        }
+
         let users = || self.connections.values().filter(|connection| connection.disk == (volume, None));
         let is_forced =
             users().any(|connection| matches!(connection.user, User::Tool { is_forced: true, .. }));
         if !owners.is_empty() || is_forced || !self.features.has(Feature::GuestProtection) {
-            return Some(Attach::Owned { volume, access, owners });
+            return Attach::Owned { volume, access, owners };
         }
         let need = match self.has_writing_tool((volume, None)) {
             true => Need::Write,
             false if is_handshake => Need::Handshake,
             false => Need::Read,
         };
-        Some(Attach::Tool { volume, access, need })
+        Attach::Tool { volume, access, need }
     }
 
     /// Whether an attach that has succeeded covers every guest that it would serve. If not, it must be released and repeated.

@@ -6,7 +6,7 @@
 use csnap_proto::binding::Void;
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Consumer, OwnerRequest};
-use csnap_proto::{Feature, Time, VolumeId};
+use csnap_proto::{Time, VolumeId};
 
 use super::{ConnectionId, Disk, Effect, Entry, Flaw, GuestTable, Key, Mode, Peer, Record, User};
 use csnap_nbd_export::export::OpenError;
@@ -49,8 +49,11 @@ impl GuestTable {
         if peer.consumer.is_some() && record.tool_of.iter().any(had_other) {
             return Err(self.bar_tool(peer, name));
         }
-        let earlier = record.tool_of.iter().filter(|_| self.features.has(Feature::Owners));
-        Ok(earlier.map(|&(exporter, had)| OwnerRequest::ToolReturns { had, gets, exporter }).collect())
+        Ok(record
+            .tool_of
+            .iter()
+            .map(|&(exporter, had)| OwnerRequest::ToolReturns { had, gets, exporter })
+            .collect())
     }
 
     /// The tool's volume was replaced, or has changed since its exporter was fenced. Returns the refusal.

@@ -60,10 +60,10 @@ impl GuestTable {
         Ok(())
     }
 
-    /// What the server must grant before the connection writes an attachment with one writer. `None` if the pool records no owners.
+    /// What the server must grant before the connection writes an attachment with one writer.
     #[must_use]
     pub fn announcement(&self, id: ConnectionId) -> Option<Announcement> {
-        let connection = self.connections.get(&id).filter(|_| self.features.has(Feature::Owners))?;
+        let connection = self.connections.get(&id)?;
         let writer = match connection.user {
             User::Tool { is_forced: true, .. } => Some(Writer::ForcedTool),
             User::Tool { is_forced: false, .. } => Some(Writer::Tool),

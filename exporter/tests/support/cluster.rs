@@ -2,8 +2,7 @@
 //! it, and notes what exporters report.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 
-use std::io::{IoSlice, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -25,7 +24,6 @@ use csnap_server::term::{PoolToml, create_pool};
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use csnap_transport::Stream;
 use csnap_transport::handshake::{Credentials, PoolSecret, SECRET_FILE, greet};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use tokio::sync::oneshot;
 
 /// What the agent knows.
@@ -106,12 +104,8 @@ impl Agent {
         let message = FromAgent::Connected { node: node(), term };
         let mut bytes = BytesMut::new();
         encode(&Frame { id, term: Term(0), message }, &mut bytes);
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut ancillary = SendAncillaryBuffer::new(&mut space);
-        let fds = [socket.as_fd()];
-        assert!(ancillary.push(SendAncillaryMessage::ScmRights(&fds)));
         // Whoever asked may have gone meanwhile.
-        let _ = rustix::net::sendmsg(stream, &[IoSlice::new(&bytes)], &mut ancillary, SendFlags::NOSIGNAL);
+        let _ = csnap_transport::descriptors::send(stream, &bytes, &[socket.as_fd()]);
     }
 }
 
@@ -119,7 +113,7 @@ fn authenticated(server: &str, pool: &Path) -> Option<TcpStream> {
     let secret = Credentials::Secret(PoolSecret::new(&std::fs::read(pool.join(SECRET_FILE)).ok()?));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let greeted = greet(tokio::net::TcpStream::connect(server).await.ok()?).await.ok()??;
+        let greeted = greet(tokio::net::TcpStream::connect(server).await.ok()?).await.ok()?;
         let Stream::Tcp(stream) = greeted.prove(&secret, None).await.ok()? else { unreachable!() };
         stream.into_std().ok()
     })
@@ -255,7 +249,9 @@ impl Cluster {
                 drop(stopped.await);
                 Stop::Restart
             };
-            runtime.block_on(run(config, stop)).expect("the exporter ends well");
+            runtime
+                .block_on(run(config, <_>::default(), <_>::default(), false, Box::pin(stop)))
+                .expect("the exporter ends well");
         });
         crate::support::wait_until("it listens", || UnixStream::connect(&socket).is_ok());
         (daemon, socket)

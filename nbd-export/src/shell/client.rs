@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use csnap_proto::Time;
 use csnap_proto::binding::Parting;
 use csnap_proto::message::owner::Consumer;
+use csnap_transport::procfs::Stat;
 use csnap_transport::socket_table::unix_peer_inode;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -105,7 +106,8 @@ impl Client {
     pub fn of_socket(socket: &tokio::net::UnixStream, front_end: FrontEnd) -> Self {
         let mut client = Peer { front_end, ..Peer::default() };
         if let Some(pid) = socket.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0) {
-            let Stat { program, started, .. } = Stat::of(pid.cast_unsigned()).unwrap_or_default();
+            let Stat { program, started, .. } =
+                Stat::of(pid.cast_unsigned()).ok().flatten().unwrap_or_default();
             let process = Consumer::Process { pid: pid.cast_unsigned(), started };
             client.consumer = (!PROXIES.contains(&&*program)).then_some(process);
             (client.program, client.since) = (program, Time(started.saturating_mul(MICROS_PER_TICK)));
@@ -167,31 +169,11 @@ impl Client {
     }
 }
 
-/// From `/proc/PID/stat`.
-#[derive(Default)]
-struct Stat {
-    program: String,
-    is_zombie: bool,
-    started: u64,
-}
-
-impl Stat {
-    fn of(pid: u32) -> Option<Self> {
-        let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let (program, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
-        let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-        // Fields 3, 20 and 22: the state of the first thread, the number of threads, and the start.
-        let is_zombie = (*fields.first()?, *fields.get(17)?) == ("Z", "1");
-        Some(Self { program: program.to_owned(), is_zombie, started: fields.get(19)?.parse().ok()? })
-    }
-}
-
 /// `None` for a consumer that this host cannot see. In doubt, a local one counts as running.
 pub fn is_running(consumer: &Consumer) -> Option<bool> {
     match *consumer {
-        Consumer::Process { pid, started } => Some(match Stat::of(pid) {
-            Some(now) => !now.is_zombie && (now.started == started || started == 0),
+        Consumer::Process { pid, started } => Some(match Stat::of(pid).ok().flatten() {
+            Some(now) => !now.has_ended && (now.started == started || started == 0),
             None => {
                 Pid::from_raw(pid.cast_signed()).is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
             }

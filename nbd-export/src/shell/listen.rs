@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use csnap_transport::{Address, unix};
 use listenfd::ListenFd;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -156,17 +157,9 @@ fn check_listens(socket: &impl std::os::fd::AsFd) -> io::Result<()> {
 /// `path` as it stands in a URI's query.
 #[must_use]
 pub fn percent_encoded(path: &Path) -> String {
-    use std::fmt::Write;
-    use std::os::unix::ffi::OsStrExt;
-    let mut text = String::new();
-    for &byte in path.as_os_str().as_bytes() {
-        if byte.is_ascii_alphanumeric() || b"/-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            write!(text, "%{byte:02X}").expect("writing to memory does not fail");
-        }
-    }
-    text
+    const RESERVED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    percent_encode(path.as_os_str().as_encoded_bytes(), RESERVED).to_string()
 }
 
 #[cfg(test)]

@@ -322,7 +322,7 @@ impl<F: Clone> AtRest<F> {
 
 #[cfg(test)]
 mod tests {
-    use csnap_proto::Features;
+
     use csnap_storage::sim::executor::run;
     use csnap_storage::sim::{SimDisk, SimNode, SimStorage};
 

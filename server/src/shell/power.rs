@@ -44,6 +44,25 @@ fn search_path() -> String {
     format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_else(|_| "/usr/bin".to_owned()))
 }
 
+/// The parts of an agent's XML metadata that say what it can do.
+#[derive(serde::Deserialize)]
+struct Metadata {
+    #[serde(rename = "@name", default)]
+    name: String,
+    actions: Actions,
+}
+
+#[derive(serde::Deserialize)]
+struct Actions {
+    action: Vec<Action>,
+}
+
+#[derive(serde::Deserialize)]
+struct Action {
+    #[serde(rename = "@name")]
+    name: String,
+}
+
 impl FenceAgent {
     /// Whether this host has the program.
     #[must_use]
@@ -68,12 +87,12 @@ impl FenceAgent {
     /// only when the node is fenced. That does not hold for the `fence_heuristics_*` agents, which fence nothing.
     async fn lacks_status(&self) -> bool {
         let Ok(metadata) = self.run("metadata").await else { return false };
-        let xml = String::from_utf8_lossy(&metadata.stdout).replace('\'', "\"");
-        let has = |action: &str| {
-            let mut tags = xml.split("<action ").skip(1).filter_map(|rest| rest.split('>').next());
-            tags.any(|tag| tag.contains(&format!("name=\"{action}\"")))
+        let parsed = quick_xml::de::from_reader::<_, Metadata>(&metadata.stdout[..]);
+        let Some(Metadata { name, actions }) = parsed.ok().filter(|_| metadata.status.success()) else {
+            return false;
         };
-        metadata.status.success() && has("off") && !has("status") && !xml.contains("name=\"fence_heuristics")
+        let has = |wanted: &str| actions.action.iter().any(|action| action.name == wanted);
+        has("off") && !has("status") && !name.starts_with("fence_heuristics")
     }
 
     /// Leaves the agent time for its own timeouts, such as `power_timeout`, `power_wait` and `delay`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
 use csnap_proto::message::volume::{Attach, FromServer, ToServer};
-use csnap_proto::{Features, PoolId, Term};
+use csnap_proto::{PoolId, Term};
 use csnap_server::core::canary::Broken;
 use csnap_server::core::{Config, ConnId};
 use csnap_server::state::State;

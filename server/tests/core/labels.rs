@@ -1,10 +1,9 @@
 //! Labels that are changed on a condition.
 
-use csnap_proto::message::label::RESERVATION;
-use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest};
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest};
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Features, PoolId, Term};
+use csnap_proto::{PoolId, Term};
 use csnap_server::core::Config;
 use csnap_server::core::canary::Broken;
 use csnap_server::state::State;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use csnap_proto::message::operate::{OperatorRequest, RefusalKind};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::Attach;
-use csnap_proto::{Features, PoolId, Term, VolumeId};
+use csnap_proto::{PoolId, Term, VolumeId};
 use csnap_server::core::canary::Broken;
 use csnap_server::core::{Config, OnFull};
 use csnap_server::state::State;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::volume::{FromServer, ToServer};
-use csnap_proto::{Feature, Frame, Name, RequestId, Term, Time, WallMillis};
+use csnap_proto::{Frame, Name, RequestId, Term, Time, WallMillis};
 use csnap_server::core::{self, Config, ConnId, Input, Output, ServerCore};
 use csnap_server::merge::MergeFailure;
 use csnap_server::replay::StateReplay;

@@ -98,7 +98,9 @@ fn an_agent_that_fails_or_does_not_confirm_frees_nothing() {
 
 /// An agent whose `off` succeeds, and whose metadata has this name and no `status` action. Returns its path, in quotes.
 fn without_status(dir: &tempfile::TempDir, name: &str) -> String {
-    let metadata = format!(r#"<resource-agent name="{name}"> <action name="off" /> </resource-agent>"#);
+    let metadata = format!(
+        r#"<resource-agent name="{name}"> <actions><action name="off" /></actions></resource-agent>"#
+    );
     let script = format!(
         "#!/bin/sh\ncase $(grep ^action=) in\n action=off) ;;\n action=metadata) echo '{metadata}' ;;\n *) exit 1 ;;\nesac\n"
     );

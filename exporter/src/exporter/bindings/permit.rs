@@ -134,8 +134,7 @@ impl Permit {
     async fn announce(&self, volume: &Volume) -> Result<(), Failure> {
         while let Some(announcement) = self.bindings.step(|table| table.announcement(self.connection)) {
             volume.ended().map_or(Ok(()), Err).map_err(Failure::Attachment)?;
-            let Announcer { operator, runtime } =
-                self.bindings.announcer.get().expect("the pool records owners");
+            let Announcer { operator, runtime } = &self.bindings.announcer;
             let (operator, request) =
                 (Arc::clone(operator), OperatorRequest::Owner(announcement.request.clone()));
             match runtime.spawn(async move { operator.lock().await.request(request).await }).await {

@@ -9,7 +9,7 @@ use serde::Deserialize;
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Pool {
+pub(crate) struct Pool {
     pub(super) id: String,
     #[serde(default)]
     features: Vec<String>,
@@ -19,7 +19,7 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) async fn read(config: &ClientConfig) -> anyhow::Result<Self> {
+    pub(crate) async fn read(config: &ClientConfig) -> anyhow::Result<Self> {
         let storage = PoolStorage::open_briefly(&config.pool, false).await?;
         let file = storage.open("pool.toml", Access::Read).await?;
         let mut pool: Self =
@@ -30,7 +30,7 @@ impl Pool {
         Ok(pool)
     }
 
-    pub(super) fn features(&self) -> Features {
+    pub(crate) fn features(&self) -> Features {
         self.features.iter().filter_map(|name| Feature::named(name)).fold(Features::NONE, Features::with)
     }
 

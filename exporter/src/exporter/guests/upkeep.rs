@@ -67,13 +67,9 @@ impl Guests {
 
     /// Releases the owners that have no active binding, and records the guests that the server lacks.
     async fn reconcile(&self) -> Result<(), Failure> {
-        let features = || self.bindings().step(|table| table.features());
-        if !features().has(Feature::GuestProtection) {
+        if !self.bindings().step(|table| table.features()).has(Feature::GuestProtection) {
             // The pool may have been upgraded. The owners are renewed even if its settings cannot be read.
-            let read = self.read_pool().await;
-            if !features().has(Feature::Owners) {
-                return Ok(read.map(drop)?);
-            }
+            let _ = self.read_pool().await;
         }
         let disks = self.owned_disks().await?;
         for chore in self.bindings().step(|table| table.reconcile(&disks)) {

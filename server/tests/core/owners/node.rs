@@ -141,7 +141,7 @@ impl World {
         if let Some(attachment) = attached.get(&volume) {
             return if attachment.access == access { Ok(()) } else { Err(RefusalKind::Busy) };
         }
-        let attach = table.attach_request(volume, access, is_handshake).expect("the pool records owners");
+        let attach = table.attach_request(volume, access, is_handshake);
         let identify = Identify { instance, ..self.new_session(name.clone(), attach) };
         let (conn, number) = (self.connect(identify.clone())?, self.number());
         let identify = Identify { cached_epoch: Some(Epoch::FIRST), ..identify };

@@ -8,8 +8,8 @@ use csnap_proto::message::owner::{Access, Consent, Owner, OwnerReply, OwnerReque
 use csnap_proto::message::policy::{PolicyRequest, Rule};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
-    Features, Frame, Generation, InstanceId, Name, PoolId, RequestId, RequestToken, Secret, Sequence,
-    SessionId, Term, Time, VolumeId,
+    Frame, Generation, InstanceId, Name, PoolId, RequestId, RequestToken, Secret, Sequence, SessionId, Term,
+    Time, VolumeId,
 };
 use csnap_server::core::canary::Broken;
 use csnap_server::core::{Config, ConnId, Input, Output, Task, TaskDone};

@@ -87,7 +87,7 @@ impl Owners {
 
     /// How the volume of a guest is attached.
     pub(super) fn attach_request(&self, number: u64) -> Option<Wanted> {
-        self.table.attach_request(self.guests.get(&number)?.volume, Access::Exclusive, true)
+        Some(self.table.attach_request(self.guests.get(&number)?.volume, Access::Exclusive, true))
     }
 
     /// Returns whether this is a guest's attachment, which takes requests only after its handshake.

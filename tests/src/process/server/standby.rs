@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use csnap_proto::message::local::ToAgent;
-use csnap_proto::{Feature, Features, Term, Time, WallMillis};
+use csnap_proto::{Term, Time, WallMillis};
 use csnap_server::core::{Config, ConnId, Input, OnFull, ServerCore};
 use csnap_server::term::state::seal_of;
 use csnap_server::term::{Followed, Pool, TermError, successor, take_over};
