@@ -25,6 +25,7 @@ use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, CopyOut};
 use crate::shelf::Shelf;
 use crate::state::{Move, Origin};
+pub use crate::term::names::head_path;
 
 /// Runs of one copy-out that are read side by side. On a cold disk each read is a seek, and the queue of two copy-outs keeps
 /// any device busy; at most the bytes of one copy-out wait to be written.
@@ -36,12 +37,6 @@ const _: () = assert!(4 * COPIES_IN_FLIGHT_MAX * READS_AT_ONCE <= 3 * OPERATIONS
 
 /// Heads that are kept open, and as many arenas, which are a quarter of a terabyte of the store; another costs an open.
 pub const FILES_KEPT_OPEN_MAX: usize = 256;
-
-/// Path of a pool volume's head.
-#[must_use]
-pub fn head_path(volume: VolumeId) -> String {
-    format!("head/{}", volume.file_name())
-}
 
 /// Why a copy-out failed.
 #[derive(Debug)]

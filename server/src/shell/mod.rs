@@ -18,14 +18,15 @@ mod standby;
 mod upkeep;
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context;
+pub use csnap_pool::{open_any_pool, open_pool_at};
 use csnap_proto::{Name, Time, WallMillis};
 use csnap_storage::pool::{Location, PoolStorage};
-use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
+use csnap_storage::posix::Backend;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -162,31 +163,6 @@ async fn serve_pool(
         ..CoreConfig::of(config.node.clone())
     };
     serve::serve(core, pool, taken, site, link, orders).await
-}
-
-/// Opens the pool in a directory as its own `pool.toml` wants it: buffered, or past this host's page cache where other
-/// hosts see it.
-///
-/// # Errors
-/// It cannot be read, or is none.
-pub async fn open_pool_at(path: &Path, backend: Backend) -> Result<Pool<PosixStorage>, PoolError> {
-    let pool = open_pool(&PosixStorage::open(path, PosixOptions { backend, shared: false })?).await?;
-    if !pool.toml.shared {
-        return Ok(pool);
-    }
-    open_pool(&PosixStorage::open(path, PosixOptions { backend, shared: true })?).await
-}
-
-/// As [`open_pool_at`], for any kind of location. Whoever reads a pool opens it here.
-///
-/// # Errors
-/// It cannot be read, or is none.
-pub async fn open_any_pool(location: &Path, backend: Backend) -> Result<Pool<PoolStorage>, PoolError> {
-    if !csnap_storage::pool::is_directory(location) {
-        return open_pool(&PoolStorage::open(location, PosixOptions::default()).await?).await;
-    }
-    let Pool { storage, toml, canaries } = open_pool_at(location, backend).await?;
-    Ok(Pool { storage: PoolStorage::Directory(storage), toml, canaries })
 }
 
 /// In a new replicated cluster the servers start first, and the pool is created as soon as the stores have met.
