@@ -385,6 +385,10 @@ impl RaftMessage {
         })
     }
 
+    pub(crate) fn has_entries(&self) -> bool {
+        !self.entries.is_empty()
+    }
+
     /// Of a heartbeat: an entry that the receiver has acknowledged to the sender.
     pub(crate) fn acknowledged(&self) -> Option<u64> {
         (KINDS.get(self.kind) == Some(&MessageType::MsgHeartbeat)).then_some(self.numbers[3])

@@ -1,56 +1,52 @@
 //! The decisions of one replica. Inputs go in, outputs come out, and time is counted in ticks.
 //!
-//! An entry passes three marks: *agreed* ([`State::index`]), when a majority has it in its journal; *applied* to the main store; and
+//! An entry passes three marks: *agreed* ([`State::index`]), when a majority has it in its journal; *applied* to the data files; and
 //! *synced* there, by a checkpoint.
 //!
-//! - `consensus`, `log`, `writer`: Raft, its log in memory, and that log's way to the disk;
-//! - `clients`: changes and queries; `local_reads`: reads without the leader;
-//! - `overlay`, `reads`: what is agreed and not applied, and reads through it; `walk`: reads that skip holes; `scrub`: the monthly one;
-//! - `admission`: limits on unapplied entries; `apply`: the main store and checkpoints; `mend`, `resync`, `resume`: content from other replicas;
-//! - `gauge`: each disk's free space; `space`: the pool's;
-//! - `group`: reports, founding and membership; `doubt`: what excludes a replica; `orders`: the command line.
+//! The core has four parts above a small base. Each has private fields, and lists its invariants at the top of its module. A method
+//! receives the lower parts that it touches as arguments:
+//!
+//! | part | owns |
+//! |---|---|
+//! | `serving` | clients, reads, operators' orders |
+//! | `repair` | resyncs, block repairs, the monthly scrub |
+//! | `applying` | the overlay, changes to the data files, checkpoints |
+//! | `consensus` | Raft, the journal, the members and their reports, free space |
+//! | `turn` | the state, the settings, the time, the outputs |
+//!
+//! A part never calls upwards. It returns a value, and this file passes the value on.
 
-mod admission;
-mod apply;
+mod applying;
 mod canary;
-mod clients;
 mod consensus;
-mod doubt;
-mod gauge;
-mod group;
-mod local_reads;
-mod log;
-mod mend;
-mod orders;
-mod overlay;
-mod pair;
-mod reads;
-mod resume;
-mod resync;
-mod scrub;
-mod space;
-mod walk;
-mod writer;
+mod repair;
+mod serving;
+mod turn;
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use csnap_proto::Name;
-use csnap_storage::replicated::protocol::{Reply, Request, SessionId};
-use raft::RawNode;
+use csnap_storage::replicated::protocol::{FileId, Reply, Request, SessionId};
 
+use self::applying::{Applying, Checkpointed};
 pub use self::canary::Canary;
+use self::consensus::{Consensus, Decisions, describe_group_change, is_listening_first};
+use self::repair::{Repair, copy_again, copy_journal_again, drop_overtaken_resync};
+use self::serving::{Read, Reader, Serving, list_files};
+use self::turn::{Life, Turn};
+use crate::ReplicaId;
 use crate::canary::Flaw;
-use crate::disk::ballast::COUNTS_AGAIN_SEGMENTS;
 use crate::disk::{DiskError, Done, Job, Recovered, Sizes};
-use crate::message::{Body, Condition, Envelope, Order, Response};
-use crate::state::State;
+use crate::message::{Body, Condition, Entry, Envelope, Evidence, Order, Report, Response, View};
+use crate::state::{Command, State};
 
-/// The time between two [`Input::Tick`]s. A store that has slept gets one, however long it slept, so it blames nobody for its own pause.
+/// The time between two [`Input::Tick`]s. A store that was suspended gets one tick for the whole pause, so it blames no peer for the
+/// silence.
 pub const TICK: Duration = Duration::from_millis(25);
 
-/// Reports go out, and the disk is measured, this often.
+/// The interval between two reports, and between two measurements of the disk.
 const REPORT_TICKS: u64 = 10;
 
 /// A disk that takes this long for one job has failed.
@@ -72,14 +68,14 @@ pub struct Settings {
     /// For reports.
     pub pid: u32,
     pub dir: String,
-    /// Everything that is left to chance is drawn from it.
+    /// The seed of all random choices.
     pub seed: u64,
     /// The rule to break.
     #[cfg(feature = "canary")]
     pub canary: Option<Canary>,
 }
 
-/// What happened.
+/// An event for the core.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum Input {
@@ -109,7 +105,7 @@ pub enum Input {
     Stop,
 }
 
-/// What is to be done.
+/// An action for the shell.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum Output {
@@ -129,10 +125,10 @@ pub enum Output {
     Start(Job),
     /// For the log.
     Note(String),
-    /// The disk is of no use. From now on the store only says so, until it is replaced by one that has opened the disk again.
+    /// The disk has failed. From now on the store only reports the failure, until the shell reopens the disk with a new [`Store`].
     Failed(String),
     Stopped,
-    /// For a judge: an entry is agreed, and whether it took effect.
+    /// For the simulation's checks: an agreed entry, and whether the entry took effect.
     #[cfg(feature = "canary")]
     Agreed {
         entry: crate::message::Entry,
@@ -140,217 +136,245 @@ pub enum Output {
     },
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Life {
-    Running,
-    /// Until this tick, the others can still learn what was agreed.
-    Parting {
-        until: u64,
-    },
-    /// It applies and syncs what it has.
-    Closing,
-    Showing,
-}
-
-/// See the module.
+/// One replica. See the [module](self).
 pub struct Store {
-    settings: Settings,
-    raft: RawNode<log::Log>,
-    state: State,
-    ticks: u64,
-    life: Life,
-    /// Set when it closes.
+    turn: Turn,
+    consensus: Consensus,
+    applying: Applying,
+    repair: Repair,
+    serving: Serving,
+    /// At shutdown, the journal had changes that a leader may have answered without this replica's knowledge.
     has_undecided_changes: bool,
-    failure: Option<String>,
-    out: Vec<Output>,
-    consensus: consensus::Consensus,
-    writer: writer::Writer,
-    clients: clients::Clients,
-    overlay: overlay::Overlay,
-    reads: reads::Reads,
-    early_reads: Vec<local_reads::Early>,
-    applier: apply::Applier,
-    mender: mend::Mender,
-    resync: Option<resync::Resync>,
-    scrubber: scrub::Scrubber,
-    group: group::Group,
-    gauge: gauge::Gauge,
 }
 
 impl Store {
-    /// Goes on from what the disk holds.
+    /// Starts from the checkpoint and the journal that the disk holds.
     #[must_use]
     pub fn new(settings: Settings, recovered: Recovered) -> Self {
         let Recovered { mut checkpoint, journal, free_bytes } = recovered;
         let saved = checkpoint.state.local.clone();
         checkpoint.state.local.runs.begin((journal.next.segment, journal.next.offset), settings.seed);
         let last = checkpoint.state.index + journal.entries.len() as u64;
-        let writer = writer::Writer::new(&journal, last);
-        let log = log::Log::new(&checkpoint.head, &checkpoint.state, journal);
-        let mut store = Self {
-            raft: consensus::start(checkpoint.head.id, log, checkpoint.state.index),
-            applier: apply::Applier::new(checkpoint.head, checkpoint.state.index, last, saved),
-            state: checkpoint.state,
-            ticks: 0,
-            life: Life::Running,
-            has_undecided_changes: false,
-            failure: None,
-            out: Vec::new(),
-            consensus: consensus::Consensus::default(),
-            writer,
-            clients: clients::Clients::default(),
-            overlay: overlay::Overlay::default(),
-            reads: reads::Reads::default(),
-            early_reads: Vec::new(),
-            mender: mend::Mender::new(settings.seed),
-            resync: None,
-            scrubber: scrub::Scrubber::default(),
-            group: group::Group::default(),
-            gauge: gauge::Gauge::new(free_bytes, COUNTS_AGAIN_SEGMENTS * settings.sizes.segment_bytes),
-            settings,
-        };
-        store.draw_election_timeout();
-        store.copy_journal_again();
-        match store.condition().clone() {
+        let (index, repair) = (checkpoint.state.index, Repair::new(settings.seed));
+        let mut turn = Turn::new(settings, checkpoint.head.id, checkpoint.state);
+        let mut consensus = Consensus::new(&turn, &checkpoint.head, journal, free_bytes);
+        let applying = Applying::new(checkpoint.head, index, last, saved);
+        consensus.draw_election_timeout(&turn);
+        copy_journal_again(&mut turn, &consensus);
+        match turn.condition().clone() {
             Condition::Complete => {}
             Condition::Incomplete(why) => {
-                store.note(format!("this replica is incomplete, and waits for a full copy: {why}"))
+                turn.note(format!("this replica is incomplete, and waits for a full copy: {why}"))
             }
             Condition::Excluded(why) => {
-                store.note(format!("this replica takes no part: {why}"));
-                store.failure = Some(why);
+                turn.note(format!("this replica takes no part: {why}"));
+                turn.set_failure(why);
             }
         }
-        store
+        Self { turn, consensus, applying, repair, serving: Serving::default(), has_undecided_changes: false }
     }
 
     /// Takes in one event. Any number can be taken in before they are [settled](Self::settle) together, in one write and one message.
     pub fn take_in(&mut self, input: Input) {
+        let Self { turn, consensus, applying, repair, serving, .. } = self;
         match input {
             Input::Tick => self.on_tick(),
-            Input::Client { conn, session } => self.clients.add(conn, session),
-            Input::Request { conn, request } => self.on_request(conn, request),
-            Input::Order { conn, order } => self.on_order(conn, order),
-            Input::Closed { conn } => self.clients.remove(conn),
+            Input::Client { conn, session } => serving.on_client(conn, session),
+            Input::Request { conn, request } => serving.on_request(turn, consensus, applying, conn, request),
+            Input::Order { conn, order } => serving.on_order(turn, consensus, applying, repair, conn, order),
+            Input::Closed { conn } => serving.on_closed(conn),
             Input::Peer(envelope) => self.on_peer(envelope),
-            Input::Unreachable(address) => self.on_unreachable(address),
-            Input::Done(_) if self.failure.is_some() => {}
+            Input::Unreachable(address) => consensus.on_unreachable(turn, address),
+            Input::Done(_) if turn.failure().is_some() => {}
             Input::Done(done) => self.on_done(done),
             Input::Stop => self.on_stop(),
         }
+        self.serving.pass_scrub_result(&mut self.turn, &mut self.repair);
     }
 
     /// Decides what follows from the inputs so far.
     pub fn settle(&mut self) -> Vec<Output> {
-        if self.failure.is_none() {
-            self.learn_from_local_reads();
+        if self.turn.failure().is_none() {
+            self.serving.learn_from_local_reads(&self.turn, &mut self.consensus);
             self.run_consensus();
         }
-        self.begin_local_reads();
-        if self.failure.is_none() {
-            self.answer_changes();
-            self.write_journal();
-            self.go_on_scrubbing();
-            self.go_on_reading();
-            self.go_on_resyncing();
-            self.go_on_mending();
-            self.apply();
-            self.checkpoint();
+        self.serving.begin_local_reads(&mut self.turn, &self.consensus, &self.applying);
+        if self.turn.failure().is_none() {
+            self.start_jobs();
             self.go_on_closing();
         }
-        std::mem::take(&mut self.out)
+        self.serving.pass_scrub_result(&mut self.turn, &mut self.repair);
+        self.consensus.check_invariants(&self.turn);
+        self.applying.check_invariants(&self.turn);
+        self.repair.check_invariants(&self.turn, &self.applying);
+        self.serving.check_invariants(&self.consensus, &self.applying);
+        self.turn.take_outputs()
     }
 
     /// The state as of the last agreed entry.
     #[must_use]
     pub fn state(&self) -> &State {
-        &self.state
+        self.turn.state()
     }
 
-    /// Whether it serves clients: it leads, and has every entry of earlier leaders.
+    /// Whether the replica serves clients: it leads, and has every entry of earlier leaders.
     #[must_use]
     pub fn leads(&self) -> bool {
-        self.consensus.led_term.is_some()
+        self.consensus.leads()
     }
 
-    fn id(&self) -> crate::ReplicaId {
-        self.raft.raft.id
+    /// Whether the replica may take part in its group, and if not, why.
+    #[must_use]
+    pub fn condition(&self) -> &Condition {
+        self.turn.condition()
     }
 
-    /// Whether it listens to Raft. A replica without a copy does not, so it neither votes nor counts for a quorum.
-    fn takes_part(&self) -> bool {
-        self.state.group != 0
-            && self.failure.is_none()
-            && *self.condition() == Condition::Complete
-            && matches!(self.life, Life::Running | Life::Parting { .. })
-            && !self.is_installing()
+    /// The group as this replica sees it. Before the replica has a copy, it knows only its configuration.
+    #[must_use]
+    pub fn view(&self) -> View {
+        self.serving.view(&self.turn, &self.consensus, &self.applying, &self.repair)
+    }
+
+    /// Sets [whether the disk is overfilled](crate::disk::Disk::is_overfilled). Call it at the start, and before each measurement's result.
+    pub fn set_overfilled(&mut self, is_overfilled: bool) {
+        self.consensus.gauge_mut().set_overfilled(is_overfilled);
+    }
+
+    /// Sets [the space that the pool's files take](crate::disk::Disk::used_bytes) on the disk.
+    pub fn set_used_bytes(&mut self, used_bytes: u64) {
+        self.consensus.gauge_mut().used_bytes = used_bytes;
+    }
+
+    /// Tells the store the time, in seconds since 1970. A store that is never told does not scrub itself.
+    pub fn set_time(&mut self, unix_seconds: u64) {
+        self.repair.set_time(unix_seconds);
+    }
+
+    /// The file whose scrub begins with this job. The caller must [evict](crate::disk::Disk::evict) the file first, or the page cache would
+    /// hide damage on the device.
+    #[must_use]
+    pub fn file_to_evict(&self, job: &Job) -> Option<FileId> {
+        self.serving.file_to_evict(job)
+    }
+
+    /// For the simulation's checks: the replica's id, the number of its run, and the last segment that the run has written.
+    #[cfg(feature = "canary")]
+    #[must_use]
+    pub fn progress(&self) -> (ReplicaId, (u64, u64)) {
+        (self.turn.id(), (self.state().local.runs.present().unwrap_or(0), self.consensus.next_segment()))
+    }
+
+    /// For the simulation's checks: the run and the segment of another replica, as the last checkpoint remembers them.
+    #[cfg(feature = "canary")]
+    #[must_use]
+    pub fn remembered_progress(&self, id: ReplicaId) -> Option<(u64, u64)> {
+        self.applying.saved().remembered.get(&id).map(|mark| (mark.run, mark.journal.0))
+    }
+
+    /// For the simulation's checks: the last entry of the checkpoint.
+    #[cfg(feature = "canary")]
+    #[must_use]
+    pub fn synced_index(&self) -> u64 {
+        self.applying.synced()
     }
 
     fn on_tick(&mut self) {
-        if self.ticks.is_multiple_of(REPORT_TICKS) {
-            self.group.note_agreed(self.state.index);
+        if self.turn.ticks().is_multiple_of(REPORT_TICKS) {
+            self.consensus.note_agreed(&self.turn);
             self.report();
-            self.reassure_clients();
+            self.serving.reassure_clients(&mut self.turn, &self.consensus);
         }
-        self.ticks += 1;
-        let jobs = [
-            self.writer.busy_since(),
-            self.writer.loading_since(),
-            self.applier.busy_since(),
-            self.reads.busy_since(),
-            self.gauge.measuring_since,
-        ];
-        if jobs.into_iter().flatten().any(|since| self.ticks > since + HUNG_TICKS) {
+        self.turn.tick();
+        let jobs = [self.consensus.busy_since(), self.applying.busy_since(), self.serving.busy_since()];
+        if jobs.into_iter().flatten().any(|since| self.turn.ticks() > since + HUNG_TICKS) {
             self.fail(format!(
                 "the disk has not answered for {} s",
                 TICK.as_millis() * u128::from(HUNG_TICKS) / 1000
             ));
         }
-        if self.takes_part() && !self.is_listening_first() {
-            self.tick_consensus();
-            self.look_after_members();
+        if self.turn.takes_part() && !is_listening_first(&self.turn) {
+            let awaited = self.serving.entry_awaited_by_clients(&self.turn, &self.consensus, &self.applying);
+            let holds_up_resync = self.repair.would_hold_up_resync(&self.turn, &self.consensus);
+            self.consensus.tick(&mut self.turn, awaited, holds_up_resync);
+            self.consensus.look_after_members(&self.turn);
         }
-        self.found_group();
-        if matches!(self.life, Life::Parting { until } if self.ticks >= until) {
-            self.life = Life::Closing;
-            self.has_undecided_changes = self.may_have_answered_more();
+        if let Some(state) = self.consensus.found_group(&self.turn) {
+            self.repair.install(&mut self.turn, &self.consensus, &mut self.applying, state);
+        }
+        if matches!(self.turn.life(), Life::Parting { until } if self.turn.ticks() >= until) {
+            self.turn.set_life(Life::Closing);
+            self.has_undecided_changes = self.consensus.may_have_answered_more(&self.turn);
             self.step_down();
         }
     }
 
     fn on_peer(&mut self, Envelope { group, from, body }: Envelope) {
-        let is_ours = group == self.state.group || self.state.group == 0;
+        let Self { turn, consensus, applying, repair, serving, .. } = self;
+        let is_ours = group == turn.state().group || turn.state().group == 0;
         match body {
-            Body::Report(report) => self.on_report(group, from, *report, None),
-            Body::Status(report, evidence) => self.on_report(group, from, *report, Some(&evidence)),
-            _ if from == self.id() || from == 0 || self.failure.is_some() => {}
+            Body::Report(report) => self.on_report(group, from, &report, None),
+            Body::Status(report, evidence) => self.on_report(group, from, &report, Some(&evidence)),
+            _ if from == turn.id() || from == 0 || turn.failure().is_some() => {}
             // A new replica asks before it knows the group.
-            Body::AskState => self.on_ask_state(from),
-            Body::Fetch { id, file, bytes, at_least } => self.on_fetch(from, id, file, bytes, at_least),
+            Body::AskState => consensus.on_ask_state(turn, from),
+            Body::Fetch { id, file, bytes, at_least } => {
+                let read = Read::new(Reader::Peer(from, id), file, bytes);
+                if serving.takes_fetch(turn, from, id) {
+                    serving.read_piece(turn, consensus, applying, read, at_least);
+                }
+            }
             _ if !is_ours => {}
-            Body::Raft(message) => self.on_raft(from, message),
-            Body::State(bytes) => self.on_state(from, &bytes),
-            Body::Fetched { id, piece, .. } if self.resync.is_none() => self.on_mend_fetched(from, id, piece),
-            Body::Fetched { id, piece, is_busy } => self.on_resync_fetched(group, id, piece, is_busy),
+            Body::Raft(message) => {
+                let is_full = message.has_entries() && applying.refuses_entries(turn, consensus);
+                consensus.on_raft(turn, from, message, is_full);
+                serving.redirect_clients(turn, consensus);
+            }
+            Body::State(bytes) => repair.on_state(turn, consensus, applying, from, &bytes),
+            Body::Fetched { id, piece, .. } if !turn.is_resyncing() => {
+                repair.on_repair_fetched(turn, consensus, from, id, piece)
+            }
+            Body::Fetched { id, piece, is_busy } => {
+                repair.on_resync_fetched(turn, consensus, group, id, piece, is_busy)
+            }
         }
     }
 
     fn on_done(&mut self, done: Done) {
+        let Self { turn, consensus, applying, repair, serving, .. } = self;
         match done {
-            Done::Appended => self.on_appended(),
-            Done::Loaded { segment, entries } => self.on_loaded(segment, &entries),
-            Done::Applied(damaged) => self.on_applied(damaged),
-            Done::Read { id, blocks } => self.on_read(id, blocks.expect("every file can be read")),
-            Done::Examined { id, answer } => {
-                self.on_examined(id, answer.expect("every file can be examined"))
+            Done::Appended => consensus.on_appended(turn),
+            Done::Loaded { segment, entries } => consensus.on_loaded(turn, segment, &entries),
+            Done::Applied(damaged) => {
+                applying.on_applied();
+                if repair.on_repair_written(turn, applying) {
+                    serving.retry_damaged(turn, consensus, applying);
+                }
+                for (file, block) in damaged {
+                    repair.on_damage(file, &[block]);
+                }
             }
+            Done::Read { id, blocks } => serving.on_read(
+                turn,
+                consensus,
+                applying,
+                repair,
+                id,
+                blocks.expect("every file can be read"),
+            ),
+            Done::Examined { id, answer } => serving.on_examined(
+                turn,
+                consensus,
+                applying,
+                id,
+                answer.expect("every file can be examined"),
+            ),
             Done::Checkpointed => self.on_checkpointed(),
-            Done::Shown => self.out.push(Output::Stopped),
-            Done::Measured(free_bytes) => self.gauge.on_measured(free_bytes),
+            Done::Shown => turn.output(Output::Stopped),
+            Done::Measured(free_bytes) => consensus.gauge_mut().on_measured(free_bytes),
             Done::Failed(error) => {
                 // Opening the disk again finds the same damage.
                 if matches!(error, DiskError::Damaged(_)) {
-                    self.state.local.condition = Condition::Incomplete(error.to_string());
+                    turn.state_mut().local.condition = Condition::Incomplete(error.to_string());
                 }
                 self.fail(error.to_string());
             }
@@ -358,64 +382,180 @@ impl Store {
     }
 
     fn on_stop(&mut self) {
-        if self.failure.is_some() {
-            self.out.push(Output::Stopped);
-        } else if self.life == Life::Running {
-            self.life = Life::Parting { until: self.ticks + REPORT_TICKS };
-            self.hand_over();
+        if self.turn.failure().is_some() {
+            self.turn.output(Output::Stopped);
+        } else if self.turn.life() == Life::Running {
+            self.turn.set_life(Life::Parting { until: self.turn.ticks() + REPORT_TICKS });
+            self.consensus.hand_over(&self.turn);
         }
-    }
-
-    /// Whether the journal has changes of clients that a leader may have answered without this replica's knowledge.
-    fn may_have_answered_more(&self) -> bool {
-        let undecided = self.raft.store().recent().rev().take_while(|entry| entry.index > self.state.index);
-        let mut changes = undecided.filter(|entry| !entry.data.is_empty());
-        !self.leads() && changes.next().is_some()
     }
 
     fn go_on_closing(&mut self) {
-        if self.life != Life::Closing || !self.is_all_synced() || self.has_unsaved_knowledge() {
+        if self.turn.life() != Life::Closing
+            || !self.applying.is_all_synced(&self.turn, &self.consensus)
+            || self.applying.has_unsaved_knowledge(&self.turn)
+        {
             return;
         }
-        self.life = Life::Showing;
-        if self.state.group == 0 || self.state.index < self.applier.whole_from {
-            self.note("the replica is incomplete, so its directory is not left as a pool");
+        self.turn.set_life(Life::Showing);
+        if self.state().group == 0 || self.state().index < self.applying.whole_from() {
+            self.turn.note("the replica is incomplete, so its directory is not left as a pool");
         } else if self.has_undecided_changes && !Flaw::ShowUndecided.is_on() {
-            self.note("no leader has confirmed the journal's last writes, so the directory is not left as a pool; if the other replicas are lost, run csnap store recover");
+            self.turn.note("no leader has confirmed the journal's last writes, so the directory is not left as a pool; if the other replicas are lost, run csnap store recover");
         } else {
-            return self.out.push(Output::Start(Job::Show(self.state.names.clone())));
+            return self.turn.output(Output::Start(Job::Show(self.state().names.clone())));
         }
-        self.out.push(Output::Stopped);
+        self.turn.output(Output::Stopped);
     }
 
     fn fail(&mut self, why: String) {
-        if self.failure.is_none() {
-            self.failure = Some(why.clone());
-            self.resync = None;
+        if self.turn.failure().is_none() {
+            self.turn.set_failure(why.clone());
+            self.repair.cancel_resync(&mut self.turn);
             self.step_down();
-            self.out.push(Output::Failed(why));
-            self.out.extend((self.life != Life::Running).then_some(Output::Stopped));
+            self.turn.output(Output::Failed(why));
+            if self.turn.life() != Life::Running {
+                self.turn.output(Output::Stopped);
+            }
             self.report();
         }
     }
 
-    fn note(&mut self, text: impl Into<String>) {
-        self.out.push(Output::Note(text.into()));
-    }
-
-    fn send_to(&mut self, to: SocketAddr, body: Body) {
-        self.out
-            .push(Output::Send { to, envelope: Envelope { group: self.state.group, from: self.id(), body } });
-    }
-
-    fn send(&mut self, to: crate::ReplicaId, body: Body) {
-        if let Some(address) = self.address_of(to) {
-            self.send_to(address, body);
+    fn on_report(&mut self, group: u64, from: ReplicaId, report: &Report, evidence: Option<&Evidence>) {
+        let Some(needs_report) = self.consensus.on_report(&mut self.turn, group, from, report, evidence)
+        else {
+            return;
+        };
+        self.serving.redirect_clients(&mut self.turn, &mut self.consensus);
+        if needs_report {
+            self.report();
+        }
+        let has_good_source = self.repair.has_good_source(&self.turn, &self.consensus);
+        if let Some(source) =
+            self.consensus.resync_source(&mut self.turn, from, report, evidence, has_good_source)
+        {
+            self.repair.resync_from(&mut self.turn, source);
         }
     }
 
-    /// So many bytes make a multiple of the segment size.
-    fn segments(&self, count: u64) -> u64 {
-        count * self.settings.sizes.segment_bytes
+    fn run_consensus(&mut self) {
+        self.consensus.choose_commit_broadcast(&self.turn);
+        loop {
+            self.consensus.note_role(&mut self.turn);
+            self.serving.redirect_clients(&mut self.turn, &mut self.consensus);
+            self.serving.propose_changes(&self.turn, &mut self.consensus, &self.applying);
+            self.serving.begin_confirming(&mut self.consensus);
+            let Some(Decisions { first_appended, agreed, confirmed }) = self.consensus.step(&mut self.turn)
+            else {
+                return;
+            };
+            first_appended.into_iter().for_each(|index| self.applying.on_new_entry(index));
+            for entry in agreed {
+                if self.turn.failure().is_none() {
+                    let index = entry.index;
+                    self.on_agreed(entry);
+                    self.consensus.advance_apply_to(index);
+                }
+            }
+            confirmed.into_iter().for_each(|(round, index)| self.serving.on_confirmed(round, index));
+            self.serving.answer_queries(&mut self.turn, &self.consensus, &self.applying);
+        }
+    }
+
+    fn on_agreed(&mut self, entry: Entry) {
+        let command = Command::decode(&entry.command);
+        if command.is_none() && !entry.command.is_empty() {
+            return self.fail(format!("entry {} is from a newer csnap; upgrade this one", entry.index));
+        }
+        self.turn.advance(&entry);
+        drop_overtaken_resync(&mut self.turn);
+        if self.consensus.begin_leading(&mut self.turn, &entry) {
+            self.report();
+        }
+        let mut is_effective = false;
+        match command {
+            Some(Command::Change { session, number, answered, change }) => {
+                let applied = self.turn.state_mut().apply(session, number, answered, change);
+                is_effective = applied.is_new && matches!(applied.outcome, Some(Ok(_)));
+                if let Some((file, effect)) = applied.effect {
+                    copy_again(&mut self.turn, file, &effect.bytes());
+                    self.applying.on_effect(entry.index, file, effect);
+                }
+                self.serving.on_outcome(entry.index, applied.outcome);
+            }
+            Some(Command::Group(change)) => {
+                let members = self.state().members.changed(&change);
+                let outcome = members.map(|members| self.consensus.set_members(&mut self.turn, members));
+                self.serving.redirect_clients(&mut self.turn, &mut self.consensus);
+                if outcome.is_ok() && self.leads() {
+                    self.turn.note(describe_group_change(&change, &self.state().members));
+                    self.report();
+                }
+                self.serving.on_group_changed(&mut self.turn, &change, outcome);
+            }
+            None => {}
+        }
+        #[cfg(feature = "canary")]
+        self.turn.output(Output::Agreed { entry, is_effective });
+        let _ = is_effective;
+    }
+
+    /// Sends the answers that are due, and starts each part's next jobs.
+    fn start_jobs(&mut self) {
+        let Self { turn, consensus, applying, repair, serving, .. } = self;
+        serving.answer_changes(turn, consensus);
+        consensus.write_journal(turn);
+        if let Some((file, bytes)) = repair.go_on_scrubbing(turn, consensus, applying) {
+            let read = Read::new(Reader::OwnScrub, file, bytes);
+            serving.read_piece(turn, consensus, applying, read, applying.replay_until());
+        }
+        serving.go_on_reading(turn, consensus, applying);
+        repair.go_on_resyncing(turn, consensus, applying, serving.busy_since().is_none());
+        if repair.go_on_repairing(turn, consensus, applying) {
+            serving.retry_damaged(turn, consensus, applying);
+        }
+        if applying.apply(turn, consensus, serving.oldest_pin(), repair.pin(), serving.waits_for_applier()) {
+            serving.go_on_reading(turn, consensus, applying);
+        }
+        if applying.is_checkpoint_due(turn, consensus) {
+            repair.note_resync_progress(turn);
+            applying.prepare_checkpoint(turn, consensus);
+        }
+        applying.start_checkpoint(turn);
+    }
+
+    fn on_checkpointed(&mut self) {
+        let Self { turn, consensus, applying, repair, .. } = self;
+        match applying.on_checkpointed(turn, consensus) {
+            Checkpointed::Resync(installed) => {
+                let (head, saved) = *installed;
+                repair.on_installed(turn, consensus, applying, head, saved);
+                self.report();
+            }
+            Checkpointed::Own { scrubs, is_new_run } => {
+                for conn in scrubs {
+                    list_files(&mut self.turn, conn);
+                }
+                // The replica has withdrawn from its group, and the checkpoint has made that durable.
+                if let Some(why) =
+                    self.applying.saved().condition.reason().filter(|_| self.state().group != 0)
+                {
+                    self.fail(why.to_owned());
+                }
+                if is_new_run {
+                    self.report();
+                }
+            }
+        }
+    }
+
+    fn report(&mut self) {
+        let status = self.repair.local_status(&self.applying);
+        self.consensus.report(&mut self.turn, &status);
+    }
+
+    fn step_down(&mut self) {
+        self.consensus.step_down(&mut self.turn);
+        self.serving.redirect_clients(&mut self.turn, &mut self.consensus);
     }
 }

@@ -1,14 +1,14 @@
-//! The effects of agreed entries, from before they are applied until no read can have missed them.
+//! The effects of agreed entries, in memory. An effect stays until it is applied, and no read in flight can have missed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use csnap_storage::replicated::protocol::{FileId, PIECE_BYTES};
 
-use super::log::cost;
+use crate::core::consensus::cost;
 use crate::state::Effect;
 
-/// Writes are found by the stripe in which they begin. None is longer than a stripe.
+/// Writes are indexed by the stripe in which they begin. No write is longer than a stripe.
 const STRIPE: u64 = PIECE_BYTES as u64;
 
 /// The stripe of all other effects.
@@ -16,7 +16,7 @@ const ANYWHERE: u64 = u64::MAX;
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Overlay {
+pub(crate) struct Overlay {
     /// By index.
     effects: BTreeMap<u64, (FileId, Effect)>,
     /// File, stripe and index.
@@ -48,8 +48,8 @@ impl Overlay {
         self.effects.range(index + 1..).map(|(index, effect)| (*index, effect))
     }
 
-    /// The effects after entry `after` on some of these bytes, in order.
-    pub(super) fn touching(&self, file: FileId, bytes: &Range<u64>, after: u64) -> Vec<&Effect> {
+    /// The effects after entry `after` that overlap these bytes, in order.
+    pub(crate) fn touching(&self, file: FileId, bytes: &Range<u64>, after: u64) -> Vec<&Effect> {
         let stripes = [((bytes.start / STRIPE).saturating_sub(1), bytes.end / STRIPE), (ANYWHERE, ANYWHERE)];
         let places = stripes
             .into_iter()
@@ -61,6 +61,6 @@ impl Overlay {
     }
 }
 
-pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
+pub(crate) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
     a.start.max(b.start)..a.end.min(b.end)
 }

@@ -7,14 +7,18 @@ use bytes::Bytes;
 use csnap_storage::NO_MORE_DATA;
 use csnap_storage::replicated::protocol::Answer;
 
+use super::Serving;
 use super::reads::{Read, Reader};
-use super::{Output, Store};
+use crate::core::Output;
+use crate::core::applying::Applying;
+use crate::core::consensus::Consensus;
+use crate::core::turn::Turn;
 use crate::disk::{Job, READ_BYTES_MAX};
 use crate::{BLOCK, ReplicaId, len_of};
 
 /// See the module.
 pub(super) struct Walk {
-    /// After the search, its range is that of the piece.
+    /// After the search, the read's range is the range of the piece.
     pub(super) read: Read,
     pub(super) searching_since: Option<u64>,
     unread_parts: usize,
@@ -28,21 +32,28 @@ impl Walk {
     }
 }
 
-impl Store {
-    pub(super) fn begin_walk(&mut self, id: u64, read: Read) {
+impl Serving {
+    pub(super) fn begin_walk(&mut self, turn: &mut Turn, id: u64, read: Read) {
         let extents = Some((read.bytes.clone(), len_of(0..READ_BYTES_MAX / BLOCK)));
-        self.out.push(Output::Start(Job::Examine { id, file: read.file, extents }));
+        turn.output(Output::Start(Job::Examine { id, file: read.file, extents }));
         let (runs, damaged) = Default::default();
         self.reads
             .walks
-            .insert(id, Walk { read, searching_since: Some(self.ticks), unread_parts: 0, runs, damaged });
+            .insert(id, Walk { read, searching_since: Some(turn.ticks()), unread_parts: 0, runs, damaged });
     }
 
-    pub(super) fn on_searched(&mut self, id: u64, answer: Answer) {
+    pub(super) fn on_searched(
+        &mut self,
+        turn: &mut Turn,
+        consensus: &Consensus,
+        applying: &Applying,
+        id: u64,
+        answer: Answer,
+    ) {
         let mut walk = self.reads.walks.remove(&id).expect("it was asked for");
         let Answer::Extents(mut extents) = answer else { unreachable!("the disk answers what it was asked") };
         let (file, end, mut room) = (walk.read.file, walk.read.bytes.end, READ_BYTES_MAX);
-        if self.state.names.size(file).is_err() {
+        if turn.state().names.size(file).is_err() {
             extents = vec![NO_MORE_DATA];
         }
         for extent in extents {
@@ -62,26 +73,41 @@ impl Store {
             }
         }
         walk.searching_since = None;
-        self.go_on_walking(id, walk);
+        self.go_on_walking(turn, consensus, applying, id, walk);
     }
 
     /// A short read is its own only part.
-    pub(super) fn on_part_read(&mut self, read: Read, runs: Vec<(u64, Bytes)>, damaged: Vec<u64>) {
-        let Some(id) = read.walk else { return self.deliver(read, runs, damaged) };
+    pub(super) fn on_part_read(
+        &mut self,
+        turn: &mut Turn,
+        consensus: &Consensus,
+        applying: &Applying,
+        read: Read,
+        runs: Vec<(u64, Bytes)>,
+        damaged: Vec<u64>,
+    ) {
+        let Some(id) = read.walk else { return self.deliver(turn, consensus, applying, read, runs, damaged) };
         if let Some(mut walk) = self.reads.walks.remove(&id) {
             walk.runs.extend(runs);
             walk.damaged.extend(damaged);
             walk.unread_parts -= 1;
-            self.go_on_walking(id, walk);
+            self.go_on_walking(turn, consensus, applying, id, walk);
         }
     }
 
-    fn go_on_walking(&mut self, id: u64, mut walk: Walk) {
+    fn go_on_walking(
+        &mut self,
+        turn: &mut Turn,
+        consensus: &Consensus,
+        applying: &Applying,
+        id: u64,
+        mut walk: Walk,
+    ) {
         if walk.unread_parts > 0 {
             return drop(self.reads.walks.insert(id, walk));
         }
         walk.runs.sort_by_key(|(offset, _)| *offset);
         walk.damaged.sort_unstable();
-        self.deliver(walk.read, walk.runs, walk.damaged);
+        self.deliver(turn, consensus, applying, walk.read, walk.runs, walk.damaged);
     }
 }

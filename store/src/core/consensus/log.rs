@@ -6,29 +6,29 @@ use std::collections::{BTreeMap, VecDeque};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, StorageError};
 
-use super::admission::work_of_encoded;
+use super::work::work_of_encoded;
 use crate::disk::journal::{Hard, Scanned};
 use crate::disk::{Head, Shape};
 use crate::message;
 use crate::state::State;
 
-/// Loaded segments that are kept: one each for two replicas that catch up.
+/// The number of loaded segments in memory: one each for two replicas that catch up.
 const LOADED_MAX: usize = 2;
 
 /// Replaced entries that are kept for `csnap store journal`.
 const INVALID_MAX: usize = 8;
 
-/// So many terms are remembered after their entries are dropped, to recognise a replica whose entries differ.
+/// This many terms are remembered after their entries are dropped, to recognise a replica whose entries differ.
 const TERMS_MAX: usize = 256;
 
-/// What an entry costs in memory, about.
-pub(super) fn cost(command: &[u8]) -> u64 {
+/// The approximate memory that an entry takes, in bytes.
+pub(crate) fn cost(command: &[u8]) -> u64 {
     command.len() as u64 + 256
 }
 
 /// See the module.
-pub(super) struct Log {
-    /// As of the start.
+pub(crate) struct Log {
+    /// Raft's state when the log was opened.
     initial: RaftState,
     pub(super) shape: Shape,
     last: u64,
@@ -38,9 +38,9 @@ pub(super) struct Log {
     /// A running total of the work: before the first recent entry, and after each.
     work: VecDeque<u64>,
     loaded: VecDeque<Vec<Entry>>,
-    /// An entry that Raft has asked for in vain.
+    /// An entry that Raft has asked for, and that must be loaded from the disk.
     pub(super) wanted: Cell<Option<u64>>,
-    pub(super) invalid: VecDeque<message::Entry>,
+    invalid: VecDeque<message::Entry>,
 }
 
 /// Notes that the entries from `index` on have `value`.
@@ -58,8 +58,8 @@ fn run_at(runs: &BTreeMap<u64, u64>, index: u64) -> Option<u64> {
 }
 
 impl Shape {
-    /// Drops the entries of the segments before `first`, as far as they are not after `index`.
-    pub(super) fn drop_before(&mut self, first: u64, index: u64) {
+    /// Drops the entries of the segments before `first`, but none after `index`.
+    pub(crate) fn drop_before(&mut self, first: u64, index: u64) {
         let kept =
             self.places.iter().find(|(_, segment)| **segment >= first).map_or(u64::MAX, |(start, _)| *start);
         self.drop_through(index.min(kept - 1));
@@ -76,8 +76,8 @@ impl Shape {
         }
     }
 
-    /// The same without the entries after `index`.
-    pub(super) fn up_to(&self, index: u64) -> Self {
+    /// A copy without the entries after `index`.
+    pub(crate) fn up_to(&self, index: u64) -> Self {
         let cut =
             |runs: &BTreeMap<u64, u64>| runs.range(..=index).map(|(start, value)| (*start, *value)).collect();
         Self { dropped: self.dropped, terms: cut(&self.terms), places: cut(&self.places) }
@@ -107,7 +107,7 @@ impl Log {
         log
     }
 
-    /// It replaces the entries from its index on.
+    /// Appends an entry, which replaces all entries from its index on.
     pub(super) fn append(&mut self, entry: Entry) {
         assert!((self.first_recent()..=self.last + 1).contains(&entry.index), "the log has no gaps");
         while let Some(replaced) = self.recent.pop_back_if(|last| last.index >= entry.index) {
@@ -123,7 +123,7 @@ impl Log {
     }
 
     /// The work of applying the entries after `applied`.
-    pub(super) fn work_after(&self, applied: u64) -> u64 {
+    pub(crate) fn work_after(&self, applied: u64) -> u64 {
         self.work[self.recent.len()] - self.work[crate::len_of(self.first_recent()..applied + 1)]
     }
 
@@ -153,11 +153,21 @@ impl Log {
         }
     }
 
-    pub(super) fn recent(&self) -> impl DoubleEndedIterator<Item = &Entry> {
-        self.recent.iter()
+    /// The entries in memory, oldest first.
+    pub(crate) fn recent(&self) -> impl DoubleEndedIterator<Item = message::Entry> {
+        self.recent.iter().map(message::Entry::from)
     }
 
-    /// Keeps those of a segment's entries that still count and that memory lacks. Returns whether `wanted` is among them.
+    /// The entries that a later leader has replaced, newest first.
+    pub(crate) fn replaced(&self) -> impl Iterator<Item = &message::Entry> {
+        self.invalid.iter()
+    }
+
+    pub(crate) fn shape(&self) -> &Shape {
+        &self.shape
+    }
+
+    /// Keeps a segment's entries that are still valid and are not in memory. Returns whether `wanted` is among them.
     pub(super) fn keep_loaded(&mut self, segment: u64, entries: &[message::Entry], wanted: u64) -> bool {
         // The record that replaced an entry may be damaged, so only the term tells.
         let counts = |entry: &&message::Entry| {
@@ -185,7 +195,7 @@ impl Log {
     }
 }
 
-/// At least one, and no more than fit in `bytes_max`.
+/// The entries before `high` that fit in `bytes_max`, but at least one.
 fn limited<'a>(entries: impl Iterator<Item = &'a Entry>, high: u64, bytes_max: u64) -> Vec<Entry> {
     let mut bytes = 0;
     let fits = |entry: &&Entry| {
@@ -244,7 +254,7 @@ impl raft::Storage for Log {
         Ok(self.last)
     }
 
-    /// A replica that is too far behind fetches what it lacks by itself; see `resync`.
+    /// Raft's snapshots are not used: a replica that is too far behind resyncs by itself.
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }

@@ -1,23 +1,23 @@
-//! What a replica knows of free space: its own by measurement, and that of the others by their reports.
+//! The free space of each replica's disk: measured for this replica, and estimated from reports for the others.
 //!
-//! A report is *current* if its replica has applied what this one has. The figure of a replica that is away or catching up is not, so
-//! its last current report is carried forward by what has happened to this disk since.
+//! A report is *current* if its sender has applied the same entries as this replica. For a replica that is away or catching up, the
+//! estimate is its last current report, adjusted by the change of this replica's own disk since then.
 
 use crate::message::Replica;
 
-/// A report can lack what has happened during so many measurements before it.
+/// A report can be out of date by this many measurements.
 const REPORT_LAG: usize = 2;
 
 /// This replica's disk.
-pub(super) struct Gauge {
-    pub(super) free_bytes: u64,
+pub(crate) struct Gauge {
+    pub(crate) free_bytes: u64,
     free_bytes_before: [u64; REPORT_LAG],
-    /// What the pool's files take. Other files may share the disk.
-    pub(super) used_bytes: u64,
-    /// The space that the writes may take which the leader has admitted since the last measurement.
-    pub(super) admitted_bytes: u64,
+    /// The space that the pool's files take. Other files may share the disk.
+    pub(crate) used_bytes: u64,
+    /// The most space that the writes admitted since the last measurement can take.
+    pub(crate) admitted_bytes: u64,
     pub(super) measuring_since: Option<u64>,
-    /// The disk is overfilled, or was when `free_bytes` was measured. That figure must not count.
+    /// The disk is overfilled, or was when `free_bytes` was measured. The pool then ignores `free_bytes`.
     pub(super) is_overfilled: bool,
     is_overfilled_now: bool,
     /// The free space with which an overfilled disk counts again.
@@ -38,12 +38,12 @@ impl Gauge {
         }
     }
 
-    pub(super) fn set_overfilled(&mut self, is_overfilled: bool) {
+    pub(crate) fn set_overfilled(&mut self, is_overfilled: bool) {
         self.is_overfilled_now = is_overfilled;
         self.is_overfilled |= is_overfilled;
     }
 
-    pub(super) fn on_measured(&mut self, free_bytes: u64) {
+    pub(crate) fn on_measured(&mut self, free_bytes: u64) {
         self.is_overfilled = self.is_overfilled_now;
         self.free_bytes_before.rotate_right(1);
         self.free_bytes_before[0] = self.free_bytes;
@@ -56,7 +56,7 @@ impl Gauge {
 pub(super) struct Estimate {
     /// `None` until a report is current.
     basis: Option<Basis>,
-    /// A replica reports that only while it hears a quorum of others, so not just after its start.
+    /// The replica has reported an overfilled disk. A replica does so only while it hears a quorum of others, so not just after its start.
     is_overfilled: bool,
     /// While either replica catches up: the entry that the other must sync, and the reports that must follow.
     awaited: Option<(u64, usize)>,
@@ -89,13 +89,15 @@ impl Estimate {
         Self { basis: current.or(self.basis).filter(|_| !is_overfilled), is_overfilled, awaited }
     }
 
-    /// What the disk has free once the replica has caught up, if that is known and counts. `reported` is its own figure, unless it is away.
+    /// The disk's free space once its replica has caught up, unless that is unknown or ignored. `reported` is `None` if the replica is
+    /// away.
     pub(super) fn free_bytes(&self, reported: Option<u64>, own: &Gauge) -> Option<u64> {
         let basis = self.basis?;
         if reported.is_some() && self.awaited.is_none() {
             return reported;
         }
-        // Each figure can be too low: by other files on this disk, until the next checkpoint, and by missed deletions.
+        // Each estimate can be too low: `by_free` through other files on this disk, `by_used` until the next checkpoint, and `reported`
+        // through missed deletions.
         let by_free = basis.free_bytes.saturating_add(own.free_bytes).saturating_sub(basis.own_free_bytes);
         let by_used = basis.free_bytes.saturating_add(basis.own_used_bytes).saturating_sub(own.used_bytes);
         Some(by_free.max(by_used)).max(reported)

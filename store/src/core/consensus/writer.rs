@@ -1,16 +1,18 @@
-//! Writes the journal, one record at a time. Whatever arrives meanwhile goes into the next.
+//! Writes the journal, one record at a time. Entries that arrive during a write go into the next record.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::Consensus;
 use super::log::cost;
-use super::{Output, Store};
 use crate::canary::Flaw;
+use crate::core::Output;
+use crate::core::turn::Turn;
 use crate::disk::Job;
 use crate::disk::journal::{Draft, Hard, Position, Scanned};
 use crate::message::Entry;
 
-/// A replica takes no entries while so many segments lie after its checkpoint. That bounds its memory, and its recovery.
-pub(super) const WINDOW_SEGMENTS: u64 = 6;
+/// The window: a replica takes no entries while this many segments lie after its checkpoint. That bounds memory and recovery time.
+pub(crate) const WINDOW_SEGMENTS: u64 = 6;
 
 /// See the module.
 pub(super) struct Writer {
@@ -22,9 +24,9 @@ pub(super) struct Writer {
     queue: VecDeque<Queued>,
     queued_bytes: u64,
     in_flight: Option<InFlight>,
-    /// How long the slowest recent write took. It halves with each faster write.
+    /// The duration of the slowest recent write. The value halves with each faster write.
     recent_ticks: u64,
-    /// The entry for whose sake a segment is being loaded, and since which tick.
+    /// The entry for which a segment is being loaded, and the tick at which the load began.
     loading: Option<(u64, u64)>,
 }
 
@@ -104,7 +106,7 @@ impl Writer {
         }
     }
 
-    /// The first entry that the queue will write. The journal may have others in their place until then.
+    /// The first entry that the queue will write. Until then, the journal may have older entries from that index on.
     fn first_queued(&self) -> Option<u64> {
         let index =
             |queued: &Queued| if let Queued::Entry(entry) = queued { Some(entry.index) } else { None };
@@ -112,36 +114,23 @@ impl Writer {
     }
 }
 
-impl Store {
-    pub(super) fn hard(&self) -> Hard {
-        Hard { term: self.raft.raft.term, vote: self.raft.raft.vote, commit: self.state.index }
+impl Consensus {
+    pub(crate) fn hard(&self, turn: &Turn) -> Hard {
+        Hard { term: self.raft.raft.term, vote: self.raft.raft.vote, commit: turn.state().index }
     }
 
     /// The segment with the entry after `index`, or the one that will have it.
-    pub(super) fn segment_after(&self, index: u64) -> u64 {
+    pub(crate) fn segment_after(&self, index: u64) -> u64 {
         let found = self.raft.store().segment_of(index + 1).filter(|_| index < self.writer.placed);
         found.unwrap_or(self.writer.next.segment)
     }
 
-    /// The bytes of the journal after the checkpoint, with those that are still queued.
-    pub(super) fn backlog_bytes(&self) -> u64 {
-        let Writer { next, queued_bytes, .. } = &self.writer;
-        self.segments(next.segment - self.applier.head.resume)
-            + next.offset.min(self.segments(1))
-            + queued_bytes
-    }
-
-    /// The bytes of entries that it can take now.
-    pub(super) fn room_bytes(&self) -> u64 {
-        self.segments(WINDOW_SEGMENTS).saturating_sub(self.backlog_bytes())
-    }
-
-    pub(super) fn write_journal(&mut self) {
-        self.load_wanted();
+    pub(crate) fn write_journal(&mut self, turn: &mut Turn) {
+        self.load_wanted(turn);
         if self.writer.in_flight.is_some() || self.writer.queue.is_empty() {
             return;
         }
-        let (mut hard, id, segment_bytes) = (self.hard(), self.id(), self.segments(1));
+        let (mut hard, id, segment_bytes) = (self.hard(turn), turn.id(), turn.segments(1));
         let committed = self.raft.raft.raft_log.committed;
         let (writer, log) = (&mut self.writer, self.raft.mut_store());
         let (mut entries, mut batches, mut bytes) = (Vec::<Entry>::new(), Vec::new(), 0);
@@ -158,6 +147,7 @@ impl Store {
             }
         }
         writer.queued_bytes -= bytes;
+        assert!(!writer.queue.is_empty() || writer.queued_bytes == 0, "the queue's bytes are counted once");
         // Raft applies a change of the members when it is agreed. That is safe only if a replica that stores the next change also
         // stores that the one before is agreed.
         if !Flaw::StaleCommit.is_on() {
@@ -185,18 +175,18 @@ impl Store {
         let job =
             Job::Append { slot: writer.slots[&at.segment], offset: at.offset, record: draft.record(id, *at) };
         (at.offset, at.number) = (at.offset + len, at.number + 1);
-        writer.in_flight = Some(InFlight { since: self.ticks, end: (at.segment, at.offset), batches });
-        self.out.push(Output::Start(job));
+        writer.in_flight = Some(InFlight { since: turn.ticks(), end: (at.segment, at.offset), batches });
+        turn.output(Output::Start(job));
     }
 
-    pub(super) fn on_appended(&mut self) {
+    pub(crate) fn on_appended(&mut self, turn: &mut Turn) {
         let record = self.writer.in_flight.take().expect("it was asked for");
-        self.state.local.runs.advance(record.end);
-        self.writer.recent_ticks = (self.ticks - record.since).max(self.writer.recent_ticks / 2);
-        self.on_durable();
+        turn.state_mut().local.runs.advance(record.end);
+        self.writer.recent_ticks = (turn.ticks() - record.since).max(self.writer.recent_ticks / 2);
+        self.on_durable(turn);
     }
 
-    fn load_wanted(&mut self) {
+    fn load_wanted(&mut self, turn: &mut Turn) {
         let log = self.raft.store();
         if self.writer.loading.is_some() {
             return;
@@ -205,29 +195,59 @@ impl Store {
         let segment = log.segment_of(index).expect("a kept entry has a segment");
         match self.writer.slots.get(&segment) {
             Some(&slot) => {
-                self.writer.loading = Some((index, self.ticks));
-                self.out.push(Output::Start(Job::Load { slot, segment }));
+                self.writer.loading = Some((index, turn.ticks()));
+                turn.output(Output::Start(Job::Load { slot, segment }));
             }
-            None => self.on_damaged_segment(segment),
+            None => self.on_damaged_segment(turn, segment),
         }
     }
 
-    pub(super) fn on_loaded(&mut self, segment: u64, entries: &[Entry]) {
+    pub(crate) fn on_loaded(&mut self, turn: &mut Turn, segment: u64, entries: &[Entry]) {
         let ((wanted, _), log) =
             (self.writer.loading.take().expect("it was asked for"), self.raft.mut_store());
         log.wanted.set(None);
         if !log.keep_loaded(segment, entries, wanted) && wanted > log.shape.dropped.0 {
-            self.on_damaged_segment(segment);
+            self.on_damaged_segment(turn, segment);
         }
-        self.resume_appends();
+        self.resume_appends(turn);
     }
 
-    /// This replica has applied the entries that memory lacks. A replica that needs them gets the changed regions instead.
-    fn on_damaged_segment(&mut self, segment: u64) {
-        self.note(format!("segment {segment} of the journal is damaged, and is dropped"));
+    /// Drops every entry that is not in memory. All of those are applied, and a replica that needs them resyncs instead.
+    fn on_damaged_segment(&mut self, turn: &mut Turn, segment: u64) {
+        turn.note(format!("segment {segment} of the journal is damaged, and is dropped"));
         let log = self.raft.mut_store();
         log.shape.drop_through(log.first_recent() - 1);
         self.writer.end_segment();
-        self.applier.wants_checkpoint = true;
+        turn.set_wants_checkpoint(true);
+    }
+
+    /// The bytes of the journal from the start of `segment`, including the entries that are still queued.
+    pub(crate) fn journal_bytes_from(&self, turn: &Turn, segment: u64) -> u64 {
+        let Writer { next, queued_bytes, .. } = &self.writer;
+        turn.segments(next.segment - segment) + next.offset.min(turn.segments(1)) + queued_bytes
+    }
+
+    pub(crate) fn is_journal_idle(&self) -> bool {
+        self.writer.is_idle()
+    }
+
+    /// The segment that takes the next record.
+    pub(crate) fn next_segment(&self) -> u64 {
+        self.writer.next.segment
+    }
+
+    pub(crate) fn end_segment(&mut self) {
+        self.writer.end_segment();
+    }
+
+    /// Frees the segments before `first`, after a checkpoint as of entry `index`.
+    pub(crate) fn drop_segments_before(&mut self, turn: &Turn, first: u64, index: u64) {
+        self.writer.slots = self.writer.slots.split_off(&first);
+        let is_caught_up = self.synced_everywhere(turn) >= self.raft.store().first_recent();
+        let log = self.raft.mut_store();
+        log.shape.drop_before(first, index);
+        if is_caught_up {
+            log.forget_loaded();
+        }
     }
 }

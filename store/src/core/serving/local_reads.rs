@@ -1,0 +1,73 @@
+//! Reads that this replica answers without the leader, for the clients on its own host.
+//!
+//! A client names an agreed entry that includes every change that the client must see. Any later state will do too, so no lease and no
+//! clock is involved. A read that would take long ends in a redirect, and the client asks the leader.
+
+use csnap_storage::replicated::protocol::Query;
+
+use super::Serving;
+use super::clients::Asker;
+use crate::canary::Flaw;
+use crate::core::applying::Applying;
+use crate::core::consensus::Consensus;
+use crate::core::turn::Turn;
+
+/// A read waits for its entry for at most this many ticks.
+const WAIT_TICKS: u64 = 2;
+
+/// A read that waits for its entry.
+pub(super) struct Early {
+    asker: Asker,
+    query: Query,
+    until: u64,
+}
+
+impl Serving {
+    pub(super) fn on_local_read(&mut self, turn: &Turn, asker: Asker, query: Query) {
+        self.early_reads.push(Early { asker, query, until: turn.ticks() + WAIT_TICKS });
+    }
+
+    /// Takes the positions of local reads as agreed, which a follower would otherwise learn only from the next heartbeat. If the follower's
+    /// journal has the same term at that index, the journal equals the leader's up to there.
+    pub(crate) fn learn_from_local_reads(&self, turn: &Turn, consensus: &mut Consensus) {
+        if turn.takes_part() && consensus.is_follower() {
+            let positions = self.early_reads.iter().filter_map(|read| read.asker.at_least);
+            for at in positions.filter(|at| at.group == turn.state().group && at.term > 0) {
+                consensus.learn_agreed(at.index, at.term);
+            }
+        }
+    }
+
+    pub(crate) fn begin_local_reads(&mut self, turn: &mut Turn, consensus: &Consensus, applying: &Applying) {
+        for read in std::mem::take(&mut self.early_reads) {
+            if self.can_answer(turn, applying, read.asker) {
+                self.on_query(turn, consensus, applying, read.asker, read.query);
+            } else if turn.ticks() < read.until && has_whole_state(turn, applying) {
+                self.early_reads.push(read);
+            } else {
+                self.give_up_if_local(turn, consensus, read.asker);
+            }
+        }
+    }
+
+    /// Checked again when the disk has answered, because a read returns the state of that moment.
+    pub(super) fn can_answer(&self, turn: &Turn, applying: &Applying, asker: Asker) -> bool {
+        let Some(at) = asker.at_least else { return true };
+        let has_entry = turn.state().index >= at.index || Flaw::ReadBeforeIndex.is_on();
+        at.group == turn.state().group
+            && has_entry
+            && has_whole_state(turn, applying)
+            && !self.is_fenced(turn, asker)
+    }
+
+    pub(super) fn give_up_if_local(&mut self, turn: &mut Turn, consensus: &Consensus, asker: Asker) {
+        if asker.at_least.is_some() && self.is_connected(asker) {
+            self.redirect(turn, consensus, asker.conn);
+        }
+    }
+}
+
+/// During a replay or a resync, the data files are a mixture of several states.
+fn has_whole_state(turn: &Turn, applying: &Applying) -> bool {
+    turn.takes_part() && !turn.is_resyncing() && turn.state().index >= applying.replay_until()
+}

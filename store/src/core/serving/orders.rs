@@ -1,0 +1,165 @@
+//! Operators' orders, from `csnap store`.
+
+use std::collections::BTreeMap;
+
+use csnap_storage::replicated::protocol::{Change, FILES_MAX, FileId};
+
+use super::{Read, Reader, Serving};
+use crate::core::applying::Applying;
+use crate::core::consensus::{Consensus, describe_group_change};
+use crate::core::repair::Repair;
+use crate::core::turn::Turn;
+use crate::core::{ConnId, Output};
+use crate::message::{Entry, EntryState, JournalRow, Order, Response, Upkeep};
+use crate::state::{Command, GroupChange, Members, Named, SESSIONS_MAX};
+
+impl Serving {
+    pub(crate) fn on_order(
+        &mut self,
+        turn: &mut Turn,
+        consensus: &mut Consensus,
+        applying: &mut Applying,
+        repair: &Repair,
+        conn: ConnId,
+        order: Order,
+    ) {
+        let response = match order {
+            Order::Show => Response::View(self.view(turn, consensus, applying, repair)),
+            Order::Journal { count } => Response::Journal(journal(turn, consensus, applying, count as usize)),
+            Order::Condition => Response::Condition(turn.condition().clone(), turn.state().pool()),
+            Order::Upkeep => Response::Upkeep(Upkeep {
+                files: (turn.state().names.count(), FILES_MAX),
+                sessions: (turn.state().registered_sessions(), SESSIONS_MAX),
+                scrubbed_at: turn.state().local.scrub.ended_at,
+                is_scrubbing: turn.state().local.scrub.next.is_some(),
+            }),
+            Order::Files if turn.takes_part() && !turn.is_resyncing() => {
+                return applying.checkpoint_for_scrub(turn, consensus, conn);
+            }
+            // The shell counts the data, unless the disk has failed.
+            Order::Files | Order::DataBytes => Response::Again,
+            Order::Sums { file, bytes, at_least } => {
+                let read = Read::new(Reader::Scrub(conn), file, bytes);
+                return self.read_piece(turn, consensus, applying, read, at_least);
+            }
+            Order::Move { node } => consensus.move_lead(turn, &node),
+            _ if !consensus.can_change_group(turn) => Response::Again,
+            Order::Remove { node }
+                if node == turn.settings().node
+                    && (turn.state().members.voters().count() > 1 || consensus.let_standby_vote(turn)) =>
+            {
+                consensus.hand_over(turn);
+                Response::Again
+            }
+            Order::Add { node, address } => {
+                return self.order_change(turn, consensus, conn, GroupChange::Add { node, address });
+            }
+            Order::Remove { node } => {
+                return self.order_change(turn, consensus, conn, GroupChange::Remove { node });
+            }
+        };
+        turn.output(Output::Respond { conn, response });
+    }
+
+    fn order_change(
+        &mut self,
+        turn: &mut Turn,
+        consensus: &mut Consensus,
+        conn: ConnId,
+        change: GroupChange,
+    ) {
+        let response = match turn.state().members.changed(&change) {
+            Ok(members) => consensus.objection_to(turn, &members),
+            Err(why) => Some(Response::Refused(why)),
+        };
+        match response {
+            None => {
+                consensus.propose(turn, vec![Command::Group(change.clone())]);
+                self.operator = Some((conn, change));
+            }
+            Some(response) => turn.output(Output::Respond { conn, response }),
+        }
+    }
+
+    pub(crate) fn on_group_changed(
+        &mut self,
+        turn: &mut Turn,
+        change: &GroupChange,
+        outcome: Result<(), String>,
+    ) {
+        if let Some((conn, _)) = self.operator.take_if(|(_, wanted)| wanted == change) {
+            let response = outcome.map_or_else(Response::Refused, |()| Response::Done);
+            turn.output(Output::Respond { conn, response });
+        }
+    }
+}
+
+pub(crate) fn list_files(turn: &mut Turn, conn: ConnId) {
+    let paths = paths(turn);
+    let files = turn.state().names.sizes().map(|(file, size)| (file, name_in(&paths, file), size));
+    let response = Response::Files(files.collect());
+    turn.output(Output::Respond { conn, response });
+}
+
+/// One path of each file that has any.
+fn paths(turn: &Turn) -> BTreeMap<FileId, &str> {
+    turn.state()
+        .names
+        .paths()
+        .filter_map(|(path, named)| if let Named::File(file) = named { Some((file, path)) } else { None })
+        .collect()
+}
+
+/// The last entries, and those that were last replaced.
+fn journal(turn: &Turn, consensus: &Consensus, applying: &Applying, count: usize) -> Vec<JournalRow> {
+    let (log, paths) = (consensus.log(), paths(turn));
+    let state_of = |index| match index {
+        _ if index <= applying.synced() => EntryState::Committed,
+        _ if index <= applying.applied() => EntryState::WaitingForSync,
+        _ if index <= applying.begun() => EntryState::InProgress,
+        _ => EntryState::Uncommitted,
+    };
+    let valid = log.recent().rev().take(count).map(|entry| (state_of(entry.index), entry));
+    let row = |(state, entry): (_, Entry)| {
+        let operation = describe(Command::decode(&entry.command), &paths, &turn.state().members);
+        JournalRow { index: entry.index, term: entry.term, state, operation }
+    };
+    let mut rows: Vec<_> =
+        valid.chain(log.replaced().map(|entry| (EntryState::Invalid, entry.clone()))).map(row).collect();
+    rows.sort_by_key(|row| (row.index, row.term));
+    rows.split_off(rows.len().saturating_sub(count))
+}
+
+fn name_in(paths: &BTreeMap<FileId, &str>, file: FileId) -> String {
+    paths.get(&file).map_or_else(|| format!("file {file}"), |path| (*path).to_owned())
+}
+
+fn describe(command: Option<Command>, paths: &BTreeMap<FileId, &str>, members: &Members) -> String {
+    let name = |file| name_in(paths, file);
+    match command {
+        None => "begin a term".to_owned(),
+        Some(Command::Group(change)) => describe_group_change(&change, members),
+        Some(Command::Change { change: None, .. }) => "refuse a write for lack of space".to_owned(),
+        Some(Command::Change { change: Some(change), .. }) => match change {
+            Change::Create { path } => format!("create {path}"),
+            Change::CreateDir { path } => format!("mkdir {path}"),
+            Change::Unlink { path } => format!("unlink {path}"),
+            Change::RemoveDir { path } => format!("rmdir {path}"),
+            Change::Link { from, to } => format!("link {from} to {to}"),
+            Change::Rename { from, to } => format!("rename {from} to {to}"),
+            Change::Free { file } => format!("free {}", name(file)),
+            Change::Write { file, offset, data, .. } => {
+                format!("write {} bytes at {offset} of {}", data.len(), name(file))
+            }
+            Change::Punch { file, bytes } => {
+                format!("punch {}..{} of {}", bytes.start, bytes.end, name(file))
+            }
+            Change::SetLen { file, len } => format!("resize {} to {len}", name(file)),
+            Change::Extend { file, len } => format!("extend {} to {len}", name(file)),
+            Change::Register { .. } => "register a process".to_owned(),
+            Change::Fence { fate, .. } => {
+                format!("fence a process that is {}", format!("{fate:?}").to_lowercase())
+            }
+        },
+    }
+}
