@@ -22,9 +22,8 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     decoder.buffer().extend(data);
     let _ = decoder.greeting::<Hello>(1024);
 
-    let valid = frame::with_checksums(&[&(data.len() as u32).to_le_bytes(), data].concat());
-    for (version, frames) in [(1, data), (2, data), (2, &valid)] {
-        let greeting = frame::greeting(&(), version);
+    let (greeting, valid) = (frame::greeting(&()), frame::frames_of(data));
+    for frames in [data, &valid] {
         drain::<Request>(&greeting, frames);
         drain::<Reply>(&greeting, frames);
         drain::<Envelope>(&greeting, frames);

@@ -35,8 +35,8 @@ pub struct Envelope {
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum Body {
     Raft(RaftMessage),
-    /// What a store of protocol version 1 sends and gets in place of [`Body::Status`].
-    Report(Box<Report>),
+    /// Never sent. The variant keeps the numbers of the later ones, which postcard encodes.
+    Unused,
     /// The sender begins a resync.
     AskState,
     /// An encoded [`State`](crate::state::State).
@@ -63,7 +63,7 @@ impl Body {
     #[must_use]
     pub fn report(&self) -> Option<&Report> {
         match self {
-            Self::Report(report) | Self::Status(report, _) => Some(report),
+            Self::Status(report, _) => Some(report),
             _ => None,
         }
     }
@@ -198,9 +198,9 @@ pub enum Order {
         bytes: Range<u64>,
         at_least: u64,
     },
-    /// From protocol version 2 on.
+
     Condition,
-    /// From protocol version 2 on.
+
     DataBytes,
     /// A store that does not know this order closes the connection.
     Upkeep,

@@ -218,7 +218,7 @@ async fn upkeep_of(member: &MemberView) -> Option<(Name, Upkeep)> {
 
 async fn data_bytes(address: SocketAddr) -> Option<u64> {
     let ask = async {
-        let mut line = Line::to(address).await.ok().filter(|line| line.1.version() > 1)?;
+        let mut line = Line::to(address).await.ok()?;
         if let Ok(Response::DataBytes(bytes)) = line.ask(&Order::DataBytes).await {
             Some(bytes)
         } else {
@@ -237,15 +237,7 @@ pub(super) async fn look_at(address: SocketAddr) -> Result<(View, Condition, Opt
     let ask = async {
         let mut line = Line::to(address).await?;
         let view = line.ask(&Order::Show).await?;
-        let is_able = line.1.version() > 1;
-        Ok((
-            view,
-            if is_able {
-                line.ask(&Order::Condition).await?
-            } else {
-                Response::Condition(Condition::Complete, None)
-            },
-        ))
+        Ok((view, line.ask(&Order::Condition).await?))
     };
     match timeout(SHOW_WITHIN, ask).await {
         Ok(Ok((Response::View(view), Response::Condition(condition, pool)))) => Ok((view, condition, pool)),

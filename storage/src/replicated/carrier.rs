@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use super::frame::Frames;
 use super::protocol::{Call, Party, Reply, Request};
 use super::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use super::{Action, Link, Session, tls};
@@ -48,7 +49,7 @@ struct Line {
 impl Line {
     fn queue(&mut self, requests: &[Request]) {
         if let Some(writer) = &mut self.writer {
-            let mut frames = writer.frames();
+            let mut frames = Frames::default();
             requests.iter().for_each(|request| frames.push(request));
             writer.queue(frames);
         }
@@ -176,8 +177,8 @@ impl Carrier {
     }
 
     fn on_connected(&self, writer: Writer) {
-        let resume = (writer.version() > 1 && self.session.is_registered()).then_some(Call::Resume);
-        let calls = resume.into_iter().chain((writer.version() > 2).then_some(Call::WantPositions));
+        let resume = self.session.is_registered().then_some(Call::Resume);
+        let calls = resume.into_iter().chain([Call::WantPositions]);
         let mut line = self.line();
         line.writer = Some(writer);
         line.queue(&Vec::from_iter(calls.map(|call| Request { id: 0, call })));
@@ -191,7 +192,6 @@ impl Carrier {
             return Some(halves);
         }
         match wire::connect(address, tls(), Party::Client(self.session.id())).await {
-            Ok((_, writer)) if writer.version() < 3 && self.session.is_local() => None,
             Ok(halves) => Some(halves),
             Err(Unreached::Away(_)) => None,
             Err(Unreached::Refused(why)) => {

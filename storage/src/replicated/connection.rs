@@ -142,10 +142,8 @@ async fn stay_in_touch(session: &Session) {
 /// The pool that most of the listed stores serve, because an address may have passed to another pool. `None` if no store says.
 async fn find_pool(session: &Session, listed: &[SocketAddr]) -> Result<Option<u64>, String> {
     let ask = async |address: &SocketAddr| {
-        let (mut reader, writer) = wire::connect(*address, tls(), Party::Client(session.id())).await.ok()?;
-        if writer.version() == 1 {
-            return None;
-        }
+        let (mut reader, _writer) = wire::connect(*address, tls(), Party::Client(session.id())).await.ok()?;
+
         let Ok((Reply::Pool(pool, _), _)) = reader.next(FRAME_BYTES_MAX).await else { return None };
         Some(pool)
     };

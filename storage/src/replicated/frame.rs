@@ -1,11 +1,10 @@
 //! Frames on a connection to a store, without I/O. Integers are little-endian, and messages are in postcard.
 //!
-//! - Version 1: a length of four bytes, and the message.
-//! - From version 2 on: a length of four bytes, a CRC-32C of the length and the body, and a body of at most [`BODY_BYTES_MAX`]. The length's
-//!   top bit says that the message goes on in the next frame.
+//! A frame is a length of four bytes, a CRC-32C of the length and the body, and a body of at most [`BODY_BYTES_MAX`]. The length's
+//! top bit says that the message goes on in the next frame.
 //!
-//! Each side's first message is a *greeting*. It is framed as in version 1, and ends with the newest version that the sender speaks
-//! and a CRC-32C. Version 1 ignores that end, and sends none.
+//! Each side's first message is a *greeting*: a length of four bytes, the message, the newest version that the sender speaks, and a
+//! CRC-32C of those two. Every release can read a greeting, so a peer that is too old learns why it is refused.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use postcard::ser_flavors::Flavor;
@@ -14,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::payload;
 
-/// The newest version of the protocols of stores.
+/// The version of the protocols of stores. It is the only one that this release speaks.
 pub const VERSION_NEWEST: u8 = 3;
 
 /// As for all messages between daemons.
@@ -42,32 +41,26 @@ pub enum FrameError {
     Malformed,
 }
 
-/// Appends a message, framed as in version 1.
-pub fn encode(message: &impl Serialize, frames: &mut Vec<u8>) {
-    let start = frames.len();
-    frames.extend([0; 4]);
-    postcard::to_io(message, &mut *frames).expect("writing to memory does not fail");
-    let len = u32::try_from(frames.len() - start - 4).expect("messages are bounded");
-    frames[start..start + 4].copy_from_slice(&len.to_le_bytes());
+/// The frames of an encoded message.
+#[must_use]
+pub fn frames_of(message: &[u8]) -> Vec<u8> {
+    let mut frames = Vec::with_capacity(message.len() + message.len() / 8);
+    for start in (0..message.len().max(1)).step_by(BODY_BYTES_MAX) {
+        let body = &message[start..message.len().min(start + BODY_BYTES_MAX)];
+        let word = length_of(body.len()) | if start + body.len() < message.len() { CONTINUES } else { 0 };
+        frames.put_u32_le(word);
+        frames.put_u32_le(sum_of(word, body));
+        frames.extend_from_slice(body);
+    }
+    frames
 }
 
-/// The frames of version 2 for what [`encode`] has made.
-#[must_use]
-pub fn with_checksums(mut frames: &[u8]) -> Vec<u8> {
-    let mut checked = Vec::with_capacity(frames.len() + frames.len() / 8);
-    while !frames.is_empty() {
-        let len = frames.get_u32_le() as usize;
-        for start in (0..len.max(1)).step_by(BODY_BYTES_MAX) {
-            let body = &frames[start..len.min(start + BODY_BYTES_MAX)];
-            let word = u32::try_from(body.len()).expect("it is bounded")
-                | if start + body.len() < len { CONTINUES } else { 0 };
-            checked.put_u32_le(word);
-            checked.put_u32_le(sum_of(word, body));
-            checked.extend_from_slice(body);
-        }
-        frames.advance(len);
-    }
-    checked
+fn encode(message: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(message).expect("writing to memory does not fail")
+}
+
+fn length_of(len: usize) -> u32 {
+    u32::try_from(len).expect("a frame is bounded")
 }
 
 fn sum_of(word: u32, body: &[u8]) -> u32 {
@@ -75,9 +68,8 @@ fn sum_of(word: u32, body: &[u8]) -> u32 {
 }
 
 /// Messages that are ready to be sent. Long guest data is not copied into them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Frames {
-    has_checksums: bool,
     /// All but the payloads.
     bytes: Vec<u8>,
     /// Each with the place in `bytes` before which it goes.
@@ -85,12 +77,6 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// For a connection with this version.
-    #[must_use]
-    pub fn new(version: u8) -> Self {
-        Self { has_checksums: version > 1, bytes: Vec::new(), payloads: Vec::new() }
-    }
-
     /// In bytes.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -103,34 +89,23 @@ impl Frames {
         self.bytes.is_empty()
     }
 
-    /// Takes the messages out.
-    #[must_use]
-    pub fn take(&mut self) -> Self {
-        let (bytes, payloads) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.payloads));
-        Self { has_checksums: self.has_checksums, bytes, payloads }
-    }
-
     /// Appends a message.
     pub fn push(&mut self, message: &impl Serialize) {
         let (start, first_payload) = (self.bytes.len(), self.payloads.len());
-        let body = start + if self.has_checksums { 8 } else { 4 };
+        let body = start + 8;
         self.bytes.reserve(128);
         self.bytes.resize(body, 0);
         postcard::serialize_with_flavor(message, Appender(self)).expect("writing to memory does not fail");
         let len: usize = self.parts(body, first_payload).map(<[u8]>::len).sum();
-        if self.has_checksums && len > BODY_BYTES_MAX {
+        if len > BODY_BYTES_MAX {
             self.bytes.truncate(start);
             self.payloads.truncate(first_payload);
-            let mut whole = Vec::with_capacity(4 + len);
-            encode(message, &mut whole);
-            return self.bytes.append(&mut with_checksums(&whole));
+            return self.bytes.append(&mut frames_of(&encode(message)));
         }
-        let word = u32::try_from(len).expect("messages are bounded");
+        let word = length_of(len);
         self.bytes[start..start + 4].copy_from_slice(&word.to_le_bytes());
-        if self.has_checksums {
-            let sum = self.parts(body, first_payload).fold(sum_of(word, &[]), crc32c::crc32c_append);
-            self.bytes[start + 4..body].copy_from_slice(&sum.to_le_bytes());
-        }
+        let sum = self.parts(body, first_payload).fold(sum_of(word, &[]), crc32c::crc32c_append);
+        self.bytes[start + 4..body].copy_from_slice(&sum.to_le_bytes());
     }
 
     /// Everything from this place and this payload on.
@@ -175,15 +150,9 @@ impl Flavor for Appender<'_> {
 
 /// The frame of a first message.
 #[must_use]
-pub fn greeting(message: &impl Serialize, version: u8) -> Vec<u8> {
-    let mut frame = Vec::new();
-    if version == 1 {
-        encode(message, &mut frame);
-    } else {
-        let body = postcard::to_stdvec(&(message, version)).expect("writing to memory does not fail");
-        encode(&(message, version, crc32c::crc32c(&body).to_le_bytes()), &mut frame);
-    }
-    frame
+pub fn greeting(message: &impl Serialize) -> Vec<u8> {
+    let body = encode(&(message, VERSION_NEWEST));
+    [&length_of(body.len() + 4).to_le_bytes(), &body[..], &crc32c::crc32c(&body).to_le_bytes()].concat()
 }
 
 /// Turns received bytes into messages. It allocates for at most one frame that has not arrived.
@@ -192,7 +161,8 @@ pub struct Decoder {
     buffer: BytesMut,
     /// The bodies so far of a message that takes several frames.
     begun: Vec<u8>,
-    has_checksums: bool,
+    /// The greeting has arrived, so frames follow.
+    is_greeted: bool,
 }
 
 impl Decoder {
@@ -211,7 +181,7 @@ impl Decoder {
         &mut self.buffer
     }
 
-    /// The first message, and the newest version that both sides speak, which holds from now on. `None` until it has arrived.
+    /// The first message, and the newest version that its sender speaks. `None` until the greeting has arrived.
     ///
     /// # Errors
     /// If it is not valid.
@@ -219,15 +189,16 @@ impl Decoder {
         let Some((body, _)) = self.frame(bytes_max)? else { return Ok(None) };
         let (message, end) = postcard::take_from_bytes(&body).map_err(|_| FrameError::Malformed)?;
         let version = match *end {
+            // Version 1 sent the message alone.
             [] => 1,
             [version @ 2..=u8::MAX, a, b, c, d]
                 if crc32c::crc32c(&body[..body.len() - 4]) == u32::from_le_bytes([a, b, c, d]) =>
             {
-                version.min(VERSION_NEWEST)
+                version
             }
             _ => return Err(FrameError::Checksum),
         };
-        self.has_checksums = version > 1;
+        self.is_greeted = true;
         Ok(Some((message, version)))
     }
 
@@ -257,7 +228,7 @@ impl Decoder {
         let Some(word) = self.buffer.first_chunk().map(|word| u32::from_le_bytes(*word)) else {
             return Ok(None);
         };
-        let (header, len, bytes_max) = if self.has_checksums {
+        let (header, len, bytes_max) = if self.is_greeted {
             (8, (word & !CONTINUES) as usize, bytes_max.min(BODY_BYTES_MAX))
         } else {
             (4, word as usize, bytes_max)
@@ -269,7 +240,7 @@ impl Decoder {
             return Ok(None);
         }
         self.buffer.advance(4);
-        let sum = self.has_checksums.then(|| self.buffer.get_u32_le());
+        let sum = self.is_greeted.then(|| self.buffer.get_u32_le());
         let body = self.buffer.split_to(len);
         if len > KEPT_BYTES_MAX {
             self.buffer = self.buffer[..].into();
@@ -277,7 +248,7 @@ impl Decoder {
         if sum.is_some_and(|sum| sum != sum_of(word, &body)) {
             return Err(FrameError::Checksum);
         }
-        Ok(Some((body, self.has_checksums && word & CONTINUES != 0)))
+        Ok(Some((body, self.is_greeted && word & CONTINUES != 0)))
     }
 }
 
@@ -293,18 +264,19 @@ mod tests {
         (decoder, greeted)
     }
 
-    fn frames_of(message: &[u8]) -> Vec<u8> {
-        let mut frames = Vec::new();
-        encode(&message, &mut frames);
-        with_checksums(&frames)
+    #[test]
+    fn greetings_and_frames_have_the_bytes_of_release_0_4() {
+        assert_eq!(greeting(&7_u32), [6, 0, 0, 0, 7, 3, 99, 77, 92, 152]);
+        let mut frames = Frames::default();
+        frames.push(&vec![8_u8, 9]);
+        assert_eq!(Vec::from_iter(frames.into_parts()).concat(), [3, 0, 0, 0, 76, 85, 242, 169, 2, 8, 9]);
     }
 
     #[test]
-    fn both_sides_agree_on_the_newest_version_that_both_speak() {
-        for (offered, agreed) in [(1, 1), (2, 2), (9, VERSION_NEWEST)] {
-            assert_eq!(after(&greeting(&7_u32, offered)).1, Ok(Some((7, agreed))));
-        }
-        assert_eq!(postcard::from_bytes(&greeting(&7_u32, 2)[4..]), Ok(7_u32), "as version 1 reads it");
+    fn a_greeting_of_any_release_gives_its_version() {
+        assert_eq!(after(&[1, 0, 0, 0, 7]).1, Ok(Some((7, 1))));
+        assert_eq!(after(&[6, 0, 0, 0, 7, 2, 96, 206, 55, 106]).1, Ok(Some((7, 2))));
+        assert_eq!(after(&[6, 0, 0, 0, 7, 9, 91, 101, 190, 243]).1, Ok(Some((7, 9))));
     }
 
     #[test]
@@ -313,27 +285,24 @@ mod tests {
         let data = |len: usize| Answer::Data((0..=250).cycle().take(len).collect());
         let messages = [&[0][..], &[long - 1, long, 5, long], &[long], &[BODY_BYTES_MAX, long], &[9]]
             .map(|lens| Vec::from_iter(lens.iter().map(|len| data(*len))));
-        for version in [1, 2] {
-            let (mut frames, mut plain) = (Frames::new(version), Vec::new());
-            for message in &messages {
-                frames.push(message);
-                encode(message, &mut plain);
-            }
-            let expected = if version == 1 { plain } else { with_checksums(&plain) };
-            assert_eq!(frames.len(), expected.len());
-            assert!(Vec::from_iter(frames.into_parts()).concat() == expected, "version {version}");
+        let (mut frames, mut expected) = (Frames::default(), Vec::new());
+        for message in &messages {
+            frames.push(message);
+            expected.extend(frames_of(&encode(message)));
         }
+        assert_eq!(frames.len(), expected.len());
+        assert!(Vec::from_iter(frames.into_parts()).concat() == expected);
     }
 
     #[test]
     fn only_long_data_shares_its_memory() {
         for (len, is_shared) in [(payload::SHARED_BYTES_MIN - 1, false), (payload::SHARED_BYTES_MIN, true)] {
-            let (data, mut frames) = (Bytes::from(vec![7; len]), Frames::new(2));
+            let (data, mut frames) = (Bytes::from(vec![7; len]), Frames::default());
             frames.push(&Answer::Data(data.clone()));
             let parts = Vec::from_iter(frames.into_parts());
             assert_eq!(parts.iter().any(|part| part.as_ptr() == data.as_ptr()), is_shared);
 
-            let (mut decoder, _) = after(&greeting(&7_u32, 2));
+            let (mut decoder, _) = after(&greeting(&7_u32));
             decoder.buffer().extend(parts.concat());
             let received = decoder.buffer().as_ptr_range();
             let Ok(Some((Answer::Data(found), _))) = decoder.next(1 << 20) else { panic!("it is lost") };
@@ -344,9 +313,9 @@ mod tests {
 
     #[test]
     fn no_flipped_bit_passes() {
-        let frames = frames_of(b"guest data");
+        let frames = frames_of(&encode(&b"guest data".as_slice()));
         for bit in 0..8 * frames.len() {
-            let (mut decoder, _) = after(&greeting(&7_u32, 2));
+            let (mut decoder, _) = after(&greeting(&7_u32));
             decoder.buffer().extend(&frames);
             decoder.buffer()[bit / 8] ^= 1 << (bit % 8);
             assert!(!matches!(decoder.next::<Vec<u8>>(1 << 30), Ok(Some(_))), "bit {bit}");
@@ -357,12 +326,12 @@ mod tests {
     fn a_long_message_takes_several_frames_and_none_is_over_the_limit() {
         let message = vec![7; 2 * BODY_BYTES_MAX];
         let decode = |frames: &[u8], bytes_max| {
-            let (mut decoder, _) = after(&greeting(&7_u32, 2));
+            let (mut decoder, _) = after(&greeting(&7_u32));
             decoder.buffer().extend(frames);
             decoder.next::<Vec<u8>>(bytes_max).map(|found| found.map(|(found, _)| found == message))
         };
-        assert_eq!(decode(&frames_of(&message), 3 << 20), Ok(Some(true)));
-        assert_eq!(decode(&frames_of(&message), 2 << 20), Err(FrameError::TooLong));
+        assert_eq!(decode(&frames_of(&encode(&message)), 3 << 20), Ok(Some(true)));
+        assert_eq!(decode(&frames_of(&encode(&message)), 2 << 20), Err(FrameError::TooLong));
         assert_eq!(decode(&((1_u32 << 20) + 1).to_le_bytes(), 3 << 20), Err(FrameError::TooLong));
     }
 }

@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Fate, Run};
 
-/// What a [`Hello`] names: the oldest version of this protocol and of those between stores. A newer one is agreed in the
-/// [greetings](super::frame).
+/// What every [`Hello`] names. The protocol's actual version is at the end of the [greeting](super::frame).
 pub const VERSION: u32 = 1;
 
 /// Most replicas of a pool.
@@ -54,7 +53,7 @@ pub enum Party {
     Peer,
     /// The command line.
     Operator,
-    /// A client on the store's host. After the greetings, its [`Request`]s go over a unix socket. Older stores hang up.
+    /// A client on the store's host. After the greetings, its [`Request`]s go over a unix socket.
     LocalClient(SessionId),
 }
 
@@ -161,12 +160,12 @@ pub enum Call {
     /// Changes nothing.
     Query(Query),
     /// Begins a connection of a session that has registered a run. If the stores do not know the session, they have lost its
-    /// changes, and refuse its queries. It has no reply, and needs version 2.
+    /// changes, and refuse its queries. It has no reply.
     Resume,
-    /// Asks for [`Reply::OutcomeAt`] on this connection. It has no reply, and needs version 3.
+    /// Asks for [`Reply::OutcomeAt`] on this connection. It has no reply.
     WantPositions,
     /// A [`Query::Read`] that any replica answers by itself, once it has reached `at_least`. A replica that cannot do so soon
-    /// redirects. It needs version 3.
+    /// redirects.
     #[allow(missing_docs, reason = "as in the query")]
     LocalRead { file: FileId, offset: u64, len: u32, at_least: Position },
 }
@@ -211,7 +210,7 @@ pub enum Reply {
     Redirect(Option<SocketAddr>),
     /// It still leads.
     Alive,
-    /// From version 2 on: a random number that identifies the pool, and the addresses of its replicas. It is the first reply of a
+    /// A random number that identifies the pool, and the addresses of its replicas. It is the first reply of a
     /// connection, and comes again when they change.
     Pool(u64, Vec<SocketAddr>),
     /// An outcome, and an entry whose state includes it.

@@ -17,7 +17,6 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-pub use super::frame::encode;
 use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, Frames, VERSION_NEWEST};
 use super::protocol::{Hello, Party, VERSION, Welcome};
 
@@ -32,48 +31,31 @@ const GREETING_BYTES_MAX: usize = 1024;
 /// A store gives up a connection to another whose data stays unacknowledged for this long. It may still hear that store by another path.
 const PEER_TIMEOUT_MS: u32 = 2000;
 
-/// Writes and flushes frames as they are.
-///
-/// # Errors
-/// The stream's.
-pub async fn write(stream: &mut WriteHalf, frames: &[u8]) -> io::Result<()> {
-    stream.write_all(frames).await?;
+async fn greet(stream: &mut WriteHalf, message: &impl Serialize) -> io::Result<()> {
+    stream.write_all(&frame::greeting(message)).await?;
     stream.flush().await
 }
 
-/// Sends one message, in version 1.
-///
-/// # Errors
-/// The stream's.
-pub async fn send(stream: &mut WriteHalf, message: &impl Serialize) -> io::Result<()> {
-    let mut frame = Vec::new();
-    encode(message, &mut frame);
-    write(stream, &frame).await
+/// Refuses a peer whose newest protocol is older than this release's. Both sides show the text.
+fn check_version(version: u8) -> Welcome {
+    if version < VERSION_NEWEST {
+        return Err(format!(
+            "store protocol {version} is no longer supported; upgrade every host to csnap 0.4 first"
+        ));
+    }
+    Ok(())
 }
 
 /// The sending half of a connection.
 pub struct Writer {
     stream: WriteHalf,
-    version: u8,
     unsent: VecDeque<Bytes>,
     unsent_bytes: usize,
 }
 
 impl Writer {
-    fn new(stream: WriteHalf, version: u8) -> Self {
-        Self { stream, version, unsent: VecDeque::new(), unsent_bytes: 0 }
-    }
-
-    /// The newest version that both sides speak.
-    #[must_use]
-    pub fn version(&self) -> u8 {
-        self.version
-    }
-
-    /// Empty frames of that version.
-    #[must_use]
-    pub fn frames(&self) -> Frames {
-        Frames::new(self.version)
+    fn new(stream: WriteHalf) -> Self {
+        Self { stream, unsent: VecDeque::new(), unsent_bytes: 0 }
     }
 
     pub(super) fn queue(&mut self, frames: Frames) {
@@ -116,7 +98,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Sends frames of this connection's version. Each mebibyte may take `timeout`.
+    /// Sends frames. Each mebibyte may take `timeout`.
     ///
     /// # Errors
     /// The stream's, or that the time is up.
@@ -125,23 +107,12 @@ impl Writer {
         self.send_queued(timeout).await
     }
 
-    /// The same for what [`encode`] has made.
-    ///
-    /// # Errors
-    /// As [`Self::write_frames`].
-    pub async fn write(&mut self, frames: Vec<u8>, timeout: Duration) -> io::Result<()> {
-        let frames = if self.version > 1 { frame::with_checksums(&frames) } else { frames };
-        self.unsent_bytes += frames.len();
-        self.unsent.extend(Some(Bytes::from(frames)).filter(|frames| !frames.is_empty()));
-        self.send_queued(timeout).await
-    }
-
     /// Sends one message. The caller bounds the time.
     ///
     /// # Errors
     /// The stream's.
     pub async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let mut frames = self.frames();
+        let mut frames = Frames::default();
         frames.push(message);
         self.write_frames(frames, Duration::MAX).await
     }
@@ -205,7 +176,7 @@ impl Reader {
     }
 }
 
-/// The store's side of the greetings. The inner error is the refusal that `judge` gave, and that was sent.
+/// The store's side of the greetings. The inner error is the refusal that was sent: that of `judge`, or that of an old protocol.
 ///
 /// # Errors
 /// The other side went away, or did not say hello.
@@ -215,9 +186,9 @@ pub async fn accept(
 ) -> io::Result<Result<(Party, Reader, Writer), String>> {
     let (mut reader, mut stream) = Reader::of(stream);
     let (hello, version): (Hello, _) = reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
-    let welcome = judge(hello);
-    let _ = write(&mut stream, &frame::greeting(&welcome, version)).await;
-    let mut writer = Writer::new(stream, version);
+    let welcome = judge(hello).and_then(|()| check_version(version));
+    let _ = greet(&mut stream, &welcome).await;
+    let mut writer = Writer::new(stream);
     if welcome.is_ok() && matches!(hello.party, Party::LocalClient(_)) {
         let rendezvous = Rendezvous::new()?;
         writer.send(&rendezvous.ticket).await?;
@@ -242,27 +213,6 @@ pub async fn connect(
     tls: Option<&Tls>,
     party: Party,
 ) -> Result<(Reader, Writer), Unreached> {
-    connect_in(VERSION_NEWEST, address, tls, party).await
-}
-
-/// As [`connect`], in version 1, for use with [`send`] and [`write()`].
-///
-/// # Errors
-/// Why there is no connection.
-pub async fn dial(
-    address: SocketAddr,
-    tls: Option<&Tls>,
-    party: Party,
-) -> Result<(Reader, WriteHalf), Unreached> {
-    connect_in(1, address, tls, party).await.map(|(reader, writer)| (reader, writer.stream))
-}
-
-async fn connect_in(
-    newest: u8,
-    address: SocketAddr,
-    tls: Option<&Tls>,
-    party: Party,
-) -> Result<(Reader, Writer), Unreached> {
     if tls.is_none() && !csnap_transport::Address::from(address).is_local() {
         return Err(Unreached::Refused(
             "a store on another host needs a certificate, and there is no [tls]".to_owned(),
@@ -281,14 +231,33 @@ async fn connect_in(
         },
     };
     let (mut reader, mut stream) = Reader::of(stream);
-    write(&mut stream, &frame::greeting(&Hello { version: VERSION, party }, newest)).await?;
+    greet(&mut stream, &Hello { version: VERSION, party }).await?;
     let (welcome, version): (Welcome, _) =
         reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
-    welcome.map_err(Unreached::Refused)?;
-    let mut writer = Writer::new(stream, version);
+    welcome.and_then(|()| check_version(version)).map_err(Unreached::Refused)?;
+    let mut writer = Writer::new(stream);
     if matches!(party, Party::LocalClient(_)) {
         let (ticket, _): (Ticket, _) = reader.next(GREETING_BYTES_MAX).await?;
         switch_to(ticket.connect().await?, &mut reader, &mut writer);
     }
     Ok((reader, writer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_older_peer_is_told_to_upgrade() {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let (mut reader, mut stream) = Reader::of(Stream::Unix(theirs));
+        // A greeting of version 1 is the length and the message alone.
+        let hello = postcard::to_stdvec(&Hello { version: VERSION, party: Party::Peer }).unwrap();
+        let len = u32::try_from(hello.len()).unwrap().to_le_bytes();
+        stream.write_all(&[&len, &hello[..]].concat()).await.unwrap();
+        let why = accept(Stream::Unix(ours), |_| Ok(())).await.unwrap().err().unwrap();
+        assert!(why.ends_with("upgrade every host to csnap 0.4 first"), "{why}");
+        let told = reader.until(|decoder| decoder.greeting::<Welcome>(GREETING_BYTES_MAX)).await.unwrap();
+        assert_eq!(told, (Err(why), VERSION_NEWEST));
+    }
 }

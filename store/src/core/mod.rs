@@ -312,8 +312,8 @@ impl Store {
         let Self { turn, consensus, applying, repair, serving, .. } = self;
         let is_ours = group == turn.state().group || turn.state().group == 0;
         match body {
-            Body::Report(report) => self.on_report(group, from, &report, None),
-            Body::Status(report, evidence) => self.on_report(group, from, &report, Some(&evidence)),
+            Body::Unused => {}
+            Body::Status(report, evidence) => self.on_report(group, from, &report, &evidence),
             _ if from == turn.id() || from == 0 || turn.failure().is_some() => {}
             // A new replica asks before it knows the group.
             Body::AskState => consensus.on_ask_state(turn, from),
@@ -421,7 +421,7 @@ impl Store {
         }
     }
 
-    fn on_report(&mut self, group: u64, from: ReplicaId, report: &Report, evidence: Option<&Evidence>) {
+    fn on_report(&mut self, group: u64, from: ReplicaId, report: &Report, evidence: &Evidence) {
         let Some(needs_report) = self.consensus.on_report(&mut self.turn, group, from, report, evidence)
         else {
             return;

@@ -54,7 +54,7 @@ pub(super) struct Connection {
     /// By request.
     unanswered: BTreeMap<u64, Memory>,
     unsent: Unsent,
-    /// It is a client that understands [`Reply::Pool`].
+    /// The peer is a client over TCP, so it gets [`Reply::Pool`].
     wants_pool: bool,
 }
 
@@ -76,7 +76,7 @@ impl Connection {
 
     pub(super) fn flush(&mut self) {
         if !self.unsent.0.is_empty() {
-            let _ = self.queue.send((self.unsent.0.take(), std::mem::take(&mut self.unsent.1)));
+            let _ = self.queue.send(std::mem::take(&mut self.unsent));
         }
     }
 }
@@ -166,18 +166,13 @@ impl Door {
             return drop(writer);
         }
         let (queue, unsent) = mpsc::unbounded_channel();
-        let refusals = (queue.downgrade(), writer.version());
-        let wants_pool = matches!(party, Party::Client(_)) && writer.version() > 1;
+        let refusals = queue.downgrade();
+        let wants_pool = matches!(party, Party::Client(_));
         let _ = self
             .events
             .send(Event::Opened(
                 conn,
-                Connection {
-                    queue,
-                    unanswered: BTreeMap::new(),
-                    unsent: (writer.frames(), Vec::new()),
-                    wants_pool,
-                },
+                Connection { queue, unanswered: BTreeMap::new(), unsent: Unsent::default(), wants_pool },
             ))
             .await;
         let read = async {
@@ -227,14 +222,14 @@ impl Door {
         conn: ConnId,
         mut reader: Reader,
         caller: Option<Caller>,
-        (refusals, version): (mpsc::WeakUnboundedSender<Unsent>, u8),
+        refusals: mpsc::WeakUnboundedSender<Unsent>,
     ) -> io::Result<()> {
         loop {
             let (order, _) = reader.next(REQUEST_BYTES).await?;
             let changes_group =
                 matches!(order, Order::Add { .. } | Order::Remove { .. } | Order::Move { .. });
             if changes_group && caller.as_ref().is_some_and(|caller| caller.role != Role::Operator) {
-                let mut frame = Frames::new(version);
+                let mut frame = Frames::default();
                 frame.push(&Response::Refused("this needs an operator's certificate".to_owned()));
                 let _ = refusals.upgrade().map(|queue| queue.send((frame, Vec::new())));
             } else {

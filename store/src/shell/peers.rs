@@ -1,13 +1,12 @@
 //! Connections to the other stores. Each store sends on its own connections and receives on theirs. What cannot be sent is dropped.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::rc::Rc;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use csnap_storage::replicated::frame::{Frames, VERSION_NEWEST};
+use csnap_storage::replicated::frame::Frames;
 use csnap_storage::replicated::protocol::Party;
 use csnap_storage::replicated::wire;
 use csnap_transport::{Tls, Unreached, relay};
@@ -38,12 +37,9 @@ type Queued = (Frames, OwnedSemaphorePermit);
 struct Peer {
     queue: mpsc::UnboundedSender<Queued>,
     room: Arc<Semaphore>,
-    /// `None` after each flush, because the version may change until the next.
-    unsent: Option<Frames>,
+    unsent: Frames,
     /// When it last reported; or when the connection was begun.
     heard: Instant,
-    /// It speaks only version 1 of the protocol.
-    is_old: Rc<Cell<bool>>,
 }
 
 pub(super) struct Peers {
@@ -65,30 +61,25 @@ impl Peers {
         }
     }
 
-    pub(super) fn push(&mut self, to: SocketAddr, mut envelope: Envelope) {
+    pub(super) fn push(&mut self, to: SocketAddr, envelope: Envelope) {
         let peer = self.peers.entry(to).or_insert_with(|| {
-            let ((queue, frames), is_old) = (mpsc::unbounded_channel(), Rc::default());
-            spawn_local(carry(to, self.tls.clone(), frames, Rc::clone(&is_old), self.events.clone()));
+            let (queue, frames) = mpsc::unbounded_channel();
+            spawn_local(carry(to, self.tls.clone(), frames, self.events.clone()));
             Peer {
                 queue,
                 room: Semaphore::new(QUEUE_BYTES).into(),
-                unsent: None,
+                unsent: Frames::default(),
                 heard: Instant::now(),
-                is_old,
             }
         });
-        envelope.body = match envelope.body {
-            Body::Status(report, _) if peer.is_old.get() => Body::Report(report),
-            body => body,
-        };
-        let version = if peer.is_old.get() { 1 } else { VERSION_NEWEST };
-        peer.unsent.get_or_insert_with(|| Frames::new(version)).push(&envelope);
+        peer.unsent.push(&envelope);
     }
 
     pub(super) fn flush(&mut self) {
         let now = Instant::now();
         self.peers.retain(|address, peer| {
-            if let Some(frames) = peer.unsent.take() {
+            if !peer.unsent.is_empty() {
+                let frames = std::mem::take(&mut peer.unsent);
                 // A state may be larger than the whole queue.
                 let bytes = u32::try_from(frames.len().min(QUEUE_BYTES / 2)).expect("it is bounded");
                 match Arc::clone(&peer.room).try_acquire_many_owned(bytes) {
@@ -103,8 +94,8 @@ impl Peers {
 
 /// A message that every store ignores, because it has no sender. Heartbeats wait behind it in the stream. So a link that cannot carry
 /// writes, such as one with a wrong MTU, carries no heartbeats either, and the stores treat it as down.
-fn probe(version: u8) -> Frames {
-    let mut frames = Frames::new(version);
+fn probe() -> Frames {
+    let mut frames = Frames::default();
     frames.push(&Envelope { group: 0, from: 0, body: Body::State(bytes::Bytes::from_static(&PROBE)) });
     frames
 }
@@ -114,22 +105,18 @@ async fn carry(
     to: SocketAddr,
     tls: Option<Tls>,
     mut queue: mpsc::UnboundedReceiver<Queued>,
-    is_old: Rc<Cell<bool>>,
+
     events: mpsc::Sender<Event>,
 ) {
     while !queue.is_closed() {
         match timeout(PATIENCE / 2, wire::connect(to, tls.as_ref(), Party::Peer)).await {
             Ok(Ok((mut reader, mut writer))) => {
-                // What waits was encoded for the other version.
-                if is_old.replace(writer.version() == 1) != is_old.get() {
-                    while queue.try_recv().is_ok() {}
-                }
                 let write = async {
                     let mut probe_at = Instant::now();
                     while let Some((frames, _room)) = queue.recv().await {
                         if Instant::now() >= probe_at {
                             probe_at = Instant::now() + PROBE_EVERY;
-                            writer.write_frames(probe(writer.version()), PATIENCE).await.ok()?;
+                            writer.write_frames(probe(), PATIENCE).await.ok()?;
                         }
                         writer.write_frames(frames, PATIENCE).await.ok()?;
                     }

@@ -189,7 +189,7 @@ impl Consensus {
         group: u64,
         from: ReplicaId,
         Report { replica, leads, .. }: &Report,
-        evidence: Option<&Evidence>,
+        evidence: &Evidence,
     ) -> Option<bool> {
         if replica.node == turn.settings().node || from == 0 || self.is_impostor(turn, from, replica) {
             return None;
@@ -201,20 +201,18 @@ impl Consensus {
             self.group.heard.retain(|node, _| turn.state().members.0.contains_key(node));
         }
 
-        let is_trusted = evidence.map_or(is_ours && group != 0, |evidence| {
-            self.weigh(turn, (group, from), &node, leads.map(|(term, _)| term), evidence)
-        });
+        let is_trusted = self.weigh(turn, (group, from), &node, leads.map(|(term, _)| term), evidence);
         let space = self.estimate_after(turn, from, replica);
         let heard = Heard {
             id: from,
             group,
             replica: replica.clone(),
             is_behind,
-            agreed: evidence.filter(|_| is_ours).map(|evidence| evidence.agreed),
+            agreed: is_ours.then_some(evidence.agreed),
             is_trusted,
-            write_ticks: evidence.map_or(0, |evidence| evidence.write_ticks),
+            write_ticks: evidence.write_ticks,
             space,
-            is_incomplete: evidence.is_some_and(|evidence| evidence.is_incomplete),
+            is_incomplete: evidence.is_incomplete,
             tick: turn.ticks(),
         };
         let was_usable =
@@ -321,7 +319,7 @@ impl Consensus {
         turn: &mut Turn,
         from: ReplicaId,
         report: &Report,
-        evidence: Option<&Evidence>,
+        evidence: &Evidence,
         has_good_source: bool,
     ) -> Option<Source> {
         let Report { ref replica, leads, your_id, you_are_behind } = *report;
@@ -332,8 +330,7 @@ impl Consensus {
             return None;
         }
         // An incremental resync needs the leader's confirmation that both replicas have the same entries up to this replica's index.
-        let is_checked =
-            evidence.is_none_or(|evidence| evidence.your_entry == Some((turn.state().index, false)));
+        let is_checked = evidence.your_entry == Some((turn.state().index, false));
         match leads {
             // Before the first election there is no leader to copy from.
             _ if turn.state().group == 0 && (leads.is_some() || !has_good_source) => Some(source),
