@@ -10,8 +10,8 @@ use csnap_storage::{Access, BLOCK_BYTES, VolumeStorage};
 use serde::{Deserialize, Serialize};
 
 use super::journal::Hard;
-use super::written::{Written, WrittenDelta, WrittenInFormat2};
-use super::{DiskError, Result, if_found, open_or_create, private, sync_dir};
+use super::written::{Written, WrittenDelta};
+use super::{DiskError, Result, if_found, migrate, open_or_create, private, sync_dir};
 use crate::ReplicaId;
 use crate::state::{Local, PRIVATE, State, StateDelta};
 
@@ -23,7 +23,7 @@ pub(super) const DELTA_TAG: &[u8] = b"\0delta";
 
 const MAGIC: &[u8; 11] = b"csnap-store";
 const FORMAT: u8 = 3;
-const DAMAGED: DiskError = DiskError::Damaged("the checkpoint");
+pub(super) const DAMAGED: DiskError = DiskError::Damaged("the checkpoint");
 
 /// The journal up to some entry, without the entries' commands.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ pub struct Checkpoint {
 /// What the files hold.
 pub(super) struct Stored {
     pub(super) checkpoint: Checkpoint,
-    /// The disk's part. Format 1 has none.
+    /// The disk's part: the serial number and the written regions. `None` if [`migrate::upgrade`] must first create them.
     pub(super) main: Option<(u64, Written)>,
     /// The body of the last delta, and what it follows.
     pub(super) last: Option<(Tail, Bytes)>,
@@ -105,8 +105,8 @@ impl Tail {
     }
 }
 
-/// From format 2 on it covers the format too, so that a damaged format is not taken for a newer one.
-fn sum_of(format: u8, body: &[u8]) -> u32 {
+/// A checkpoint's checksum covers the format too, so that a damaged format is not taken for a newer one.
+pub(super) fn sum_of(format: u8, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&[format]), body)
 }
 
@@ -115,17 +115,7 @@ fn decode(bytes: &[u8], deltas: &[u8]) -> Result<Stored> {
         bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<5>).ok_or(DAMAGED)?;
     let sum = u32::from_le_bytes(*sum);
     match *format {
-        1 if sum == crc32c::crc32c(body) => Ok(Stored {
-            checkpoint: postcard::from_bytes(body).map_err(|_| DAMAGED)?,
-            main: None,
-            last: None,
-        }),
-        2 if sum == sum_of(2, body) => {
-            let (mut checkpoint, local, serial, written): (Checkpoint, _, _, WrittenInFormat2) =
-                postcard::from_bytes(body).map_err(|_| DAMAGED)?;
-            checkpoint.state.local = local;
-            Ok(Stored { checkpoint, main: Some((serial, written.into())), last: None })
-        }
+        ..FORMAT => migrate::decode(*format, sum, body),
         FORMAT if sum == sum_of(FORMAT, body) => decode_with_deltas(body, sum, deltas).map_err(|_| DAMAGED),
         newer if newer > FORMAT && sum == sum_of(newer, body) => Err(DiskError::Newer),
         _ => Err(DAMAGED),

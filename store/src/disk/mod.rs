@@ -12,9 +12,9 @@
 pub(crate) mod ballast;
 mod checkpoint;
 mod checksums;
-mod format1;
 pub mod journal;
 mod main;
+mod migrate;
 mod open;
 mod progress;
 mod recover;
@@ -247,7 +247,7 @@ impl<S: VolumeStorage> Disk<S> {
     async fn checkpoint(&self, of_core: &[u8]) -> Result<()> {
         if self.has_remains.get() {
             self.hide_remains().await?;
-            format1::discard(&self.storage).await?;
+            migrate::discard(&self.storage).await?;
         }
         let delta = of_core.strip_prefix(checkpoint::DELTA_TAG);
         let (synced, serial) =

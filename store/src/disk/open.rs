@@ -13,7 +13,7 @@ use super::main::{self, FILES, Main, SUMS};
 use super::progress::{Progress, ProgressFile};
 use super::written::Written;
 use super::{
-    Checkpoint, Disk, DiskError, Head, Recovered, Result, Sizes, format1, if_found, open_or_create, private,
+    Checkpoint, Disk, DiskError, Head, Recovered, Result, Sizes, if_found, migrate, open_or_create, private,
     sync_dir, view,
 };
 use crate::ReplicaId;
@@ -117,11 +117,7 @@ impl<S: VolumeStorage> Disk<S> {
     }
 
     async fn inspect_replica(&mut self, Stored { mut checkpoint, main, last }: Stored) -> Result<Inspected> {
-        let (serial, written) = match main {
-            Some(main) => main,
-            None => (1, self.convert(&mut checkpoint).await?),
-        };
-        format1::finish(&self.storage).await?;
+        let (serial, written) = migrate::upgrade(self, &mut checkpoint, main).await?;
         let (id, mut doubts) = (checkpoint.head.id, Vec::new());
         // A replica whose refill has begun has its new id already, and none of the files that were in doubt.
         let is_refilling = checkpoint.state.group == 0 && checkpoint.state.local.unfinished.is_some();
@@ -146,7 +142,7 @@ impl<S: VolumeStorage> Disk<S> {
             doubts.push("the journal is damaged".to_owned());
             scan = self.slots.scan(&checkpoint, true).await?;
         }
-        format1::correct_commit(&mut scan.journal);
+        migrate::correct_commit(&mut scan.journal);
         let journal = scan.end.max(reached);
         self.use_files(written, Progress { id, starts: known.starts + 1, checkpoint: serial, journal });
         let damaged_files = self.main.damaged_files().await?;
@@ -155,27 +151,6 @@ impl<S: VolumeStorage> Disk<S> {
             doubts.push(format!("{data} or {sums} is missing, damaged or an older copy"));
         }
         Ok(Inspected { checkpoint, scan, last_delta: last, damaged_files, is_outdated, doubts })
-    }
-
-    /// Brings a replica of format 1 to the present format.
-    async fn convert(&mut self, checkpoint: &mut Checkpoint) -> Result<Written> {
-        self.measure().await?;
-        let scan = self.slots.scan(checkpoint, true).await?;
-        if !scan.is_whole {
-            checkpoint.state.local.condition = Condition::Incomplete("the journal was damaged".to_owned());
-        }
-        let written = format1::convert(&self.storage, checkpoint, &scan.journal).await?;
-        // The journal's last record may not be durable yet, so the progress names none.
-        let progress = Progress { id: checkpoint.head.id, ..Progress::default() };
-        ProgressFile::new(self.storage.clone(), progress).rewrite(0).await?;
-        checkpoint::write(
-            &self.storage,
-            &checkpoint.head.encode(&checkpoint.state),
-            1,
-            &crate::encode(&written),
-        )
-        .await?;
-        Ok(written)
     }
 
     fn use_files(&mut self, written: Written, progress: Progress) {

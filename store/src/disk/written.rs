@@ -2,7 +2,6 @@
 //!
 //! A file that is not here is empty, and a region that is not here is zeros.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use csnap_storage::replicated::protocol::FileId;
@@ -20,9 +19,6 @@ pub(super) struct Written {
 }
 
 pub(super) type WrittenDelta = (Delta<FileId, WrittenFile>, Delta<(FileId, u64), Word>);
-
-/// Each file's stamp and written regions, as format 2 stores them.
-pub(super) type WrittenInFormat2 = BTreeMap<FileId, (u64, BTreeMap<u64, u64>)>;
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct WrittenFile {
@@ -46,20 +42,12 @@ pub(super) enum Form {
     Page,
 }
 
-impl From<WrittenInFormat2> for Written {
-    fn from(old: WrittenInFormat2) -> Self {
-        let mut new = Self::default();
-        for (file, (stamp, words)) in old {
-            new.files.insert(file, WrittenFile { stamp, layout: Layout::Pages });
-            for (at, written) in words {
-                new.words.insert((file, at), Word { written, paged: written });
-            }
-        }
-        new
-    }
-}
-
 impl Written {
+    /// Sets a file's regions from `64 * word` on as written, with their checksums in pages. `regions` has a bit for each.
+    pub(super) fn set_paged(&mut self, file: FileId, word: u64, regions: u64) {
+        self.words.insert((file, word), Word { written: regions, paged: regions });
+    }
+
     pub(super) fn data_bytes(&self) -> u64 {
         self.words.values().map(|word| u64::from(word.written.count_ones()) * REGION_SPAN).sum()
     }

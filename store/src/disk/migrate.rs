@@ -1,25 +1,87 @@
-//! Converts a replica of format 1, whose checksum files were plain arrays and which had no record of written regions.
+//! Converts a replica of an older format when it is opened. The rest of `disk` knows only the present format.
 //!
-//! The new checksum files are written beside the old ones. The first checkpoint of a later format makes them count, and then they take
-//! the old names. A crash before that checkpoint leaves a replica of format 1.
+//! Format 2 differs only in its checkpoint, which is converted in memory. Its checksum files keep [`Layout::Pages`].
+//!
+//! Format 1 had plain arrays as checksum files, and no record of written regions. The new checksum files are written beside the old
+//! ones. The first checkpoint of the present format makes them count, and then they take the old names. A crash before that checkpoint
+//! leaves a replica of format 1.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use csnap_storage::replicated::protocol::FileId;
 use csnap_storage::{Access, BLOCK_BYTES, VolumeStorage};
 
+use super::checkpoint::{self, DAMAGED, Stored};
 use super::checksums::{self, Layout, REGION_SPAN, SECTORS_PER_REGION, UNKNOWN, bytes_of, sum_of};
 use super::journal::Scanned;
 use super::main::{FILES, SUMS, edges_of, path_of, read_exact};
+use super::progress::{Progress, ProgressFile};
 use super::written::{Form, Written, WrittenFile};
-use super::{Checkpoint, DiskError, Result, if_found, open_or_create, private, sync_dir};
+use super::{Checkpoint, Disk, DiskError, Result, if_found, open_or_create, private, sync_dir};
 use crate::canary::Flaw;
+use crate::message::Condition;
 use crate::{BLOCK, ReplicaId, len_of};
 
 const NEW: &str = ".new";
 
-/// Of a checksum in format 1.
+/// The size of a checksum in format 1.
 const SUM_BYTES: u64 = 4;
+
+/// Each file's stamp, and a bit for each written region, as format 2 stores them.
+type WrittenInFormat2 = BTreeMap<FileId, (u64, BTreeMap<u64, u64>)>;
+
+/// Decodes a checkpoint of an older format.
+pub(super) fn decode(format: u8, sum: u32, body: &[u8]) -> Result<Stored> {
+    match format {
+        1 if sum == crc32c::crc32c(body) => Ok(Stored {
+            checkpoint: postcard::from_bytes(body).map_err(|_| DAMAGED)?,
+            main: None,
+            last: None,
+        }),
+        2 if sum == checkpoint::sum_of(2, body) => {
+            let (mut checkpoint, local, serial, files): (Checkpoint, _, _, WrittenInFormat2) =
+                postcard::from_bytes(body).map_err(|_| DAMAGED)?;
+            checkpoint.state.local = local;
+            let mut written = Written::default();
+            for (file, (stamp, words)) in files {
+                written.files.insert(file, WrittenFile { stamp, layout: Layout::Pages });
+                words.into_iter().for_each(|(at, regions)| written.set_paged(file, at, regions));
+            }
+            Ok(Stored { checkpoint, main: Some((serial, written)), last: None })
+        }
+        _ => Err(DAMAGED),
+    }
+}
+
+/// Brings the directory to the present format. Returns the disk's part of the checkpoint, which `stored` lacks in format 1.
+pub(super) async fn upgrade<S: VolumeStorage>(
+    disk: &Disk<S>,
+    checkpoint: &mut Checkpoint,
+    stored: Option<(u64, Written)>,
+) -> Result<(u64, Written)> {
+    let main = match stored {
+        Some(main) => main,
+        None => (1, convert(disk, checkpoint).await?),
+    };
+    finish(&disk.storage).await?;
+    Ok(main)
+}
+
+/// Converts a replica of format 1, up to its first checkpoint of the present format.
+async fn convert<S: VolumeStorage>(disk: &Disk<S>, checkpoint: &mut Checkpoint) -> Result<Written> {
+    disk.measure().await?;
+    let scan = disk.slots.scan(checkpoint, true).await?;
+    if !scan.is_whole {
+        checkpoint.state.local.condition = Condition::Incomplete("the journal was damaged".to_owned());
+    }
+    let written = convert_files(&disk.storage, checkpoint, &scan.journal).await?;
+    // The journal's last record may not be durable yet, so the progress names none.
+    let progress = Progress { id: checkpoint.head.id, ..Progress::default() };
+    ProgressFile::new(disk.storage.clone(), progress).rewrite(0).await?;
+    let of_core = checkpoint.head.encode(&checkpoint.state);
+    checkpoint::write(&disk.storage, &of_core, 1, &crate::encode(&written)).await?;
+    Ok(written)
+}
 
 /// Records of format 1 can have too low a commit index. But a change of the members is proposed only once the one before is agreed.
 pub(super) fn correct_commit(journal: &mut Scanned) {
@@ -32,7 +94,7 @@ pub(super) fn correct_commit(journal: &mut Scanned) {
 }
 
 /// Writes the new checksum files.
-pub(super) async fn convert<S: VolumeStorage>(
+async fn convert_files<S: VolumeStorage>(
     storage: &S,
     Checkpoint { head, state }: &Checkpoint,
     journal: &Scanned,
@@ -109,7 +171,7 @@ async fn unfinished(storage: &impl VolumeStorage) -> Result<Vec<String>> {
     Ok(names.iter().filter_map(|name| Some(name.strip_suffix(NEW)?.to_owned())).collect())
 }
 
-/// Removes what a failed conversion has left, before a new replica's checkpoint would make it count.
+/// Removes the files of a failed conversion, before a new replica's checkpoint would make them count.
 pub(super) async fn discard(storage: &impl VolumeStorage) -> Result<()> {
     let dir = private(SUMS);
     for name in unfinished(storage).await? {
@@ -119,7 +181,7 @@ pub(super) async fn discard(storage: &impl VolumeStorage) -> Result<()> {
 }
 
 /// Gives the new checksum files their names, once the checkpoint is of a later format.
-pub(super) async fn finish(storage: &impl VolumeStorage) -> Result<()> {
+async fn finish(storage: &impl VolumeStorage) -> Result<()> {
     let (dir, converted) = (private(SUMS), unfinished(storage).await?);
     for name in &converted {
         storage.rename(&format!("{dir}/{name}{NEW}"), &format!("{dir}/{name}")).await?;
